@@ -19,11 +19,10 @@ use parking_lot::Mutex;
 use crate::callback_guard::Process;
 use crate::client::{Request, RequestResult};
 use crate::clock::Moment;
-use crate::engine::{ApplyResult, SnapshotFailure};
+use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
 use crate::entry::Entry;
 use crate::error::{Error, RequestError};
 use crate::membership::address::NodeAddress;
-use crate::protocol::ready::OutboundMessage;
 use crate::raft::PersistedState;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::StoredPart;
@@ -64,7 +63,7 @@ pub(crate) enum RunInput {
     /// A part of this snapshot was stored, or storing it has failed.
     PartStored(SnapshotMeta, io::Result<StoredPart>),
     /// The snapshot data of a message was read from disk, or reading it has failed.
-    ChunkRead(Box<io::Result<OutboundMessage>>),
+    ChunkRead(Box<ChunkResult>),
     /// A host name was resolved to these addresses.
     Resolved(NodeAddress, Vec<SocketAddr>),
     /// A shortage delays this work. Contains the reason, or `None` if the shortage is over.

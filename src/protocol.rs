@@ -66,7 +66,7 @@ use crate::membership::peers::{BootstrapStatus, Peer, PeerConfig, PeerTable};
 use crate::membership::versions::{ClusterVersions, SupportedVersions};
 use crate::raft::event::RaftEvent;
 use crate::raft::message::{Envelope, Message, Propose};
-use crate::raft::snapshot::Snapshot;
+use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotReceiver;
 use crate::raft::trace::{TraceEvent, TraceLevel, TraceRecord};
 use crate::raft::types::InternalEntry;
@@ -587,6 +587,11 @@ impl Protocol {
     pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
         self.raft.compact(snapshot, now);
         self.process_events(now);
+    }
+
+    /// Stops sending a snapshot that cannot be read (see [`Raft::on_unreadable_snapshot`]).
+    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) {
+        self.raft.on_unreadable_snapshot(id);
     }
 
     /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-/// Size of the parts in which `SnapshotReader` reads a file, in bytes.
+/// Size of the parts in which a file is read, in bytes.
 const READ_BYTES: u64 = 1 << 20;
 
 /// A file from which several threads can read.
@@ -80,7 +80,27 @@ impl SnapshotData {
 
     /// Returns a reader for all bytes, which needs little memory.
     pub fn reader(&self) -> SnapshotReader {
-        SnapshotReader { rest: self.clone(), part: Bytes::new() }
+        SnapshotReader { rest: self.clone(), part: Bytes::new(), failure: None }
+    }
+
+    /// Passes all bytes to `process`, in order and in small parts. Stops at the first error.
+    pub fn for_each_part(
+        &self,
+        mut process: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut rest = self.clone();
+        while rest.length() > 0 {
+            process(&rest.take_part()?)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the first bytes, and returns them.
+    fn take_part(&mut self) -> io::Result<Bytes> {
+        let length = self.length().min(READ_BYTES);
+        let part = self.slice(0, length).load()?;
+        *self = self.slice(length, self.length() - length);
+        Ok(part)
     }
 }
 
@@ -128,25 +148,26 @@ pub struct SnapshotReader {
     rest: SnapshotData,
     /// Bytes that were loaded, but not returned to the caller yet.
     part: Bytes,
+    /// The first error. The state machine may have ignored it.
+    failure: Option<io::Error>,
 }
 
 impl SnapshotReader {
-    /// Returns the next bytes, or an empty slice at the end.
-    pub fn next_part(&mut self) -> io::Result<Bytes> {
-        if self.part.is_empty() {
-            // Free the last part first, so that the next one can use the same memory.
-            self.part = Bytes::new();
-            let length = self.rest.length().min(READ_BYTES);
-            self.part = self.rest.slice(0, length).load()?;
-            self.rest = self.rest.slice(length, self.rest.length() - length);
-        }
-        Ok(std::mem::take(&mut self.part))
+    /// Returns the first error that a read has returned, if there was one.
+    pub fn finish(self) -> io::Result<()> {
+        self.failure.map_or(Ok(()), Err)
     }
 }
 
 impl Read for SnapshotReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.part = self.next_part()?;
+        if self.part.is_empty() {
+            // Free the last part first, so that the next one can use the same memory.
+            self.part = Bytes::new();
+            self.part = self.rest.take_part().inspect_err(|error| {
+                self.failure.get_or_insert_with(|| io::Error::new(error.kind(), error.to_string()));
+            })?;
+        }
         let count = buffer.len().min(self.part.len());
         self.part.copy_to_slice(&mut buffer[..count]);
         Ok(count)

@@ -299,7 +299,8 @@ pub trait StateMachine: Any + Send {
     ///
     /// # Errors
     ///
-    /// After an error, the node stops and logs the reason.
+    /// After an error, the node stops and logs the reason. It also stops if reading the snapshot
+    /// has failed, even if this function returns `Ok`.
     fn restore_from(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;

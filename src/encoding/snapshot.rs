@@ -216,9 +216,13 @@ pub fn make(
     written.expect("writing to memory does not fail")
 }
 
-/// Decodes a snapshot. Returns a `DecodeError` if the bytes are invalid or do not match `id`, and
-/// an I/O error if they cannot be read.
-pub fn open(id: SnapshotMeta, data: SnapshotData) -> io::Result<Result<Snapshot, DecodeError>> {
+/// Decodes a snapshot whose bytes have this checksum. Returns a `DecodeError` if the bytes are
+/// invalid or do not match `id`, and an I/O error if they cannot be read.
+pub fn open(
+    id: SnapshotMeta,
+    data: SnapshotData,
+    checksum: u32,
+) -> io::Result<Result<Snapshot, DecodeError>> {
     if id.length > MAX_SNAPSHOT_BYTES {
         return Ok(Err(DecodeError::TooLarge));
     }
@@ -227,22 +231,9 @@ pub fn open(id: SnapshotMeta, data: SnapshotData) -> io::Result<Result<Snapshot,
         Ordering::Greater => return Ok(Err(DecodeError::Trailing)),
         Ordering::Equal => {}
     }
-    let (mut checksum, mut reader) = (crc32fast::Hasher::new(), data.reader());
-    loop {
-        let part = reader.next_part()?;
-        if part.is_empty() {
-            break;
-        }
-        checksum.update(&part);
-    }
-    if checksum.finalize() != id.checksum {
+    if checksum != id.checksum {
         return Ok(Err(DecodeError::Checksum));
     }
-    decode(id, data)
-}
-
-/// Decodes a snapshot whose length and checksum are correct. See `open`.
-pub fn decode(id: SnapshotMeta, data: SnapshotData) -> io::Result<Result<Snapshot, DecodeError>> {
     let head = match head_length(&data)? {
         Ok(length) => data.slice(0, length).load()?,
         Err(error) => return Ok(Err(error)),
@@ -255,7 +246,8 @@ pub fn decode(id: SnapshotMeta, data: SnapshotData) -> io::Result<Result<Snapsho
 
 /// Like `open`, for a snapshot in memory.
 pub fn open_bytes(id: SnapshotMeta, bytes: Bytes) -> Result<Snapshot, DecodeError> {
-    open(id, bytes.into()).expect("reading memory does not fail")
+    let checksum = crc32fast::hash(&bytes);
+    open(id, bytes.into(), checksum).expect("reading memory does not fail")
 }
 
 /// Returns the length of everything before the state of the user's state machine.

@@ -17,6 +17,7 @@ use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::types::{Index, InternalEntry, LogEntry, Payload, Term};
 use crate::rsm::{ReplicatedState, SessionOutcome};
 use crate::snapshot_data::SnapshotData;
+use crate::snapshot_data::SnapshotReader;
 use crate::state_machine::StateView;
 
 /// Work for the replicated state, in this order: restore a snapshot, apply entries, answer
@@ -387,9 +388,11 @@ fn restore(
 ) -> Result<(), String> {
     let SnapshotMeta { index, term, .. } = snapshot.id;
     let mut restore = || {
-        let (state, mut machine_state) = snapshot::state(snapshot)?;
-        let machine_state = machine_state.as_mut().map(|reader| reader as &mut dyn io::Read);
-        replica.restore(&state, machine_state, outcomes)
+        let (state, mut reader) = snapshot::state(snapshot)?;
+        let machine_state = reader.as_mut().map(|reader| reader as &mut dyn io::Read);
+        replica.restore(&state, machine_state, outcomes)?;
+        // The state machine may have mistaken a read error for the end of the snapshot.
+        Ok(reader.map_or(Ok(()), SnapshotReader::finish)?)
     };
     restore().map_err(|error: BoxError| {
         format!("cannot restore the state from the snapshot at {index}: {error}")

@@ -38,10 +38,13 @@ const RETRY_US: u64 = 2_000_000;
 /// The time doubles at most this many times, up to about four minutes.
 const MAX_RETRY_SHIFT: u32 = 7;
 
+/// A message with the data of a snapshot, or the snapshot that could not be read and the reason.
+pub(crate) type ChunkResult = Result<OutboundMessage, (SnapshotMeta, io::Error)>;
+
 /// Reads the snapshot data that a message of `EngineOutput::unread_chunks` refers to.
-pub(crate) fn read_chunk(mut message: OutboundMessage) -> io::Result<OutboundMessage> {
+pub(crate) fn read_chunk(mut message: OutboundMessage) -> ChunkResult {
     if let Message::InstallSnapshot(chunk) = &mut message.envelope.message {
-        chunk.data = chunk.data.load()?.into();
+        chunk.data = chunk.data.load().map_err(|error| (chunk.id, error))?.into();
     }
     Ok(message)
 }
@@ -403,18 +406,20 @@ impl<T> Engine<T> {
         }
     }
 
-    /// Sends a message whose snapshot data `read_chunk` has read, or logs that reading failed.
-    pub(crate) fn chunk_read(&mut self, result: io::Result<OutboundMessage>, now: Time) {
+    /// Sends a message whose snapshot data `read_chunk` has read. If reading has failed, the node
+    /// creates a new snapshot from its state.
+    pub(crate) fn chunk_read(&mut self, result: ChunkResult, now: Time) {
         match result {
             Ok(message) => self.transport.send(message, now),
-            // The chunk counts as lost. The error is logged once for each snapshot.
-            Err(error) => {
-                let snapshot = self.raft.snapshot().map(|snapshot| snapshot.id);
-                if self.snapshotter.unreadable != snapshot {
-                    self.snapshotter.unreadable = snapshot;
+            Err((id, error)) => {
+                self.raft.on_unreadable_snapshot(id);
+                // The pause limits the writes to a disk that damages every snapshot.
+                self.snapshotter.complete_at = self.snapshotter.complete_at.max(now.plus(RETRY_US));
+                if self.snapshotter.unreadable.replace(id) != Some(id) {
                     self.raft.warn(format!(
-                        "cannot read the snapshot, so members that need it do not catch up before \
-                         the next one: {error}"
+                        "cannot read the snapshot at {} ({error}), so a new one is created for the \
+                         members that need it; check the disk",
+                        id.index
                     ));
                 }
             }

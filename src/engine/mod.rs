@@ -72,7 +72,7 @@ pub(crate) use self::applier::{
     Applier, ApplyJob, ApplyResult, PendingSnapshot, SnapshotFailure, SnapshotRequest,
     UnreportedResults, perform,
 };
-pub(crate) use self::compaction::read_chunk;
+pub(crate) use self::compaction::{ChunkResult, read_chunk};
 pub(crate) use self::datagram_counters::DatagramCounters;
 
 /// The result of a flush. Callers reuse it for the next one.

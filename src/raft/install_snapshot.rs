@@ -46,7 +46,7 @@ impl Raft {
     pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
         let index = snapshot.id.index;
         assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");
-        if !snapshot.improves_on(self.snapshots.latest()) {
+        if !self.snapshots.is_improved_by(&snapshot) {
             return;
         }
         // A snapshot contains only applied entries.
@@ -81,7 +81,20 @@ impl Raft {
         self.log.compact_to(tail.min(needed).min(index));
         let base = self.log.base_index();
         if let Some(leader) = self.role.as_leader_mut() {
-            leader.progress.values_mut().for_each(|progress| progress.on_compacted(base));
+            // A follower that receives a snapshot before the start of the log needs a newer one.
+            for progress in leader.progress.values_mut() {
+                progress.abort_snapshot_if(|sent| sent.index < base);
+            }
+        }
+    }
+
+    /// Stops all transfers of a snapshot that cannot be read. The members wait for another one.
+    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) {
+        self.snapshots.on_unreadable(id);
+        if let Some(leader) = self.role.as_leader_mut() {
+            for progress in leader.progress.values_mut() {
+                progress.abort_snapshot_if(|sent| sent == id);
+            }
         }
     }
 
@@ -118,18 +131,17 @@ impl Raft {
     }
 
     /// Starts to send a snapshot to a member that needs compacted entries, or continues an
-    /// interrupted transfer. If the latest snapshot is incomplete, waits for a complete one.
+    /// interrupted transfer. If the latest snapshot is incomplete or unreadable, waits for a new one.
     pub(super) fn begin_snapshot(&mut self, member: NodeId) {
         let Some(leader) = self.role.as_leader_mut() else { return };
         let Some(progress) = leader.progress.get_mut(&member) else { return };
         if progress.resume_snapshot() {
             return;
         }
-        let Some(snapshot) = self.snapshots.latest() else { return };
-        if !snapshot.is_complete {
+        let Some(snapshot) = self.snapshots.sendable() else {
             leader.needs_complete_snapshot = true;
             return;
-        }
+        };
         progress.become_snapshot(snapshot);
         let index = snapshot.id.index;
         self.trace_step(|raft| {
@@ -144,7 +156,7 @@ impl Raft {
         self.snapshots.machine_index = index;
     }
 
-    /// Returns whether a member needs a snapshot, but the latest one is incomplete.
+    /// Returns whether a member needs a snapshot, but the latest one is incomplete or unreadable.
     pub fn needs_complete_snapshot(&self) -> bool {
         self.role.as_leader().is_some_and(|leader| leader.needs_complete_snapshot)
     }

@@ -63,7 +63,7 @@ pub struct Leader {
     pub transfer_target: Option<NodeId>,
     /// Limits the rate of snapshots to all followers together.
     pub snapshot_rate: RateLimit,
-    /// A member needs a snapshot, but the latest one is incomplete.
+    /// A member needs a snapshot, but the latest one is incomplete or unreadable.
     pub needs_complete_snapshot: bool,
 }
 

@@ -561,15 +561,14 @@ impl Progress {
         self.become_probe(if known { self.match_index } else { last_index }.next());
     }
 
-    /// Stops the transfer of a snapshot that ends before `base`, the new start of the log. The
-    /// follower needs a newer snapshot.
-    pub fn on_compacted(&mut self, base: Index) {
+    /// Stops the transfer of a snapshot for good if it meets the condition.
+    pub fn abort_snapshot_if(&mut self, condition: impl Fn(SnapshotMeta) -> bool) {
         if let ProgressState::Snapshot(sender) = &self.state
-            && sender.id().index < base
+            && condition(sender.id())
         {
             self.become_probe(self.match_index.next());
         }
-        self.interrupted.take_if(|sender| sender.id().index < base);
+        self.interrupted.take_if(|sender| condition(sender.id()));
     }
 
     /// Returns how long to wait for a reply, in microseconds.

@@ -14,6 +14,8 @@ pub struct SnapshotState {
     /// The latest snapshot. It covers the compacted part of the log, and perhaps more. A snapshot
     /// from the leader may still have to be written.
     latest: Option<Snapshot>,
+    /// Whether reading a part of `latest` has failed.
+    is_unreadable: bool,
     /// The size of the last complete snapshot in bytes, or 0 if there was none since the node
     /// started. `latest` may be a newer one.
     pub complete_length: u64,
@@ -44,11 +46,27 @@ impl SnapshotState {
         self.latest.as_ref().map_or(Index(0), |snapshot| snapshot.id.index)
     }
 
+    /// Returns the latest snapshot if another node can use it.
+    pub fn sendable(&self) -> Option<&Snapshot> {
+        self.latest().filter(|snapshot| snapshot.is_complete && !self.is_unreadable)
+    }
+
+    /// Returns whether a new snapshot of this node should replace the latest one.
+    pub fn is_improved_by(&self, snapshot: &Snapshot) -> bool {
+        let is_repair = self.is_unreadable && snapshot.id.index == self.latest_index();
+        is_repair || snapshot.improves_on(self.latest())
+    }
+
+    /// Records that reading a part of this snapshot has failed.
+    pub fn on_unreadable(&mut self, id: SnapshotMeta) {
+        self.is_unreadable |= self.latest().is_some_and(|latest| latest.id == id);
+    }
+
     pub fn set_latest(&mut self, snapshot: Snapshot) {
         if snapshot.is_complete {
             self.complete_length = snapshot.id.length;
         }
-        self.latest = Some(snapshot);
+        (self.latest, self.is_unreadable) = (Some(snapshot), false);
     }
 
     /// Takes the latest snapshot out of the state.

@@ -9,8 +9,7 @@ use parking_lot::Mutex;
 
 use crate::checker::{Property, PropertyResult, ensure};
 use crate::client::Request;
-use crate::engine::{ApplyJob, ApplyResult, Engine, SnapshotFailure, perform};
-use crate::protocol::ready::OutboundMessage;
+use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure, perform};
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::StoredPart;
 use crate::raft::types::{NodeId, Time, WriteNumber};
@@ -46,7 +45,7 @@ pub(super) enum NodeEvent {
     Written(WriteNumber),
     Saved,
     Done(Box<ApplyResult>),
-    ChunkRead(Box<io::Result<OutboundMessage>>),
+    ChunkRead(Box<ChunkResult>),
     PartStored(SnapshotMeta, io::Result<StoredPart>),
     SnapshotWritten(Box<Result<Snapshot, SnapshotFailure>>),
 }

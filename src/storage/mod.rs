@@ -91,6 +91,7 @@
 //! `node`. All modules access the files through `fs`, with implementations for the operating system
 //! (`os_fs`) and for a simulated disk (`sim_fs`).
 
+mod checked_file;
 mod error;
 mod file_error;
 mod file_names;

@@ -12,6 +12,7 @@ use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::types::NodeId;
 use crate::snapshot_data::{ReadAt, SnapshotData};
 
+use super::checked_file::Checksums;
 use super::format::{Origin, SNAPSHOT_HEAD_BYTES, SnapshotHead};
 use super::fs::{FileSystem, ReadFiles, create_or_replace};
 
@@ -38,6 +39,8 @@ pub(crate) struct SnapshotFile<F: FileSystem> {
     synced: u64,
     /// Position of the checksums of the blocks, if there are any.
     checksums_at: Option<u64>,
+    /// The checksums of all appended bytes.
+    checksums: Checksums,
     is_kept: bool,
 }
 
@@ -72,6 +75,7 @@ impl<F: FileSystem> SnapshotFile<F> {
             written: DATA_AT,
             synced: DATA_AT,
             checksums_at: None,
+            checksums: Checksums::default(),
             is_kept: false,
         }
     }
@@ -100,6 +104,7 @@ impl<F: FileSystem> SnapshotFile<F> {
 
 impl<F: FileSystem> SnapshotSink for SnapshotFile<F> {
     fn append(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        self.checksums.update(bytes);
         while !bytes.is_empty() {
             let (now, later) = bytes.split_at(bytes.len().min(self.block_bytes - self.block.len()));
             self.block.extend_from_slice(now);
@@ -121,7 +126,7 @@ impl<F: FileSystem> SnapshotSink for SnapshotFile<F> {
         self.write_head(self.owner.1, id)?;
         self.files.sync(&self.file)?;
         self.is_kept = true;
-        Ok(SnapshotData::in_file(self.file.clone(), DATA_AT, id.length))
+        Ok(std::mem::take(&mut self.checksums).protect(self.file.clone(), DATA_AT))
     }
 }
 
@@ -139,9 +144,6 @@ impl<F: FileSystem> Drop for SnapshotFile<F> {
 pub(crate) struct IncomingSnapshot<F: FileSystem> {
     id: SnapshotMeta,
     file: SnapshotFile<F>,
-    /// Number of bytes of the snapshot that were appended.
-    received: u64,
-    checksum: crc32fast::Hasher,
 }
 
 impl<F: FileSystem> IncomingSnapshot<F> {
@@ -161,7 +163,7 @@ impl<F: FileSystem> IncomingSnapshot<F> {
         file.files.sync_dir()?;
         file.checksums_at = Some(DATA_AT + id.length);
         file.is_kept = true;
-        Ok(IncomingSnapshot { id, file, received: 0, checksum: crc32fast::Hasher::new() })
+        Ok(IncomingSnapshot { id, file })
     }
 
     /// Opens the file of an interrupted transfer. Returns `None` if it contains no valid block of
@@ -180,7 +182,7 @@ impl<F: FileSystem> IncomingSnapshot<F> {
         if !is_usable || files.len(&file).ok()? != length {
             return None;
         }
-        let (mut received, mut checksum) = (0, crc32fast::Hasher::new());
+        let (mut received, mut checksums) = (0, Checksums::default());
         let (mut block, mut stored) = (vec![0; block_bytes], [0; CHECKSUM_BYTES as usize]);
         // The last block is received again, which completes the transfer.
         while received + (block_bytes as u64) < id.length {
@@ -190,14 +192,15 @@ impl<F: FileSystem> IncomingSnapshot<F> {
             if crc32fast::hash(&block) != u32::from_le_bytes(stored) {
                 break;
             }
-            checksum.update(&block);
+            checksums.update(&block);
             received += block_bytes as u64;
         }
         let owner = (node_id, Origin::Received);
         let mut file = SnapshotFile::new(files, name.to_string(), file, owner, block_bytes);
         (file.written, file.synced) = (DATA_AT + received, DATA_AT + received);
         (file.checksums_at, file.is_kept) = (Some(DATA_AT + id.length), true);
-        (received > 0).then_some(IncomingSnapshot { id, file, received, checksum })
+        file.checksums = checksums;
+        (received > 0).then_some(IncomingSnapshot { id, file })
     }
 
     pub(super) fn file_name(&self) -> &str {
@@ -211,24 +214,23 @@ impl<F: FileSystem> IncomingSnapshot<F> {
 
     /// Returns the number of bytes that were received.
     pub(crate) fn received(&self) -> u64 {
-        self.received
+        self.file.checksums.length()
     }
 
     pub(crate) fn append(&mut self, data: &[u8]) -> io::Result<()> {
-        self.received += data.len() as u64;
-        self.checksum.update(data);
         self.file.append(data)
     }
 
     /// Completes the snapshot. Returns a `DecodeError` if it is not valid.
     pub(crate) fn finish(mut self) -> io::Result<Result<Snapshot, DecodeError>> {
         self.file.is_kept = false;
-        if self.checksum.finalize() != self.id.checksum {
+        let checksum = self.file.checksums.whole();
+        if checksum != self.id.checksum {
             // Dropping the file removes it.
             return Ok(Err(DecodeError::Checksum));
         }
         let (files, name) = (self.file.files.clone(), self.file.name.clone());
-        let decoded = snapshot::decode(self.id, self.file.finish(self.id)?);
+        let decoded = snapshot::open(self.id, self.file.finish(self.id)?, checksum);
         if !matches!(decoded, Ok(Ok(_))) {
             let _ = files.remove(&name);
         }

@@ -19,6 +19,7 @@ use crate::raft::snapshot_transfer::{SnapshotPart, StoredPart};
 use crate::raft::types::{Index, NodeId, Term};
 use crate::snapshot_data::SnapshotData;
 
+use super::checked_file::Checksums;
 use super::error::{IoContext, StorageError};
 use super::file_error::{damaged, head_error, start_without, unknown_version};
 use super::file_names;
@@ -114,21 +115,16 @@ impl<F: FileSystem> SnapshotWriter<F> {
         };
         let write = || -> io::Result<()> {
             let mut file = self.create_file(temporary.clone(), origin, length)?;
-            let mut reader = snapshot.data.reader();
-            loop {
-                let part = reader.next_part()?;
-                if part.is_empty() {
-                    return file.finish(snapshot.id).map(drop);
-                }
-                file.append(&part)?;
-            }
+            snapshot.data.for_each_part(|part| file.append(part))?;
+            file.finish(snapshot.id).map(drop)
         };
         let save = || -> io::Result<()> {
-            // The caller repeats the call if a later step failed.
-            if is_complete(&name)? {
-                return Ok(());
-            }
+            // A temporary file also replaces an equal snapshot, whose file may be damaged.
             if !is_complete(&temporary)? {
+                // The caller repeats the call if a later step failed.
+                if is_complete(&name)? {
+                    return Ok(());
+                }
                 write()?;
             }
             files.rename(&temporary, &name)
@@ -253,17 +249,24 @@ pub(super) fn load<F: ReadFiles>(
     }
     let start = SNAPSHOT_HEAD_BYTES as u64;
     let length = files.len(&file).doing(doing)?.saturating_sub(start);
-    let data = SnapshotData::in_file(Arc::new(file), start, length);
+    let file = Arc::new(file);
+    let checksums =
+        Checksums::of(&SnapshotData::in_file(file.clone(), start, length)).doing(doing)?;
+    let (checksum, data) = (checksums.whole(), checksums.protect(file, start));
     // The content has its own version in the first byte, because snapshots are also sent to other
     // nodes.
     let version = data.slice(0, length.min(1)).load().doing(doing)?;
     let snapshot =
-        encoding::snapshot::open(id, data).doing(doing)?.map_err(|error| match error {
-            DecodeError::Version => {
-                unknown_version(files, name, version.first().copied().unwrap_or_default().into())
-            }
-            _ => damaged(files, name, start, "the contents of the snapshot are invalid"),
-        })?;
+        encoding::snapshot::open(id, data, checksum).doing(doing)?.map_err(
+            |error| match error {
+                DecodeError::Version => unknown_version(
+                    files,
+                    name,
+                    version.first().copied().unwrap_or_default().into(),
+                ),
+                _ => damaged(files, name, start, "the contents of the snapshot are invalid"),
+            },
+        )?;
     Ok(StoredSnapshot { origin, snapshot })
 }
 

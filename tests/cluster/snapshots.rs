@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Read;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -18,7 +19,7 @@ use crate::common::{
     Cluster, ClusterBuilder, ask, ms, request_error, state, until, until_some, wait_reply,
     while_repeating,
 };
-use kontiki::{BoxError, Entry, Event, RequestError, Role, StateMachine, StateView};
+use kontiki::{BoxError, Entry, Event, Request, RequestError, Role, StateMachine, StateView};
 use serde_json::{Value, json};
 
 /// A call to a state machine.
@@ -574,4 +575,58 @@ fn large_snapshot_arrives_in_parts_despite_a_restart() {
     drop(pending);
     assert_eq!(state(cluster.node(added)), state(cluster.node(0)));
     assert_eq!(partial_files(&cluster), 0, "the file was not used");
+}
+
+/// Starts a single voter with `Pages`. Returns the cluster and the path of its snapshot, which is so
+/// large that short entries do not cause another one.
+fn cluster_with_snapshot() -> (Cluster, PathBuf) {
+    let cluster = ClusterBuilder::voters(1)
+        .durable()
+        .keys(json!({"snapshot_every": 1}))
+        .configure(|config| config.state_machine(|_| Pages::default()))
+        .start();
+    let path = until_some("a snapshot of more than 1 MiB", || {
+        ask(cluster.node(0), 1);
+        let files = fs::read_dir(cluster.folder(0)).expect("a folder").flatten();
+        files.map(|file| file.path()).find(|path| {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let is_large = path.metadata().is_ok_and(|file| file.len() > 1_050_000);
+            name.starts_with("snapshot-") && !name.ends_with(".new") && is_large
+        })
+    });
+    (cluster, path)
+}
+
+/// Changes one byte near the end of a file.
+fn damage(path: &Path) {
+    let mut bytes = fs::read(path).expect("a readable file");
+    let at = bytes.len() - 10;
+    bytes[at] ^= 1;
+    let mut file = fs::File::options().write(true).open(path).expect("a writable file");
+    file.write_all(&bytes).expect("written");
+}
+
+/// The leader's snapshot is damaged after it was written. A new member still catches up.
+#[test]
+fn leader_replaces_a_damaged_snapshot() {
+    let (mut cluster, path) = cluster_with_snapshot();
+    let expected = state(cluster.node(0));
+    damage(&path);
+    let added = cluster.add_voter(0);
+    assert_eq!(state(cluster.node(added)), expected);
+    until("the removal of the damaged file", || !path.exists());
+}
+
+/// `Pages` takes any read error for the end of the snapshot, and would continue with a part of its
+/// state.
+#[test]
+fn node_stops_if_its_state_machine_ignores_a_read_error() {
+    let (mut cluster, path) = cluster_with_snapshot();
+    cluster.drop_node(0);
+    let node = cluster.try_new(0).expect("the snapshot is still intact");
+    damage(&path);
+    node.start().expect("the node starts");
+    let error = request_error(&node, Request::query(&()));
+    let RequestError::Failed { reason, .. } = &error else { panic!("{error}") };
+    assert!(reason.contains("the snapshot file is damaged"), "{reason}");
 }

@@ -3,6 +3,7 @@
 use super::super::file_names;
 use super::super::sim_fs::FileOperation;
 use super::*;
+use crate::encoding::snapshot::SnapshotSink;
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::{SnapshotPart, StoredPart};
 
@@ -125,4 +126,24 @@ fn discarded_transfer_does_not_affect_the_installation_of_another_snapshot() {
     files.restart();
     let recovered = open(&files).expect("the log is valid").1;
     assert_eq!(recovered.saved.snapshot, Some(snapshot(AT.0, AT.1)));
+}
+
+/// The node creates its snapshot again if it cannot read it. Without new entries, both are equal.
+#[test]
+fn an_equal_snapshot_replaces_a_damaged_file() {
+    let (files, wal) = empty_log();
+    let (writer, (id, data)) = (wal.snapshot_writer(), large_snapshot());
+    let save = || {
+        let mut file = writer.create(AT).expect("there is no error");
+        file.append(&data).expect("there is no error");
+        let written = file.finish(id).expect("there is no error");
+        let opened = encoding::snapshot::open(id, written, id.checksum).expect("there is no error");
+        writer.save(&opened.expect("it is valid")).expect("there is no error");
+    };
+    save();
+    let name = file_names::snapshot(AT.0, AT.1);
+    let intact = files.content(&name);
+    files.damage(&name, |bytes| bytes[3_000] ^= 1);
+    save();
+    assert!(files.content(&name) == intact);
 }

@@ -45,6 +45,24 @@ fn a_follower_that_restarts_gets_the_snapshot_from_its_start() {
     assert_eq!(bounds(&world, 2), (9, 9));
 }
 
+/// The leader stops sending a snapshot that it cannot read. A new one replaces it, even if it covers
+/// the same entries.
+#[test]
+fn an_unreadable_snapshot_is_replaced() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    world.broken_links.clear();
+    world.run_until(1_000 * MS, "a chunk", |world| received(world, 2) > 0);
+    world.flights.clear();
+    let snapshot = world.protocol(0).snapshot().expect("the log is compacted").clone();
+    world.step(0, |protocol, _| protocol.on_unreadable_snapshot(snapshot.id));
+    world.run_for(1_000 * MS);
+    assert!(world.protocol(0).needs_complete_snapshot());
+    assert_eq!(bounds(&world, 2).0, 0, "the follower has received the unreadable snapshot");
+    world.save(0, snapshot);
+    world.run_until(1_000 * MS, "the new snapshot", World::is_settled);
+    assert!(!world.protocol(0).needs_complete_snapshot());
+}
+
 /// An incomplete snapshot is dropped when the follower receives its entries in another way.
 #[test]
 fn an_incomplete_snapshot_is_dropped_when_its_entries_arrive() {
