@@ -100,6 +100,7 @@ mod fs;
 mod inspect;
 mod node_file;
 mod obsolete;
+mod os_file;
 mod os_fs;
 mod record;
 mod recovery;

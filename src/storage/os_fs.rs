@@ -11,6 +11,7 @@ use crate::snapshot_data::ReadAt;
 use super::error::{IoContext, StorageError};
 use super::file_names::{LOCK_FILE, NODE_FILE};
 use super::fs::{FileSystem, ReadFiles};
+use super::os_file::{FileCloser, OsFile};
 
 /// The files in the directory of a node. Clones share the lock, which is released with the last
 /// one.
@@ -25,6 +26,7 @@ struct LockedDir {
     lock: File,
     /// Whether the file system can sync a directory.
     can_sync_dirs: bool,
+    closer: FileCloser,
 }
 
 /// Unlocks the file explicitly. Closing it would not be enough while a child process is being
@@ -61,6 +63,7 @@ impl OsFiles {
             dir: dir_handle,
             lock,
             can_sync_dirs,
+            closer: FileCloser::default(),
         })))
     }
 
@@ -230,17 +233,18 @@ fn write_all_at(mut file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
 }
 
 impl ReadFiles for OsFiles {
-    type File = File;
+    type File = OsFile;
 
     fn list(&self) -> io::Result<Vec<String>> {
         list(&self.0.path)
     }
 
-    fn open(&self, name: &str) -> io::Result<File> {
-        OpenOptions::new().read(true).write(true).open(self.path(name))
+    fn open(&self, name: &str) -> io::Result<OsFile> {
+        let file = OpenOptions::new().read(true).write(true).open(self.path(name))?;
+        Ok(OsFile::new(file, &self.0.closer))
     }
 
-    fn len(&self, file: &File) -> io::Result<u64> {
+    fn len(&self, file: &OsFile) -> io::Result<u64> {
         Ok(file.metadata()?.len())
     }
 
@@ -250,11 +254,11 @@ impl ReadFiles for OsFiles {
 }
 
 impl FileSystem for OsFiles {
-    fn create(&self, name: &str, len: u64) -> io::Result<File> {
+    fn create(&self, name: &str, len: u64) -> io::Result<OsFile> {
         let path = self.path(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         match allocate(&file, len) {
-            Ok(()) => Ok(file),
+            Ok(()) => Ok(OsFile::new(file, &self.0.closer)),
             Err(error) => {
                 // Free the space that was already allocated.
                 let _ = retry_interrupted(|| fs::remove_file(&path));
@@ -263,16 +267,16 @@ impl FileSystem for OsFiles {
         }
     }
 
-    fn write_at(&self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write_at(&self, file: &OsFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
         write_all_at(file, offset, bytes)
     }
 
-    fn set_len(&self, file: &File, len: u64) -> io::Result<()> {
+    fn set_len(&self, file: &OsFile, len: u64) -> io::Result<()> {
         file.set_len(len)
     }
 
     /// Also makes the length and the block allocation durable, but not the timestamps.
-    fn sync(&self, file: &File) -> io::Result<()> {
+    fn sync(&self, file: &OsFile) -> io::Result<()> {
         file.sync_data()
     }
 

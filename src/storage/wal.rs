@@ -470,9 +470,12 @@ impl<F: FileSystem> Wal<F> {
         let files = self.files.clone();
         files.sync_dir().doing(|| format!("sync the directory {}", files.describe("")))?;
         let remove = |name: &str| {
+            // If the file is open, its space is freed in another thread (`os_file`).
+            let _open = files.open(name);
             files.remove(name).retryable(|| format!("remove {}", files.describe(name)))
         };
-        // Remove the snapshots first. This frees enough space to replace the file `node`.
+        // Remove the snapshots first. On a full disk, this frees enough space to replace the file
+        // `node`, at the latest in the next attempt.
         for name in older {
             remove(name)?;
         }
