@@ -1,8 +1,8 @@
 //! Measures how long clients wait and how much memory the nodes need in a cluster with a large
-//! state: while all nodes save it, while a node restarts, and while a new member receives it. Each
-//! node is a process that stores its log on disk. It also runs a client, which sends a command
-//! every few milliseconds. For comparison, the benchmark also copies the state over TCP, and syncs
-//! a small file while large files are written.
+//! state: while all nodes save it, while a node restarts, while a new member receives it, and while
+//! all nodes replace their snapshots. Each node is a process that stores its log on disk. It also
+//! runs a client, which sends a command every few milliseconds. For comparison, the benchmark also
+//! copies the state over TCP, and syncs a small file while large files are written.
 //!
 //! Everything is measured twice: with a state machine that streams its snapshots (`state_view` and
 //! `restore_from`), and with the simple functions (`snapshot` and `restore`), which need the whole
@@ -40,6 +40,10 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// Time for which the clients are measured without other load.
 const BASELINE: Duration = Duration::from_secs(3);
+/// The config key `snapshot_every_bytes`.
+const LOG_BYTES: u64 = 16 << 20;
+/// Length of the commands that make the nodes replace their snapshots, in bytes.
+const LONG_COMMAND_BYTES: usize = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn main() -> Result<()> {
@@ -143,8 +147,7 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
         let port = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
         ports.insert(format!("node{number}"), json!({"ip": "127.0.0.1", "port": port}));
         if number >= 2 {
-            let keys =
-                json!({"data_dir": dir.join("data"), "snapshot_every": 2_000, "nodes": ports});
+            let keys = json!({"data_dir": dir.join("data"), "snapshot_every": 2_000, "snapshot_every_bytes": LOG_BYTES, "nodes": ports});
             fs::write(dir.join(format!("{}.json", ports.len())), keys.to_string())?;
         }
     }
@@ -183,6 +186,19 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
     rows.push(Row::new("a new member receives it", started, &during));
     let source = saved(0).ok_or("the leader has no snapshot")?;
     let copy_seconds = copy_over_tcp(&source, &dir.join("copy"))?;
+
+    reset(&mut nodes)?;
+    let started = Instant::now();
+    for node in &mut nodes {
+        node.ask(&json!({"command_bytes": LONG_COMMAND_BYTES}))?;
+    }
+    for _ in 0..2 {
+        let old: Vec<PathBuf> = (0..nodes.len()).filter_map(saved).collect();
+        while old.iter().any(|snapshot| snapshot.exists()) {
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+    rows.push(Row::new("all nodes replace it twice", started, &reports(&mut nodes)?));
     Ok(Measurement { rows, copy_seconds, rate_kept: rate(&during[..3], seconds) / idle_rate })
 }
 

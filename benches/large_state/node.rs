@@ -4,6 +4,7 @@ use std::error::Error;
 use std::fs;
 use std::io::{self, BufRead, Read, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,6 +18,13 @@ const PAGE_BYTES: usize = (1 << 16) - 32;
 const PAGES_PER_MB: u64 = 16;
 /// Pause of the client between two commands. Without optimization, a command takes much longer.
 const CLIENT_PAUSE: Duration = Duration::from_millis(if cfg!(debug_assertions) { 20 } else { 2 });
+/// Long commands replace only this many pages, which are spread over the state. A page that changes
+/// while a view is written exists twice, and these copies would hide the memory that the log needs.
+const HOT_PAGES: usize = 128;
+const SHORT_COMMAND_BYTES: usize = 8;
+
+/// Length of the commands that the client sends, in bytes.
+static COMMAND_BYTES: AtomicUsize = AtomicUsize::new(SHORT_COMMAND_BYTES);
 
 /// A state of many pages. A command replaces one of them or adds new ones.
 #[derive(Default)]
@@ -37,7 +45,9 @@ impl StateMachine for Pages {
             let first = self.0.len() as u64;
             self.0.extend((first..first + megabytes * PAGES_PER_MB).map(page));
         } else if !self.0.is_empty() {
-            let at = entry.index as usize % self.0.len();
+            let is_long = command.as_str().is_some_and(|text| text.len() > SHORT_COMMAND_BYTES);
+            let step = if is_long { self.0.len().div_ceil(HOT_PAGES) } else { 1 };
+            let at = entry.index as usize % self.0.len().div_ceil(step) * step;
             self.0[at] = page(entry.index);
         }
         Value::Null
@@ -173,7 +183,7 @@ fn execute_commands(
     Ok(())
 }
 
-/// Adds data to the state, or a member to the cluster.
+/// Adds data to the state or a member to the cluster, or sets the length of the commands.
 fn change(node: &RaftNode, command: &Value) -> Result<Value, Box<dyn Error>> {
     if let Some(megabytes) = command["fill"].as_u64() {
         for megabyte in (0..megabytes).step_by(10) {
@@ -184,6 +194,8 @@ fn change(node: &RaftNode, command: &Value) -> Result<Value, Box<dyn Error>> {
         (command["add"].as_str(), command["address"].as_str())
     {
         node.client_request(Request::add_learner(name, address))?.wait()?;
+    } else if let Some(bytes) = command["command_bytes"].as_u64() {
+        COMMAND_BYTES.store(bytes as usize, Ordering::Relaxed);
     }
     Ok(Value::Null)
 }
@@ -195,8 +207,9 @@ fn run_client(node: &RaftNode, measured: &Mutex<Option<Report>>) {
         if measured.lock().expect("no panic").is_none() {
             continue;
         }
+        let command = "x".repeat(COMMAND_BYTES.load(Ordering::Relaxed));
         let started = Instant::now();
-        let request = node.client_request(Request::command(&json!("replace")));
+        let request = node.client_request(Request::command(&command));
         let is_committed = request.is_ok_and(|pending| pending.wait().is_ok());
         let milliseconds = started.elapsed().as_secs_f64() * 1e3;
         if let Some(report) = &mut *measured.lock().expect("no panic") {

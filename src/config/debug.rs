@@ -20,6 +20,7 @@ impl fmt::Debug for Config {
             failure_timeout_us,
             request_timeout_us,
             snapshot_every,
+            snapshot_every_bytes,
             tick_us,
             snapshot_bytes_per_second,
             max_value_bytes,
@@ -42,6 +43,7 @@ impl fmt::Debug for Config {
             .field("failure_timeout_ms", &(failure_timeout_us / 1000))
             .field("request_timeout_ms", &(request_timeout_us / 1000))
             .field("snapshot_every", snapshot_every)
+            .field("snapshot_every_bytes", snapshot_every_bytes)
             .field("tick_ms", &tick_us.map(|interval_us| interval_us / 1000))
             .field("snapshot_bytes_per_second", snapshot_bytes_per_second)
             .field("max_value_bytes", max_value_bytes)

@@ -37,6 +37,9 @@ pub(crate) struct ValidatedConfig {
     pub(crate) request_timeout_us: u64,
     /// Maximum number of entries between snapshots of a small state, at least 1.
     pub(crate) snapshot_every: u64,
+    /// Maximum size of the entries between snapshots, in bytes. `None`: it depends on the size of
+    /// the state.
+    pub(crate) snapshot_every_bytes: Option<u64>,
     /// Interval between ticks, in microseconds. `None`: there are none.
     pub(crate) tick_us: Option<u64>,
     /// Maximum rate at which this node sends snapshots to all other nodes together, if there is a

@@ -52,6 +52,7 @@ fn defaults_and_units() {
             failure_timeout_us: 200_000,
             request_timeout_us: 10_000_000,
             snapshot_every: 10_000,
+            snapshot_every_bytes: None,
             tick_us: None,
             snapshot_bytes_per_second: None,
             max_value_bytes: 1 << 20,
@@ -74,6 +75,7 @@ fn keys_are_converted_to_settings() {
             "election_timeout_ms": [20, 30],
             "request_timeout_ms": 5,
             "snapshot_every": 3,
+            "snapshot_every_bytes": 300000,
             "tick_ms": 20,
             "max_feature_level": 4,
             "snapshot_bytes_per_second": 200000,
@@ -90,7 +92,7 @@ fn keys_are_converted_to_settings() {
     assert_eq!(settings.heartbeat_us, 10_000);
     assert_eq!(settings.election_timeout_us, (20_000, 30_000));
     assert_eq!(settings.request_timeout_us, 5_000);
-    assert_eq!(settings.snapshot_every, 3);
+    assert_eq!((settings.snapshot_every, settings.snapshot_every_bytes), (3, Some(300_000)));
     assert_eq!(settings.tick_us, Some(20_000));
     assert_eq!(settings.max_feature_level, Some(4));
     assert_eq!(settings.snapshot_bytes_per_second, Some(200_000));

@@ -16,7 +16,7 @@ use crate::transport::frame::LOOPBACK_DATAGRAM;
 use crate::transport::path::LEAST_BYTES;
 
 /// The keys of a config.
-const KEYS: [&str; 17] = [
+const KEYS: [&str; 18] = [
     "nodes",
     "cluster",
     "program_version",
@@ -30,6 +30,7 @@ const KEYS: [&str; 17] = [
     "request_timeout_ms",
     "tick_ms",
     "snapshot_every",
+    "snapshot_every_bytes",
     "snapshot_bytes_per_second",
     "max_value_bytes",
     "datagram_bytes",
@@ -42,6 +43,7 @@ const FAILURE_TIMEOUT_MS: RangeInclusive<u64> = 20..=600_000;
 const REQUEST_TIMEOUT_MS: RangeInclusive<u64> = 1..=3_600_000;
 const TICK_MS: RangeInclusive<u64> = 10..=3_600_000;
 const SNAPSHOT_EVERY: RangeInclusive<u64> = 1..=1_000_000_000;
+const SNAPSHOT_EVERY_BYTES: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
 const SNAPSHOT_BYTES_PER_SECOND: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
 const PROGRAM_VERSION: RangeInclusive<u64> = 0..=u32::MAX as u64;
 const FEATURE_LEVEL: RangeInclusive<u64> = 1..=u32::MAX as u64;
@@ -78,6 +80,7 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         false => Ok(None),
     };
     let tick_ms = optional("tick_ms", TICK_MS)?;
+    let snapshot_every_bytes = optional("snapshot_every_bytes", SNAPSHOT_EVERY_BYTES)?;
     let snapshot_bytes_per_second =
         optional("snapshot_bytes_per_second", SNAPSHOT_BYTES_PER_SECOND)?;
     let program_version =
@@ -97,6 +100,7 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         failure_timeout_us: failure_timeout_ms * 1000,
         request_timeout_us: request_timeout_ms * 1000,
         snapshot_every,
+        snapshot_every_bytes,
         tick_us: tick_ms.map(|interval_ms| interval_ms * 1000),
         snapshot_bytes_per_second,
         max_value_bytes: value_bytes as usize,

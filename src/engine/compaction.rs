@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A node creates one snapshot at a time. Large states are saved less often, so that the bytes
-//! written for snapshots stay within a small multiple of the bytes written for the log.
+//! written for snapshots stay within a small multiple of the bytes written for the log. The log is in
+//! memory, so `snapshot_every_bytes` lets the user choose less memory and more writes instead.
 //!
 //! Saving a large state slows down the disk and the clients of the node. Each node therefore uses
 //! its own fraction of all limits, so that the nodes of a cluster rarely do this at the same time.
@@ -24,7 +25,7 @@ use crate::raft::types::{Index, NodeId, Time};
 
 use super::{Engine, EngineOutput, Persistence, SnapshotFailure, SnapshotRequest};
 
-/// Growth of the log, in bytes, after which a snapshot is taken even if there are few entries. If
+/// Default growth of the log, in bytes, after which a snapshot is taken even if there are few entries. If
 /// the last snapshot is longer, the log may grow by the length of that snapshot.
 const MAX_LOG_BYTES: u64 = 64 * 1024 * 1024;
 /// After a snapshot of at least this length, the next one is taken only when the log has grown by up
@@ -53,6 +54,8 @@ pub(crate) fn read_chunk(mut message: OutboundMessage) -> ChunkResult {
 #[derive(Debug)]
 pub(super) struct Snapshotter {
     interval_entries: u64,
+    /// Replaces the limit that results from `MAX_LOG_BYTES`.
+    interval_bytes: Option<u64>,
     /// The fraction of each limit after which this node takes a snapshot, in 16ths, 8 to 16.
     fraction: u64,
     /// The last entry that the newest snapshot covers. This includes a snapshot that is being
@@ -98,15 +101,18 @@ enum SnapshotStage {
 }
 
 impl Snapshotter {
-    /// Creates a snapshotter that takes a snapshot every `interval_entries` entries. `latest` is
-    /// the snapshot with which the node starts, if there is one.
+    /// Creates a snapshotter that takes a snapshot every `interval_entries` entries, or after
+    /// `interval_bytes` bytes of them. `latest` is the snapshot with which the node starts, if there
+    /// is one.
     pub(super) fn new(
         interval_entries: u64,
+        interval_bytes: Option<u64>,
         node_id: NodeId,
         latest: Option<&Snapshot>,
     ) -> Snapshotter {
         Snapshotter {
             interval_entries,
+            interval_bytes,
             fraction: 8 + node_id.0 % 9,
             covered: latest.map_or(Index(0), |latest| latest.id.index),
             snapshot_bytes: latest.map_or(0, |latest| latest.id.length),
@@ -140,7 +146,8 @@ impl Snapshotter {
         let has_enough_entries = exceeds(entries, self.interval_entries);
         let is_worthwhile =
             snapshot_bytes < LARGE_BYTES || exceeds(self.log_bytes, snapshot_bytes / 2);
-        let is_long = exceeds(self.log_bytes, MAX_LOG_BYTES.max(snapshot_bytes));
+        let interval_bytes = self.interval_bytes.unwrap_or(MAX_LOG_BYTES.max(snapshot_bytes));
+        let is_long = exceeds(self.log_bytes, interval_bytes);
         matches!(self.stage, SnapshotStage::Idle)
             && match self.retry_at {
                 Some(retry_at) => now >= retry_at,
@@ -448,7 +455,7 @@ mod tests {
     use super::*;
 
     fn snapshotter(interval_entries: u64, covered: u64, snapshot_bytes: u64) -> Snapshotter {
-        let new = Snapshotter::new(interval_entries, NodeId(8), None);
+        let new = Snapshotter::new(interval_entries, None, NodeId(8), None);
         Snapshotter { covered: Index(covered), snapshot_bytes, ..new }
     }
 
@@ -507,11 +514,21 @@ mod tests {
         assert!(large.is_due(Index(50_000), false, Time(0)));
     }
 
+    #[test]
+    fn a_configured_size_of_the_log_also_applies_to_large_states() {
+        let mut large = snapshotter(100, 1_000, 1 << 30);
+        large.interval_bytes = Some(16 << 20);
+        large.on_applying((16 << 20) - 1);
+        assert!(!large.is_due(Index(50_000), false, Time(0)));
+        large.on_applying(1);
+        assert!(large.is_due(Index(1_001), false, Time(0)));
+    }
+
     /// The entries are short, long, or so long that `snapshot_every` has no effect.
     #[test]
     fn nodes_take_snapshots_at_different_times() {
         let due_at = |node_id, interval_entries, entry_bytes| {
-            let mut large = Snapshotter::new(interval_entries, NodeId(node_id), None);
+            let mut large = Snapshotter::new(interval_entries, None, NodeId(node_id), None);
             large.snapshot_bytes = 32 << 20;
             (1..).find(|index| {
                 large.on_applying(entry_bytes);

@@ -129,6 +129,8 @@ pub(crate) struct EngineConfig {
     pub(crate) request_timeout_us: u64,
     /// Number of entries between two snapshots.
     pub(crate) snapshot_every: u64,
+    /// Size of the entries between two snapshots, in bytes. `None`: it depends on the state.
+    pub(crate) snapshot_every_bytes: Option<u64>,
     /// Time between two ticks, in microseconds. `None` if there are none.
     pub(crate) tick_us: Option<u64>,
     /// Size of the parts in which a received snapshot is stored, in bytes. Only nodes with a disk
@@ -151,6 +153,7 @@ impl EngineConfig {
             protocol: protocol::ProtocolConfig::with_defaults(own, others),
             request_timeout_us: 10_000_000,
             snapshot_every: 10_000,
+            snapshot_every_bytes: None,
             tick_us: None,
             snapshot_part_bytes: SNAPSHOT_PART_BYTES,
             persistence: Persistence::Memory,
@@ -251,6 +254,7 @@ impl<T> Engine<T> {
             requests: PendingRequests::new(raft.me(), config.request_timeout_us, retry_interval_us),
             snapshotter: Snapshotter::new(
                 config.snapshot_every,
+                config.snapshot_every_bytes,
                 raft.me().node_id,
                 raft.snapshot(),
             ),

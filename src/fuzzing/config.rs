@@ -132,6 +132,7 @@ fn check_rules(settings: &ValidatedConfig) {
         failure_timeout_us,
         request_timeout_us,
         snapshot_every,
+        snapshot_every_bytes: _,
         tick_us,
         max_value_bytes,
         datagram_bytes,

@@ -54,6 +54,7 @@ pub(crate) fn engine_config(
         },
         request_timeout_us: settings.request_timeout_us,
         snapshot_every: settings.snapshot_every,
+        snapshot_every_bytes: settings.snapshot_every_bytes,
         tick_us: settings.tick_us,
         snapshot_part_bytes: SNAPSHOT_PART_BYTES,
         persistence: match settings.data_dir {

@@ -577,6 +577,16 @@ fn large_snapshot_arrives_in_parts_despite_a_restart() {
     assert_eq!(partial_files(&cluster), 0, "the file was not used");
 }
 
+#[test]
+fn size_of_the_log_can_be_limited() {
+    let keys = json!({"snapshot_every": 1_000_000, "snapshot_every_bytes": 100_000});
+    let cluster = ClusterBuilder::voters(1).keys(keys).build();
+    let events = cluster.configs[0].events();
+    cluster.node(0).start().expect("the node starts");
+    ask(cluster.node(0), "x".repeat(100_000));
+    until("a snapshot", || events.try_iter().any(|event| matches!(event, Event::Snapshot { .. })));
+}
+
 /// Starts a single voter with `Pages`. Returns the cluster and the path of its snapshot, which is so
 /// large that short entries do not cause another one.
 fn cluster_with_snapshot() -> (Cluster, PathBuf) {
