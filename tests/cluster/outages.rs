@@ -191,8 +191,11 @@ const OUTAGES: &[Outage] = &[
             let durable = |config: Config| {
                 config.with(json!({ "data_dir": folder.path() })).expect("valid keys")
             };
+            // Otherwise, the leader could reach the node first, and make it a member again.
+            scene.cluster.relay().cut_off(&[2]);
             scene.restart_with(durable(scene.config_with(&[2])));
             until("a cluster of one node", || scene.cluster.status_of(2).health().is_ready());
+            scene.cluster.relay().heal();
             scene.restart_with(durable(config.clone()));
             wait(scene);
             scene.restart_with(config);
