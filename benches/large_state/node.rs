@@ -33,9 +33,7 @@ struct Pages(Vec<Arc<[u8]>>);
 /// Returns the page with this number. Its content depends only on the number, so all nodes have the
 /// same state.
 fn page(number: u64) -> Arc<[u8]> {
-    let words =
-        (0..PAGE_BYTES as u64 / 8).map(|at| (number ^ at).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    words.flat_map(u64::to_le_bytes).collect()
+    number.to_le_bytes().repeat(PAGE_BYTES / 8).into()
 }
 
 impl StateMachine for Pages {

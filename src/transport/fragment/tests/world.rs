@@ -128,7 +128,10 @@ impl FragmentLink {
 
 /// Returns test data that differs between positions and between messages.
 pub(super) fn message(number: u8, length: usize) -> Bytes {
-    (0..length).map(|at| (at.wrapping_mul(31) >> 3) as u8 ^ number).collect::<Vec<u8>>().into()
+    // These bytes repeat after 2,048 of them. Copying them is much faster in a debug build.
+    let period: Vec<u8> =
+        (0..length.min(2_048)).map(|at| ((at * 31) >> 3) as u8 ^ number).collect();
+    Bytes::from(period.repeat(length.div_ceil(2_048))).slice(..length)
 }
 
 /// Sends a message to a receiver that acknowledges each fragment. Returns the encoded fragments.
