@@ -299,7 +299,9 @@ fn membership(feed: &mut Feed<'_>, known: &Known) -> Membership {
         let name = format!("node{}", feed.below(5));
         let address = ([127, 0, 0, 1], u16::from(feed.byte())).into();
         let node_id = NodeId(1 + feed.u64() / 2);
-        membership.removed.push(RemovedMember { name, address, node_id });
+        if node_ids.insert(node_id) {
+            membership.removed.push(RemovedMember { name, address, node_id });
+        }
     }
     for index in 1..=feed.below(3) as u64 {
         let from = NodeInstance { node_id: NodeId(feed.u64()), boot_id: BootId(feed.u64()) };
