@@ -37,6 +37,10 @@ impl Protocol {
             self.peers.challenge_incompatible(&hello.name, now);
             return Err(error);
         }
+        // A node id has only one name. Otherwise it could get two votes.
+        if self.known_name(from.node_id).is_some_and(|name| name != hello.name) {
+            return Err(StepError::UnknownSender);
+        }
         let is_foreign = self.is_foreign(cluster);
         let is_superseded = self.is_superseded(&hello.name, from.node_id);
         let outcome = self

@@ -2,7 +2,7 @@
 //! An attacker who can predict this number can impersonate the sender. Former members are not
 //! challenged.
 
-use super::world::{MS, Plan, World};
+use super::world::{Flight, MS, Plan, World};
 use crate::membership::message::Hello;
 use crate::raft::StepError;
 use crate::raft::message::{Envelope, Message};
@@ -101,4 +101,26 @@ fn unknown_senders_cause_no_messages_to_former_members() {
     world.run_for(5_000 * MS);
     let sent = world.sent.take().expect("messages were recorded");
     assert_eq!(sent.iter().filter(|flight| flight.to == former).count(), 0);
+}
+
+/// A faulty node answers challenges with the node id of another node, or with that of the receiver.
+/// One node id would then have two votes.
+#[test]
+fn a_node_id_is_not_verified_under_a_second_name() {
+    for owner in [0, 2] {
+        let mut world = World::new(Plan::voters(3));
+        world.start_nodes([0, 2]);
+        world.run_for(500 * MS);
+        world.nodes[1].node_id = world.nodes[owner].node_id;
+        world.disconnect(1, &[2]);
+        world.start(1);
+        let is_hello = |flight: &Flight| matches!(flight.envelope.message, Message::Hello(_));
+        for _ in 0..10 {
+            world.now += 100 * MS;
+            (0..2).for_each(|node_index| world.tick(node_index));
+            world.deliver(is_hello);
+        }
+        let peer = world.protocol(0).peers().iter().find(|peer| peer.node.name == "b");
+        assert_eq!(peer.expect("it is in the config").verified, None, "owner {owner}");
+    }
 }
