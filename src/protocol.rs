@@ -590,8 +590,8 @@ impl Protocol {
     }
 
     /// Stops sending a snapshot that cannot be read (see [`Raft::on_unreadable_snapshot`]).
-    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) {
-        self.raft.on_unreadable_snapshot(id);
+    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
+        self.raft.on_unreadable_snapshot(id)
     }
 
     /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).

@@ -85,8 +85,8 @@ pub(super) struct Snapshotter {
     trimmed: Option<Index>,
     /// A received snapshot that could not be decoded.
     undecodable: Option<SnapshotMeta>,
-    /// A snapshot that could not be read from the disk.
-    unreadable: Option<SnapshotMeta>,
+    /// Number of snapshots that could not be read from the disk.
+    unreadable_count: u32,
 }
 
 #[derive(Debug)]
@@ -128,7 +128,7 @@ impl Snapshotter {
             // The disk may still contain the log before the latest snapshot.
             trimmed: None,
             undecodable: None,
-            unreadable: None,
+            unreadable_count: 0,
         }
     }
 
@@ -196,6 +196,15 @@ impl Snapshotter {
         let shift = self.failures.min(MAX_RETRY_SHIFT);
         self.failures += 1;
         RETRY_US << shift
+    }
+
+    /// Records that the latest snapshot cannot be read. Returns the time until it is replaced, in
+    /// microseconds. This time grows, because the disk may damage every snapshot.
+    fn on_unreadable(&mut self, now: Time) -> u64 {
+        let pause_us = RETRY_US << self.unreadable_count.min(MAX_RETRY_SHIFT);
+        self.unreadable_count += 1;
+        self.complete_at = self.complete_at.max(now.plus(pause_us));
+        pause_us
     }
 
     /// Records the requested snapshot, or why it could not be created.
@@ -419,13 +428,11 @@ impl<T> Engine<T> {
         match result {
             Ok(message) => self.transport.send(message, now),
             Err((id, error)) => {
-                self.raft.on_unreadable_snapshot(id);
-                // The pause limits the writes to a disk that damages every snapshot.
-                self.snapshotter.complete_at = self.snapshotter.complete_at.max(now.plus(RETRY_US));
-                if self.snapshotter.unreadable.replace(id) != Some(id) {
+                if self.raft.on_unreadable_snapshot(id) {
+                    let seconds = self.snapshotter.on_unreadable(now) / 1_000_000;
                     self.raft.warn(format!(
-                        "cannot read the snapshot at {} ({error}), so a new one is created for the \
-                         members that need it; check the disk",
+                        "cannot read the snapshot at {} ({error}), so a new one is created after \
+                         {seconds} s; check the disk",
                         id.index
                     ));
                 }

@@ -89,13 +89,14 @@ impl Raft {
     }
 
     /// Stops all transfers of a snapshot that cannot be read. The members wait for another one.
-    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) {
-        self.snapshots.on_unreadable(id);
+    /// Returns whether this node needs a new snapshot from now on.
+    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
         if let Some(leader) = self.role.as_leader_mut() {
             for progress in leader.progress.values_mut() {
                 progress.abort_snapshot_if(|sent| sent == id);
             }
         }
+        self.snapshots.on_unreadable(id)
     }
 
     /// Returns the lowest index, but at least `least`, such that the entries after it up to `index`
@@ -156,9 +157,12 @@ impl Raft {
         self.snapshots.machine_index = index;
     }
 
-    /// Returns whether a member needs a snapshot, but the latest one is incomplete or unreadable.
+    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
+    /// it.
     pub fn needs_complete_snapshot(&self) -> bool {
-        self.role.as_leader().is_some_and(|leader| leader.needs_complete_snapshot)
+        let is_requested =
+            self.role.as_leader().is_some_and(|leader| leader.needs_complete_snapshot);
+        is_requested || self.snapshots.is_unreadable()
     }
 
     pub(super) fn on_install_snapshot(

@@ -57,9 +57,16 @@ impl SnapshotState {
         is_repair || snapshot.improves_on(self.latest())
     }
 
-    /// Records that reading a part of this snapshot has failed.
-    pub fn on_unreadable(&mut self, id: SnapshotMeta) {
-        self.is_unreadable |= self.latest().is_some_and(|latest| latest.id == id);
+    /// Returns whether reading a part of the latest snapshot has failed.
+    pub fn is_unreadable(&self) -> bool {
+        self.is_unreadable
+    }
+
+    /// Records that reading a part of this snapshot has failed. Returns whether it is the latest one,
+    /// and was readable so far.
+    pub fn on_unreadable(&mut self, id: SnapshotMeta) -> bool {
+        let is_latest = self.latest().is_some_and(|latest| latest.id == id);
+        is_latest && !std::mem::replace(&mut self.is_unreadable, true)
     }
 
     pub fn set_latest(&mut self, snapshot: Snapshot) {

@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 
 use parking_lot::Mutex;
 
@@ -67,36 +68,48 @@ fn is_slow_to_close(_: &File) -> bool {
 
 /// Closes files in a thread that exists only while there are any. Clones share the thread.
 #[derive(Clone, Default)]
-pub(super) struct FileCloser {
-    /// The files that wait for the thread. `None` if there is no thread.
-    queue: Arc<Mutex<Option<Vec<File>>>>,
+pub(super) struct FileCloser(Arc<Mutex<CloserState>>);
+
+#[derive(Default)]
+struct CloserState {
+    files: Vec<File>,
+    /// Whether the thread will look at `files` again.
+    is_running: bool,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl FileCloser {
+    /// Closes the file soon, or now if the system cannot create a thread.
     fn close(&self, file: File) {
-        let mut queue = self.queue.lock();
-        let has_thread = queue.is_some();
-        queue.get_or_insert_default().push(file);
-        drop(queue);
-        if !has_thread {
+        let mut state = self.0.lock();
+        if !state.is_running {
             let (closer, name) = (self.clone(), "kontiki-close".to_string());
-            if std::thread::Builder::new().name(name).spawn(move || closer.run()).is_err() {
-                self.run();
-            }
+            let Ok(thread) = thread::Builder::new().name(name).spawn(move || closer.run()) else {
+                return;
+            };
+            (state.is_running, state.thread) = (true, Some(thread));
+        }
+        state.files.push(file);
+    }
+
+    /// Closes files until none is left.
+    fn run(&self) {
+        while let Some(file) = self.next_file() {
+            drop(file);
         }
     }
 
-    /// Closes files until the queue is empty.
-    fn run(&self) {
-        loop {
-            let mut queue = self.queue.lock();
-            let Some(file) = queue.as_mut().and_then(Vec::pop) else {
-                *queue = None;
-                return;
-            };
-            drop(queue);
-            drop(file);
-        }
+    fn next_file(&self) -> Option<File> {
+        let mut state = self.0.lock();
+        let file = state.files.pop();
+        state.is_running = file.is_some();
+        file
+    }
+
+    /// Blocks until the files that were passed so far are closed.
+    pub(super) fn wait(&self) {
+        let thread = self.0.lock().thread.take();
+        let _ = thread.map(JoinHandle::join);
     }
 }
 
@@ -108,7 +121,8 @@ mod tests {
     fn only_large_removed_files_are_closed_in_another_thread() {
         let path = std::env::temp_dir().join(format!("kontiki-{}-closer", std::process::id()));
         // The closer acts as if its thread were busy, so the files stay in the queue.
-        let closer = FileCloser { queue: Arc::new(Mutex::new(Some(Vec::new()))) };
+        let closer = FileCloser::default();
+        closer.0.lock().is_running = true;
         let queued_after_drop = |length: u64, is_removed: bool| {
             let file = OsFile::new(File::create(&path).unwrap(), &closer);
             file.set_len(length).unwrap();
@@ -116,12 +130,16 @@ mod tests {
                 std::fs::remove_file(&path).unwrap();
             }
             drop(file);
-            closer.queue.lock().as_ref().map(Vec::len)
+            closer.0.lock().files.len()
         };
-        assert_eq!(queued_after_drop(LARGE_BYTES, false), Some(0));
-        assert_eq!(queued_after_drop(LARGE_BYTES - 1, true), Some(0));
-        assert_eq!(queued_after_drop(LARGE_BYTES, true), Some(1));
-        closer.run();
-        assert!(closer.queue.lock().is_none(), "the next file needs a new thread");
+        assert_eq!(queued_after_drop(LARGE_BYTES, false), 0);
+        assert_eq!(queued_after_drop(LARGE_BYTES - 1, true), 0);
+        assert_eq!(queued_after_drop(LARGE_BYTES, true), 1);
+        // The next file starts a thread, which closes both.
+        closer.0.lock().is_running = false;
+        queued_after_drop(LARGE_BYTES, true);
+        closer.wait();
+        let state = closer.0.lock();
+        assert!(state.files.is_empty() && !state.is_running);
     }
 }

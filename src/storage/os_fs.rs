@@ -33,6 +33,7 @@ struct LockedDir {
 /// spawned, because the child has copies of all open files.
 impl Drop for LockedDir {
     fn drop(&mut self) {
+        self.closer.wait();
         let _ = self.lock.unlock();
     }
 }

@@ -294,7 +294,8 @@ pub(super) struct SnapshotChoice {
     pub(super) orphans: Vec<String>,
 }
 
-/// Chooses the newest snapshot that matches the recovered log.
+/// Chooses the newest snapshot that matches the recovered log. `snapshot_files` are sorted by index.
+/// Older ones are not read: one of them may be the damaged file that the newest one has replaced.
 pub(super) fn choose<F: ReadFiles>(
     files: &F,
     snapshot_files: Vec<(String, F::File)>,
@@ -303,7 +304,7 @@ pub(super) fn choose<F: ReadFiles>(
     installed: Option<SnapshotMeta>,
 ) -> Result<SnapshotChoice, StorageError> {
     let mut choice = SnapshotChoice::default();
-    for (name, file) in snapshot_files {
+    for (name, file) in snapshot_files.into_iter().rev() {
         let StoredSnapshot { origin, snapshot } = load(files, &name, file, node_id)?;
         let SnapshotMeta { index, term, .. } = snapshot.id;
         if index < log.base_index() {
@@ -322,9 +323,8 @@ pub(super) fn choose<F: ReadFiles>(
             let problem = "it is not the snapshot that was installed";
             return Err(damaged(files, &name, 0, problem));
         }
-        if choice.snapshot.as_ref().is_none_or(|other| other.id.index < index) {
-            choice.snapshot = Some(snapshot);
-        }
+        choice.snapshot = Some(snapshot);
+        break;
     }
     if choice.snapshot.is_none() && log.base_index() > Index(0) {
         let (index, term) = (log.base_index(), log.base_term());

@@ -147,3 +147,19 @@ fn an_equal_snapshot_replaces_a_damaged_file() {
     save();
     assert!(files.content(&name) == intact);
 }
+
+/// The node has replaced a damaged snapshot, and stops before it removes the file.
+#[test]
+fn a_damaged_snapshot_does_not_matter_if_there_is_a_newer_one() {
+    let (files, mut wal) = new_log();
+    let entries = vec![entry(1, b"first"), entry(1, b"second")];
+    wal.append(&[WriteBatch { from: Some(Index(1)), entries, ..WriteBatch::default() }]).unwrap();
+    wal.sync().unwrap();
+    for index in [1, 2] {
+        wal.snapshot_writer().save(&snapshot(Index(index), Term(1))).unwrap();
+    }
+    files.damage(&file_names::snapshot(Index(1), Term(1)), |bytes| bytes[100] ^= 1);
+    files.restart();
+    let recovered = open(&files).expect("the newest snapshot is intact").1;
+    assert_eq!(recovered.saved.snapshot, Some(snapshot(Index(2), Term(1))));
+}

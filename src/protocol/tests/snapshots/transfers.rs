@@ -54,9 +54,12 @@ fn an_unreadable_snapshot_is_replaced() {
     world.run_until(1_000 * MS, "a chunk", |world| received(world, 2) > 0);
     world.flights.clear();
     let snapshot = world.protocol(0).snapshot().expect("the log is compacted").clone();
-    world.step(0, |protocol, _| protocol.on_unreadable_snapshot(snapshot.id));
+    for is_first in [true, false] {
+        let result = world.step(0, |protocol, _| protocol.on_unreadable_snapshot(snapshot.id));
+        assert_eq!(result, Some(is_first));
+        assert!(world.protocol(0).needs_complete_snapshot(), "even if no member asks for it");
+    }
     world.run_for(1_000 * MS);
-    assert!(world.protocol(0).needs_complete_snapshot());
     assert_eq!(bounds(&world, 2).0, 0, "the follower has received the unreadable snapshot");
     world.save(0, snapshot);
     world.run_until(1_000 * MS, "the new snapshot", World::is_settled);
