@@ -5,7 +5,6 @@
 //! that becomes the log entry (`command_buf`). If the encoding fails, the request stores the
 //! reason, and `client_request` returns it as `RequestError::Invalid`.
 
-mod spin_wait;
 #[cfg(test)]
 mod tests;
 
@@ -33,9 +32,12 @@ use crate::membership::address::NodeAddress;
 use crate::operation::MAX_ID_BYTES;
 use crate::raft::message::ConfChange;
 use crate::recorder::RequestLabel;
+use crate::spin_wait::SpinWait;
 use crate::state_machine::StateMachine;
 
-use self::spin_wait::SpinWait;
+/// Maximum time for which a thread checks for its answer before it sleeps. Commits on a single
+/// machine usually take less. Commits that need a network or a disk usually take more.
+const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
 
 /// A request to the cluster: a command, a query, a lookup, a membership change or a leadership
 /// transfer.
@@ -725,7 +727,7 @@ impl Pending {
             callback_guard::warn_about_wait();
             return Err(RequestError::InCallback);
         }
-        let mut spin = SpinWait::start();
+        let mut spin = SpinWait::start(MAX_SPIN_TIME);
         while spin.spin(deadline) {
             if self.has_answer() {
                 return Ok(());

@@ -213,6 +213,7 @@ mod runtime;
 #[cfg_attr(docsrs, doc(cfg(feature = "sim")))]
 pub mod sim;
 mod snapshot_data;
+mod spin_wait;
 mod state_machine;
 mod status;
 mod storage;

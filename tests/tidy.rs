@@ -189,7 +189,7 @@ fn only_one_module_calls_the_logger() {
 
 /// All modules of the library. A module uses only modules in lines above its own.
 const LAYERS: [&[&str]; 16] = [
-    &["clock", "error", "ids", "program_log", "recorder", "rng", "snapshot_data"],
+    &["clock", "error", "ids", "program_log", "recorder", "rng", "snapshot_data", "spin_wait"],
     &["callback_guard", "keyring", "membership"],
     &["liveness"],
     &["raft"],

@@ -23,6 +23,7 @@ impl fmt::Debug for Config {
             snapshot_every_bytes,
             tick_us,
             snapshot_bytes_per_second,
+            busy_poll_us,
             max_value_bytes,
             datagram_bytes,
             bootstrap_by_majority,
@@ -48,6 +49,7 @@ impl fmt::Debug for Config {
             .field("snapshot_bytes_per_second", snapshot_bytes_per_second)
             .field("max_value_bytes", max_value_bytes)
             .field("datagram_bytes", datagram_bytes)
+            .field("busy_poll_us", busy_poll_us)
             .field("bootstrap", if *bootstrap_by_majority { &"majority" } else { &"all" })
             .field("state_machine", &self.inner.state_machine_factory.is_some())
             .field("on_commit", &self.inner.commit_hooks.len())

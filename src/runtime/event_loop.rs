@@ -29,6 +29,7 @@ use crate::raft::PersistedState;
 use crate::raft::types::{BootId, NodeId, NodeInstance, Time};
 use crate::recorder::{DatagramLabel, Recorder};
 use crate::rsm::ReplicatedState;
+use crate::spin_wait::SpinWait;
 use crate::storage::{Contradiction, OsFiles, Wal};
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::udp::{BoundSocket, DatagramSocket, SendError};
@@ -71,6 +72,8 @@ pub(super) struct EventLoop<'a> {
     resolver: Resolver,
     logger: EventLogger<'a>,
     started_at: Moment,
+    /// Maximum time for which the loop checks for input before it sleeps.
+    max_spin_time: Duration,
     /// The socket may contain more datagrams.
     socket_ready: bool,
     /// Receiving failed. The next iteration tries again, because `mio` reports only new datagrams.
@@ -146,6 +149,7 @@ impl<'a> EventLoop<'a> {
             disk,
             logger,
             started_at,
+            max_spin_time: Duration::from_micros(config.settings().busy_poll_us),
             socket_ready: true,
             retry_receive: false,
             publisher: StatusPublisher::new(mailbox, started_at),
@@ -164,16 +168,17 @@ impl<'a> EventLoop<'a> {
         loop {
             self.engine.set_trace_level(self.logger.trace_level());
             let deadline = self.engine.deadline();
-            if let Err(error) = self.sleep(poll, &mut events, deadline) {
+            if let Err(error) = self.wait(poll, &mut events, deadline) {
                 return StopReason::Failed(format!("cannot wait for datagrams: {error}"));
             }
+            self.socket_ready |= std::mem::take(&mut self.retry_receive);
             let now = self.now();
             self.take_datagrams(now);
             if let Err(reason) = gatherer.gather(|| self.take_inputs(now)) {
                 return reason;
             }
             let now = self.now();
-            // If the deadline passes after this check, the next sleep returns immediately.
+            // If the deadline passes after this check, the next wait returns immediately.
             if now >= deadline {
                 self.engine.tick(now);
             }
@@ -200,21 +205,52 @@ impl<'a> EventLoop<'a> {
         }
     }
 
+    /// Waits for a datagram, an input or the deadline. If they have recently arrived in quick
+    /// succession, checks for them repeatedly before the thread sleeps.
+    fn wait(&mut self, poll: &mut Poll, events: &mut Events, deadline: Time) -> io::Result<()> {
+        if self.has_work(deadline) {
+            return self.sleep(poll, events, deadline);
+        }
+        let mut spin = SpinWait::start(self.max_spin_time);
+        while spin.spin(None) {
+            self.poll_socket(poll, events, Some(Duration::ZERO))?;
+            if self.has_work(deadline) {
+                return Ok(());
+            }
+        }
+        self.sleep(poll, events, deadline)?;
+        spin.finish();
+        Ok(())
+    }
+
+    fn has_work(&self, deadline: Time) -> bool {
+        self.socket_ready || !self.mailbox.inputs().is_empty() || self.now() >= deadline
+    }
+
+    /// Sleeps until there is work. Checks for new datagrams even if there already is.
     fn sleep(&mut self, poll: &mut Poll, events: &mut Events, deadline: Time) -> io::Result<()> {
         let wait = Duration::from_micros(deadline.since(self.now()));
-        let can_sleep = self.mailbox.may_sleep() && !self.socket_ready && !wait.is_zero();
+        let can_sleep = !self.socket_ready && !wait.is_zero() && self.mailbox.may_sleep();
         let timeout = match deadline {
             _ if !can_sleep => Some(Duration::ZERO),
             Time(u64::MAX) => None,
             _ => Some(wait),
         };
-        let result = poll.poll(events, timeout);
+        let result = self.poll_socket(poll, events, timeout);
         self.mailbox.on_wake();
-        match result {
+        result
+    }
+
+    fn poll_socket(
+        &mut self,
+        poll: &mut Poll,
+        events: &mut Events,
+        timeout: Option<Duration>,
+    ) -> io::Result<()> {
+        match poll.poll(events, timeout) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             other => other?,
         }
-        self.socket_ready |= std::mem::take(&mut self.retry_receive);
         self.socket_ready |= events.iter().any(|event| event.token() == SOCKET);
         Ok(())
     }

@@ -1,11 +1,16 @@
 //! How clients wait for a reply.
 
 /// Includes the library's own implementation, so that both behave the same.
-#[path = "../../../src/client/spin_wait.rs"]
+#[path = "../../../src/spin_wait.rs"]
 #[allow(dead_code)] // used by the tests of the library
 mod spin_wait;
 
+use std::time::Duration;
+
 use self::spin_wait::SpinWait;
+
+/// The same limit as for the clients of the library.
+const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
 
 /// Waits like a client of the library: polls `try_get` for a short time and then calls `park`,
 /// which blocks.
@@ -13,7 +18,7 @@ pub fn poll_then_park<T>(mut try_get: impl FnMut() -> Option<T>, park: impl FnOn
     if let Some(answer) = try_get() {
         return answer;
     }
-    let mut spin_wait = SpinWait::start();
+    let mut spin_wait = SpinWait::start(MAX_SPIN_TIME);
     while spin_wait.spin(None) {
         if let Some(answer) = try_get() {
             return answer;
