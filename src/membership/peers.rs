@@ -250,7 +250,7 @@ pub struct Peer {
     /// bootstrap: according to the config file.
     becomes_voter: bool,
     /// Whether a client has asked to add it, and this is not done yet.
-    pending_join: bool,
+    pub pending_join: bool,
     /// Whether it is a peer only because it is a former member.
     is_removed: bool,
     /// Whether to challenge it soon: it may know the sender of a message from an unknown node, it
@@ -523,14 +523,12 @@ impl PeerTable {
         };
         let is_new = peer.verified != Some(from);
         if let Some(old) = peer.verified.filter(|old| old.node_id != from.node_id) {
-            self.verified.remove(&old.node_id);
             // A node with the log of another cluster was probably started by mistake. So the
             // previous node id may still return.
             if !is_foreign {
                 peer.supersede(old.node_id);
             }
         }
-        self.verified.insert(from.node_id, position);
         if is_new {
             self.last_event += 1;
             peer.verified_seq = self.last_event;
@@ -548,6 +546,7 @@ impl PeerTable {
         peer.challenges.clear();
         peer.address_attempts = 0;
         peer.challenge_attempts = 0;
+        self.index_verified();
         self.on_host_verified(position);
         Some(HelloOutcome::Verified { peer: position, is_new })
     }

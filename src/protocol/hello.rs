@@ -37,8 +37,11 @@ impl Protocol {
             self.peers.challenge_incompatible(&hello.name, now);
             return Err(error);
         }
-        // A node id has only one name. Otherwise it could get two votes.
-        if self.known_name(from.node_id).is_some_and(|name| name != hello.name) {
+        // A node id has only one name. Otherwise it could get two votes. A node that is to be added
+        // is verified nevertheless, so that the request is refused with this reason.
+        let has_other_name = self.known_name(from.node_id).is_some_and(|name| name != hello.name);
+        if has_other_name && !self.peers.by_name(&hello.name).is_some_and(|peer| peer.pending_join)
+        {
             return Err(StepError::UnknownSender);
         }
         let is_foreign = self.is_foreign(cluster);

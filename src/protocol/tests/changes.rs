@@ -24,14 +24,17 @@ fn a_node_of_another_cluster_is_refused() {
 /// is not added.
 #[test]
 fn one_log_is_one_member() {
-    let mut world = World::with_spares(1);
-    world.crash(1);
-    world.nodes[3].node_id = world.nodes[1].node_id;
-    world.start(3);
-    for voter in [true, false] {
-        world.request_add(0, 3, voter);
-        let outcome = world.outcome(0);
-        assert_eq!(outcome, ConfChangeOutcome::Refused(ConfChangeError::AlreadyMember));
+    for name_before_or_after_b in ["a1", "d"] {
+        let mut world = World::with_spares(1);
+        world.crash(1);
+        world.nodes[3].node_id = world.nodes[1].node_id;
+        world.nodes[3].name = name_before_or_after_b.to_string();
+        world.start(3);
+        for voter in [true, false] {
+            world.request_add(0, 3, voter);
+            let outcome = world.outcome(0);
+            assert_eq!(outcome, ConfChangeOutcome::Refused(ConfChangeError::AlreadyMember));
+        }
     }
 }
 
