@@ -45,6 +45,31 @@ fn a_follower_that_restarts_gets_the_snapshot_from_its_start() {
     assert_eq!(bounds(&world, 2), (9, 9));
 }
 
+/// After a restart, the leader still has the same snapshot. If it is elected again, it repeats only
+/// the first chunk, whose reply shows what the follower has.
+#[test]
+fn a_transfer_continues_after_a_restart_of_the_leader() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    world.broken_links.clear();
+    wait_for_more_chunks(&mut world);
+    world.isolate(&[1]);
+    let first = received(&world, 2);
+    let is_chunk = |flight: &Flight| matches!(flight.envelope.message, Message::InstallSnapshot(_));
+    let second = world.take_first_messages(1, is_chunk).remove(0);
+    world.arrive(second);
+    let before_restart = received(&world, 2);
+    assert!(before_restart > first, "the follower has only one chunk");
+    world.flights.clear();
+    world.restart(0);
+    world.sent = Some(Vec::new());
+    world.run_until(5_000 * MS, "the snapshot", |world| bounds(world, 2).0 == 9);
+    for flight in world.sent.take().expect("messages were recorded") {
+        if let Message::InstallSnapshot(chunk) = flight.envelope.message {
+            assert!(chunk.offset == 0 || chunk.offset >= before_restart, "{}", chunk.offset);
+        }
+    }
+}
+
 /// The leader stops sending a snapshot that it cannot read. A new one replaces it, even if it covers
 /// the same entries.
 #[test]
