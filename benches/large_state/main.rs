@@ -33,14 +33,15 @@ use std::time::{Duration, Instant};
 use lexopt::prelude::*;
 use serde_json::{Value, json};
 
-use node::Report;
+use node::{Report, snapshot_file};
 use temp_dir::TempDir;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// Time for which the clients are measured without other load.
 const BASELINE: Duration = Duration::from_secs(3);
-/// The config key `snapshot_every_bytes`.
+/// The config keys `snapshot_every` and `snapshot_every_bytes`.
+const SNAPSHOT_EVERY: u64 = 2_000;
 const LOG_BYTES: u64 = 16 << 20;
 /// Length of the commands that make the nodes replace their snapshots, in bytes.
 const LONG_COMMAND_BYTES: usize = 1_000;
@@ -147,18 +148,21 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
         let port = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
         ports.insert(format!("node{number}"), json!({"ip": "127.0.0.1", "port": port}));
         if number >= 2 {
-            let keys = json!({"data_dir": dir.join("data"), "snapshot_every": 2_000, "snapshot_every_bytes": LOG_BYTES, "nodes": ports});
+            let keys = json!({
+                "nodes": ports, "data_dir": dir.join("data"), "request_timeout_ms": 60_000,
+                "snapshot_every": SNAPSHOT_EVERY, "snapshot_every_bytes": LOG_BYTES,
+            });
             fs::write(dir.join(format!("{}.json", ports.len())), keys.to_string())?;
         }
     }
     for number in 0..3 {
         nodes.push(Node::start(dir, "3.json", number, streams)?);
     }
-    nodes[0].ask(&json!({"fill": megabytes}))?;
+    nodes[0].ask(&json!({"fill": megabytes, "after": SNAPSHOT_EVERY}))?;
     await_state(&mut nodes, megabytes)?;
     reset(&mut nodes)?;
     let started = Instant::now();
-    let saved = |number: usize| snapshot_file(&dir.join(format!("data/node{number}")));
+    let saved = |number: usize| snapshot_file(&dir.join(format!("data/node{number}")), megabytes);
     while (0..3).any(|number| saved(number).is_none()) {
         thread::sleep(POLL_INTERVAL);
     }
@@ -184,7 +188,7 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
     let seconds = started.elapsed().as_secs_f64();
     let during = reports(&mut nodes)?;
     rows.push(Row::new("a new member receives it", started, &during));
-    let source = saved(0).ok_or("the leader has no snapshot")?;
+    let source = saved(3).ok_or("the new member has not received a snapshot")?;
     let copy_seconds = copy_over_tcp(&source, &dir.join("copy"))?;
 
     reset(&mut nodes)?;
@@ -261,16 +265,6 @@ fn reports(nodes: &mut [Node]) -> Result<Vec<Report>> {
 /// Returns the number of commands per second of all these clients together.
 fn rate(reports: &[Report], seconds: f64) -> f64 {
     reports.iter().map(|report| report.commands as f64).sum::<f64>() / seconds
-}
-
-/// Returns the path of a complete snapshot in the directory of a node.
-fn snapshot_file(dir: &Path) -> Option<PathBuf> {
-    let files = fs::read_dir(dir).ok()?.flatten().map(|file| file.path());
-    let is_snapshot = |path: &PathBuf| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.starts_with("snapshot-") && !name.ends_with(".new")
-    };
-    files.filter(is_snapshot).max()
 }
 
 /// Writes three large files and syncs them regularly, like nodes that save their snapshots. Returns

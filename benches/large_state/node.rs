@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::fs;
 use std::io::{self, BufRead, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -183,11 +183,14 @@ fn execute_commands(
 
 /// Adds data to the state or a member to the cluster, or sets the length of the commands.
 fn change(node: &RaftNode, command: &Value) -> Result<Value, Box<dyn Error>> {
-    if let Some(megabytes) = command["fill"].as_u64() {
-        for megabyte in (0..megabytes).step_by(10) {
-            let add = json!({"add": 10.min(megabytes - megabyte)});
-            node.client_request(Request::command(&add))?.wait()?;
+    if let (Some(megabytes), Some(entries)) = (command["fill"].as_u64(), command["after"].as_u64())
+    {
+        // These entries make the node compact its log. Otherwise, a new member would receive the
+        // log instead of a snapshot.
+        for _ in 0..entries {
+            node.client_request(Request::command(&"x"))?.wait()?;
         }
+        node.client_request(Request::command(&json!({"add": megabytes})))?.wait()?;
     } else if let (Some(name), Some(address)) =
         (command["add"].as_str(), command["address"].as_str())
     {
@@ -225,4 +228,16 @@ fn peak_mb() -> Result<u64, Box<dyn Error>> {
     let status = fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("no VmHWM")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? / 1024)
+}
+
+/// Returns the path of a complete snapshot of a state of this size in the directory of a node.
+pub fn snapshot_file(dir: &Path, megabytes: u64) -> Option<PathBuf> {
+    let state_bytes = megabytes * PAGES_PER_MB * PAGE_BYTES as u64;
+    let files = fs::read_dir(dir).ok()?.flatten().map(|file| file.path());
+    let is_snapshot = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let is_large = path.metadata().is_ok_and(|file| file.len() >= state_bytes);
+        name.starts_with("snapshot-") && !name.ends_with(".new") && is_large
+    };
+    files.filter(is_snapshot).max()
 }

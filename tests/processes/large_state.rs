@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::common::program::single_test;
 use crate::common::temp_dir::TempDir;
-use crate::common::{address, skipped, until};
+use crate::common::{address, skipped, until, until_some};
 
 /// Runs a node with a large state. The benchmark `large_state` uses it, too.
 #[path = "../../benches/large_state/node.rs"]
@@ -19,6 +19,7 @@ mod node;
 
 const STATE_MB: u64 = if cfg!(debug_assertions) { 64 } else { 1_000 };
 const LIMIT_MB: u64 = STATE_MB * 13 / 10;
+const SNAPSHOT_EVERY: u64 = 40;
 /// Environment variable with the name of a node. If it is set, this process runs the node.
 const NODE: &str = "KONTIKI_LARGE_STATE_NODE";
 
@@ -116,29 +117,26 @@ fn a_large_state_fits_into_a_small_cgroup() {
     let mut nodes = json!({"a": keys(addresses[0])});
     for name in ["a", "b"] {
         nodes[name] = keys(addresses[usize::from(name == "b")]);
-        // A hundred commands create the state. The first snapshot comes after half of this number of
-        // entries at the earliest, and the next one only when the log has grown a lot.
+        // After the first snapshot of the whole state, the log must grow a lot until the next one.
         let config = json!({
-            "nodes": nodes, "data_dir": "data", "snapshot_every": 300,
+            "nodes": nodes, "data_dir": "data", "snapshot_every": SNAPSHOT_EVERY,
             "request_timeout_ms": 60_000,
         });
         fs::write(dir.path().join(format!("{name}.json")), config.to_string()).expect("a new file");
     }
 
     let mut a = NodeProcess::start(dir.path(), "a", &first);
-    a.ask(&json!({"fill": STATE_MB}));
+    a.ask(&json!({"fill": STATE_MB, "after": SNAPSHOT_EVERY}));
     a.ask(&json!("reset")); // lets the client send commands
-    until("a snapshot of almost the whole state", || {
-        let files = fs::read_dir(dir.path().join("data/a")).expect("the directory of the node");
-        files.flatten().any(|file| {
-            let name = file.file_name().to_string_lossy().into_owned();
-            let is_complete = name.starts_with("snapshot-") && !name.ends_with(".new");
-            is_complete && file.metadata().is_ok_and(|file| file.len() >> 20 >= STATE_MB * 9 / 10)
-        })
-    });
+    let snapshot_of = |name: &str| {
+        let path = node::snapshot_file(&dir.path().join("data").join(name), STATE_MB)?;
+        path.file_name().map(ToOwned::to_owned)
+    };
+    let snapshot = until_some("a snapshot of the whole state", || snapshot_of("a"));
     let mut b = NodeProcess::start(dir.path(), "b", &second);
     a.ask(&json!({"add": "b", "address": addresses[1].to_string()}));
     b.wait_for_state();
+    assert_eq!(snapshot_of("b"), Some(snapshot), "the new member has not received the snapshot");
     drop(a);
     let mut a = NodeProcess::start(dir.path(), "a", &first);
     a.wait_for_state();
