@@ -5,7 +5,7 @@
 //! --test load       one client with --k outstanding requests (1,64,1024,16384)
 //! --test threads    --k threads, each with one outstanding request (64)
 //! --test queries    like load, but with queries
-//! --test failover   time from stopping the leader to the next commit, repeated
+//! --test failover   time from the failure of the leader to the next commit, repeated
 //! --test idle       resources of an idle cluster
 //! --test mem        memory for --entries (500000) of --size bytes
 //! --test catchup    time to catch up after missing --entries (1000000)

@@ -1,24 +1,43 @@
-//! Stops the leader or a follower, and measures the recovery.
+//! Lets the leader fail or stops a follower, and measures the recovery.
 
 use std::error::Error;
 use std::time::{Duration, Instant};
 
+use kontiki::{Entry, Role};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use super::loads::Commands;
 use super::{Cluster, NAME, value};
 use crate::measure::{self, Options, closed_loop};
 
-/// Repeatedly stops the leader and measures the time until the next commit, with a client at each
-/// other node.
+/// The name of the node that fails when it applies the next command.
+static NEXT_TO_FAIL: Mutex<Option<String>> = Mutex::new(None);
+
+/// A node ends without any message if its callback panics. `stop` would transfer the leadership.
+fn fail_on_request(name: &str, _: &Entry) {
+    if NEXT_TO_FAIL.lock().take_if(|next| next == name).is_some() {
+        std::panic::resume_unwind(Box::new("the benchmark lets this node fail"));
+    }
+}
+
+/// Repeatedly lets the leader fail and measures the time until the next commit, with a client at
+/// each other node.
 pub fn failover(options: &Options) -> Result<(), Box<dyn Error>> {
-    let cluster = Cluster::start(options, options.durable.as_deref(), &json!({}))?;
+    let durable = options.durable.as_deref();
+    let cluster = Cluster::start_with(options, durable, &json!({}), |config| {
+        config.on_commit(fail_on_request)
+    })?;
     let began = Instant::now();
     let mut last_stopped = None;
     while began.elapsed() < options.seconds {
         let leader = cluster.leader(last_stopped)?;
+        *NEXT_TO_FAIL.lock() = Some(cluster.names[leader].clone());
+        drop(cluster.nodes[leader].client_request(json!("the last command"))?);
+        while cluster.nodes[leader].check_committed_entry().role != Role::Stopped {
+            std::thread::yield_now();
+        }
         let stopped_at = Instant::now();
-        cluster.nodes[leader].stop();
         let others =
             cluster.nodes.iter().enumerate().filter(|(node_index, _)| *node_index != leader);
         let mut pending_requests: Vec<_> = others
@@ -34,7 +53,7 @@ pub fn failover(options: &Options) -> Result<(), Box<dyn Error>> {
         measure::failover_line(NAME, stopped_at.elapsed());
         cluster.nodes[leader].start()?;
         cluster.wait_for(leader, index)?;
-        // Vary the time of the next stop relative to the timers.
+        // Vary the time of the next failure relative to the timers.
         std::thread::sleep(Duration::from_millis(50 + index % 70));
         last_stopped = Some(leader);
     }

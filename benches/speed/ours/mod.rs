@@ -33,6 +33,16 @@ impl Cluster {
         durable: Option<&Path>,
         keys: &Value,
     ) -> Result<Cluster, Box<dyn Error>> {
+        Cluster::start_with(options, durable, keys, |config| config)
+    }
+
+    /// Like `start`, with a function that changes the config.
+    pub fn start_with(
+        options: &Options,
+        durable: Option<&Path>,
+        keys: &Value,
+        configure: fn(Config) -> Config,
+    ) -> Result<Cluster, Box<dyn Error>> {
         let nodes = options.nodes;
         // Keep the sockets open until all ports are known, so that they differ.
         let held: Vec<UdpSocket> =
@@ -55,7 +65,7 @@ impl Cluster {
         for (key, value) in keys.as_object().into_iter().flatten() {
             file[key] = value.clone();
         }
-        let config = Config::try_from(file)?;
+        let config = configure(Config::try_from(file)?);
         let nodes: Vec<RaftNode> =
             names.iter().map(|name| RaftNode::new(&config, name)).collect::<Result<_, _>>()?;
         for node in &nodes {
