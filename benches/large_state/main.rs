@@ -96,9 +96,10 @@ fn compare(folder: &Path, megabytes: u64) -> Result<()> {
         );
     }
     println!(
-        "A plain copy of the snapshot over TCP to the disk takes {:.1} s.\nWhile the new member \
-         receives the state, the clients keep {:.2} (streamed) and {:.2} (simple) of their rate.",
-        streamed.copy_seconds, streamed.rate_kept, simple.rate_kept
+        "A plain copy of the snapshot over TCP to the disk takes {:.1} s, and the clients keep \
+         {:.2} of their rate.\nWhile the new member receives the state, the clients keep {:.2} \
+         (streamed) and {:.2} (simple).",
+        streamed.copy_seconds, streamed.rate_kept_by_copy, streamed.rate_kept, simple.rate_kept
     );
     println!(
         "Without a cluster, syncing a small file takes up to {:.0} ms while three files of the \
@@ -116,6 +117,8 @@ struct Measurement {
     /// The rate of the clients while a new member receives the state, as a fraction of their usual
     /// rate.
     rate_kept: f64,
+    /// The same fraction during the plain copy.
+    rate_kept_by_copy: f64,
 }
 
 /// The waiting times of all clients and the peak memory of all nodes during an event.
@@ -189,7 +192,9 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
     let during = reports(&mut nodes)?;
     rows.push(Row::new("a new member receives it", started, &during));
     let source = saved(3).ok_or("the new member has not received a snapshot")?;
+    reset(&mut nodes[..3])?;
     let copy_seconds = copy_over_tcp(&source, &dir.join("copy"))?;
+    let rate_kept_by_copy = rate(&reports(&mut nodes[..3])?, copy_seconds) / idle_rate;
 
     reset(&mut nodes)?;
     let started = Instant::now();
@@ -203,7 +208,12 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
         }
     }
     rows.push(Row::new("all nodes replace it twice", started, &reports(&mut nodes)?));
-    Ok(Measurement { rows, copy_seconds, rate_kept: rate(&during[..3], seconds) / idle_rate })
+    Ok(Measurement {
+        rows,
+        copy_seconds,
+        rate_kept_by_copy,
+        rate_kept: rate(&during[..3], seconds) / idle_rate,
+    })
 }
 
 /// The process of a node.

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! A node creates one snapshot at a time. Large states are saved less often, so that the bytes
-//! written for snapshots stay within a small multiple of the bytes written for the log. The log is in
-//! memory, so `snapshot_every_bytes` lets the user choose less memory and more writes instead.
+//! written for snapshots stay within a small multiple of the bytes written for the log. The log is
+//! in memory, so `snapshot_every_bytes` lets the user choose less memory and more writes instead.
 //!
 //! Saving a large state slows down the disk and the clients of the node. Each node therefore uses
 //! its own fraction of all limits, so that the nodes of a cluster rarely do this at the same time.
@@ -25,8 +25,8 @@ use crate::raft::types::{Index, NodeId, Time};
 
 use super::{Engine, EngineOutput, Persistence, SnapshotFailure, SnapshotRequest};
 
-/// Default growth of the log, in bytes, after which a snapshot is taken even if there are few entries. If
-/// the last snapshot is longer, the log may grow by the length of that snapshot.
+/// Default growth of the log, in bytes, after which a snapshot is taken even if there are few
+/// entries. If the last snapshot is longer, the log may grow by the length of that snapshot.
 const MAX_LOG_BYTES: u64 = 64 * 1024 * 1024;
 /// After a snapshot of at least this length, the next one is taken only when the log has grown by up
 /// to half of the snapshot's length.

@@ -132,7 +132,8 @@ impl Raft {
     }
 
     /// Starts to send a snapshot to a member that needs compacted entries, or continues an
-    /// interrupted transfer. If the latest snapshot is incomplete or unreadable, waits for a new one.
+    /// interrupted transfer. If the latest snapshot is incomplete or unreadable, waits for a new
+    /// one.
     pub(super) fn begin_snapshot(&mut self, member: NodeId) {
         let Some(leader) = self.role.as_leader_mut() else { return };
         let Some(progress) = leader.progress.get_mut(&member) else { return };

@@ -62,8 +62,8 @@ impl SnapshotState {
         self.is_unreadable
     }
 
-    /// Records that reading a part of this snapshot has failed. Returns whether it is the latest one,
-    /// and was readable so far.
+    /// Records that reading a part of this snapshot has failed. Returns whether it is the latest
+    /// one, and was readable so far.
     pub fn on_unreadable(&mut self, id: SnapshotMeta) -> bool {
         let is_latest = self.latest().is_some_and(|latest| latest.id == id);
         is_latest && !std::mem::replace(&mut self.is_unreadable, true)

@@ -106,7 +106,7 @@ impl FileCloser {
         file
     }
 
-    /// Blocks until the files that were passed so far are closed.
+    /// Blocks until all queued files are closed.
     pub(super) fn wait(&self) {
         let thread = self.0.lock().thread.take();
         let _ = thread.map(JoinHandle::join);
