@@ -346,6 +346,10 @@ impl<T> PendingReply<T> {
     /// In addition to the errors of [`RaftNode::client_request`] and [`Pending::wait`],
     /// [`RequestError::NoReply`] means that the command was committed, but the reply is not
     /// available.
+    ///
+    /// # Panics
+    ///
+    /// Panics if this value was polled as a future, and has already returned its answer.
     pub fn wait(mut self) -> Result<T, RequestError> {
         let reply = self.pending?.wait()?;
         self.finish.take().expect(ANSWERED)(reply)

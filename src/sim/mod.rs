@@ -390,6 +390,11 @@ impl Simulation {
     /// [`Replicated`](crate::Replicated) type. See [`sim`](crate::sim) for an example.
     ///
     /// If a command cannot be converted to JSON, the run ends with a [`Violation`].
+    ///
+    /// # Panics
+    ///
+    /// A node panics during the run if `make` fails, or returns a state machine that has already
+    /// applied entries. The run then ends with a [`Violation`].
     pub fn state_machine<M: IntoStateMachine, C: Serialize>(
         mut self,
         make: impl Fn(&str) -> M + 'static,
