@@ -15,16 +15,23 @@
 //! a while, and then grows faster and faster. Its growth depends on the time since the loss, not on
 //! the round trip time, so that long paths get a fair share.
 //!
-//! Two limits are not part of the RFC:
+//! CUBIC takes each loss for congestion, so a random loss of 1 % would slow down a fast or long path
+//! to a fraction of its speed. Two lower limits prevent this. They depend on the capacity of the
+//! path: the rate at which datagrams arrive, multiplied by the shortest round trip time, as in BBR
+//! (Cardwell et al., 2016).
 //!
-//! - A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
-//!   that of the network. On long paths, the window is therefore sent in several bursts, one for
-//!   each millisecond. This also spares the buffers of routers.
+//! - While at most 2 % of the datagrams are lost, the window may always fill the path and a short
+//!   queue. If the queue becomes longer, only CUBIC enlarges the window. Compound TCP combines a
+//!   window for losses with one for delays in a similar way (Tan et al., 2006).
 //! - As long as datagrams arrive, a loss does not reduce the window below 128 KiB, or below three
-//!   times the capacity of the path if that is less. CUBIC takes random losses for congestion, so a
-//!   loss rate of 1 % would slow down a long path to a fraction of its speed. The capacity is the
-//!   rate at which datagrams arrive, multiplied by the shortest round trip time, as in BBR
-//!   (Cardwell et al., 2016).
+//!   times the capacity if that is less.
+//!
+//! A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
+//! that of the network. On long paths, the window is therefore sent in several bursts, one for each
+//! millisecond. This also spares the buffers of routers.
+
+#[cfg(test)]
+mod tests;
 
 use crate::raft::types::Time;
 
@@ -42,6 +49,19 @@ const MIN_DATAGRAMS: usize = 2;
 const MIN_BYTES: f64 = 131_072.0;
 /// The minimum window after a loss is at most this many times the capacity of the path.
 const MAX_OVERLOAD: f64 = 3.0;
+/// A queue on the path is short if it delays datagrams by at most this share of the shortest round
+/// trip time, plus `SHORT_QUEUE_US`.
+const SHORT_QUEUE_SHARE: f64 = 0.125;
+/// Busy hosts delay datagrams by this time even if the network is idle, in microseconds.
+const SHORT_QUEUE_US: f64 = 2_000.0;
+/// Losses are frequent if two samples in a row have a higher loss rate than this, as in BBRv2. One
+/// sample is not enough: if several acknowledgements are lost, many datagrams seem to be lost.
+const MAX_RANDOM_LOSS_PERCENT: usize = 2;
+const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
+/// After frequent losses, each loss counts as congestion for this number of round trips, and at
+/// least for `MIN_CAUTIOUS_US` microseconds.
+const CAUTIOUS_ROUND_TRIPS: u64 = 200;
+const MIN_CAUTIOUS_US: u64 = 1_000_000;
 /// The maximum window in bytes.
 const MAX_BYTES: f64 = 2_097_152.0;
 /// Memory that the system needs for a received datagram in addition to its length, in bytes.
@@ -68,6 +88,7 @@ pub(super) struct CongestionWindow {
     round_trip_us: u64,
     shortest_round_trip: ShortestRoundTrip,
     arrivals: ArrivalRate,
+    losses: LossRate,
     bytes: f64,
     /// Up to this size, the window grows by each acknowledged byte.
     slow_start_below: f64,
@@ -111,6 +132,34 @@ impl ArrivalRate {
             }
             *self = ArrivalRate { started_at: now, bytes: 0.0, was_full, ..*self };
         }
+    }
+}
+
+/// Detects losses that are too frequent to be random.
+#[derive(Debug, Default)]
+struct LossRate {
+    /// Number of datagrams in the current sample, and how many of them were lost.
+    datagrams: usize,
+    lost: usize,
+    /// Whether the loss rate of the previous sample was too high.
+    was_high: bool,
+    /// Until this time, losses count as congestion even if the queue on the path is short.
+    cautious_until: Time,
+}
+
+impl LossRate {
+    fn add(&mut self, arrived: usize, lost: usize, round_trip_us: u64, now: Time) {
+        self.datagrams += arrived + lost;
+        self.lost += lost;
+        if self.datagrams < LOSS_SAMPLE_DATAGRAMS {
+            return;
+        }
+        let is_high = 100 * self.lost > MAX_RANDOM_LOSS_PERCENT * self.datagrams;
+        if is_high && self.was_high {
+            let cautious_us = (CAUTIOUS_ROUND_TRIPS * round_trip_us).max(MIN_CAUTIOUS_US);
+            self.cautious_until = now.plus(cautious_us);
+        }
+        (self.datagrams, self.lost, self.was_high) = (0, 0, is_high);
     }
 }
 
@@ -166,6 +215,7 @@ impl CongestionWindow {
             round_trip_us: 0,
             shortest_round_trip: ShortestRoundTrip::default(),
             arrivals: ArrivalRate::default(),
+            losses: LossRate::default(),
             bytes: (INITIAL_DATAGRAMS * datagram_bytes) as f64,
             slow_start_below: f64::MAX,
             epoch: None,
@@ -261,6 +311,7 @@ impl CongestionWindow {
         let acked = acked_bytes as f64;
         self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now);
         self.shortest_round_trip.on_measured(self.round_trip_us, was_full, now);
+        self.losses.add(acked_bytes / self.datagram_bytes, 0, self.round_trip_us, now);
         if !was_full {
             return;
         }
@@ -286,7 +337,23 @@ impl CongestionWindow {
         let increase = if epoch.reno < previous_max { RENO_INCREASE } else { 1.0 };
         epoch.reno += increase * datagram * acked / bytes;
         self.bytes = (bytes + (target - bytes) * acked / bytes).max(epoch.reno);
+        self.bytes = self.bytes.max(self.short_queue_bytes(now).min(bytes + acked));
         self.limit();
+    }
+
+    /// Returns the largest window that keeps the queue on the path short at the current rate.
+    /// Returns 0 after frequent losses, because the path may have no room for such a queue.
+    fn short_queue_bytes(&self, now: Time) -> f64 {
+        if now < self.losses.cautious_until {
+            return 0.0;
+        }
+        let shortest_us = self.shortest_round_trip.us as f64;
+        self.arrivals.bytes_per_us * (shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US)
+    }
+
+    /// Records that this number of datagrams was lost. `on_lost` reduces the window.
+    pub(super) fn count_losses(&mut self, lost: usize, now: Time) {
+        self.losses.add(0, lost, self.round_trip_us, now);
     }
 
     /// Reduces the window after a loss. Must be called at most once for each round trip.
@@ -307,8 +374,8 @@ impl CongestionWindow {
         let is_shrinking = self.bytes < self.previous_max;
         self.previous_max = if is_shrinking { self.bytes * (1.0 + BETA) / 2.0 } else { self.bytes };
         let capacity = self.arrivals.bytes_per_us * self.shortest_round_trip.us as f64;
-        let min_bytes = MIN_BYTES.min(MAX_OVERLOAD * capacity).min(self.bytes);
-        self.bytes = (self.bytes * BETA).max(min_bytes);
+        let min_bytes = MIN_BYTES.min(MAX_OVERLOAD * capacity).max(self.short_queue_bytes(now));
+        self.bytes = (self.bytes * BETA).max(min_bytes.min(self.bytes));
         self.slow_start_below = self.bytes;
         self.epoch = None;
         self.limit();
@@ -329,174 +396,5 @@ impl CongestionWindow {
         self.bytes = 0.0;
         self.epoch = None;
         self.limit();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const DATAGRAM: usize = 1_000;
-    const ROUND_TRIP_US: u64 = 50_000;
-
-    fn window() -> CongestionWindow {
-        let mut window = CongestionWindow::new(DATAGRAM);
-        window.set_round_trip(ROUND_TRIP_US);
-        window.set_buffer_bytes(8 << 20);
-        window
-    }
-
-    impl CongestionWindow {
-        /// Returns how many datagrams may be in flight.
-        fn datagrams(&self) -> usize {
-            self.bytes as usize / self.datagram_bytes
-        }
-    }
-
-    /// Acknowledges one full window for each round trip, and returns the windows in datagrams.
-    fn grow(window: &mut CongestionWindow, now: &mut Time, round_trips: usize) -> Vec<usize> {
-        let grow_once = |_| {
-            *now = now.plus(window.round_trip_us);
-            for _ in 0..window.datagrams() {
-                window.on_acked(window.datagram_bytes, true, *now);
-            }
-            window.datagrams()
-        };
-        (0..round_trips).map(grow_once).collect()
-    }
-
-    #[test]
-    fn the_window_doubles_until_the_first_loss() {
-        let mut window = window();
-        assert_eq!(grow(&mut window, &mut Time(0), 5), [20, 40, 80, 160, 320]);
-        window.on_lost(Time(0));
-        assert_eq!(window.datagrams(), 224);
-    }
-
-    /// The window returns to its previous size, stays there, and then grows beyond it.
-    #[test]
-    fn the_window_follows_the_cubic_function_after_a_loss() {
-        let mut window = window();
-        let mut now = Time(0);
-        grow(&mut window, &mut now, 7);
-        window.on_lost(Time(0));
-        assert_eq!(window.datagrams(), 896);
-        // The plateau of 1,280 datagrams is reached after (384 / 0.4)^(1/3) = 9.9 seconds.
-        let sizes = grow(&mut window, &mut now, 400);
-        assert!(sizes.is_sorted());
-        assert!((1_220..1_245).contains(&sizes[100]), "{}", sizes[100]);
-        assert!((1_278..=1_281).contains(&sizes[197]), "{}", sizes[197]);
-        assert!((1_600..1_750).contains(&sizes[399]), "{}", sizes[399]);
-    }
-
-    /// While nothing long is sent, the state of the path is unknown.
-    #[test]
-    fn the_window_does_not_grow_during_a_pause() {
-        let (mut window, mut now) = (window(), Time(0));
-        grow(&mut window, &mut now, 7);
-        window.on_lost(now);
-        let before = grow(&mut window, &mut now, 20)[19];
-        now = now.plus(60_000_000);
-        let after = grow(&mut window, &mut now, 1)[0];
-        assert!((before..before + 20).contains(&after), "{before} datagrams, then {after}");
-    }
-
-    /// On short paths, the cubic function alone would be slower than other senders.
-    #[test]
-    fn the_window_grows_at_least_like_reno() {
-        let (mut window, mut now) = (window(), Time(0));
-        window.set_round_trip(1_000);
-        grow(&mut window, &mut now, 5);
-        window.on_lost(Time(0));
-        assert_eq!(window.datagrams(), 224);
-        // The cubic function alone would reach 229 datagrams.
-        let sizes = grow(&mut window, &mut now, 100);
-        assert!((265..285).contains(&sizes[99]), "{}", sizes[99]);
-    }
-
-    #[test]
-    fn the_window_stays_within_its_limits() {
-        let (mut window, mut now) = (window(), Time(0));
-        assert_eq!(grow(&mut window, &mut now, 10).last(), Some(&2_097));
-        for _ in 0..20 {
-            window.on_lost(Time(0));
-        }
-        assert_eq!(window.datagrams(), 131);
-        window.on_unanswered();
-        assert_eq!(window.datagrams(), 2);
-        assert_eq!(grow(&mut window, &mut now, 5), [4, 8, 16, 32, 64]);
-    }
-
-    /// Ten datagrams arrive per round trip. Losses then reduce the window to three times as many.
-    #[test]
-    fn the_minimum_window_depends_on_the_capacity_of_the_path() {
-        let (mut window, mut now) = (window(), Time(0));
-        grow(&mut window, &mut now, 5);
-        for _ in 0..40 {
-            now = now.plus(ROUND_TRIP_US);
-            window.on_acked(10 * DATAGRAM, true, now);
-            window.on_lost(now);
-        }
-        assert_eq!(window.datagrams(), 30);
-    }
-
-    /// While there is little to send, few datagrams arrive. This does not show that the path has
-    /// become slower.
-    #[test]
-    fn the_minimum_window_does_not_depend_on_how_much_is_sent() {
-        let (mut window, mut now) = (window(), Time(0));
-        grow(&mut window, &mut now, 10);
-        for _ in 0..100 {
-            now = now.plus(ROUND_TRIP_US);
-            window.on_acked(DATAGRAM, false, now);
-        }
-        for _ in 0..20 {
-            window.on_lost(now);
-        }
-        assert_eq!(window.datagrams(), 131);
-    }
-
-    /// A path can become longer, for example because a tunnel uses another route.
-    #[test]
-    fn the_minimum_window_adapts_to_a_longer_path() {
-        let (mut window, mut now) = (window(), Time(0));
-        window.set_round_trip(1_000);
-        grow(&mut window, &mut now, 5);
-        window.set_round_trip(60_000);
-        let mut datagrams_after_losses = |pauses: bool| {
-            for _ in 0..400 {
-                grow(&mut window, &mut now, 1);
-                window.on_acked(DATAGRAM, !pauses, now);
-                window.on_lost(now);
-            }
-            window.datagrams()
-        };
-        // The longer round trip may only be a queue.
-        assert!(datagrams_after_losses(false) < 20);
-        assert_eq!(datagrams_after_losses(true), 131);
-    }
-
-    /// With the default settings of Linux, a burst of 90 datagrams overflows the receive buffer.
-    #[test]
-    fn a_burst_fits_into_the_buffer_of_the_receiver() {
-        let burst = |window: &mut CongestionWindow, now| {
-            let is_allowed = |in_flight: &usize| {
-                let may_send = window.may_send(*in_flight * 1_400, now);
-                may_send.then(|| window.on_sent(1_400)).is_some()
-            };
-            (0..).take_while(is_allowed).count()
-        };
-        let mut now = Time(0);
-        for round_trip_us in [100, 1_000, 10_000, 50_000] {
-            let mut window = CongestionWindow::new(1_400);
-            window.set_round_trip(round_trip_us);
-            grow(&mut window, &mut now, 10);
-            let datagrams = burst(&mut window, now);
-            assert!((40..90).contains(&datagrams), "{datagrams} for {round_trip_us} us");
-            // Without an acknowledgement, the rest of the window follows in later bursts.
-            let ready_at = window.ready_at(datagrams * 1_400);
-            let has_rest = datagrams < window.datagrams();
-            assert_eq!(ready_at, has_rest.then_some(now.plus(BURST_INTERVAL_US)));
-        }
     }
 }

@@ -124,6 +124,8 @@ pub struct FragmentReceiver {
     completed: VecDeque<Completed>,
     /// Messages to acknowledge.
     to_acknowledge: BTreeSet<u64>,
+    /// Messages that were acknowledged last. Their acknowledgements are repeated with the next ones.
+    to_repeat: Vec<u64>,
     ack_number: u64,
     evicted: u64,
     bitmap: Vec<u8>,
@@ -142,6 +144,7 @@ impl FragmentReceiver {
             messages: BTreeMap::new(),
             completed: VecDeque::new(),
             to_acknowledge: BTreeSet::new(),
+            to_repeat: Vec::new(),
             ack_number: 0,
             evicted: 0,
             bitmap: Vec::new(),
@@ -196,24 +199,43 @@ impl FragmentReceiver {
 
     /// Calls `emit` with an acknowledgement, encoded as a part of a frame, for each message that
     /// received a fragment since the last call.
+    ///
+    /// The previous acknowledgements are repeated before them. If they were lost, the new ones alone
+    /// would make the sender repeat all fragments of the earlier messages.
     pub fn poll_acks(&mut self, emit: &mut dyn FnMut(&[u8])) {
-        while let Some(id) = self.to_acknowledge.pop_first() {
-            self.ack_number += 1;
-            self.bitmap.clear();
-            let (newest_order, prefix) = if let Some(message) = self.messages.get(&id) {
-                message.put_following(&mut self.bitmap);
-                (message.newest_order, message.prefix_count)
-            } else {
-                // If the message was dropped, no fragment is left.
-                let completed = self.completed.iter().find(|message| message.id == id);
-                completed.map_or((0, 0), |message| (message.newest_order, message.fragment_count))
-            };
-            let (number, following) = (self.ack_number, self.bitmap.as_slice());
-            let ack = FragmentAck { id, number, newest_order, prefix, following };
-            self.part.clear();
-            put_ack(&ack, &mut self.part);
-            emit(&self.part);
+        if self.to_acknowledge.is_empty() {
+            return;
         }
+        let mut ids = std::mem::take(&mut self.to_repeat);
+        for id in ids.drain(..) {
+            if !self.to_acknowledge.contains(&id) {
+                emit(self.encode_ack(id));
+            }
+        }
+        while let Some(id) = self.to_acknowledge.pop_first() {
+            emit(self.encode_ack(id));
+            ids.push(id);
+        }
+        self.to_repeat = ids;
+    }
+
+    /// Encodes the next acknowledgement of a message.
+    fn encode_ack(&mut self, id: u64) -> &[u8] {
+        self.ack_number += 1;
+        self.bitmap.clear();
+        let (newest_order, prefix) = if let Some(message) = self.messages.get(&id) {
+            message.put_following(&mut self.bitmap);
+            (message.newest_order, message.prefix_count)
+        } else {
+            // If the message was dropped, no fragment is left.
+            let completed = self.completed.iter().find(|message| message.id == id);
+            completed.map_or((0, 0), |message| (message.newest_order, message.fragment_count))
+        };
+        let (number, following) = (self.ack_number, self.bitmap.as_slice());
+        let ack = FragmentAck { id, number, newest_order, prefix, following };
+        self.part.clear();
+        put_ack(&ack, &mut self.part);
+        &self.part
     }
 
     /// Drops the messages that have received no new fragment for too long.
@@ -235,6 +257,7 @@ impl FragmentReceiver {
         self.stored_bytes = 0;
         self.completed.clear();
         self.to_acknowledge.clear();
+        self.to_repeat.clear();
     }
 
     /// Returns the number of the next acknowledgement.

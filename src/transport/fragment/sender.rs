@@ -387,13 +387,14 @@ impl FragmentSender {
 
     /// Marks the fragments as lost that are late although later ones have arrived.
     fn find_lost(&mut self, now: Time) {
-        let mut newest_lost = 0;
+        let (mut lost, mut newest_lost) = (0, 0);
         while let Some((first, fragment)) = self.first_in_flight()
             && self.lost_at(&fragment).is_some_and(|lost_at| lost_at <= now)
         {
             self.on_lost(first, true);
-            newest_lost = first.order;
+            (lost, newest_lost) = (lost + 1, first.order);
         }
+        self.window.count_losses(lost, now);
         // Reduce the window at most once for each round trip.
         if newest_lost > self.reduced_up_to {
             self.reduced_up_to = self.next_order - 1;

@@ -55,6 +55,36 @@ fn a_large_message_arrives_quickly_when_few_fragments_are_lost() {
     }
 }
 
+/// Found by a benchmark: the window stayed at 128 KiB, which takes more than 300 ms.
+#[test]
+fn random_losses_do_not_keep_the_window_small() {
+    let mut link = FragmentLink::new(1_378, 40 * MIB, faults(1, 0, (1_000, 1_000)), 1);
+    link.outgoing.set_peer_buffer(8 * MIB);
+    (0..20).for_each(|number| assert!(link.outgoing.push(number, message(1, MIB))));
+    let took_us = link.run();
+    assert!(took_us < 120_000, "{took_us} us");
+}
+
+/// The acknowledgement of the first message is lost, and that of the second one arrives.
+#[test]
+fn a_lost_acknowledgement_does_not_cause_a_repetition() {
+    let mut outgoing = FragmentSender::new(1_378, MIB, TIMEOUT_US);
+    let mut incoming = FragmentReceiver::new(MIB, TIMEOUT_US);
+    for (tag, is_acknowledged) in [(1, false), (2, true)] {
+        let now = Time(tag * 1_000);
+        assert!(outgoing.push(tag, message(1, 5_000)));
+        outgoing.poll(now, &mut |part| {
+            incoming.on_fragment(now, &decode_fragment(part).unwrap()).unwrap();
+        });
+        incoming.poll_acks(&mut |part| {
+            if is_acknowledged {
+                outgoing.on_ack(now, &decode_ack(part).unwrap());
+            }
+        });
+    }
+    assert!(outgoing.is_empty());
+}
+
 /// Pitfall: wrong-reassembly.
 #[test]
 fn a_large_message_arrives_when_half_of_its_fragments_are_lost() {
@@ -279,7 +309,7 @@ fn a_message_that_the_receiver_dropped_is_sent_again() {
         // Fragments of many other messages arrive, so the receiver drops this message.
         world.now = world.now.plus(1);
         for id in 0..MAX_MESSAGES as u64 {
-            let flood = first_fragment(1_000 + round * 10 + id, 1_000, &[0; 300]);
+            let flood = first_fragment(1_000 + round * 100 + id, 1_000, &[0; 300]);
             world.incoming.on_fragment(world.now, &flood).unwrap();
         }
     }

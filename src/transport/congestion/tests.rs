@@ -1,0 +1,246 @@
+use super::*;
+
+const DATAGRAM: usize = 1_000;
+const ROUND_TRIP_US: u64 = 50_000;
+
+fn window() -> CongestionWindow {
+    let mut window = CongestionWindow::new(DATAGRAM);
+    window.set_round_trip(ROUND_TRIP_US);
+    window.set_buffer_bytes(8 << 20);
+    window
+}
+
+/// Returns a window that takes each loss for congestion, as after frequent losses.
+fn cautious_window() -> CongestionWindow {
+    let mut window = window();
+    window.losses.cautious_until = Time(u64::MAX);
+    window
+}
+
+impl CongestionWindow {
+    /// Returns how many datagrams may be in flight.
+    fn datagrams(&self) -> usize {
+        self.bytes as usize / self.datagram_bytes
+    }
+}
+
+/// Acknowledges one full window for each round trip, and returns the windows in datagrams.
+fn grow(window: &mut CongestionWindow, now: &mut Time, round_trips: usize) -> Vec<usize> {
+    let grow_once = |_| {
+        *now = now.plus(window.round_trip_us);
+        for _ in 0..window.datagrams() {
+            window.on_acked(window.datagram_bytes, true, *now);
+        }
+        window.datagrams()
+    };
+    (0..round_trips).map(grow_once).collect()
+}
+
+#[test]
+fn the_window_doubles_until_the_first_loss() {
+    let mut window = window();
+    assert_eq!(grow(&mut window, &mut Time(0), 5), [20, 40, 80, 160, 320]);
+    window.on_lost(Time(0));
+    assert_eq!(window.datagrams(), 224);
+}
+
+/// The window returns to its previous size, stays there, and then grows beyond it.
+#[test]
+fn the_window_follows_the_cubic_function_after_a_loss() {
+    let mut window = cautious_window();
+    let mut now = Time(0);
+    grow(&mut window, &mut now, 7);
+    window.on_lost(Time(0));
+    assert_eq!(window.datagrams(), 896);
+    // The plateau of 1,280 datagrams is reached after (384 / 0.4)^(1/3) = 9.9 seconds.
+    let sizes = grow(&mut window, &mut now, 400);
+    assert!(sizes.is_sorted());
+    assert!((1_220..1_245).contains(&sizes[100]), "{}", sizes[100]);
+    assert!((1_278..=1_281).contains(&sizes[197]), "{}", sizes[197]);
+    assert!((1_600..1_750).contains(&sizes[399]), "{}", sizes[399]);
+}
+
+/// While nothing long is sent, the state of the path is unknown.
+#[test]
+fn the_window_does_not_grow_during_a_pause() {
+    let (mut window, mut now) = (cautious_window(), Time(0));
+    grow(&mut window, &mut now, 7);
+    window.on_lost(now);
+    let before = grow(&mut window, &mut now, 20)[19];
+    now = now.plus(60_000_000);
+    let after = grow(&mut window, &mut now, 1)[0];
+    assert!((before..before + 20).contains(&after), "{before} datagrams, then {after}");
+}
+
+/// On short paths, the cubic function alone would be slower than other senders.
+#[test]
+fn the_window_grows_at_least_like_reno() {
+    let (mut window, mut now) = (cautious_window(), Time(0));
+    window.set_round_trip(1_000);
+    grow(&mut window, &mut now, 5);
+    window.on_lost(Time(0));
+    assert_eq!(window.datagrams(), 224);
+    // The cubic function alone would reach 229 datagrams.
+    let sizes = grow(&mut window, &mut now, 100);
+    assert!((265..285).contains(&sizes[99]), "{}", sizes[99]);
+}
+
+#[test]
+fn the_window_stays_within_its_limits() {
+    let (mut window, mut now) = (cautious_window(), Time(0));
+    assert_eq!(grow(&mut window, &mut now, 10).last(), Some(&2_097));
+    for _ in 0..20 {
+        window.on_lost(Time(0));
+    }
+    assert_eq!(window.datagrams(), 131);
+    window.on_unanswered();
+    assert_eq!(window.datagrams(), 2);
+    assert_eq!(grow(&mut window, &mut now, 5), [4, 8, 16, 32, 64]);
+}
+
+/// Ten datagrams arrive per round trip. Losses then reduce the window to three times as many.
+#[test]
+fn the_minimum_window_depends_on_the_capacity_of_the_path() {
+    let (mut window, mut now) = (cautious_window(), Time(0));
+    grow(&mut window, &mut now, 5);
+    for _ in 0..40 {
+        now = now.plus(ROUND_TRIP_US);
+        window.on_acked(10 * DATAGRAM, true, now);
+        window.on_lost(now);
+    }
+    assert_eq!(window.datagrams(), 30);
+}
+
+/// While there is little to send, few datagrams arrive. This does not show that the path has
+/// become slower.
+#[test]
+fn the_minimum_window_does_not_depend_on_how_much_is_sent() {
+    let (mut window, mut now) = (cautious_window(), Time(0));
+    grow(&mut window, &mut now, 10);
+    for _ in 0..100 {
+        now = now.plus(ROUND_TRIP_US);
+        window.on_acked(DATAGRAM, false, now);
+    }
+    for _ in 0..20 {
+        window.on_lost(now);
+    }
+    assert_eq!(window.datagrams(), 131);
+}
+
+/// A path can become longer, for example because a tunnel uses another route.
+#[test]
+fn the_minimum_window_adapts_to_a_longer_path() {
+    let (mut window, mut now) = (cautious_window(), Time(0));
+    window.set_round_trip(1_000);
+    grow(&mut window, &mut now, 5);
+    window.set_round_trip(60_000);
+    let mut datagrams_after_losses = |pauses: bool| {
+        for _ in 0..400 {
+            grow(&mut window, &mut now, 1);
+            window.on_acked(DATAGRAM, !pauses, now);
+            window.on_lost(now);
+        }
+        window.datagrams()
+    };
+    // The longer round trip may only be a queue.
+    assert!(datagrams_after_losses(false) < 20);
+    assert_eq!(datagrams_after_losses(true), 131);
+}
+
+/// With the default settings of Linux, a burst of 90 datagrams overflows the receive buffer.
+#[test]
+fn a_burst_fits_into_the_buffer_of_the_receiver() {
+    let burst = |window: &mut CongestionWindow, now| {
+        let is_allowed = |in_flight: &usize| {
+            let may_send = window.may_send(*in_flight * 1_400, now);
+            may_send.then(|| window.on_sent(1_400)).is_some()
+        };
+        (0..).take_while(is_allowed).count()
+    };
+    let mut now = Time(0);
+    for round_trip_us in [100, 1_000, 10_000, 50_000] {
+        let mut window = CongestionWindow::new(1_400);
+        window.set_round_trip(round_trip_us);
+        grow(&mut window, &mut now, 10);
+        let datagrams = burst(&mut window, now);
+        assert!((40..90).contains(&datagrams), "{datagrams} for {round_trip_us} us");
+        // Without an acknowledgement, the rest of the window follows in later bursts.
+        let ready_at = window.ready_at(datagrams * 1_400);
+        let has_rest = datagrams < window.datagrams();
+        assert_eq!(ready_at, has_rest.then_some(now.plus(BURST_INTERVAL_US)));
+    }
+}
+
+/// A path with a limited rate, and a router that queues the datagrams beyond its capacity.
+struct Bottleneck {
+    /// Number of datagrams that arrive in `ROUND_TRIP_US`.
+    capacity: usize,
+    queue: usize,
+    /// Share of the datagrams that are lost for other reasons than a full queue.
+    loss_percent: usize,
+}
+
+impl Bottleneck {
+    /// Sends one full window for each round trip. Returns the windows in datagrams.
+    fn run(&self, window: &mut CongestionWindow, now: &mut Time, round_trips: usize) -> Vec<usize> {
+        let mut send_window = |_| {
+            let sent = window.datagrams();
+            let accepted = sent.min(self.capacity + self.queue);
+            let lost = sent - accepted + (accepted * self.loss_percent).div_ceil(100);
+            let round_trip_us =
+                ROUND_TRIP_US as usize * accepted.max(self.capacity) / self.capacity;
+            *now = now.plus(round_trip_us as u64);
+            window.set_round_trip(round_trip_us as u64);
+            window.on_acked((sent - lost) * DATAGRAM, true, *now);
+            window.count_losses(lost, *now);
+            if lost > 0 {
+                window.on_lost(*now);
+            }
+            window.datagrams()
+        };
+        (0..round_trips).map(&mut send_window).collect()
+    }
+}
+
+/// Although each round trip has a loss, the window fills the path. It does not fill the queue.
+#[test]
+fn rare_losses_do_not_reduce_the_window_below_the_capacity() {
+    let path = Bottleneck { capacity: 1_000, queue: 1_000, loss_percent: 1 };
+    let sizes = path.run(&mut window(), &mut Time(0), 400);
+    assert!(sizes[300..].iter().all(|size| (1_000..1_200).contains(size)), "{sizes:?}");
+}
+
+/// Frequent losses count as congestion. When they become rare, the window grows again.
+#[test]
+fn frequent_losses_reduce_the_window() {
+    let (mut window, mut now) = (window(), Time(0));
+    let mut size_after = |loss_percent, round_trips| {
+        let path = Bottleneck { capacity: 1_000, queue: 1_000, loss_percent };
+        path.run(&mut window, &mut now, round_trips)[round_trips - 1]
+    };
+    assert!(size_after(1, 400) >= 1_000);
+    assert_eq!(size_after(3, 20), 131);
+    assert_eq!(size_after(1, 150), 131);
+    assert!(size_after(1, 300) >= 1_000);
+}
+
+/// The router has no room for even a short queue. The sender must not overload it all the time.
+#[test]
+fn a_path_without_a_queue_is_seldom_overloaded() {
+    let path = Bottleneck { capacity: 1_000, queue: 0, loss_percent: 0 };
+    let sizes = path.run(&mut window(), &mut Time(0), 2_000);
+    let sent: usize = sizes.iter().sum();
+    let lost: usize = sizes.iter().map(|size| size.saturating_sub(path.capacity)).sum();
+    assert!(lost < sent / 200, "{lost} of {sent} datagrams were lost");
+    assert!(sent > 2_000 * path.capacity * 3 / 4, "only {sent} datagrams were sent");
+}
+
+/// Lost acknowledgements can make many datagrams seem lost at once.
+#[test]
+fn one_burst_of_losses_does_not_count_as_frequent_losses() {
+    let (mut window, mut now) = (window(), Time(0));
+    let path = Bottleneck { capacity: 1_000, queue: 1_000, loss_percent: 1 };
+    path.run(&mut window, &mut now, 400);
+    window.count_losses(200, now);
+    assert!(path.run(&mut window, &mut now, 20)[19] >= 1_000);
+}
