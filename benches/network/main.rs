@@ -18,6 +18,7 @@
 //!                     implies --separate
 //!   --mbit N          limits the rate of all packets together, in megabits per second; implies
 //!                     --separate
+//!   --congestion NAME congestion control of all TCP connections, for example cubic or bbr
 //!   --together        measures all systems at the same time, to show how they share the network
 //! ```
 //!
@@ -125,6 +126,9 @@ fn options() -> Result<Options, lexopt::Error> {
                 options.conditions.delay = Duration::from_secs_f64(seconds);
             }
             Long("mbit") => options.conditions.megabits = Some(args.value()?.parse()?),
+            Long("congestion") => {
+                options.conditions.tcp_congestion = Some(args.value()?.string()?);
+            }
             Long("together") => options.together = true,
             Long("node") => {
                 options.node = Some((args.value()?.parse()?, args.value()?.parse()?));

@@ -39,6 +39,8 @@ pub struct Conditions {
     pub delay: Duration,
     /// The rate that all packets share, in megabits per second. Implies `separate`.
     pub megabits: Option<f64>,
+    /// The congestion control of TCP, for example `cubic`. `None` keeps the default of the system.
+    pub tcp_congestion: Option<String>,
 }
 
 /// The network. It is removed on drop, and also if this process is killed.
@@ -51,7 +53,7 @@ pub struct Network {
 impl Network {
     /// Creates the network. Returns the reason if this fails.
     pub fn new(conditions: &Conditions) -> Result<Network, String> {
-        let &Conditions { separate, loss_percent, delay, megabits } = conditions;
+        let &Conditions { separate, loss_percent, delay, megabits, .. } = conditions;
         let name = format!("kontiki-bench-{}", std::process::id());
         let names: Vec<String> =
             ["bridge", "node0", "node1", "node2"].map(|part| format!("{name}-{part}")).into();
@@ -80,6 +82,11 @@ impl Network {
                     "netns exec {node} iptables -A INPUT -i eth0 -m statistic --mode random \
                      --probability {probability} -j DROP"
                 ))?;
+            }
+        }
+        if let Some(algorithm) = &conditions.tcp_congestion {
+            for node in &names[1..] {
+                ip(&format!("-n {node} route change 10.7.0.0/24 dev eth0 congctl {algorithm}"))?;
             }
         }
         Ok(network)
