@@ -130,8 +130,8 @@ pub(crate) use self::os_fs::{OsFiles, sync_parent};
 pub(crate) use self::snapshots::{SnapshotStore, SnapshotWriter};
 pub(crate) use self::wal::Wal;
 
-/// Reads the state in the directory of a node. Changes nothing and takes no lock, so the node may
-/// be running.
+/// Reads the state in the directory of a node. Changes nothing and does not lock the directory,
+/// so the node may be running.
 pub(crate) fn read_state(dir: &Path) -> Result<PersistedState, StorageError> {
     let recovered = recovery::read_running(&os_fs::ReadOnlyDir(dir.to_path_buf()))?;
     recovered.map(|recovered| recovered.saved).ok_or_else(|| StorageError::Unusable {

@@ -1,5 +1,5 @@
 //! Files of the operating system, in a directory that is locked while a node uses it. `ReadOnlyDir`
-//! reads the files without a lock.
+//! reads the files without this lock.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -11,7 +11,7 @@ use crate::snapshot_data::ReadAt;
 use super::error::{IoContext, StorageError};
 use super::file_names::{LOCK_FILE, NODE_FILE};
 use super::fs::{FileSystem, ReadFiles};
-use super::os_file::{FileCloser, OsFile};
+use super::os_file::{FileCloser, OsFile, lock_for_reading};
 
 /// The files in the directory of a node. Clones share the lock, which is released with the last
 /// one.
@@ -64,7 +64,7 @@ impl OsFiles {
             dir: dir_handle,
             lock,
             can_sync_dirs,
-            closer: FileCloser::default(),
+            closer: FileCloser::new(dir),
         })))
     }
 
@@ -242,7 +242,7 @@ impl ReadFiles for OsFiles {
 
     fn open(&self, name: &str) -> io::Result<OsFile> {
         let file = OpenOptions::new().read(true).write(true).open(self.path(name))?;
-        Ok(OsFile::new(file, &self.0.closer))
+        OsFile::new(file, &self.0.closer)
     }
 
     fn len(&self, file: &OsFile) -> io::Result<u64> {
@@ -259,7 +259,7 @@ impl FileSystem for OsFiles {
         let path = self.path(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         match allocate(&file, len) {
-            Ok(()) => Ok(OsFile::new(file, &self.0.closer)),
+            Ok(()) => OsFile::new(file, &self.0.closer),
             Err(error) => {
                 // Free the space that was already allocated.
                 let _ = retry_interrupted(|| fs::remove_file(&path));
@@ -300,7 +300,7 @@ impl FileSystem for OsFiles {
     }
 }
 
-/// Read-only access to a directory, without a lock.
+/// Read-only access to a directory whose node may be running.
 pub(super) struct ReadOnlyDir(pub(super) PathBuf);
 
 impl ReadFiles for ReadOnlyDir {
@@ -311,7 +311,8 @@ impl ReadFiles for ReadOnlyDir {
     }
 
     fn open(&self, name: &str) -> io::Result<File> {
-        File::open(self.0.join(name))
+        let file = File::open(self.0.join(name))?;
+        lock_for_reading(&file).map(|()| file)
     }
 
     fn len(&self, file: &File) -> io::Result<u64> {
@@ -344,6 +345,20 @@ fn describe(dir: &Path, name: &str) -> String {
 #[cfg(all(test, unix))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn readers_lock_their_files() {
+        let dir = std::env::temp_dir().join(format!("kontiki-{}-readers", std::process::id()));
+        let files = OsFiles::new(&dir).unwrap();
+        let has_reader = |name: &str| File::open(dir.join(name)).unwrap().try_lock().is_err();
+        fs::write(dir.join("own"), "").unwrap();
+        fs::write(dir.join("exported"), "").unwrap();
+        let own = files.open("own").unwrap();
+        let exported = ReadOnlyDir(dir.clone()).open("exported").unwrap();
+        assert!(has_reader("own") && has_reader("exported"));
+        drop((own, exported, files));
+        fs::remove_dir_all(&dir).unwrap();
+    }
 
     /// Pitfall directory-sync-unsupported: a disk error during the sync of a directory is not
     /// mistaken for an unsupported operation.
