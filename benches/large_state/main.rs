@@ -10,8 +10,10 @@
 //!
 //! ```text
 //! cargo bench --bench large_state
-//!   --mb N       size of the state in megabytes (default: 200)
-//!   --dir PATH   folder for the logs (default: the folder for temporary files)
+//!   --mb N              size of the state in megabytes (default: 200)
+//!   --dir PATH          folder for the logs (default: the folder for temporary files)
+//!   --member-dir PATH   folder for the log of the new member and for the plain copy. On separate
+//!                       hosts, they have another disk than the others (default: the same folder)
 //! ```
 //!
 //! Requires Linux. The memory must be about five times as large as the state, and the free disk
@@ -45,16 +47,20 @@ const SNAPSHOT_EVERY: u64 = 2_000;
 const LOG_BYTES: u64 = 16 << 20;
 /// Length of the commands that make the nodes replace their snapshots, in bytes.
 const LONG_COMMAND_BYTES: usize = 1_000;
+/// The number of the node that joins the three others.
+const NEW_MEMBER: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn main() -> Result<()> {
     let (mut megabytes, mut folder) = (200, std::env::temp_dir());
+    let mut member_folder = None::<PathBuf>;
     let (mut child, mut streams) = (None::<(PathBuf, String)>, true);
     let mut parser = lexopt::Parser::from_env();
     while let Some(argument) = parser.next()? {
         match argument {
             Long("mb") => megabytes = parser.value()?.parse()?,
             Long("dir") => folder = parser.value()?.into(),
+            Long("member-dir") => member_folder = Some(parser.value()?.into()),
             Long("node") => child = Some((parser.value()?.into(), parser.value()?.string()?)),
             Long("simple") => streams = false,
             Long("bench") => {} // passed by Cargo
@@ -63,14 +69,14 @@ fn main() -> Result<()> {
     }
     match child {
         Some((config, name)) => node::run(&config, &name, streams),
-        None => compare(&folder, megabytes),
+        None => compare(&folder, member_folder.as_deref(), megabytes),
     }
 }
 
 /// Measures both kinds of state machines, and prints the results.
-fn compare(folder: &Path, megabytes: u64) -> Result<()> {
-    let streamed = measure(&TempDir::below(folder)?, megabytes, true)?;
-    let simple = measure(&TempDir::below(folder)?, megabytes, false)?;
+fn compare(folder: &Path, member_folder: Option<&Path>, megabytes: u64) -> Result<()> {
+    let streamed = measure(folder, member_folder, megabytes, true)?;
+    let simple = measure(folder, member_folder, megabytes, false)?;
     println!(
         "{:<28}{:^20}{:^20}{:^20}{:^20}\n{:<28}{}",
         format!("{megabytes} MB of state"),
@@ -143,7 +149,18 @@ impl Row {
     }
 }
 
-fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> {
+fn measure(
+    folder: &Path,
+    member_folder: Option<&Path>,
+    megabytes: u64,
+    streams: bool,
+) -> Result<Measurement> {
+    let (dir, member_dir) =
+        (TempDir::below(folder)?, member_folder.map(TempDir::below).transpose()?);
+    let data_dir = |number: usize| match &member_dir {
+        Some(member_dir) if number == NEW_MEMBER => member_dir.path().join("data"),
+        _ => dir.path().join("data"),
+    };
     let (dir, mut rows) = (dir.path(), Vec::new());
     let (mut ports, mut nodes) = (serde_json::Map::new(), Vec::new());
     for number in 0..4 {
@@ -152,7 +169,7 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
         ports.insert(format!("node{number}"), json!({"ip": "127.0.0.1", "port": port}));
         if number >= 2 {
             let keys = json!({
-                "nodes": ports, "data_dir": dir.join("data"), "request_timeout_ms": 60_000,
+                "nodes": ports, "data_dir": data_dir(number), "request_timeout_ms": 60_000,
                 "snapshot_every": SNAPSHOT_EVERY, "snapshot_every_bytes": LOG_BYTES,
             });
             fs::write(dir.join(format!("{}.json", ports.len())), keys.to_string())?;
@@ -165,7 +182,8 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
     await_state(&mut nodes, megabytes)?;
     reset(&mut nodes)?;
     let started = Instant::now();
-    let saved = |number: usize| snapshot_file(&dir.join(format!("data/node{number}")), megabytes);
+    let saved =
+        |number: usize| snapshot_file(&data_dir(number).join(format!("node{number}")), megabytes);
     while (0..3).any(|number| saved(number).is_none()) {
         thread::sleep(POLL_INTERVAL);
     }
@@ -182,7 +200,7 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
     thread::sleep(BASELINE);
     let idle_rate = rate(&reports(&mut nodes)?, BASELINE.as_secs_f64());
     reset(&mut nodes)?;
-    nodes.push(Node::start(dir, "4.json", 3, streams)?);
+    nodes.push(Node::start(dir, "4.json", NEW_MEMBER, streams)?);
     let started = Instant::now();
     nodes[0].ask(
         &json!({"add": "node3", "address": format!("127.0.0.1:{}", ports["node3"]["port"])}),
@@ -191,9 +209,9 @@ fn measure(dir: &TempDir, megabytes: u64, streams: bool) -> Result<Measurement> 
     let seconds = started.elapsed().as_secs_f64();
     let during = reports(&mut nodes)?;
     rows.push(Row::new("a new member receives it", started, &during));
-    let source = saved(3).ok_or("the new member has not received a snapshot")?;
+    let source = saved(NEW_MEMBER).ok_or("the new member has not received a snapshot")?;
     reset(&mut nodes[..3])?;
-    let copy_seconds = copy_over_tcp(&source, &dir.join("copy"))?;
+    let copy_seconds = copy_over_tcp(&source, &data_dir(NEW_MEMBER).join("copy"))?;
     let rate_kept_by_copy = rate(&reports(&mut nodes[..3])?, copy_seconds) / idle_rate;
 
     reset(&mut nodes)?;
