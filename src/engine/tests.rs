@@ -22,7 +22,8 @@ use crate::rng::seed_from;
 use crate::rsm::ReplicatedState;
 
 use self::cluster::Cluster;
-use crate::sim::engine_cluster::{MILLISECOND, Network, SECOND};
+use crate::sim::engine_cluster::Network;
+use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::transport::fragment::QueueRoom;
 
 #[test]
@@ -37,7 +38,7 @@ fn clusters_of_all_sizes_start_and_commit() {
             for ticket in 0..size as u64 {
                 assert!(cluster.answer(ticket).is_ok(), "{:?}", cluster.answer(ticket));
             }
-            cluster.run(SECOND);
+            cluster.run_for(SECOND);
             for node in 1..size {
                 assert_eq!(cluster.committed(node), cluster.committed(0));
             }
@@ -51,7 +52,7 @@ fn clusters_of_all_sizes_start_and_commit() {
 #[test]
 fn the_first_command_takes_two_round_trips() {
     let (mut cluster, leader) = Cluster::with_leader(3, false, 12);
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     // Isolate one node, because its datagrams would be additional events.
     cluster.isolate((leader + 1) % 3);
     cluster.run_to_quiet();
@@ -67,7 +68,7 @@ fn the_first_command_takes_two_round_trips() {
 fn a_commit_takes_one_round_trip_and_one_notice() {
     let (mut cluster, leader) = Cluster::with_leader(3, false, 11);
     cluster.command(leader, json!(0));
-    cluster.run(3 * SECOND);
+    cluster.run_for(3 * SECOND);
     cluster.run_to_quiet();
     let (sent, at) = (cluster.network.datagrams, cluster.now());
     cluster.command(leader, json!(1));
@@ -110,7 +111,7 @@ fn long_values_are_committed_despite_packet_loss() {
     let indexes = [0, 1].map(|ticket| cluster.answer(ticket).expect("committed").index);
     let newest = Index(indexes[0].max(indexes[1]));
     cluster.run_until(9 * SECOND, |cluster| {
-        cluster.engines.iter().all(|engine| engine.applied() >= newest)
+        cluster.nodes.iter().all(|engine| engine.applied() >= newest)
     });
     assert!((0..3).all(|node| cluster.committed(node).len() == 2));
 }
@@ -124,15 +125,15 @@ fn a_command_whose_entry_was_truncated_is_applied_once() {
     cluster.wait_for_answers(SECOND);
     cluster.isolate_leader();
     cluster.command(leader, json!("removed"));
-    cluster.run(50 * MILLISECOND);
+    cluster.run_for(50 * MILLISECOND);
     let other = cluster.wait_for_leader(Some(leader));
     cluster.command(other, json!("meanwhile"));
-    cluster.run(200 * MILLISECOND);
+    cluster.run_for(200 * MILLISECOND);
     assert!(!cluster.is_answered(1), "only the old leader has the entry");
     cluster.heal();
     cluster.wait_for_answers(5 * SECOND);
     assert!(cluster.answer(1).is_ok(), "{:?}", cluster.answer(1));
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     assert_eq!(cluster.committed(leader), [r#""before""#, r#""meanwhile""#, r#""removed""#]);
 }
 
@@ -142,7 +143,7 @@ fn a_command_whose_entry_was_truncated_is_applied_once() {
 fn a_snapshot_and_an_append_are_written_after_one_flush() {
     let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
     let behind = (leader + 1) % 3;
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     cluster.isolate(behind);
     let ticket = cluster.command(leader, json!(1));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(ticket));
@@ -164,7 +165,7 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
     let messages = [Message::AppendEntries(append), Message::InstallSnapshot(chunk)];
     let cluster_id = raft.hard_state().cluster.expect("the cluster was bootstrapped");
     let now = cluster.now();
-    let engine = &mut cluster.engines[behind];
+    let engine = &mut cluster.nodes[behind];
     engine.persistence = Persistence::Disk;
     for message in messages {
         let envelope = Envelope { cluster: cluster_id, from, to, message };
@@ -183,12 +184,12 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
 fn waiting_queries_are_sent_when_earlier_ones_are_answered() {
     let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
     cluster.command(leader, json!(1));
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     cluster.isolate((leader + 1) % 3);
     cluster.run_to_quiet();
     let queries: Vec<u64> = (0..70).map(|_| cluster.request(leader, Request::query(&()))).collect();
     // All datagrams are lost. The next heartbeat then confirms all requests in flight.
-    cluster.in_transit.clear();
+    cluster.events.clear();
     cluster.wait_for_answers(SECOND);
     let latencies = || queries.iter().map(|query| cluster.latency(*query));
     let first = latencies().min().expect("there are queries");
@@ -201,13 +202,13 @@ fn waiting_queries_are_sent_when_earlier_ones_are_answered() {
 #[test]
 fn the_state_of_a_follower_is_fresh_immediately_after_an_election() {
     let (mut cluster, old) = Cluster::with_leader(3, false, 5);
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     cluster.isolate(old);
     let new = cluster.wait_for_leader(Some(old));
     let elected_at = cluster.now();
-    cluster.run(2 * MILLISECOND);
+    cluster.run_for(2 * MILLISECOND);
     let now = cluster.now();
-    let fresh_at = cluster.engines[3 - old - new].state_freshness(now).fresh_at;
+    let fresh_at = cluster.nodes[3 - old - new].state_freshness(now).fresh_at;
     let age_us = fresh_at.map(|at| elected_at.since(at));
     assert!(age_us.is_some_and(|age| age < 2 * MILLISECOND), "{age_us:?} us");
 }
@@ -275,7 +276,7 @@ fn sequence_numbers_continue_after_removal_and_readmission() {
     // The node accepts this request and sends it, but the leader does not receive it.
     cluster.isolate(removed);
     let never = cluster.command(removed, json!("never"));
-    cluster.run(50 * MILLISECOND);
+    cluster.run_for(50 * MILLISECOND);
     let name = format!("node{removed}");
     let remove = cluster.request(other, Request::remove_member(&name));
     cluster.answer_within(2 * SECOND, remove).expect("the node is removed");
@@ -308,7 +309,7 @@ fn with_removed_node(seed: u64) -> (Cluster, usize, usize) {
 #[test]
 fn each_membership_change_is_logged_with_its_own_members() {
     let (cluster, removed, other) = with_removed_node(41);
-    let text = cluster.engines[other].in_words(&TraceEvent::Members(Index(1)));
+    let text = cluster.nodes[other].in_words(&TraceEvent::Members(Index(1)));
     assert!(text.contains(&format!("node{removed}")), "{text}");
 }
 
@@ -342,7 +343,7 @@ fn a_removed_node_forgets_the_deadlines_of_refused_requests() {
     cluster.request(removed, Request::query(&()));
     cluster.command(removed, json!("refused"));
     assert_eq!(cluster.open_requests(), 0);
-    assert_eq!(cluster.engines[removed].requests.deadline(), Time(u64::MAX));
+    assert_eq!(cluster.nodes[removed].requests.deadline(), Time(u64::MAX));
 }
 
 /// If the leader's answer arrives before the commit notice, the client must wait until `Status`
@@ -350,7 +351,7 @@ fn a_removed_node_forgets_the_deadlines_of_refused_requests() {
 #[test]
 fn a_change_is_answered_after_its_local_commit() {
     let (mut cluster, leader) = Cluster::with_leader(3, false, 29);
-    cluster.run(200 * MILLISECOND);
+    cluster.run_for(200 * MILLISECOND);
     let (other, removed) = ((leader + 1) % 3, (leader + 2) % 3);
     let now = cluster.now();
     let raft = cluster.raft_mut(other);
@@ -371,7 +372,7 @@ fn a_change_is_answered_after_its_local_commit() {
     assert_eq!(results_at(&mut requests, raft, now), [], "not committed at this node yet");
     let value = cluster.command(leader, json!("one more"));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(value));
-    cluster.run(50 * MILLISECOND);
+    cluster.run_for(50 * MILLISECOND);
     let now = cluster.now();
     let results = results_at(&mut requests, cluster.raft_mut(other), now);
     assert!(matches!(&results[..], [(7, Ok(reply))] if reply.index == index.0), "{results:?}");

@@ -6,7 +6,8 @@ use crate::client::Request;
 use crate::engine::EngineConfig;
 use crate::keyring::Keyring;
 use crate::raft::types::{Index, NodeInstance, Time};
-use crate::sim::engine_cluster::{EngineCluster, Network, SECOND};
+use crate::sim::engine_cluster::{EngineCluster, Network};
+use crate::sim::harness::SECOND;
 use crate::sim::network::Arrival;
 use crate::transport::crypto::DatagramSealer;
 
@@ -102,9 +103,9 @@ impl FuzzCluster {
 
     /// Runs for this number of microseconds. Panics if a node is in a busy loop.
     pub(super) fn run_bounded(&mut self, micros: u64) {
-        let end = self.now().plus(micros);
+        let end = self.now + micros;
         let max_events = MAX_EVENTS_PER_SECOND + micros * MAX_EVENTS_PER_SECOND / SECOND;
-        let count = (0..max_events).take_while(|_| self.step(end).is_some()).count();
+        let count = (0..max_events).take_while(|_| self.advance(end)).count();
         assert!(count < max_events as usize, "{count} events in {micros} us: a busy loop");
     }
 
@@ -112,7 +113,7 @@ impl FuzzCluster {
     /// in response.
     pub(super) fn inject(&mut self, to: usize, datagram: &[u8]) -> usize {
         let now = self.now();
-        self.engines[to].datagram(&mut datagram.to_vec(), now);
+        self.nodes[to].datagram(&mut datagram.to_vec(), now);
         self.flush(to)
     }
 

@@ -18,7 +18,7 @@ use crate::transport::{DatagramPart, DecodeError, decode_part};
 use super::Feed;
 use super::cluster::{FuzzCluster, NODES};
 use super::message_gen::{self, Known};
-use crate::sim::engine_cluster::{MILLISECOND, SECOND};
+use crate::sim::harness::{MILLISECOND, SECOND};
 
 /// Maximum number of steps per input. More steps would only make the test slower.
 const MAX_STEPS: usize = 200;
@@ -112,7 +112,7 @@ struct ProtectedState {
 fn earlier_recording(sealed: bool) -> &'static [(usize, Vec<u8>)] {
     type Recording = Vec<(usize, Vec<u8>)>;
     static RECORDINGS: [OnceLock<Recording>; 2] = [OnceLock::new(), OnceLock::new()];
-    let record = || FuzzCluster::bootstrapped(1, sealed).network.recording;
+    let record = || FuzzCluster::bootstrapped(1, sealed).env.network.recording;
     RECORDINGS[usize::from(sealed)].get_or_init(record)
 }
 
@@ -393,7 +393,7 @@ impl Attack {
             );
             assert_eq!(answer_bytes, 0, "a repeated datagram was answered");
         }
-        if let Err(violation) = self.cluster.engines[to].check_bounds() {
+        if let Err(violation) = self.cluster.nodes[to].check_bounds() {
             panic!("{violation}");
         }
         self.last = (to, datagram);
@@ -441,7 +441,7 @@ impl Attack {
         if cluster.network.forged {
             // After a forgery, the nodes must only keep running, without a panic or a busy loop.
             cluster.run_bounded(SECOND);
-            let mut counts = (0..NODES).map(|node| cluster.engines[node].counts().describe());
+            let mut counts = (0..NODES).map(|node| cluster.nodes[node].counts().describe());
             assert!(counts.all(|text| text.len() < 2_000));
             return;
         }
@@ -456,7 +456,7 @@ impl Attack {
         assert_eq!(cluster.open_requests(), 0, "a request was not answered");
         cluster.check_replies();
         for node in 0..NODES {
-            assert_eq!(cluster.engines[node].failure(), None);
+            assert_eq!(cluster.nodes[node].failure(), None);
         }
     }
 }

@@ -160,7 +160,7 @@ fn strangers_do_not_displace_the_replay_protection_of_members() {
     let mut cluster = cluster::FuzzCluster::bootstrapped(5, true);
     let to_first = cluster.network.recording.iter().filter(|(to, _)| *to == 0);
     let recorded: Vec<Vec<u8>> = to_first.map(|(_, datagram)| datagram.clone()).collect();
-    cluster.run_bounded(crate::sim::engine_cluster::SECOND);
+    cluster.run_bounded(crate::sim::harness::SECOND);
     for number in 0..200 {
         let from = NodeInstance { node_id: NodeId(1_000 + number), boot_id: BootId(1) };
         let header = Header {
@@ -178,7 +178,7 @@ fn strangers_do_not_displace_the_replay_protection_of_members() {
         cluster.inject(0, &datagram);
     }
     let replayed =
-        |cluster: &cluster::FuzzCluster| cluster.engines[0].counts().refused(DecodeError::Replayed);
+        |cluster: &cluster::FuzzCluster| cluster.nodes[0].counts().refused(DecodeError::Replayed);
     let before = replayed(&cluster);
     recorded.iter().for_each(|datagram| _ = cluster.inject(0, datagram));
     assert_eq!(replayed(&cluster) - before, recorded.len() as u64);

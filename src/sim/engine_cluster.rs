@@ -1,4 +1,4 @@
-//! Engines in one thread and in virtual time, without disks.
+//! Engines without disks. [`Harness`] runs them in virtual time.
 //!
 //! ```text
 //!   engine ─► flush ─► Network::send ─► arrival, by time ─► engine
@@ -10,26 +10,22 @@
 //! after each of its steps. A [`Simulation`](super::Simulation) also checks the sent messages, and
 //! simulates disks, clocks and the thread of the state machine.
 
-use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::checker::{ClusterHistory, DiskImage};
 use crate::client::{Request, RequestResult};
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput};
 use crate::membership::peers::PeerConfig;
 use crate::protocol::Protocol;
 use crate::raft::PersistedState;
 use crate::raft::trace::TraceRecord;
-use crate::raft::types::{BootId, NodeId, NodeInstance, Time};
-use crate::rng::{Rng, seed_from};
+use crate::raft::types::{NodeInstance, Time};
 use crate::rsm::ReplicatedState;
 use crate::transport::datagram_batch::datagrams;
 
+use super::harness::{Environment, Harness, SECOND};
 use super::network::Arrival;
-
-/// Durations in microseconds.
-pub(crate) const MILLISECOND: u64 = 1_000;
-pub(crate) const SECOND: u64 = 1_000_000;
+use super::rng::SimRng;
 
 /// The network between the engines.
 pub(crate) trait Network {
@@ -66,55 +62,60 @@ struct SentRequest {
     result: Option<(Time, RequestResult)>,
 }
 
-/// Engines that are connected by a simulated network. The ticket of a request is its position in
-/// `requests`.
-pub(crate) struct EngineCluster<N> {
-    pub(crate) engines: Vec<Engine<u64>>,
+/// Engines that are connected by a simulated network.
+pub(crate) type EngineCluster<N> = Harness<Engines<N>>;
+
+/// The environment of the engines. The ticket of a request is its position in `requests`.
+pub(crate) struct Engines<N> {
     pub(crate) network: N,
-    now: Time,
     requests: Vec<SentRequest>,
     open_requests: usize,
-    rng: Rng,
     output: EngineOutput<u64>,
-    /// Datagrams in transit, by time of arrival and in the order in which they were sent.
-    pub(crate) in_transit: BTreeMap<(Time, u64), (usize, Vec<u8>)>,
-    last_datagram: u64,
-    history: ClusterHistory,
-    /// The log of each node id. Lost logs are kept, because the checks still refer to them.
-    logs: BTreeMap<NodeId, DiskImage>,
+}
+
+impl<N: Network> Environment for Engines<N> {
+    type Node = Engine<u64>;
+    /// A datagram arrives at a node.
+    type Event = (usize, Vec<u8>);
+    type Error = Infallible;
+
+    fn protocol(engine: &Engine<u64>) -> Option<&Protocol> {
+        Some(engine.raft())
+    }
+
+    fn next_step_at(engine: &Engine<u64>, now: u64) -> Option<u64> {
+        Some(engine.deadline().0.max(now + 1))
+    }
+
+    fn run_step(cluster: &mut Harness<Self>, node: usize) -> Result<(), Infallible> {
+        cluster.nodes[node].tick(Time(cluster.now));
+        cluster.flush(node);
+        Ok(())
+    }
+
+    fn handle(cluster: &mut Harness<Self>, (to, mut bytes): Self::Event) -> Result<(), Infallible> {
+        cluster.nodes[to].caught_up(Time(cluster.now));
+        cluster.nodes[to].datagram(&mut bytes, Time(cluster.now));
+        cluster.flush(to);
+        Ok(())
+    }
 }
 
 impl<N: Network> EngineCluster<N> {
     /// Creates nodes that have not exchanged any datagrams.
     pub(crate) fn new(size: usize, seed: u64, network: N) -> EngineCluster<N> {
-        let mut cluster = EngineCluster {
-            engines: Vec::new(),
-            network,
-            now: Time(1),
-            requests: Vec::new(),
-            open_requests: 0,
-            rng: Rng::new(seed),
-            output: EngineOutput::default(),
-            in_transit: BTreeMap::new(),
-            last_datagram: 0,
-            history: ClusterHistory::for_long_runs(),
-            logs: BTreeMap::new(),
-        };
-        for node in 0..size {
-            let engine = cluster.engine(node, size, None);
-            cluster.engines.push(engine);
-        }
+        let output = EngineOutput::default();
+        let engines = Engines { network, requests: Vec::new(), open_requests: 0, output };
+        let mut cluster = Harness::with_environment(engines, SimRng::new(seed), 1);
+        cluster.nodes = (0..size).map(|node| cluster.engine(node, size, None)).collect();
         cluster
     }
 
     /// Creates a node of a cluster with `size` nodes. It starts with an empty log if `saved` is
     /// `None`.
     fn engine(&mut self, node: usize, size: usize, saved: Option<PersistedState>) -> Engine<u64> {
-        let saved = match saved {
-            Some(saved) => saved,
-            None => PersistedState::empty(NodeId(self.rng.next_nonzero())),
-        };
-        let boot_id = BootId(self.rng.next_nonzero());
+        let saved = saved.unwrap_or_else(|| PersistedState::empty(self.new_log()));
+        let (boot_id, seed) = self.new_boot();
         let peer_config = |node: usize| PeerConfig {
             name: format!("node{node}"),
             address: self.network.address(node).into(),
@@ -126,28 +127,26 @@ impl<N: Network> EngineCluster<N> {
         let others = (0..size).filter(|other| *other != node).map(peer_config).collect();
         let mut config = EngineConfig::in_memory(own, others);
         self.network.configure(&mut config);
-        let seed = seed_from(self.rng.next());
-        Engine::new(config, saved, boot_id, seed, Applier::here(rsm), self.now)
+        Engine::new(config, saved, boot_id, seed, Applier::here(rsm), self.now())
     }
 
     /// Restarts a node, with its log or with an empty one.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn restart(&mut self, node: usize, keeps_log: bool) {
-        let size = self.engines.len();
+        let size = self.nodes.len();
         let mut output = EngineOutput::default();
-        let saved =
-            self.engines.remove(node).stop(&crate::error::RequestError::Stopped, &mut output);
+        let saved = self.nodes.remove(node).stop(&crate::error::RequestError::Stopped, &mut output);
         self.take_results(&mut output);
         let engine = self.engine(node, size, keeps_log.then_some(saved));
-        self.engines.insert(node, engine);
+        self.nodes.insert(node, engine);
     }
 
     /// Passes a request to a node, which sends it with the next flush. Returns the ticket.
     pub(crate) fn add_request(&mut self, node: usize, request: Request) -> u64 {
         let ticket = self.requests.len() as u64;
-        self.requests.push(SentRequest { sent_at: self.now, result: None });
+        self.env.requests.push(SentRequest { sent_at: Time(self.now), result: None });
         self.open_requests += 1;
-        self.engines[node].request(ticket, request, self.now);
+        self.nodes[node].request(ticket, request, Time(self.now));
         ticket
     }
 
@@ -182,19 +181,17 @@ impl<N: Network> EngineCluster<N> {
     }
 
     pub(crate) fn now(&self) -> Time {
-        self.now
+        Time(self.now)
     }
 
     pub(crate) fn raft(&self, node: usize) -> &Protocol {
-        self.engines[node].raft()
+        self.nodes[node].raft()
     }
 
     /// Runs until the condition is true. Panics if this takes longer than `micros`.
     pub(crate) fn run_until(&mut self, micros: u64, condition: impl Fn(&Self) -> bool) {
-        let end = self.now.plus(micros);
-        while !condition(self) {
-            assert!(self.step(end).is_some(), "not reached within {micros} us");
-        }
+        let Ok(is_reached) = self.run_until_true(self.now + micros, condition);
+        assert!(is_reached, "not reached within {micros} us");
     }
 
     /// Runs until a request has ended, and returns its result. Panics if this takes longer than
@@ -211,99 +208,55 @@ impl<N: Network> EngineCluster<N> {
         self.result(ticket).cloned().expect("the request has ended")
     }
 
-    /// Runs for this time, in microseconds.
-    #[cfg(test)]
-    pub(crate) fn run(&mut self, micros: u64) {
-        let end = self.now.plus(micros);
-        while self.step(end).is_some() {}
-    }
-
     /// Runs until another node than `old` is the leader and has committed an entry of its term.
     /// Returns this node.
     pub(crate) fn wait_for_leader(&mut self, old: Option<usize>) -> usize {
         let leader = |cluster: &Self| {
-            let leads = |node: &usize| {
-                let raft = cluster.raft(*node);
-                let commit_term = raft.log().term_at(raft.commit_index());
-                Some(*node) != old && raft.leads() && commit_term == Some(raft.term())
-            };
-            (0..cluster.engines.len()).find(leads)
+            let mut leaders = cluster.running_leaders().filter(|(node, _)| Some(*node) != old);
+            leaders
+                .find(|(_, raft)| raft.log().term_at(raft.commit_index()) == Some(raft.term()))
+                .map(|(node, _)| node)
         };
         self.run_until(60 * SECOND, |cluster| leader(cluster).is_some());
         leader(self).expect("there is a leader")
     }
 
-    /// Processes the next event, and returns its node. Returns `None` if the event is after `end`.
-    pub(crate) fn step(&mut self, end: Time) -> Option<usize> {
-        let arrival = self.in_transit.first_key_value().map(|((at, _), _)| *at);
-        let deadline = |node: usize| self.engines[node].deadline().max(self.now.plus(1));
-        let deadlines = (0..self.engines.len()).map(|node| (deadline(node), node));
-        let (deadline, mut node) = deadlines.min()?;
-        let arrival = arrival.filter(|at| *at <= deadline);
-        let next = arrival.unwrap_or(deadline);
-        if next > end {
-            self.now = end;
-            return None;
-        }
-        self.now = self.now.max(next);
-        if arrival.is_some()
-            && let Some((_, (to, mut bytes))) = self.in_transit.pop_first()
-        {
-            node = to;
-            self.engines[node].caught_up(self.now);
-            self.engines[node].datagram(&mut bytes, self.now);
-        } else {
-            self.engines[node].tick(self.now);
-        }
-        self.flush(node);
-        Some(node)
-    }
-
     /// Sends the datagrams of a node, and collects the results of its requests. Returns the total
     /// length of the datagrams in bytes.
     pub(crate) fn flush(&mut self, node: usize) -> usize {
-        let mut output = std::mem::take(&mut self.output);
-        self.engines[node].flush(&mut output, self.now);
+        let (now, mut output) = (self.now(), std::mem::take(&mut self.output));
+        self.nodes[node].flush(&mut output, now);
         let mut sent_bytes = 0;
         for (address, bytes) in datagrams(&output.datagrams) {
             sent_bytes += bytes.len();
             if self.network.rejects(bytes.len()) {
-                self.engines[node].refused(address, bytes.len(), self.now);
+                self.nodes[node].refused(address, bytes.len(), now);
                 continue;
             }
-            let to = (0..self.engines.len()).find(|to| self.network.address(*to) == address);
-            for arrival in self.network.send(node, to, bytes, self.now) {
-                self.last_datagram += 1;
+            let to = (0..self.nodes.len()).find(|to| self.network.address(*to) == address);
+            for arrival in self.network.send(node, to, bytes, now) {
                 let to = to.expect("only datagrams to a node arrive");
-                self.in_transit.insert((Time(arrival.at), self.last_datagram), (to, arrival.bytes));
+                self.schedule(arrival.at, (to, arrival.bytes));
             }
         }
-        self.engines[node].recycle(&mut output.datagrams);
+        self.nodes[node].recycle(&mut output.datagrams);
         output.trace.drain(..).for_each(|record| self.network.on_trace(record));
         self.take_results(&mut output);
         self.output = output;
         if self.network.is_checked() {
-            self.check(node);
+            let result = self.check_state(node, false);
+            if let Err(violation) = result.and_then(|()| self.nodes[node].check_bounds()) {
+                panic!("node{node} at {now:?}: {violation}");
+            }
         }
         sent_bytes
     }
 
-    /// Checks the state of a node after its last step.
-    fn check(&mut self, node: usize) {
-        let raft = self.engines[node].raft();
-        self.logs.entry(raft.me().node_id).or_default().mirror(raft);
-        let nodes = self.engines.iter().map(Engine::raft);
-        let result = self.history.check(raft, &self.logs, nodes);
-        if let Err(violation) = result.and_then(|()| self.engines[node].check_bounds()) {
-            panic!("node{node} at {:?}: {violation}", self.now);
-        }
-    }
-
     fn take_results(&mut self, output: &mut EngineOutput<u64>) {
         for (ticket, result) in output.results.drain(..) {
-            let request = &mut self.requests[ticket as usize];
+            let request = &mut self.env.requests[ticket as usize];
             assert!(request.result.is_none(), "request {ticket} ended twice");
-            request.result = Some((self.now, result));
+            request.result = Some((Time(self.now), result));
             self.open_requests -= 1;
         }
     }

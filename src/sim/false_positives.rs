@@ -6,12 +6,11 @@ use std::time::Duration;
 use crate::raft::types::{InternalEntry, Payload};
 
 use super::faults::Faults;
+use super::harness::SECOND;
 use super::rng::micros;
 use super::trace::Trace;
 use super::world::{SimWorld, StepResult};
 use super::{Simulation, Violation};
-
-const SECOND: u64 = 1_000_000;
 
 /// Runs a cluster without failures, in which adverse conditions make the members hard to reach.
 ///
@@ -122,7 +121,7 @@ impl FalsePositiveRun {
 
     fn run_in(&self, world: &mut SimWorld, duration_us: u64) -> StepResult {
         world.start_all()?;
-        world.run_until(2 * SECOND)?;
+        world.run_to(2 * SECOND)?;
         world.faults = Faults { loss_permille: self.loss_permille, ..Faults::NONE };
         let leader = world.leader().unwrap_or(0);
         let [one, other] = [1, 2].map(|offset| (leader + offset) % self.voters);
@@ -134,7 +133,7 @@ impl FalsePositiveRun {
             Some(OneWay::ToTheLeader) => world.network.cut(one, leader),
             None => {}
         }
-        world.run_until(world.now + duration_us)
+        world.run_to(world.now + duration_us)
     }
 }
 

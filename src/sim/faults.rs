@@ -212,6 +212,12 @@ impl Faults {
         faults
     }
 
+    /// Sets `delay`, in microseconds.
+    #[cfg(test)]
+    pub(crate) fn set_delay(&mut self, shortest: u64, longest: u64) {
+        self.delay = (Duration::from_micros(shortest), Duration::from_micros(longest));
+    }
+
     /// Returns the weight of each fault that can be injected.
     pub(super) fn weights(&self) -> [(Fault, u32); 21] {
         [

@@ -98,6 +98,7 @@ mod disk;
 pub(crate) mod engine_cluster;
 mod false_positives;
 mod faults;
+pub(crate) mod harness;
 mod kv_machine;
 pub mod linearizability;
 mod nemesis;

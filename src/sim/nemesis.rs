@@ -9,6 +9,7 @@ use super::clock::TRUE_RATE;
 use super::detector_checks;
 use super::disk::SimDisk;
 use super::faults::{Fault, Faults};
+use super::harness::{MILLISECOND as MS, SECOND};
 use super::rng::micros;
 use super::world::members::{self, ClusterState, cluster_state};
 use super::world::{SimWorld, StepResult};
@@ -25,9 +26,6 @@ pub(super) const HEALS: Property = Property {
 const MAX_RECOVERY_US: u64 = 10_000_000;
 /// Maximum time in which every node of a healthy cluster answers a command and a query.
 const MAX_ANSWER_US: u64 = 2_000_000;
-
-const MS: u64 = 1_000;
-const SECOND: u64 = 1_000_000;
 
 /// Injects the faults and restarts the stopped nodes.
 pub(super) struct Nemesis {
@@ -54,7 +52,7 @@ impl Nemesis {
             world.faults =
                 Faults { max_write: faults.max_write, max_apply: faults.max_apply, ..Faults::NONE };
             world.start_all()?;
-            world.run_until(SECOND)?;
+            world.run_to(SECOND)?;
             world.faults = faults.clone();
         } else {
             for at in &mut self.start_at {
@@ -66,7 +64,7 @@ impl Nemesis {
         let mut next_fault = world.now + world.rng.between(0, 2 * interval_us);
         while world.now < end {
             let start = self.next_start(world);
-            world.run_until(end.min(next_fault).min(start))?;
+            world.run_to(end.min(next_fault).min(start))?;
             self.start_due(world)?;
             if world.now >= next_fault {
                 self.inject_fault(world)?;
@@ -85,8 +83,7 @@ impl Nemesis {
         for one in 0..world.scenario.voters {
             for other in 0..one {
                 if world.rng.permille(300) {
-                    world.network.cut(one, other);
-                    world.network.cut(other, one);
+                    world.network.disconnect(one, other);
                     world.trace_node(one, || format!("is not connected to node{other} yet"));
                 }
             }
@@ -97,7 +94,7 @@ impl Nemesis {
         let end = world.now + world.rng.between(2 * SECOND, 6 * SECOND);
         while world.now < end {
             let start = self.next_start(world);
-            world.run_until(end.min(start))?;
+            world.run_to(end.min(start))?;
             self.start_due(world)?;
         }
         world.network.restore_all_links();
@@ -140,7 +137,7 @@ impl Nemesis {
             Fault::DiskHang | Fault::DiskFailure | Fault::DiskFull | Fault::DiskRollback
         );
         world.injected_faults += u64::from(world.scenario.disks || !needs_disk);
-        world.trace.mark([world.now, 6, fault as u64, node_index as u64]);
+        world.env.trace.mark([world.now, 6, fault as u64, node_index as u64]);
         match fault {
             Fault::Partition => partition_network(world),
             Fault::Isolation => {
@@ -290,7 +287,7 @@ impl Nemesis {
         let recovery_us = world.now - started_at;
         // Delayed datagrams that arrive after the recovery can depose the leader or cause another
         // election.
-        world.run_until(started_at + max_delay_us)?;
+        world.run_to(started_at + max_delay_us)?;
         if is_stopped(world) {
             return Ok(Recovery { recovery_us, stopped: true });
         }
@@ -381,13 +378,7 @@ fn names(world: &SimWorld, is_selected: impl Fn(usize) -> bool) -> String {
 /// Cuts all links between the selected nodes and the others, and restores all other links.
 fn disconnect(world: &mut SimWorld, is_selected: impl Fn(usize) -> bool) {
     world.network.restore_all_links();
-    for from in 0..world.nodes.len() {
-        for to in 0..world.nodes.len() {
-            if is_selected(from) != is_selected(to) {
-                world.network.cut(from, to);
-            }
-        }
-    }
+    world.env.network.cut_where(world.nodes.len(), |from, to| is_selected(from) != is_selected(to));
 }
 
 /// Divides the selected nodes into two random sides, and returns one of them as a bit set. Returns
@@ -410,11 +401,7 @@ fn partition_network(world: &mut SimWorld) {
         // A chain, in which each node reaches only its neighbors.
         0 => {
             world.network.restore_all_links();
-            for from in 0..size {
-                for to in (0..size).filter(|to| to.abs_diff(from) > 1) {
-                    world.network.cut(from, to);
-                }
-            }
+            world.network.cut_where(size, |from, to| to.abs_diff(from) > 1);
             world.trace_world(|| "each node can only reach its neighbors".to_string());
         }
         // Two sides that are connected by only one node.
@@ -423,13 +410,9 @@ fn partition_network(world: &mut SimWorld) {
             let side = random_side(world, |node_index| node_index != bridge);
             let is_left = |node_index: usize| side >> node_index & 1 == 0;
             world.network.restore_all_links();
-            for from in (0..size).filter(|node_index| *node_index != bridge) {
-                for to in (0..size).filter(|node_index| *node_index != bridge) {
-                    if is_left(from) != is_left(to) {
-                        world.network.cut(from, to);
-                    }
-                }
-            }
+            world.network.cut_where(size, |from, to| {
+                from != bridge && to != bridge && is_left(from) != is_left(to)
+            });
             let left_names = names(world, |node_index| node_index != bridge && is_left(node_index));
             world.trace_node(bridge, || {
                 format!("is the only connection of these nodes to the others: {left_names}")
@@ -542,7 +525,7 @@ fn block_state_machine(world: &mut SimWorld, node_index: usize) {
 fn fail_disk(world: &mut SimWorld, node_index: usize) {
     let node_id = world.nodes[node_index].node_id;
     world.trace_node(node_index, || "its disk is about to fail".to_string());
-    if let Some(disk) = world.disks.get_mut(&node_id) {
+    if let Some(disk) = world.env.disks.get_mut(&node_id) {
         disk.fail_next(&mut world.rng);
     }
 }

@@ -1,4 +1,4 @@
-//! The simulated network. It decides when each datagram arrives, if at all.
+//! The simulated network. It decides when each datagram or message arrives, if at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ pub(crate) struct Arrival {
 #[derive(Debug)]
 pub(crate) struct SimNetwork {
     /// Directions that are cut, as (from, to).
-    cut_links: BTreeSet<(usize, usize)>,
+    pub(crate) cut_links: BTreeSet<(usize, usize)>,
     /// Maximum datagram length for each limited direction, as (from, to).
     limits: BTreeMap<(usize, usize), usize>,
     rng: SimRng,
@@ -31,6 +31,17 @@ impl SimNetwork {
     /// Cuts the link in this direction.
     pub(crate) fn cut(&mut self, from: usize, to: usize) {
         self.cut_links.insert((from, to));
+    }
+
+    /// Cuts the link in both directions.
+    pub(crate) fn disconnect(&mut self, one: usize, other: usize) {
+        self.cut_links.extend([(one, other), (other, one)]);
+    }
+
+    /// Cuts each link between `size` nodes for which `is_cut(from, to)` is true.
+    pub(crate) fn cut_where(&mut self, size: usize, is_cut: impl Fn(usize, usize) -> bool) {
+        let links = (0..size).flat_map(|from| (0..size).map(move |to| (from, to)));
+        self.cut_links.extend(links.filter(|(from, to)| is_cut(*from, *to)));
     }
 
     /// Restores the link in this direction.
@@ -61,29 +72,42 @@ impl SimNetwork {
         bytes: &[u8],
         faults: &Faults,
     ) -> Vec<Arrival> {
-        let exceeds_limit = self.limits.get(&(from, to)).is_some_and(|limit| bytes.len() > *limit);
-        if !self.is_open(from, to) || exceeds_limit || self.draw_fault(faults.loss_permille) {
+        if self.limits.get(&(from, to)).is_some_and(|limit| bytes.len() > *limit) {
             self.faults += 1;
             return Vec::new();
         }
-        let copies = if self.draw_fault(faults.duplicate_permille) { 2 } else { 1 };
-        let mut arrivals = Vec::with_capacity(copies);
-        for _ in 0..copies {
-            let (shortest, longest) = (micros(faults.delay.0), micros(faults.delay.1));
-            let mut at = now + self.rng.between(shortest, longest.max(shortest));
-            if self.draw_fault(faults.delay_permille) {
-                // Two random numbers, so that more than half of the delays are shorter than a
-                // quarter of the maximum.
-                let max_extra = self.rng.micros(faults.max_extra_delay);
-                at += self.rng.between(0, max_extra);
-            }
+        let copies = self.draw_copies((from, to), faults);
+        let arrival = |_| {
+            let at = now + self.draw_delay(faults);
             let mut bytes = bytes.to_vec();
             if self.draw_fault(faults.corrupt_permille) {
                 self.corrupt(&mut bytes);
             }
-            arrivals.push(Arrival { at, bytes });
+            Arrival { at, bytes }
+        };
+        (0..copies).map(arrival).collect()
+    }
+
+    /// Decides how many copies of a datagram or message arrive: 0 to 2.
+    pub(crate) fn draw_copies(&mut self, (from, to): (usize, usize), faults: &Faults) -> usize {
+        if !self.is_open(from, to) || self.draw_fault(faults.loss_permille) {
+            self.faults += 1;
+            return 0;
         }
-        arrivals
+        1 + usize::from(self.draw_fault(faults.duplicate_permille))
+    }
+
+    /// Decides how long a copy is in transit, in microseconds.
+    pub(crate) fn draw_delay(&mut self, faults: &Faults) -> u64 {
+        let (shortest, longest) = (micros(faults.delay.0), micros(faults.delay.1));
+        let delay = self.rng.between(shortest, longest.max(shortest));
+        if !self.draw_fault(faults.delay_permille) {
+            return delay;
+        }
+        // Two random numbers, so that more than half of the delays are shorter than a quarter of
+        // the maximum.
+        let max_extra = self.rng.micros(faults.max_extra_delay);
+        delay + self.rng.between(0, max_extra)
     }
 
     /// Decides whether a fault with this rate occurs, and counts it.

@@ -25,7 +25,8 @@ use crate::engine::EngineConfig;
 use crate::raft::types::Time;
 
 use super::SimRng;
-use super::engine_cluster::{EngineCluster, MILLISECOND, Network, SECOND};
+use super::engine_cluster::{EngineCluster, Network};
+use super::harness::{MILLISECOND, SECOND};
 use super::network::Arrival;
 use super::rng::micros;
 
@@ -223,10 +224,10 @@ fn run_client(
     pending: &mut Vec<u64>,
     micros: u64,
 ) -> Vec<u64> {
-    let end = cluster.now().plus(micros);
+    let end = cluster.now().plus(micros).0;
     let mut ended = Vec::new();
-    while let Some(stepped) = cluster.step(end) {
-        while stepped == node && cluster.open_requests() < pending.len() {
+    while cluster.advance(end) {
+        while cluster.open_requests() < pending.len() {
             let before = ended.len();
             ended.extend(pending.extract_if(.., |ticket| cluster.result(*ticket).is_some()));
             pending.extend((before..ended.len()).map(|_| send_command(cluster, node)));

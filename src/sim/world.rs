@@ -1,5 +1,4 @@
-//! The simulated cluster: nodes, disks, network and clients. The virtual time jumps from one event
-//! to the next.
+//! The simulated cluster: nodes, disks, network and clients. [`Harness`] runs it in virtual time.
 //!
 //! ```text
 //!        events, by time ──► arrival, completed write or job, client, link
@@ -26,11 +25,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::checker::{ClusterHistory, DiskImage, PropertyResult, PropertyViolation};
+use crate::checker::{DiskImage, PropertyResult, PropertyViolation};
 use crate::engine::EngineOutput;
 use crate::protocol::Protocol;
 use crate::raft::types::{Index, NodeId, NodeInstance};
-use crate::status::Role;
 use crate::transport::crypto::DatagramSealer;
 
 use self::members::{ClusterState, cluster_state};
@@ -39,6 +37,7 @@ use super::clients::SimClients;
 use super::clock::TRUE_RATE;
 use super::disk::SimDisk;
 use super::faults::Faults;
+use super::harness::{Environment, Harness};
 use super::kv_machine::KvMachine;
 use super::network::SimNetwork;
 use super::node::{NodeEvent, RunningNode, SimNode};
@@ -51,7 +50,7 @@ use super::trace::Trace;
 pub(super) type StepResult = Result<(), Box<Violation>>;
 
 /// A scheduled event. `WorkDone` is ignored if the node has been restarted since.
-enum WorldEvent {
+pub(super) enum WorldEvent {
     DatagramArrived { from: usize, to: Site, bytes: Vec<u8> },
     WorkDone { node: usize, start: u64, work: NodeWork },
     ClientRequest(usize),
@@ -60,7 +59,7 @@ enum WorldEvent {
 
 /// Work of the threads for the disk and the state machine.
 #[derive(Clone, Copy)]
-enum NodeWork {
+pub(super) enum NodeWork {
     /// Writes to the log.
     Writes,
     /// Saving a snapshot.
@@ -72,19 +71,17 @@ enum NodeWork {
 /// Time without contact after which a member is declared down.
 pub(super) const FAILURE_TIMEOUT_US: u64 = 200_000;
 
-pub(super) struct SimWorld {
+pub(super) type SimWorld = Harness<Simulator>;
+
+/// The environment of the simulated nodes.
+pub(super) struct Simulator {
     pub(super) scenario: Scenario,
     pub(super) faults: Faults,
-    /// Virtual time in microseconds.
-    pub(super) now: u64,
-    pub(super) nodes: Vec<SimNode>,
     /// Site of each node. If the node is stopped, the site where it will start.
     pub(super) sites: Vec<Site>,
     last_site: Site,
     /// Whether the newest config file contains all nodes, whatever the committed membership is.
     pub(super) newest_config_has_spares: bool,
-    /// Expected content of each disk. Lost disks are kept to check old entries.
-    pub(super) disk_images: BTreeMap<NodeId, DiskImage>,
     /// Node ids whose log is lost.
     pub(super) lost_logs: BTreeSet<NodeId>,
     /// The bytes on each disk, if nodes have disks.
@@ -95,7 +92,6 @@ pub(super) struct SimWorld {
     /// restore.
     pub(super) restored_disks: BTreeMap<NodeId, Index>,
     pub(super) network: SimNetwork,
-    pub(super) history: ClusterHistory,
     pub(super) clients: SimClients,
     pub(super) trace: Trace,
     pub(super) steps: u64,
@@ -105,13 +101,8 @@ pub(super) struct SimWorld {
     pub(super) torn_snapshots: u64,
     /// Number of injected faults, without those of individual datagrams.
     pub(super) injected_faults: u64,
-    pub(super) rng: SimRng,
     apply_history: Option<Arc<Mutex<ApplyHistory>>>,
     make: Option<SimMachineFactory>,
-    /// The scheduled events by time. Events of the same time are in the order in which they were
-    /// scheduled.
-    events: BTreeMap<(u64, u64), WorldEvent>,
-    last_event: u64,
     output: EngineOutput<u64>,
     /// Opens the datagrams that `check_datagram` inspects, with one sealer for each receiver.
     datagram_sealers: BTreeMap<NodeInstance, DatagramSealer>,
@@ -120,6 +111,39 @@ pub(super) struct SimWorld {
     /// Bug that a test injects.
     #[cfg(test)]
     pub(super) bug: Option<super::tests::SimBug>,
+}
+
+impl Environment for Simulator {
+    type Node = SimNode;
+    type Event = WorldEvent;
+    type Error = Box<Violation>;
+
+    fn protocol(node: &SimNode) -> Option<&Protocol> {
+        node.running.as_ref().map(|running| running.engine.raft())
+    }
+
+    fn next_step_at(node: &SimNode, _now: u64) -> Option<u64> {
+        node.running.as_ref().map(|running| running.next_step_at)
+    }
+
+    fn run_step(world: &mut SimWorld, node: usize) -> StepResult {
+        world.run_step(node)
+    }
+
+    fn handle(world: &mut SimWorld, event: WorldEvent) -> StepResult {
+        match event {
+            WorldEvent::DatagramArrived { from, to, bytes } => world.deliver(from, to, bytes),
+            WorldEvent::WorkDone { node, start, work } if world.nodes[node].starts == start => {
+                return world.on_work_done(node, work);
+            }
+            WorldEvent::WorkDone { .. } => {}
+            WorldEvent::ClientRequest(client) => world.send_client_requests(client),
+            WorldEvent::LinkFlap { from, to, open, repeats } => {
+                world.flap_link(from, to, open, repeats)
+            }
+        }
+        Ok(())
+    }
 }
 
 impl SimWorld {
@@ -150,19 +174,15 @@ impl SimWorld {
             }
             Load::Own { make, .. } => Some(Arc::clone(make)),
         };
-        let mut world = SimWorld {
-            now: 0,
-            disk_images: nodes.iter().map(|node| (node.node_id, DiskImage::default())).collect(),
+        let simulator = Simulator {
             disks: nodes.iter().map(|node| (node.node_id, SimDisk::new())).collect(),
             sites: (0..nodes.len() as Site).collect(),
             last_site: nodes.len() as Site,
             newest_config_has_spares: false,
-            nodes,
             lost_logs: BTreeSet::new(),
             disk_copies: BTreeMap::new(),
             restored_disks: BTreeMap::new(),
             network: SimNetwork::new(rng.branch()),
-            history: ClusterHistory::for_long_runs(),
             clients: SimClients::new(scenario.load.clone(), rng.branch()),
             trace,
             steps: 0,
@@ -171,26 +191,21 @@ impl SimWorld {
             injected_faults: 0,
             apply_history: make.as_ref().map(|_| Arc::default()),
             make,
-            events: BTreeMap::new(),
-            last_event: 0,
             output: EngineOutput::default(),
             datagram_sealers: BTreeMap::new(),
             stepping_node: None,
-            rng,
             faults,
             scenario,
             #[cfg(test)]
             bug: None,
         };
+        let mut world = Harness::with_environment(simulator, rng, 0);
+        world.disk_images = nodes.iter().map(|node| (node.node_id, DiskImage::default())).collect();
+        world.nodes = nodes;
         for client in 0..world.scenario.clients {
             world.schedule_client(client);
         }
         world
-    }
-
-    fn schedule(&mut self, time: u64, event: WorldEvent) {
-        self.last_event += 1;
-        self.events.insert((time, self.last_event), event);
     }
 
     /// Schedules the end of the work of a node.
@@ -204,16 +219,7 @@ impl SimWorld {
     }
 
     pub(super) fn raft(&self, node_index: usize) -> Option<&Protocol> {
-        self.running(node_index).map(|running| running.engine.raft())
-    }
-
-    /// Returns the running leader with the highest term.
-    pub(super) fn leader(&self) -> Option<usize> {
-        let is_leader = |node_index: &usize| {
-            self.raft(*node_index).is_some_and(|raft| raft.role() == Role::Leader)
-        };
-        let term = |node_index: &usize| self.raft(*node_index).map(|protocol| protocol.term());
-        (0..self.nodes.len()).filter(is_leader).max_by_key(term)
+        Simulator::protocol(&self.nodes[node_index])
     }
 
     /// Returns a running node that has stored a part of a snapshot of the leader.
@@ -237,70 +243,11 @@ impl SimWorld {
     }
 
     pub(super) fn trace_node(&mut self, node_index: usize, text: impl FnOnce() -> String) {
-        self.trace.write_line(self.now, &self.nodes[node_index].name, text);
+        self.env.trace.write_line(self.now, &self.nodes[node_index].name, text);
     }
 
     pub(super) fn trace_world(&mut self, text: impl FnOnce() -> String) {
-        self.trace.write_line(self.now, "world", text);
-    }
-
-    /// Runs the simulation until `end`.
-    pub(super) fn run_until(&mut self, end: u64) -> StepResult {
-        while self.step(end)? {}
-        Ok(())
-    }
-
-    /// Runs the simulation until `condition` is true, but at most until `end`. Returns whether it
-    /// became true.
-    pub(super) fn run_until_true(
-        &mut self,
-        end: u64,
-        condition: impl Fn(&SimWorld) -> bool,
-    ) -> Result<bool, Box<Violation>> {
-        while !condition(self) {
-            if !self.step(end)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Processes the next event, or executes the next step of a node, whichever is earlier. Returns
-    /// false if both are after `end`.
-    fn step(&mut self, end: u64) -> Result<bool, Box<Violation>> {
-        let event_at = self.events.first_key_value().map_or(u64::MAX, |((at, _), _)| *at);
-        let step_of = |node_index: usize| {
-            self.running(node_index).map(|running| (running.next_step_at, node_index))
-        };
-        let step = (0..self.nodes.len()).filter_map(step_of).min();
-        let step = step.filter(|(at, _)| *at < event_at);
-        let next = step.map_or(event_at, |(at, _)| at);
-        if next > end {
-            self.now = self.now.max(end);
-            return Ok(false);
-        }
-        self.now = self.now.max(next);
-        match step {
-            Some((_, node_index)) => self.run_step(node_index)?,
-            None => self.handle_event()?,
-        }
-        Ok(true)
-    }
-
-    fn handle_event(&mut self) -> StepResult {
-        let Some((_, event)) = self.events.pop_first() else { return Ok(()) };
-        match event {
-            WorldEvent::DatagramArrived { from, to, bytes } => self.deliver(from, to, bytes),
-            WorldEvent::WorkDone { node, start, work } if self.nodes[node].starts == start => {
-                return self.on_work_done(node, work);
-            }
-            WorldEvent::WorkDone { .. } => {}
-            WorldEvent::ClientRequest(client) => self.send_client_requests(client),
-            WorldEvent::LinkFlap { from, to, open, repeats } => {
-                self.flap_link(from, to, open, repeats)
-            }
-        }
-        Ok(())
+        self.env.trace.write_line(self.now, "world", text);
     }
 
     /// Returns an unused site.
@@ -366,7 +313,7 @@ impl SimWorld {
         let thread = running.apply_thread.as_mut();
         let Some(mut result) = thread.and_then(|thread| thread.run_job(now)) else { return };
         let applied = result.state.index;
-        let disk = &self.disks[&node_id];
+        let disk = &self.env.disks[&node_id];
         let pending = result.snapshot.take_if(|snapshot| disk.is_open() && snapshot.is_ok());
         running.enqueue(NodeEvent::Done(Box::new(result)), now);
         if let Some(Ok(pending)) = pending {

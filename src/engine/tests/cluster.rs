@@ -12,7 +12,8 @@ use crate::operation::Operation;
 use crate::protocol::Protocol;
 use crate::protocol::ready::{TraceEvent, TraceRecord};
 use crate::raft::types::{Index, LogEntry, Payload, Time};
-use crate::sim::engine_cluster::{EngineCluster, Network, SECOND};
+use crate::sim::engine_cluster::{EngineCluster, Network};
+use crate::sim::harness::SECOND;
 use crate::sim::network::{Arrival, SimNetwork};
 use crate::sim::{Faults, SimRng};
 
@@ -100,13 +101,8 @@ impl FaultyNetwork {
             datagrams: 0,
             sent_bytes_by_node: vec![0; size],
         };
-        network.set_delay(TRIP, TRIP);
+        network.faults.set_delay(TRIP, TRIP);
         network
-    }
-
-    /// Sets the shortest and the longest latency of a datagram without faults, in microseconds.
-    pub(super) fn set_delay(&mut self, shortest: u64, longest: u64) {
-        self.faults.delay = (Duration::from_micros(shortest), Duration::from_micros(longest));
     }
 
     /// Returns the total length of all sent datagrams.
@@ -154,7 +150,7 @@ impl Cluster {
     }
 
     pub(super) fn raft_mut(&mut self, node: usize) -> &mut Protocol {
-        &mut self.engines[node].raft
+        &mut self.nodes[node].raft
     }
 
     /// Sets the probability, in percent, that a datagram is lost. Duplicates and delays have the
@@ -173,10 +169,7 @@ impl Cluster {
     }
 
     pub(super) fn isolate(&mut self, node: usize) {
-        for other in 0..self.engines.len() {
-            self.network.links.cut(node, other);
-            self.network.links.cut(other, node);
-        }
+        (0..self.nodes.len()).for_each(|other| self.network.links.disconnect(node, other));
     }
 
     pub(super) fn isolate_leader(&mut self) {
@@ -190,7 +183,7 @@ impl Cluster {
 
     /// Returns the values that were applied at a node, in order.
     pub(super) fn committed(&self, node: usize) -> Vec<String> {
-        let engine = &self.engines[node];
+        let engine = &self.nodes[node];
         let (mut seen, mut ids) = (BTreeSet::new(), BTreeSet::new());
         let log = engine.raft.log().from(Index(1));
         let mut values = Vec::new();
@@ -210,13 +203,13 @@ impl Cluster {
 
     /// Processes the next event.
     pub(super) fn run_one(&mut self) {
-        self.step(self.now().plus(SECOND));
+        self.advance(self.now + SECOND);
     }
 
     /// Runs until no datagram is in transit, which is the case shortly after a heartbeat.
     pub(super) fn run_to_quiet(&mut self) {
-        self.run_until(SECOND, |cluster| !cluster.in_transit.is_empty());
-        self.run_until(SECOND, |cluster| cluster.in_transit.is_empty());
+        self.run_until(SECOND, |cluster| !cluster.events.is_empty());
+        self.run_until(SECOND, |cluster| cluster.events.is_empty());
     }
 }
 

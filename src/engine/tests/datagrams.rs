@@ -5,7 +5,8 @@ use serde_json::json;
 
 use super::cluster::Cluster;
 use crate::keyring::Keyring;
-use crate::sim::engine_cluster::{Network, SECOND};
+use crate::sim::engine_cluster::Network;
+use crate::sim::harness::SECOND;
 
 /// Commits short, medium and long values, at the leader and at a follower.
 fn commit_all_sizes(cluster: &mut Cluster, leader: usize, within: u64) {
@@ -46,7 +47,7 @@ fn values_are_committed_after_a_path_starts_to_drop_long_datagrams() {
         cluster.network.max_delivered_bytes = 1_252;
         cluster.wait_for_answers(4 * SECOND);
         commit_all_sizes(&mut cluster, leader, 2 * SECOND);
-        cluster.run(SECOND);
+        cluster.run_for(SECOND);
         assert!(cluster.raft(leader).leads(), "the leader must not change");
         let address = cluster.network.address((leader + 1) % 3).to_string();
         let is_named = |text: &&String| text.contains(&address) && text.contains("1200 bytes");

@@ -10,7 +10,7 @@ use super::super::*;
 use super::cluster::Cluster;
 use crate::client::{Request, StateReader};
 use crate::raft::types::NodeInstance;
-use crate::sim::engine_cluster::{MILLISECOND, SECOND};
+use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::state_machine::StateMachine;
 use crate::transport::fragment::QueueRoom;
 
@@ -21,10 +21,10 @@ fn requests_without_a_majority_end_at_their_deadline() {
     cluster.wait_for_answers(SECOND);
     cluster.isolate_leader();
     let sent = cluster.command(leader, json!("may be committed"));
-    cluster.run(2 * SECOND);
+    cluster.run_for(2 * SECOND);
     let read = cluster.request(leader, Request::query(&()));
     let unsent = cluster.command(leader, json!("never left"));
-    cluster.run(15 * SECOND);
+    cluster.run_for(15 * SECOND);
     assert_eq!(cluster.answer(sent), Err(RequestError::Unknown));
     for ticket in [read, unsent] {
         match cluster.answer(ticket) {
@@ -48,19 +48,19 @@ fn local_queries_report_how_old_the_state_may_be() {
         let reply = cluster.answer(ticket).expect("an immediate answer");
         (reply.value, reply.age)
     };
-    cluster.run(200 * MILLISECOND);
+    cluster.run_for(200 * MILLISECOND);
     for node in 0..3 {
         let (value, age) = local(&mut cluster, node);
         assert_eq!(value, json!("first"));
         assert!(age.is_some_and(|age| age < Duration::from_millis(100)), "node{node}: {age:?}");
     }
     cluster.isolate_leader();
-    cluster.run(2 * SECOND);
+    cluster.run_for(2 * SECOND);
     let other = (leader + 1) % 3;
     let committed_at = cluster.now();
     let second = cluster.command(other, json!("second"));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(second));
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     assert_eq!(local(&mut cluster, other).0, json!("second"));
     let (value, age) = local(&mut cluster, leader);
     assert_eq!(value, json!("first"));
@@ -73,7 +73,7 @@ fn local_queries_report_how_old_the_state_may_be() {
 fn requests_end_at_their_own_deadlines() {
     let (mut cluster, leader) = Cluster::with_leader(3, false, 11);
     cluster.isolate_leader();
-    cluster.run(2 * SECOND);
+    cluster.run_for(2 * SECOND);
     let within = |seconds| Request::from(json!(seconds)).within(Duration::from_secs(seconds));
     let read_within = |seconds| Request::query(&()).within(Duration::from_secs(seconds));
     let requests = [
@@ -88,7 +88,7 @@ fn requests_end_at_their_own_deadlines() {
     ];
     let tickets = requests.map(|(seconds, request)| (seconds, cluster.request(leader, request)));
     for second in 1..=21 {
-        cluster.run(SECOND);
+        cluster.run_for(SECOND);
         for (timeout, ticket) in tickets {
             let is_expected = timeout < second;
             // A request whose deadline is exactly now may still be open.
@@ -135,7 +135,7 @@ fn with_conditions(count: u64, now: Time) -> (PendingRequests<u64>, Vec<Arc<Neve
 #[test]
 fn abandoned_conditions_end_although_the_state_does_not_change() {
     let mut cluster = Cluster::start(1, false, 1);
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, mut conditions) = with_conditions(3, now);
     conditions.truncate(1);
@@ -152,7 +152,7 @@ fn abandoned_conditions_end_although_the_state_does_not_change() {
 #[test]
 fn many_conditions_end_at_their_own_deadlines() {
     let mut cluster = Cluster::start(1, false, 1);
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _conditions) = with_conditions(30_000, now);
     let mut results = Vec::new();
@@ -174,7 +174,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
 
     let own = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
     let mut cluster = Cluster::start(1, false, 1);
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     let raft = cluster.raft_mut(0);
     let mut requests = PendingRequests::new(own, 10 * SECOND, 60 * MILLISECOND);
     let now = Time(5 * SECOND);

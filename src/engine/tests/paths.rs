@@ -5,18 +5,18 @@ use serde_json::json;
 
 use super::cluster::{Cluster, FaultyNetwork};
 use crate::client::Request;
-use crate::sim::engine_cluster::{MILLISECOND, SECOND};
+use crate::sim::harness::{MILLISECOND, SECOND};
 
 fn on_a_path_of(trip: u64) -> (Cluster, usize) {
     let mut cluster = Cluster::start(3, true, 3);
-    cluster.network.set_delay(trip, trip);
+    cluster.network.faults.set_delay(trip, trip);
     let leader = cluster.wait_for_leader(None);
     let other = (leader + 1) % 3;
     for node in [leader, other] {
         cluster.command(node, json!("first"));
     }
     cluster.wait_for_answers(8 * SECOND);
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     (cluster, leader)
 }
 
@@ -24,7 +24,7 @@ fn on_a_path_of(trip: u64) -> (Cluster, usize) {
 /// the leader too.
 fn between_hosts() -> (Cluster, usize) {
     let mut network = FaultyNetwork::new(3, true, 1);
-    network.set_delay(25 * MILLISECOND, 25 * MILLISECOND);
+    network.faults.set_delay(25 * MILLISECOND, 25 * MILLISECOND);
     network.max_delivered_bytes = 1_472;
     let mut cluster = Cluster::new(3, 1, network);
     let leader = cluster.wait_for_leader(None);
@@ -51,7 +51,7 @@ fn a_large_cluster_bootstraps_between_hosts() {
 fn many_commands_of_two_datagrams_are_committed_in_time() {
     let (mut cluster, leader) = between_hosts();
     let send = |cluster: &mut Cluster| {
-        cluster.run(MILLISECOND);
+        cluster.run_for(MILLISECOND);
         cluster.command(leader, json!("x".repeat(2_000)))
     };
     let count = if cfg!(debug_assertions) { 1_000 } else { 2_000 };
@@ -72,10 +72,10 @@ fn the_age_of_the_state_is_known_although_the_log_is_compacted_often() {
     let leader = cluster.wait_for_leader(None);
     for _ in 0..500 {
         cluster.command(leader, json!("x"));
-        cluster.run(2 * MILLISECOND);
+        cluster.run_for(2 * MILLISECOND);
     }
     let now = cluster.now();
-    let fresh_at = cluster.engines[(leader + 1) % 3].state_freshness(now).fresh_at;
+    let fresh_at = cluster.nodes[(leader + 1) % 3].state_freshness(now).fresh_at;
     assert!(fresh_at.is_some_and(|at| now.since(at) < 200 * MILLISECOND), "{fresh_at:?}, {now:?}");
 }
 
@@ -84,7 +84,7 @@ fn the_age_of_the_state_is_known_although_the_log_is_compacted_often() {
 fn a_long_command_does_not_delay_short_ones_behind_it() {
     let (mut cluster, leader) = between_hosts();
     let send = |cluster: &mut Cluster, number: usize| {
-        cluster.run(MILLISECOND / 2);
+        cluster.run_for(MILLISECOND / 2);
         cluster.command(leader, json!("x".repeat(if number == 1_000 { 2_000 } else { 500 })))
     };
     let commands: Vec<u64> = (0..2_000).map(|number| send(&mut cluster, number)).collect();
@@ -135,7 +135,7 @@ fn many_reads_do_not_depose_the_leader() {
         let end = cluster.now().plus(SECOND / if cfg!(debug_assertions) { 10 } else { 2 });
         while cluster.now() < end {
             cluster.request(leader, Request::query(&()));
-            cluster.run(every);
+            cluster.run_for(every);
             assert!(cluster.raft_mut(leader).leads(), "a read every {every} us, trip of {trip} us");
         }
         cluster.wait_for_answers(SECOND);
@@ -150,16 +150,16 @@ fn a_lost_first_append_does_not_cause_a_transfer_of_the_whole_log() {
     let value = |number: i32| json!({ "number": number, "padding": "x".repeat(100) });
     for _ in 0..20 {
         cluster.request_together(old, (0..500).map(value));
-        cluster.run(20 * MILLISECOND);
+        cluster.run_for(20 * MILLISECOND);
     }
     cluster.wait_for_answers(SECOND);
-    cluster.run(SECOND);
+    cluster.run_for(SECOND);
     cluster.isolate_leader();
     while (0..3).all(|node| node == old || !cluster.raft_mut(node).leads()) {
         cluster.run_one();
     }
     let before = cluster.network.bytes();
-    cluster.in_transit.clear();
+    cluster.events.clear();
     let new = cluster.wait_for_leader(Some(old));
     let write = cluster.command(new, json!("after"));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(write));
@@ -177,7 +177,7 @@ fn a_burst_is_sent_once_on_a_slow_path() {
         let value = |number: i32| json!({ "number": number, "padding": "x".repeat(1000) });
         cluster.request_together(leader, (0..1000).map(value));
         cluster.wait_for_answers(3 * SECOND);
-        cluster.run(SECOND / 2);
+        cluster.run_for(SECOND / 2);
         let sent = cluster.network.bytes() - before;
         assert!(sent < 2_700_000, "trip of {trip} ms: {sent} bytes to send 1 MB to two nodes");
     }
@@ -189,12 +189,12 @@ fn a_burst_is_sent_once_on_a_slow_path() {
 fn a_long_command_is_not_sent_again_while_in_transit() {
     for (size, jitter) in [(20_000, 0), (700_000, 0), (700_000, 3_000), (1_000_000, 200)] {
         let (mut cluster, leader) = on_a_path_of(20 * MILLISECOND);
-        cluster.network.set_delay(20 * MILLISECOND, 20 * MILLISECOND + jitter);
+        cluster.network.faults.set_delay(20 * MILLISECOND, 20 * MILLISECOND + jitter);
         let before = cluster.network.bytes();
         let write = cluster.command((leader + 1) % 3, json!("x".repeat(size)));
         let answer = cluster.answer_within(5 * SECOND, write);
         assert!(answer.is_ok(), "{size} bytes: {answer:?}");
-        cluster.run(3 * SECOND);
+        cluster.run_for(3 * SECOND);
         let sent = cluster.network.bytes() - before;
         // Once to the leader, once to each follower, and some fragments that only seemed to be
         // lost.
@@ -215,7 +215,7 @@ fn a_command_in_the_log_is_not_sent_again() {
     }
     let before = cluster.network.sent_bytes_by_node[other];
     cluster.command(other, json!("x".repeat(20_000)));
-    cluster.run(220 * MILLISECOND);
+    cluster.run_for(220 * MILLISECOND);
     assert!(cluster.raft_mut(leader).leads() && cluster.open_requests() == 1);
     let sent = cluster.network.sent_bytes_by_node[other] - before;
     assert!((20_000..30_000).contains(&sent), "{sent} bytes for a command of 20,000");
@@ -229,11 +229,11 @@ fn repeated_commands_do_not_fill_the_log_on_slow_paths() {
     let trip = 50;
     for &jitter in jitters {
         let (mut cluster, leader) = on_a_path_of(trip * MILLISECOND);
-        cluster.network.set_delay(trip * MILLISECOND, (trip + jitter) * MILLISECOND);
+        cluster.network.faults.set_delay(trip * MILLISECOND, (trip + jitter) * MILLISECOND);
         let before = cluster.raft_mut(leader).log().last_index().0;
         for number in 0..1_000 {
             cluster.command((leader + 1) % 3, json!(number));
-            cluster.run(5 * MILLISECOND);
+            cluster.run_for(5 * MILLISECOND);
         }
         cluster.wait_for_answers(SECOND);
         let entries = cluster.raft_mut(leader).log().last_index().0 - before;
@@ -252,12 +252,12 @@ fn a_lost_command_delays_no_more_than_the_session_window() {
     cluster.wait_for_answers(SECOND);
     cluster.run_to_quiet();
     cluster.command(other, json!("lost"));
-    cluster.in_transit.clear();
+    cluster.events.clear();
     let total = 140_000;
     for wave in 0..14 {
         cluster
             .request_together(other, (0..total / 14).map(|number| json!(wave * 10_000 + number)));
-        cluster.run(2 * MILLISECOND);
+        cluster.run_for(2 * MILLISECOND);
     }
     cluster.wait_for_answers(3 * SECOND);
     assert!((0..total as u64 + 2).all(|ticket| cluster.answer(ticket).is_ok()));
@@ -278,11 +278,11 @@ fn reordered_long_entries_are_sent_again_immediately() {
         cluster.faults(20);
         let value = |number: i32| json!({ "number": number, "padding": "x".repeat(3_000) });
         cluster.request_together(leader, (0..200).map(value));
-        cluster.run(50 * MILLISECOND);
+        cluster.run_for(50 * MILLISECOND);
         cluster.faults(0);
         let healed = cluster.now();
         while (0..3).any(|node| cluster.committed(node).len() < 201) {
-            cluster.run(10 * MILLISECOND);
+            cluster.run_for(10 * MILLISECOND);
         }
         worst = worst.max(cluster.now().since(healed));
     }
@@ -302,10 +302,10 @@ fn the_retry_interval_is_reset_for_a_new_leader() {
         cluster.wait_for_answers(SECOND);
         cluster.isolate(other);
         let asked = [cluster.command(other, json!(1)), cluster.request(other, Request::query(&()))];
-        cluster.run(5 * SECOND);
+        cluster.run_for(5 * SECOND);
         cluster.heal();
         cluster.run_until(SECOND, |cluster| cluster.raft(other).leader().is_some());
-        cluster.in_transit.clear();
+        cluster.events.clear();
         let from = cluster.now();
         cluster.run_until(2 * SECOND, |cluster| asked.iter().all(|one| cluster.is_answered(*one)));
         let took = cluster.now().since(from);
@@ -323,7 +323,7 @@ fn requests_are_sent_once_when_there_is_a_leader_again() {
         cluster.command(other, json!("session"));
         cluster.wait_for_answers(SECOND);
         cluster.isolate(other);
-        cluster.run(2 * SECOND);
+        cluster.run_for(2 * SECOND);
         assert_eq!(cluster.raft_mut(other).leader(), None);
         cluster.command(other, json!("x".repeat(20_000)));
         cluster.heal();

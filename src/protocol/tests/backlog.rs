@@ -59,7 +59,7 @@ fn a_follower_whose_state_machine_hangs_does_not_hold_up_the_others() {
             world.isolate(&[2]);
             world.run_for(3_100 * MS);
             assert!(world.compact(0));
-            world.broken_links.clear();
+            world.network.restore_all_links();
             world.run_for(500 * MS);
             assert!(world.protocol(2).snapshot().is_some(), "the backlog was not replaced");
         }
@@ -186,7 +186,7 @@ fn a_follower_whose_disk_hangs_keeps_a_limited_backlog_in_memory() {
         world.isolate(&[2]);
         world.run_for(3_100 * MS);
         assert!(world.compact(0));
-        world.broken_links.clear();
+        world.network.restore_all_links();
         world.run_for(500 * MS);
     }
     let writes = world.nodes[2].writes.iter().map(|write| &write.record);

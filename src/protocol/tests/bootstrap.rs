@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::world::{Flight, MS, NetworkFaults, Plan, World};
+use super::world::{Flight, MS, Plan, World};
 use crate::checker::ClusterHistory;
 use crate::raft::message::Message;
 use crate::raft::role::Role;
@@ -14,7 +14,7 @@ use crate::raft::types::Index;
 fn just_bootstrapped(plan: Plan) -> World {
     let mut world = World::new(plan);
     world.start_nodes(0..world.nodes.len());
-    let wrote = |world: &World| !world.disks[&world.nodes[0].node_id].entries.is_empty();
+    let wrote = |world: &World| !world.disk_images[&world.nodes[0].node_id].entries.is_empty();
     world.run_until(1_000 * MS, "the bootstrap record", wrote);
     world
 }
@@ -33,7 +33,7 @@ fn an_uninitialized_voter_may_join_a_cluster_after_it_was_verified() {
     let (a, b, c, d, e) = (0, 1, 2, 3, 4);
     let record =
         world.take_messages(is_bootstrap_record).into_iter().find(|flight| flight.to == c).unwrap();
-    world.flights.clear();
+    world.events.clear();
     world.arrive(record);
     world.erase_disk(a);
     // The new instance of a verifies b, d and e, but not c.
@@ -45,7 +45,7 @@ fn an_uninitialized_voter_may_join_a_cluster_after_it_was_verified() {
     };
     assert_eq!(uninitialized(&world), 3);
     // Then c sends the record to b and d, which join its cluster.
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.isolate(&[a]);
     world.isolate(&[e]);
     world.run_until(250 * MS, "the record at b and d", |world| {
@@ -58,7 +58,7 @@ fn an_uninitialized_voter_may_join_a_cluster_after_it_was_verified() {
     world.erase_disk(c);
     // Node a verifies the new instance of c. It verified b and d before they joined the cluster of
     // the old one.
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.isolate(&[b, d]);
     world.start(c);
     world.run_for(2_000 * MS);
@@ -69,7 +69,7 @@ fn an_uninitialized_voter_may_join_a_cluster_after_it_was_verified() {
         "a, c and e elected a leader, but they are not members of the first cluster"
     );
     // All nodes can communicate again: b, d and e continue, and a and c return as learners.
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(5_000 * MS, "a settled cluster", World::is_settled);
     assert_eq!(world.history.times_committed(b"precious"), 1);
 }
@@ -83,7 +83,7 @@ fn a_pre_vote_without_the_record_initializes_no_node() {
     assert_eq!(world.take_messages(is_bootstrap_record).len(), 2);
     world.deliver(|flight| matches!(flight.envelope.message, Message::PreVote(_)));
     world.erase_disk(0);
-    world.flights.clear();
+    world.events.clear();
     world.start(0);
     world.run_until(3_000 * MS, "another bootstrap", World::is_settled);
 }
@@ -115,7 +115,7 @@ fn nodes_whose_files_name_different_voters_bootstrap_no_cluster() {
 fn without_one_link(voters: usize, seed: u64) -> World {
     let plan = Plan { by_majority: true, ..Plan::voters(voters).seed(seed) };
     let mut world = World::new(plan);
-    world.broken_links.extend([(0, 1), (1, 0)]);
+    world.network.disconnect(0, 1);
     world.start_nodes(0..voters);
     world
 }
@@ -146,12 +146,12 @@ fn a_node_whose_cluster_never_had_a_leader_joins_the_other() {
             let mut world = without_one_link(voters, seed);
             // Node b waits longer than a before it bootstraps, so this test starts it earlier.
             world.crash(0);
-            world.faults.latency = (40 * MS, 60 * MS);
+            world.faults.set_delay(40 * MS, 60 * MS);
             world.run_for(500 * MS);
             world.start(0);
             world.run_for(3_000 * MS);
-            world.faults = NetworkFaults::NONE;
-            world.broken_links.clear();
+            world.faults.set_delay(MS, MS);
+            world.network.restore_all_links();
             world.run_until(5_000 * MS, "a leader, followed by all", World::is_settled);
             restarts_with_empty_log += world.obsolete_logs;
         }
@@ -168,7 +168,7 @@ fn a_late_record_of_a_lost_cluster_excludes_no_node() {
     let (a, b) = (0, 1);
     let late =
         world.take_messages(is_bootstrap_record).into_iter().find(|flight| flight.to == b).unwrap();
-    world.flights.clear();
+    world.events.clear();
     world.restart_with_empty_log(a);
     // Node b replies to a, but the replies from a to b are lost.
     let bootstrapped = |world: &World| world.protocol(a).hard_state().cluster.is_some();

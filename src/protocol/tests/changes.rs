@@ -10,10 +10,10 @@ fn a_node_of_another_cluster_is_refused() {
     let mut world = World::with_spares(1);
     let (mut elsewhere, _) = World::bootstrapped(Plan::voters(1).seed(9));
     elsewhere.propose(0, "elsewhere");
-    let disk = elsewhere.disks[&elsewhere.nodes[0].node_id].clone();
+    let disk = elsewhere.disk_images[&elsewhere.nodes[0].node_id].clone();
     assert_ne!(disk.hard.cluster, world.protocol(0).hard_state().cluster);
     let node_id = world.nodes[3].node_id;
-    world.disks.insert(node_id, disk);
+    world.disk_images.insert(node_id, disk);
     world.start(3);
     world.request_add(0, 3, true);
     assert_eq!(world.outcome(0), ConfChangeOutcome::Refused(ConfChangeError::Foreign));
@@ -150,7 +150,7 @@ fn a_late_transfer_request_loses_no_entries() {
         late.extend(world.take_messages(asked));
         assert!(!world.propose(0, "too soon"), "accepted an entry during the transfer");
         world.run_until(50 * MS, "a transfer request or the outcome", |world| {
-            world.flights.values().any(asked) || world.conf_change_reply(0).is_some()
+            world.events.values().any(asked) || world.conf_change_reply(0).is_some()
         });
     }
     assert_eq!(world.outcome(0), ConfChangeOutcome::Unknown);

@@ -2,7 +2,7 @@
 //! changes.
 
 use super::liveness::others;
-use super::world::{Flight, MS, NetworkFaults, Plan, World};
+use super::world::{Flight, MS, Plan, World};
 use crate::protocol::ready::TraceEvent;
 use crate::raft::message::{ConfChange, HeartbeatReply, Message};
 use crate::raft::role::Role;
@@ -87,7 +87,7 @@ fn an_isolated_leader_declares_no_member_down() {
     assert_eq!(world.protocol(leader).log().last_index(), before, "the leader appended an entry");
     let other = world.nodes[(leader + 2) % 5].node_id;
     assert!(!suspects(&world, leader, other));
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(10_000 * MS, "all to be up", |world| {
         (0..5).all(|member| is_up(world, leader, member) == Some(true))
     });
@@ -140,7 +140,7 @@ fn a_member_that_is_not_heard_notices_it() {
         world.protocol(3).quorum_at(world.clock(3)).map(|at| world.clock(3).since(at))
     };
     assert!(quorum_age_us(&world) <= Some(65 * MS));
-    world.broken_links.insert((3, leader));
+    world.network.cut(3, leader);
     wait_for_liveness(&mut world, 3, false);
     assert_eq!(world.protocol(3).leader(), Some(world.nodes[leader].node_id));
     assert!(quorum_age_us(&world) > Some(TIMEOUT), "{:?}", quorum_age_us(&world));
@@ -230,7 +230,7 @@ fn message_loss_is_not_a_failure() {
     for seed in 0..4 {
         let (mut world, leader) = all_up(Plan::voters(3).learners(1).seed(seed));
         let before = liveness_changes(&world, leader).len();
-        world.faults = NetworkFaults { loss_percent: 10, ..NetworkFaults::NONE };
+        world.faults.loss_permille = 100;
         world.run_for(if cfg!(debug_assertions) { 12_000 } else { 120_000 } * MS);
         assert_eq!(liveness_changes(&world, leader).len(), before, "seed {seed}");
         assert_eq!(world.leaders(), [leader]);
@@ -355,7 +355,7 @@ fn a_former_leader_that_answers_is_not_declared_down() {
     world.disconnect(others(leader)[0], &others(leader)[1..]);
     world.run_for(1_000 * MS);
     let before = liveness_changes_of(&world, leader, leader).len();
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.nodes[leader].holds_writes = true; // its disk is slow
     let is_elected = |world: &World| world.leaders().iter().any(|node| *node != leader);
     world.run_until(2_000 * MS, "another leader", is_elected);
@@ -381,7 +381,7 @@ fn an_outdated_contact_time_is_not_used() {
         let term = protocol.term();
         protocol.become_follower(term, None, now, "requested by the test");
     });
-    world.broken_links.insert((first, next));
+    world.network.cut(first, next);
     for other in (0..3).filter(|other| *other != next) {
         world.step(other, |protocol, _| protocol.leader_contact.heard_at = None);
     }
@@ -390,7 +390,7 @@ fn an_outdated_contact_time_is_not_used() {
     world.nodes[next].protocol.as_mut().expect("it runs").leader_contact = contact;
     world.run_until(100 * MS, "it to lead again", |world| world.leaders() == [next]);
     world.run_for(120 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_for(1_000 * MS);
     assert_eq!(liveness_changes_of(&world, next, first).len(), before);
 }
@@ -402,13 +402,13 @@ fn a_reply_that_waits_in_the_buffer_counts() {
     let (mut world, leader) = all_up(Plan::voters(3));
     let (paused, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let before = liveness_changes(&world, leader).len();
-    world.broken_links.extend([(leader, paused), (paused, leader)]);
+    world.network.disconnect(leader, paused);
     world.run_for(TIMEOUT - 30 * MS);
     while silent_for(&world, leader, paused) < TIMEOUT {
         world.run_for(MS);
     }
     // The round has begun, and all members receive it.
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_for(2 * MS);
     let heard = world.take_messages(|flight| flight.to == leader);
     let seq = world.leader_state(leader).seq;
@@ -433,7 +433,7 @@ fn a_reply_that_waits_in_the_buffer_counts() {
 #[test]
 fn a_late_confirmation_is_processed_immediately() {
     let (mut world, leader) = all_up(Plan::voters(3).learners(1));
-    world.faults.latency = (21 * MS, 21 * MS);
+    world.faults.set_delay(21 * MS, 21 * MS);
     world.run_for(1_000 * MS);
     let before = world.protocol(leader).log().last_index();
     world.crash(3);
@@ -453,7 +453,7 @@ fn each_suspicion_needs_a_new_round() {
     let before = world.protocol(leader).log().last_index();
     world.disconnect(leader, &[3]);
     world.run_until(300 * MS, "a round", |world| silent_for(world, leader, 3) > TIMEOUT + 5 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_for(1_000 * MS);
     assert_eq!(world.protocol(leader).log().last_index(), before, "the leader appended an entry");
     world.crash(3);
@@ -475,11 +475,11 @@ fn the_timeout_of_a_new_member_starts_when_it_is_added() {
     world.request_add(leader, 3, false);
     let named = |world: &World| world.protocol(leader).members().unwrap().named("d").is_some();
     world.run_until(1_000 * MS, "it to be a member", named);
-    world.broken_links.insert((3, leader));
+    world.network.cut(3, leader);
     let before = liveness_changes_of(&world, leader, 3).len();
     world.run_for(TIMEOUT - 20 * MS);
     assert_eq!(liveness_changes_of(&world, leader, 3).len(), before);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     wait_for_liveness(&mut world, 3, true);
     assert_eq!(liveness_changes_of(&world, leader, 3)[before..], [true]);
 }
@@ -523,7 +523,7 @@ fn a_returning_node_reports_the_changes_that_it_missed() {
             assert!(world.compact(leader));
         }
         let before = liveness_changes(&world, away).len();
-        world.broken_links.clear();
+        world.network.restore_all_links();
         let caught_up = |world: &World| {
             world.protocol(away).commit_index() == world.protocol(leader).commit_index()
                 && is_up(world, leader, away) == Some(true)

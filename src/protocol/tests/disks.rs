@@ -1,6 +1,6 @@
 //! Disks that are slow or hang, and disks that were set back to an older state.
 
-use super::world::{MS, NetworkFaults, Plan, World};
+use super::world::{MS, Plan, World};
 use crate::protocol::ready::{Ready, TraceEvent};
 use crate::raft::message::{Envelope, Heartbeat, Message};
 use crate::raft::role::Role;
@@ -101,7 +101,7 @@ fn a_suspension_during_a_write_is_not_a_hanging_disk() {
 fn a_slow_disk_does_not_hang() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
     let term = world.protocol(leader).term();
-    world.faults = NetworkFaults { write: (100 * MS, 300 * MS), ..NetworkFaults::NONE };
+    world.write_us = (100 * MS, 300 * MS);
     for number in 0..50 {
         world.propose(leader, &format!("{number}"));
         world.run_for(100 * MS);
@@ -152,7 +152,7 @@ fn a_follower_reports_that_its_disk_hangs() {
 }
 
 /// Returns the warnings in the output of a node.
-pub(super) fn new_warnings(ready: &Ready) -> impl Iterator<Item = String> {
+fn new_warnings(ready: &Ready) -> impl Iterator<Item = String> {
     ready.trace.iter().filter_map(|record| match &record.event {
         TraceEvent::Warning(text) => Some(text.clone()),
         _ => None,
@@ -217,7 +217,7 @@ fn a_follower_that_received_its_lost_entries_again_keeps_its_log() {
         world.role(third) == Some(Role::Leader)
             && world.protocol(old).commit_index() == world.protocol(third).log().last_index()
     });
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_for(5_000 * MS);
     assert!(world.protocol(old).obsolete_log().is_none());
     assert!(world.is_settled());

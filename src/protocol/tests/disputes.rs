@@ -1,71 +1,47 @@
 //! Forged messages must not stop a node. Genuine messages that prove a safety violation must stop
 //! it.
 
-use super::disks::new_warnings;
 use super::world::{MS, Plan, World};
 use crate::protocol::Protocol;
-use crate::protocol::ready::Ready;
 use crate::raft::StepError;
-use crate::raft::message::{AppendEntries, Envelope, Heartbeat, MembershipHint, Message};
+use crate::raft::message::{AppendEntries, Heartbeat, MembershipHint, Message};
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{Index, Term, Time};
+use crate::raft::types::{Index, Term};
 
-/// Three nodes that exchange messages without delay.
+/// A cluster of three nodes, one of which receives forged messages.
 struct Trio {
-    protocols: Vec<Protocol>,
-    now: Time,
+    world: World,
     leader: usize,
     /// The follower that the forged messages name as their sender.
     named: usize,
     /// The follower that receives them.
     victim: usize,
-    /// Warnings that the victim has logged.
-    warnings: Vec<String>,
 }
 
 impl Trio {
     fn new() -> Trio {
-        let (world, leader) = World::bootstrapped(Plan::voters(3));
-        let (named, victim) = ((leader + 1) % 3, (leader + 2) % 3);
-        let protocols = (0..3).map(|node_index| world.protocol(node_index).clone()).collect();
-        Trio { protocols, now: world.clock(0), leader, named, victim, warnings: Vec::new() }
+        let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+        world.expects_disputes = true;
+        Trio { world, leader, named: (leader + 1) % 3, victim: (leader + 2) % 3 }
+    }
+
+    fn protocol_mut(&mut self, node_index: usize) -> &mut Protocol {
+        self.world.nodes[node_index].protocol.as_mut().expect("the node runs")
     }
 
     fn term(&self) -> Term {
-        self.protocols[self.leader].term()
+        self.world.protocol(self.leader).term()
     }
 
     /// Delivers a forged message to the victim. `from` is the supposed sender.
     fn forge(&mut self, from: usize, message: Message) -> Result<(), StepError> {
-        let sender = &self.protocols[from];
-        let cluster = sender.hard_state().cluster.expect("it belongs to one");
-        let to = self.protocols[self.victim].me();
-        let envelope = Envelope { cluster, from: sender.me(), to, message };
-        self.protocols[self.victim].receive(envelope, self.now)
-    }
-
-    fn run_for(&mut self, time: u64) {
-        let (end, mut ready) = (self.now.plus(time), Ready::default());
-        while self.now < end {
-            self.now = self.now.plus(MS);
-            for node_index in 0..3 {
-                self.protocols[node_index].tick(self.now);
-                self.protocols[node_index].flush_in_memory(self.now, &mut ready);
-                if node_index == self.victim {
-                    self.warnings.extend(new_warnings(&ready));
-                }
-                for outgoing in std::mem::take(&mut ready.messages) {
-                    let to = usize::from(outgoing.address.port()) - 1;
-                    let _ = self.protocols[to].receive(outgoing.envelope, self.now);
-                }
-            }
-        }
+        self.world.forge(from, self.victim, message)
     }
 
     fn victim_follows_the_leader(&self) -> bool {
-        let victim = &self.protocols[self.victim];
+        let victim = self.world.protocol(self.victim);
         victim.failure().is_none()
-            && victim.leader() == Some(self.protocols[self.leader].me().node_id)
+            && victim.leader() == Some(self.world.protocol(self.leader).me().node_id)
             && victim.term() == self.term()
     }
 }
@@ -87,10 +63,11 @@ fn a_forged_second_leader_does_not_stop_a_node() {
     let mut trio = Trio::new();
     for _ in 0..50 {
         assert_eq!(trio.forge(trio.named, heartbeat(trio.term())), Err(StepError::Disputed));
-        trio.run_for(7 * MS);
+        trio.world.run_for(7 * MS);
         assert!(trio.victim_follows_the_leader());
     }
-    let [warning] = &trio.warnings[..] else { panic!("not one warning, but {:?}", trio.warnings) };
+    let warnings = trio.world.warnings(trio.victim);
+    let [warning] = &warnings[..] else { panic!("not one warning, but {warnings:?}") };
     assert!(warning.contains("forges messages"), "{warning}");
 }
 
@@ -98,10 +75,10 @@ fn a_forged_second_leader_does_not_stop_a_node() {
 fn a_forged_heartbeat_does_not_stop_the_leader() {
     let mut trio = Trio::new();
     std::mem::swap(&mut trio.leader, &mut trio.victim);
-    let (term, me) = (trio.term(), trio.protocols[trio.victim].me().node_id);
+    let (term, me) = (trio.term(), trio.world.protocol(trio.victim).me().node_id);
     assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed));
-    trio.run_for(100 * MS);
-    let leader = &trio.protocols[trio.victim];
+    trio.world.run_for(100 * MS);
+    let leader = trio.world.protocol(trio.victim);
     assert_eq!((leader.failure(), leader.leader(), leader.term()), (None, Some(me), term));
 }
 
@@ -110,10 +87,10 @@ fn a_forged_heartbeat_does_not_stop_the_leader() {
 #[test]
 fn a_node_that_follows_an_impostor_returns_to_the_leader() {
     let mut trio = Trio::new();
-    trio.protocols[trio.victim].role = RoleState::follower(None);
+    trio.protocol_mut(trio.victim).role = RoleState::follower(None);
     trio.forge(trio.named, heartbeat(trio.term())).expect("no other leader is known");
     assert!(!trio.victim_follows_the_leader());
-    trio.run_for(100 * MS);
+    trio.world.run_for(100 * MS);
     assert!(trio.victim_follows_the_leader());
 }
 
@@ -122,9 +99,10 @@ fn a_forged_contradiction_does_not_stop_a_node() {
     let mut trio = Trio::new();
     let next = trio.term().next();
     assert_eq!(trio.forge(trio.named, contradiction(next)), Err(StepError::Disputed));
-    trio.run_for(2_000 * MS);
-    assert!(trio.protocols.iter().all(|protocol| protocol.failure().is_none()));
-    let leaders: Vec<_> = trio.protocols.iter().map(|protocol| protocol.leader()).collect();
+    trio.world.run_for(2_000 * MS);
+    let protocols = [0, 1, 2].map(|node_index| trio.world.protocol(node_index));
+    assert!(protocols.iter().all(|protocol| protocol.failure().is_none()));
+    let leaders = protocols.map(|protocol| protocol.leader());
     assert!(leaders[0].is_some() && leaders.iter().all(|leader| *leader == leaders[0]));
 }
 
@@ -132,10 +110,10 @@ fn a_forged_contradiction_does_not_stop_a_node() {
 fn a_real_second_leader_stops_a_node() {
     let mut trio = Trio::new();
     let term = trio.term();
-    trio.protocols[trio.named].disputes.elected_in = term;
+    trio.protocol_mut(trio.named).disputes.elected_in = term;
     assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed));
-    trio.run_for(100 * MS);
-    let failure = trio.protocols[trio.victim].failure().expect("it stops").to_string();
+    trio.world.run_for(100 * MS);
+    let failure = trio.world.protocol(trio.victim).failure().expect("it stops").to_string();
     assert!(failure.contains(&format!("are leaders in term {term}")), "{failure}");
 }
 
@@ -145,8 +123,8 @@ fn a_real_second_leader_stops_a_node() {
 fn a_leader_that_contradicts_committed_entries_stops_a_node() {
     let mut trio = Trio::new();
     assert_eq!(trio.forge(trio.leader, contradiction(trio.term())), Err(StepError::Disputed));
-    trio.run_for(100 * MS);
-    let failure = trio.protocols[trio.victim].failure().expect("it stops").to_string();
+    trio.world.run_for(100 * MS);
+    let failure = trio.world.protocol(trio.victim).failure().expect("it stops").to_string();
     assert!(failure.contains("contradicts the committed entry"), "{failure}");
 }
 

@@ -1,7 +1,7 @@
 //! Elections: votes, pre-votes and timeouts.
 
 use super::plan::messages_in;
-use super::world::{Flight, MS, NetworkFaults, Plan, World};
+use super::world::{Flight, MS, Plan, World};
 use crate::protocol::ready::TraceEvent;
 use crate::raft::message::{Heartbeat, Message, PreVote, RequestVote, RequestVoteReply};
 use crate::raft::role::Role;
@@ -27,7 +27,7 @@ fn is_vote(flight: &Flight) -> bool {
 
 /// Returns the granted votes in transit, as pairs of voter and candidate.
 fn votes(world: &World) -> Vec<(usize, usize)> {
-    let given = world.flights.values().filter(|flight| {
+    let given = world.events.values().filter(|flight| {
         matches!(&flight.envelope.message, Message::RequestVoteReply(reply) if reply.granted)
     });
     given.map(|flight| (flight.from, flight.to)).collect()
@@ -47,14 +47,14 @@ fn a_vote_is_sent_when_term_and_vote_are_durable() {
             world.write_to_disk_only(2);
         }
         world.crash(2);
-        let hard = world.disks[&world.nodes[2].node_id].hard.clone();
+        let hard = world.disk_images[&world.nodes[2].node_id].hard.clone();
         let candidate = world.protocol(0).me().node_id;
         let pairs = [(Term(1), None), (Term(2), Some(candidate))];
         assert_eq!((hard.term, hard.voted_for), pairs[usize::from(written)]);
         world.nodes[2].holds_writes = false;
         world.start(2);
         world.run_for(10 * MS);
-        world.flights.clear();
+        world.events.clear();
         world.forge(1, 2, request(2, (2, 1))).unwrap();
         let expected: &[(usize, usize)] = if written { &[] } else { &[(2, 1)] };
         assert_eq!(votes(&world), expected);
@@ -86,7 +86,7 @@ fn duplicate_old_and_learner_votes_are_not_counted() {
         world.isolate(&[0]);
         world.expire_election_timer(1);
         let prevotes = world.take_messages(|f| matches!(f.envelope.message, Message::PreVote(_)));
-        world.broken_links.clear();
+        world.network.restore_all_links();
         world.crash(0);
         for flight in prevotes {
             world.arrive(flight);
@@ -102,7 +102,7 @@ fn duplicate_old_and_learner_votes_are_not_counted() {
         });
         assert_eq!(world.role(1), Some(Role::Candidate), "{voters} voters");
         let term = world.protocol(1).term();
-        world.flights.clear();
+        world.events.clear();
         for learner in [voters, voters + 1] {
             let reply = RequestVoteReply { term, granted: true };
             world.forge(learner, 1, Message::RequestVoteReply(reply)).unwrap();
@@ -139,7 +139,7 @@ fn stepping_down_within_a_term_keeps_the_vote() {
         .unwrap()
         .unwrap();
     assert_eq!(world.protocol(0).hard_state().voted_for, Some(own));
-    world.flights.clear();
+    world.events.clear();
     world.forge(2, 0, request(2, (9, 9))).unwrap();
     assert_eq!(votes(&world), []);
 }
@@ -221,7 +221,7 @@ fn elections_end_soon() {
     for seed in 0..elections {
         let mut world =
             World::with_logs(Plan::voters(5).seed(seed), &[&[1], &[1], &[1], &[1], &[1]], 1);
-        world.faults = NetworkFaults { latency: (MS, 10 * MS), ..NetworkFaults::NONE };
+        world.faults.set_delay(MS, 10 * MS);
         world.crash((seed % 5) as usize);
         let term = Term(1);
         took.push(world.run_until(3_000 * MS, "a leader", |world| !world.leaders().is_empty()));
@@ -245,7 +245,7 @@ fn a_chain_of_five_has_a_stable_leader() {
         for a in 0..5usize {
             for b in 0..5usize {
                 if a.abs_diff(b) > 1 {
-                    world.broken_links.insert((a, b));
+                    world.network.cut(a, b);
                 }
             }
         }
@@ -268,7 +268,7 @@ fn a_returning_node_does_not_depose_the_leader() {
     world.isolate(&[isolated]);
     world.run_for(3_000 * MS);
     assert_eq!(world.protocol(isolated).term(), term, "a pre-vote does not increase the term");
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_for(1_000 * MS);
     // The nodes also refuse a vote request that comes without a pre-vote.
     let other = 3 - leader - isolated;
@@ -287,7 +287,7 @@ fn a_leader_behind_a_one_way_partition_is_replaced() {
     for deaf in [true, false] {
         let (mut world, old) = World::bootstrapped(Plan::voters(3));
         for other in (0..3).filter(|&other| other != old) {
-            world.broken_links.insert(if deaf { (other, old) } else { (old, other) });
+            world.network.cut_links.insert(if deaf { (other, old) } else { (old, other) });
         }
         let replaced = |world: &World| matches!(world.leaders()[..], [one] if one != old);
         world.run_until(2_000 * MS, "another leader", replaced);
@@ -310,7 +310,7 @@ fn a_suspended_candidate_becomes_a_normal_leader() {
     world.run_for(30_000 * MS);
     assert_eq!(world.leaders(), [0]);
     for other in [1, 2] {
-        world.broken_links.insert((other, 0));
+        world.network.cut(other, 0);
     }
     let took_us = world.run_until(10_000 * MS, "the end", |world| !world.leaders().contains(&0));
     assert!(took_us < 600 * MS, "{took_us} us");
@@ -355,7 +355,7 @@ fn refused_requests_are_not_repeated() {
     world.run_until(100 * MS, "a repetition", |world| {
         world.protocol(0).election_timer.repeats_requests_at > repeated_at
     });
-    assert!(world.flights.values().all(|flight| flight.from != 0));
+    assert!(world.events.values().all(|flight| flight.from != 0));
 }
 
 #[test]
@@ -363,7 +363,7 @@ fn a_candidate_that_grants_a_pre_vote_repeats_no_requests() {
     let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
     world.expire_election_timer(0);
     world.isolate(&[0]);
-    world.flights.clear();
+    world.events.clear();
     let (last_log_index, last_log_term) = (Index(2), Term(1));
     let m = PreVote { round: 7, term: Term(2), last_log_index, last_log_term };
     world.forge(1, 0, Message::PreVote(m)).unwrap();
@@ -396,7 +396,7 @@ fn repeated_messages_of_a_crashed_leader_do_not_prevent_an_election() {
     let interval = if cfg!(debug_assertions) { 5 } else { 1 };
     for _ in 0..1_000 / interval {
         world.run_for(interval * MS);
-        messages.extend(world.flights.values().cloned());
+        messages.extend(world.events.values().cloned());
     }
     let old = world.leaders()[0];
     world.crash(old);
@@ -419,7 +419,7 @@ fn a_candidate_counts_its_own_vote_when_it_is_durable() {
     let reply = RequestVoteReply { term: Term(2), granted: true };
     world.forge(1, 0, Message::RequestVoteReply(reply)).unwrap();
     assert_eq!(world.role(0), Some(Role::Candidate), "its own vote is not durable");
-    assert!(!world.flights.values().any(is_vote));
+    assert!(!world.events.values().any(is_vote));
     assert!(world.complete(0));
     assert_eq!(world.role(0), Some(Role::Leader));
     assert!(
@@ -450,7 +450,7 @@ fn slow_disks_elect_a_leader_in_bounded_time() {
     for write in [100, 150, 200, 300, 600] {
         for seed in 1..=5 {
             let mut world = World::new(Plan::voters(3).seed(seed));
-            world.faults.write = (write * MS, write * MS);
+            world.write_us = (write * MS, write * MS);
             world.start_nodes(0..3);
             world.run_until(40_000 * MS, "a leader", |world| !world.leaders().is_empty());
         }

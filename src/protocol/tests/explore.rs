@@ -7,6 +7,10 @@
 //!                         └── update the history, check the properties
 //! ```
 //!
+//! The model does not use `sim::harness`, which executes one order of events in virtual time. Here,
+//! time does not pass, and each possible next event leads to a copy of the state. The model shares
+//! the disk (`DiskImage`) and the initial logs (`plan`) with the other tests of the protocol.
+//!
 //! There are two kinds of runs:
 //!
 //! - Three voters of a cluster hold elections, replicate entries, crash and take snapshots

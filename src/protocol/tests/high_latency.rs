@@ -1,9 +1,8 @@
 //! Slow networks and disks with the default election timeout of 150 to 300 ms.
 //! Pitfall: slow-disk-or-network.
 
-use super::world::{MS, NetworkFaults, Plan, World};
-
-const SECOND: u64 = 1_000 * MS;
+use super::world::{MS, Plan, World};
+use crate::sim::harness::SECOND;
 
 fn has_leader(world: &World) -> bool {
     !world.leaders().is_empty()
@@ -11,9 +10,10 @@ fn has_leader(world: &World) -> bool {
 
 /// Starts three nodes, waits for a leader, and checks that it stays. Then the leader dies. Returns
 /// the world and the time until the next leader is elected, in microseconds.
-fn next_leader_after(seed: u64, faults: NetworkFaults) -> (World, u64) {
+fn next_leader_after(seed: u64, delay_us: (u64, u64), write_us: (u64, u64)) -> (World, u64) {
     let mut world = World::new(Plan::voters(3).seed(seed));
-    world.faults = faults;
+    world.faults.set_delay(delay_us.0, delay_us.1);
+    world.write_us = write_us;
     world.start_nodes(0..3);
     world.run_until(20 * SECOND, "the first leader", World::is_settled);
     let (leaders, elected) = (world.leaders(), world.history.leaders());
@@ -30,8 +30,7 @@ fn next_leader_after(seed: u64, faults: NetworkFaults) -> (World, u64) {
 fn a_leader_is_elected_and_stays_where_round_trips_exceed_the_election_timeout() {
     let mut warned = 0;
     for seed in 0..10 {
-        let latency = (150 * MS, 160 * MS);
-        let (world, _) = next_leader_after(seed, NetworkFaults { latency, ..NetworkFaults::NONE });
+        let (world, _) = next_leader_after(seed, (150 * MS, 160 * MS), (0, 0));
         for node_index in 0..3 {
             let warnings = world.warnings(node_index).into_iter();
             let warnings = warnings.filter(|text| text.contains("election_timeout_ms")).count();
@@ -46,8 +45,7 @@ fn a_leader_is_elected_and_stays_where_round_trips_exceed_the_election_timeout()
 #[test]
 fn a_leader_is_elected_and_stays_where_round_trips_take_a_second() {
     for (seed, ms) in [(0, 400), (1, 400), (0, 600), (1, 600)] {
-        let latency = (ms * MS, (ms + 10) * MS);
-        next_leader_after(seed, NetworkFaults { latency, ..NetworkFaults::NONE });
+        next_leader_after(seed, (ms * MS, (ms + 10) * MS), (0, 0));
     }
 }
 
@@ -55,8 +53,7 @@ fn a_leader_is_elected_and_stays_where_round_trips_take_a_second() {
 #[test]
 fn slow_syncs_delay_an_election_by_little_more_than_their_time() {
     for seed in 0..10 {
-        let write = (250 * MS, 500 * MS);
-        let (_, took) = next_leader_after(seed, NetworkFaults { write, ..NetworkFaults::NONE });
+        let (_, took) = next_leader_after(seed, (MS, MS), (250 * MS, 500 * MS));
         assert!(took < 2 * SECOND, "seed {seed}: {took} us");
     }
 }

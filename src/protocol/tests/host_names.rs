@@ -156,12 +156,12 @@ fn a_restarted_voter_hears_from_another_one_as_soon_as_this_one_can_reach_it() {
     let leader = world.leader().expect("a leader");
     let (restarted, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let heard_at = |world: &World| world.protocol(restarted).heard_at(world.nodes[other].node_id);
-    world.broken_links.insert((other, restarted));
+    world.network.cut(other, restarted);
     world.restart(restarted);
     world.run_for(20_000 * MS);
     assert!(world.is_settled());
     assert_eq!(heard_at(&world), None);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_for(2_000 * MS);
     assert!(heard_at(&world).is_some());
 }

@@ -134,11 +134,11 @@ fn replies_of_an_earlier_instance_do_not_count() {
         let known = world.protocol(0).peers.by_node_id(restarted.node_id);
         known.is_some_and(|known| known.verified == Some(restarted))
     });
-    world.broken_links.insert((2, 0));
+    world.network.cut(2, 0);
     let_write(&mut world);
     world.run_until(1_000 * MS, "a liveness entry", |world| is_up(world, 0, 2).is_some());
     assert_eq!(is_up(&world, 0, 2), Some(false));
-    world.broken_links.clear();
+    world.network.restore_all_links();
     wait_for_liveness(&mut world, 2, true);
     assert_eq!(liveness_changes_of(&world, 0, 2), [false, true]);
 }

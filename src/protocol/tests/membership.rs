@@ -1,6 +1,8 @@
 //! Learners, members that restart or return without their logs, and a bootstrap on a bad network.
 
-use super::world::{Flight, MS, NetworkFaults, Plan, World};
+use std::time::Duration;
+
+use super::world::{Flight, MS, Plan, World};
 use crate::raft::StepError;
 use crate::raft::message::{AppendEntriesReply, AppendOutcome, Envelope, Message, PreVoteReply};
 use crate::raft::role::Role;
@@ -37,7 +39,7 @@ fn acknowledgements_of_a_replaced_instance_do_not_count() {
         f.from == lost && matches!(f.envelope.message, Message::AppendEntriesReply(_))
     });
     assert_eq!(acknowledgement.len(), 1);
-    world.flights.clear();
+    world.events.clear();
     world.restart_with_empty_log(lost);
     world.run_for(20 * MS);
     let before = world.protocol(leader).commit_index();
@@ -94,10 +96,10 @@ fn a_restarted_learner_is_found_again() {
         world.protocol(1).peers()[0].verified.is_some()
     });
     assert_ne!(world.protocol(0).peers()[0].verified, Some(world.protocol(1).me()));
-    world.broken_links.insert((1, 0));
-    world.flights.retain(|_, flight| flight.from == 0);
+    world.network.cut(1, 0);
+    world.events.retain(|_, flight| flight.from == 0);
     world.run_for(20_000 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(2_000 * MS, "a settled cluster", World::is_settled);
 }
 
@@ -126,14 +128,11 @@ fn messages_to_an_earlier_instance_are_dropped() {
 fn a_bad_network_only_delays_the_bootstrap() {
     for seed in 0..50 {
         let mut world = World::new(Plan::voters(5).learners(1).seed(seed));
-        world.faults = NetworkFaults {
-            latency: (MS, 20 * MS),
-            loss_percent: 30,
-            duplicate_percent: 20,
-            delay_percent: 10,
-            late: 500 * MS,
-            ..NetworkFaults::NONE
-        };
+        world.faults.set_delay(MS, 20 * MS);
+        world.faults.loss_permille = 300;
+        world.faults.duplicate_permille = 200;
+        world.faults.delay_permille = 100;
+        world.faults.max_extra_delay = Duration::from_secs(1);
         world.start_nodes(0..6);
         world.run_until(10_000 * MS, "a bootstrap", |world| world.history.leaders() > 0);
     }
@@ -151,7 +150,7 @@ fn an_older_instance_does_not_replace_the_one_in_the_configuration() {
     world.run_for(20 * MS);
     world.erase_disk(2);
     // Node a verifies the second instance of c, but b does not.
-    world.broken_links.extend([(1, 2), (2, 1)]);
+    world.network.disconnect(1, 2);
     world.start(2);
     world.start(0);
     world.run_until(500 * MS, "a record", |world| world.protocol(0).log().last_index() > Index(0));
@@ -160,7 +159,7 @@ fn an_older_instance_does_not_replace_the_one_in_the_configuration() {
     world.expire_election_timer(1);
     world.run_until(20 * MS, "b to lead", |world| world.leaders() == [1]);
     world.run_for(400 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(5_000 * MS, "a settled cluster", World::is_settled);
     assert!((0..3).all(|node_index| world.role(node_index) != Some(Role::Learner)));
     assert_eq!(world.protocol(0).members().unwrap().members.len(), 3);

@@ -1,11 +1,11 @@
 //! Tests of the protocol. The safety properties of Raft (Raft Figure 3) are checked over all nodes
 //! and their whole history after every step.
 //!
-//! `world` runs several nodes with a virtual clock (`time`), `network` and disks. `plan` contains
-//! their settings, `requests` their clients, and `state_machine` creates their snapshots. The
-//! checks are in `checker`. `script` runs the scenarios in `tests/scripts`, and `explore` visits
-//! the reachable states of small clusters. The other files test single rules. The simulator (`sim`)
-//! injects random faults.
+//! `world` runs several nodes with a `network` and disks in the virtual time of `sim::harness`.
+//! `plan` contains their settings, `requests` their clients, and `state_machine` creates their
+//! snapshots. The checks are in `checker`. `script` runs the scenarios in `tests/scripts`, and
+//! `explore` visits the reachable states of small clusters. The other files test single rules. The
+//! simulator (`sim`) injects random faults.
 
 mod backlog;
 mod bootstrap;
@@ -36,7 +36,6 @@ mod script;
 mod snapshots;
 mod state_machine;
 mod suspended_detection;
-mod time;
 mod versions;
 mod warnings;
 mod world;

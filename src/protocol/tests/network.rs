@@ -7,32 +7,25 @@ use crate::raft::message::{Envelope, Message};
 impl World {
     /// Drops all messages between a node and `others`.
     pub fn disconnect(&mut self, node_index: usize, others: &[usize]) {
-        for other in others {
-            self.broken_links.extend([(*other, node_index), (node_index, *other)]);
-        }
+        others.iter().for_each(|other| self.network.disconnect(node_index, *other));
     }
 
     /// Drops all messages between the nodes of `group` and the other nodes.
     pub fn isolate(&mut self, group: &[usize]) {
-        for inside in group {
-            let outside = (0..self.nodes.len()).filter(|node_index| !group.contains(node_index));
-            self.disconnect(*inside, &Vec::from_iter(outside));
-        }
+        let size = self.nodes.len();
+        self.network.cut_where(size, |from, to| group.contains(&from) != group.contains(&to));
     }
 
     /// Delivers the messages that `which` selects, including those that are sent as a result.
     /// Returns their number.
     pub fn deliver(&mut self, which: impl Fn(&Flight) -> bool) -> usize {
         let mut count = 0;
-        loop {
-            let picked = self.flights.iter().find(|(_, flight)| which(flight)).map(|(key, _)| *key);
-            let Some(flight) = picked.and_then(|key| self.flights.remove(&key)) else {
-                return count;
-            };
+        while let Some(flight) = self.take_first_messages(1, &which).pop() {
             count += 1;
             assert!(count < 100_000, "more than 100,000 messages");
             self.arrive(flight);
         }
+        count
     }
 
     /// Removes the messages that `which` selects from the network and returns them.
@@ -46,9 +39,9 @@ impl World {
         count: usize,
         which: impl Fn(&Flight) -> bool,
     ) -> Vec<Flight> {
-        let picked = self.flights.iter().filter(|(_, flight)| which(flight));
+        let picked = self.events.iter().filter(|(_, flight)| which(flight));
         let keys: Vec<_> = picked.take(count).map(|(key, _)| *key).collect();
-        keys.into_iter().filter_map(|key| self.flights.remove(&key)).collect()
+        keys.into_iter().filter_map(|key| self.events.remove(&key)).collect()
     }
 
     /// Returns a message from one node to another.

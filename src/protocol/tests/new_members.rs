@@ -64,9 +64,9 @@ fn a_waiting_node_receives_the_membership_once() {
     (0..3).for_each(|node_index| world.restart(node_index));
     world.run_until(3_000 * MS, "a leader", World::is_settled);
     world.start(3);
-    world.run_until(1_000 * MS, "the membership", |world| world.flights.values().any(is_hint));
+    world.run_until(1_000 * MS, "the membership", |world| world.events.values().any(is_hint));
     world.take_messages(is_hint);
-    world.run_until(1_000 * MS, "a repetition", |world| world.flights.values().any(is_hint));
+    world.run_until(1_000 * MS, "a repetition", |world| world.events.values().any(is_hint));
     world.run_for(1_000 * MS);
     world.sent = Some(Vec::new());
     world.run_for(5_000 * MS);
@@ -88,7 +88,7 @@ fn joining_members_count_towards_the_voter_limit() {
     let name = world.nodes[last].name.clone();
     world.request_add(leader, last, true);
     world.run_until(1_000 * MS, "it to join", |world| role_of(world, &name).is_some());
-    world.broken_links.insert((last, leader));
+    world.network.cut(last, leader);
     let other = (leader + 1) % last;
     world.run_for(100 * MS);
     world.request_add(other, more, true);
@@ -108,7 +108,7 @@ fn a_node_asks_its_peers_about_an_unknown_sender() {
     world.add(0, 3, true);
     world.request_transfer(0, 3);
     world.run_until(1_000 * MS, "d to lead", |world| world.leader() == Some(3));
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(2_000 * MS, "c to follow", World::is_settled);
     assert_eq!(world.leaders(), [3]);
 }
@@ -125,7 +125,7 @@ fn a_learner_with_the_newest_log_lets_the_cluster_continue() {
     world.run_until(1_000 * MS, "the vote of d", |world| {
         role_of(world, "d") == Some(MemberRole::Voter)
     });
-    world.flights.clear();
+    world.events.clear();
     world.isolate(&[0]);
     // The next leader, b, has another entry at this index, and only d receives it.
     world.forget_leader_contact();
@@ -137,7 +137,7 @@ fn a_learner_with_the_newest_log_lets_the_cluster_continue() {
     assert_eq!([0, 2, 3].map(last_term), [Term(1), Term(1), Term(2)]);
     // Then b loses its log.
     world.erase_disk(1);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.start(1);
     world.run_until(10_000 * MS, "a settled cluster", World::is_settled);
     assert_ne!(world.leader(), Some(3), "d is not a voter yet, so it does not stay the leader");
@@ -177,7 +177,7 @@ fn voters_that_lost_their_logs_wait_for_the_learner() {
     world.isolate(&[3]);
     world.start_nodes(0..4);
     world.run_for(150 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_for(3_000 * MS);
     for node_index in 0..3 {
         assert_eq!(
@@ -207,14 +207,14 @@ fn a_node_with_an_outdated_membership_reports_no_lost_majority() {
             });
         }
         world.run_for(5_000 * MS);
-        world.broken_links.clear();
+        world.network.restore_all_links();
         if !runs {
             world.start(away);
         }
         // The node hears from the leader last.
-        world.broken_links.insert((leader, away));
+        world.network.cut(leader, away);
         world.run_for(150 * MS);
-        world.broken_links.clear();
+        world.network.restore_all_links();
         world.run_until(3_000 * MS, "a settled cluster", World::is_settled);
         let reports_loss = |event: &TraceEvent| matches!(event, TraceEvent::QuorumLost(_));
         assert!(!world.nodes[away].trace_events.iter().any(reports_loss), "kept running: {runs}");
@@ -246,7 +246,7 @@ fn an_isolated_voter_reports_that_the_majority_lost_its_logs() {
     (3..5).for_each(|node_index| world.crash(node_index));
     (3..5).for_each(|node_index| world.erase_disk(node_index));
     world.start_nodes(3..5);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     let lost = Some(vec!["d".to_string(), "e".to_string()]);
     world.run_until(20_000 * MS, "c to report it", |world| {
         world.protocol(2).majority_lost() == lost
@@ -271,7 +271,7 @@ fn a_voter_with_an_old_log_reports_that_the_majority_lost_its_logs() {
     (0..4).for_each(|node_index| world.crash(node_index));
     [1, 3].into_iter().for_each(|node_index| world.erase_disk(node_index));
     world.start_nodes(0..4);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     let lost = Some(vec!["b".to_string(), "d".to_string()]);
     world.run_until(20_000 * MS, "a and c to report it", |world| {
         [0, 2].into_iter().all(|node_index| world.protocol(node_index).majority_lost() == lost)
@@ -325,7 +325,7 @@ fn the_membership_in_a_lost_log_does_not_count() {
     world.forge(1, 0, newer_log((1, 9), members)).expect("b is verified");
     world.crash(1);
     world.restart_with_empty_log(1);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(20_000 * MS, "a to report it", |world| {
         world.protocol(0).majority_lost() == Some(vec!["b".to_string()])
     });
@@ -411,7 +411,7 @@ fn a_member_whose_admission_was_lost_finds_a_leader_that_is_not_in_its_file() {
     let cluster = world.protocol(0).hard_state().cluster;
     let hard = HardState { cluster, term: Term(1), voted_for: None };
     let node_id = world.nodes[1].node_id;
-    world.disks.insert(node_id, DiskImage { hard, ..DiskImage::default() });
+    world.disk_images.insert(node_id, DiskImage { hard, ..DiskImage::default() });
     world.start(1);
     wait_for_return(&mut world, 1);
 }

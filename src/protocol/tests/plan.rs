@@ -1,5 +1,4 @@
-//! Parameters of a simulated cluster and of its network, and functions that create clusters with
-//! them.
+//! Parameters of a simulated cluster, and functions that create clusters with them.
 
 use bytes::Bytes;
 
@@ -15,9 +14,7 @@ use crate::raft::message::{
 };
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::{ClusterId, Index, InternalEntry, LogEntry, NodeId, Payload, Term};
-
-/// One millisecond in microseconds, the unit of all times in the protocol.
-pub const MS: u64 = 1_000;
+pub(crate) use crate::sim::harness::MILLISECOND as MS;
 
 /// Nodes and settings of a simulated cluster.
 #[derive(Clone, Debug)]
@@ -74,30 +71,6 @@ impl Plan {
     pub fn in_file(&self) -> usize {
         self.voters + self.learners
     }
-}
-
-/// Faults and delays of the network and the disks. Times are in microseconds. Pairs are a minimum
-/// and a maximum.
-#[derive(Clone, Debug)]
-pub struct NetworkFaults {
-    pub latency: (u64, u64),
-    pub loss_percent: u64,
-    pub duplicate_percent: u64,
-    /// Percentage of messages that are delayed by up to `late` more.
-    pub delay_percent: u64,
-    pub late: u64,
-    pub write: (u64, u64),
-}
-
-impl NetworkFaults {
-    pub const NONE: NetworkFaults = NetworkFaults {
-        latency: (MS, MS),
-        loss_percent: 0,
-        duplicate_percent: 0,
-        delay_percent: 0,
-        late: 0,
-        write: (0, 0),
-    };
 }
 
 /// A message in transit.
@@ -191,7 +164,7 @@ impl World {
         let mut world = World::new(plan);
         let voters: Vec<NodeId> = world.nodes[..logs.len()].iter().map(|n| n.node_id).collect();
         for ((node_id, log), term) in voters.iter().zip(logs).zip(terms) {
-            world.disks.insert(*node_id, initial_disk(&voters, log, *term));
+            world.disk_images.insert(*node_id, initial_disk(&voters, log, *term));
         }
         world.start_nodes(0..world.nodes.len());
         world.run_for(10 * MS);

@@ -25,9 +25,9 @@ fn a_reply_to_an_older_round_confirms_no_read() {
     assert!(ready(&world, leader, first).is_some());
     // Old replies reach the leader again. Its new round was lost.
     world.isolate(&[leader]);
-    world.flights.clear();
+    world.events.clear();
     let second = world.read(leader).unwrap();
-    world.broken_links.clear();
+    world.network.restore_all_links();
     for answer in answers {
         world.arrive(answer);
     }
@@ -52,7 +52,7 @@ fn a_minority_confirms_no_read() {
     let id = world.read(leader).unwrap();
     let seq = world.leader_state(leader).seq;
     let term = world.protocol(leader).term();
-    world.flights.clear();
+    world.events.clear();
     let verified = world.protocol(leader).log().last_index();
     let reply = HeartbeatReply { term, verified, ..Default::default() };
     let answer = |seq| Message::HeartbeatReply(HeartbeatReply { seq, ..reply.clone() });
@@ -74,14 +74,14 @@ fn a_read_of_an_earlier_instance_is_not_answered() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
     let (reader, other) = ((leader + 1) % 3, (leader + 2) % 3);
     world.run_for(100 * MS);
-    world.flights.clear();
+    world.events.clear();
     world.step(reader, |protocol, _| protocol.read(1));
     world.deliver(|flight| matches!(flight.envelope.message, Message::ReadIndex(ReadIndex { .. })));
     // The round is in progress. Hold its replies until the node has restarted.
     world.deliver(|flight| flight.to == other && flight.from == leader);
     let answers = world.take_messages(|flight| is_heartbeat_reply(flight) && flight.from == other);
     assert!(!answers.is_empty());
-    world.flights.clear();
+    world.events.clear();
     world.restart(reader);
     let verified = world.protocol(reader).me();
     let node_id = verified.node_id;
@@ -90,9 +90,9 @@ fn a_read_of_an_earlier_instance_is_not_answered() {
         let peers = world.protocol(leader).peers();
         peers.iter().any(|peer| peer.verified == Some(verified))
     });
-    world.flights.clear();
+    world.events.clear();
     answers.into_iter().for_each(|answer| world.arrive(answer));
-    let answered = world.flights.values().any(|flight| {
+    let answered = world.events.values().any(|flight| {
         flight.envelope.to.node_id == node_id
             && matches!(flight.envelope.message, Message::ReadIndexReply(_))
     });
@@ -154,10 +154,10 @@ fn a_repeated_heartbeat_proves_no_contact_with_a_majority() {
     let is_heartbeat = |flight: &Flight| {
         flight.to == follower && matches!(flight.envelope.message, Message::Heartbeat(_))
     };
-    while !world.flights.values().any(is_heartbeat) {
+    while !world.events.values().any(is_heartbeat) {
         world.run_for(MS);
     }
-    let old = world.flights.values().find(|flight| is_heartbeat(flight)).cloned().unwrap();
+    let old = world.events.values().find(|flight| is_heartbeat(flight)).cloned().unwrap();
     world.run_for(100 * MS);
     let quorum_at = |world: &World| world.protocol(follower).quorum_at(world.clock(follower));
     let before = quorum_at(&world);

@@ -31,12 +31,12 @@ fn a_member_that_is_added_again_finds_its_leader_after_a_lost_reply() {
     world.request_add(leader, 2, true);
     // Node c replies and sends a challenge, but gets no reply before it is a member.
     let asks = |flight: &Flight| flight.from == 2 && flight.to == leader;
-    world.run_until(1_000 * MS, "c to ask", |world| world.flights.values().any(asks));
-    world.broken_links.insert((leader, 2));
+    world.run_until(1_000 * MS, "c to ask", |world| world.events.values().any(asks));
+    world.network.cut(leader, 2);
     let named = |world: &World| world.protocol(leader).members().unwrap().named("c").is_some();
     world.run_until(1_000 * MS, "c to be a member", named);
     world.run_for(2_500 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.wait_until_done(leader);
 }
 
@@ -49,7 +49,7 @@ fn a_leader_challenges_the_instance_in_the_configuration() {
     world.run_for(1_000 * MS);
     // From now on, b receives nothing from c.
     world.erase_disk(2);
-    world.broken_links.insert((2, 1));
+    world.network.cut(2, 1);
     world.start(2);
     let votes =
         |world: &World| world.protocol(0).members().unwrap().is_voter(world.nodes[2].node_id);
@@ -59,7 +59,7 @@ fn a_leader_challenges_the_instance_in_the_configuration() {
     world.request_add(0, 2, true);
     let named = |world: &World| world.protocol(0).members().unwrap().named("c").is_some();
     world.run_until(1_000 * MS, "c to be a member", named);
-    world.broken_links.insert((0, 2));
+    world.network.cut(0, 2);
     world.run_until(1_000 * MS, "b to have the new members", |world| {
         world.protocol(1).members() == world.protocol(0).members()
     });
@@ -70,7 +70,7 @@ fn a_leader_challenges_the_instance_in_the_configuration() {
     world.expire_election_timer(1);
     world.run_until(1_000 * MS, "b to lead", |world| world.leaders() == [1]);
     world.run_for(1_000 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(3_000 * MS, "c to follow", World::is_settled);
     assert_eq!(world.leaders(), [1]);
 }
@@ -90,7 +90,7 @@ fn an_isolated_member_is_notified_of_its_removal_after_the_others_restarted() {
     }
     world.run_until(3_000 * MS, "a leader", World::is_settled);
     world.run_for(30_000 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(5_000 * MS, "c to be notified", |world| was_notified(world, 2));
     world.sent = Some(Vec::new());
     world.run_for(2_000 * MS);
@@ -115,12 +115,12 @@ fn a_removed_member_is_notified_although_a_new_one_has_its_name() {
         world.nodes[node_index].versions.program = 4;
         world.restart(node_index);
     }
-    world.broken_links.retain(|(from, _)| *from != 2);
+    world.network.cut_links.retain(|(from, _)| *from != 2);
     world.run_for(15_000 * MS);
     let members = |world: &World| world.protocol(0).members_agreed().expect("a member").1.clone();
     assert_eq!(members(&world).versions.program, 4);
     assert!(!was_notified(&world, 2));
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(5_000 * MS, "the old c to be notified", |world| was_notified(world, 2));
     assert!(members(&world).names(world.nodes[3].node_id));
 }
@@ -141,7 +141,7 @@ fn a_removed_member_notifies_another_removed_member() {
         world.remove(0, node_index);
     }
     world.run_for(10_000 * MS);
-    world.broken_links.retain(|&(from, to)| from != 1 && to != 1);
+    world.network.cut_links.retain(|&(from, to)| from != 1 && to != 1);
     world.run_until(5_000 * MS, "b to be notified", |world| was_notified(world, 1));
     world.isolate(&[1, 2]);
     world.run_until(5_000 * MS, "c to be notified", |world| was_notified(world, 2));
@@ -165,7 +165,7 @@ fn applications_see_only_committed_members() {
     write_removal(&mut world, 0, "c");
     assert_eq!(world.protocol(0).members().unwrap().members.len(), 2);
     assert_eq!(world.protocol(0).members_agreed(), Some(&(agreed, before)));
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "the removal", |world| was_notified(world, 2));
     assert_eq!(world.protocol(0).members_agreed().unwrap().1.members.len(), 2);
 }
@@ -206,7 +206,7 @@ fn a_later_uncommitted_configuration_does_not_hide_a_removal() {
     let leader = world.leader().unwrap();
     world.remove(leader, 0);
     assert_eq!(world.protocol(leader).membership.current_index(), Index(4));
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(5_000 * MS, "a to be notified", |world| was_notified(world, 0));
     assert_eq!(world.role(0), Some(Role::Removed));
 }
@@ -224,7 +224,7 @@ fn a_node_with_an_old_data_directory_is_notified_although_notices_are_lost() {
     world.start(2);
     let removed = |flight: &Flight| matches!(flight.envelope.message, Message::Removed(_));
     world.run_until(1_000 * MS, "the notices", |world| {
-        world.flights.values().filter(|flight| removed(flight)).count() == 2
+        world.events.values().filter(|flight| removed(flight)).count() == 2
     });
     assert_eq!(world.take_messages(removed).len(), 2);
     world.run_until(5_000 * MS, "c to be notified", |world| was_notified(world, 2));
@@ -240,7 +240,7 @@ fn a_node_with_an_old_data_directory_is_notified_although_notices_are_lost() {
 fn a_leader_drops_the_messages_of_a_removed_member() {
     let mut world = World::with_spares(0);
     // Node c does not learn of its removal, and continues to send messages.
-    world.broken_links.extend([(0, 2), (1, 2)]);
+    world.network.cut_links.extend([(0, 2), (1, 2)]);
     world.remove(0, 2);
     let term = Term(9);
     let (last_log_index, last_log_term) = (Index(99), Term(8));
@@ -260,7 +260,7 @@ fn a_leader_drops_the_messages_of_a_removed_member() {
 #[test]
 fn followers_ignore_a_removed_transfer_target() {
     let mut world = World::with_spares(0);
-    world.broken_links.extend([(0, 2), (1, 2)]);
+    world.network.cut_links.extend([(0, 2), (1, 2)]);
     world.remove(0, 2);
     world.run_for(200 * MS);
     let (last_log_index, last_log_term) = (Index(99), Term(1));
@@ -280,7 +280,7 @@ fn an_isolated_learner_is_notified_of_its_removal() {
     let leader = world.leader().unwrap();
     world.remove(leader, 2);
     world.run_for(20_000 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(5_000 * MS, "c to be notified", |world| was_notified(world, 2));
 }
 

@@ -13,7 +13,7 @@ fn is_outcome(flight: &Flight) -> bool {
 
 /// Waits until the outcome of a request is sent, and drops it.
 fn lose_outcome(world: &mut World) {
-    world.run_until(2_000 * MS, "the answer", |world| world.flights.values().any(is_outcome));
+    world.run_until(2_000 * MS, "the answer", |world| world.events.values().any(is_outcome));
     world.take_messages(is_outcome);
 }
 
@@ -86,8 +86,8 @@ fn copies(world: &mut World) -> Vec<Flight> {
             Message::ConfChange(change) => change.permit.is_some() == permitted,
             _ => false,
         };
-        world.run_until(1_000 * MS, "a request", |world| world.flights.values().any(asks));
-        copies.extend(world.flights.values().filter(|flight| asks(flight)).cloned());
+        world.run_until(1_000 * MS, "a request", |world| world.events.values().any(asks));
+        copies.extend(world.events.values().filter(|flight| asks(flight)).cloned());
     }
     copies
 }

@@ -109,12 +109,12 @@ fn unverified_entries_are_not_acknowledged() {
 fn a_reply_to_an_old_term_has_no_sequence_number() {
     let mut world = settled(&[&[1], &[1], &[1]], 1);
     let (term, seq) = (Term(world.protocol(1).term().0 - 1), 1_000);
-    world.flights.clear();
+    world.events.clear();
     let heartbeat = Heartbeat { term, seq, ..Default::default() };
     world.forge(0, 1, Message::Heartbeat(heartbeat)).unwrap();
     let append = AppendEntries { term, seq, ..Default::default() };
     world.forge(0, 1, Message::AppendEntries(append)).unwrap();
-    let answers: Vec<_> = world.flights.values().map(|f| f.envelope.message.clone()).collect();
+    let answers: Vec<_> = world.events.values().map(|f| f.envelope.message.clone()).collect();
     assert_eq!(answers.len(), 2);
     for answer in answers {
         let (Message::HeartbeatReply(HeartbeatReply { seq, .. })

@@ -18,7 +18,7 @@ fn stop(world: &mut World, node_index: usize) -> u64 {
         protocol.leader().is_some_and(|leader| leader != protocol.me().node_id)
     };
     if let Some(Time(stops_at)) = stops_at {
-        world.runs_until(stops_at - began, replaced);
+        world.runs_until(stops_at - began, &replaced);
     }
     world.crash(node_index);
     world.now - began
@@ -47,7 +47,7 @@ fn a_leader_that_stops_is_replaced_without_a_timeout() {
 fn the_successor_has_the_longest_log() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(4));
     let [behind, other, last] = [1, 2, 3].map(|offset| (leader + offset) % 4);
-    world.broken_links.extend([(leader, behind), (leader, other)]);
+    world.network.cut_links.extend([(leader, behind), (leader, other)]);
     // Only `last` gets this entry.
     assert!(world.propose(leader, "x"));
     world.run_for(5 * MS);
@@ -88,9 +88,9 @@ fn a_successor_that_is_behind_is_asked_after_a_heartbeat() {
     assert!(!world.propose(leader, "y"), "accepted an entry that the successor might not receive");
     assert!(world.take_messages(is_timeout_now).is_empty());
     world.run_for(29 * MS);
-    assert!(!world.flights.values().any(is_timeout_now));
+    assert!(!world.events.values().any(is_timeout_now));
     world.run_until(2 * MS, "a request to start an election", |world| {
-        world.flights.values().any(is_timeout_now)
+        world.events.values().any(is_timeout_now)
     });
 }
 

@@ -142,9 +142,8 @@ impl Script {
         let mut lines = String::new();
         let world = self.world();
         for _ in 0..filter.count {
-            let picked = world.flights.iter().find(|(_, flight)| filter.selects(flight));
-            let Some(key) = picked.map(|(key, _)| *key) else { break };
-            let flight = world.flights.remove(&key).expect("a flight");
+            let picked = world.take_first_messages(1, |flight| filter.selects(flight)).pop();
+            let Some(flight) = picked else { break };
             lines += &arrive(world, flight);
         }
         lines
@@ -152,7 +151,7 @@ impl Script {
 
     fn repeat(&mut self, filter: &Filter) -> String {
         let world = self.world();
-        let picked = world.flights.values().filter(|flight| filter.selects(flight));
+        let picked = world.events.values().filter(|flight| filter.selects(flight));
         let copies: Vec<Flight> = picked.take(filter.count).cloned().collect();
         copies.into_iter().map(|flight| arrive(world, flight)).collect()
     }
@@ -198,7 +197,7 @@ impl Script {
             "cut" => {
                 let filter = Filter::of(command)?;
                 let link = filter.from.zip(filter.to).ok_or("`from` and `to` are required")?;
-                self.world().broken_links.insert(link);
+                self.world().network.cut_links.insert(link);
                 return Ok(String::new());
             }
             _ => {}
@@ -226,12 +225,13 @@ impl Script {
                 world.run_until(10_000 * MS, "a leader", |world| !world.leaders().is_empty());
             }
             "until" if words == ["bootstrapped"] => {
-                let written = |world: &World| world.disks.values().any(|d| !d.entries.is_empty());
+                let written =
+                    |world: &World| world.disk_images.values().any(|d| !d.entries.is_empty());
                 world.run_until(1_000 * MS, "a bootstrap record", written);
             }
             "until" if words[0] == "sent" => {
                 let of_kind = |flight: &Flight| kind(&flight.envelope.message) == words[1];
-                let sent = |world: &World| world.flights.values().any(of_kind);
+                let sent = |world: &World| world.events.values().any(of_kind);
                 world.run_until(10_000 * MS, words[1], sent);
             }
             "timeout" => world.expire_election_timer(first),
@@ -249,14 +249,11 @@ impl Script {
                 return Ok(asked.map_or("no known leader".to_string(), |id| format!("read {id}")));
             }
             "release" => {
-                for flight in self.held.drain(..) {
-                    let key = (world.now, world.flights.keys().map(|k| k.1).max().unwrap_or(0) + 1);
-                    world.flights.insert(key, flight);
-                }
+                self.held.drain(..).for_each(|flight| world.schedule(world.now, flight));
                 return Ok(String::new());
             }
             "isolate" => world.isolate(&nodes),
-            "heal" => world.broken_links.clear(),
+            "heal" => world.network.restore_all_links(),
             "compact" => assert!(world.compact(first), "no new entries for a snapshot"),
             "spoil" => world.nodes[first].snapshots_to_corrupt += 1,
             "slow" => world.nodes[first].holds_writes = true,

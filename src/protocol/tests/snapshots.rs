@@ -152,7 +152,7 @@ fn a_snapshot_older_than_the_log_is_not_installed() {
     let mut world = left_behind(Plan::voters(3), 9);
     let older = world.take_snapshot(2).expect("of three entries");
     assert_eq!(older.id.index, Index(3));
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a snapshot", World::is_settled);
     let term = world.protocol(0).term();
     world.forge(0, 2, whole(term, 200, &older)).unwrap();
@@ -179,7 +179,7 @@ fn a_snapshot_of_another_term_at_the_same_index_is_refused() {
     };
     // Node b has its whole log, and c has only a snapshot at index 9.
     let mut world = left_behind(Plan::voters(3), 9);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a snapshot", World::is_settled);
     for (node_index, index, fails) in
         [(1, 9, true), (1, 5, true), (2, 9, true), (2, 5, false), (1, 8, true)]
@@ -204,7 +204,7 @@ fn a_snapshot_of_another_term_at_the_same_index_is_refused() {
 #[test]
 fn appends_that_overlap_a_snapshot_are_answered() {
     let mut world = left_behind(Plan::voters(3), 9);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a snapshot", World::is_settled);
     world.isolate(&[2]);
     world.propose(0, "y");
@@ -234,7 +234,7 @@ fn appends_that_overlap_a_snapshot_are_answered() {
 #[test]
 fn an_append_that_contradicts_the_base_violates_safety() {
     let mut world = left_behind(Plan::voters(3), 9);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a snapshot", World::is_settled);
     let term = world.protocol(0).term();
     let mut across = entries(world.protocol(1), 8, 9, term);

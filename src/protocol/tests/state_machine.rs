@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
 
-use super::world::{World, expect};
+use super::world::World;
 use crate::checker::{PropertyResult, SNAPSHOT_COMMITTED, ensure};
 use crate::encoding::snapshot;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
@@ -67,10 +67,10 @@ impl World {
     /// since then.
     pub fn save(&mut self, node_index: usize, snapshot: Snapshot) {
         let cluster = self.protocol(node_index).hard_state().cluster.unwrap_or_default();
-        let result = self.check_state(cluster, &snapshot);
-        expect(result, &self.plan, self.now, &self.nodes[node_index].name);
+        let result = self.check_snapshot(cluster, &snapshot);
+        self.expect(node_index, result);
         let node_id = self.nodes[node_index].node_id;
-        let disk = self.disks.get_mut(&node_id).expect("a disk");
+        let disk = self.disk_images.get_mut(&node_id).expect("a disk");
         disk.compacted(&snapshot, disk.base.0);
         self.step(node_index, |protocol, now| protocol.compact(snapshot.clone(), now));
         // The protocol decides which log entries to remove. If it knows a newer snapshot, which is
@@ -78,7 +78,7 @@ impl World {
         let protocol = self.protocol(node_index);
         if protocol.snapshot() == Some(&snapshot) {
             let base = protocol.log().base_index();
-            self.disks.get_mut(&node_id).expect("a disk").compacted(&snapshot, base);
+            self.disk_images.get_mut(&node_id).expect("a disk").compacted(&snapshot, base);
         }
     }
 
@@ -93,8 +93,8 @@ impl World {
             data = Bytes::from(bytes);
         }
         let Ok(opened) = snapshot::open_bytes(id, data) else { return };
-        let result = self.check_state(opened.members.cluster, &opened);
-        expect(result, &self.plan, self.now, &self.nodes[node_index].name);
+        let result = self.check_snapshot(opened.members.cluster, &opened);
+        self.expect(node_index, result);
         let now = self.clock(node_index);
         let protocol = self.nodes[node_index].protocol.as_mut().expect("the node runs");
         match protocol.install(opened, now) {
@@ -104,7 +104,7 @@ impl World {
     }
 
     /// Checks that a snapshot contains the state of the committed log at its index.
-    fn check_state(&self, cluster: ClusterId, snapshot: &Snapshot) -> PropertyResult {
+    fn check_snapshot(&self, cluster: ClusterId, snapshot: &Snapshot) -> PropertyResult {
         let committed = self.history.committed_in(cluster);
         let mut state = empty_state();
         let reached = snapshot.id.index.0 as usize;

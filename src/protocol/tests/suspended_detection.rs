@@ -36,7 +36,7 @@ fn a_leader_that_resumes_last_is_not_declared_down() {
     let is_elected = |world: &World| world.leaders().iter().any(|node| *node != leader);
     world.run_until(1_000 * MS, "another leader", is_elected);
     world.run_for(100 * MS);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_for(1_000 * MS);
     assert_eq!(liveness_changes(&world, others(leader)[0]).len(), before);
 }
@@ -54,7 +54,7 @@ fn a_leader_that_runs_late_suspends_detection() {
             world.nodes[leader].clock_offset += 60 * MS;
         }
         world.run_for(60 * MS);
-        world.broken_links.clear();
+        world.network.restore_all_links();
         world.run_for(1_000 * MS);
         assert_eq!(liveness_changes(&world, leader).len() == before, late);
     }
@@ -69,10 +69,10 @@ fn a_leader_that_loses_most_members_suspends_detection() {
         let before = liveness_changes(&world, leader).len();
         world.disconnect(leader, if most { &[3, 4, 5, 6] } else { &[3] });
         world.run_for(TIMEOUT - 10 * MS);
-        world.broken_links.clear();
+        world.network.restore_all_links();
         world.disconnect(leader, &[3]);
         world.run_for(80 * MS);
-        world.broken_links.clear();
+        world.network.restore_all_links();
         world.run_for(1_000 * MS);
         assert_eq!(liveness_changes(&world, leader).len() == before, most);
     }

@@ -63,7 +63,7 @@ fn versions_rise_although_a_name_is_used_twice() {
     for node_index in 0..3 {
         restart(&mut world, node_index, versions((1, 1), 4));
     }
-    world.faults.latency = (40 * MS, 40 * MS);
+    world.faults.set_delay(40 * MS, 40 * MS);
     world.nodes[3].name = "c".to_string();
     world.start(3);
     world.run_for(20_000 * MS);

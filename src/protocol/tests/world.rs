@@ -1,15 +1,16 @@
 //! Runs the protocol of several nodes with a virtual clock, network and disks.
 //!
-//! `run_until` advances the time from event to event: the arrival of a message, a deadline, or the
+//! [`Harness`] advances the time from event to event: the arrival of a message, a deadline, or the
 //! end of a write. Tests and scripts can also deliver, drop or hold single messages. After each
 //! step of a node, the world checks all safety properties. A run depends only on its seed.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
 use std::net::SocketAddr;
 
-pub use super::plan::{Flight, MS, NetworkFaults, Plan};
+pub(crate) use super::plan::{Flight, MS, Plan};
 use super::plan::{name, neighbor};
-use crate::checker::{ClusterHistory, DiskImage, PropertyResult, check_bounds};
+use crate::checker::{NO_FAILURE, PropertyResult, check_bounds};
 use crate::membership::address::NodeAddress;
 use crate::membership::peers::PeerConfig;
 use crate::membership::versions::SupportedVersions;
@@ -19,9 +20,11 @@ use crate::raft::leader::Leader;
 use crate::raft::message::{ConfChangeReply, ConfChangeRequest};
 use crate::raft::progress::Progress;
 use crate::raft::role::Role;
-use crate::raft::types::{BootId, NodeId, Time};
+use crate::raft::types::{NodeId, Time};
 use crate::raft::{RaftConfig, StepError, WriteBatch};
-use crate::rng::{Rng, seed_from};
+use crate::sim::harness::{Environment, Harness};
+use crate::sim::network::SimNetwork;
+use crate::sim::{Faults, SimRng};
 
 /// A write in progress, and the time at which it completes.
 pub struct Pending {
@@ -29,6 +32,7 @@ pub struct Pending {
     pub due: u64,
 }
 
+#[derive(Default)]
 pub struct Node {
     pub name: String,
     pub protocol: Option<Protocol>,
@@ -65,24 +69,25 @@ pub struct Node {
     pub(super) last_read_id: u64,
 }
 
-pub struct World {
+/// A cluster whose `events` are the messages in transit.
+pub type World = Harness<Protocols>;
+
+/// The environment of the nodes.
+pub struct Protocols {
     pub plan: Plan,
-    pub now: u64,
-    pub nodes: Vec<Node>,
-    pub disks: BTreeMap<NodeId, DiskImage>,
-    /// Messages in transit, by arrival time.
-    pub flights: BTreeMap<(u64, u64), Flight>,
-    pub faults: NetworkFaults,
+    pub network: SimNetwork,
+    /// Only the faults of the network have an effect, except for corruption.
+    pub faults: Faults,
+    /// The shortest and the longest duration of a write, in microseconds.
+    pub write_us: (u64, u64),
+    /// Whether the test forges messages in which a node detects a safety violation.
+    pub expects_disputes: bool,
     /// If set, the config files contain host names, and these are the ports of each host.
     pub name_service: Option<BTreeMap<String, Vec<u16>>>,
     /// Whether the name service does not answer yet.
     pub holds_lookups: bool,
     /// The end of the host names in the config files.
     pub domain: &'static str,
-    /// Pairs (from, to) between which all messages are dropped.
-    pub broken_links: BTreeSet<(usize, usize)>,
-    pub history: ClusterHistory,
-    pub rng: Rng,
     /// Number of rejected messages, by reason.
     pub rejected: BTreeMap<StepError, u64>,
     /// All messages that were sent, including dropped ones. Recorded only if the test sets it.
@@ -96,66 +101,77 @@ pub struct World {
     pub obsolete_logs: u64,
     /// Number of host names that each node asked to resolve.
     pub lookups: Vec<u64>,
-    last_flight: u64,
+}
+
+impl Environment for Protocols {
+    type Node = Node;
+    type Event = Flight;
+    type Error = Infallible;
+
+    fn protocol(node: &Node) -> Option<&Protocol> {
+        node.protocol.as_ref()
+    }
+
+    fn next_step_at(node: &Node, _now: u64) -> Option<u64> {
+        let deadline = node.protocol.as_ref()?.deadline().0.saturating_sub(node.clock_offset);
+        let write = node.writes.front().filter(|_| !node.holds_writes);
+        Some(write.map_or(deadline, |write| write.due.min(deadline)))
+    }
+
+    fn run_step(world: &mut World, node_index: usize) -> Result<(), Infallible> {
+        let is_tick_due = world.protocol(node_index).deadline() <= world.clock(node_index);
+        if world.is_write_due(node_index) {
+            world.complete_due(node_index);
+            world.after_step(node_index);
+        }
+        if is_tick_due {
+            world.tick(node_index);
+        }
+        Ok(())
+    }
+
+    fn handle(world: &mut World, flight: Flight) -> Result<(), Infallible> {
+        world.arrive(flight);
+        Ok(())
+    }
 }
 
 impl World {
     /// Creates nodes without starting them: first the voters, then the learners, then the spare
     /// nodes.
     pub fn new(plan: Plan) -> World {
-        let mut rng = Rng::new(plan.seed);
         let node = |node_index: usize, node_id| Node {
             name: name(node_index),
-            protocol: None,
             node_id,
             port: 1 + node_index as u16,
-            cluster_name: None,
-            versions: SupportedVersions::default(),
-            max_feature_level: None,
-            lost_node_ids: Vec::new(),
-            clock_offset: 0,
-            writes: VecDeque::new(),
-            holds_writes: false,
-            hangs_in_apply: false,
-            snapshots_to_corrupt: 0,
-            lookups: Vec::new(),
-            reads: Vec::new(),
-            trace_events: Vec::new(),
-            conf_change_replies: Vec::new(),
-            conf_change: None,
-            is_permitted: false,
-            last_read_id: 0,
+            ..Node::default()
         };
         let count = plan.in_file() + plan.spares;
-        let nodes: Vec<Node> =
-            (0..count).map(|node_index| node(node_index, NodeId(rng.next_nonzero()))).collect();
-        let disks = nodes.iter().map(|node| (node.node_id, DiskImage::default())).collect();
-        World {
+        let rng = SimRng::new(plan.seed);
+        let protocols = Protocols {
+            network: SimNetwork::new(SimRng::new(!plan.seed)),
             plan,
-            now: 1_000 * MS,
-            nodes,
-            disks,
-            flights: BTreeMap::new(),
-            faults: NetworkFaults::NONE,
+            faults: Faults::NONE,
+            write_us: (0, 0),
+            expects_disputes: false,
             name_service: None,
             holds_lookups: false,
             domain: "example",
-            broken_links: BTreeSet::new(),
-            // Comparing whole logs after every step would take half of the time of a debug build.
-            history: if cfg!(debug_assertions) {
-                ClusterHistory::for_long_runs()
-            } else {
-                ClusterHistory::default()
-            },
-            rng,
             rejected: BTreeMap::new(),
             sent: None,
             demoted: None,
             installs: 0,
             obsolete_logs: 0,
             lookups: vec![0; count],
-            last_flight: 0,
+        };
+        let mut world = Harness::with_environment(protocols, rng, 1_000 * MS);
+        world.nodes = (0..count).map(|node_index| node(node_index, world.new_log())).collect();
+        world.faults.set_delay(MS, MS);
+        // Comparing whole logs after every step would take half of the time of a debug build.
+        if !cfg!(debug_assertions) {
+            world.history.thorough_every = 1;
         }
+        world
     }
 
     fn config(&self, node_index: usize) -> ProtocolConfig {
@@ -209,12 +225,12 @@ impl World {
     pub fn start(&mut self, node_index: usize) {
         assert!(self.nodes[node_index].protocol.is_none(), "{} runs", self.nodes[node_index].name);
         let config = self.config(node_index);
-        let (boot_id, seed) = (BootId(self.rng.next_nonzero()), self.rng.next());
+        let (boot_id, seed) = self.new_boot();
         let clock = self.clock(node_index);
         let node = &mut self.nodes[node_index];
-        let disk = &self.disks[&node.node_id];
+        let disk = &self.disk_images[&node.node_id];
         let saved = disk.saved(node.node_id);
-        node.protocol = Some(Protocol::new(config, saved, boot_id, seed_from(seed), clock));
+        node.protocol = Some(Protocol::new(config, saved, boot_id, seed, clock));
         self.after_step(node_index);
     }
 
@@ -240,10 +256,9 @@ impl World {
     /// Stops a node, and replaces its disk with an empty one.
     pub fn erase_disk(&mut self, node_index: usize) {
         self.crash(node_index);
-        let node_id = NodeId(self.rng.next_nonzero());
+        let node_id = self.new_log();
         let node = &mut self.nodes[node_index];
         node.lost_node_ids.push(std::mem::replace(&mut node.node_id, node_id));
-        self.disks.insert(node_id, DiskImage::default());
     }
 
     /// Replaces the disk of a node with an empty one, and restarts the node.
@@ -257,7 +272,7 @@ impl World {
     pub fn restore_old_disk(&mut self, node_index: usize, last: u64) {
         let node = &self.nodes[node_index];
         assert!(node.protocol.is_none(), "{} runs", node.name);
-        let disk = self.disks.get_mut(&node.node_id).expect("each log has a disk");
+        let disk = self.disk_images.get_mut(&node.node_id).expect("each log has a disk");
         disk.entries.truncate((last - disk.base.0.0) as usize);
         disk.previous_last_index = disk.last_index();
     }
@@ -283,9 +298,7 @@ impl World {
     }
 
     pub fn leaders(&self) -> Vec<usize> {
-        (0..self.nodes.len())
-            .filter(|&node_index| self.role(node_index) == Some(Role::Leader))
-            .collect()
+        self.running_leaders().map(|(node_index, _)| node_index).collect()
     }
 
     pub fn leader_state(&self, leader: usize) -> &Leader {
@@ -299,11 +312,6 @@ impl World {
 
     pub fn role(&self, node_index: usize) -> Option<Role> {
         self.nodes[node_index].protocol.as_ref().map(|protocol| protocol.role())
-    }
-
-    /// Returns the leader with the highest term.
-    pub fn leader(&self) -> Option<usize> {
-        self.leaders().into_iter().max_by_key(|&node_index| self.protocol(node_index).term())
     }
 
     /// Returns whether there is exactly one leader and all running members follow it. Their logs
@@ -325,6 +333,21 @@ impl World {
             })
     }
 
+    /// Runs until `done` returns true. Returns the elapsed time, and panics after `micros`.
+    pub fn run_until(&mut self, micros: u64, what: &str, done: impl Fn(&World) -> bool) -> u64 {
+        let (start, seed) = (self.now, self.plan.seed);
+        let happened = self.runs_until(micros, &done);
+        assert!(happened, "seed {seed}: waited {micros} us for {what}\n{}", self.describe());
+        self.now - start
+    }
+
+    /// Runs until `done` returns true, but at most for `micros`. Returns whether it returned true.
+    /// Once the world runs, it does not stop between two events of the same time.
+    pub fn runs_until(&mut self, micros: u64, done: &dyn Fn(&World) -> bool) -> bool {
+        let is_done = |world: &World| done(world) && world.next_due().0 > world.now;
+        done(self) || self.run_until_true(self.now + micros, is_done) == Ok(true)
+    }
+
     /// Passes an input to a node and processes the results. Returns `None` if the node is not
     /// running.
     pub fn step<T>(
@@ -343,7 +366,7 @@ impl World {
         value
     }
 
-    pub(super) fn after_step(&mut self, node_index: usize) {
+    fn after_step(&mut self, node_index: usize) {
         let clock = self.clock(node_index);
         let mut ready = Ready::default();
         for round in 0.. {
@@ -359,7 +382,7 @@ impl World {
             }
             node.trace_events.extend(ready.trace.drain(..).map(|record| record.event));
             if let Some(write) = &ready.write {
-                let due = self.now + self.rng.between(self.faults.write.0, self.faults.write.1);
+                let due = self.now + self.rng.between(self.env.write_us.0, self.env.write_us.1);
                 node.writes.push_back(Pending { record: protocol.record(write), due });
             }
             self.check_and_send(node_index, &mut ready);
@@ -379,17 +402,16 @@ impl World {
 
     fn check_and_send(&mut self, node_index: usize, ready: &mut Ready) {
         self.check(node_index);
-        let node = &mut self.nodes[node_index];
+        let node = &self.nodes[node_index];
         let Some(protocol) = &node.protocol else { return };
-        let disk = &self.disks[&node.node_id];
-        for outgoing in &ready.messages {
-            let result = self.history.check_outgoing(protocol, disk, &outgoing.envelope);
-            expect(result, &self.plan, self.now, &node.name);
-        }
+        let (boot_id, disk) = (protocol.me().boot_id, &self.disk_images[&node.node_id]);
+        let mut envelopes = ready.messages.iter().map(|outgoing| &outgoing.envelope);
+        let result = envelopes.try_for_each(|it| self.history.check_outgoing(protocol, disk, it));
+        self.expect(node_index, result);
         for read in ready.reads.drain(..) {
-            let result = self.history.check_read(protocol.me().boot_id, read.id, read.index);
-            expect(result, &self.plan, self.now, &node.name);
-            node.reads.push(read);
+            let result = self.history.check_read(boot_id, read.id, read.index);
+            self.expect(node_index, result);
+            self.nodes[node_index].reads.push(read);
         }
         for reply in ready.changes.drain(..) {
             self.on_conf_change_reply(node_index, reply);
@@ -408,32 +430,20 @@ impl World {
         if let Some(sent) = &mut self.sent {
             sent.push(flight.clone());
         }
-        if self.broken_links.contains(&(flight.from, flight.to)) {
-            return;
-        }
-        let faults = self.faults.clone();
-        if self.rng.between(1, 100) <= faults.loss_percent {
-            return;
-        }
-        let copies = 1 + u64::from(self.rng.between(1, 100) <= faults.duplicate_percent);
-        for _ in 0..copies {
-            let mut due = self.now + self.rng.between(faults.latency.0, faults.latency.1);
-            if self.rng.between(1, 100) <= faults.delay_percent {
-                due += self.rng.between(0, faults.late);
-            }
-            self.last_flight += 1;
-            self.flights.insert((due, self.last_flight), flight.clone());
+        for _ in 0..self.env.network.draw_copies((flight.from, flight.to), &self.env.faults) {
+            let at = self.now + self.env.network.draw_delay(&self.env.faults);
+            self.schedule(at, flight.clone());
         }
     }
 
     /// Completes the writes that are due, in order.
-    pub(super) fn complete_due(&mut self, node_index: usize) {
+    fn complete_due(&mut self, node_index: usize) {
         while self.is_write_due(node_index) {
             self.complete_write(node_index);
         }
     }
 
-    pub(super) fn is_write_due(&self, node_index: usize) -> bool {
+    fn is_write_due(&self, node_index: usize) -> bool {
         let node = &self.nodes[node_index];
         !node.holds_writes && node.writes.front().is_some_and(|write| write.due <= self.now)
     }
@@ -443,7 +453,7 @@ impl World {
     pub fn write_to_disk_only(&mut self, node_index: usize) -> Option<Pending> {
         let node = &mut self.nodes[node_index];
         let pending = node.writes.pop_front()?;
-        self.disks.get_mut(&node.node_id).expect("a disk").write(&pending.record);
+        self.disk_images.get_mut(&node.node_id).expect("a disk").write(&pending.record);
         Some(pending)
     }
 
@@ -469,18 +479,25 @@ impl World {
     }
 
     fn check(&mut self, node_index: usize) {
-        let node = &self.nodes[node_index];
-        let Some(protocol) = &node.protocol else { return };
-        let others = self.nodes.iter().filter_map(|node| node.protocol.as_ref());
-        let result = self.history.check(protocol, &self.disks, others);
-        let result = result.and_then(|()| check_bounds(protocol));
-        expect(result, &self.plan, self.now, &node.name);
+        let result = match self.check_state(node_index, true) {
+            Err(found) if self.expects_disputes && *found.property == NO_FAILURE => Ok(()),
+            result => result,
+        };
+        self.expect(node_index, result.and_then(|()| check_bounds(self.protocol(node_index))));
+    }
+
+    /// Panics if a property is violated.
+    pub(super) fn expect(&self, node_index: usize, result: PropertyResult) {
+        if let Err(violation) = result {
+            let (seed, name) = (self.plan.seed, &self.nodes[node_index].name);
+            panic!("seed {seed} at {}, node {name}: {violation}", self.now);
+        }
     }
 
     /// Delivers a message, unless the link from the sender is broken.
     pub fn arrive(&mut self, flight: Flight) {
         let Flight { from, to, envelope } = flight;
-        if self.broken_links.contains(&(from, to)) || to >= self.nodes.len() {
+        if !self.network.is_open(from, to) || to >= self.nodes.len() {
             return;
         }
         let message = envelope.message.clone();
@@ -532,11 +549,5 @@ impl World {
                 protocol.leader_contact.heard_at = None;
             }
         }
-    }
-}
-
-pub fn expect(result: PropertyResult, plan: &Plan, now: u64, name: &str) {
-    if let Err(violation) = result {
-        panic!("seed {} at {now}, node {name}: {violation}", plan.seed);
     }
 }

@@ -46,7 +46,7 @@ impl SimWorld {
         output: &mut EngineOutput<u64>,
     ) {
         let committed = self.history.committed();
-        match (&mut self.bug, &mut self.nodes[node_index].running) {
+        match (&mut self.env.bug, &mut self.nodes[node_index].running) {
             (Some(SimBug::Protocol(change)), Some(running)) => {
                 change(running.engine.raft_mut(), committed);
             }

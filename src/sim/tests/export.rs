@@ -82,7 +82,7 @@ fn run(seed: u64) -> Result<Outcome, Box<Violation>> {
     let mut new = world(seed + 1_000, Faults { additions: 4, ..Faults::of_seed(seed + 1_000) });
     new.scenario.starts_without_faults = false;
     new.now = old.now;
-    new.clients = old.clients;
+    new.clients = old.env.clients;
     install(&mut new, exporting, &exported);
     returning.iter().for_each(|node| install(&mut new, *node, &states[*node]));
     start_and_add(&mut new, exporting, lost)?;
@@ -129,14 +129,11 @@ fn disconnect_leader(world: &mut SimWorld) -> Result<usize, Box<Violation>> {
     }
     world.run_until_true(world.now + 10_000_000, |world| world.leader().is_some())?;
     let leader = world.leader().unwrap_or_default();
-    for other in 0..VOTERS {
-        world.network.cut(leader, other);
-        world.network.cut(other, leader);
-    }
+    (0..VOTERS).for_each(|other| world.network.disconnect(leader, other));
     for (request, open_request) in world.clients.probes() {
         world.send_request(leader, request, open_request);
     }
-    world.run_until(world.now + 50_000)?;
+    world.run_to(world.now + 50_000)?;
     Ok(leader)
 }
 
@@ -148,7 +145,7 @@ fn start_and_add(world: &mut SimWorld, first: usize, empty: &[usize]) -> StepRes
         let request = Request::add_member(peer.name, peer.address);
         let open_request = world.clients.conf_change(&request);
         world.send_request(first, request, open_request);
-        world.run_until(world.now + 1_000_000)?;
+        world.run_to(world.now + 1_000_000)?;
     }
     Ok(())
 }
@@ -175,7 +172,7 @@ fn world(seed: u64, faults: Faults) -> SimWorld {
 fn crash(world: &mut SimWorld, node: usize) -> PersistedState {
     world.crash(node);
     let SimNode { name, node_id, .. } = &world.nodes[node];
-    let disk = world.disks.get_mut(node_id).expect("each log has a disk");
+    let disk = world.env.disks.get_mut(node_id).expect("each log has a disk");
     let image = world.disk_images.get_mut(node_id).expect("each log has a disk");
     disk.clear_faults();
     let started = disk.start(name, *node_id, image).expect("the recovered state is possible");

@@ -23,7 +23,7 @@ impl SimWorld {
     /// Returns the disk of a node and its expected content.
     fn disk_and_image(&mut self, node_index: usize) -> (&mut SimDisk, &mut DiskImage) {
         let node_id = &self.nodes[node_index].node_id;
-        let disk = self.disks.get_mut(node_id).expect("each log has a disk");
+        let disk = self.env.disks.get_mut(node_id).expect("each log has a disk");
         (disk, self.disk_images.get_mut(node_id).expect("each log has a disk"))
     }
 
@@ -35,7 +35,7 @@ impl SimWorld {
     ) -> Result<Option<PersistedState>, Box<Violation>> {
         let node = &mut self.nodes[node_index];
         let node_id = node.node_id;
-        if !self.scenario.disks {
+        if !self.env.scenario.disks {
             let remembered = node.memory.take();
             return Ok(Some(remembered.unwrap_or_else(|| PersistedState::empty(node_id))));
         }
@@ -60,10 +60,11 @@ impl SimWorld {
         let due = running.pending_writes.iter().take_while(|(due, _)| *due <= now).count();
         let records: Vec<WriteBatch> =
             running.pending_writes.iter().take(due).map(|(_, record)| record.clone()).collect();
-        let disk = self.disks.get_mut(&node_id).expect("each log has a disk");
+        let disk = self.env.disks.get_mut(&node_id).expect("each log has a disk");
         #[cfg(test)]
         {
-            disk.skips_syncs = matches!(self.bug, Some(super::super::tests::SimBug::SkipsSyncs));
+            disk.skips_syncs =
+                matches!(self.env.bug, Some(super::super::tests::SimBug::SkipsSyncs));
         }
         if let Err(error) = disk.write(&records) {
             return self.on_disk_error(node_index, &error, NodeWork::Writes);
@@ -82,7 +83,7 @@ impl SimWorld {
         let (now, node_id) = (self.now, self.nodes[node_index].node_id);
         let Some(running) = &mut self.nodes[node_index].running else { return Ok(()) };
         let Some(snapshot) = &running.pending_snapshot else { return Ok(()) };
-        let disk = self.disks.get_mut(&node_id).expect("each log has a disk");
+        let disk = self.env.disks.get_mut(&node_id).expect("each log has a disk");
         if let Err(error) = disk.save(snapshot) {
             return self.on_disk_error(node_index, &error, NodeWork::Snapshot);
         }
@@ -132,10 +133,10 @@ impl SimWorld {
     pub(super) fn crash_disk(&mut self, node_index: usize, running: &RunningNode) {
         let node_id = self.nodes[node_index].node_id;
         let image = self.disk_images.get_mut(&node_id).expect("each log has a disk");
-        let disk = self.disks.get_mut(&node_id).expect("each log has a disk");
+        let disk = self.env.disks.get_mut(&node_id).expect("each log has a disk");
         let records = running.pending_records();
         let saving = running.pending_snapshot.as_ref();
-        self.torn_snapshots += disk.crash(image, &records, saving, &mut self.rng);
+        self.env.torn_snapshots += disk.crash(image, &records, saving, &mut self.rng);
     }
 
     /// Handles an error of the disk. After a shortage, the node repeats this work later. Any other
@@ -160,7 +161,7 @@ impl SimWorld {
     /// Stops a node after the first disk error that is not a shortage.
     fn on_disk_failure(&mut self, node_index: usize, error: &StorageError) -> StepResult {
         let Some(running) = self.nodes[node_index].running.take() else { return Ok(()) };
-        self.trace.mark([self.now, 7, node_index as u64, 0]);
+        self.env.trace.mark([self.now, 7, node_index as u64, 0]);
         self.trace_node(node_index, || format!("failed: {error}"));
         let (disk, image) = self.disk_and_image(node_index);
         disk.on_failure(image, &running.pending_records(), running.pending_snapshot.as_ref());
@@ -174,7 +175,7 @@ impl SimWorld {
         let disk = &self.disks[&node.node_id];
         if self.faults.disk_rollbacks > 0 && !node.restores_old_disk && disk.needs_copy() {
             let copy = (disk.copy(), self.disk_images[&node.node_id].clone());
-            self.disk_copies.insert(node.node_id, copy);
+            self.env.disk_copies.insert(node.node_id, copy);
         }
     }
 

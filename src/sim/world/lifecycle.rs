@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::checker::DiskImage;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, Persistence};
 use crate::error::RequestError;
 use crate::protocol::ProtocolConfig;
 use crate::raft::backlog::BacklogLimit;
-use crate::raft::types::{BootId, NodeId, NodeInstance};
+use crate::raft::types::NodeInstance;
 use crate::raft::{PersistedState, RaftConfig};
-use crate::rng::seed_from;
 use crate::rsm::ReplicatedState;
 use crate::state_machine::StateMachine;
 
@@ -30,14 +28,14 @@ impl SimWorld {
             "{} is running",
             self.nodes[node_index].name
         );
-        let (boot_id, seed) = (BootId(self.rng.nonzero()), seed_from(self.rng.number()));
+        let (boot_id, seed) = self.new_boot();
         let Some(saved) = self.recover(node_index)? else { return Ok(false) };
         let config_has_spares = self.newest_config_has_spares || members::has_grown(self);
         let node = &mut self.nodes[node_index];
         node.config_has_spares = config_has_spares;
         node.starts += 1;
         if !node.keeps_config {
-            node.config_sites.clone_from(&self.sites);
+            node.config_sites.clone_from(&self.env.sites);
         }
         let node_id = node.node_id;
         let last = saved.log.last_index();
@@ -59,7 +57,7 @@ impl SimWorld {
         engine.set_trace_level(self.trace.level());
         self.nodes[node_index].running =
             Some(RunningNode::new(engine, apply_thread, clock, interrupted_snapshot, self.now));
-        self.trace.mark([self.now, 1, node_index as u64, last.0]);
+        self.env.trace.mark([self.now, 1, node_index as u64, last.0]);
         self.trace_node(node_index, || format!("started; last_index={last}"));
         Ok(true)
     }
@@ -135,7 +133,7 @@ impl SimWorld {
     /// Stops a node cleanly, without a leadership transfer. The node keeps its state.
     pub(in crate::sim) fn stop(&mut self, node_index: usize) -> StepResult {
         let Some(running) = self.nodes[node_index].running.take() else { return Ok(()) };
-        self.trace.mark([self.now, 2, node_index as u64, 0]);
+        self.env.trace.mark([self.now, 2, node_index as u64, 0]);
         self.trace_node(node_index, || "stopped".to_string());
         self.finish_writes(node_index, &running);
         let saved = self.stop_engine(node_index, running, &RequestError::Stopped)?;
@@ -169,7 +167,7 @@ impl SimWorld {
         let Some(running) = self.nodes[node_index].running.take() else { return };
         let pending_writes = running.pending_writes.len();
         self.crash_disk(node_index, &running);
-        self.trace.mark([self.now, 3, node_index as u64, pending_writes as u64]);
+        self.env.trace.mark([self.now, 3, node_index as u64, pending_writes as u64]);
         let unanswered = self.clients.on_crash(node_index);
         let requests = unanswered.len();
         self.trace_node(node_index, || {
@@ -187,11 +185,10 @@ impl SimWorld {
             "{} is running",
             self.nodes[node_index].name
         );
-        let node_id = NodeId(self.rng.nonzero());
-        self.lost_logs.insert(self.nodes[node_index].node_id);
+        let node_id = self.new_log();
+        self.env.lost_logs.insert(self.nodes[node_index].node_id);
         self.nodes[node_index].node_id = node_id;
         self.nodes[node_index].memory = None;
-        self.disk_images.insert(node_id, DiskImage::default());
         self.disks.insert(node_id, SimDisk::new());
         self.trace_node(node_index, || "lost its log".to_string());
     }

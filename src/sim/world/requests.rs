@@ -51,7 +51,7 @@ impl SimWorld {
     ) -> u64 {
         let client = open_request.client;
         let description = self.trace.is_enabled().then(|| open_request.describe());
-        let ticket = self.clients.on_sent(open_request, node_index, self.now);
+        let ticket = self.env.clients.on_sent(open_request, node_index, self.now);
         if let Some(description) = description {
             let client = client.map_or("a client".to_string(), |client| format!("client {client}"));
             self.trace_node(node_index, || {
@@ -73,9 +73,9 @@ impl SimWorld {
         answer: RequestResult,
     ) -> StepResult {
         let committed = self.history.committed_entries();
-        let request = self.clients.on_answer(ticket, &answer, committed, self.now);
+        let request = self.env.clients.on_answer(ticket, &answer, committed, self.now);
         let request = request.map_err(|violation| self.violation(Some(node_index), violation))?;
-        self.trace.mark([self.now, 4, ticket, answer.as_ref().map_or(0, |reply| reply.index)]);
+        self.env.trace.mark([self.now, 4, ticket, answer.as_ref().map_or(0, |reply| reply.index)]);
         self.trace_node(node_index, || match &answer {
             Ok(reply) => {
                 format!("answered request {ticket}: {} index={}", reply.value, reply.index)

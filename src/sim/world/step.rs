@@ -46,15 +46,8 @@ impl SimWorld {
     }
 
     pub(super) fn check(&mut self, node_index: usize) -> StepResult {
-        let node_id = self.nodes[node_index].node_id;
+        let raft_result = self.check_state(node_index, self.scenario.disks);
         let Some(running) = &self.nodes[node_index].running else { return Ok(()) };
-        let raft = running.engine.raft();
-        if !self.scenario.disks {
-            self.disk_images.entry(node_id).or_default().mirror(raft);
-        }
-        let others =
-            self.nodes.iter().filter_map(|node| node.running.as_ref()).map(|r| r.engine.raft());
-        let raft_result = self.history.check(raft, &self.disk_images, others);
         let bounds_result = running.engine.check_bounds();
         let contact_result = running.check_contact(self.now);
         let sleep_result = running.check_sleep();
@@ -86,13 +79,9 @@ impl SimWorld {
             self.check_datagram(node_index, bytes)?;
             let site = site_of(address);
             let Some(to) = self.node_at(site) else { continue };
-            self.trace.mark([
-                self.now,
-                5,
-                (node_index * 16 + to) as u64,
-                crc32fast::hash(bytes).into(),
-            ]);
-            for arrival in self.network.send(self.now, (node_index, to), bytes, &self.faults) {
+            let (now, link) = (self.now, (node_index * 16 + to) as u64);
+            self.trace.mark([now, 5, link, crc32fast::hash(bytes).into()]);
+            for arrival in self.env.network.send(now, (node_index, to), bytes, &self.env.faults) {
                 let event = WorldEvent::DatagramArrived {
                     from: node_index,
                     to: site,
@@ -109,7 +98,7 @@ impl SimWorld {
             let last = running.pending_writes.back().map_or(0, |(due, _)| *due);
             let due = due.max(last).max(running.disk_blocked_until);
             #[cfg(test)]
-            if matches!(self.bug, Some(super::super::tests::SimBug::WritesTooEarly)) {
+            if matches!(self.env.bug, Some(super::super::tests::SimBug::WritesTooEarly)) {
                 running.enqueue(super::NodeEvent::Written(record.number), self.now);
             }
             running.pending_writes.push_back((due, record));
@@ -167,10 +156,10 @@ impl SimWorld {
         if let Some(part) = output.part.take()
             && let Some(running) = &mut self.nodes[node_index].running
         {
-            let disk = self.disks.get_mut(&node_id).expect("each log has a disk");
+            let disk = self.env.disks.get_mut(&node_id).expect("each log has a disk");
             let stored = disk.store(&part);
             let continues = running.interrupted_snapshot.take() == Some((part.id, part.offset));
-            self.resumed_snapshots += u64::from(continues && stored.is_ok());
+            self.env.resumed_snapshots += u64::from(continues && stored.is_ok());
             running.enqueue(super::NodeEvent::PartStored(part.id, stored), now);
         }
         if let Some(snapshot) = output.save.take()
@@ -195,7 +184,7 @@ impl SimWorld {
                 let text = running.engine.in_words(&record.event);
                 let (index, term) = (record.event.index().map(|index| index.0), record.term.0);
                 let fields = Fields { index, term: Some(term), role: Some(&record.role) };
-                self.trace.write_line(self.now, &node.name, || format!("{text}{fields}"));
+                self.env.trace.write_line(self.now, &node.name, || format!("{text}{fields}"));
             }
         }
         output.trace.clear();
@@ -206,8 +195,8 @@ impl SimWorld {
         let node_id = self.nodes[node_index].node_id;
         let Some(running) = &self.nodes[node_index].running else { return Ok(()) };
         let to = DatagramSealer::receiver_of(bytes, self.scenario.sealed);
-        let scenario = &self.scenario;
-        let sealer = self.datagram_sealers.entry(to);
+        let scenario = &self.env.scenario;
+        let sealer = self.env.datagram_sealers.entry(to);
         let sealer =
             sealer.or_insert_with(|| DatagramSealer::new(scenario.secrets(0).as_ref(), to));
         let mut bytes = bytes.to_vec();

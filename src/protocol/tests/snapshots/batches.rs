@@ -106,6 +106,6 @@ fn two_snapshots_in_one_step() {
         assert_eq!(protocol.log().base_index(), *installed.last().unwrap());
     }
     // The cluster continues normally.
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a snapshot", super::World::is_settled);
 }

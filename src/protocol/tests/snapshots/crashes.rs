@@ -52,7 +52,7 @@ fn check_crash(write: fn(&mut World, usize) -> bool, reached: usize, found: (u64
     assert_eq!(bounds(&world, 2), found, "after {reached} writes");
     assert_eq!(world.protocol(2).commit_index(), Index(found.0));
     assert_eq!(world.protocol(2).applicable(), Index(found.0));
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a settled cluster", World::is_settled);
     assert_eq!(world.protocol(2).log().last_index(), Index(11));
 }
@@ -80,7 +80,7 @@ fn a_snapshot_and_later_entries_in_one_write() {
     let record = protocol.record(&ready.write.expect("a write"));
     assert!(record.install.is_some());
     assert_eq!((record.from, record.entries.len()), (Some(Index(10)), 1));
-    let mut disk = world.disks[&world.nodes[2].node_id].clone();
+    let mut disk = world.disk_images[&world.nodes[2].node_id].clone();
     disk.write(&record);
     let PersistedState { log, snapshot, .. } = disk.saved(world.nodes[2].node_id);
     assert_eq!((log.base_index(), log.last_index()), (Index(9), Index(10)));
@@ -116,7 +116,7 @@ fn a_restart_finds_what_was_compacted() {
 fn a_snapshot_that_is_stored_too_late_changes_nothing() {
     let mut world = left_behind(Plan::voters(3), 9);
     let own = world.take_snapshot(2).expect("three entries");
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a snapshot", World::is_settled);
     world.save(2, own);
     assert_eq!(bounds(&world, 2), (9, 9));

@@ -38,7 +38,7 @@ fn a_follower_within_the_tail_needs_no_snapshot() {
 #[test]
 fn a_stored_snapshot_is_not_sent_again_if_its_reply_was_lost() {
     let mut world = left_behind(Plan::voters(3), 9);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.nodes[2].holds_writes = true;
     world.run_until(1_000 * MS, "an install", |world| world.installs == 1);
     while world.write_to_disk_only(2).is_some() {}
@@ -65,7 +65,7 @@ fn a_stored_snapshot_is_not_sent_again_if_its_reply_was_lost() {
 fn a_snapshot_that_contradicts_verified_entries_causes_no_panic() {
     let logs: [&[u64]; 3] = [&[1, 1, 1], &[1, 1, 1], &[1, 1, 1]];
     let mut world = World::with_leader(Plan::voters(3), &logs, 1, 0);
-    world.broken_links.extend([(1, 0), (2, 0)]);
+    world.network.cut_links.extend([(1, 0), (2, 0)]);
     for _ in 0..5 {
         world.propose(0, "x");
     }

@@ -1,6 +1,6 @@
 //! Snapshot transfers with lost messages, restarts and leader changes.
 
-use super::super::world::{Flight, MS, NetworkFaults, Plan, World};
+use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, left_behind, received};
 use crate::raft::message::Message;
 
@@ -9,7 +9,7 @@ fn wait_for_more_chunks(world: &mut World) {
     let is_chunk =
         |flight: &&Flight| matches!(flight.envelope.message, Message::InstallSnapshot(_));
     world.run_until(1_000 * MS, "the second chunk", |world| {
-        world.flights.values().filter(is_chunk).count() > 1
+        world.events.values().filter(is_chunk).count() > 1
     });
 }
 
@@ -20,16 +20,16 @@ fn wait_for_more_chunks(world: &mut World) {
 fn a_damaged_snapshot_is_sent_again_if_its_reply_was_lost() {
     let mut world = left_behind(Plan::voters(3), 9);
     world.nodes[2].snapshots_to_corrupt = 1;
-    world.broken_links.clear();
+    world.network.restore_all_links();
     wait_for_more_chunks(&mut world);
-    world.broken_links.insert((2, 0));
+    world.network.cut(2, 0);
     world.run_for(2 * MS);
     assert_eq!(
         (world.nodes[2].snapshots_to_corrupt, received(&world, 2)),
         (0, 0),
         "the snapshot is complete and was dropped"
     );
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(3_500 * MS, "the snapshot, once more", World::is_settled);
 }
 
@@ -38,7 +38,7 @@ fn a_damaged_snapshot_is_sent_again_if_its_reply_was_lost() {
 #[test]
 fn a_follower_that_restarts_gets_the_snapshot_from_its_start() {
     let mut world = left_behind(Plan::voters(3), 9);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a chunk", |world| received(world, 2) > 0);
     world.restart(2);
     world.run_until(500 * MS, "a snapshot", World::is_settled);
@@ -50,7 +50,7 @@ fn a_follower_that_restarts_gets_the_snapshot_from_its_start() {
 #[test]
 fn a_transfer_continues_after_a_restart_of_the_leader() {
     let mut world = left_behind(Plan::voters(3), 9);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     wait_for_more_chunks(&mut world);
     world.isolate(&[1]);
     let first = received(&world, 2);
@@ -59,7 +59,7 @@ fn a_transfer_continues_after_a_restart_of_the_leader() {
     world.arrive(second);
     let before_restart = received(&world, 2);
     assert!(before_restart > first, "the follower has only one chunk");
-    world.flights.clear();
+    world.events.clear();
     world.restart(0);
     world.sent = Some(Vec::new());
     world.run_until(5_000 * MS, "the snapshot", |world| bounds(world, 2).0 == 9);
@@ -75,9 +75,9 @@ fn a_transfer_continues_after_a_restart_of_the_leader() {
 #[test]
 fn an_unreadable_snapshot_is_replaced() {
     let mut world = left_behind(Plan::voters(3), 9);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a chunk", |world| received(world, 2) > 0);
-    world.flights.clear();
+    world.events.clear();
     let snapshot = world.protocol(0).snapshot().expect("the log is compacted").clone();
     for is_first in [true, false] {
         let result = world.step(0, |protocol, _| protocol.on_unreadable_snapshot(snapshot.id));
@@ -95,10 +95,10 @@ fn an_unreadable_snapshot_is_replaced() {
 #[test]
 fn an_incomplete_snapshot_is_dropped_when_its_entries_arrive() {
     let mut world = left_behind(Plan::voters(3), 9);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(1_000 * MS, "a chunk", |world| received(world, 2) > 0);
     // b has never compacted its log.
-    world.flights.clear();
+    world.events.clear();
     world.isolate(&[0]);
     world.forget_leader_contact();
     world.expire_election_timer(1);
@@ -118,9 +118,9 @@ fn a_follower_catches_up_under_load() {
         let plan = Plan { append_bytes: 60, ..Plan::voters(3).seed(seed) };
         let mut world = left_behind(plan, 9);
         world.history.thorough_every = 100;
-        world.faults =
-            NetworkFaults { loss_percent: 10, latency: (MS, 5 * MS), ..NetworkFaults::NONE };
-        world.broken_links.clear();
+        world.faults.loss_permille = 100;
+        world.faults.set_delay(MS, 5 * MS);
+        world.network.restore_all_links();
         let start = world.now;
         let behind = |world: &World| {
             let last = |node_index: usize| world.protocol(node_index).log().last_index().0;
@@ -146,7 +146,7 @@ fn a_follower_catches_up_under_load() {
 #[test]
 fn the_log_is_not_kept_for_a_silent_member() {
     let mut world = left_behind(Plan::voters(3), 9);
-    world.broken_links.clear();
+    world.network.restore_all_links();
     wait_for_more_chunks(&mut world);
     world.isolate(&[2]);
     world.propose(0, "y");
@@ -159,6 +159,6 @@ fn the_log_is_not_kept_for_a_silent_member() {
     assert!(world.compact(0));
     assert_eq!(bounds(&world, 0), (11, 11));
     // Node c receives the rest of the first snapshot, and then the current one.
-    world.broken_links.clear();
+    world.network.restore_all_links();
     world.run_until(2_000 * MS, "snapshots", World::is_settled);
 }
