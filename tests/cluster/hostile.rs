@@ -2,7 +2,7 @@
 //! cluster must keep working. Invalid datagrams must not cause a reply.
 //!
 //! The fuzz target `engine` covers messages of unknown senders, of earlier node instances and in
-//! the name of a member. `tests/floods.rs` measures the cost of such datagrams.
+//! the name of a member. `tests/processes/floods.rs` measures the cost of such datagrams.
 
 use std::io::ErrorKind;
 use std::net::UdpSocket;

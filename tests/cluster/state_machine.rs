@@ -3,7 +3,6 @@
 //! node, and idle nodes use few resources.
 
 use std::collections::BTreeMap;
-use std::env;
 use std::future::Future;
 use std::net::UdpSocket;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use crate::common;
 use crate::common::machine::Tally;
-use crate::common::program::single_test;
+use crate::common::program::has_passed_in_own_process;
 use crate::common::single::{FnStateMachine, single_node_config, start_node};
 use crate::common::{
     ClusterBuilder, address, ask, ms, request_error, until, until_some, wait_reply,
@@ -273,13 +272,8 @@ impl log::Log for BreakableLogger {
 /// Nodes continue without their log lines. If a node fails, its requests still end.
 #[test]
 fn nodes_answer_requests_while_the_logger_panics() {
-    const OWN_PROCESS: &str = "KONTIKI_BROKEN_LOGGER";
-    if env::var(OWN_PROCESS).is_err() {
-        // A process has only one logger.
-        let name = "nodes_answer_requests_while_the_logger_panics";
-        let output = single_test(module_path!(), name).env(OWN_PROCESS, "1").output();
-        let output = output.expect("this program runs again");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    // A process has only one logger.
+    if has_passed_in_own_process() {
         return;
     }
     log::set_logger(&BreakableLogger).expect("no other logger is installed");
@@ -350,14 +344,7 @@ fn panics_in_wakers_stop_at_most_their_node() {
         }
     }
     // Run the test in a child process, because it may abort.
-    if std::env::var_os("KONTIKI_TEST_CHILD").is_none() {
-        let child = single_test(module_path!(), "panics_in_wakers_stop_at_most_their_node")
-            .env("KONTIKI_TEST_CHILD", "1")
-            .output()
-            .expect("this program runs again");
-        let [result, log] =
-            [&child.stdout, &child.stderr].map(|text| String::from_utf8_lossy(text));
-        assert!(child.status.success() && result.contains("1 passed"), "{result}: {log}");
+    if has_passed_in_own_process() {
         return;
     }
     let cluster = ClusterBuilder::voters(3).build();

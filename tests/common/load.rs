@@ -2,7 +2,7 @@
 //! outcome of each request is verified.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ pub struct Load {
     /// Last result of each request, by request number.
     outcomes: Mutex<BTreeMap<u64, Result<Reply, RequestError>>>,
     sent: AtomicU64,
+    /// Number of successful results.
+    acknowledged: AtomicUsize,
     over: AtomicBool,
 }
 
@@ -82,6 +84,7 @@ impl Load {
             cluster: RwLock::new(cluster),
             outcomes: Mutex::default(),
             sent: AtomicU64::new(0),
+            acknowledged: AtomicUsize::new(0),
             over: AtomicBool::new(false),
         };
         std::thread::scope(|scope| {
@@ -108,13 +111,9 @@ impl Load {
     /// Waits until `more` additional requests are acknowledged.
     #[track_caller]
     pub fn wait_acknowledged(&self, more: usize) {
-        let enough = self.acknowledged() + more;
-        until(&format!("{more} more acknowledged requests"), || self.acknowledged() >= enough);
-    }
-
-    fn acknowledged(&self) -> usize {
-        let outcomes = self.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
-        outcomes.values().filter(|outcome| outcome.is_ok()).count()
+        let acknowledged = || self.acknowledged.load(Ordering::SeqCst);
+        let enough = acknowledged() + more;
+        until(&format!("{more} more acknowledged requests"), || acknowledged() >= enough);
     }
 
     /// Sends a request to the next node that accepts it. Returns `None` when the test is over.
@@ -159,6 +158,7 @@ impl Load {
     ) -> Option<OpenRequest> {
         let outcome = wait_reply(&format!("request {number}"), &mut pending);
         let again = outcome.is_err() && has_id(number);
+        self.acknowledged.fetch_add(usize::from(outcome.is_ok()), Ordering::SeqCst);
         let mut outcomes = self.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
         outcomes.insert(number, outcome);
         drop(outcomes);

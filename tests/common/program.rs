@@ -51,3 +51,19 @@ pub fn single_test(module: &str, name: &str) -> Command {
     command.args(["--exact", &format!("{module}::{name}"), "--nocapture"]);
     command
 }
+
+/// Runs the current test again in a process of its own, requires that it passes, and returns true.
+/// In that process, returns false.
+pub fn has_passed_in_own_process() -> bool {
+    const OWN_PROCESS: &str = "KONTIKI_OWN_PROCESS";
+    if env::var_os(OWN_PROCESS).is_some() {
+        return false;
+    }
+    let mut command = Command::new(env::current_exe().expect("the path of this program"));
+    command.args(["--exact", std::thread::current().name().expect("a test"), "--nocapture"]);
+    let output = command.env(OWN_PROCESS, "1").output().expect("this program runs again");
+    let [result, log] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    println!("{result}{log}");
+    assert!(output.status.success() && result.contains(" 1 passed"), "{}", output.status);
+    true
+}

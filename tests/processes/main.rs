@@ -7,6 +7,7 @@ mod common;
 
 mod crash_loops;
 mod disks;
+mod floods;
 mod forks;
 mod large_state;
 mod membership_processes;

@@ -66,7 +66,11 @@ fn all_properties_hold_despite_faults() {
 #[test]
 fn state_machines_may_depend_on_the_liveness_of_members() {
     let make = |seed| {
-        let simulation = Simulation::new(seed).fault_phase(Duration::from_secs(2)).clients(3);
+        let mut simulation = Simulation::new(seed).fault_phase(Duration::from_secs(2)).clients(3);
+        if cfg!(debug_assertions) {
+            simulation = simulation.voters(3).learners(0);
+            simulation.scenario.max_client_pause_us = 50_000;
+        }
         simulation
             .state_machine(|_| MemberCounter::default(), |rng| rng.between(1, 9))
             .queries(|_| serde_json::Value::Null)

@@ -4,9 +4,6 @@
 //!
 //! The third node is cut off. The test sends messages in its name, like a faulty member that knows
 //! the secret.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
@@ -14,11 +11,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use common::forge::{Forger, FrameHeader, SECRET, first_fragment, header_between, hello};
-use common::relay::RecordedDatagram;
-use common::rng::TestRng;
-use common::secret_variants::with_and_without_secret;
-use common::{Cluster, ClusterBuilder, SetOnDrop, ask, resident_mib};
+use crate::common::forge::{Forger, FrameHeader, SECRET, first_fragment, header_between, hello};
+use crate::common::program::has_passed_in_own_process;
+use crate::common::relay::RecordedDatagram;
+use crate::common::rng::TestRng;
+use crate::common::secret_variants::with_and_without_secret;
+use crate::common::{Cluster, ClusterBuilder, SetOnDrop, ask, resident_mib};
 use kontiki::{Metric, MetricValue, Request};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::UdpGsoSegment;
@@ -41,7 +39,7 @@ const MAX_MEMORY_MIB: u64 = 80;
 /// Limit for the CPU time per datagram in microseconds, on a slow machine.
 const MAX_CPU_US: f64 = if cfg!(debug_assertions) { 200.0 } else { 30.0 };
 
-/// Runs one test at a time, so that memory and CPU time are measured separately.
+/// Each flood needs a large part of the processor, so only one runs at a time.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// Creates the next datagram for the node with this index.
@@ -151,14 +149,17 @@ fn ignored(cluster: &Cluster) -> u64 {
     count(0) + count(1)
 }
 
-/// Sends the datagrams that `make` creates, and checks the limits. Returns the share of the received
-/// datagrams that the nodes have ignored.
+/// Sends the datagrams that `make` creates, and checks the limits. Uses a process of its own, to
+/// measure memory and CPU time.
 fn flood(
     name: &str,
     sealed: bool,
     make: impl FnOnce([FrameHeader; 2], Vec<RecordedDatagram>) -> Make,
-) -> f64 {
+) {
     let _one = ONE_AT_A_TIME.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    if has_passed_in_own_process() {
+        return;
+    }
     let (cluster, headers, recording) = cluster(sealed);
     let mut make = make(headers, recording);
     let datagrams: Vec<Vec<u8>> = (0..DATAGRAM_COUNT).map(|number| make(number % 2)).collect();
@@ -175,7 +176,7 @@ fn flood(
                 let own: Vec<&[u8]> =
                     datagrams.iter().skip(node_index).step_by(2).map(Vec::as_slice).collect();
                 let bursts = bursts(own);
-                let socket = UdpSocket::bind(common::address()).expect("a free address");
+                let socket = UdpSocket::bind(crate::common::address()).expect("a free address");
                 socket.connect(cluster.addresses[node_index]).expect("an address");
                 let mut own_sent = 0;
                 for burst in bursts.iter().cycle().take_while(|_| !over.load(Ordering::Relaxed)) {
@@ -219,7 +220,6 @@ fn flood(
     cluster.relay().heal();
     cluster.node(2).start().expect("the node restarts");
     cluster.commit_everywhere(0, json!("after the flood"));
-    ignored
 }
 
 /// Random bytes, frames with an invalid checksum or authentication tag, and replays.
