@@ -7,6 +7,7 @@
 //!   --rounds N        number of rounds (default: 5)
 //!   --secs S          duration of each measurement in seconds (default: 2)
 //!   --size N --k N    a single case: size of a value in bytes, and number of outstanding requests
+//!   --snapshot MB     instead of commits, measures a snapshot of this size and a plain TCP copy
 //!   --baseline FILE   another build of this benchmark, which is measured in turn with this one
 //!   --peers FILE      program of `benches/peers`: compares with openraft (TCP) and raft-rs (UDP)
 //!   --floor           compares with the same threads and messages without the Raft protocol
@@ -38,6 +39,7 @@ mod floor;
 mod measure;
 mod namespaces;
 mod node;
+mod snapshot;
 mod tcp;
 
 use std::error::Error;
@@ -71,6 +73,7 @@ struct Options {
     seconds: f64,
     size: Option<usize>,
     k: Option<usize>,
+    snapshot_mb: Option<usize>,
     baseline: Option<PathBuf>,
     peers: Option<PathBuf>,
     floor: bool,
@@ -92,6 +95,7 @@ fn options() -> Result<Options, lexopt::Error> {
         seconds: 2.0,
         size: None,
         k: None,
+        snapshot_mb: None,
         baseline: None,
         peers: None,
         floor: false,
@@ -112,6 +116,7 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("secs") => options.seconds = args.value()?.parse()?,
             Long("size") => options.size = Some(args.value()?.parse()?),
             Long("k") => options.k = Some(args.value()?.parse()?),
+            Long("snapshot") => options.snapshot_mb = Some(args.value()?.parse()?),
             Long("baseline") => options.baseline = Some(args.value()?.into()),
             Long("peers") => options.peers = Some(args.value()?.into()),
             Long("floor") => options.floor = true,
@@ -157,6 +162,9 @@ fn main() -> Result<(), Box<dyn Error>> {
             return Ok(());
         }
     };
+    if let Some(megabytes) = options.snapshot_mb {
+        return measure_snapshot(&network, &options, megabytes);
+    }
     let cases = match (options.size, options.k) {
         (Some(size), Some(k)) => vec![(size, k)],
         _ => CASES.to_vec(),
@@ -186,6 +194,27 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     eprintln!();
     print_table(&systems, &cases, &figures);
+    Ok(())
+}
+
+fn measure_snapshot(
+    network: &Network,
+    options: &Options,
+    megabytes: usize,
+) -> Result<(), Box<dyn Error>> {
+    measure::hosts::use_namespaces(&network.namespaces());
+    let keys = node::config_file(address(0).port(), options.sealed);
+    let rounds = snapshot::run(keys, megabytes * 1_000_000, options.rounds)?;
+    println!(
+        "snapshot of {megabytes} MB: {:.2} s, and the client keeps {:.2} of its rate\n\
+         plain TCP copy: {:.2} s, and the client keeps {:.2} of its rate\n\
+         speed of the snapshot relative to the copy: {:.2}",
+        median(&rounds, |round| round.snapshot.seconds),
+        median(&rounds, |round| round.snapshot.rate_kept),
+        median(&rounds, |round| round.copy.seconds),
+        median(&rounds, |round| round.copy.rate_kept),
+        median(&rounds, |round| round.copy.seconds / round.snapshot.seconds)
+    );
     Ok(())
 }
 
@@ -327,7 +356,7 @@ fn print_table(systems: &[System], cases: &[(usize, usize)], figures: &[Vec<Vec<
     }
 }
 
-fn median(figures: &[Figures], select: impl Fn(&Figures) -> f64) -> f64 {
+fn median<T>(figures: &[T], select: impl Fn(&T) -> f64) -> f64 {
     let mut values: Vec<f64> = figures.iter().map(select).collect();
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;

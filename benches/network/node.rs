@@ -41,9 +41,12 @@ impl Client for Commands<'_> {
     }
 }
 
-/// Runs the node with this number until its input ends.
-pub fn run(number: usize, port: u16, sealed: bool) -> Result<(), Box<dyn Error>> {
-    let name = |number: usize| format!("node{number}");
+pub fn name(number: usize) -> String {
+    format!("node{number}")
+}
+
+/// Returns the config file of a cluster whose nodes use this port.
+pub fn config_file(port: u16, sealed: bool) -> Value {
     let members: serde_json::Map<String, Value> = (0..NODES)
         .map(|number| (name(number), json!({"ip": address(number).ip(), "port": port})))
         .collect();
@@ -51,7 +54,12 @@ pub fn run(number: usize, port: u16, sealed: bool) -> Result<(), Box<dyn Error>>
     if sealed {
         file["secret"] = json!(SECRET);
     }
-    let node = RaftNode::new(&Config::try_from(file)?, &name(number))?;
+    file
+}
+
+/// Runs the node with this number until its input ends.
+pub fn run(number: usize, port: u16, sealed: bool) -> Result<(), Box<dyn Error>> {
+    let node = RaftNode::new(&Config::try_from(config_file(port, sealed))?, &name(number))?;
     node.start()?;
     hosts::serve(|k, size, seconds| {
         let leader = loop {

@@ -19,9 +19,9 @@ use super::Sample;
 static NAMESPACES: OnceLock<String> = OnceLock::new();
 
 /// From now on, creates the sockets of each node in the namespace whose name is `prefix` and the
-/// number of the node. Must be called at most once.
+/// number of the node. All calls must have the same prefix.
 pub fn use_namespaces(prefix: &str) {
-    NAMESPACES.set(prefix.to_string()).expect("the first call");
+    assert_eq!(NAMESPACES.get_or_init(|| prefix.to_string()), prefix);
 }
 
 /// Returns the address of a node. The operating system chooses the port.
