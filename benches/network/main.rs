@@ -14,7 +14,8 @@
 //!   --tcp             compares with plain TCP streams to the two other hosts
 //!   --sealed          encrypts the datagrams of kontiki and of the baseline
 //!   --separate        without offloading: each datagram or TCP segment is a packet of its own
-//!   --loss PERCENT    drops received packets at random; implies --separate
+//!   --loss PERCENT    drops received packets at random, and compares with a cluster that
+//!                     loses none; implies --separate
 //!   --delay MS        delays each packet by this time, so that a round trip takes twice as long;
 //!                     implies --separate
 //!   --mbit N          limits the rate of all packets together, in megabits per second; implies
@@ -52,7 +53,7 @@ use std::time::Duration;
 use lexopt::prelude::*;
 use serde_json::Value;
 
-use namespaces::{Conditions, NODES, Network, address};
+use namespaces::{Conditions, LOSSLESS_PORT, NODES, Network, PORT};
 
 /// Size of a value in bytes, and number of outstanding requests.
 const CASES: &[(usize, usize)] = &[
@@ -203,7 +204,7 @@ fn measure_snapshot(
     megabytes: usize,
 ) -> Result<(), Box<dyn Error>> {
     measure::hosts::use_namespaces(&network.namespaces());
-    let keys = node::config_file(address(0).port(), options.sealed);
+    let keys = node::config_file(PORT, options.sealed);
     let rounds = snapshot::run(keys, megabytes * 1_000_000, options.rounds)?;
     println!(
         "snapshot of {megabytes} MB: {:.2} s, and the client keeps {:.2} of its rate\n\
@@ -220,9 +221,12 @@ fn measure_snapshot(
 
 fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dyn Error>> {
     let own = std::env::current_exe()?;
-    let mut systems = vec![System::start(network, "kontiki", &own, 0, options.sealed)?];
+    let mut systems = vec![System::start(network, "kontiki", &own, PORT, options.sealed)?];
     if let Some(program) = &options.baseline {
-        systems.push(System::start(network, "baseline", program, 1, options.sealed)?);
+        systems.push(System::start(network, "baseline", program, PORT + 1, options.sealed)?);
+    }
+    if options.conditions.loss_percent > 0.0 {
+        systems.push(System::start(network, "no loss", &own, LOSSLESS_PORT, options.sealed)?);
     }
     if options.floor {
         let mut command = Command::new(&own);
@@ -260,11 +264,10 @@ impl System {
         network: &Network,
         name: &str,
         program: &Path,
-        system_index: u16,
+        port: u16,
         sealed: bool,
     ) -> Result<System, Box<dyn Error>> {
         let node = |number: usize| {
-            let port = address(number).port() + system_index;
             let mut command = network.command(number, program);
             command.args(["--node", &number.to_string(), &port.to_string()]);
             if sealed {

@@ -25,6 +25,10 @@ use std::time::Duration;
 pub const NODES: usize = 3;
 /// Maximum length of a packet in bytes, as on Ethernet.
 const MTU: u16 = 1_500;
+/// The UDP port of the nodes.
+pub const PORT: u16 = 5565;
+/// Datagrams to this port are never dropped at random.
+pub const LOSSLESS_PORT: u16 = PORT + 2;
 
 /// How the network differs from a fast local one.
 #[derive(Debug, Default)]
@@ -78,6 +82,9 @@ impl Network {
         if loss_percent > 0.0 {
             for node in &names[1..] {
                 let probability = loss_percent / 100.0;
+                ip(&format!(
+                    "netns exec {node} iptables -A INPUT -p udp --dport {LOSSLESS_PORT} -j ACCEPT"
+                ))?;
                 ip(&format!(
                     "netns exec {node} iptables -A INPUT -i eth0 -m statistic --mode random \
                      --probability {probability} -j DROP"
@@ -134,9 +141,9 @@ impl Drop for Network {
     }
 }
 
-/// Returns the address of a node. The baseline uses the next port.
+/// Returns the address of a node.
 pub fn address(number: usize) -> SocketAddr {
-    SocketAddr::from((Ipv4Addr::new(10, 7, 0, number as u8 + 1), 5565))
+    SocketAddr::from((Ipv4Addr::new(10, 7, 0, number as u8 + 1), PORT))
 }
 
 #[cfg(target_os = "linux")]
