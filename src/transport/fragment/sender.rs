@@ -5,9 +5,12 @@
 //! bytes (`congestion`).
 //!
 //! Losses are detected as in QUIC (RFC 9002, section 6). A fragment counts as lost if it is late
-//! and a later one has arrived. If nothing arrives any more, the receiver may only be busy. The
-//! oldest fragment is then repeated, and its acknowledgement shows which others are missing. If
-//! several such probes remain unanswered, all fragments count as lost.
+//! and a later one has arrived. On a path that has recently kept the order of all fragments, three
+//! later ones are enough, without any waiting time (RFC 8985, section 6.2).
+//!
+//! If nothing arrives any more, the receiver may only be busy. The oldest fragment is then repeated,
+//! and its acknowledgement shows which others are missing. If several such probes remain unanswered,
+//! all fragments count as lost.
 
 use std::collections::VecDeque;
 
@@ -25,6 +28,10 @@ pub(super) const MAX_QUEUE: usize = 64;
 const MAX_IN_FLIGHT_MESSAGES: usize = 40;
 /// Number of unanswered probes after which all fragments count as lost.
 const MAX_PROBES: u32 = 3;
+/// On a path that keeps the order, a fragment is lost if this many later ones have arrived.
+const REORDER_THRESHOLD: u64 = 3;
+/// A path keeps the order if this many fragments in a row have not arrived late.
+const IN_ORDER_FRAGMENTS: u64 = 1_000;
 /// Time after the arrival of a message during which the same message need not be sent again.
 const RECENTLY_ARRIVED_US: u64 = 200_000;
 /// A part must have room for a fragment of minimum length and its header.
@@ -64,6 +71,10 @@ pub struct FragmentSender {
     next_order: u64,
     /// The latest transmission that is known to have arrived.
     newest_arrived: u64,
+    /// The value of `newest_arrived` in the last poll.
+    newest_polled: u64,
+    /// The path counts as one that keeps the order when this transmission has arrived.
+    in_order_from: u64,
     last_sent_at: Time,
     /// Number of probes since the last acknowledgement.
     probes: u32,
@@ -103,6 +114,8 @@ impl FragmentSender {
             next_id: 1,
             next_order: 1,
             newest_arrived: 0,
+            newest_polled: 0,
+            in_order_from: IN_ORDER_FRAGMENTS,
             last_sent_at: Time(0),
             probes: 0,
             transmissions: VecDeque::new(),
@@ -316,6 +329,9 @@ impl FragmentSender {
         self.probes = 0;
         self.newest_arrived = self.newest_arrived.max(newest_order);
         for fragment in &arrived {
+            if fragment.order < self.newest_polled || fragment.order > newest_order {
+                self.in_order_from = self.next_order + IN_ORDER_FRAGMENTS;
+            }
             if fragment.order == newest_order {
                 self.round_trip.measure(fragment.sent_at, now);
                 self.window.set_round_trip(self.round_trip.smoothed_us());
@@ -367,9 +383,15 @@ impl FragmentSender {
 
     /// Returns when a fragment in flight counts as lost, if a later one has arrived.
     fn lost_at(&self, fragment: &SentFragment) -> Option<Time> {
-        let is_overtaken = fragment.order < self.newest_arrived;
-        let wait_us = self.round_trip.overtaken_us(fragment.overtaken_count);
-        is_overtaken.then(|| fragment.sent_at.plus(wait_us))
+        let overtaken_by = self.newest_arrived.saturating_sub(fragment.order);
+        let is_certain = overtaken_by >= REORDER_THRESHOLD
+            && fragment.overtaken_count == 0
+            && self.newest_arrived >= self.in_order_from;
+        let wait_us = match is_certain {
+            true => 0,
+            false => self.round_trip.overtaken_us(fragment.overtaken_count),
+        };
+        (overtaken_by > 0).then(|| fragment.sent_at.plus(wait_us))
     }
 
     /// Returns when to send a probe, if fragments are in flight.
@@ -387,6 +409,7 @@ impl FragmentSender {
 
     /// Marks the fragments as lost that are late although later ones have arrived.
     fn find_lost(&mut self, now: Time) {
+        self.newest_polled = self.newest_arrived;
         let (mut lost, mut newest_lost) = (0, 0);
         while let Some((first, fragment)) = self.first_in_flight()
             && self.lost_at(&fragment).is_some_and(|lost_at| lost_at <= now)

@@ -396,6 +396,28 @@ fn late_fragments_are_not_taken_for_lost() {
     }
 }
 
+/// The first fragment of a message is missing when the others are acknowledged. It is repeated at
+/// once, unless an earlier fragment has arrived late.
+#[test]
+fn a_lost_fragment_is_repeated_at_once_on_a_path_that_keeps_the_order() {
+    for (delay_us, is_repeated) in [((500, 500), true), ((500, 520), false)] {
+        let mut link = FragmentLink::new(1_378, 4 * MIB, faults(0, 0, delay_us), 1);
+        assert!(link.outgoing.push(1, message(1, 2 * MIB)));
+        link.run();
+        assert!(link.outgoing.push(2, message(2, 10_000)));
+        let mut parts = Vec::new();
+        link.outgoing.poll(link.now, &mut |part| parts.push(part.to_vec()));
+        let now = link.now.plus(1_000);
+        for part in &parts[1..] {
+            link.incoming.on_fragment(now, &decode_fragment(part).unwrap()).unwrap();
+        }
+        link.incoming.poll_acks(&mut |part| link.outgoing.on_ack(now, &decode_ack(part).unwrap()));
+        let mut repeated = 0;
+        link.outgoing.poll(now, &mut |_| repeated += 1);
+        assert_eq!(repeated, usize::from(is_repeated), "delays of {delay_us:?} us");
+    }
+}
+
 /// A fragment that is lost three times is repeated after one round trip each time.
 #[test]
 fn a_repeated_fragment_may_be_lost_again() {
