@@ -51,9 +51,9 @@ use crate::snapshot_data::SnapshotData;
 /// The window of a new leader, in bytes.
 const INITIAL_WINDOW: usize = 256 * 1024;
 /// The limits of the window, in bytes. The lower one is the size of a full datagram. The upper one
-/// is safe for a socket buffer of 4 MiB.
+/// is safe for a socket buffer of 4 MiB, and allows 100 MB/s with round trips of 20 ms.
 const MIN_WINDOW: usize = 64 * 1024;
-const MAX_WINDOW: usize = 1024 * 1024;
+const MAX_WINDOW: usize = 2 * 1024 * 1024;
 /// The window grows by this number of bytes for each chunk of a snapshot that arrives.
 const WINDOW_STEP: usize = 1024;
 /// The limits of the time that the leader waits for a reply, in microseconds.
