@@ -6,9 +6,11 @@
 //!
 //! Freeing that much space at once also keeps the disk busy, and delays the syncs of the log. So the
 //! thread first shortens the file in steps, with a pause after each one. This is only safe if the
-//! file has no other reader, such as `export`. Each handle therefore holds a shared lock, and the
-//! thread shortens a file only if it gets the exclusive lock.
+//! file has no other reader. The node counts its own handles, and other readers such as `export` hold
+//! a shared lock. The node takes no lock before a file is removed, because a lock prevents writes on
+//! some file systems.
 
+use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::ops::Deref;
@@ -30,48 +32,54 @@ const STEP_BYTES: u64 = 16 << 20;
 const PAUSE_PER_STEP: u32 = 2;
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 
+/// The system's number of a file, which all its handles share.
+type Inode = u64;
+
 /// A file that can be dropped quickly in any thread.
 pub(crate) struct OsFile {
     /// `None` only during `drop`.
     file: Option<File>,
     /// `None` if the system does not report when the file is removed.
-    closer: Option<FileCloser>,
+    inode: Option<Inode>,
+    closer: FileCloser,
 }
 
 impl OsFile {
     /// Wraps a file that was just opened by its name.
-    pub(super) fn new(file: File, closer: &FileCloser) -> io::Result<OsFile> {
-        lock_for_reading(&file)?;
-        // Some file systems report 0 links for all files.
-        let has_name = link_count(&file).is_some_and(|count| count > 0);
-        Ok(OsFile { file: Some(file), closer: has_name.then(|| closer.clone()) })
-    }
-
-    fn is_slow_to_close(&self) -> bool {
-        link_count(self) == Some(0) && self.metadata().is_ok_and(|file| file.len() >= LARGE_BYTES)
+    pub(super) fn new(file: File, closer: &FileCloser) -> OsFile {
+        // Some file systems report 0 names for all files.
+        let inode = inode_and_names(&file).filter(|(_, names)| *names > 0).map(|(inode, _)| inode);
+        if let Some(inode) = inode {
+            *closer.state.lock().handles.entry(inode).or_default() += 1;
+        }
+        OsFile { file: Some(file), inode, closer: closer.clone() }
     }
 }
 
-/// Prevents a node from shortening this file after it has removed it. Returns `NotFound` if the node
-/// has already started. If the file system has no locks, no node shortens files.
+/// Prevents a node from shortening this complete snapshot after it has removed it. Returns
+/// `NotFound` if the node has already started. If the file system has no locks, no node shortens
+/// files.
 pub(super) fn lock_for_reading(file: &File) -> io::Result<()> {
-    // On other systems, a lock would prevent writes.
-    match cfg!(unix).then(|| file.try_lock_shared()) {
-        Some(Err(TryLockError::WouldBlock)) if link_count(file) == Some(0) => {
-            Err(io::ErrorKind::NotFound.into())
-        }
+    match file.try_lock_shared() {
+        Err(TryLockError::WouldBlock) if is_removed(file) => Err(io::ErrorKind::NotFound.into()),
         _ => Ok(()),
     }
 }
 
-/// Returns the number of names of a file, if the system reports it.
+fn is_removed(file: &File) -> bool {
+    inode_and_names(file).is_some_and(|(_, names)| names == 0)
+}
+
+/// Returns the inode of a file and the number of its names, if the system reports them.
 #[cfg(unix)]
-fn link_count(file: &File) -> Option<u64> {
-    file.metadata().ok().map(|metadata| std::os::unix::fs::MetadataExt::nlink(&metadata))
+fn inode_and_names(file: &File) -> Option<(Inode, u64)> {
+    use std::os::unix::fs::MetadataExt;
+
+    file.metadata().ok().map(|metadata| (metadata.ino(), metadata.nlink()))
 }
 
 #[cfg(not(unix))]
-fn link_count(_: &File) -> Option<u64> {
+fn inode_and_names(_: &File) -> Option<(Inode, u64)> {
     None
 }
 
@@ -91,8 +99,12 @@ impl ReadAt for OsFile {
 
 impl Drop for OsFile {
     fn drop(&mut self) {
-        if let Some(closer) = self.closer.take().filter(|_| self.is_slow_to_close()) {
-            self.file.take().into_iter().for_each(|file| closer.close(file));
+        let Some((inode, file)) = self.inode.zip(self.file.take()) else { return };
+        let is_large = || file.metadata().is_ok_and(|metadata| metadata.len() >= LARGE_BYTES);
+        // Check this first: a file that still has a name can get new handles.
+        let is_removed = is_removed(&file);
+        if self.closer.release(inode) && is_removed && is_large() {
+            self.closer.close(file);
         }
     }
 }
@@ -107,6 +119,9 @@ pub(super) struct FileCloser {
 
 #[derive(Default)]
 struct CloserState {
+    /// Number of open handles of each file.
+    handles: BTreeMap<Inode, usize>,
+    /// The files to close.
     files: Vec<File>,
     /// Whether the thread will look at `files` again.
     is_running: bool,
@@ -118,6 +133,14 @@ struct CloserState {
 impl FileCloser {
     pub(super) fn new(dir: &Path) -> FileCloser {
         FileCloser { dir: Arc::new(dir.to_path_buf()), state: Arc::default() }
+    }
+
+    /// Records that a handle is dropped. Returns whether it was the last one of its file.
+    fn release(&self, inode: Inode) -> bool {
+        let handles = &mut self.state.lock().handles;
+        let count = handles.get_mut(&inode).expect("the handle was counted");
+        *count -= 1;
+        *count == 0 && handles.remove(&inode).is_some()
     }
 
     /// Closes the file soon, or now if the system cannot create a thread.
@@ -187,7 +210,7 @@ mod tests {
         let closer = FileCloser::new(&std::env::temp_dir());
         closer.state.lock().is_running = true;
         let queued_after_drop = |length: u64, is_removed: bool| {
-            let file = OsFile::new(File::create(&path).unwrap(), &closer).unwrap();
+            let file = OsFile::new(File::create(&path).unwrap(), &closer);
             file.set_len(length).unwrap();
             if is_removed {
                 std::fs::remove_file(&path).unwrap();
@@ -204,6 +227,20 @@ mod tests {
         closer.wait();
         let state = closer.state.lock();
         assert!(state.files.is_empty() && !state.is_running);
+    }
+
+    #[test]
+    fn a_file_is_not_freed_while_the_node_has_another_handle() {
+        let path = std::env::temp_dir().join(format!("kontiki-{}-handles", std::process::id()));
+        let closer = FileCloser::new(&std::env::temp_dir());
+        closer.state.lock().is_running = true;
+        let [first, second] = [(); 2].map(|()| OsFile::new(File::create(&path).unwrap(), &closer));
+        first.set_len(LARGE_BYTES).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        drop(first);
+        assert!(closer.state.lock().files.is_empty());
+        drop(second);
+        assert_eq!(closer.state.lock().files.len(), 1);
     }
 
     /// `export` may still read a snapshot that the node has replaced.

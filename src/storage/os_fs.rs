@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::snapshot_data::ReadAt;
 
 use super::error::{IoContext, StorageError};
-use super::file_names::{LOCK_FILE, NODE_FILE};
+use super::file_names::{self, FileKind, LOCK_FILE, NODE_FILE};
 use super::fs::{FileSystem, ReadFiles};
 use super::os_file::{FileCloser, OsFile, lock_for_reading};
 
@@ -242,7 +242,7 @@ impl ReadFiles for OsFiles {
 
     fn open(&self, name: &str) -> io::Result<OsFile> {
         let file = OpenOptions::new().read(true).write(true).open(self.path(name))?;
-        OsFile::new(file, &self.0.closer)
+        Ok(OsFile::new(file, &self.0.closer))
     }
 
     fn len(&self, file: &OsFile) -> io::Result<u64> {
@@ -259,7 +259,7 @@ impl FileSystem for OsFiles {
         let path = self.path(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         match allocate(&file, len) {
-            Ok(()) => OsFile::new(file, &self.0.closer),
+            Ok(()) => Ok(OsFile::new(file, &self.0.closer)),
             Err(error) => {
                 // Free the space that was already allocated.
                 let _ = retry_interrupted(|| fs::remove_file(&path));
@@ -312,7 +312,10 @@ impl ReadFiles for ReadOnlyDir {
 
     fn open(&self, name: &str) -> io::Result<File> {
         let file = File::open(self.0.join(name))?;
-        lock_for_reading(&file).map(|()| file)
+        if matches!(file_names::kind(name), Some(FileKind::Snapshot(..))) {
+            lock_for_reading(&file)?;
+        }
+        Ok(file)
     }
 
     fn len(&self, file: &File) -> io::Result<u64> {
@@ -346,17 +349,19 @@ fn describe(dir: &Path, name: &str) -> String {
 mod tests {
     use super::*;
 
+    /// On SMB, a lock prevents writes. So only other readers lock files, and only complete snapshots.
     #[test]
-    fn readers_lock_their_files() {
+    fn only_readers_of_snapshots_take_locks() {
         let dir = std::env::temp_dir().join(format!("kontiki-{}-readers", std::process::id()));
         let files = OsFiles::new(&dir).unwrap();
-        let has_reader = |name: &str| File::open(dir.join(name)).unwrap().try_lock().is_err();
-        fs::write(dir.join("own"), "").unwrap();
-        fs::write(dir.join("exported"), "").unwrap();
-        let own = files.open("own").unwrap();
-        let exported = ReadOnlyDir(dir.clone()).open("exported").unwrap();
-        assert!(has_reader("own") && has_reader("exported"));
-        drop((own, exported, files));
+        let is_locked = |name: &str| File::open(dir.join(name)).unwrap().try_lock().is_err();
+        let snapshot = file_names::snapshot(crate::ids::Index(1), crate::ids::Term(1));
+        for (name, is_snapshot) in [(snapshot, true), (file_names::segment(1), false)] {
+            let _own = files.create(&name, 0).unwrap();
+            let _reader = ReadOnlyDir(dir.clone()).open(&name).unwrap();
+            assert_eq!(is_locked(&name), is_snapshot, "{name}");
+        }
+        drop(files);
         fs::remove_dir_all(&dir).unwrap();
     }
 
