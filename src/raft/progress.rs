@@ -53,7 +53,7 @@ const INITIAL_WINDOW: usize = 256 * 1024;
 /// The limits of the window, in bytes. The lower one is the size of a full datagram. The upper one
 /// is safe for a socket buffer of 4 MiB, and allows 100 MB/s with round trips of 20 ms.
 const MIN_WINDOW: usize = 64 * 1024;
-const MAX_WINDOW: usize = 2 * 1024 * 1024;
+pub const MAX_WINDOW: usize = 2 * 1024 * 1024;
 /// The window grows by this number of bytes for each chunk of a snapshot that arrives.
 const WINDOW_STEP: usize = 1024;
 /// The limits of the time that the leader waits for a reply, in microseconds.
@@ -264,7 +264,7 @@ impl Progress {
             None => self.measure_timed_out(seq, now),
             Some(at) => {
                 self.on_round_trip(now.since(at));
-                self.window = (self.window + WINDOW_STEP.max(freed / 4)).min(MAX_WINDOW);
+                self.grow_window(WINDOW_STEP.max(freed / 4));
             }
         }
         if lost && !is_long {
@@ -345,7 +345,7 @@ impl Progress {
             ProgressState::Replicate(inflights) => {
                 let (freed, left_at) = inflights.on_matched(seq, self.match_index);
                 measured = left_at.map(|at| now.since(at));
-                self.window = (self.window + freed / 4).min(MAX_WINDOW);
+                self.grow_window(freed / 4);
             }
             ProgressState::Snapshot(sender) => {
                 if self.match_index >= sender.id().index {
@@ -597,6 +597,13 @@ impl Progress {
                 ((smoothed * 7 + sample) / 8, (deviation * 3 + smoothed.abs_diff(sample)) / 4)
             }
         });
+    }
+
+    /// Enlarges the window, unless the replies would then take so long that they time out.
+    fn grow_window(&mut self, bytes: usize) {
+        if self.round_trip_us().is_none_or(|us| us < LONG_REPLY_TIMEOUT_US / 2) {
+            self.window = (self.window + bytes).min(MAX_WINDOW);
+        }
     }
 
     fn halve_window(&mut self) {

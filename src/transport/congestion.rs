@@ -170,13 +170,18 @@ impl LossRate {
 struct ShortestRoundTrip {
     us: u64,
     measured_at: Time,
+    /// The shortest of all round trips. Even while the window is not full, `us` can include a queue.
+    ever_us: Option<u64>,
 }
 
 impl ShortestRoundTrip {
     fn on_measured(&mut self, round_trip_us: u64, was_full: bool, now: Time) {
         let is_old = now.since(self.measured_at) > SHORTEST_ROUND_TRIP_AGE_US;
         if self.us == 0 || round_trip_us <= self.us || is_old && !was_full {
-            *self = ShortestRoundTrip { us: round_trip_us, measured_at: now };
+            (self.us, self.measured_at) = (round_trip_us, now);
+        }
+        if round_trip_us > 0 {
+            self.ever_us = Some(self.ever_us.map_or(round_trip_us, |us| us.min(round_trip_us)));
         }
     }
 }
@@ -347,7 +352,7 @@ impl CongestionWindow {
         if now < self.losses.cautious_until {
             return 0.0;
         }
-        let shortest_us = self.shortest_round_trip.us as f64;
+        let shortest_us = self.shortest_round_trip.ever_us.unwrap_or(0) as f64;
         self.arrivals.bytes_per_us * (shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US)
     }
 

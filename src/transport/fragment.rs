@@ -97,7 +97,7 @@ pub struct FragmentAck<'a> {
     /// Number of this acknowledgement. The one with the highest number is valid.
     pub number: u64,
     /// The highest `order` among the received fragments of the message. 0 if the receiver has
-    /// dropped the message.
+    /// dropped the message, or repeats an acknowledgement.
     pub newest_order: u64,
     /// Number of fragments before the first missing one.
     pub prefix: u64,

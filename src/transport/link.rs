@@ -134,9 +134,9 @@ impl Transport {
         link.map_or(QueueRoom::MAX, |link| link.fragment_sender.room())
     }
 
-    /// Returns the addresses for which half of the queue of long messages is full.
+    /// Returns the addresses to which no further long message can be in flight.
     pub fn congested(&self) -> Vec<SocketAddr> {
-        let links = self.links.iter().filter(|link| link.fragment_sender.is_half_full());
+        let links = self.links.iter().filter(|link| link.fragment_sender.is_congested());
         links.map(|link| link.writer.address).collect()
     }
 
@@ -600,6 +600,21 @@ mod tests {
         let datagrams = finish(&mut transport, there);
         let lengths: Vec<usize> = datagrams.iter().map(Vec::len).collect();
         assert!(lengths.len() == 3 && lengths.iter().all(|length| *length > 40_000), "{lengths:?}");
+    }
+
+    /// Each entry is too long to share an append with another one.
+    #[test]
+    fn a_whole_window_fits_into_a_queue_that_is_not_congested() {
+        let there = address("10.0.0.2:1");
+        let mut transport = transport("10.0.0.1:1");
+        let mut indexes = 1..;
+        while transport.congested().is_empty() {
+            transport.send(to_node_2(there, append(indexes.next().unwrap(), 2_000)), Time(0));
+        }
+        for index in indexes.take(crate::raft::progress::MAX_WINDOW.div_ceil(29_500)) {
+            assert!(transport.room_to(there).take(29_500), "no room for entry {index}");
+            transport.send(to_node_2(there, append(index, 29_500)), Time(0));
+        }
     }
 
     /// A member that has moved is still the same instance, and ignores messages with numbers that

@@ -13,11 +13,12 @@
 use std::collections::BTreeMap;
 
 use crate::raft::message::{AppendEntries, Envelope, Message};
+use crate::raft::progress::MAX_WINDOW;
 use crate::raft::types::{Index, LogEntry, Term};
 
 /// Maximum number of buffered bytes and appends. Except for very long entries, a leader does not
 /// have more of them in flight to one node (`raft::progress`, `raft::inflights`).
-const MAX_BYTES: usize = 2 * 1024 * 1024;
+const MAX_BYTES: usize = 2 * MAX_WINDOW;
 const MAX_APPENDS: usize = 1024;
 
 /// The early appends of one term.

@@ -290,6 +290,23 @@ fn a_transfer_without_replies_is_restarted() {
     assert_eq!(progress.next_index(), Index(10));
 }
 
+/// The path carries 300 KB per second, so the largest window would take seven seconds.
+#[test]
+fn the_window_does_not_cause_timeouts_on_a_slow_path() {
+    let mut progress = replicating();
+    progress.datagram_bytes = 1_400;
+    let mut sent = 0;
+    for arrived in 1..=200 {
+        while progress.may_send(true) {
+            sent += 1;
+            progress.on_sent(1 + sent, Index(sent), 30_000, Time((arrived - 1) * 100_000));
+        }
+        let now = Time(arrived * 100_000);
+        assert!(!progress.on_tick(now), "a timeout with a window of {} bytes", progress.window);
+        progress.on_matched(1 + arrived, Index(arrived), now);
+    }
+}
+
 /// Only the first reply to a chunk makes the window larger.
 #[test]
 fn duplicate_replies_to_a_chunk_do_not_widen_the_window() {

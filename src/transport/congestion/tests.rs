@@ -244,3 +244,17 @@ fn one_burst_of_losses_does_not_count_as_frequent_losses() {
     window.count_losses(200, now);
     assert!(path.run(&mut window, &mut now, 20)[19] >= 1_000);
 }
+
+/// Found by a review: the last fragments of a message were sent while the queue was long. This queue
+/// then counted as a part of the path, and losses no longer reduced the window.
+#[test]
+fn an_own_queue_does_not_count_as_capacity() {
+    let (mut window, mut now) = (window(), Time(0));
+    let path = Bottleneck { capacity: 500, queue: 1_000, loss_percent: 0 };
+    path.run(&mut window, &mut now, 400);
+    assert!(window.round_trip_us > 2 * ROUND_TRIP_US);
+    window.on_acked(DATAGRAM, false, now);
+    let before = window.datagrams();
+    window.on_lost(now);
+    assert!(window.datagrams() < before * 3 / 4, "{before}, then {}", window.datagrams());
+}

@@ -209,18 +209,18 @@ impl FragmentReceiver {
         let mut ids = std::mem::take(&mut self.to_repeat);
         for id in ids.drain(..) {
             if !self.to_acknowledge.contains(&id) {
-                emit(self.encode_ack(id));
+                emit(self.encode_ack(id, true));
             }
         }
         while let Some(id) = self.to_acknowledge.pop_first() {
-            emit(self.encode_ack(id));
+            emit(self.encode_ack(id, false));
             ids.push(id);
         }
         self.to_repeat = ids;
     }
 
     /// Encodes the next acknowledgement of a message.
-    fn encode_ack(&mut self, id: u64) -> &[u8] {
+    fn encode_ack(&mut self, id: u64, is_repeated: bool) -> &[u8] {
         self.ack_number += 1;
         self.bitmap.clear();
         let (newest_order, prefix) = if let Some(message) = self.messages.get(&id) {
@@ -231,6 +231,7 @@ impl FragmentReceiver {
             let completed = self.completed.iter().find(|message| message.id == id);
             completed.map_or((0, 0), |message| (message.newest_order, message.fragment_count))
         };
+        let newest_order = if is_repeated { 0 } else { newest_order };
         let (number, following) = (self.ack_number, self.bitmap.as_slice());
         let ack = FragmentAck { id, number, newest_order, prefix, following };
         self.part.clear();

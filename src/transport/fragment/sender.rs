@@ -22,8 +22,9 @@ use super::MAX_LONG_BYTES;
 use super::queued_message::{QueuedMessage, SentFragment, Transmission};
 use super::{FragmentAck, MIN_FRAGMENT_BYTES, MessageBytes};
 
-/// Maximum number of queued messages, including those in flight.
-pub(super) const MAX_QUEUE: usize = 64;
+/// Maximum number of queued messages, including those in flight. A queue that is not congested has
+/// room for a whole window of appends (`raft::progress`), even if they have half of the usual length.
+pub(super) const MAX_QUEUE: usize = 128;
 /// Maximum number of messages in flight. It is lower than the number that a receiver accepts.
 const MAX_IN_FLIGHT_MESSAGES: usize = 40;
 /// Number of unanswered probes after which all fragments count as lost.
@@ -185,9 +186,9 @@ impl FragmentSender {
         }
     }
 
-    /// Returns whether half of the maximum number of messages is queued.
-    pub fn is_half_full(&self) -> bool {
-        self.queue.len() >= MAX_QUEUE / 2
+    /// Returns whether a new message would have to wait until another one has arrived.
+    pub fn is_congested(&self) -> bool {
+        self.queue.len() >= MAX_IN_FLIGHT_MESSAGES
     }
 
     /// Removes the messages whose tags `is_obsolete` selects.
@@ -328,7 +329,8 @@ impl FragmentSender {
         }
         self.probes = 0;
         self.newest_arrived = self.newest_arrived.max(newest_order);
-        for fragment in &arrived {
+        // A repeated acknowledgement does not show when the fragments arrived.
+        for fragment in arrived.iter().filter(|_| newest_order > 0) {
             if fragment.order < self.newest_polled || fragment.order > newest_order {
                 self.in_order_from = self.next_order + IN_ORDER_FRAGMENTS;
             }

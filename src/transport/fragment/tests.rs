@@ -71,7 +71,7 @@ fn a_lost_acknowledgement_does_not_cause_a_repetition() {
     let mut outgoing = FragmentSender::new(1_378, MIB, TIMEOUT_US);
     let mut incoming = FragmentReceiver::new(MIB, TIMEOUT_US);
     for (tag, is_acknowledged) in [(1, false), (2, true)] {
-        let now = Time(tag * 1_000);
+        let now = Time(tag * 20_000);
         assert!(outgoing.push(tag, message(1, 5_000)));
         outgoing.poll(now, &mut |part| {
             incoming.on_fragment(now, &decode_fragment(part).unwrap()).unwrap();
@@ -83,6 +83,10 @@ fn a_lost_acknowledgement_does_not_cause_a_repetition() {
         });
     }
     assert!(outgoing.is_empty());
+    // The repeated acknowledgement was late, and must not count as a round trip.
+    assert!(outgoing.push(3, message(1, 1_000)));
+    outgoing.poll(Time(40_000), &mut |_| {});
+    assert_eq!(outgoing.deadline(), Some(Time(50_000)));
 }
 
 /// Pitfall: wrong-reassembly.
