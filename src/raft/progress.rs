@@ -54,6 +54,10 @@ const INITIAL_WINDOW: usize = 256 * 1024;
 /// is safe for a socket buffer of 4 MiB, and allows 100 MB/s with round trips of 20 ms.
 const MIN_WINDOW: usize = 64 * 1024;
 pub const MAX_WINDOW: usize = 2 * 1024 * 1024;
+/// The limit of the window if any round trip was shorter than `SHORT_PATH_US`. A larger window is
+/// slower there.
+const MAX_SHORT_PATH_WINDOW: usize = 1024 * 1024;
+const SHORT_PATH_US: u64 = 2_000;
 /// The window grows by this number of bytes for each chunk of a snapshot that arrives.
 const WINDOW_STEP: usize = 1024;
 /// The limits of the time that the leader waits for a reply, in microseconds.
@@ -107,6 +111,8 @@ pub struct Progress {
     full: bool,
     /// The smoothed round trip time and its mean deviation (RFC 6298), in microseconds.
     round_trip: Option<(u64, u64)>,
+    /// Whether any round trip was shorter than `SHORT_PATH_US`.
+    is_short_path: bool,
     /// The highest `seq` of the leader that the follower has answered.
     pub acked_seq: u64,
     /// When the leader started the latest round of messages that the follower has answered.
@@ -131,6 +137,7 @@ impl Progress {
             unanswered: 0,
             full: false,
             round_trip: None,
+            is_short_path: false,
             acked_seq: 0,
             contact_at,
             commit_notifier: CommitNotifier::new(last_index.next()),
@@ -591,6 +598,7 @@ impl Progress {
         if sample > MAX_ROUND_TRIP_US {
             return;
         }
+        self.is_short_path |= sample < SHORT_PATH_US;
         self.round_trip = Some(match self.round_trip {
             None => (sample, sample / 2),
             Some((smoothed, deviation)) => {
@@ -602,7 +610,8 @@ impl Progress {
     /// Enlarges the window, unless the replies would then take so long that they time out.
     fn grow_window(&mut self, bytes: usize) {
         if self.round_trip_us().is_none_or(|us| us < LONG_REPLY_TIMEOUT_US / 2) {
-            self.window = (self.window + bytes).min(MAX_WINDOW);
+            let max_window = if self.is_short_path { MAX_SHORT_PATH_WINDOW } else { MAX_WINDOW };
+            self.window = (self.window + bytes).min(max_window);
         }
     }
 
@@ -634,6 +643,7 @@ impl Progress {
         self.window_reduced_at_seq = 0;
         self.timed_out = None;
         self.round_trip = None;
+        self.is_short_path = false;
         self.acked_seq = 0;
         match &mut self.state {
             ProgressState::Probe { in_flight } => {

@@ -290,6 +290,18 @@ fn a_transfer_without_replies_is_restarted() {
     assert_eq!(progress.next_index(), Index(10));
 }
 
+#[test]
+fn only_long_paths_get_the_largest_window() {
+    for (round_trip_us, expected) in [(500, MAX_SHORT_PATH_WINDOW), (20_000, MAX_WINDOW)] {
+        let mut progress = Progress::new(Index(0), Time(0));
+        for seq in 1..=200 {
+            progress.on_sent(seq, Index(seq), 60_000, Time(seq * round_trip_us));
+            progress.on_matched(seq, Index(seq), Time((seq + 1) * round_trip_us));
+        }
+        assert_eq!(progress.window, expected, "round trips of {round_trip_us} us");
+    }
+}
+
 /// The path carries 300 KB per second, so the largest window would take seven seconds.
 #[test]
 fn the_window_does_not_cause_timeouts_on_a_slow_path() {
