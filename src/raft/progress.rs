@@ -607,7 +607,7 @@ impl Progress {
         });
     }
 
-    /// Enlarges the window, unless the replies would then take so long that they time out.
+    /// Enlarges the window, unless the round trips are already close to the timeout.
     fn grow_window(&mut self, bytes: usize) {
         if self.round_trip_us().is_none_or(|us| us < LONG_REPLY_TIMEOUT_US / 2) {
             let max_window = if self.is_short_path { MAX_SHORT_PATH_WINDOW } else { MAX_WINDOW };

@@ -4,11 +4,11 @@
 //! 1 GB, this takes some hundred milliseconds, in which a node would send no heartbeats or write no
 //! entries. Large files without a name are therefore closed in another thread.
 //!
-//! Freeing that much space at once also keeps the disk busy, and delays the syncs of the log. So the
-//! thread first shortens the file in steps, with a pause after each one. This is only safe if the
-//! file has no other reader. The node counts its own handles, and other readers such as `export` hold
-//! a shared lock. The node takes no lock before a file is removed, because a lock prevents writes on
-//! some file systems.
+//! Freeing that much space at once also keeps the disk busy, and delays the syncs of the log. So
+//! the thread first shortens the file in steps, with a pause after each one. This is only safe if
+//! the file has no other reader. The node counts its own handles, and other readers such as
+//! `export` hold a shared lock. The node takes no lock before a file is removed, because a lock
+//! prevents writes on some file systems.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -27,8 +27,8 @@ use crate::snapshot_data::ReadAt;
 const LARGE_BYTES: u64 = 8 << 20;
 /// Number of bytes that are freed in one step.
 const STEP_BYTES: u64 = 16 << 20;
-/// The pause after a step is this many times as long as the step, and at least `MIN_PAUSE`. Some file
-/// systems do the slow part of a step later, during the next sync.
+/// The pause after a step is this many times as long as the step, and at least `MIN_PAUSE`. Some
+/// file systems do the slow part of a step later, during the next sync.
 const PAUSE_PER_STEP: u32 = 2;
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 

@@ -349,7 +349,8 @@ fn describe(dir: &Path, name: &str) -> String {
 mod tests {
     use super::*;
 
-    /// On SMB, a lock prevents writes. So only other readers lock files, and only complete snapshots.
+    /// On SMB, a lock prevents writes. So only other readers lock files, and only complete
+    /// snapshots.
     #[test]
     fn only_readers_of_snapshots_take_locks() {
         let dir = std::env::temp_dir().join(format!("kontiki-{}-readers", std::process::id()));

@@ -15,10 +15,10 @@
 //! a while, and then grows faster and faster. Its growth depends on the time since the loss, not on
 //! the round trip time, so that long paths get a fair share.
 //!
-//! CUBIC takes each loss for congestion, so a random loss of 1 % would slow down a fast or long path
-//! to a fraction of its speed. Two lower limits prevent this. They depend on the capacity of the
-//! path: the rate at which datagrams arrive, multiplied by the shortest round trip time, as in BBR
-//! (Cardwell et al., 2016).
+//! CUBIC takes each loss for congestion, so a random loss of 1 % would slow down a fast or long
+//! path to a fraction of its speed. Two lower limits prevent this. They depend on the capacity of
+//! the path: the rate at which datagrams arrive, multiplied by the shortest round trip time, as in
+//! BBR (Cardwell et al., 2016).
 //!
 //! - While at most 2 % of the datagrams are lost, the window may always fill the path and a short
 //!   queue. If the queue becomes longer, only CUBIC enlarges the window. Compound TCP combines a
@@ -170,7 +170,8 @@ impl LossRate {
 struct ShortestRoundTrip {
     us: u64,
     measured_at: Time,
-    /// The shortest of all round trips. Even while the window is not full, `us` can include a queue.
+    /// The shortest of all round trips. Even while the window is not full, `us` can include a
+    /// queue.
     ever_us: Option<u64>,
 }
 

@@ -245,8 +245,8 @@ fn one_burst_of_losses_does_not_count_as_frequent_losses() {
     assert!(path.run(&mut window, &mut now, 20)[19] >= 1_000);
 }
 
-/// Found by a review: the last fragments of a message were sent while the queue was long. This queue
-/// then counted as a part of the path, and losses no longer reduced the window.
+/// Found by a review: the last fragments of a message were sent while the queue was long. This
+/// queue then counted as a part of the path, and losses no longer reduced the window.
 #[test]
 fn an_own_queue_does_not_count_as_capacity() {
     let (mut window, mut now) = (window(), Time(0));

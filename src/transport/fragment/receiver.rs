@@ -124,7 +124,8 @@ pub struct FragmentReceiver {
     completed: VecDeque<Completed>,
     /// Messages to acknowledge.
     to_acknowledge: BTreeSet<u64>,
-    /// Messages that were acknowledged last. Their acknowledgements are repeated with the next ones.
+    /// Messages that were acknowledged last. Their acknowledgements are repeated with the next
+    /// ones.
     to_repeat: Vec<u64>,
     ack_number: u64,
     evicted: u64,
@@ -200,8 +201,8 @@ impl FragmentReceiver {
     /// Calls `emit` with an acknowledgement, encoded as a part of a frame, for each message that
     /// received a fragment since the last call.
     ///
-    /// The previous acknowledgements are repeated before them. If they were lost, the new ones alone
-    /// would make the sender repeat all fragments of the earlier messages.
+    /// The previous acknowledgements are repeated before them. If they were lost, the new ones
+    /// alone would make the sender repeat all fragments of the earlier messages.
     pub fn poll_acks(&mut self, emit: &mut dyn FnMut(&[u8])) {
         if self.to_acknowledge.is_empty() {
             return;

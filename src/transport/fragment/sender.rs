@@ -8,9 +8,9 @@
 //! and a later one has arrived. On a path that has recently kept the order of all fragments, three
 //! later ones are enough, without any waiting time (RFC 8985, section 6.2).
 //!
-//! If nothing arrives any more, the receiver may only be busy. The oldest fragment is then repeated,
-//! and its acknowledgement shows which others are missing. If several such probes remain unanswered,
-//! all fragments count as lost.
+//! If nothing arrives any more, the receiver may only be busy. The oldest fragment is then
+//! repeated, and its acknowledgement shows which others are missing. If several such probes remain
+//! unanswered, all fragments count as lost.
 
 use std::collections::VecDeque;
 
@@ -23,7 +23,8 @@ use super::queued_message::{QueuedMessage, SentFragment, Transmission};
 use super::{FragmentAck, MIN_FRAGMENT_BYTES, MessageBytes};
 
 /// Maximum number of queued messages, including those in flight. A queue that is not congested has
-/// room for a whole window of appends (`raft::progress`), even if they have half of the usual length.
+/// room for a whole window of appends (`raft::progress`), even if they have half of the usual
+/// length.
 pub(super) const MAX_QUEUE: usize = 128;
 /// Maximum number of messages in flight. It is lower than the number that a receiver accepts.
 const MAX_IN_FLIGHT_MESSAGES: usize = 40;
