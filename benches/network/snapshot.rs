@@ -86,7 +86,10 @@ pub fn run(mut keys: Value, bytes: usize, rounds: usize) -> Result<Vec<Round>> {
     let leader_node = &nodes[leader - usize::from(follower < leader)];
     let data = vec![b'x'; bytes];
     let round = |_| {
-        let (_, usual_rate) = while_writing(leader_node, || Ok(thread::sleep(BASELINE)))?;
+        let (_, usual_rate) = while_writing(leader_node, || {
+            thread::sleep(BASELINE);
+            Ok(())
+        })?;
         let transfer = |(seconds, rate)| Transfer { seconds, rate_kept: rate / usual_rate };
         follower_node = None;
         let snapshot = while_writing(leader_node, || {
