@@ -243,6 +243,21 @@ mod tests {
         assert_eq!(closer.state.lock().files.len(), 1);
     }
 
+    #[test]
+    fn the_thread_shortens_a_removed_file_before_it_closes_it() {
+        let path = std::env::temp_dir().join(format!("kontiki-{}-steps", std::process::id()));
+        let closer = FileCloser::new(&std::env::temp_dir());
+        let file = OsFile::new(File::create(&path).unwrap(), &closer);
+        file.set_len(2 * STEP_BYTES + 1).unwrap();
+        // This handle takes no lock.
+        let observer = File::open(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        drop(file);
+        let thread = closer.state.lock().thread.take();
+        thread.expect("the thread has started").join().unwrap();
+        assert_eq!(observer.metadata().unwrap().len(), 1);
+    }
+
     /// `export` may still read a snapshot that the node has replaced.
     #[test]
     fn a_removed_file_is_shortened_only_if_it_has_no_other_reader() {

@@ -145,6 +145,15 @@ mod tests {
         assert!(buffer.appends.is_empty(), "appends of an old term must not be buffered");
     }
 
+    /// The leader may exceed its window by one append.
+    #[test]
+    fn a_full_window_and_a_large_value_fit_into_the_buffer() {
+        let mut buffer = ReorderBuffer::default();
+        insert(&mut buffer, append(1, MAX_WINDOW - 1_000), TERM);
+        insert(&mut buffer, append(2, 1 << 20), TERM);
+        assert_eq!(drain(&mut buffer, 1), [1, 2]);
+    }
+
     /// The number of bytes and appends is limited, and the appends that are needed first are kept.
     #[test]
     fn the_buffer_is_limited_and_keeps_the_lowest_indexes() {

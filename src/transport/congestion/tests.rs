@@ -101,7 +101,7 @@ fn the_window_stays_within_its_limits() {
 /// Ten datagrams arrive per round trip. Losses then reduce the window to three times as many.
 #[test]
 fn the_minimum_window_depends_on_the_capacity_of_the_path() {
-    let (mut window, mut now) = (cautious_window(), Time(0));
+    let (mut window, mut now) = (window(), Time(0));
     grow(&mut window, &mut now, 5);
     for _ in 0..40 {
         now = now.plus(ROUND_TRIP_US);

@@ -1,4 +1,5 @@
 mod limits;
+mod losses;
 mod random;
 mod world;
 
@@ -53,40 +54,6 @@ fn a_large_message_arrives_quickly_when_few_fragments_are_lost() {
         assert!(took_us < SECOND_US / 20, "{took_us} us, seed {seed}");
         assert!(world.sent < 830, "{} transmissions, seed {seed}", world.sent);
     }
-}
-
-/// Found by a benchmark: the window stayed at 128 KiB, which takes more than 300 ms.
-#[test]
-fn random_losses_do_not_keep_the_window_small() {
-    let mut link = FragmentLink::new(1_378, 40 * MIB, faults(1, 0, (1_000, 1_000)), 1);
-    link.outgoing.set_peer_buffer(8 * MIB);
-    (0..20).for_each(|number| assert!(link.outgoing.push(number, message(1, MIB))));
-    let took_us = link.run();
-    assert!(took_us < 120_000, "{took_us} us");
-}
-
-/// The acknowledgement of the first message is lost, and that of the second one arrives.
-#[test]
-fn a_lost_acknowledgement_does_not_cause_a_repetition() {
-    let mut outgoing = FragmentSender::new(1_378, MIB, TIMEOUT_US);
-    let mut incoming = FragmentReceiver::new(MIB, TIMEOUT_US);
-    for (tag, is_acknowledged) in [(1, false), (2, true)] {
-        let now = Time(tag * 20_000);
-        assert!(outgoing.push(tag, message(1, 5_000)));
-        outgoing.poll(now, &mut |part| {
-            incoming.on_fragment(now, &decode_fragment(part).unwrap()).unwrap();
-        });
-        incoming.poll_acks(&mut |part| {
-            if is_acknowledged {
-                outgoing.on_ack(now, &decode_ack(part).unwrap());
-            }
-        });
-    }
-    assert!(outgoing.is_empty());
-    // The repeated acknowledgement was late, and must not count as a round trip.
-    assert!(outgoing.push(3, message(1, 1_000)));
-    outgoing.poll(Time(40_000), &mut |_| {});
-    assert_eq!(outgoing.deadline(), Some(Time(50_000)));
 }
 
 /// Pitfall: wrong-reassembly.
@@ -384,67 +351,6 @@ fn acknowledgements_after_a_drop_may_exceed_the_repeated_fragments() {
         now = now.plus(1_000);
     }
     assert!(delivered == [sent] && outgoing.is_empty(), "the message was not acknowledged");
-}
-
-/// Found by a benchmark: if the delay of a path varies, fragments arrive late. They were taken for
-/// lost, and the transfer took more than twice as long.
-#[test]
-fn late_fragments_are_not_taken_for_lost() {
-    for most_us in [3_000, 5_000, 10_000] {
-        let mut link = FragmentLink::new(1_378, 40 * MIB, faults(0, 0, (2_000, most_us)), 5);
-        (0..20).for_each(|number| assert!(link.outgoing.push(number, message(1, 500_000))));
-        let took_us = link.run();
-        assert!(took_us < 300_000, "{took_us} us with delays of up to {most_us} us");
-        let least = 20 * 500_000 / 1_378;
-        assert!(link.sent < least * 110 / 100, "{} fragments instead of {least}", link.sent);
-    }
-}
-
-/// The first fragment of a message is missing when the others are acknowledged. It is repeated at
-/// once, unless an earlier fragment has arrived late.
-#[test]
-fn a_lost_fragment_is_repeated_at_once_on_a_path_that_keeps_the_order() {
-    for (delay_us, is_repeated) in [((500, 500), true), ((500, 520), false)] {
-        let mut link = FragmentLink::new(1_378, 4 * MIB, faults(0, 0, delay_us), 1);
-        assert!(link.outgoing.push(1, message(1, 2 * MIB)));
-        link.run();
-        assert!(link.outgoing.push(2, message(2, 10_000)));
-        let mut parts = Vec::new();
-        link.outgoing.poll(link.now, &mut |part| parts.push(part.to_vec()));
-        let now = link.now.plus(1_000);
-        for part in &parts[1..] {
-            link.incoming.on_fragment(now, &decode_fragment(part).unwrap()).unwrap();
-        }
-        link.incoming.poll_acks(&mut |part| link.outgoing.on_ack(now, &decode_ack(part).unwrap()));
-        let mut repeated = 0;
-        link.outgoing.poll(now, &mut |_| repeated += 1);
-        assert_eq!(repeated, usize::from(is_repeated), "delays of {delay_us:?} us");
-    }
-}
-
-/// A fragment that is lost three times is repeated after one round trip each time.
-#[test]
-fn a_repeated_fragment_may_be_lost_again() {
-    const ROUND_TRIP_US: u64 = 1_000;
-    let mut outgoing = FragmentSender::new(1_378, 40 * MIB, TIMEOUT_US);
-    (0..40).for_each(|tag| assert!(outgoing.push(tag, message(1, 50_000))));
-    let (mut now, mut lost) = (Time(0), 0);
-    let mut incoming = FragmentReceiver::new(40 * MIB, TIMEOUT_US);
-    while outgoing.has_tag(0) {
-        let mut parts = Vec::new();
-        outgoing.poll(now, &mut |part| parts.push(part.to_vec()));
-        now = now.plus(ROUND_TRIP_US);
-        for part in parts {
-            let fragment = decode_fragment(&part).unwrap();
-            if (fragment.id, fragment.index) == (1, 0) && lost < 3 {
-                lost += 1;
-            } else {
-                incoming.on_fragment(now, &fragment).unwrap();
-            }
-        }
-        incoming.poll_acks(&mut |part| outgoing.on_ack(now, &decode_ack(part).unwrap()));
-    }
-    assert!(now <= Time(8 * ROUND_TRIP_US), "{now:?}");
 }
 
 /// Found by a benchmark: several acknowledgements often arrive together, and only the first one
