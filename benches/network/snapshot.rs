@@ -82,8 +82,10 @@ pub fn run(mut keys: Value, bytes: usize, rounds: usize) -> Result<Vec<Round>> {
     let leader_name = nodes[0].check_committed_entry().leader.ok_or("no leader")?;
     let leader = (0..NODES).find(|number| name(*number) == leader_name).ok_or("unknown leader")?;
     let follower = (leader + 1) % NODES;
-    let mut follower_node = Some(nodes.remove(follower));
-    let leader_node = &nodes[leader - usize::from(follower < leader)];
+    // The order is now: leader, follower, third node.
+    nodes.rotate_left(leader);
+    let mut follower_node = Some(nodes.remove(1));
+    let leader_node = &nodes[0];
     let data = vec![b'x'; bytes];
     let round = |_| {
         let (_, usual_rate) = while_writing(leader_node, || {
@@ -91,6 +93,7 @@ pub fn run(mut keys: Value, bytes: usize, rounds: usize) -> Result<Vec<Round>> {
             Ok(())
         })?;
         let transfer = |(seconds, rate)| Transfer { seconds, rate_kept: rate / usual_rate };
+        // The follower stops, and loses its log.
         follower_node = None;
         let snapshot = while_writing(leader_node, || {
             follower_node = Some(start(&config, follower)?);

@@ -29,7 +29,7 @@ const LARGE_BYTES: u64 = 8 << 20;
 const STEP_BYTES: u64 = 16 << 20;
 /// The pause after a step is this many times as long as the step, and at least `MIN_PAUSE`. Some
 /// file systems do the slow part of a step later, during the next sync.
-const PAUSE_PER_STEP: u32 = 2;
+const PAUSE_FACTOR: u32 = 2;
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 
 /// The system's number of a file, which all its handles share.
@@ -56,9 +56,9 @@ impl OsFile {
     }
 }
 
-/// Prevents a node from shortening this complete snapshot after it has removed it. Returns
-/// `NotFound` if the node has already started. If the file system has no locks, no node shortens
-/// files.
+/// Locks a snapshot file, so that its node does not shorten it while the caller reads it. Returns
+/// `NotFound` if the node is already shortening it. Ignores other errors: on a file system without
+/// locks, nodes do not shorten files.
 pub(super) fn lock_for_reading(file: &File) -> io::Result<()> {
     match file.try_lock_shared() {
         Err(TryLockError::WouldBlock) if is_removed(file) => Err(io::ErrorKind::NotFound.into()),
@@ -125,8 +125,8 @@ struct CloserState {
     files: Vec<File>,
     /// Whether the thread will look at `files` again.
     is_running: bool,
-    /// Whether the node has stopped, so that its syncs need no protection any more.
-    is_awaited: bool,
+    /// After the node has stopped, freeing a file at once delays no syncs.
+    has_node_stopped: bool,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -164,20 +164,21 @@ impl FileCloser {
         }
     }
 
-    /// Frees all but the last step of a removed file, unless it has another reader.
+    /// Shortens a removed file in steps, until at most `STEP_BYTES` are left. Fails if another
+    /// program reads it.
     fn shorten(&self, file: &File) -> io::Result<()> {
         let mut length = file.metadata()?.len();
         if length <= STEP_BYTES {
             return Ok(());
         }
         file.try_lock()?;
-        // Otherwise a power failure could bring the file back, without its end.
+        // Make the removal durable. Otherwise a power failure could restore the shortened file.
         File::open(&*self.dir)?.sync_all()?;
-        while length > STEP_BYTES && !self.state.lock().is_awaited {
+        while length > STEP_BYTES && !self.state.lock().has_node_stopped {
             let started = Instant::now();
             length -= STEP_BYTES;
             file.set_len(length)?;
-            thread::sleep((PAUSE_PER_STEP * started.elapsed()).max(MIN_PAUSE));
+            thread::sleep((PAUSE_FACTOR * started.elapsed()).max(MIN_PAUSE));
         }
         Ok(())
     }
@@ -189,10 +190,10 @@ impl FileCloser {
         file
     }
 
-    /// Blocks until all queued files are closed. From now on, the thread makes no pauses.
+    /// Blocks until all queued files are closed. From now on, files are freed at once.
     pub(super) fn wait(&self) {
         let mut state = self.state.lock();
-        state.is_awaited = true;
+        state.has_node_stopped = true;
         let thread = state.thread.take();
         drop(state);
         let _ = thread.map(JoinHandle::join);

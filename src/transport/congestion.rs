@@ -20,9 +20,9 @@
 //! the path: the rate at which datagrams arrive, multiplied by the shortest round trip time, as in
 //! BBR (Cardwell et al., 2016).
 //!
-//! - While at most 2 % of the datagrams are lost, the window may always fill the path and a short
-//!   queue. If the queue becomes longer, only CUBIC enlarges the window. Compound TCP combines a
-//!   window for losses with one for delays in a similar way (Tan et al., 2006).
+//! - While at most 2 % of the datagrams are lost, the window grows to the capacity plus a short
+//!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
+//!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006).
 //! - As long as datagrams arrive, a loss does not reduce the window below 128 KiB, or below three
 //!   times the capacity if that is less.
 //!
@@ -59,9 +59,9 @@ const SHORT_QUEUE_US: f64 = 2_000.0;
 const MAX_RANDOM_LOSS_PERCENT: usize = 2;
 const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
 /// After frequent losses, each loss counts as congestion for this number of round trips, and at
-/// least for `MIN_CAUTIOUS_US` microseconds.
-const CAUTIOUS_ROUND_TRIPS: u64 = 200;
-const MIN_CAUTIOUS_US: u64 = 1_000_000;
+/// least for `MIN_CONGESTED_US` microseconds.
+const CONGESTED_ROUND_TRIPS: u64 = 200;
+const MIN_CONGESTED_US: u64 = 1_000_000;
 /// The maximum window in bytes.
 const MAX_BYTES: f64 = 2_097_152.0;
 /// Memory that the system needs for a received datagram in addition to its length, in bytes.
@@ -144,7 +144,7 @@ struct LossRate {
     /// Whether the loss rate of the previous sample was too high.
     was_high: bool,
     /// Until this time, losses count as congestion even if the queue on the path is short.
-    cautious_until: Time,
+    congested_until: Time,
 }
 
 impl LossRate {
@@ -156,8 +156,8 @@ impl LossRate {
         }
         let is_high = 100 * self.lost > MAX_RANDOM_LOSS_PERCENT * self.datagrams;
         if is_high && self.was_high {
-            let cautious_us = (CAUTIOUS_ROUND_TRIPS * round_trip_us).max(MIN_CAUTIOUS_US);
-            self.cautious_until = now.plus(cautious_us);
+            let congested_us = (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US);
+            self.congested_until = now.plus(congested_us);
         }
         (self.datagrams, self.lost, self.was_high) = (0, 0, is_high);
     }
@@ -170,9 +170,9 @@ impl LossRate {
 struct ShortestRoundTrip {
     us: u64,
     measured_at: Time,
-    /// The shortest of all round trips. Even while the window is not full, `us` can include a
-    /// queue.
-    ever_us: Option<u64>,
+    /// The shortest round trip since the link was created. Unlike `us`, it never grows because of
+    /// a queue that this sender has created.
+    all_time_us: Option<u64>,
 }
 
 impl ShortestRoundTrip {
@@ -182,7 +182,8 @@ impl ShortestRoundTrip {
             (self.us, self.measured_at) = (round_trip_us, now);
         }
         if round_trip_us > 0 {
-            self.ever_us = Some(self.ever_us.map_or(round_trip_us, |us| us.min(round_trip_us)));
+            self.all_time_us =
+                Some(self.all_time_us.map_or(round_trip_us, |us| us.min(round_trip_us)));
         }
     }
 }
@@ -350,10 +351,10 @@ impl CongestionWindow {
     /// Returns the largest window that keeps the queue on the path short at the current rate.
     /// Returns 0 after frequent losses, because the path may have no room for such a queue.
     fn short_queue_bytes(&self, now: Time) -> f64 {
-        if now < self.losses.cautious_until {
+        if now < self.losses.congested_until {
             return 0.0;
         }
-        let shortest_us = self.shortest_round_trip.ever_us.unwrap_or(0) as f64;
+        let shortest_us = self.shortest_round_trip.all_time_us.unwrap_or(0) as f64;
         self.arrivals.bytes_per_us * (shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US)
     }
 

@@ -11,9 +11,9 @@ fn window() -> CongestionWindow {
 }
 
 /// Returns a window that takes each loss for congestion, as after frequent losses.
-fn cautious_window() -> CongestionWindow {
+fn pure_cubic_window() -> CongestionWindow {
     let mut window = window();
-    window.losses.cautious_until = Time(u64::MAX);
+    window.losses.congested_until = Time(u64::MAX);
     window
 }
 
@@ -47,7 +47,7 @@ fn the_window_doubles_until_the_first_loss() {
 /// The window returns to its previous size, stays there, and then grows beyond it.
 #[test]
 fn the_window_follows_the_cubic_function_after_a_loss() {
-    let mut window = cautious_window();
+    let mut window = pure_cubic_window();
     let mut now = Time(0);
     grow(&mut window, &mut now, 7);
     window.on_lost(Time(0));
@@ -63,7 +63,7 @@ fn the_window_follows_the_cubic_function_after_a_loss() {
 /// While nothing long is sent, the state of the path is unknown.
 #[test]
 fn the_window_does_not_grow_during_a_pause() {
-    let (mut window, mut now) = (cautious_window(), Time(0));
+    let (mut window, mut now) = (pure_cubic_window(), Time(0));
     grow(&mut window, &mut now, 7);
     window.on_lost(now);
     let before = grow(&mut window, &mut now, 20)[19];
@@ -75,7 +75,7 @@ fn the_window_does_not_grow_during_a_pause() {
 /// On short paths, the cubic function alone would be slower than other senders.
 #[test]
 fn the_window_grows_at_least_like_reno() {
-    let (mut window, mut now) = (cautious_window(), Time(0));
+    let (mut window, mut now) = (pure_cubic_window(), Time(0));
     window.set_round_trip(1_000);
     grow(&mut window, &mut now, 5);
     window.on_lost(Time(0));
@@ -87,7 +87,7 @@ fn the_window_grows_at_least_like_reno() {
 
 #[test]
 fn the_window_stays_within_its_limits() {
-    let (mut window, mut now) = (cautious_window(), Time(0));
+    let (mut window, mut now) = (pure_cubic_window(), Time(0));
     assert_eq!(grow(&mut window, &mut now, 10).last(), Some(&2_097));
     for _ in 0..20 {
         window.on_lost(Time(0));
@@ -115,7 +115,7 @@ fn the_minimum_window_depends_on_the_capacity_of_the_path() {
 /// become slower.
 #[test]
 fn the_minimum_window_does_not_depend_on_how_much_is_sent() {
-    let (mut window, mut now) = (cautious_window(), Time(0));
+    let (mut window, mut now) = (pure_cubic_window(), Time(0));
     grow(&mut window, &mut now, 10);
     for _ in 0..100 {
         now = now.plus(ROUND_TRIP_US);
@@ -130,7 +130,7 @@ fn the_minimum_window_does_not_depend_on_how_much_is_sent() {
 /// A path can become longer, for example because a tunnel uses another route.
 #[test]
 fn the_minimum_window_adapts_to_a_longer_path() {
-    let (mut window, mut now) = (cautious_window(), Time(0));
+    let (mut window, mut now) = (pure_cubic_window(), Time(0));
     window.set_round_trip(1_000);
     grow(&mut window, &mut now, 5);
     window.set_round_trip(60_000);

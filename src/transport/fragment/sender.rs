@@ -32,7 +32,7 @@ const MAX_IN_FLIGHT_MESSAGES: usize = 40;
 const MAX_PROBES: u32 = 3;
 /// On a path that keeps the order, a fragment is lost if this many later ones have arrived.
 const REORDER_THRESHOLD: u64 = 3;
-/// A path keeps the order if this many fragments in a row have not arrived late.
+/// A path keeps the order if this many fragments in a row have arrived in order.
 const IN_ORDER_FRAGMENTS: u64 = 1_000;
 /// Time after the arrival of a message during which the same message need not be sent again.
 const RECENTLY_ARRIVED_US: u64 = 200_000;
@@ -73,10 +73,11 @@ pub struct FragmentSender {
     next_order: u64,
     /// The latest transmission that is known to have arrived.
     newest_arrived: u64,
-    /// The value of `newest_arrived` in the last poll.
-    newest_polled: u64,
-    /// The path counts as one that keeps the order when this transmission has arrived.
-    in_order_from: u64,
+    /// The value of `newest_arrived` at the last poll. Acknowledgements that arrive together are
+    /// sorted by message, so their order does not show that the path has reordered fragments.
+    newest_arrived_at_poll: u64,
+    /// Until this transmission has arrived, a missing fragment may only be late.
+    expects_reordering_until: u64,
     last_sent_at: Time,
     /// Number of probes since the last acknowledgement.
     probes: u32,
@@ -116,8 +117,8 @@ impl FragmentSender {
             next_id: 1,
             next_order: 1,
             newest_arrived: 0,
-            newest_polled: 0,
-            in_order_from: IN_ORDER_FRAGMENTS,
+            newest_arrived_at_poll: 0,
+            expects_reordering_until: IN_ORDER_FRAGMENTS,
             last_sent_at: Time(0),
             probes: 0,
             transmissions: VecDeque::new(),
@@ -330,22 +331,30 @@ impl FragmentSender {
         }
         self.probes = 0;
         self.newest_arrived = self.newest_arrived.max(newest_order);
-        // A repeated acknowledgement does not show when the fragments arrived.
-        for fragment in arrived.iter().filter(|_| newest_order > 0) {
-            if fragment.order < self.newest_polled || fragment.order > newest_order {
-                self.in_order_from = self.next_order + IN_ORDER_FRAGMENTS;
-            }
-            if fragment.order == newest_order {
-                self.round_trip.measure(fragment.sent_at, now);
-                self.window.set_round_trip(self.round_trip.smoothed_us());
-            } else if fragment.order > newest_order && fragment.overtaken_count > 0 {
-                // It was not lost, because an earlier transmission has arrived (RFC 3522).
-                self.round_trip.on_late(fragment.first_sent_at, now);
-                self.window.undo_losses();
-            }
+        // A repeated acknowledgement has no order, and does not show when the fragments arrived.
+        if newest_order > 0 {
+            arrived.iter().for_each(|fragment| self.measure_path(fragment, newest_order, now));
         }
         self.window.on_acked(arrived_bytes, self.is_window_full, now);
         self.drop_finished_transmissions();
+    }
+
+    /// Measures the round trip and detects reordering with a fragment that has just arrived.
+    /// `newest_order` is that of its acknowledgement.
+    fn measure_path(&mut self, fragment: &SentFragment, newest_order: u64, now: Time) {
+        let was_overtaken = fragment.order < self.newest_arrived_at_poll;
+        let was_repeated_needlessly = fragment.order > newest_order;
+        if was_overtaken || was_repeated_needlessly {
+            self.expects_reordering_until = self.next_order + IN_ORDER_FRAGMENTS;
+        }
+        if fragment.order == newest_order {
+            self.round_trip.measure(fragment.sent_at, now);
+            self.window.set_round_trip(self.round_trip.smoothed_us());
+        } else if was_repeated_needlessly && fragment.overtaken_count > 0 {
+            // It was not lost, because an earlier transmission has arrived (RFC 3522).
+            self.round_trip.on_late(fragment.first_sent_at, now);
+            self.window.undo_losses();
+        }
     }
 
     /// Returns when to call `poll_joined` next. Zero means immediately.
@@ -387,10 +396,10 @@ impl FragmentSender {
     /// Returns when a fragment in flight counts as lost, if a later one has arrived.
     fn lost_at(&self, fragment: &SentFragment) -> Option<Time> {
         let overtaken_by = self.newest_arrived.saturating_sub(fragment.order);
-        let is_certain = overtaken_by >= REORDER_THRESHOLD
+        let is_lost_at_once = overtaken_by >= REORDER_THRESHOLD
             && fragment.overtaken_count == 0
-            && self.newest_arrived >= self.in_order_from;
-        let wait_us = match is_certain {
+            && self.newest_arrived >= self.expects_reordering_until;
+        let wait_us = match is_lost_at_once {
             true => 0,
             false => self.round_trip.overtaken_us(fragment.overtaken_count),
         };
@@ -412,7 +421,7 @@ impl FragmentSender {
 
     /// Marks the fragments as lost that are late although later ones have arrived.
     fn find_lost(&mut self, now: Time) {
-        self.newest_polled = self.newest_arrived;
+        self.newest_arrived_at_poll = self.newest_arrived;
         let (mut lost, mut newest_lost) = (0, 0);
         while let Some((first, fragment)) = self.first_in_flight()
             && self.lost_at(&fragment).is_some_and(|lost_at| lost_at <= now)
