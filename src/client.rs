@@ -18,7 +18,7 @@ use std::{future::Future, pin::Pin};
 use bytes::Bytes;
 use oneshot::AsyncReceiver;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde_core::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::callback_guard::{self, Process};
@@ -42,7 +42,7 @@ const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
 /// A request to the cluster: a command, a query, a lookup, a membership change or a leadership
 /// transfer.
 ///
-/// Every value that implements [`Serialize`](serde::Serialize) is a command:
+/// Every value that implements [`Serialize`](serde_core::Serialize) is a command:
 /// `client_request(json!({"val": 1}))` or `client_request(MyCommand::Add(1))`. Creating a request
 /// never blocks and never fails. If the value cannot be encoded, `client_request` returns
 /// [`RequestError::Invalid`], and nothing is committed.

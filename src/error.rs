@@ -4,8 +4,6 @@
 use std::convert::Infallible;
 use std::{fmt, io};
 
-use thiserror::Error;
-
 /// Any error, for example the result of a state machine. Strings and all `std::error::Error` types
 /// convert into it with `?` or `.into()`. See [`StateMachine`](crate::StateMachine) for an example.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -35,11 +33,9 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// New variants and fields may be added, so a `match` needs a `_` arm, and a pattern needs `..`.
 /// The texts of the errors may change.
-#[derive(Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The config is invalid.
-    #[error("{key}: {problem}; {remedy}")]
     #[non_exhaustive]
     Config {
         /// Path of the key in the config, such as `nodes.node1.port`. For errors that concern the
@@ -51,7 +47,6 @@ pub enum Error {
         remedy: String,
     },
     /// The operating system returned an error.
-    #[error(fmt = describe_io)]
     #[non_exhaustive]
     Io {
         /// The operation with its path or address, such as `read the file "cluster.json"`.
@@ -61,7 +56,6 @@ pub enum Error {
     },
     /// The files of the node are damaged, or the node cannot use them, for example because they
     /// belong to another node. They were not modified.
-    #[error("{file}, at byte {offset}: {problem}; {remedy}")]
     #[non_exhaustive]
     Storage {
         /// Path of the file or directory.
@@ -74,7 +68,6 @@ pub enum Error {
         remedy: String,
     },
     /// The state machine cannot be created or restored.
-    #[error(fmt = describe_machine)]
     #[non_exhaustive]
     Machine {
         /// The error of the state machine.
@@ -89,7 +82,6 @@ pub enum Error {
     /// then needs an empty log.
     ///
     /// Also returned if `start` is called in a callback of a node, or in a process that was forked.
-    #[error("the node has failed: {reason}")]
     #[non_exhaustive]
     Failed {
         /// Why the node has failed.
@@ -108,14 +100,32 @@ impl Error {
     }
 }
 
-fn describe_io(doing: &str, source: &io::Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    write!(f, "cannot {doing}")?;
-    if f.alternate() { write!(f, ": {source}") } else { Ok(()) }
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::Config { key, problem, remedy } => write!(f, "{key}: {problem}; {remedy}"),
+            Error::Io { doing, .. } => write!(f, "cannot {doing}"),
+            Error::Storage { file, offset, problem, remedy } => {
+                write!(f, "{file}, at byte {offset}: {problem}; {remedy}")
+            }
+            Error::Machine { .. } => f.write_str("the state machine cannot be created or restored"),
+            Error::Failed { reason } => write!(f, "the node has failed: {reason}"),
+        }?;
+        match std::error::Error::source(self) {
+            Some(source) if f.alternate() => write!(f, ": {source:#}"),
+            _ => Ok(()),
+        }
+    }
 }
 
-fn describe_machine(source: &BoxError, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    f.write_str("the state machine cannot be created or restored")?;
-    if f.alternate() { write!(f, ": {source:#}") } else { Ok(()) }
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Error::Io { source, .. } => Some(source),
+            Error::Machine { source } => Some(source.as_ref()),
+            Error::Config { .. } | Error::Storage { .. } | Error::Failed { .. } => None,
+        }
+    }
 }
 
 /// Writes the readable text with its source.
@@ -155,18 +165,15 @@ impl From<Infallible> for Error {
 /// [`is_retryable`](RequestError::is_retryable) separates temporary problems from errors that
 /// would only occur again.
 ///
-/// New variants and fields may be added, and the texts may change, as with [`enum@Error`].
-#[derive(Clone, PartialEq, Eq, Error)]
+/// New variants and fields may be added, and the texts may change, as with [`Error`].
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RequestError {
     /// The node was not started. The request was not sent.
-    #[error("the node was not started, and the request was not sent: call start first")]
     NotStarted,
     /// The node was stopped. The request was not committed.
-    #[error("the node was stopped, and the request was not committed")]
     Stopped,
     /// The node has failed, and was not restarted yet. The request was not committed.
-    #[error("the node has failed, and the request was not committed: {reason}")]
     #[non_exhaustive]
     Failed {
         /// Why the node has failed.
@@ -175,25 +182,13 @@ pub enum RequestError {
     /// This process was forked from the process in which the node runs, and only that process
     /// receives answers. A request that was sent after the fork is not sent to the cluster. A
     /// request that was sent before the fork continues, and the other process receives its answer.
-    #[error(
-        "the node runs in the process from which this one was forked, and only that process gets \
-         answers: create the node after the fork"
-    )]
     Forked,
     /// A callback of a node, such as `apply` or `on_commit`, has waited for an answer. The answer
     /// could not arrive before the callback returns. The request continues, and may be committed.
     /// Wait for it in another thread, or use [`Pending::try_reply`](crate::Pending::try_reply).
-    #[error(
-        "a callback of a node cannot wait for an answer, because the answer would never arrive; \
-         the request continues: wait for it in another thread, or use try_reply"
-    )]
     InCallback,
     /// Too many requests are pending at this node. The request was not sent. Try again when some of
     /// them are complete.
-    #[error(
-        "too many requests are pending at this node (limit: {limit}), and the request was not \
-         sent; try again later"
-    )]
     #[non_exhaustive]
     Busy {
         /// The limit that was reached: the number of pending requests, or their total size in
@@ -201,10 +196,6 @@ pub enum RequestError {
         limit: usize,
     },
     /// The request is larger than the config allows. It was not sent.
-    #[error(
-        "the request was not sent: it has {bytes} bytes, and the limit is {limit} \
-         (max_value_bytes)"
-    )]
     #[non_exhaustive]
     TooLarge {
         /// Size of the encoded request, in bytes.
@@ -214,7 +205,6 @@ pub enum RequestError {
     },
     /// The request is invalid, or does not match the state machine. Sending it again returns the
     /// same error.
-    #[error("invalid request: {reason}")]
     #[non_exhaustive]
     Invalid {
         /// Why the request is invalid.
@@ -222,7 +212,6 @@ pub enum RequestError {
     },
     /// The cluster cannot process the request at the moment. It was not committed. The same request
     /// can succeed later, for example when there is a leader again.
-    #[error("the request was not committed, and can be sent again: {reason}")]
     #[non_exhaustive]
     Unavailable {
         /// Why the cluster cannot process the request.
@@ -230,7 +219,6 @@ pub enum RequestError {
     },
     /// The cluster refused the request. It was not committed. The same request is refused again,
     /// unless the reason is removed.
-    #[error("the request was refused, and it was not committed: {reason}")]
     #[non_exhaustive]
     Refused {
         /// Why the request was refused.
@@ -238,7 +226,6 @@ pub enum RequestError {
     },
     /// The lookup found no committed entry with this id. The cluster remembers a limited number of
     /// ids. A command with this id may still be pending and be committed later.
-    #[error("no committed entry with the id {id:?} was found; old ids are not remembered")]
     #[non_exhaustive]
     NotFound {
         /// The id.
@@ -247,7 +234,6 @@ pub enum RequestError {
     /// The command was committed, but a typed [`Client`](crate::Client) cannot return the reply.
     /// The reply is no longer stored, has another type or could not be encoded, or the nodes have
     /// skipped the command because they could not decode it.
-    #[error("the command was committed as entry {index}, but its reply is not available: {reason}")]
     #[non_exhaustive]
     NoReply {
         /// Index of the command in the log.
@@ -263,11 +249,6 @@ pub enum RequestError {
     /// Only do this if the command can safely be applied twice, even with other commands in
     /// between, or if it contains a condition (`set x to 3 if it is still 2`). Reading the state
     /// first is not sufficient, because the first request can be committed after the read.
-    #[error(
-        "the outcome is unknown: the request may or may not be committed, now or later; if it has \
-         an id, look it up or send it again with the same id; without an id, sending it again can \
-         commit it twice"
-    )]
     Unknown,
 }
 
@@ -296,6 +277,61 @@ impl RequestError {
         matches!(self, RequestError::Busy { .. } | RequestError::Unavailable { .. })
     }
 }
+
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotStarted => f.write_str(
+                "the node was not started, and the request was not sent: call start first",
+            ),
+            Self::Stopped => f.write_str("the node was stopped, and the request was not committed"),
+            Self::Failed { reason } => {
+                write!(f, "the node has failed, and the request was not committed: {reason}")
+            }
+            Self::Forked => f.write_str(
+                "the node runs in the process from which this one was forked, and only that \
+                 process gets answers: create the node after the fork",
+            ),
+            Self::InCallback => f.write_str(
+                "a callback of a node cannot wait for an answer, because the answer would never \
+                 arrive; the request continues: wait for it in another thread, or use try_reply",
+            ),
+            Self::Busy { limit } => write!(
+                f,
+                "too many requests are pending at this node (limit: {limit}), and the request was \
+                 not sent; try again later"
+            ),
+            Self::TooLarge { bytes, limit } => write!(
+                f,
+                "the request was not sent: it has {bytes} bytes, and the limit is {limit} \
+                 (max_value_bytes)"
+            ),
+            Self::Invalid { reason } => write!(f, "invalid request: {reason}"),
+            Self::Unavailable { reason } => {
+                write!(f, "the request was not committed, and can be sent again: {reason}")
+            }
+            Self::Refused { reason } => {
+                write!(f, "the request was refused, and it was not committed: {reason}")
+            }
+            Self::NotFound { id } => write!(
+                f,
+                "no committed entry with the id {id:?} was found; old ids are not remembered"
+            ),
+            Self::NoReply { index, reason } => write!(
+                f,
+                "the command was committed as entry {index}, but its reply is not available: \
+                 {reason}"
+            ),
+            Self::Unknown => f.write_str(
+                "the outcome is unknown: the request may or may not be committed, now or later; if \
+                 it has an id, look it up or send it again with the same id; without an id, \
+                 sending it again can commit it twice",
+            ),
+        }
+    }
+}
+
+impl std::error::Error for RequestError {}
 
 /// Writes the readable text.
 impl fmt::Debug for RequestError {

@@ -9,8 +9,8 @@ use std::io::Read;
 use std::time::Duration;
 
 use log::Level;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde_core::Serialize;
+use serde_core::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::client::{Reply, Request};

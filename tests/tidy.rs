@@ -440,3 +440,16 @@ fn changelog_contains_the_format_versions() {
         assert!(changelog.contains(&line), "the changelog lacks the line: {line}");
     }
 }
+
+/// Procedural macros and their parser would make the first build about a fifth slower.
+#[test]
+fn the_first_example_needs_no_procedural_macro() {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--locked", "--package", "kontiki-cluster", "--edges", "normal,build"])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .expect("cargo starts");
+    let tree = String::from_utf8_lossy(&output.stdout);
+    assert!(tree.contains("serde_json"), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(!tree.contains("(proc-macro)"), "{tree}");
+}

@@ -44,7 +44,7 @@ fn commands_and_queries_are_json() {
 
 #[test]
 fn any_serializable_value_is_a_command() {
-    #[derive(Clone, Copy, Serialize)]
+    #[derive(Clone, Copy, serde::Serialize)]
     enum Counter {
         Add(i64),
         Reset,

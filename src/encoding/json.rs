@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::fmt;
 use std::io::{self, Write};
 
-use serde::Serialize;
-use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_core::Serialize;
+use serde_core::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::ser::Formatter;
 
 /// Maximum length of the buffer that a thread keeps for its next request, in bytes.

@@ -1,17 +1,26 @@
 //! The error for a snapshot that cannot be decoded.
 
-use thiserror::Error;
+use std::fmt;
 
 use crate::encoding::DecodeError;
 
 /// The reason why a snapshot cannot be decoded.
-#[derive(Debug, Error)]
+#[derive(Debug)]
 pub(super) enum CorruptSnapshot {
-    #[error("cannot decode the snapshot: {}", .0.name())]
     Unreadable(DecodeError),
-    #[error("the snapshot contains an impossible state: {0}")]
     Impossible(String),
 }
+
+impl fmt::Display for CorruptSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreadable(error) => write!(f, "cannot decode the snapshot: {}", error.name()),
+            Self::Impossible(why) => write!(f, "the snapshot contains an impossible state: {why}"),
+        }
+    }
+}
+
+impl std::error::Error for CorruptSnapshot {}
 
 impl From<DecodeError> for CorruptSnapshot {
     fn from(error: DecodeError) -> CorruptSnapshot {

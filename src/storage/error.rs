@@ -1,15 +1,14 @@
 //! Errors of the storage, with messages for the operator of the node.
 
-use std::io;
+use std::{fmt, io};
 
 use crate::error::Error;
 
 /// The log cannot be opened or written. After any error but a `Shortage`, the node must stop,
 /// because the contents of the disk are unknown until the log is opened again.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug)]
 pub(crate) enum StorageError {
     /// An operation of the file system failed.
-    #[error("cannot {doing}: {source}{}", advice(source))]
     Io {
         /// The operation, with the path.
         doing: String,
@@ -18,7 +17,6 @@ pub(crate) enum StorageError {
     },
     /// There is not enough disk space or memory, or there are too many open files. Nothing was
     /// lost, and the same call may succeed later.
-    #[error("cannot {doing}: {source}{}", advice(source))]
     Shortage {
         /// The operation, with the path.
         doing: String,
@@ -26,7 +24,6 @@ pub(crate) enum StorageError {
         source: io::Error,
     },
     /// A file is damaged or missing.
-    #[error("{file}, byte {offset}: {problem}; {remedy}")]
     Damaged {
         /// The file, with its path.
         file: String,
@@ -36,7 +33,6 @@ pub(crate) enum StorageError {
         remedy: String,
     },
     /// The files may be valid, but this node or this version cannot use them.
-    #[error("{file}: {problem}; {remedy}")]
     Unusable {
         /// The file, with its path.
         file: String,
@@ -45,6 +41,24 @@ pub(crate) enum StorageError {
         remedy: String,
     },
 }
+
+impl fmt::Display for StorageError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            StorageError::Io { doing, source } | StorageError::Shortage { doing, source } => {
+                write!(f, "cannot {doing}: {source}{}", advice(source))
+            }
+            StorageError::Damaged { file, offset, problem, remedy } => {
+                write!(f, "{file}, byte {offset}: {problem}; {remedy}")
+            }
+            StorageError::Unusable { file, problem, remedy } => {
+                write!(f, "{file}: {problem}; {remedy}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for StorageError {}
 
 impl From<StorageError> for Error {
     fn from(error: StorageError) -> Error {

@@ -82,10 +82,9 @@ fn memory_does_not_grow_after_a_hundred_thousand_values() {
     compare(100_000, if cfg!(debug_assertions) { 300_000 } else { 1_000_000 });
 }
 
-/// A longer version of the previous test. Run it with optimization:
-/// `cargo test --release --test processes memory -- --ignored --nocapture`.
+/// A longer version of the previous test.
 #[test]
-#[ignore = "takes long without optimization"]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn memory_does_not_grow_with_ten_million_values() {
     compare(100_000, 10_000_000);
 }

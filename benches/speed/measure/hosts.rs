@@ -49,12 +49,8 @@ pub fn on<T: Send>(node: usize, create: impl FnOnce() -> T + Send) -> T {
 /// Moves this thread into a network namespace that `ip` has created.
 #[cfg(target_os = "linux")]
 fn enter(namespace: &str) -> io::Result<()> {
-    use std::os::fd::AsFd;
-
-    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-
     let file = std::fs::File::open(format!("/run/netns/{namespace}"))?;
-    Ok(move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?)
+    Ok(nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET)?)
 }
 
 #[cfg(not(target_os = "linux"))]
