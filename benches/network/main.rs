@@ -13,6 +13,8 @@
 //!   --floor           compares with the same threads and messages without the Raft protocol
 //!   --tcp             compares with plain TCP streams to the two other hosts
 //!   --sealed          encrypts the datagrams of kontiki and of the baseline
+//!   --buffer BYTES    limits the socket buffers of kontiki and of the baseline, as a low
+//!                     `net.core.rmem_max` does, and compares with buffers of 4 MiB
 //!   --separate        without offloading: each datagram or TCP segment is a packet of its own
 //!   --loss PERCENT    drops received packets at random, and compares with a cluster that
 //!                     loses none; implies --separate
@@ -54,6 +56,7 @@ use lexopt::prelude::*;
 use serde_json::Value;
 
 use namespaces::{Conditions, LOSSLESS_PORT, NODES, Network, PORT};
+use node::Settings;
 
 /// Size of a value in bytes, and number of outstanding requests.
 const CASES: &[(usize, usize)] = &[
@@ -79,7 +82,7 @@ struct Options {
     peers: Option<PathBuf>,
     floor: bool,
     tcp: bool,
-    sealed: bool,
+    settings: Settings,
     together: bool,
     conditions: Conditions,
     /// Number and port of the node to run in this process.
@@ -101,7 +104,7 @@ fn options() -> Result<Options, lexopt::Error> {
         peers: None,
         floor: false,
         tcp: false,
-        sealed: false,
+        settings: Settings::default(),
         together: false,
         conditions: Conditions::default(),
         node: None,
@@ -124,7 +127,8 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("floor-on") => options.floor_on = Some(args.value()?.string()?),
             Long("tcp") => options.tcp = true,
             Long("tcp-on") => options.tcp_on = Some(args.value()?.string()?),
-            Long("sealed") => options.sealed = true,
+            Long("sealed") => options.settings.sealed = true,
+            Long("buffer") => options.settings.buffer_bytes = Some(args.value()?.parse()?),
             Long("separate") => options.conditions.separate = true,
             Long("loss") => options.conditions.loss_percent = args.value()?.parse()?,
             Long("delay") => {
@@ -148,7 +152,7 @@ fn options() -> Result<Options, lexopt::Error> {
 fn main() -> Result<(), Box<dyn Error>> {
     let options = options()?;
     if let Some((number, port)) = options.node {
-        return node::run(number, port, options.sealed);
+        return node::run(number, port, options.settings);
     }
     if let Some(namespaces) = &options.floor_on {
         return node::run_floor(namespaces);
@@ -204,7 +208,7 @@ fn measure_snapshot(
     megabytes: usize,
 ) -> Result<(), Box<dyn Error>> {
     measure::hosts::use_namespaces(&network.namespaces());
-    let keys = node::config_file(PORT, options.sealed);
+    let keys = node::config_file(PORT, options.settings);
     let rounds = snapshot::run(keys, megabytes * 1_000_000, options.rounds)?;
     println!(
         "snapshot of {megabytes} MB: {:.2} s, and the client keeps {:.2} of its rate\n\
@@ -221,12 +225,16 @@ fn measure_snapshot(
 
 fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dyn Error>> {
     let own = std::env::current_exe()?;
-    let mut systems = vec![System::start(network, "kontiki", &own, PORT, options.sealed)?];
+    let mut systems = vec![System::start(network, "kontiki", &own, PORT, options.settings)?];
     if let Some(program) = &options.baseline {
-        systems.push(System::start(network, "baseline", program, PORT + 1, options.sealed)?);
+        systems.push(System::start(network, "baseline", program, PORT + 1, options.settings)?);
     }
     if options.conditions.loss_percent > 0.0 {
-        systems.push(System::start(network, "no loss", &own, LOSSLESS_PORT, options.sealed)?);
+        systems.push(System::start(network, "no loss", &own, LOSSLESS_PORT, options.settings)?);
+    }
+    if options.settings.buffer_bytes.is_some() {
+        let settings = Settings { buffer_bytes: None, ..options.settings };
+        systems.push(System::start(network, "4 MiB", &own, LOSSLESS_PORT + 1, settings)?);
     }
     if options.floor {
         let mut command = Command::new(&own);
@@ -265,14 +273,12 @@ impl System {
         name: &str,
         program: &Path,
         port: u16,
-        sealed: bool,
+        settings: Settings,
     ) -> Result<System, Box<dyn Error>> {
         let node = |number: usize| {
             let mut command = network.command(number, program);
             command.args(["--node", &number.to_string(), &port.to_string()]);
-            if sealed {
-                command.arg("--sealed");
-            }
+            command.args(settings.args());
             command
         };
         System::spawn(name, (0..NODES).map(node).collect())

@@ -45,21 +45,40 @@ pub fn name(number: usize) -> String {
     format!("node{number}")
 }
 
+/// The settings of kontiki that a measurement can change.
+#[derive(Clone, Copy, Default)]
+pub struct Settings {
+    pub sealed: bool,
+    /// Size of the socket buffers in bytes, unless it is the default.
+    pub buffer_bytes: Option<usize>,
+}
+
+impl Settings {
+    /// Returns the arguments that pass these settings to another process of this benchmark.
+    pub fn args(self) -> impl Iterator<Item = String> {
+        let sealed = self.sealed.then(|| "--sealed".to_string());
+        sealed.into_iter().chain(self.buffer_bytes.map(|bytes| format!("--buffer={bytes}")))
+    }
+}
+
 /// Returns the config file of a cluster whose nodes use this port.
-pub fn config_file(port: u16, sealed: bool) -> Value {
+pub fn config_file(port: u16, settings: Settings) -> Value {
     let members: serde_json::Map<String, Value> = (0..NODES)
         .map(|number| (name(number), json!({"ip": address(number).ip(), "port": port})))
         .collect();
     let mut file = json!({"nodes": members, "request_timeout_ms": 60_000});
-    if sealed {
+    if settings.sealed {
         file["secret"] = json!(SECRET);
+    }
+    if let Some(bytes) = settings.buffer_bytes {
+        file["socket_buffer_bytes"] = json!(bytes);
     }
     file
 }
 
 /// Runs the node with this number until its input ends.
-pub fn run(number: usize, port: u16, sealed: bool) -> Result<(), Box<dyn Error>> {
-    let node = RaftNode::new(&Config::try_from(config_file(port, sealed))?, &name(number))?;
+pub fn run(number: usize, port: u16, settings: Settings) -> Result<(), Box<dyn Error>> {
+    let node = RaftNode::new(&Config::try_from(config_file(port, settings))?, &name(number))?;
     node.start()?;
     hosts::serve(|k, size, seconds| {
         let leader = loop {

@@ -26,6 +26,7 @@ impl fmt::Debug for Config {
             busy_poll_us,
             max_value_bytes,
             datagram_bytes,
+            socket_buffer_bytes,
             bootstrap_by_majority,
         } = &self.inner.settings;
         let nodes: Vec<String> = nodes.iter().map(NodeSettings::to_string).collect();
@@ -49,6 +50,7 @@ impl fmt::Debug for Config {
             .field("snapshot_bytes_per_second", snapshot_bytes_per_second)
             .field("max_value_bytes", max_value_bytes)
             .field("datagram_bytes", datagram_bytes)
+            .field("socket_buffer_bytes", socket_buffer_bytes)
             .field("busy_poll_us", busy_poll_us)
             .field("bootstrap", if *bootstrap_by_majority { &"majority" } else { &"all" })
             .field("state_machine", &self.inner.state_machine_factory.is_some())

@@ -45,6 +45,8 @@ pub(crate) struct ValidatedConfig {
     /// Maximum rate at which this node sends snapshots to all other nodes together, if there is a
     /// limit.
     pub(crate) snapshot_bytes_per_second: Option<u64>,
+    /// Requested size of the receive buffer and of the send buffer of the socket, in bytes.
+    pub(crate) socket_buffer_bytes: usize,
     /// Maximum time for which a busy node checks for input before it sleeps, in microseconds.
     pub(crate) busy_poll_us: u64,
     /// Maximum size of an encoded request, in bytes.

@@ -54,6 +54,7 @@ fn defaults_and_units() {
             snapshot_every: 10_000,
             snapshot_every_bytes: None,
             tick_us: None,
+            socket_buffer_bytes: 4 << 20,
             busy_poll_us: 100,
             snapshot_bytes_per_second: None,
             max_value_bytes: 1 << 20,
@@ -78,6 +79,7 @@ fn keys_are_converted_to_settings() {
             "snapshot_every": 3,
             "snapshot_every_bytes": 300000,
             "tick_ms": 20,
+            "socket_buffer_bytes": 200000,
             "busy_poll_us": 0,
             "max_feature_level": 4,
             "snapshot_bytes_per_second": 200000,
@@ -96,6 +98,7 @@ fn keys_are_converted_to_settings() {
     assert_eq!(settings.request_timeout_us, 5_000);
     assert_eq!((settings.snapshot_every, settings.snapshot_every_bytes), (3, Some(300_000)));
     assert_eq!((settings.tick_us, settings.busy_poll_us), (Some(20_000), 0));
+    assert_eq!(settings.socket_buffer_bytes, 200_000);
     assert_eq!(settings.max_feature_level, Some(4));
     assert_eq!(settings.snapshot_bytes_per_second, Some(200_000));
     assert_eq!(settings.max_value_bytes, 64);

@@ -16,7 +16,7 @@ use crate::transport::frame::LOOPBACK_DATAGRAM;
 use crate::transport::path::LEAST_BYTES;
 
 /// The keys of a config.
-const KEYS: [&str; 19] = [
+const KEYS: [&str; 20] = [
     "nodes",
     "cluster",
     "program_version",
@@ -34,6 +34,7 @@ const KEYS: [&str; 19] = [
     "snapshot_bytes_per_second",
     "max_value_bytes",
     "datagram_bytes",
+    "socket_buffer_bytes",
     "busy_poll_us",
     "bootstrap",
 ];
@@ -46,6 +47,8 @@ const TICK_MS: RangeInclusive<u64> = 10..=3_600_000;
 const SNAPSHOT_EVERY: RangeInclusive<u64> = 1..=1_000_000_000;
 const SNAPSHOT_EVERY_BYTES: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
 const SNAPSHOT_BYTES_PER_SECOND: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
+/// A buffer must have room for several datagrams of maximum length.
+const SOCKET_BUFFER_BYTES: RangeInclusive<u64> = 200_000..=1_000_000_000;
 const BUSY_POLL_US: RangeInclusive<u64> = 0..=1_000;
 const PROGRAM_VERSION: RangeInclusive<u64> = 0..=u32::MAX as u64;
 const FEATURE_LEVEL: RangeInclusive<u64> = 1..=u32::MAX as u64;
@@ -77,6 +80,7 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
     let request_timeout_ms = integer(keys, "request_timeout_ms", 10_000, REQUEST_TIMEOUT_MS)?;
     let snapshot_every = integer(keys, "snapshot_every", 10_000, SNAPSHOT_EVERY)?;
     let value_bytes = integer(keys, "max_value_bytes", 1 << 20, VALUE_BYTES)?;
+    let buffer_bytes = integer(keys, "socket_buffer_bytes", 4 << 20, SOCKET_BUFFER_BYTES)?;
     let busy_poll_us = integer(keys, "busy_poll_us", 100, BUSY_POLL_US)?;
     let optional = |key, range| match keys.contains_key(key) {
         true => integer(keys, key, 0, range).map(Some),
@@ -106,6 +110,7 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         snapshot_every_bytes,
         tick_us: tick_ms.map(|interval_ms| interval_ms * 1000),
         snapshot_bytes_per_second,
+        socket_buffer_bytes: buffer_bytes as usize,
         busy_poll_us,
         max_value_bytes: value_bytes as usize,
         datagram_bytes,

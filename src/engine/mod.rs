@@ -56,8 +56,6 @@ use crate::transport::fragment::QueueRoom;
 use crate::transport::frame::Header;
 use crate::transport::path::DatagramLimits;
 use crate::transport::reorder::ReorderBuffer;
-#[cfg(any(test, fuzzing, feature = "sim"))]
-use crate::transport::udp::REQUESTED_BUFFER_BYTES;
 use crate::transport::{DecodeError, MAX_LONG_BYTES, PartError, PathEvent, Transport};
 
 use self::compaction::Snapshotter;
@@ -159,7 +157,7 @@ impl EngineConfig {
             persistence: Persistence::Memory,
             secrets: None,
             datagram_limits: DatagramLimits::WHOLE,
-            receive_buffer_bytes: REQUESTED_BUFFER_BYTES,
+            receive_buffer_bytes: 4 << 20,
         }
     }
 }

@@ -133,6 +133,7 @@ fn check_rules(settings: &ValidatedConfig) {
         request_timeout_us,
         snapshot_every,
         snapshot_every_bytes: _,
+        socket_buffer_bytes: _,
         busy_poll_us: _,
         tick_us,
         max_value_bytes,

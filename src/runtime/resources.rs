@@ -49,9 +49,10 @@ pub(crate) fn open_resources(
     let own =
         own.ok_or_else(|| Error::Failed { reason: format!("the config contains no node {name}") })?;
     let io = |doing: String| move |source: io::Error| Error::Io { doing, source };
+    let buffer_bytes = config.settings().socket_buffer_bytes;
     let bound_socket = match config.listen_address(name).or(own.address.socket_addr()) {
-        Some(address) => udp::bind(address),
-        None => udp::bind_all(own.address.port()),
+        Some(address) => udp::bind(address, buffer_bytes),
+        None => udp::bind_all(own.address.port(), buffer_bytes),
     };
     let mut bound_socket = bound_socket.map_err(io(format!("start {name}")))?;
     poll.register(bound_socket.socket.source(), SOCKET, Interest::READABLE)

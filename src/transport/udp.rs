@@ -19,9 +19,6 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::datagram_batch::DatagramBatch;
 
-/// Requested size of the socket buffers in bytes. The usual default has room for three datagrams of
-/// 60 KB, which is less than a window of fragments.
-pub const REQUESTED_BUFFER_BYTES: usize = 4 << 20;
 /// Maximum length of a datagram, and of several datagrams that are received together, in bytes.
 pub const MAX_DATAGRAM_BYTES: usize = 65_536;
 /// Maximum length of the datagrams that are sent together, in bytes.
@@ -108,21 +105,22 @@ pub struct BoundSocket {
 }
 
 /// Binds a socket to this port on all interfaces, for IPv4 and, if the system supports it, IPv6.
-pub fn bind_all(port: u16) -> io::Result<BoundSocket> {
-    match bind((Ipv6Addr::UNSPECIFIED, port).into()) {
+pub fn bind_all(port: u16, buffer_bytes: usize) -> io::Result<BoundSocket> {
+    match bind((Ipv6Addr::UNSPECIFIED, port).into(), buffer_bytes) {
         Err(error) if error.kind() != ErrorKind::AddrInUse => {
-            bind((Ipv4Addr::UNSPECIFIED, port).into())
+            bind((Ipv4Addr::UNSPECIFIED, port).into(), buffer_bytes)
         }
         result => result,
     }
 }
 
-/// Binds a socket to the address. Fails if another socket uses the address for a quarter of a
-/// second, so that two nodes can never share one. The error message contains the address.
-pub fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
+/// Binds a socket to the address, and requests buffers of this size. Fails if another socket uses
+/// the address for a quarter of a second, so that two nodes can never share one. The error message
+/// contains the address.
+pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket> {
     let started_at = Instant::now();
     loop {
-        match bind_socket(address) {
+        match bind_socket(address, buffer_bytes) {
             Err(error)
                 if error.kind() == ErrorKind::AddrInUse
                     && started_at.elapsed() < ADDRESS_IN_USE_TIMEOUT =>
@@ -138,12 +136,12 @@ pub fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
     }
 }
 
-fn bind_socket(address: SocketAddr) -> io::Result<BoundSocket> {
+fn bind_socket(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_nonblocking(true)?;
     // A smaller buffer also works. Its actual size is returned in `BoundSocket`.
-    let _ = socket.set_recv_buffer_size(REQUESTED_BUFFER_BYTES);
-    let _ = socket.set_send_buffer_size(REQUESTED_BUFFER_BYTES);
+    let _ = socket.set_recv_buffer_size(buffer_bytes);
+    let _ = socket.set_send_buffer_size(buffer_bytes);
     let families = AddressFamilies::of(address);
     if families == AddressFamilies::Both {
         socket.set_only_v6(false)?;
@@ -345,6 +343,10 @@ fn is_ignorable(error: &io::Error) -> bool {
 mod tests {
     use super::*;
 
+    fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
+        super::bind(address, 4 << 20)
+    }
+
     fn any_port() -> SocketAddr {
         "127.0.0.1:0".parse().unwrap()
     }
@@ -468,9 +470,11 @@ mod tests {
 
     #[test]
     fn the_actual_buffer_sizes_are_reported() {
-        let bound = bind(any_port()).unwrap();
-        assert!(bound.receive_buffer_bytes > 0);
-        assert!(bound.send_buffer_bytes > 0);
+        let bound = super::bind(any_port(), 100_000).unwrap();
+        // Linux grants twice the requested size.
+        for bytes in [bound.receive_buffer_bytes, bound.send_buffer_bytes] {
+            assert!((100_000..=200_000).contains(&bytes), "{bytes}");
+        }
     }
 
     #[test]
