@@ -14,6 +14,9 @@
 //!   --dir PATH          folder for the logs (default: the folder for temporary files)
 //!   --member-dir PATH   folder for the log of the new member and for the plain copy. On separate
 //!                       hosts, they have another disk than the others (default: the same folder)
+//!   --member-idle       the new member and the receiver of the plain copy only get the processor
+//!                       time that the others leave. On separate hosts, they take none from them.
+//!                       Requires `chrt`
 //! ```
 //!
 //! Requires Linux. The memory must be about five times as large as the state, and the free disk
@@ -51,16 +54,43 @@ const LONG_COMMAND_BYTES: usize = 1_000;
 const NEW_MEMBER: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// What separates the new member and the receiver of the plain copy from the other nodes.
+#[derive(Default)]
+struct MemberHost {
+    folder: Option<PathBuf>,
+    is_idle: bool,
+}
+
+impl MemberHost {
+    /// Returns a command that starts this program on the host.
+    fn command(&self) -> io::Result<Command> {
+        if !self.is_idle {
+            return this_program();
+        }
+        let mut command = Command::new("chrt");
+        command.args(["--idle", "0"]).arg(std::env::current_exe()?);
+        Ok(command)
+    }
+}
+
+fn this_program() -> io::Result<Command> {
+    std::env::current_exe().map(Command::new)
+}
+
 fn main() -> Result<()> {
     let (mut megabytes, mut folder) = (200, std::env::temp_dir());
-    let mut member_folder = None::<PathBuf>;
+    let mut member_host = MemberHost::default();
     let (mut child, mut streams) = (None::<(PathBuf, String)>, true);
     let mut parser = lexopt::Parser::from_env();
     while let Some(argument) = parser.next()? {
         match argument {
             Long("mb") => megabytes = parser.value()?.parse()?,
             Long("dir") => folder = parser.value()?.into(),
-            Long("member-dir") => member_folder = Some(parser.value()?.into()),
+            Long("member-dir") => member_host.folder = Some(parser.value()?.into()),
+            Long("member-idle") => member_host.is_idle = true,
+            Long("receive") => {
+                return receive(&parser.value()?.string()?, parser.value()?.as_ref());
+            }
             Long("node") => child = Some((parser.value()?.into(), parser.value()?.string()?)),
             Long("simple") => streams = false,
             Long("bench") => {} // passed by Cargo
@@ -69,14 +99,14 @@ fn main() -> Result<()> {
     }
     match child {
         Some((config, name)) => node::run(&config, &name, streams),
-        None => compare(&folder, member_folder.as_deref(), megabytes),
+        None => compare(&folder, &member_host, megabytes),
     }
 }
 
 /// Measures both kinds of state machines, and prints the results.
-fn compare(folder: &Path, member_folder: Option<&Path>, megabytes: u64) -> Result<()> {
-    let streamed = measure(folder, member_folder, megabytes, true)?;
-    let simple = measure(folder, member_folder, megabytes, false)?;
+fn compare(folder: &Path, member_host: &MemberHost, megabytes: u64) -> Result<()> {
+    let streamed = measure(folder, member_host, megabytes, true)?;
+    let simple = measure(folder, member_host, megabytes, false)?;
     println!(
         "{:<28}{:^20}{:^20}{:^20}{:^20}\n{:<28}{}",
         format!("{megabytes} MB of state"),
@@ -151,12 +181,12 @@ impl Row {
 
 fn measure(
     folder: &Path,
-    member_folder: Option<&Path>,
+    member_host: &MemberHost,
     megabytes: u64,
     streams: bool,
 ) -> Result<Measurement> {
     let (dir, member_dir) =
-        (TempDir::below(folder)?, member_folder.map(TempDir::below).transpose()?);
+        (TempDir::below(folder)?, member_host.folder.as_deref().map(TempDir::below).transpose()?);
     let data_dir = |number: usize| match &member_dir {
         Some(member_dir) if number == NEW_MEMBER => member_dir.path().join("data"),
         _ => dir.path().join("data"),
@@ -176,7 +206,7 @@ fn measure(
         }
     }
     for number in 0..3 {
-        nodes.push(Node::start(dir, "3.json", number, streams)?);
+        nodes.push(Node::start(this_program()?, &dir.join("3.json"), number, streams)?);
     }
     nodes[0].ask(&json!({"fill": megabytes, "after": SNAPSHOT_EVERY}))?;
     await_state(&mut nodes, megabytes)?;
@@ -192,7 +222,7 @@ fn measure(
     drop(nodes.pop());
     reset(&mut nodes)?;
     let started = Instant::now();
-    nodes.push(Node::start(dir, "3.json", 2, streams)?);
+    nodes.push(Node::start(this_program()?, &dir.join("3.json"), 2, streams)?);
     await_state(&mut nodes[2..], megabytes)?;
     rows.push(Row::new("a node restarts", started, &reports(&mut nodes)?));
 
@@ -200,7 +230,7 @@ fn measure(
     thread::sleep(BASELINE);
     let idle_rate = rate(&reports(&mut nodes)?, BASELINE.as_secs_f64());
     reset(&mut nodes)?;
-    nodes.push(Node::start(dir, "4.json", NEW_MEMBER, streams)?);
+    nodes.push(Node::start(member_host.command()?, &dir.join("4.json"), NEW_MEMBER, streams)?);
     let started = Instant::now();
     nodes[0].ask(
         &json!({"add": "node3", "address": format!("127.0.0.1:{}", ports["node3"]["port"])}),
@@ -211,7 +241,7 @@ fn measure(
     rows.push(Row::new("a new member receives it", started, &during));
     let source = saved(NEW_MEMBER).ok_or("the new member has not received a snapshot")?;
     reset(&mut nodes[..3])?;
-    let copy_seconds = copy_over_tcp(&source, &data_dir(NEW_MEMBER).join("copy"))?;
+    let copy_seconds = copy_over_tcp(&source, &data_dir(NEW_MEMBER).join("copy"), member_host)?;
     let rate_kept_by_copy = rate(&reports(&mut nodes[..3])?, copy_seconds) / idle_rate;
 
     reset(&mut nodes)?;
@@ -241,10 +271,15 @@ struct Node {
 }
 
 impl Node {
-    fn start(dir: &Path, config: &str, number: usize, streams: bool) -> io::Result<Node> {
-        let mut process = Command::new(std::env::current_exe()?)
+    fn start(
+        mut program: Command,
+        config: &Path,
+        number: usize,
+        streams: bool,
+    ) -> io::Result<Node> {
+        let mut process = program
             .arg("--node")
-            .arg(dir.join(config))
+            .arg(config)
             .arg(format!("node{number}"))
             .args((!streams).then_some("--simple"))
             .stdin(Stdio::piped())
@@ -323,16 +358,25 @@ fn sync_under_load(dir: &Path, megabytes: u64) -> io::Result<Duration> {
     })
 }
 
-/// Copies a file over a TCP connection and syncs the copy. Returns the duration in seconds.
-fn copy_over_tcp(from: &Path, to: &Path) -> Result<f64> {
+/// Copies a file to another process over a TCP connection. Returns the duration in seconds.
+fn copy_over_tcp(from: &Path, to: &Path, host: &MemberHost) -> Result<f64> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let address = listener.local_addr()?;
-    let mut source = File::open(from)?;
+    let address = listener.local_addr()?.to_string();
+    let mut receiver = host.command()?.args(["--receive", &address]).arg(to).spawn()?;
+    let mut connection = listener.accept()?.0;
     let started = Instant::now();
-    let sender = thread::spawn(move || io::copy(&mut source, &mut TcpStream::connect(address)?));
-    let mut target = File::create(to)?;
-    io::copy(&mut listener.accept()?.0, &mut target)?;
-    target.sync_data()?;
-    sender.join().expect("the thread does not panic")?;
+    io::copy(&mut File::open(from)?, &mut connection)?;
+    drop(connection);
+    if !receiver.wait()?.success() {
+        return Err("the receiver of the copy has failed".into());
+    }
     Ok(started.elapsed().as_secs_f64())
+}
+
+/// Receives a file from this address, and syncs it.
+fn receive(address: &str, to: &Path) -> Result<()> {
+    let mut connection = TcpStream::connect(address)?;
+    let mut target = File::create(to)?;
+    io::copy(&mut connection, &mut target)?;
+    Ok(target.sync_data()?)
 }
