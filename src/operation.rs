@@ -112,7 +112,7 @@ pub(crate) fn open(NodeInstance { node_id, boot_id }: NodeInstance) -> Bytes {
 
 /// Encodes the operation that renews a session and raises its floor.
 pub(crate) fn renew(session: Index, floor: u64) -> Bytes {
-    let head = OperationHeader::new(RENEW).number(session.0).number(floor);
+    let head = OperationHeader::new(RENEW, &[session.0, floor]);
     Bytes::copy_from_slice(head.bytes())
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn command(
     assert!(!buf.value().is_empty(), "a command has no value");
     assert!(floor <= seq, "floor {floor} is above the sequence number {seq}");
     let kind = if id.is_some() { COMMAND_WITH_ID } else { COMMAND };
-    let head = OperationHeader::new(kind).number(session.0).number(seq).number(seq - floor);
+    let head = OperationHeader::new(kind, &[session.0, seq, seq - floor]);
     let Some(id) = id else { return buf.with_head(head.bytes()) };
     assert!((1..=MAX_ID_BYTES).contains(&id.len()), "the request id has {} bytes", id.len());
     let mut bytes = Vec::with_capacity(head.len + 2 + id.len() + buf.value().len());
@@ -145,20 +145,19 @@ struct OperationHeader {
 }
 
 impl OperationHeader {
-    fn new(kind: u8) -> OperationHeader {
+    /// Encodes the kind and up to three numbers.
+    fn new(kind: u8, numbers: &[u64]) -> OperationHeader {
         let mut head = OperationHeader { buffer: [0; MAX_HEAD_BYTES], len: 0 };
         head.push(kind);
+        for number in numbers {
+            each_varint_byte(*number, |byte| head.push(byte));
+        }
         head
     }
 
     fn push(&mut self, byte: u8) {
         self.buffer[self.len] = byte;
         self.len += 1;
-    }
-
-    fn number(mut self, number: u64) -> OperationHeader {
-        each_varint_byte(number, |byte| self.push(byte));
-        self
     }
 
     fn bytes(&self) -> &[u8] {

@@ -32,7 +32,13 @@ pub fn each_varint_byte(mut value: u64, mut put: impl FnMut(u8)) {
 }
 
 /// Decodes a varint from the start of `bytes`, and advances `bytes` beyond it.
+#[inline]
 pub fn take_varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
+    // Most numbers are lengths or differences that need one byte.
+    if let [byte @ ..0x80, rest @ ..] = *bytes {
+        *bytes = rest;
+        return Ok(u64::from(*byte));
+    }
     let (mut value, mut at) = (0, 0);
     while at < MAX_VARINT_BYTES {
         let byte = *bytes.get(at).ok_or(DecodeError::TooShort)?;
@@ -91,6 +97,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads `count` bytes.
+    #[inline]
     pub fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
         if count > self.left() {
             return Err(DecodeError::TooShort);
@@ -112,6 +119,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads as many bytes as the array contains.
+    #[inline]
     pub fn array<const COUNT: usize>(&mut self) -> Result<[u8; COUNT], DecodeError> {
         let mut array = [0; COUNT];
         array.copy_from_slice(self.take(COUNT)?);
@@ -119,6 +127,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads one byte.
+    #[inline]
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         self.array::<1>().map(|[byte]| byte)
     }
@@ -129,11 +138,13 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a little-endian `u32`.
+    #[inline]
     pub fn u32(&mut self) -> Result<u32, DecodeError> {
         self.array().map(u32::from_le_bytes)
     }
 
     /// Reads a little-endian `u64`.
+    #[inline]
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         self.array().map(u64::from_le_bytes)
     }
@@ -148,6 +159,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a varint.
+    #[inline]
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut rest = &self.bytes[self.at..];
         let value = take_varint(&mut rest)?;
@@ -157,6 +169,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a varint that is the length of data that follows. Returns an error if fewer bytes
     /// remain.
+    #[inline]
     pub fn length(&mut self) -> Result<usize, DecodeError> {
         let length = self.varint()?;
         if length > self.left() as u64 { Err(DecodeError::TooShort) } else { Ok(length as usize) }

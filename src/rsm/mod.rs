@@ -235,6 +235,19 @@ impl AgreedState {
         self.term = term;
     }
 
+    /// Keeps the output of the command that was just applied, and remembers its request id.
+    fn cache_reply(&mut self, id: Option<&str>, output: Option<&Output>) -> CachedReply {
+        let cached = CachedReply {
+            index: NonZeroU64::new(self.applied.0).expect("the log starts at index 1"),
+            term: self.term,
+            value: output.map_or(ValueRef::NOT_KEPT, |output| self.values.keep(output)),
+        };
+        if let Some(id) = id {
+            self.ids.remember(id, cached, &mut self.values);
+        }
+        cached
+    }
+
     fn reply(&self, cached: CachedReply) -> Reply {
         reply(cached.index.get(), cached.term, self.values.output(cached.value))
     }
@@ -515,21 +528,22 @@ impl ReplicatedState {
                 return;
             }
         }
-        let first_reply = command.id.and_then(|id| self.state.ids.find(id));
-        let (cached, reply) = match first_reply {
-            Some(cached) => {
-                self.state.values.hold(cached.value);
-                (cached, is_own.then(|| self.state.reply(cached)))
+        let mut report = |reply| outcomes.push(SessionOutcome::Replied { session, seq, reply });
+        let cached = if let Some(cached) = command.id.and_then(|id| self.state.ids.find(id)) {
+            self.state.values.hold(cached.value);
+            if is_own {
+                report(self.state.reply(cached));
             }
-            None => match self.execute(payload, command, is_own) {
-                Some(executed) => executed,
-                None => return,
-            },
+            cached
+        } else {
+            let Some(output) = self.execute(payload, command) else { return };
+            let cached = self.state.cache_reply(command.id, output.as_ref());
+            if is_own {
+                report(reply(cached.index.get(), cached.term, output));
+            }
+            cached
         };
         self.state.sessions.store_reply(slot, seq, cached);
-        if let Some(reply) = reply {
-            outcomes.push(SessionOutcome::Replied { session, seq, reply });
-        }
     }
 
     /// Notifies the state machine that a member went up or down.
@@ -545,14 +559,9 @@ impl ReplicatedState {
         }
     }
 
-    /// Applies a new command: calls the state machine and the commit hooks. Also returns the reply
-    /// if the command is this node's own. Returns `None` if the state machine has failed.
-    fn execute(
-        &mut self,
-        payload: &Bytes,
-        command: &Command<'_>,
-        is_own: bool,
-    ) -> Option<(CachedReply, Option<Reply>)> {
+    /// Applies a new command: calls the state machine and the commit hooks. Returns the output, if
+    /// it is known. Returns `None` if the state machine has failed.
+    fn execute(&mut self, payload: &Bytes, command: &Command<'_>) -> Option<Option<Output>> {
         let (index, term) = (self.state.applied.0, self.state.term);
         let (id_range, value_range) = (command.id_range.clone(), command.value_range.clone());
         let entry = Entry::from_parts(index, term.0, payload.clone(), id_range, value_range)
@@ -579,19 +588,7 @@ impl ReplicatedState {
             let _call = self.callback_monitor.enter(Callback::OnCommit, index);
             self.commit_hooks.iter().for_each(|hook| hook(&self.node_name, &entry));
         }
-        let state = &mut self.state;
-        state.newest = Some(entry);
-        let cached = CachedReply {
-            index: NonZeroU64::new(index).expect("the log starts at index 1"),
-            term,
-            value: match &output {
-                Some(output) => state.values.keep(output),
-                None => ValueRef::NOT_KEPT,
-            },
-        };
-        if let Some(id) = command.id {
-            state.ids.remember(id, cached, &mut state.values);
-        }
-        Some((cached, is_own.then(|| reply(index, term, output))))
+        self.state.newest = Some(entry);
+        Some(output)
     }
 }
