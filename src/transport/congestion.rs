@@ -29,6 +29,10 @@
 //! A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
 //! millisecond. This also spares the buffers of routers.
+//!
+//! Entries, commands and snapshot data that fit into one datagram may bypass the window, which saves
+//! their acknowledgements. They may fill a quarter of the receiver's buffer, until the receiver is
+//! heard again or a millisecond has passed. Further messages are sent like long ones.
 
 #[cfg(test)]
 mod tests;
@@ -102,6 +106,10 @@ pub(super) struct CongestionWindow {
     /// Number of bytes that may still be sent before the next burst starts.
     burst_left: f64,
     next_burst_at: Time,
+    /// The part of the receiver's buffer that messages have used without the window since
+    /// `bypass_since`.
+    bypassed_bytes: usize,
+    bypass_since: Time,
 }
 
 /// Measures how many bytes arrive per microsecond.
@@ -230,6 +238,8 @@ impl CongestionWindow {
             before_losses: None,
             burst_left: 0.0,
             next_burst_at: Time(0),
+            bypassed_bytes: 0,
+            bypass_since: Time(0),
         };
         window.limit();
         window
@@ -260,6 +270,24 @@ impl CongestionWindow {
     fn burst_bytes(&self) -> f64 {
         let (datagram, buffer) = (self.datagram_bytes as f64, self.buffer_bytes as f64);
         0.75 * buffer * datagram / (datagram + DATAGRAM_OVERHEAD as f64)
+    }
+
+    /// Returns whether a datagram of this length may bypass the window. If so, counts it as sent.
+    pub(super) fn try_bypass(&mut self, bytes: usize, now: Time) -> bool {
+        if now.since(self.bypass_since) >= BURST_INTERVAL_US {
+            self.renew_bypass(now);
+        }
+        let bypassed_bytes = self.bypassed_bytes + bytes + DATAGRAM_OVERHEAD;
+        let fits = bypassed_bytes <= self.buffer_bytes / 4;
+        if fits {
+            self.bypassed_bytes = bypassed_bytes;
+        }
+        fits
+    }
+
+    /// Records that the receiver has probably read the datagrams that bypassed the window.
+    pub(super) fn renew_bypass(&mut self, now: Time) {
+        (self.bypassed_bytes, self.bypass_since) = (0, now);
     }
 
     fn limit(&mut self) {

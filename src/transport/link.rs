@@ -1,8 +1,9 @@
 //! Converts messages to other nodes into datagrams, and received datagrams into messages.
 //!
 //! Short messages to one node share a datagram. A message that is too long for a datagram is sent
-//! in fragments (`fragment`). Fragments from senders that are not verified are dropped before they
-//! use any memory.
+//! in fragments (`fragment`), and so is client data that could overflow the buffer of the receiver
+//! (`congestion`). Fragments from senders that are not verified are dropped before they use any
+//! memory.
 //!
 //! Each link measures how long its datagrams may be (`path`), and reports how many bytes of entries
 //! fit into one (`PathEvent`). The protocol uses this limit to save work. Longer appends still
@@ -119,10 +120,14 @@ impl Transport {
         }
     }
 
+    /// Returns the position of the link to this address, if there is one.
+    fn find_link(&self, address: SocketAddr) -> Option<usize> {
+        self.links.iter().position(|link| link.writer.address == address)
+    }
+
     /// Returns the position of the link to this address. Creates the link if necessary.
     fn link_to(&mut self, address: SocketAddr) -> usize {
-        let known = self.links.iter().position(|link| link.writer.address == address);
-        known.unwrap_or_else(|| {
+        self.find_link(address).unwrap_or_else(|| {
             self.links.push(Link::new(self.own_address, address, self.limits));
             self.links.len() - 1
         })
@@ -196,6 +201,9 @@ impl Transport {
                     {
                         self.links[link].fragment_sender.forget_arrived();
                     }
+                    if let Some(link) = sender().and_then(|address| self.find_link(address)) {
+                        self.links[link].fragment_sender.on_peer_heard(now);
+                    }
                     return Some(Ok(message));
                 }
                 Ok(part) => part,
@@ -225,9 +233,8 @@ impl Transport {
         let Envelope { cluster, from, to, .. } = envelope;
         let header = Header { version: PROTOCOL_VERSION, cluster, from, to };
         let client_bytes = client_bytes(&envelope.message);
-        // Client data in a short message must not overtake the long messages before it.
         let is_long = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
-            || client_bytes > 0 && link.fragment_sender.is_blocked();
+            || client_bytes > 0 && !link.fragment_sender.try_bypass(client_bytes, now);
         let tag = if is_long { long_tag(&envelope.message, &header) } else { None };
         let is_in_transit =
             |tag| link.fragment_sender.has_tag(tag) || link.fragment_sender.has_arrived(tag, now);
@@ -595,11 +602,41 @@ mod tests {
         let there = address("127.0.0.1:2");
         let mut transport = transport("127.0.0.1:1");
         for index in 1..=3 {
-            transport.send(to_node_2(there, append(index, 40_000)), Time(0));
+            transport.send(to_node_2(there, append(index, 31_000)), Time(0));
         }
         let datagrams = finish(&mut transport, there);
         let lengths: Vec<usize> = datagrams.iter().map(Vec::len).collect();
-        assert!(lengths.len() == 3 && lengths.iter().all(|length| *length > 40_000), "{lengths:?}");
+        assert!(lengths.len() == 3 && lengths.iter().all(|length| *length > 31_000), "{lengths:?}");
+    }
+
+    #[test]
+    fn short_appends_do_not_overflow_the_buffer_of_the_receiver() {
+        let there = address("127.0.0.1:2");
+        let mut transport = transport("127.0.0.1:1");
+        for index in 1..=20 {
+            transport.send(to_node_2(there, append(index, 50_000)), Time(0));
+        }
+        let bytes: usize = finish(&mut transport, there).iter().map(Vec::len).sum();
+        assert!((200_000..425_984).contains(&bytes), "{bytes}");
+        assert!(transport.links[0].has_fragments_due(), "the other appends wait");
+    }
+
+    /// Fragments would need acknowledgements, and could delay the appends.
+    #[test]
+    fn short_appends_bypass_the_window_after_a_reply_or_a_pause() {
+        let there = address("127.0.0.1:2");
+        let (mut leader, mut follower) = (transport("127.0.0.1:1"), transport("127.0.0.1:2"));
+        follower.send(to_node_2(there, Message::Stopping), Time(0));
+        let mut reply = finish(&mut follower, there).remove(0);
+        for index in 1..=20 {
+            leader.send(to_node_2(there, append(index, 50_000)), Time(0));
+            let mut frame = leader.open(&mut reply, |_| true).expect("a frame");
+            assert!(leader.next_message(&mut frame, || Some(there), Time(0)).is_some());
+        }
+        for index in 21..=40 {
+            leader.send(to_node_2(there, append(index, 50_000)), Time(index * 1_000));
+        }
+        assert!(!leader.links[0].has_fragments_due());
     }
 
     /// Each entry is too long to share an append with another one.

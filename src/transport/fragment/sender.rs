@@ -227,10 +227,17 @@ impl FragmentSender {
         self.queued_bytes
     }
 
-    /// Returns whether the last message in the queue has fragments that were never sent. Messages
-    /// that are added now are sent after them.
-    pub fn is_blocked(&self) -> bool {
-        self.queue.back().is_some_and(QueuedMessage::has_new)
+    /// Returns whether a short message with this many bytes of client data may bypass the queue. If
+    /// so, counts it as sent. It must not overtake fragments that were never sent, and must fit into
+    /// the buffer of the peer.
+    pub fn try_bypass(&mut self, bytes: usize, now: Time) -> bool {
+        let is_blocked = self.queue.back().is_some_and(QueuedMessage::has_new);
+        !is_blocked && self.window.try_bypass(bytes, now)
+    }
+
+    /// Records that a short message from the peer has arrived.
+    pub fn on_peer_heard(&mut self, now: Time) {
+        self.window.renew_bypass(now);
     }
 
     /// Returns whether the queue is empty. Messages in flight are part of the queue.
