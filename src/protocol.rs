@@ -262,6 +262,10 @@ impl Protocol {
             self.challenge_sender(from, now);
             return Err(StepError::NotVerified);
         }
+        // A node that is to be added can be verified with a copy of this node's log.
+        if from.node_id == me.node_id {
+            return Err(StepError::UnknownSender);
+        }
         if let Message::Bootstrapped(m) = message {
             return self.on_bootstrapped(cluster, m, now);
         }

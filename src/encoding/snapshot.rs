@@ -273,6 +273,7 @@ fn decode_head(id: SnapshotMeta, head: &Bytes) -> Result<SnapshotHeader, DecodeE
         liveness.iter().any(|(_, member_liveness)| member_liveness.index > *index);
     let is_valid = (*index, *term) == (id.index, id.term)
         && (Index(1)..=*index).contains(members_index)
+        && header.members.history.last_index() <= *index
         && !has_later_change;
     if is_valid { Ok(header) } else { Err(DecodeError::Malformed) }
 }

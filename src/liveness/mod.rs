@@ -147,7 +147,8 @@ impl LivenessTable {
                 node_id: node_id.unwrap_or(known.instance.node_id),
                 boot_id: BootId(0),
             };
-            member.is_some()
+            // A snapshot can only contain the liveness of a member that has a node id.
+            node_id.is_some()
         });
         changes
     }

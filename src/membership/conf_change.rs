@@ -238,6 +238,10 @@ impl LeaderConfChanges {
                 pending.continue_transfer(to, asked_at, leader, now)
             }
             (_, Stage::Waiting) if !may_change_members => ConfChangeStep::Wait,
+            // A forged membership can contain the leader under another name.
+            (ConfChange::Add { name, .. }, Stage::Waiting) if name == leader.name => {
+                ConfChangeStep::End(Err(ConfChangeError::AlreadyMember))
+            }
             (ConfChange::Add { name, address, voter }, Stage::Waiting) => {
                 begin_adding(name, address, *voter, leader.members)
             }

@@ -115,7 +115,7 @@ pub struct ConfChangeHistory {
 impl ConfChangeHistory {
     /// Adds a request. The entry at its index carries it out.
     pub fn add(&mut self, requested: RecordedConfChange) {
-        let last = self.recent.back().map_or(self.forgotten, |last| last.index);
+        let last = self.last_index();
         assert!(requested.index > last, "a change at {} after {last}", requested.index);
         if self.recent.len() == MAX_HISTORY
             && let Some(oldest) = self.recent.pop_front()
@@ -123,6 +123,11 @@ impl ConfChangeHistory {
             self.forgotten = oldest.index;
         }
         self.recent.push_back(requested);
+    }
+
+    /// Returns the index of the latest request, or 0 if there was none.
+    pub fn last_index(&self) -> Index {
+        self.recent.back().map_or(self.forgotten, |last| last.index)
     }
 
     /// Returns whether the request was carried out after the entry at `index`. Returns `None` if

@@ -169,6 +169,10 @@ impl Protocol {
         if m.members.cluster != cluster || cluster.0 == 0 {
             return Err(StepError::Malformed);
         }
+        // The record becomes entry 1, so it must not name a later change.
+        if m.first && m.members.history.last_index() > Index(1) {
+            return Err(StepError::Malformed);
+        }
         if self.hard_state().cluster.is_some_and(|own| own != cluster) {
             return Err(StepError::ForeignCluster);
         }

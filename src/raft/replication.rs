@@ -590,7 +590,7 @@ fn has_valid_members(prev_log_index: Index, entries: &[LogEntry]) -> bool {
         let index = Index(prev_log_index.0 + position);
         match &entry.payload {
             Payload::Internal(InternalEntry::Members(members)) => {
-                members.history.recent.back().is_none_or(|last| last.index <= index)
+                members.history.last_index() <= index
             }
             _ => index > Index(1),
         }

@@ -17,6 +17,7 @@ mod disks;
 mod disputes;
 mod election;
 mod explore;
+mod forged_members;
 mod high_latency;
 mod host_names;
 mod liveness;
