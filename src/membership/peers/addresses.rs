@@ -87,7 +87,8 @@ impl PeerTable {
                 member.address = address;
             }
         }
-        Some(next)
+        // The old address may come from a hint. The leader would then append `next` without end.
+        (next != *members).then_some(next)
     }
 
     /// Returns the configured address that leads to the IP address in use: the one in the

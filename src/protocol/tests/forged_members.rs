@@ -10,7 +10,7 @@ use crate::protocol::ready::Ready;
 use crate::raft::StepError;
 use crate::raft::message::{
     AppendEntries, Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeRequest,
-    Envelope, Heartbeat, Hello, Message,
+    Envelope, Heartbeat, Hello, MembershipHint, Message,
 };
 use crate::raft::types::{
     BootId, Index, InternalEntry, LogEntry, NodeInstance, Payload, Term, Time,
@@ -105,6 +105,17 @@ fn a_leader_that_is_a_member_under_another_name_does_not_add_itself() {
         request(&mut protocol, ConfChange::Add { name: "b".into(), address, voter: true }, now);
     let refused = ConfChangeOutcome::Refused(ConfChangeError::AlreadyMember);
     assert_eq!(ready.changes[0].outcome, refused);
+}
+
+#[test]
+fn a_hint_with_a_wrong_address_causes_no_membership_entries() {
+    let (mut world, mut members) = cluster();
+    let members_index = world.protocol(0).members_index();
+    members.members[2].address = neighbor(102, 0).address;
+    let hint = MembershipHint { index: Index(1_000), members };
+    world.forge(1, 0, Message::MembershipHint(hint)).expect("a valid hint");
+    world.run_for(2_000 * MS);
+    assert_eq!(world.protocol(0).members_index(), members_index);
 }
 
 /// Otherwise a follower could name itself as its leader.
