@@ -40,6 +40,7 @@ impl CommitNotifier {
 
     /// Records that an append or a notice with this commit index was sent.
     pub fn on_sent(&mut self, commit_index: Index) {
+        assert!(commit_index >= self.last_sent, "commit {commit_index} after {}", self.last_sent);
         self.last_sent = self.last_sent.max(commit_index);
         self.deadline = None;
     }

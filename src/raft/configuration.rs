@@ -15,6 +15,7 @@ use super::types::{InternalEntry, LogEntry, Payload};
 impl Raft {
     /// Joins a cluster. If the bootstrap record is known, the log starts with it.
     pub fn join_cluster(&mut self, cluster: ClusterId, record: Option<Membership>) {
+        assert!(cluster.0 != 0, "the cluster id 0 means that a node is uninitialized");
         if self.hard_state.cluster.is_none() {
             self.hard_state.cluster = Some(cluster);
             self.writes.hard_changed();
@@ -22,6 +23,8 @@ impl Raft {
         assert!(self.hard_state.cluster == Some(cluster), "a node never joins another cluster");
         if let Some(record) = record {
             assert!(self.log.is_empty(), "the bootstrap record must be the first entry");
+            assert!(record.cluster == cluster, "the bootstrap record of another cluster");
+            assert!(record.names(self.me.node_id), "the bootstrap record lacks this node");
             let payload = Payload::Internal(InternalEntry::Members(Box::new(record)));
             self.append_to_log(LogEntry { term: Term(0), payload });
         }
@@ -51,6 +54,13 @@ impl Raft {
             // Then any two majorities overlap (thesis §4.1).
             let changed = next.voters_changed(current);
             assert!(changed <= 1, "{changed} voters change in one entry");
+            assert!(next.cluster == current.cluster, "a membership of another cluster");
+            let (old, new) = (current.versions, next.versions);
+            let is_kept = new.features >= old.features && new.program >= old.program;
+            assert!(is_kept, "the versions decrease from {old:?} to {new:?}");
+            // Otherwise a request could be carried out twice.
+            let is_kept = next.history.last_index() >= current.history.last_index();
+            assert!(is_kept, "the history loses its latest request");
         }
         let index = self.append_any_members(next, now);
         // If the new membership has fewer voters, more entries may be committed.
@@ -101,6 +111,8 @@ impl Raft {
     /// transfer.
     pub fn set_transfer_target(&mut self, target: Option<NodeId>) {
         if let Some(leader) = self.role.as_leader_mut() {
+            let is_follower = target.is_none_or(|target| leader.progress.contains_key(&target));
+            assert!(is_follower, "transfers the leadership to {target:?}, which is no follower");
             leader.transfer_target = target;
         }
     }
@@ -114,6 +126,7 @@ impl Raft {
     /// Steps down. Asks the best successor to start an election, so that the others need not wait
     /// for the election timeout.
     pub fn hand_over(&mut self, now: Time) {
+        assert!(!self.is_voter(), "a leader with a vote hands over");
         let Some(members) = self.membership.current() else { return };
         let Some(leader) = self.role.as_leader() else { return };
         if let Some(successor) = leader.successor(members, now) {

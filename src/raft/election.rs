@@ -101,6 +101,7 @@ impl Raft {
     /// Starts a pre-vote. This does not change the term.
     pub fn campaign(&mut self, now: Time) {
         assert!(self.may_campaign(), "this node must not start a pre-vote");
+        assert!(!self.leads(), "a leader cannot start a pre-vote");
         let round = self.random.secure.next_nonzero();
         let granted = BTreeSet::from([self.me.node_id]);
         let candidacy = self.role.candidacy().cloned();
@@ -264,6 +265,7 @@ impl Raft {
     /// for it.
     pub(crate) fn become_candidate(&mut self, leadership_transfer: bool, now: Time) {
         assert!(!self.leads(), "a leader cannot become a candidate");
+        assert!(self.may_campaign(), "this node must not start an election");
         if self.hard_state.term == Term(u64::MAX) {
             return self.emit(RaftEvent::TermsExhausted);
         }
@@ -280,6 +282,7 @@ impl Raft {
             own_vote,
         });
         self.reset_election_timer(now);
+        assert!(self.is_writing_vote(), "the own vote is not written");
         self.trace(TraceLevel::Changes, || TraceEvent::Role("requests votes".to_string()));
         self.request_votes();
     }
@@ -386,6 +389,7 @@ impl Raft {
         self.recover_commit_index();
         // An entry of its own term commits all previous entries (Raft §8).
         self.append_own(Payload::Internal(self.first_entry.clone()));
+        assert!(self.log.last_index() == term_start, "the term does not start at {term_start}");
         self.tick_leader(now);
     }
 
@@ -400,6 +404,9 @@ impl Raft {
         assert!(term >= self.hard_state.term, "term {term} after {}", self.hard_state.term);
         let (previous_leader, is_new_term) = (self.leader(), term > self.hard_state.term);
         let was_follower = self.role.is_follower();
+        assert!(leader != Some(self.me.node_id), "a follower cannot follow itself");
+        let has_two = !is_new_term && previous_leader.zip(leader).is_some_and(|(a, b)| a != b);
+        assert!(!has_two, "follows {leader:?} after {previous_leader:?} in term {term}");
         if let Some(leader) = self.role.as_leader() {
             let quorum_at = self.members().map(|members| leader.quorum_at(members, now));
             self.leader_contact.quorum_at = quorum_at;
@@ -476,6 +483,8 @@ impl Raft {
                 self.become_follower(term, Some(from), now, &why);
             }
         }
+        let follows = self.hard_state.term == term && self.role.is_follower();
+        assert!(follows, "does not follow {from} in term {term}");
         (self.leader_contact.leader, self.leader_contact.heard_at) = (Some(from), Some(now));
         self.leader_contact.newest = (term, seq);
         self.election_timer.on_leader_known();

@@ -76,6 +76,14 @@ impl Inflights {
         self.slots.front().map(|one| one.sent)
     }
 
+    /// Asserts that the appends contain the entries after `match_index` and before `next_index`.
+    pub fn check(&self, match_index: Index, next_index: Index) {
+        let is_open = self.front().is_none_or(|first| first.last > match_index);
+        assert!(is_open, "an append is in flight, but the log matches up to {match_index}");
+        let last = self.slots.back().map_or(match_index, |one| one.sent.last);
+        assert!(next_index == last.next(), "next_index {next_index} after appends up to {last}");
+    }
+
     /// Returns the first and last entry of the first lost append.
     pub fn first_lost(&self, match_index: Index) -> Option<(Index, Index)> {
         let slot = self.first_lost_slot()?;
@@ -105,12 +113,14 @@ impl Inflights {
     /// whether it contains new entries.
     pub fn on_sent(&mut self, sent: InflightAppend) -> bool {
         let Some(slot) = self.first_lost_slot() else {
+            assert!(self.lost == 0, "{} losses without a lost append", self.lost);
             if let Some(InflightSlot { sent: previous, .. }) = self.slots.back() {
                 let follows = sent.last > previous.last && sent.seq > previous.seq;
                 assert!(follows, "{sent:?} after {previous:?}");
             }
             self.slots.push_back(InflightSlot { sent, state: InflightState::InTransit });
             self.bytes += sent.bytes;
+            assert!(self.slots.len() <= MAX_APPENDS, "{} appends are in flight", self.slots.len());
             return true;
         };
         let lost = self.at(slot);
@@ -120,6 +130,7 @@ impl Inflights {
             sent.last,
             lost.last
         );
+        assert!(sent.seq > lost.seq, "append {} replaces append {}", sent.seq, lost.seq);
         // Its size stays the same, because the total includes it. The new append may be shorter if
         // some entries match by now.
         let sent = InflightAppend { bytes: lost.bytes, ..sent };
@@ -160,6 +171,12 @@ impl Inflights {
                 }
             }
         }
+        assert!(
+            self.lost <= self.slots.len(),
+            "{} of {} appends are lost",
+            self.lost,
+            self.slots.len()
+        );
         let newest = self.slots.iter().map(|one| one.sent.seq).max();
         newest_lost.zip(newest)
     }

@@ -49,6 +49,11 @@ impl Raft {
         if !self.snapshots.is_improved_by(&snapshot) {
             return;
         }
+        let term = self.log.term_at(index);
+        assert!(term == Some(snapshot.id.term), "{:?} ends at an entry of {term:?}", snapshot.id);
+        let members_index = self.membership.at(index).map(|(since, _)| *since);
+        let has_members = members_index == Some(snapshot.members_index);
+        assert!(has_members, "the snapshot at {index} lacks the members of {members_index:?}");
         // A snapshot contains only applied entries.
         self.applied(index);
         self.snapshots.set_latest(snapshot);
@@ -80,6 +85,7 @@ impl Raft {
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
         self.log.compact_to(tail.min(needed).min(index));
         let base = self.log.base_index();
+        assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
         if let Some(leader) = self.role.as_leader_mut() {
             // A follower that receives a snapshot before the start of the log needs a newer one.
             for progress in leader.progress.values_mut() {
@@ -268,6 +274,8 @@ impl Raft {
         if let Some(follower) = self.role.as_follower_mut() {
             follower.on_installed(index);
         }
+        assert!(self.role.is_follower(), "only a follower installs a snapshot");
+        assert!(self.writes.durable() < index, "the snapshot at {index} is durable too early");
         self.trace(TraceLevel::Changes, || TraceEvent::Installed(index));
         self.emit(RaftEvent::SnapshotInstalled);
         self.on_membership_changed(before);

@@ -10,15 +10,23 @@
 //!   term and commit_index never decrease        at most one vote per term
 //! ```
 //!
-//! `check` also asserts that the role of the node fits its membership, that a leader has voted for
-//! itself, and that a node with log entries belongs to a cluster. The last line of the table is not
-//! checked here. It is ensured where these values change: in `commit_to`, `become_follower`,
-//! `become_candidate` and `on_request_vote`. Further assertions are where an invariant could break:
-//! on entry to each role (`election`), when the log changes (`replication`, `install_snapshot`,
-//! `log`), when the progress of a follower changes (`progress`), and when a message has been
-//! verified (`protocol`).
+//! `check` also asserts that the role of the node fits its membership, that a leader or candidate
+//! has voted for itself, and that a node with log entries belongs to a cluster. The last line of
+//! the table compares two states, so `protocol::invariants` asserts it.
+//!
+//! `check_incoming` asserts that the protocol has verified a message, and `check_outgoing` that a
+//! message of this node agrees with its state. Further assertions are where an invariant could
+//! break: on entry to each role (`election`), when the log changes (`replication`,
+//! `install_snapshot`, `log`, `write_tracker`), and when the progress of a follower changes
+//! (`progress`, `inflights`, `snapshot_transfer`).
+//!
+//! No assertion relies on the honesty of another node. For example, forged votes can elect a leader
+//! before its own vote is durable, so nothing asserts the opposite.
+
+use crate::ids::{Index, NodeId, WriteNumber};
 
 use super::Raft;
+use super::message::{AppendEntries, AppendOutcome, Message, PreVote, RequestVote};
 use super::role_state::RoleState;
 
 impl Raft {
@@ -50,6 +58,7 @@ impl Raft {
         match &self.role {
             RoleState::Follower(follower) => {
                 assert!(follower.verified <= last, "verified {} of {last}", follower.verified);
+                assert!(follower.leader != Some(self.me.node_id), "a follower follows itself");
             }
             RoleState::Leader(leader) => {
                 assert!(!self.must_hand_over(), "a leader without a vote has not stepped down");
@@ -58,6 +67,7 @@ impl Raft {
                     "the leader did not vote for itself"
                 );
                 assert!(leader.term_start <= last, "a term starts at {}", leader.term_start);
+                assert!(last_term == term, "the log of the leader of {term} ends in {last_term}");
                 let is_own = leader.progress.contains_key(&self.me.node_id);
                 assert!(!is_own, "the leader replicates to itself");
                 for (member, progress) in &leader.progress {
@@ -73,5 +83,143 @@ impl Raft {
                 assert!(self.may_campaign(), "the candidate must not start elections");
             }
         }
+        self.check_candidacy();
+    }
+
+    /// Asserts that a node that collects votes can still win the current term.
+    fn check_candidacy(&self) {
+        let Some(candidate) = self.role.candidacy() else { return };
+        let (me, term) = (self.me.node_id, self.hard_state.term);
+        assert!(self.hard_state.voted_for == Some(me), "a candidate did not vote for itself");
+        assert!(self.log.last_term() < term, "a candidate has an entry of its term {term}");
+        let is_durable = self.writes.is_completed(candidate.own_vote);
+        assert!(is_durable || !candidate.granted.contains(&me), "the own vote counts too early");
+    }
+
+    /// Asserts what the protocol verifies before it passes a message on.
+    pub(super) fn check_incoming(&self, from: NodeId, message: &Message) {
+        assert!(from != self.me.node_id, "a message from this node itself: {message:?}");
+        assert!(self.hard_state.cluster.is_some(), "an uninitialized node got {message:?}");
+        let is_implausible = message.term().is_some_and(|term| self.is_implausible(term));
+        assert!(!is_implausible, "the term is much too high: {message:?}");
+    }
+
+    /// Asserts that a new message agrees with the state of this node. It is sent after `write`.
+    pub(super) fn check_outgoing(&self, to: NodeId, message: &Message, write: WriteNumber) {
+        assert!(to != self.me.node_id, "a message to this node itself: {message:?}");
+        let term = self.hard_state.term;
+        let term = if matches!(message, Message::PreVote(_)) { term.next() } else { term };
+        assert!(message.term().is_none_or(|sent| sent == term), "not in term {term}: {message:?}");
+        let may_overtake = match message {
+            Message::HeartbeatReply(m) => m.matched == Index(0) || !self.is_writing_vote(),
+            message => matches!(message, Message::Stopping),
+        };
+        let waits = write >= self.writes.hard_gate();
+        assert!(waits || may_overtake, "sent before term and vote are durable: {message:?}");
+        match message {
+            Message::PreVote(_)
+            | Message::PreVoteReply(_)
+            | Message::RequestVote(_)
+            | Message::RequestVoteReply(_) => self.check_election_message(to, message),
+            Message::AppendEntries(_)
+            | Message::Heartbeat(_)
+            | Message::CommitNotice(_)
+            | Message::InstallSnapshot(_)
+            | Message::TimeoutNow(_)
+            | Message::ReadIndexReply(_) => self.check_leader_message(message),
+            _ => self.check_follower_message(to, message),
+        }
+    }
+
+    fn check_election_message(&self, to: NodeId, message: &Message) {
+        if let Message::PreVote(PreVote { last_log_term, last_log_index, .. })
+        | Message::RequestVote(RequestVote { last_log_term, last_log_index, .. }) = message
+        {
+            let last = (self.log.last_term(), self.log.last_index());
+            assert!((*last_log_term, *last_log_index) == last, "{message:?} instead of {last:?}");
+        }
+        let voted_for = self.hard_state.voted_for;
+        match message {
+            Message::RequestVote(_) => {
+                assert!(voted_for == Some(self.me.node_id), "requests votes without its own one");
+            }
+            Message::RequestVoteReply(m) if m.granted => {
+                assert!(voted_for == Some(to), "grants {to} the vote for {voted_for:?}");
+            }
+            Message::PreVoteReply(m) if m.granted => {
+                assert!(!self.leads(), "a leader grants a pre-vote to {to}");
+            }
+            _ => {}
+        }
+    }
+
+    fn check_leader_message(&self, message: &Message) {
+        let Some(leader) = self.role.as_leader() else { panic!("only a leader sends {message:?}") };
+        let (seq, commit) = match message {
+            Message::AppendEntries(m) => {
+                self.check_own_append(m);
+                (Some(m.seq), m.leader_commit)
+            }
+            Message::Heartbeat(m) => (Some(m.seq), m.leader_commit),
+            Message::CommitNotice(m) => (None, m.leader_commit),
+            Message::ReadIndexReply(m) => (None, m.index),
+            Message::InstallSnapshot(m) => {
+                // Otherwise the follower would need another snapshot after this one.
+                let base = self.log.base_index();
+                assert!(m.id.index >= base, "sends {:?}, but the log starts after {base}", m.id);
+                (Some(m.seq), m.id.index)
+            }
+            _ => return,
+        };
+        // Replies confirm reads and contacts by this number.
+        assert!(seq.is_none_or(|seq| seq == leader.seq), "{seq:?} is not number {}", leader.seq);
+        assert!(commit <= self.commit_index, "announces {commit}, which is not committed");
+    }
+
+    /// Asserts that both ends of an append are in the log (Raft §5.3).
+    fn check_own_append(&self, m: &AppendEntries) {
+        let (prev, prev_term) = (m.prev_log_index, m.prev_log_term);
+        assert!(self.log.term_at(prev) == Some(prev_term), "no entry {prev} of term {prev_term}");
+        let last = Index(prev.0 + m.entries.len() as u64);
+        let last_term = m.entries.last().map_or(prev_term, |entry| entry.term);
+        assert!(self.log.term_at(last) == Some(last_term), "no entry {last} of term {last_term}");
+    }
+
+    fn check_follower_message(&self, to: NodeId, message: &Message) {
+        match message {
+            Message::AppendEntriesReply(m) => match m.outcome {
+                AppendOutcome::Matched { index } => self.check_acknowledgement(to, index),
+                AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term } => {
+                    // Otherwise the leader would send the same append again.
+                    assert!(hint_index < prev_log_index, "the hint does not go back: {m:?}");
+                    let term = self.log.term_at(hint_index);
+                    assert!(term == Some(hint_term), "the hint is not in the log: {m:?}");
+                }
+                AppendOutcome::Stale => assert!(m.seq == 0, "confirms an old term: {m:?}"),
+            },
+            Message::HeartbeatReply(m) if m.verified > Index(0) || m.matched > Index(0) => {
+                assert!(m.matched <= m.verified, "the leader would reject {m:?}");
+                self.check_acknowledgement(to, m.matched);
+            }
+            Message::InstallSnapshotReply(m) => {
+                assert!(m.received <= m.id.length, "the leader would reject {m:?}");
+            }
+            Message::Propose(_)
+            | Message::ReadIndex(_)
+            | Message::ConfChange(_)
+            | Message::Stopping => {
+                assert!(self.leader() == Some(to), "{to} is not the leader: {message:?}");
+            }
+            _ => {}
+        }
+    }
+
+    /// Asserts that the entries up to `index` are durable, and that the leader `to` has them.
+    fn check_acknowledgement(&self, to: NodeId, index: Index) {
+        let follower = self.role.as_follower().filter(|follower| follower.leader == Some(to));
+        let verified = follower.map(|follower| follower.verified);
+        assert!(Some(index) <= verified, "acknowledges {index} to {to}, verified is {verified:?}");
+        let durable = self.writes.durable();
+        assert!(index <= durable, "acknowledges {index}, durable is {durable}");
     }
 }

@@ -114,6 +114,7 @@ impl Leader {
             });
         }
         self.rounds.push_back((self.seq, now));
+        assert!(self.rounds.len() <= MAX_ROUNDS, "{} rounds are recorded", self.rounds.len());
     }
 
     /// Returns when the latest round started that a reply to `seq` confirms. Returns `None` if the
@@ -201,6 +202,9 @@ impl Leader {
             self.progress.insert(node_id, Progress::new(last_index, contact_at));
             self.silence_counts_from = now;
         }
+        let node_ids = members.members.iter().filter_map(|member| member.node_id);
+        let others = node_ids.filter(|node_id| *node_id != self.me).count();
+        assert!(self.progress.len() == others, "the followers differ from {members:?}");
     }
 
     /// Returns whether this follower has the whole log, which ends at `last_index`.
@@ -240,6 +244,8 @@ impl Leader {
         let entries = log.from(next_index).take(count);
         let entries: Vec<LogEntry> = entries.map(|(_, entry)| entry.clone()).collect();
         let last = Index(prev_log_index.0 + entries.len() as u64);
+        assert!(count > 0 || last == log.last_index(), "an empty append, but {next_index} waits");
+        assert!(next_index > progress.match_index(), "sends {next_index}, which already matches");
         self.seq += 1;
         let seq = self.seq;
         progress.datagram_bytes = max_bytes;

@@ -119,9 +119,14 @@ impl Log {
     pub fn compact_to(&mut self, index: Index) {
         assert!(index <= self.last_index(), "compaction to {index} of {}", self.last_index());
         let Some(term) = self.term_at(index).filter(|_| index > self.base_index) else { return };
+        let last = (self.last_term(), self.last_index());
         self.free_compacted(self.unfreed);
         self.unfreed = (index.0 - self.base_index.0) as usize;
         (self.base_index, self.base_term) = (index, term);
+        assert!(
+            (self.last_term(), self.last_index()) == last,
+            "a compaction moved the end of the log"
+        );
     }
 
     /// Frees some of the compacted entries. A single step is short, but even a large compaction is

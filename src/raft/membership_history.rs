@@ -83,6 +83,8 @@ impl MembershipHistory {
         before: Index,
         index: Index,
     ) -> impl Iterator<Item = (Index, LivenessUpdate<'a>)> {
+        assert!(before >= log.base_index(), "the entries after {before} are compacted");
+        assert!(index <= log.last_index(), "the entries up to {index} are not in the log");
         let entries = log.from(before.next()).take_while(move |(at, _)| *at <= index);
         entries.filter_map(move |(at, entry)| match &entry.payload {
             Payload::Internal(InternalEntry::Liveness(liveness)) => {

@@ -232,6 +232,7 @@ impl Raft {
         now: Time,
     ) -> Result<(), StepError> {
         let from = instance.node_id;
+        self.check_incoming(from, &message);
         match message {
             Message::PreVote(m) => self.on_pre_vote(from, m, now),
             Message::PreVoteReply(m) => self.on_pre_vote_reply(from, m, now),
@@ -351,6 +352,10 @@ impl Raft {
         let hard = write.hard.then(|| self.hard_state.clone());
         let install = self.snapshots.latest().filter(|_| write.install).cloned();
         assert!(install.is_some() == write.install, "no snapshot has replaced the log");
+        let base = self.log.base_index();
+        assert!(write.from.is_none_or(|from| from > base), "{write:?} needs entries up to {base}");
+        let is_base = install.as_ref().is_none_or(|snapshot| snapshot.id.index == base);
+        assert!(is_base, "the installed snapshot does not end at {base}, where the log starts");
         WriteBatch { number: write.number, hard, from: write.from, entries, install }
     }
 
@@ -552,6 +557,7 @@ impl Raft {
     /// Sends a message as soon as this write is complete. Returns false if the node cannot be
     /// reached.
     fn send_after(&mut self, write: WriteNumber, to: NodeId, message: Message) -> bool {
+        self.check_outgoing(to, &message, write);
         if !self.links.append_bytes.contains_key(&to) {
             return false;
         }
@@ -562,6 +568,7 @@ impl Raft {
     /// Sends a message that only this node instance can use.
     fn send_to_instance(&mut self, to: NodeInstance, message: Message) {
         let write = self.hard_state_write();
+        self.check_outgoing(to.node_id, &message, write);
         self.emit(RaftEvent::Message { to: Recipient::Instance(to), message, write });
     }
 

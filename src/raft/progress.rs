@@ -204,6 +204,7 @@ impl Progress {
             }
             ProgressState::Lost(..) => panic!("an append was sent to a follower that lost entries"),
         }
+        self.check();
     }
 
     /// Continues the interrupted transfer of a snapshot, because the leader has compacted the next
@@ -225,6 +226,7 @@ impl Progress {
             snapshot.id.index,
             self.match_index
         );
+        assert!(snapshot.is_complete, "another node cannot use the snapshot {:?}", snapshot.id);
         self.state = ProgressState::Snapshot(Box::new(SnapshotSender::new(snapshot)));
     }
 
@@ -386,6 +388,7 @@ impl Progress {
     /// Records that the follower lost acknowledged entries up to `index`. Its later replies about
     /// its log are ignored.
     pub fn become_lost(&mut self, index: Index, now: Time) {
+        assert!(index <= self.match_index, "entry {index} was never acknowledged");
         self.forget_acknowledged(Index(0));
         self.state = ProgressState::Lost(index, now);
     }
@@ -654,7 +657,7 @@ impl Progress {
         }
     }
 
-    /// Asserts that `next_index` is above `match_index`.
+    /// Asserts that `next_index` is above `match_index`, and that both fit the state.
     fn check(&self) {
         assert!(
             self.next_index > self.match_index,
@@ -662,5 +665,18 @@ impl Progress {
             self.next_index,
             self.match_index
         );
+        assert!((MIN_WINDOW..=MAX_WINDOW).contains(&self.window), "a window of {}", self.window);
+        match &self.state {
+            ProgressState::Replicate(inflights) => {
+                inflights.check(self.match_index, self.next_index);
+                // It would keep the leader from compacting its log.
+                assert!(self.interrupted.is_none(), "keeps a snapshot that is not needed");
+            }
+            ProgressState::Snapshot(sender) => {
+                let index = sender.id().index;
+                assert!(index > self.match_index, "sends a snapshot at {index}, which matches");
+            }
+            ProgressState::Probe { .. } | ProgressState::Lost(..) => {}
+        }
     }
 }

@@ -40,6 +40,7 @@ impl DuplicateFilter {
     /// duplicates are frequent when the leader is overloaded.
     fn contains(&mut self, command: &Bytes, log: &Log, commit_index: Index, known: Index) -> bool {
         let last_index = log.last_index();
+        assert!(self.last_index <= last_index, "the leader lost entries up to {}", self.last_index);
         let oldest = commit_index.min(Index(last_index.0.saturating_sub(RECENT_ENTRIES)));
         // The first call inspects only uncommitted entries. A search of the whole log would delay the
         // first heartbeats of a new leader.

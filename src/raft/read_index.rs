@@ -68,6 +68,7 @@ impl ReadIndexQueue {
 
     /// Assigns all waiting reads to the round of heartbeats `seq`. They read the state at `index`.
     fn begin_round(&mut self, seq: u64, index: Index) {
+        assert!(!self.waiting.is_empty(), "round {seq} has no reads");
         if let Some(previous) = self.rounds.back() {
             let is_later = seq > previous.seq && index >= previous.index;
             assert!(is_later, "round {seq} for {index} after {previous:?}");
@@ -131,8 +132,11 @@ impl Raft {
         if leader.reads.waiting.is_empty() || commit_index < leader.term_start {
             return;
         }
+        let last_seq = leader.seq;
         let voters = leader.voters_for_reads(members, now);
         let seq = self.send_heartbeats_to(&voters, now);
+        // A reply to an earlier message may be older than the reads.
+        assert!(seq > last_seq, "round {seq} started before its reads");
         if let Some(leader) = self.role.as_leader_mut() {
             leader.reads.begin_round(seq, commit_index);
         }
@@ -146,7 +150,12 @@ impl Raft {
         let leader = self.role.as_leader_mut().filter(|leader| !leader.reads.rounds.is_empty());
         let Some(leader) = leader else { return };
         let acked_seq = quorum::reached_by_majority(members, |voter| leader.acked_seq(voter));
+        let committed_in_term = leader.term_start..=self.commit_index;
         for (PendingRead { from, id }, index) in leader.reads.confirm(acked_seq) {
+            assert!(
+                committed_in_term.contains(&index),
+                "a read at {index}, not {committed_in_term:?}"
+            );
             match from {
                 None => self.emit(RaftEvent::ReadConfirmed(ReadState { id, index })),
                 Some(from) => {

@@ -37,7 +37,10 @@ impl Raft {
         let term = self.hard_state.term;
         assert!(entry.term <= term, "entry {index} of term {} in term {term}", entry.term);
         assert!(self.hard_state.cluster.is_some(), "entry {index} belongs to no cluster");
+        assert!(!self.leads() || entry.term == term, "a leader appends an entry of an old term");
         if let Payload::Internal(InternalEntry::Members(members)) = &entry.payload {
+            let last_change = members.history.last_index();
+            assert!(last_change <= index, "entry {index} names a change at {last_change}");
             let before = self.membership.current().cloned();
             self.membership.push(index, members);
             self.on_membership_changed(before);
@@ -71,6 +74,7 @@ impl Raft {
             "truncation from {from}, but the commit index is {}",
             self.commit_index
         );
+        assert!(from <= self.log.last_index(), "truncation from {from} removes no entry");
         self.trace_step(|_| format!("removes its entries from {from} on"));
         self.backlog.truncated(&self.log, from);
         self.log.truncate_from(from);
@@ -103,6 +107,7 @@ impl Raft {
 
     /// Appends an entry that the protocol itself creates. Fails if this node is not the leader.
     pub fn propose_internal(&mut self, entry: InternalEntry) -> Result<Index, StepError> {
+        assert!(!matches!(entry, InternalEntry::Members(_)), "members change by `append_members`");
         if !self.leads() {
             return Err(StepError::NotLeader);
         }
@@ -270,7 +275,11 @@ impl Raft {
             self.trace_step(|_| format!("rejects new entries: {unapplied} are not applied yet"));
         }
         let last = Index(prev_log_index.0 + entries.len() as u64);
+        let last_term = entries.last().map(|entry| entry.term);
         self.append_new(from, prev_log_index, entries)?;
+        let term = self.log.term_at(last);
+        assert!(term.is_some(), "verifies entry {last}, which is not in the log");
+        assert!(last_term.is_none() || term == last_term, "entry {last} differs from the leader's");
         if let Some(follower) = self.role.as_follower_mut() {
             follower.on_message(m.seq);
             follower.on_verified(last);
@@ -332,6 +341,7 @@ impl Raft {
                 Some(_) => self.truncate(index),
                 None => {}
             }
+            assert!(index == self.log.last_index().next(), "entry {index} is not the next one");
             first_new.get_or_insert(index);
             self.append_to_log(entry);
         }
@@ -376,6 +386,8 @@ impl Raft {
             return;
         }
         assert!(index <= self.log.last_index(), "{index} beyond {}", self.log.last_index());
+        let is_verified = self.role.as_follower().is_some_and(|it| index <= it.verified);
+        assert!(self.leads() || is_verified, "commits entry {index}, which is not verified");
         let before = std::mem::replace(&mut self.commit_index, index);
         self.snapshots.drop_committed(index);
         self.trace_step(|_| format!("commits up to {index}"));
@@ -563,6 +575,8 @@ impl Raft {
         };
         let (term, term_at) = (self.hard_state.term, |index| self.log.term_at(index));
         let reached = quorum::commit_index(members, match_index, term_at, term, self.commit_index);
+        let is_own = reached == self.commit_index || reached >= leader.term_start;
+        assert!(is_own, "commits entry {reached} of an earlier term by its copies (Raft §5.4.2)");
         self.commit_to(reached);
     }
 }

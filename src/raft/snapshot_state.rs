@@ -70,6 +70,8 @@ impl SnapshotState {
     }
 
     pub fn set_latest(&mut self, snapshot: Snapshot) {
+        let (index, latest) = (snapshot.id.index, self.latest_index());
+        assert!(index >= latest, "a snapshot at {index} replaces one at {latest}");
         if snapshot.is_complete {
             self.complete_length = snapshot.id.length;
         }

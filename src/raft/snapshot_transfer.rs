@@ -95,6 +95,8 @@ pub struct SnapshotSender {
 impl SnapshotSender {
     /// Creates a transfer that starts with the first byte.
     pub fn new(snapshot: &Snapshot) -> SnapshotSender {
+        let length = snapshot.data.length();
+        assert!(length == snapshot.id.length, "{length} bytes are not {:?}", snapshot.id);
         SnapshotSender::of(snapshot.id, snapshot.data.clone(), 0)
     }
 
@@ -171,6 +173,9 @@ impl SnapshotSender {
             assert!(offset == self.next, "a chunk at {offset} instead of {}", self.next);
             self.next = end;
         }
+        // `on_reply` finds the chunk by this number.
+        let is_later = self.in_flight.back().is_none_or(|last| seq > last.seq);
+        assert!(is_later, "chunk {seq} after {:?}", self.in_flight.back());
         self.chunks_sent += 1;
         self.waiting_since.get_or_insert(now);
         self.bytes_in_flight += length;
@@ -181,6 +186,7 @@ impl SnapshotSender {
     /// Handles the reply to the chunk `seq`: the follower has all bytes below `received`. Returns
     /// when the chunk was sent if it was in flight, and whether other chunks were lost.
     pub fn on_reply(&mut self, seq: u64, received: u64, now: Time) -> (Option<Time>, bool) {
+        assert!(received <= self.id.length, "a reply with {received} bytes of {:?}", self.id);
         self.answered = true;
         self.first_received.get_or_insert(received);
         self.received = self.received.max(received);
@@ -201,6 +207,10 @@ impl SnapshotSender {
         let has_lost = !lost.is_empty();
         self.lose(lost);
         self.forget_lost_below(there);
+        let is_missing = self.lost.first_key_value().is_none_or(|(offset, _)| *offset >= there);
+        assert!(is_missing, "bytes below {there} have arrived, but count as lost");
+        let lost_end = self.lost.last_key_value().map_or(0, |(at, length)| at + *length as u64);
+        assert!(lost_end <= self.next, "bytes up to {lost_end} are lost, but were never sent");
         if self.in_flight.is_empty() && !self.is_any_left() {
             self.answered_since.get_or_insert(now);
         }
@@ -305,6 +315,7 @@ impl SnapshotReceiver {
 
     /// Creates a transfer of which this number of bytes is already stored.
     pub fn resumed(id: SnapshotMeta, stored: u64) -> SnapshotReceiver {
+        assert!(stored <= id.length, "{stored} bytes of {id:?} are stored");
         SnapshotReceiver {
             id,
             last_message: (Term(0), 0),
@@ -341,6 +352,8 @@ impl SnapshotReceiver {
             received = self.received();
         }
         assert!(received <= self.id.length, "{received} bytes of {:?}", self.id);
+        let is_balanced = self.early.is_empty() == (self.early_bytes == 0);
+        assert!(is_balanced, "{} bytes in {} early chunks", self.early_bytes, self.early.len());
         true
     }
 
@@ -369,6 +382,7 @@ impl SnapshotReceiver {
     }
 
     fn extend(&mut self, offset: u64, chunk: &[u8]) {
+        assert!(offset <= self.received(), "a gap from {} to {offset}", self.received());
         let known = (self.received() - offset) as usize;
         if let Some(new) = chunk.get(known..) {
             self.data.extend_from_slice(new);
@@ -399,6 +413,7 @@ impl SnapshotReceiver {
         }
         let (offset, data) = (self.taken, std::mem::take(&mut self.data));
         self.taken = self.received() + data.len() as u64;
+        assert!(self.taken == offset + data.len() as u64, "the next part is at {}", self.taken);
         Some(SnapshotPart { id: self.id, offset, data })
     }
 

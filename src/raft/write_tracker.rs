@@ -131,6 +131,7 @@ impl WriteTracker {
             return None;
         }
         assert!(self.durable <= last_index, "durable {} beyond {last_index}", self.durable);
+        self.check_no_gap(last_index);
         self.issued.0 += 1;
         let write = WriteRequest {
             number: self.issued,
@@ -147,6 +148,15 @@ impl WriteTracker {
         Some(write)
     }
 
+    /// Asserts that the next write starts where the previous one ends. Otherwise an entry would
+    /// count as durable although no write contains it.
+    fn check_no_gap(&self, last_index: Index) {
+        let end = self.outstanding.back().map_or(self.durable, |write| write.end);
+        let from = self.unwritten_from.unwrap_or(last_index.next());
+        assert!(from <= last_index.next(), "a write from {from} of a log up to {last_index}");
+        assert!(self.installed || from <= end.next(), "a write from {from} after one up to {end}");
+    }
+
     /// Records that all writes up to `number` are complete.
     pub fn complete(&mut self, number: WriteNumber, now: Time) {
         assert!(number <= self.issued, "write {number:?} was never issued");
@@ -160,6 +170,8 @@ impl WriteTracker {
             self.durable = end;
         }
         self.completed = self.completed.max(number);
+        let pending = self.issued.0 - self.completed.0;
+        assert!(self.outstanding.len() as u64 == pending, "{pending} writes are pending: {self:?}");
         self.completed_at = now;
     }
 }
