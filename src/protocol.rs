@@ -28,6 +28,7 @@
 //!   does not support them.
 //! - `outbox` sends messages when the state that they depend on is durable, and `ready` defines the
 //!   output.
+//! - `invariants` asserts what an input must never change.
 //! - `warnings` reports problems that a person has to solve, and `failure` contains the reasons why
 //!   a node stops.
 
@@ -39,6 +40,7 @@ mod disputes;
 mod failure;
 mod failure_detection;
 mod hello;
+mod invariants;
 mod lost_entries;
 mod membership_changes;
 #[cfg(test)]
@@ -74,6 +76,7 @@ use crate::raft::{PersistedState, Raft, RaftConfig, StepError};
 use crate::rng::{Generators, Seed};
 
 use self::disputes::Disputes;
+use self::invariants::StateBefore;
 use self::outbox::Outbox;
 use self::ready::Ready;
 use self::warnings::ReportedProblems;
@@ -238,8 +241,10 @@ impl Protocol {
             return Err(StepError::Failed);
         }
         self.process_events(now);
+        let before = StateBefore::of(&self.raft);
         let result = self.route(envelope, now);
         self.process_events(now);
+        before.check(&self.raft);
         result
     }
 
@@ -383,6 +388,9 @@ impl Protocol {
     }
 
     fn on_became_leader(&mut self, previous_leader: Option<(NodeId, Time)>, now: Time) {
+        assert!(self.duties.is_none(), "elected again without stepping down");
+        let elected_in = self.disputes.elected_in;
+        assert!(elected_in < self.raft.term(), "elected again after term {elected_in}");
         self.disputes.elected_in = self.raft.term();
         let detector = self.new_detector(previous_leader, now);
         self.duties = Some(LeaderDuties {
@@ -397,6 +405,7 @@ impl Protocol {
     /// Drops the requests for changes when the leader steps down. The nodes that sent them repeat
     /// them to the next leader.
     fn on_stepped_down(&mut self) {
+        assert!(self.duties.is_some(), "steps down without having led");
         let duties = self.duties.take();
         let pending = duties.and_then(|mut duties| duties.conf_changes.pending.take());
         if let Some(name) = pending.as_ref().and_then(|pending| pending.added_name()) {
@@ -430,10 +439,12 @@ impl Protocol {
             return;
         }
         self.process_events(now);
+        let before = StateBefore::of(&self.raft);
         self.raft.tick(now);
         self.process_events(now);
         self.tick_peers(now);
         self.process_events(now);
+        before.check(&self.raft);
     }
 
     /// Handles the timeouts that concern the other nodes: challenges, host names, the bootstrap,
@@ -504,6 +515,9 @@ impl Protocol {
         }
         self.raft.check();
         assert!(self.duties.is_some() == self.leads(), "only a leader has the duties of a leader");
+        let awaited = self.outbox.awaiting_write.front().map(|(write, _)| *write);
+        let is_late = awaited.is_some_and(|write| self.raft.is_written(write));
+        assert!(!is_late, "a message still waits for {awaited:?}, which is complete");
     }
 
     /// Like `flush`, for a node that keeps its log only in memory. All writes complete immediately,
@@ -656,12 +670,14 @@ impl Protocol {
     /// Returns the liveness of all members at `index`. The entry must be committed, and not before
     /// the end of the latest snapshot.
     pub fn liveness_at(&self, index: Index) -> LivenessTable {
+        assert!(index <= self.raft.commit_index(), "the liveness at {index} is not committed");
         if index == self.commit_index() {
             return self.liveness.table.clone();
         }
         let snapshot = self.snapshot();
         let mut table = snapshot.map(|snapshot| snapshot.liveness.clone()).unwrap_or_default();
         let covered = snapshot.map_or(Index(0), |snapshot| snapshot.id.index);
+        assert!(covered <= index, "the liveness at {index} is compacted up to {covered}");
         for (at, update) in self.raft.liveness_updates(covered, index) {
             table.apply(at, update);
         }

@@ -234,6 +234,7 @@ impl FailureDetector {
     /// Records that the leader has appended a liveness entry for this member.
     pub fn on_proposed(&mut self, member: NodeId, index: Index) {
         if let Some(health) = self.members.get_mut(&member) {
+            assert!(health.proposed.is_none(), "{member} has two uncommitted liveness entries");
             health.proposed = Some(index);
             health.confirming_round = None;
         }
@@ -273,6 +274,11 @@ impl FailureDetector {
                 next = next.min(next_at.unwrap_or(next));
             }
         }
+        assert!(
+            view.may_propose || assessment.entries.is_empty(),
+            "proposes too early: {assessment:?}"
+        );
+        assert!(!is_suspended || assessment.suspected.is_empty(), "suspects while suspended");
         self.awaiting_quorum = assessment.awaits_quorum;
         self.schedule_probes(&mut assessment, &mut next, now);
         self.assess_at = next.max(now.plus(1));

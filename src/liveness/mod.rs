@@ -118,6 +118,8 @@ impl LivenessTable {
         let change = |up| LivenessChange { name: member.name.clone(), up, index };
         let before = self.members.get(&member.name).copied();
         check_index(before.as_ref(), index);
+        let is_same_node = before.is_none_or(|before| before.instance.node_id == instance.node_id);
+        assert!(is_same_node, "the table has missed the replacement of {}", member.name);
         let changes = match (before.filter(|before| before.up), up) {
             (Some(before), true) if before.instance == instance => return Vec::new(),
             (Some(before), false) if before.instance != instance => return Vec::new(),
@@ -237,6 +239,10 @@ impl LivenessTracker {
                 true => self.up_since.insert(change.name.clone(), now),
                 false => self.up_since.remove(&change.name),
             };
+        }
+        if !changes.is_empty() {
+            let up = self.table.iter().filter(|(_, member)| member.up).map(|(name, _)| name);
+            assert!(up.eq(self.up_since.keys()), "the changes do not lead to {:?}", self.table);
         }
     }
 

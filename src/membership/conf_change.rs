@@ -156,6 +156,21 @@ impl AcceptedConfChange {
 
     /// Returns the node that sent the request, and the reply with this outcome.
     pub fn reply(&self, outcome: ConfChangeOutcome) -> (NodeInstance, ConfChangeReply) {
+        let may_have_effect = matches!(
+            self.stage,
+            Stage::Appended(_) | Stage::Transferring { asked_at: Some(_), .. }
+        );
+        let is_reviewed = matches!(self.stage, Stage::Reviewing(_));
+        match outcome {
+            ConfChangeOutcome::Done { .. } => {
+                assert!(may_have_effect || is_reviewed, "done, but not carried out: {self:?}");
+            }
+            ConfChangeOutcome::Refused(_) => {
+                assert!(!may_have_effect && !is_reviewed, "refused, but perhaps done: {self:?}");
+            }
+            ConfChangeOutcome::Permitted(_) => assert!(is_reviewed, "a second permit: {self:?}"),
+            ConfChangeOutcome::Unknown => {}
+        }
         let ConfChangeRequest { id, permit, .. } = self.request;
         (self.from, ConfChangeReply { id, permit, outcome })
     }
@@ -283,6 +298,12 @@ impl LeaderConfChanges {
     /// Records the stage that the pending request has reached.
     pub fn enter(&mut self, stage: Stage) {
         if let Some(pending) = &mut self.pending {
+            let may_follow = match (pending.stage, stage) {
+                (Stage::Transferring { to: one, .. }, Stage::Transferring { to, .. }) => one == to,
+                (Stage::Verifying { .. }, Stage::Verifying { .. } | Stage::Appended(_)) => true,
+                (before, _) => before == Stage::Waiting,
+            };
+            assert!(may_follow, "{stage:?} after {:?}", pending.stage);
             pending.stage = stage;
         }
     }
@@ -297,6 +318,8 @@ impl LeaderConfChanges {
     /// voter.
     pub fn await_promotion(&mut self) -> Option<String> {
         let pending = self.pending.take()?;
+        let adds_voter = matches!(pending.request.change, ConfChange::Add { voter: true, .. });
+        assert!(adds_voter, "waits for a promotion, but adds no voter: {pending:?}");
         let name = pending.added_name()?.to_string();
         if self.promotion_waiters.len() == MAX_PROMOTION_WAITERS {
             self.promotion_waiters.remove(0);
@@ -486,7 +509,7 @@ mod tests {
         assert_eq!(deadline(&conf_changes), Some(60_000));
         conf_changes.waited_at = Time(60_000);
         assert_eq!(deadline(&conf_changes), Some(150_000));
-        conf_changes.enter(Stage::Verifying { since: Time(0) });
+        conf_changes.pending.as_mut().unwrap().stage = Stage::Verifying { since: Time(0) };
         assert_eq!(deadline(&conf_changes), Some(VERIFICATION_TIMEOUT_US));
         conf_changes.waited_at = Time(VERIFICATION_TIMEOUT_US + 1);
         assert_eq!(deadline(&conf_changes), None);

@@ -259,6 +259,8 @@ impl Membership {
         next.removed.retain(|former| Some(former.node_id) != member.node_id);
         next.members.push(member);
         next.members.sort_by(|a, b| a.name.cmp(&b.name));
+        let changed = next.voters_changed(self);
+        assert!(replaces_voter || changed <= 1, "one member changes {changed} voters");
         (!replaces_voter && next.is_valid()).then_some(next)
     }
 

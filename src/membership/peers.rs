@@ -423,8 +423,8 @@ impl PeerTable {
         self.append_bytes.remove(&address);
     }
 
-    /// Asserts that the names are sorted and do not include the own one, and that the index of the
-    /// verified nodes is complete.
+    /// Asserts that the names are sorted and do not include the own one, that the index of the
+    /// verified nodes is complete, and that the fields of each peer agree.
     pub fn check(&self) {
         let names = || self.peers.iter().map(|peer| &peer.node.name);
         assert!(
@@ -436,6 +436,9 @@ impl PeerTable {
         let verified = self.peers.iter().enumerate();
         let verified = verified.filter_map(|(at, peer)| Some((peer.verified?.node_id, at)));
         assert_eq!(verified.collect::<BTreeMap<_, _>>(), self.verified, "the index is outdated");
+        let joining = self.peers.iter().filter(|peer| peer.pending_join).count();
+        assert!(joining <= 1, "{joining} nodes are being added at the same time");
+        self.peers.iter().for_each(|peer| peer.check(self.last_event));
     }
 
     /// Returns the verified nodes, and the maximum size of the entries in an append to each of
@@ -521,6 +524,8 @@ impl PeerTable {
             peer.claim(from, now);
             return Some(HelloOutcome::Claims(position));
         };
+        assert!(hello.answer != 0, "{} is verified without an answer", hello.name);
+        assert!(from.node_id.0 != 0 && from.boot_id.0 != 0, "verifies the instance {from:?}");
         let is_new = peer.verified != Some(from);
         if let Some(old) = peer.verified.filter(|old| old.node_id != from.node_id) {
             // A node with the log of another cluster was probably started by mistake. So the
@@ -794,6 +799,21 @@ impl Peer {
             challenge_attempts: 0,
             superseded: VecDeque::new(),
         }
+    }
+
+    /// Asserts that the fields agree. `last_event` is the number of the last event in the table.
+    fn check(&self, last_event: u64) {
+        let name = &self.node.name;
+        // The Raft algorithm relies on sending messages to each verified node.
+        assert!(self.verified.is_none() || self.address.is_some(), "{name} has lost its address");
+        assert!(self.configured_addresses().next().is_some(), "{name} has no configured address");
+        assert!(
+            !self.is_uninitialized || self.cluster.0 == 0,
+            "{name} is uninitialized in a cluster"
+        );
+        assert!(!self.pending_join || !self.is_removed, "{name} is being added and is removed");
+        let latest = self.answered_seq.max(self.verified_seq).max(self.membership_seq);
+        assert!(latest <= last_event, "{name} has event {latest} of {last_event}");
     }
 
     /// Returns whether it can be a member of a cluster with these versions.

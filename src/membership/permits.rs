@@ -61,6 +61,10 @@ impl Permits {
         }
         self.issued += 1;
         let permit = Permit { term, number: self.issued, last_index };
+        if let Some((_, _, previous)) = self.open.back() {
+            assert!(previous.term == term, "{previous:?} is still valid in term {term}");
+            assert!(previous.last_index <= last_index, "{permit:?} after {previous:?}");
+        }
         if self.open.len() == MAX_OPEN {
             self.open.pop_front();
         }

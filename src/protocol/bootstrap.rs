@@ -113,6 +113,13 @@ impl Protocol {
         let cluster = ClusterId(self.raft.random().secure.next_nonzero());
         self.trace(TraceLevel::Changes, || TraceEvent::Bootstrapped(cluster));
         let members = Membership::new(cluster, members);
+        let known = members.voters().filter(|voter| voter.node_id.is_some()).count();
+        assert!(known >= members.majority(), "a new cluster without a majority: {members:?}");
+        let is_complete = known == members.voters().count();
+        assert!(
+            is_complete || self.config.bootstrap_by_majority,
+            "voters are missing: {members:?}"
+        );
         let versions = self.common_versions(&members, now).unwrap_or_default();
         self.join_cluster(cluster, Some(Membership { versions, ..members }), now);
         // All nodes know that there is no leader, so it would be useless to wait for the election
@@ -219,6 +226,10 @@ impl Protocol {
         match self.prospect() {
             Prospect::Open => {}
             Prospect::Failed => {
+                assert!(
+                    self.raft.log().last_term() == Term(0),
+                    "leaves a cluster that had a leader"
+                );
                 let cluster = self.hard_state().cluster.unwrap_or_default();
                 self.fail(Failure::LogObsolete(ObsoleteLog::NeverLed(cluster)));
             }

@@ -76,6 +76,7 @@ impl Protocol {
         };
         let me = self.me().node_id;
         let unconfirmed: Vec<_> = leaders.iter().copied().filter(|leader| *leader != me).collect();
+        assert!(!unconfirmed.is_empty(), "no other node can confirm: {failure}");
         self.trace_step(|| format!("verifies a reported safety violation: {failure}"));
         for leader in &unconfirmed {
             self.peers.challenge_again(*leader, now);

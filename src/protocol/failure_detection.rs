@@ -69,6 +69,7 @@ impl Protocol {
             may_propose: commit_index >= leader.term_start && !leader.is_transferring_leadership(),
             heartbeat_at: leader.heartbeat_at,
         };
+        assert!(view.members.len() == leader.progress.len(), "a follower is not a member");
         let assessment = duties.detector.assess(&view, now);
         if !assessment.suspected.is_empty() {
             let seq = self.raft.send_heartbeats(now);

@@ -65,6 +65,7 @@ impl Protocol {
     }
 
     fn change_members(&mut self, next: Membership, what: &str, now: Time) {
+        assert!(self.raft.members() != Some(&next), "the same members again: {next:?}");
         let before = self.members();
         let is_changed = |name: &str| before.is_none_or(|m| m.named(name) != next.named(name));
         let changed = next.members.iter().find(|member| is_changed(&member.name));
@@ -247,6 +248,7 @@ impl Protocol {
     /// Appends the membership that a client has requested. The entry names the request, so that
     /// later leaders know that it was carried out.
     fn append_requested_members(&mut self, mut members: Membership, now: Time) {
+        assert!(members.voters().next().is_some(), "a request removes the last voter");
         let Some(duties) = &mut self.duties else { return };
         if let Some(record) = duties.conf_changes.record(self.raft.log().last_index().next()) {
             members.history.add(record);

@@ -124,6 +124,10 @@ impl Protocol {
             TraceEvent::Message(format!("to {address}: {message:?}"))
         });
         let cluster = self.hard_state().cluster.unwrap_or_default();
+        let is_hello = matches!(message, Message::Hello(_));
+        assert!(is_hello || cluster.0 != 0, "an uninitialized node sends {message:?}");
+        assert!(is_hello || to != Envelope::ANYONE, "no recipient for {message:?}");
+        assert!(write <= self.raft.hard_state_write(), "a message waits for an unknown {write:?}");
         let envelope = Envelope { cluster, from: self.me(), to, message };
         let is_written = self.raft.is_written(write);
         self.outbox.send(OutboundMessage { address, envelope }, write, is_written);

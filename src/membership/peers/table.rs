@@ -133,6 +133,12 @@ impl PeerTable {
         });
         self.update_addresses();
         self.remove_unused_names();
+        for member in members.members.iter().filter(|member| member.name != own_name) {
+            let peer = self.by_name(&member.name);
+            let is_peer =
+                peer.is_some_and(|peer| peer.member_id == member.node_id && !peer.is_removed);
+            assert!(is_peer, "the member {} has the peer {peer:?}", member.name);
+        }
     }
 
     /// Adds a node that is to become a member, and challenges it.
