@@ -170,6 +170,7 @@ fn take_entry(reader: &mut Reader<'_>, term_before: Term) -> Result<LogEntry, De
 pub fn put_liveness_entry(liveness_entry: LivenessEntry, out: &mut Vec<u8>) {
     let LivenessEntry { instance, up, relapses } = liveness_entry;
     assert!(relapses <= MAX_RELAPSES, "{relapses} relapses exceed the limit");
+    assert!(instance.node_id.0 != 0, "the liveness of the node id zero");
     out.push(u8::from(up) | relapses << 1);
     put_instance(instance, out);
 }
@@ -228,6 +229,8 @@ pub fn put_membership(membership: &Membership, out: &mut Vec<u8>) {
 fn put_history(history: &ConfChangeHistory, out: &mut Vec<u8>) {
     let ConfChangeHistory { recent, forgotten } = history;
     assert!(recent.len() <= MAX_HISTORY, "{} requests exceed the limit", recent.len());
+    let indexes = [*forgotten].into_iter().chain(recent.iter().map(|request| request.index));
+    assert!(indexes.is_sorted_by(|a, b| a < b), "the indexes do not increase: {history:?}");
     put_varint(out, forgotten.0);
     put_varint(out, recent.len() as u64);
     for RecordedConfChange { from, id, index } in recent {

@@ -103,6 +103,7 @@ impl SnapshotDraft {
             members_index <= index,
             "the snapshot at {index} has the members of entry {members_index}"
         );
+        check_decodable(index, &members, &liveness);
         let mut head = vec![0; PREFIX_BYTES as usize];
         for number in [index.0, at.1.0, members_index.0] {
             put_varint(&mut head, number);
@@ -147,6 +148,20 @@ impl SnapshotDraft {
     }
 }
 
+/// Asserts that `open` will accept a snapshot at `index`. Otherwise the node could not start again
+/// after it has compacted its log.
+fn check_decodable(index: Index, members: &(Index, Membership), liveness: &LivenessTable) {
+    let (members_index, members) = members;
+    assert!(*members_index > Index(0), "the snapshot at {index} has the members of no entry");
+    let last_change = members.history.last_index();
+    assert!(last_change <= index, "the snapshot at {index} names a change at {last_change}");
+    for (name, known) in liveness.iter() {
+        assert!(known.index <= index, "the snapshot at {index} contains {known:?}");
+        let node_id = members.named(name).and_then(|member| member.node_id);
+        assert!(node_id == Some(known.instance.node_id), "{name} is not the node in {known:?}");
+    }
+}
+
 /// Writes a snapshot, and calculates its length and checksum.
 pub struct SnapshotEncoder<S> {
     draft: SnapshotDraft,
@@ -181,6 +196,7 @@ impl<S: SnapshotSink> SnapshotEncoder<S> {
         let id = SnapshotMeta { index, term, length, checksum: checksum.finalize() };
         let (members_index, members) = members;
         let data = sink.finish(id)?;
+        assert!(data.length() == length, "{} of {length} bytes are stored", data.length());
         Ok(Snapshot { id, members_index, members, liveness, is_complete, data })
     }
 }

@@ -394,6 +394,7 @@ pub fn encode_entries(append: &AppendEntries) -> MessageBytes {
         }
         term_before = entry.term;
     }
+    let length = copied.len() + shared.iter().map(|(_, value)| value.len()).sum::<usize>();
     let mut copied = Bytes::from(copied);
     let mut split_at = 0;
     let mut bytes = MessageBytes::default();
@@ -403,6 +404,7 @@ pub fn encode_entries(append: &AppendEntries) -> MessageBytes {
         split_at = at;
     }
     bytes.push(copied);
+    assert!(bytes.len() == length, "the entries have {} instead of {length} bytes", bytes.len());
     bytes
 }
 

@@ -51,6 +51,8 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
     settings.push(u8::from(bootstrap_by_majority));
 
     let cluster_name = hello.cluster_name.as_ref().map(String::as_bytes);
+    let is_valid = cluster_name.is_none_or(|name| (1..=MAX_NAME_BYTES).contains(&name.len()));
+    assert!(is_valid, "an invalid cluster name: {:?}", hello.cluster_name);
     let extensions = [(SETTINGS, Some(&settings[..])), (CLUSTER_NAME, cluster_name)];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
