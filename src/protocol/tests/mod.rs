@@ -21,6 +21,7 @@ mod forged_members;
 mod high_latency;
 mod host_names;
 mod liveness;
+mod lying_peers;
 mod membership;
 mod memory;
 mod network;
