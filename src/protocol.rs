@@ -64,13 +64,14 @@ use crate::membership::conf_change::LeaderConfChanges;
 use crate::membership::message::LogSummary;
 use crate::membership::peers::{BootstrapStatus, Peer, PeerConfig, PeerTable};
 use crate::membership::versions::{ClusterVersions, SupportedVersions};
-use crate::raft::event::RaftEvent;
+use crate::raft::event::{RaftEvent, Recipient};
 use crate::raft::message::{Envelope, Message, Propose};
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotReceiver;
 use crate::raft::trace::{TraceEvent, TraceLevel, TraceRecord};
 use crate::raft::types::InternalEntry;
-use crate::raft::{PersistedState, Raft, RaftConfig, StepError};
+use crate::raft::write_tracker::WriteRequest;
+use crate::raft::{PersistedState, Raft, RaftConfig, RaftReady, StepError, WriteBatch};
 use crate::rng::{Generators, Seed};
 
 use self::disputes::Disputes;
@@ -83,6 +84,11 @@ pub use self::failure::{Failure, ObsoleteLog};
 /// Time without contact after which a peer may have moved to another address, as a multiple of the
 /// longest election timeout.
 const MOVED_AFTER_TIMEOUTS: u64 = 10;
+
+/// The term in a message may be at most this much higher than that of this node. The limit is more
+/// than the number of elections in 20 years. Without it, a single forged message could use up all
+/// terms.
+const MAX_TERM_GAP: u64 = 1 << 32;
 
 /// The validated configuration of a node.
 #[derive(Clone, Debug)]
@@ -279,7 +285,7 @@ impl Protocol {
         {
             return Err(StepError::ForeignCluster);
         }
-        if message.term().is_some_and(|term| self.raft.is_implausible(term)) {
+        if message.term().is_some_and(|term| term.0.saturating_sub(self.term().0) > MAX_TERM_GAP) {
             return Err(StepError::Malformed);
         }
         self.check_cluster(cluster, now)?;
@@ -287,7 +293,6 @@ impl Protocol {
         self.check_member(from, &message)?;
         self.trace(TraceLevel::Messages, || TraceEvent::Message(format!("got {message:?}")));
         match message {
-            Message::Removed(m) => self.raft.on_removed(m.index, now),
             Message::ConfChange(m) => return self.on_conf_change(from, m, now),
             Message::ConfChangeReply(m) => self.outbox.ready.changes.push(m),
             Message::Stopping => {
@@ -358,6 +363,10 @@ impl Protocol {
                 }
             }
             RaftEvent::MembershipChanged(change) => self.on_membership_changed(*change, now),
+            RaftEvent::Truncated(from) => {
+                let lowest = &mut self.outbox.ready.truncated;
+                *lowest = Some(lowest.map_or(from, |lowest| lowest.min(from)));
+            }
             RaftEvent::Committed { before, index, is_membership_new } => {
                 self.commit_liveness(before, index, now);
                 if is_membership_new {
@@ -416,7 +425,7 @@ impl Protocol {
         self.process_events(now);
         self.raft.written(number, now);
         // The messages that waited for this write are sent before new ones.
-        self.outbox.on_written(|write| self.raft.is_written(write));
+        self.outbox.on_written(|write| self.raft.writes().is_completed(write));
         self.process_events(now);
     }
 
@@ -483,22 +492,13 @@ impl Protocol {
     pub fn flush(&mut self, now: Time, ready: &mut Ready) {
         self.process_events(now);
         if self.failure.is_none() {
-            self.raft.flush(now);
+            let RaftReady { write, assembled } = self.raft.ready(now);
+            (self.outbox.ready.write, self.outbox.ready.assembled) = (write, assembled);
             self.process_events(now);
-        }
-        self.raft.free_compacted_entries();
-        if self.failure.is_some() {
+        } else {
             self.outbox.drop_messages();
         }
         self.outbox.take(ready);
-        ready.truncated = self.raft.take_truncation();
-        if self.failure.is_none() {
-            ready.write = self.raft.next_write(now);
-        }
-        if ready.write.is_none() {
-            ready.assembled = self.raft.take_assembled_snapshot();
-        }
-        self.raft.check();
         assert!(self.duties.is_some() == self.leads(), "only a leader has the duties of a leader");
     }
 
@@ -519,6 +519,18 @@ impl Protocol {
         self.flush(now, ready);
         assert!(ready.write.is_none(), "all writes were complete before the flush");
         first
+    }
+
+    /// Returns the content of a write, taken from the current state.
+    pub fn record(&self, write: &WriteRequest) -> WriteBatch {
+        let entries = match write.from {
+            Some(from) => self.log().from(from).map(|(_, entry)| entry.clone()).collect(),
+            None => Vec::new(),
+        };
+        let hard = write.hard.then(|| self.hard_state().clone());
+        let install = self.snapshot().filter(|_| write.install).cloned();
+        assert!(install.is_some() == write.install, "no snapshot has replaced the log");
+        WriteBatch { number: write.number, hard, from: write.from, entries, install }
     }
 
     /// Appends a command of this node's own clients to the log and returns its index. The next
@@ -561,8 +573,11 @@ impl Protocol {
     }
 
     /// Announces to the leader that this node stops now. Returns false if no other node leads.
-    pub fn announce_stop(&mut self) -> bool {
-        self.failure.is_none() && self.raft.announce_stop()
+    pub fn announce_stop(&mut self, now: Time) -> bool {
+        self.process_events(now);
+        let Some(leader) = self.leader().filter(|_| !self.leads()) else { return false };
+        let write = self.writes().cluster_gate();
+        self.failure.is_none() && self.send_after(write, Recipient::Node(leader), Message::Stopping)
     }
 
     /// Records that the state machine has applied the log up to `index`. This makes room for new

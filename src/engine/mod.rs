@@ -504,7 +504,7 @@ impl<T> Engine<T> {
         self.drive_compaction(output, now);
         self.append_tick(now);
         if self.stops_at.is_some() && !self.has_announced_stop {
-            self.has_announced_stop = self.raft.announce_stop();
+            self.has_announced_stop = self.raft.announce_stop(now);
         }
         for _ in 0..MAX_FLUSH_ROUNDS {
             // After a leader change, send nothing before the next round. `process_ready` first

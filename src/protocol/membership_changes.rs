@@ -125,10 +125,7 @@ impl Protocol {
             self.process_events(now);
             return true;
         }
-        match self.leader() {
-            Some(leader) => self.raft.send(leader, Message::ConfChange(request)),
-            None => false,
-        }
+        self.leader().is_some_and(|leader| self.send(leader, Message::ConfChange(request)))
     }
 
     pub(super) fn on_conf_change(

@@ -75,14 +75,15 @@ impl Outbox {
 }
 
 impl Protocol {
-    /// Sends a message to a node as soon as term, vote and cluster are durable.
-    pub(super) fn send(&mut self, to: NodeId, message: Message) {
-        self.send_after(self.raft.hard_state_write(), Recipient::Node(to), message);
+    /// Sends a message to a node as soon as term, vote and cluster are durable. Returns false if
+    /// the node is not verified.
+    pub(super) fn send(&mut self, to: NodeId, message: Message) -> bool {
+        self.send_after(self.raft.writes().hard_gate(), Recipient::Node(to), message)
     }
 
     /// Like `send`, but only to this node instance. Returns false if the instance is not verified.
     pub(super) fn send_to_instance(&mut self, to: NodeInstance, message: Message) -> bool {
-        self.send_after(self.raft.hard_state_write(), Recipient::Instance(to), message)
+        self.send_after(self.raft.writes().hard_gate(), Recipient::Instance(to), message)
     }
 
     /// Sends a message when this write is complete. Returns false if the recipient is not verified.
@@ -110,7 +111,7 @@ impl Protocol {
         to: NodeInstance,
         message: Message,
     ) {
-        self.post(address, to, message, self.raft.hard_state_write());
+        self.post(address, to, message, self.raft.writes().hard_gate());
     }
 
     fn post(
@@ -125,7 +126,7 @@ impl Protocol {
         });
         let cluster = self.hard_state().cluster.unwrap_or_default();
         let envelope = Envelope { cluster, from: self.me(), to, message };
-        let is_written = self.raft.is_written(write);
+        let is_written = self.raft.writes().is_completed(write);
         self.outbox.send(OutboundMessage { address, envelope }, write, is_written);
     }
 }

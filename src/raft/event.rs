@@ -40,6 +40,8 @@ pub enum RaftEvent {
     /// Another membership is in force: it was appended to the log, a later one was removed, or a
     /// snapshot was installed.
     MembershipChanged(Box<MembershipChange>),
+    /// The entries from this index on were removed from the log.
+    Truncated(Index),
     /// The commit index has increased.
     Committed {
         before: Index,

@@ -254,7 +254,7 @@ impl Raft {
         );
         self.abandon_candidacy("lacks committed entries");
         let dropped = self.commit_index.next();
-        self.add_truncation(dropped);
+        self.emit(RaftEvent::Truncated(dropped));
         self.writes.installed(self.commit_index);
         // The entry at this index is missing or conflicts with the snapshot. So none of the entries
         // after it belongs to the leader's log.

@@ -23,7 +23,7 @@ use super::role_state::RoleState;
 
 impl Raft {
     /// Asserts the invariants.
-    pub fn check(&self) {
+    pub(super) fn check(&self) {
         let last = self.log.last_index();
         let durable = self.writes.durable();
         assert!(self.commit_index <= last, "commit {} beyond {last}", self.commit_index);

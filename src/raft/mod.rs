@@ -112,11 +112,6 @@ use self::write_tracker::{WriteRequest, WriteTracker};
 pub use self::hard_state::{HardState, PersistedState, WriteBatch};
 pub use self::step_error::StepError;
 
-/// The term in a message may be at most this much higher than that of this node. The limit is more
-/// than the number of elections in 20 years. Without it, a single forged message could use up all
-/// terms.
-const MAX_TERM_GAP: u64 = 1 << 32;
-
 /// The settings of the algorithm.
 #[derive(Clone, Debug)]
 pub struct RaftConfig {
@@ -144,6 +139,15 @@ pub struct Links {
     append_bytes: BTreeMap<NodeId, usize>,
     /// Members to which many messages are waiting.
     congested: BTreeSet<NodeId>,
+}
+
+/// The work for the disk at the end of a batch of inputs.
+#[derive(Debug)]
+pub struct RaftReady {
+    pub write: Option<WriteRequest>,
+    /// A complete snapshot from the leader that is not decoded yet. It is never returned together
+    /// with a write, because the content of a write is taken from the current log.
+    pub assembled: Option<(SnapshotMeta, Bytes)>,
 }
 
 /// The state of the Raft algorithm on one node. Outside of this module, only tests access its
@@ -174,8 +178,6 @@ pub struct Raft {
     pub(crate) first_entry: InternalEntry,
     pub(crate) random: Generators,
     pub(crate) reporting: Reporting,
-    /// The lowest index at which entries were removed since the last flush.
-    pub(crate) truncated: Option<Index>,
     pub(crate) events: VecDeque<RaftEvent>,
 }
 
@@ -214,7 +216,6 @@ impl Raft {
             first_entry: InternalEntry::Empty,
             random,
             reporting: Reporting::default(),
-            truncated: None,
             events: VecDeque::new(),
         };
         // A crash may have come between the last snapshot and the compaction that follows it.
@@ -250,6 +251,7 @@ impl Raft {
                 return self.on_install_snapshot_reply(from, m, now);
             }
             Message::TimeoutNow(m) => self.on_timeout_now(from, m, now),
+            Message::Removed(m) => self.on_removed(m.index, now),
             Message::LogLost(m) => {
                 if self.observe_leader(from, m.term, 0, now)? {
                     let lost = SuspectedViolation::EntriesLost { leader: from, index: m.index };
@@ -260,17 +262,11 @@ impl Raft {
             | Message::Bootstrapped(_)
             | Message::MembershipHint(_)
             | Message::NewerLog(_)
-            | Message::Removed(_)
             | Message::ConfChange(_)
             | Message::ConfChangeReply(_)
             | Message::Stopping => panic!("not a message of the algorithm: {message:?}"),
         }
         Ok(())
-    }
-
-    /// Returns whether the term in a message is much too high.
-    pub fn is_implausible(&self, term: Term) -> bool {
-        term.0.saturating_sub(self.hard_state.term.0) > MAX_TERM_GAP
     }
 
     /// Records that all messages that arrived before `at` have been processed.
@@ -316,10 +312,16 @@ impl Raft {
         of_role.into_iter().chain(self.disk_stall_deadline()).min()
     }
 
-    /// Creates the messages that wait for the end of a batch, such as appends and acknowledgements.
-    pub fn flush(&mut self, now: Time) {
+    /// Ends a batch of inputs. Emits the messages that wait for this, such as appends and
+    /// acknowledgements, and returns the work for the disk.
+    pub fn ready(&mut self, now: Time) -> RaftReady {
         self.flush_leader(now);
         self.flush_follower();
+        self.log.free_compacted_step();
+        let write = self.next_write(now);
+        let assembled = self.snapshots.assembled.take_if(|_| write.is_none());
+        self.check();
+        RaftReady { write, assembled }
     }
 
     /// Returns the next event. All events must be processed after each step.
@@ -327,46 +329,10 @@ impl Raft {
         self.events.pop_front()
     }
 
-    /// Returns the next write, or `None` if nothing has changed since the last one.
+    /// Returns the next write, or `None` if nothing has changed since the last one. A node
+    /// without a disk calls this before `ready`, to complete its writes in the same batch.
     pub fn next_write(&mut self, now: Time) -> Option<WriteRequest> {
         self.writes.issue(self.log.last_index(), now)
-    }
-
-    /// Returns the write that contains the current term, vote and cluster.
-    pub fn hard_state_write(&self) -> WriteNumber {
-        self.writes.hard_gate()
-    }
-
-    /// Returns whether this write is complete.
-    pub fn is_written(&self, number: WriteNumber) -> bool {
-        self.writes.is_completed(number)
-    }
-
-    /// Returns the content of a write, taken from the current state.
-    pub fn record(&self, write: &WriteRequest) -> WriteBatch {
-        let entries = match write.from {
-            Some(from) => self.log.from(from).map(|(_, entry)| entry.clone()).collect(),
-            None => Vec::new(),
-        };
-        let hard = write.hard.then(|| self.hard_state.clone());
-        let install = self.snapshots.latest().filter(|_| write.install).cloned();
-        assert!(install.is_some() == write.install, "no snapshot has replaced the log");
-        WriteBatch { number: write.number, hard, from: write.from, entries, install }
-    }
-
-    /// Frees some of the compacted entries.
-    pub fn free_compacted_entries(&mut self) {
-        self.log.free_compacted_step();
-    }
-
-    /// Returns the lowest index at which entries were removed since the last call.
-    pub fn take_truncation(&mut self) -> Option<Index> {
-        self.truncated.take()
-    }
-
-    /// Takes the complete snapshot from the leader that is not decoded yet, if there is one.
-    pub fn take_assembled_snapshot(&mut self) -> Option<(SnapshotMeta, Bytes)> {
-        self.snapshots.assembled.take()
     }
 
     /// Returns the snapshot that the leader is sending. The caller can replace it, to continue a
@@ -433,6 +399,11 @@ impl Raft {
 
     pub fn log(&self) -> &Log {
         &self.log
+    }
+
+    /// Returns which writes are complete.
+    pub fn writes(&self) -> &WriteTracker {
+        &self.writes
     }
 
     /// Returns the latest snapshot. It covers at least the compacted part of the log.
@@ -537,16 +508,14 @@ impl Raft {
 
     /// Sends a message to a node as soon as term, vote and cluster are durable. Returns false if
     /// the node cannot be reached.
-    pub fn send(&mut self, to: NodeId, message: Message) -> bool {
-        self.send_after(self.hard_state_write(), to, message)
+    fn send(&mut self, to: NodeId, message: Message) -> bool {
+        self.send_after(self.writes.hard_gate(), to, message)
     }
 
-    /// Sends a message that does not depend on term and vote. It only waits for the cluster id,
-    /// which is written together with the first entry. Returns false if the node cannot be reached.
+    /// Sends a message that does not depend on term and vote. Returns false if the node cannot be
+    /// reached.
     fn send_early(&mut self, to: NodeId, message: Message) -> bool {
-        let is_cluster_durable = self.writes.durable() > Index(0);
-        let write = if is_cluster_durable { WriteNumber(0) } else { self.hard_state_write() };
-        self.send_after(write, to, message)
+        self.send_after(self.writes.cluster_gate(), to, message)
     }
 
     /// Sends a message as soon as this write is complete. Returns false if the node cannot be
@@ -561,7 +530,7 @@ impl Raft {
 
     /// Sends a message that only this node instance can use.
     fn send_to_instance(&mut self, to: NodeInstance, message: Message) {
-        let write = self.hard_state_write();
+        let write = self.writes.hard_gate();
         self.emit(RaftEvent::Message { to: Recipient::Instance(to), message, write });
     }
 

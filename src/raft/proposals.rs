@@ -61,7 +61,7 @@ impl DuplicateFilter {
 
 impl Raft {
     /// Appends a command of this node's own clients to the log and returns its index. The next
-    /// `flush` sends it to the followers. Fails if this node is not the leader, or if it currently
+    /// `ready` sends it to the followers. Fails if this node is not the leader, or if it currently
     /// accepts no proposals (`backlog`).
     pub fn propose(&mut self, command: Bytes) -> Result<Index, StepError> {
         let leader = self.role.as_leader().ok_or(StepError::NotLeader)?;

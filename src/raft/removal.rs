@@ -76,7 +76,7 @@ impl Raft {
     }
 
     /// Handles a notice that this node was removed at `index`.
-    pub fn on_removed(&mut self, index: Index, now: Time) {
+    pub(super) fn on_removed(&mut self, index: Index, now: Time) {
         let was_removed = self.is_removed();
         self.removal_notice = self.removal_notice.max(Some(index));
         if !was_removed && self.is_removed() {

@@ -74,7 +74,7 @@ impl Raft {
         self.trace_step(|_| format!("removes its entries from {from} on"));
         self.backlog.truncated(&self.log, from);
         self.log.truncate_from(from);
-        self.add_truncation(from);
+        self.emit(RaftEvent::Truncated(from));
         self.writes.truncated(from);
         if let Some(follower) = self.role.as_follower_mut() {
             follower.verified = follower.verified.min(from.previous());
@@ -94,11 +94,6 @@ impl Raft {
             let index = self.membership.current_index();
             self.trace(TraceLevel::Changes, || TraceEvent::Members(index));
         }
-    }
-
-    /// Records that the entries from `from` on were removed from the log.
-    pub(super) fn add_truncation(&mut self, from: Index) {
-        self.truncated = Some(self.truncated.map_or(from, |lowest| lowest.min(from)));
     }
 
     /// Appends an entry that the protocol itself creates. Fails if this node is not the leader.

@@ -50,12 +50,6 @@ impl Raft {
         Some(now.plus(handover_us))
     }
 
-    /// Announces to the leader that this node stops now. Returns false if no other node leads.
-    pub fn announce_stop(&mut self) -> bool {
-        let Some(leader) = self.leader().filter(|_| !self.leads()) else { return false };
-        self.send_early(leader, Message::Stopping)
-    }
-
     fn handover_time_us(&self) -> u64 {
         (2 * self.config.heartbeat_us).min(MAX_HANDOVER_TIME_US)
     }

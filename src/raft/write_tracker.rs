@@ -75,6 +75,12 @@ impl WriteTracker {
         if self.hard_dirty { WriteNumber(self.issued.0 + 1) } else { self.hard_in }
     }
 
+    /// Returns the write after which the cluster is durable. The cluster is written together with
+    /// the first entry.
+    pub fn cluster_gate(&self) -> WriteNumber {
+        if self.durable > Index(0) { WriteNumber(0) } else { self.hard_gate() }
+    }
+
     /// Returns when the last write with term, vote and cluster was issued, or `None` if it is
     /// complete.
     pub fn hard_waits_since(&self) -> Option<Time> {

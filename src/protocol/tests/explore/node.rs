@@ -444,7 +444,6 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         first_entry: _,
         random: _,
         reporting: _,
-        truncated: _,
         events,
     } = raft;
     assert!(events.is_empty(), "some events were not processed");
