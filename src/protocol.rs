@@ -302,7 +302,6 @@ impl Protocol {
             }
             message => {
                 if let Message::PreVote(request) = &message {
-                    self.raft.contact_soon(from.node_id, now);
                     self.explain_refusal(from.node_id, request);
                 }
                 return self.raft.step(from, message, now);
@@ -562,12 +561,14 @@ impl Protocol {
         self.raft.read(id)
     }
 
-    /// Prepares the stop of this node (see [`Raft::resign`]).
+    /// Prepares the stop of this node. A leader starts to transfer the leadership. Returns the time
+    /// at which the node stops at the latest, or `None` if it can stop immediately, because it is
+    /// not the leader or no other node can take over.
     pub fn resign(&mut self, now: Time) -> Option<Time> {
         if self.failure.is_some() {
             return None;
         }
-        let stops_at = self.raft.resign(now);
+        let stops_at = self.start_resignation(now);
         self.process_events(now);
         stops_at
     }

@@ -71,10 +71,11 @@ impl Protocol {
         };
         let assessment = duties.detector.assess(&view, now);
         if !assessment.suspected.is_empty() {
-            let seq = self.raft.send_heartbeats(now);
+            let followers: Vec<NodeId> = leader.progress.keys().copied().collect();
+            let seq = self.raft.send_heartbeats(&followers, now);
             duties.detector.on_confirming_round(&assessment.suspected, seq, now);
         } else if !assessment.probes.is_empty() {
-            self.raft.send_heartbeats_to(&assessment.probes, now);
+            self.raft.send_heartbeats(&assessment.probes, now);
         }
         for (member, entry) in assessment.entries {
             if let Ok(index) = self.raft.propose_internal(InternalEntry::Liveness(entry)) {

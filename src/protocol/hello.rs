@@ -59,7 +59,9 @@ impl Protocol {
                 (peer, true)
             }
             HelloOutcome::Known(peer) => {
-                self.raft.contact_soon(from.node_id, now);
+                if let Some(leader) = self.raft.leader_state_mut() {
+                    leader.contact_soon(from.node_id, now);
+                }
                 (peer, false)
             }
             HelloOutcome::Claims(peer) => (peer, false),
@@ -171,7 +173,10 @@ impl Protocol {
                 false => TraceEvent::Verified { peer: name, uninitialized: peer.is_uninitialized },
             };
             self.trace(TraceLevel::Changes, || event);
-            self.raft.on_follower_restart(instance.node_id);
+            let (base_index, last_index) = (self.log().base_index(), self.log().last_index());
+            if let Some(leader) = self.raft.leader_state_mut() {
+                leader.on_restart(instance.node_id, base_index, last_index);
+            }
         }
         self.send_bootstrap_record(position);
     }

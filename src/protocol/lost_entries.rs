@@ -15,14 +15,18 @@ use super::Protocol;
 impl Protocol {
     /// Replaces the followers that have lost acknowledged entries, or sends the entries again.
     pub(super) fn replace_lost_logs(&mut self, now: Time) {
-        for (member, index, since) in self.followers_with_lost_entries() {
+        let Some(leader) = self.leader_state() else { return };
+        for (member, index, since) in leader.followers_with_lost_entries() {
             let name = self.name_of(member);
             let members = self.members();
             if members.is_some_and(|members| self.reaches_majority(members, index, since)) {
                 let term = self.term();
                 self.send(member, Message::LogLost(LogLost { term, index }));
             } else if now.since(since) > self.config.raft.election_timeout_us.1 {
-                self.raft.resend_lost_entries(member);
+                let last_index = self.log().last_index();
+                if let Some(leader) = self.raft.leader_state_mut() {
+                    leader.resend_lost_entries(member, last_index);
+                }
                 self.warn(format!(
                     "{name} receives its lost entries again and remains a voter, because there is \
                      no majority without it"

@@ -4,7 +4,7 @@
 //! There is only one change at a time, and none before the leader has committed an entry of its
 //! term (Ongaro's note of 2015).
 
-use crate::ids::{NodeId, NodeInstance, Time};
+use crate::ids::{Index, NodeId, NodeInstance, Time};
 use crate::membership::Membership;
 use crate::membership::autopilot::FollowerLog;
 use crate::membership::conf_change::{ConfChangeStep, LeaderView, Receipt, Stage};
@@ -15,6 +15,7 @@ use crate::membership::message::{
 use crate::raft::StepError;
 use crate::raft::event::MembershipChange;
 use crate::raft::message::Message;
+use crate::raft::quorum;
 
 use super::Protocol;
 
@@ -83,7 +84,9 @@ impl Protocol {
         for node_id in duties.detector.set_members(&members, self.raft.me().node_id, now) {
             // The node may have replied before it became a member.
             let heard_at = self.peers.by_node_id(node_id).and_then(|peer| peer.heard_at);
-            self.raft.set_first_contact(node_id, heard_at.unwrap_or_default());
+            if let Some(leader) = self.raft.leader_state_mut() {
+                leader.set_first_contact(node_id, heard_at.unwrap_or_default());
+            }
         }
     }
 
@@ -99,12 +102,40 @@ impl Protocol {
         }
     }
 
-    /// Lets a leader without a vote step down when its log is committed.
+    /// Lets a leader without a vote step down when its log is committed. It asks the best successor
+    /// to start an election, so that the others need not wait for the election timeout.
     pub(super) fn hand_over_without_vote(&mut self, now: Time) {
-        if self.raft.must_hand_over() {
+        let Some(leader) = self.leader_state() else { return };
+        if leader.must_hand_over(self.memberships(), self.commit_index()) {
             // A client may wait for the removal of this leader.
             self.drive_conf_change(now);
-            self.raft.hand_over(now);
+            if let Some(successor) = self.successor(now) {
+                self.raft.ask_to_lead(successor);
+            }
+            self.raft.step_down("is not a voter", now);
+        }
+    }
+
+    /// Returns the best next leader, if this node is the leader.
+    fn successor(&self, now: Time) -> Option<NodeId> {
+        self.leader_state()?.successor(self.members()?, now)
+    }
+
+    /// Starts to transfer the leadership because this node stops (see `Protocol::resign`).
+    pub(super) fn start_resignation(&mut self, now: Time) -> Option<Time> {
+        let (successor, heartbeat_us) = (self.successor(now)?, self.config.raft.heartbeat_us);
+        let stops_at = self.raft.leader_state_mut()?.resign(successor, heartbeat_us, now);
+        self.drive_resignation(now);
+        Some(stops_at)
+    }
+
+    /// Asks the successor of a leader that has resigned to start an election, if this is due.
+    fn drive_resignation(&mut self, now: Time) {
+        let last_index = self.log().last_index();
+        let leader = self.raft.leader_state_mut();
+        if let Some(successor) = leader.and_then(|leader| leader.successor_to_ask(last_index, now))
+        {
+            self.raft.ask_to_lead(successor);
         }
     }
 
@@ -112,7 +143,7 @@ impl Protocol {
     pub(super) fn drive_leadership_transfer(&mut self, now: Time) {
         if self.leader_state().is_some_and(|leader| leader.is_transferring_leadership()) {
             self.drive_conf_change(now);
-            self.raft.drive_resignation(now);
+            self.drive_resignation(now);
         }
     }
 
@@ -200,7 +231,9 @@ impl Protocol {
                 ConfChangeStep::Append(members) => self.append_requested_members(members, now),
                 ConfChangeStep::Transfer(to) => {
                     duties.conf_changes.enter(Stage::Transferring { to, asked_at: None });
-                    self.raft.set_transfer_target(Some(to));
+                    if let Some(leader) = self.raft.leader_state_mut() {
+                        leader.transfer_target = Some(to);
+                    }
                 }
                 ConfChangeStep::AskToLead(to) => {
                     duties.conf_changes.enter(Stage::Transferring { to, asked_at: Some(now) });
@@ -241,6 +274,17 @@ impl Protocol {
         duties.conf_changes.next_step(&view, &self.peers, now)
     }
 
+    /// Returns whether a majority of these voters has the log up to `index`, and has answered this
+    /// leader since `since`. Voters that have returned with another node id do not count, even if
+    /// they were heard recently: the previous node id cannot be reached any more.
+    pub(super) fn reaches_majority(&self, members: &Membership, index: Index, since: Time) -> bool {
+        let Some(leader) = self.leader_state() else { return false };
+        quorum::is_majority(members, |voter| {
+            let is_reachable = self.peers.by_node_id(voter).is_some();
+            voter == leader.me || is_reachable && leader.has_confirmed(voter, index, since)
+        })
+    }
+
     /// Appends the membership that a client has requested. The entry names the request, so that
     /// later leaders know that it was carried out.
     fn append_requested_members(&mut self, mut members: Membership, now: Time) {
@@ -272,7 +316,9 @@ impl Protocol {
         let Some(pending) = duties.and_then(|duties| duties.conf_changes.pending.take()) else {
             return;
         };
-        self.raft.set_transfer_target(None);
+        if let Some(leader) = self.raft.leader_state_mut() {
+            leader.transfer_target = None;
+        }
         if let Some(name) = pending.added_name() {
             self.drop_pending_join(name);
         }

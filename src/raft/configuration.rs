@@ -1,15 +1,12 @@
-//! Changes of the membership in the log (Raft §6, thesis §4), leadership transfers, and the
-//! reactions of the leader to followers that restart or lose entries.
+//! Changes of the membership in the log (Raft §6, thesis §4).
 //!
 //! A membership is in force as soon as it is in the log. The algorithm uses the node ids and roles
 //! in it, but not the addresses. `membership` decides about changes.
 
-use crate::ids::{ClusterId, Index, NodeId, Term, Time};
+use crate::ids::{ClusterId, Index, Term, Time};
 use crate::membership::Membership;
 
 use super::Raft;
-use super::progress::Progress;
-use super::quorum;
 use super::types::{InternalEntry, LogEntry, Payload};
 
 impl Raft {
@@ -31,16 +28,10 @@ impl Raft {
     /// committed, and so must an entry of the leader's term (Ongaro's note of 2015). No leadership
     /// transfer may be in progress, and a leader without a vote makes no changes.
     pub fn may_change_members(&self) -> bool {
-        self.has_committed_in_term()
-            && self.is_voter()
-            && self.leader_state().is_some_and(|leader| !leader.is_transferring_leadership())
-    }
-
-    /// Returns whether this node is the leader and has committed an entry of its term, and the
-    /// latest membership.
-    fn has_committed_in_term(&self) -> bool {
-        self.leader_state().is_some_and(|leader| {
-            self.commit_index >= leader.term_start.max(self.membership.current_index())
+        self.role.as_leader().is_some_and(|leader| {
+            leader.has_committed_in_term(&self.membership, self.commit_index)
+                && self.is_voter()
+                && !leader.is_transferring_leadership()
         })
     }
 
@@ -69,80 +60,5 @@ impl Raft {
             leader.set_members(members, self.log.last_index(), Time(0), now);
         }
         index
-    }
-
-    /// Records when a new member was last heard before it became a member.
-    pub fn set_first_contact(&mut self, member: NodeId, at: Time) {
-        if let Some(progress) = self.progress_mut(member) {
-            progress.contact_at = progress.contact_at.max(at);
-        }
-    }
-
-    /// Returns whether a majority of these voters has the log up to `index`, and has answered a
-    /// heartbeat round that started after `since`. Voters that have lost acknowledged entries do
-    /// not count. Voters that have returned with another node id do not count either, even if they
-    /// were heard recently: the previous node id cannot be reached any more.
-    pub fn reaches_majority(&self, members: &Membership, index: Index, since: Time) -> bool {
-        let Some(leader) = self.role.as_leader() else { return false };
-        let has_answered = |progress: &Progress| {
-            progress.lost().is_none()
-                && progress.acked_seq > 0
-                && progress.contact_at >= since
-                && progress.match_index() >= index
-        };
-        quorum::is_majority(members, |voter| {
-            let is_reachable = self.links.append_bytes.contains_key(&voter);
-            voter == self.me.node_id
-                || is_reachable && leader.progress.get(&voter).is_some_and(has_answered)
-        })
-    }
-
-    /// Stops accepting proposals, because `target` will be the next leader. `None` ends the
-    /// transfer.
-    pub fn set_transfer_target(&mut self, target: Option<NodeId>) {
-        if let Some(leader) = self.role.as_leader_mut() {
-            leader.transfer_target = target;
-        }
-    }
-
-    /// Returns whether this leader has to step down: it is not a voter, and its removal is
-    /// committed (thesis §4.2.2), or it won the election as a learner.
-    pub fn must_hand_over(&self) -> bool {
-        self.has_committed_in_term() && !self.is_voter()
-    }
-
-    /// Steps down. Asks the best successor to start an election, so that the others need not wait
-    /// for the election timeout.
-    pub fn hand_over(&mut self, now: Time) {
-        let Some(members) = self.membership.current() else { return };
-        let Some(leader) = self.role.as_leader() else { return };
-        if let Some(successor) = leader.successor(members, now) {
-            self.ask_to_lead(successor);
-        }
-        self.step_down("is not a voter", now);
-    }
-
-    /// Handles a restart of a follower. Messages in flight will not be answered.
-    pub fn on_follower_restart(&mut self, member: NodeId) {
-        let (base_index, last_index) = (self.log.base_index(), self.log.last_index());
-        if let Some(progress) = self.progress_mut(member) {
-            progress.on_restart(base_index, last_index);
-        }
-    }
-
-    /// Returns the followers that have lost acknowledged entries, up to which index, and when this
-    /// was detected.
-    pub fn followers_with_lost_entries(&self) -> Vec<(NodeId, Index, Time)> {
-        let followers = self.leader_state().into_iter().flat_map(|leader| &leader.progress);
-        let lost = followers.filter_map(|(member, progress)| Some((*member, progress.lost()?)));
-        lost.map(|(member, (index, since))| (member, index, since)).collect()
-    }
-
-    /// Sends a follower the entries again that it had acknowledged and then lost.
-    pub fn resend_lost_entries(&mut self, member: NodeId) {
-        let last_index = self.log.last_index();
-        if let Some(progress) = self.progress_mut(member) {
-            progress.forget_acknowledged(last_index);
-        }
     }
 }

@@ -172,6 +172,9 @@ impl Raft {
     /// Replies to a pre-vote. This changes neither the term, nor the vote, nor the election
     /// timeout.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, m: PreVote, now: Time) {
+        if let Some(leader) = self.role.as_leader_mut() {
+            leader.contact_soon(from, now);
+        }
         let has_recent_leader = self.has_recent_leader(now);
         let is_up_to_date = self.log.is_up_to_date(m.last_log_term, m.last_log_index);
         self.election_timer.refused_older_log |= !has_recent_leader && !is_up_to_date;
@@ -427,6 +430,14 @@ impl Raft {
         self.become_follower(self.hard_state.term, None, now, why);
     }
 
+    /// Asks a node to start an election immediately (thesis §3.10).
+    pub fn ask_to_lead(&mut self, to: NodeId) {
+        assert!(self.leads() && to != self.me.node_id, "only a leader can ask, and only others");
+        self.trace_step(|raft| format!("asks {} to start an election", raft.name_of(to)));
+        let term = self.hard_state.term;
+        self.send(to, Message::TimeoutNow(TimeoutNow { term }));
+    }
+
     /// Stops being a candidate. The vote and the election timeout stay the same.
     pub(super) fn abandon_candidacy(&mut self, why: &str) {
         if matches!(self.role, RoleState::PreCandidate(_) | RoleState::Candidate(_)) {
@@ -483,23 +494,14 @@ impl Raft {
         Ok(true)
     }
 
-    /// Check-quorum (thesis §6.2): a leader without contact with a majority steps down. The time
-    /// limit is the longest election timeout plus the time that its votes took. Otherwise no leader
-    /// could keep its role if round trips are longer than the timeout. This is checked at each
-    /// heartbeat, so the leader also steps down if the limit would be reached before the next one.
+    /// Steps down if this leader has lost contact with the majority.
     pub(crate) fn check_quorum(&mut self, now: Time) {
-        let Some(leader) = self.role.as_leader() else { return };
-        let Some(members) = self.members() else { return };
-        let quorum_at = leader.quorum_at(members, now);
-        let silent_since = quorum_at.max(leader.silence_counts_from);
-        if now.since(silent_since) + self.config.heartbeat_us > leader.max_silence_us {
+        let Some(leader) = self.role.as_leader_mut() else { return };
+        let Some(members) = self.membership.current() else { return };
+        let (heartbeat_us, timeout_us) =
+            (self.config.heartbeat_us, self.config.election_timeout_us);
+        if !leader.check_quorum(members, heartbeat_us, timeout_us.1, now) {
             self.step_down("cannot reach a majority", now);
-        } else if quorum_at > leader.silence_counts_from {
-            let longest_us = self.config.election_timeout_us.1;
-            let answer_us = now.since(quorum_at);
-            if let Some(leader) = self.role.as_leader_mut() {
-                leader.reduce_max_silence(longest_us + 2 * answer_us);
-            }
         }
     }
 }

@@ -82,9 +82,7 @@ impl Raft {
         let base = self.log.base_index();
         if let Some(leader) = self.role.as_leader_mut() {
             // A follower that receives a snapshot before the start of the log needs a newer one.
-            for progress in leader.progress.values_mut() {
-                progress.abort_snapshot_if(|sent| sent.index < base);
-            }
+            leader.abort_snapshots_if(|sent| sent.index < base);
         }
     }
 
@@ -92,9 +90,7 @@ impl Raft {
     /// Returns whether this node needs a new snapshot from now on.
     pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
         if let Some(leader) = self.role.as_leader_mut() {
-            for progress in leader.progress.values_mut() {
-                progress.abort_snapshot_if(|sent| sent == id);
-            }
+            leader.abort_snapshots_if(|sent| sent == id);
         }
         self.snapshots.on_unreadable(id)
     }

@@ -52,7 +52,8 @@ impl Raft {
                 assert!(follower.verified <= last, "verified {} of {last}", follower.verified);
             }
             RoleState::Leader(leader) => {
-                assert!(!self.must_hand_over(), "a leader without a vote has not stepped down");
+                let must_hand_over = leader.must_hand_over(&self.membership, self.commit_index);
+                assert!(!must_hand_over, "a leader without a vote has not stepped down");
                 assert!(
                     self.hard_state.voted_for == Some(self.me.node_id),
                     "the leader did not vote for itself"

@@ -8,6 +8,7 @@ use crate::ids::{Index, NodeId, Term, Time};
 use crate::membership::Membership;
 
 use super::log::Log;
+use super::membership_history::MembershipHistory;
 use super::message::{AppendEntries, InstallSnapshot, LONG_MESSAGE_BYTES, message_bytes};
 use super::progress::Progress;
 use super::proposals::DuplicateFilter;
@@ -15,6 +16,7 @@ use super::quorum;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
 use super::resign::Resignation;
+use super::snapshot::SnapshotMeta;
 use super::types::LogEntry;
 
 /// Number of heartbeat rounds whose start times are kept.
@@ -59,7 +61,8 @@ pub struct Leader {
     pub duplicate_filter: DuplicateFilter,
     /// Set if this node is about to stop.
     pub resignation: Option<Resignation>,
-    /// The next leader, if a client has requested a leadership transfer.
+    /// The next leader, if a client has requested a leadership transfer. The leader accepts no
+    /// proposals while it is set.
     pub transfer_target: Option<NodeId>,
     /// Limits the rate of snapshots to all followers together.
     pub snapshot_rate: RateLimit,
@@ -81,10 +84,29 @@ impl Leader {
         }
     }
 
-    /// Reduces `max_silence_us` slowly towards this value, because some answers may take longer.
-    pub fn reduce_max_silence(&mut self, towards_us: u64) {
-        let excess_us = self.max_silence_us.saturating_sub(towards_us);
-        self.max_silence_us -= excess_us.div_ceil(SILENCE_DECAY);
+    /// Check-quorum (thesis §6.2): returns false if this leader has to step down, because it had no
+    /// contact with a majority for `max_silence_us`. With the election timeout as the limit, no
+    /// leader could keep its role if round trips are longer. This is checked at each heartbeat, so
+    /// the leader also steps down if the limit would be reached before the next one.
+    pub(super) fn check_quorum(
+        &mut self,
+        members: &Membership,
+        heartbeat_us: u64,
+        longest_timeout_us: u64,
+        now: Time,
+    ) -> bool {
+        let quorum_at = self.quorum_at(members, now);
+        let silent_since = quorum_at.max(self.silence_counts_from);
+        if now.since(silent_since) + heartbeat_us > self.max_silence_us {
+            return false;
+        }
+        if quorum_at > self.silence_counts_from {
+            // The limit decreases slowly, because some answers may take longer.
+            let needed_us = longest_timeout_us + 2 * now.since(quorum_at);
+            let excess_us = self.max_silence_us.saturating_sub(needed_us);
+            self.max_silence_us -= excess_us.div_ceil(SILENCE_DECAY);
+        }
+        true
     }
 
     pub fn next_seq(&mut self) -> u64 {
@@ -96,6 +118,33 @@ impl Leader {
     /// because the next leader might not receive them.
     pub fn is_transferring_leadership(&self) -> bool {
         self.resignation.is_some() || self.transfer_target.is_some()
+    }
+
+    /// Starts to transfer the leadership because this node stops. Returns the time at which the
+    /// node stops at the latest.
+    pub fn resign(&mut self, successor: NodeId, heartbeat_us: u64, now: Time) -> Time {
+        let resignation = self.resignation.insert(Resignation::new(successor, heartbeat_us, now));
+        now.plus(resignation.handover_us)
+    }
+
+    /// Returns the successor of a leader that has resigned, if it has to be asked now to start an
+    /// election. `last_index` is the end of the log.
+    pub fn successor_to_ask(&mut self, last_index: Index, now: Time) -> Option<NodeId> {
+        let successor = self.resignation?.successor;
+        let has_whole_log = self.has_whole_log(successor, last_index);
+        self.resignation.as_mut()?.try_ask(has_whole_log, now).then_some(successor)
+    }
+
+    /// Returns whether this leader has committed an entry of its term, and the latest membership.
+    pub(super) fn has_committed_in_term(&self, history: &MembershipHistory, commit: Index) -> bool {
+        commit >= self.term_start.max(history.current_index())
+    }
+
+    /// Returns whether this leader has to step down: it is not a voter, and its removal is
+    /// committed (thesis §4.2.2), or it won the election as a learner.
+    pub fn must_hand_over(&self, history: &MembershipHistory, commit: Index) -> bool {
+        self.has_committed_in_term(history, commit)
+            && !history.current().is_some_and(|members| members.is_voter(self.me))
     }
 
     /// Records the start of a heartbeat round. A round that starts less than `min_distance_us`
@@ -200,6 +249,53 @@ impl Leader {
             }
             self.progress.insert(node_id, Progress::new(last_index, contact_at));
             self.silence_counts_from = now;
+        }
+    }
+
+    /// Records when a new member was last heard before it became a member.
+    pub fn set_first_contact(&mut self, member: NodeId, at: Time) {
+        if let Some(progress) = self.progress.get_mut(&member) {
+            progress.contact_at = progress.contact_at.max(at);
+        }
+    }
+
+    /// Handles a restart of a follower. Messages in flight will not be answered.
+    pub fn on_restart(&mut self, member: NodeId, base_index: Index, last_index: Index) {
+        if let Some(progress) = self.progress.get_mut(&member) {
+            progress.on_restart(base_index, last_index);
+        }
+    }
+
+    /// Returns the followers that have lost acknowledged entries, up to which index, and when this
+    /// was detected.
+    pub fn followers_with_lost_entries(&self) -> Vec<(NodeId, Index, Time)> {
+        let followers = self.progress.iter();
+        let lost = followers.filter_map(|(member, progress)| Some((*member, progress.lost()?)));
+        lost.map(|(member, (index, since))| (member, index, since)).collect()
+    }
+
+    /// Sends a follower the entries again that it had acknowledged and then lost.
+    pub fn resend_lost_entries(&mut self, member: NodeId, last_index: Index) {
+        if let Some(progress) = self.progress.get_mut(&member) {
+            progress.forget_acknowledged(last_index);
+        }
+    }
+
+    /// Returns whether a follower has the log up to `index`, and has answered a heartbeat round
+    /// that started after `since`. Returns false if it has lost acknowledged entries.
+    pub fn has_confirmed(&self, member: NodeId, index: Index, since: Time) -> bool {
+        self.progress.get(&member).is_some_and(|progress| {
+            progress.lost().is_none()
+                && progress.acked_seq > 0
+                && progress.contact_at >= since
+                && progress.match_index() >= index
+        })
+    }
+
+    /// Stops the transfers of all snapshots for which `is_useless` returns true.
+    pub(super) fn abort_snapshots_if(&mut self, is_useless: impl Fn(SnapshotMeta) -> bool) {
+        for progress in self.progress.values_mut() {
+            progress.abort_snapshot_if(&is_useless);
         }
     }
 

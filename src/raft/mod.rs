@@ -384,6 +384,11 @@ impl Raft {
         &mut self.random
     }
 
+    /// Returns the data of the leader's role, or `None` if this node is not the leader.
+    pub fn leader_state_mut(&mut self) -> Option<&mut Leader> {
+        self.role.as_leader_mut()
+    }
+
     pub fn me(&self) -> NodeInstance {
         self.me
     }
@@ -399,6 +404,11 @@ impl Raft {
 
     pub fn log(&self) -> &Log {
         &self.log
+    }
+
+    /// Returns the memberships in the log.
+    pub fn memberships(&self) -> &MembershipHistory {
+        &self.membership
     }
 
     /// Returns which writes are complete.

@@ -132,7 +132,7 @@ impl Raft {
             return;
         }
         let voters = leader.voters_for_reads(members, now);
-        let seq = self.send_heartbeats_to(&voters, now);
+        let seq = self.send_heartbeats(&voters, now);
         if let Some(leader) = self.role.as_leader_mut() {
             leader.reads.begin_round(seq, commit_index);
         }

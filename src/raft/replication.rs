@@ -116,7 +116,7 @@ impl Raft {
         if now >= leader.heartbeat_at {
             let receivers = leader.heartbeat_receivers(members, now);
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
-            self.send_heartbeats_to(&receivers, now);
+            self.send_heartbeats(&receivers, now);
             self.emit(RaftEvent::HeartbeatsSent);
             self.check_quorum(now);
             self.check_disk(now);
@@ -124,23 +124,9 @@ impl Raft {
         self.emit(RaftEvent::LeaderTicked);
     }
 
-    /// Handles a sign of life from a member that may have been silent (see `Leader::contact_soon`).
-    pub fn contact_soon(&mut self, member: NodeId, now: Time) {
-        if let Some(leader) = self.role.as_leader_mut() {
-            leader.contact_soon(member, now);
-        }
-    }
-
-    /// Sends a heartbeat to each member. Returns its `seq`: only replies to it or to later messages
-    /// confirm this round.
-    pub fn send_heartbeats(&mut self, now: Time) -> u64 {
-        let Some(leader) = self.role.as_leader() else { return 0 };
-        let members: Vec<NodeId> = leader.progress.keys().copied().collect();
-        self.send_heartbeats_to(&members, now)
-    }
-
-    /// Sends a heartbeat to these members. Returns its `seq`.
-    pub fn send_heartbeats_to(&mut self, members: &[NodeId], now: Time) -> u64 {
+    /// Sends a heartbeat to these members. Returns its `seq`: only replies to it or to later
+    /// messages confirm this round.
+    pub fn send_heartbeats(&mut self, members: &[NodeId], now: Time) -> u64 {
         let (term, leader_commit) = (self.hard_state.term, self.commit_index);
         let quorum_age_us = self.quorum_at(now).map_or(0, |at| now.since(at));
         let Some(leader) = self.role.as_leader_mut() else { return 0 };

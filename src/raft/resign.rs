@@ -13,9 +13,6 @@
 
 use crate::ids::{NodeId, Time};
 
-use super::Raft;
-use super::message::{Message, TimeoutNow};
-
 /// Maximum time that a node waits for the next leader before it stops, in microseconds. Usually it
 /// waits for at most two heartbeat intervals.
 const MAX_HANDOVER_TIME_US: u64 = 1_000_000;
@@ -23,54 +20,32 @@ const MAX_HANDOVER_TIME_US: u64 = 1_000_000;
 /// The state of a leader whose node is about to stop.
 #[derive(Clone, Copy, Debug)]
 pub struct Resignation {
-    successor: NodeId,
+    pub(super) successor: NodeId,
+    /// Time after which the node stops at the latest, in microseconds.
+    pub(super) handover_us: u64,
     /// When to ask the next leader to start an election, or to ask it again.
     ask_at: Time,
     was_asked: bool,
 }
 
 impl Resignation {
-    /// Returns when to call `drive_resignation` again.
+    pub(super) fn new(successor: NodeId, heartbeat_us: u64, now: Time) -> Resignation {
+        let handover_us = (2 * heartbeat_us).min(MAX_HANDOVER_TIME_US);
+        Resignation { successor, handover_us, ask_at: now.plus(handover_us / 2), was_asked: false }
+    }
+
+    /// Returns when to call `try_ask` again.
     pub fn deadline(&self) -> Time {
         self.ask_at
     }
-}
 
-impl Raft {
-    /// Prepares the stop of this node. A leader starts to transfer the leadership. Returns the time
-    /// at which the node stops at the latest, or `None` if it can stop immediately, because it is
-    /// not the leader or no other node can take over.
-    pub fn resign(&mut self, now: Time) -> Option<Time> {
-        let handover_us = self.handover_time_us();
-        let leader = self.role.as_leader_mut()?;
-        let successor = leader.successor(self.membership.current()?, now)?;
-        let ask_at = now.plus(handover_us / 2);
-        leader.resignation = Some(Resignation { successor, ask_at, was_asked: false });
-        self.drive_resignation(now);
-        Some(now.plus(handover_us))
-    }
-
-    fn handover_time_us(&self) -> u64 {
-        (2 * self.config.heartbeat_us).min(MAX_HANDOVER_TIME_US)
-    }
-
-    /// Asks a node to start an election immediately (thesis §3.10).
-    pub fn ask_to_lead(&mut self, to: NodeId) {
-        assert!(self.leads() && to != self.me.node_id, "only a leader can ask, and only others");
-        self.trace_step(|raft| format!("asks {} to start an election", raft.name_of(to)));
-        let term = self.hard_state.term;
-        self.send(to, Message::TimeoutNow(TimeoutNow { term }));
-    }
-
-    /// Asks the next leader to start an election if this is due.
-    pub fn drive_resignation(&mut self, now: Time) {
-        let (last_index, handover_us) = (self.log.last_index(), self.handover_time_us());
-        let Some(leader) = self.role.as_leader_mut() else { return };
-        let Some(Resignation { successor, ask_at, was_asked }) = leader.resignation else { return };
-        if now >= ask_at || leader.has_whole_log(successor, last_index) && !was_asked {
-            let ask_at = now.plus(handover_us / 2);
-            leader.resignation = Some(Resignation { successor, ask_at, was_asked: true });
-            self.ask_to_lead(successor);
+    /// Records that the next leader is asked to start an election. Returns false if this is not
+    /// due.
+    pub(super) fn try_ask(&mut self, has_whole_log: bool, now: Time) -> bool {
+        let is_due = now >= self.ask_at || has_whole_log && !self.was_asked;
+        if is_due {
+            (self.ask_at, self.was_asked) = (now.plus(self.handover_us / 2), true);
         }
+        is_due
     }
 }
