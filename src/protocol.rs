@@ -49,7 +49,7 @@ mod tests;
 mod versions;
 mod warnings;
 
-use std::ops::Deref;
+use std::ops::{Deref, DerefMut};
 
 use ::core::net::SocketAddr;
 
@@ -65,9 +65,8 @@ use crate::membership::message::LogSummary;
 use crate::membership::peers::{BootstrapStatus, Peer, PeerConfig, PeerTable};
 use crate::membership::versions::{ClusterVersions, SupportedVersions};
 use crate::raft::event::{RaftEvent, Recipient};
-use crate::raft::message::{Envelope, Message, Propose};
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::snapshot_transfer::SnapshotReceiver;
+use crate::raft::message::{Envelope, Message, message_bytes};
+use crate::raft::snapshot::Snapshot;
 use crate::raft::trace::{TraceEvent, TraceLevel, TraceRecord};
 use crate::raft::types::InternalEntry;
 use crate::raft::write_tracker::WriteRequest;
@@ -138,7 +137,10 @@ impl ProtocolConfig {
     }
 }
 
-/// The protocol state of one node. Dereferences to its [`Raft`] state, for read access.
+/// The protocol state of one node.
+///
+/// Dereferences to its [`Raft`] state, for read access and for the inputs to which no other module
+/// has to react, such as `read` and `applied`. `tests/tidy.rs` lists these inputs.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Protocol {
@@ -173,6 +175,12 @@ impl Deref for Protocol {
 
     fn deref(&self) -> &Raft {
         &self.raft
+    }
+}
+
+impl DerefMut for Protocol {
+    fn deref_mut(&mut self) -> &mut Raft {
+        &mut self.raft
     }
 }
 
@@ -416,7 +424,8 @@ impl Protocol {
     /// because more messages may be waiting.
     pub fn caught_up(&mut self, at: Time) {
         self.peers.caught_up(at);
-        self.raft.caught_up(at);
+        let caught_up_at = &mut self.raft.environment_mut().caught_up_at;
+        *caught_up_at = at.max(*caught_up_at);
     }
 
     /// Records that a write and all previous ones are complete.
@@ -542,9 +551,19 @@ impl Protocol {
         self.raft.propose(command)
     }
 
-    /// Appends commands to the log, or sends them to the leader (see [`Raft::propose_all`]).
-    pub fn propose_all(&mut self, propose: Propose) -> bool {
-        self.raft.propose_all(propose)
+    /// Returns how many bytes of commands to send in one message to the leader, if `waiting_bytes`
+    /// of them wait. There is no limit if this node knows no leader.
+    pub fn proposal_bytes(&self, waiting_bytes: usize) -> usize {
+        match self.leader() {
+            Some(leader) => {
+                let datagram_bytes = self.environment().append_bytes.get(&leader).copied();
+                message_bytes(
+                    datagram_bytes.unwrap_or(self.config.raft.append_bytes),
+                    waiting_bytes,
+                )
+            }
+            _ => usize::MAX,
+        }
     }
 
     /// Appends the cluster time in microseconds to the log. Returns the index of the entry, or `None`
@@ -554,11 +573,6 @@ impl Protocol {
             return None;
         }
         self.raft.propose_internal(InternalEntry::Tick(time_us)).ok()
-    }
-
-    /// Requests an index for a linearizable read (see [`Raft::read`]).
-    pub fn read(&mut self, id: u64) -> bool {
-        self.raft.read(id)
     }
 
     /// Prepares the stop of this node. A leader starts to transfer the leadership. Returns the time
@@ -581,33 +595,10 @@ impl Protocol {
         self.failure.is_none() && self.send_after(write, Recipient::Node(leader), Message::Stopping)
     }
 
-    /// Records that the state machine has applied the log up to `index`. This makes room for new
-    /// entries.
-    pub fn applied(&mut self, index: Index) {
-        self.raft.applied(index);
-    }
-
-    /// Sets how many entries the state machine applies within a short time (see
-    /// [`Raft::set_pace`]).
-    pub fn set_pace(&mut self, entries: u64) {
-        self.raft.set_pace(entries);
-    }
-
-    /// Sets the last entry that the user's state machine had applied before this start (see
-    /// [`Raft::set_machine_index`]).
-    pub fn set_machine_index(&mut self, index: Index) {
-        self.raft.set_machine_index(index);
-    }
-
     /// Uses a snapshot that this node has written to compact the log.
     pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
         self.raft.compact(snapshot, now);
         self.process_events(now);
-    }
-
-    /// Stops sending a snapshot that cannot be read (see [`Raft::on_unreadable_snapshot`]).
-    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
-        self.raft.on_unreadable_snapshot(id)
     }
 
     /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).
@@ -620,11 +611,6 @@ impl Protocol {
         result
     }
 
-    /// Returns the snapshot that the leader is sending (see [`Raft::incoming_snapshot`]).
-    pub fn incoming_snapshot(&mut self) -> &mut Option<SnapshotReceiver> {
-        self.raft.incoming_snapshot()
-    }
-
     /// Returns whether a complete snapshot waits for the next flush that returns no write.
     pub fn has_assembled(&self) -> bool {
         self.failure.is_none() && self.raft.has_assembled_snapshot()
@@ -633,10 +619,6 @@ impl Protocol {
     /// Returns the state that a restart would find if all writes were complete.
     pub fn into_saved(self) -> PersistedState {
         self.raft.into_saved()
-    }
-
-    pub fn set_trace_level(&mut self, level: TraceLevel) {
-        self.raft.set_trace_level(level);
     }
 
     /// Returns the liveness of all members, as of the commit index.
@@ -684,15 +666,15 @@ impl Protocol {
         self.peers.peers()
     }
 
-    /// Sets the addresses to which many messages are waiting (see [`Raft::set_congested`]).
+    /// Sets the addresses to which many messages are waiting. They get no new entries for now.
     pub fn set_congested(&mut self, addresses: &[SocketAddr]) {
         if addresses.is_empty() {
-            return self.raft.set_congested(Default::default());
+            return self.raft.environment_mut().congested.clear();
         }
         let is_congested = |peer: &&Peer| peer.address.is_some_and(|at| addresses.contains(&at));
         let peers = self.peers.peers().iter().filter(is_congested);
         let members = peers.filter_map(|peer| peer.verified).map(|instance| instance.node_id);
-        self.raft.set_congested(members.collect());
+        self.raft.environment_mut().congested = members.collect();
     }
 
     /// Returns the address of the current leader, if another node leads.
@@ -749,7 +731,7 @@ impl Protocol {
     /// called after each change of the peer table.
     fn update_links(&mut self) {
         self.peers.check();
-        self.raft.set_links(self.peers.links());
+        self.raft.environment_mut().append_bytes = self.peers.links();
     }
 
     /// Returns the name of the node with this node id, if it is known.
@@ -762,13 +744,13 @@ impl Protocol {
         peer.or(member.map(|member| member.name.as_str()))
     }
 
-    /// Returns the name of a node for log lines.
-    fn name_of(&self, node_id: NodeId) -> String {
+    /// Returns the name of a node for log lines, or its node id if the name is unknown.
+    pub fn name_of(&self, node_id: NodeId) -> String {
         self.known_name(node_id).map_or_else(|| node_id.to_string(), str::to_string)
     }
 
     fn trace(&mut self, level: TraceLevel, event: impl FnOnce() -> TraceEvent) {
-        if self.raft.traces(level) {
+        if self.environment().trace_level >= level {
             let (term, role) = (self.term(), self.role());
             self.outbox.ready.trace.push(TraceRecord { term, role, event: event() });
         }

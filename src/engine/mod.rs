@@ -237,7 +237,7 @@ impl<T> Engine<T> {
         let own_address = own_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
         let retry_interval_us = config.protocol.raft.heartbeat_us * 2;
         let mut raft = Protocol::new(config.protocol, state, boot_id, seed, now);
-        raft.set_machine_index(applier.machine_applied_index());
+        raft.environment_mut().machine_index = applier.machine_applied_index();
         let sealer = DatagramSealer::new(config.secrets.as_ref(), raft.me());
         let transport = Transport::new(
             raft.me(),
@@ -248,7 +248,7 @@ impl<T> Engine<T> {
         );
         let pace = ApplyPace::new();
         if applier.is_elsewhere() {
-            raft.set_pace(pace.room());
+            raft.environment_mut().pace = pace.room();
         }
         Engine {
             requests: PendingRequests::new(raft.me(), config.request_timeout_us, retry_interval_us),
@@ -432,7 +432,7 @@ impl<T> Engine<T> {
         let entries =
             result.state.client_entries.saturating_sub(self.applier.state().client_entries);
         self.pace.report(entries, result.duration_us);
-        self.raft.set_pace(self.pace.room());
+        self.raft.environment_mut().pace = self.pace.room();
         self.process_applied(result, now)
     }
 
@@ -775,7 +775,7 @@ impl<T> Engine<T> {
 
     /// Sets the level of detail of the trace events.
     pub(crate) fn set_trace_level(&mut self, detail: TraceLevel) {
-        self.raft.set_trace_level(detail);
+        self.raft.environment_mut().trace_level = detail;
     }
 
     /// Returns the numbers of received datagrams, rejected datagrams and dropped messages.
@@ -793,15 +793,10 @@ impl<T> Engine<T> {
         self.raft.obsolete_log().map(ToString::to_string)
     }
 
-    /// Returns the name of a node, or its node id if the name is unknown.
-    pub(crate) fn name_of(&self, node_id: NodeId) -> String {
-        self.raft.known_name(node_id).map_or_else(|| node_id.to_string(), str::to_string)
-    }
-
     /// Formats a trace event without its index, with names instead of node ids.
     pub(crate) fn in_words(&self, event: &TraceEvent) -> String {
         match event {
-            TraceEvent::Leader(Some(leader)) => format!("follows {}", self.name_of(*leader)),
+            TraceEvent::Leader(Some(leader)) => format!("follows {}", self.raft.name_of(*leader)),
             TraceEvent::Members(index) => {
                 // If the entry is already compacted, only later members are known.
                 let members = self.raft.members_at(*index).map(|(_, members)| members);

@@ -128,7 +128,7 @@ impl Protocol {
     fn update_first_entry(&mut self) {
         if self.config.failure_timeout_us.is_some() {
             let entry = self.liveness.entry_of_new_leader(&self.config.own.name, self.raft.me());
-            self.raft.set_first_entry(InternalEntry::Liveness(entry));
+            self.raft.environment_mut().first_entry = InternalEntry::Liveness(entry);
         }
     }
 

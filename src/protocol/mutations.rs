@@ -1,19 +1,9 @@
-//! Planted bugs, as in `raft::mutations`, and access to the state of the algorithm for tests.
-
-use std::ops::DerefMut;
+//! Planted bugs, as in `raft::mutations`.
 
 use crate::liveness::detector::FailureDetector;
-use crate::raft::Raft;
 
 use super::outbox::MAX_AWAITING_WRITE;
 use super::{Failure, Protocol};
-
-/// Tests change the state of the algorithm directly.
-impl DerefMut for Protocol {
-    fn deref_mut(&mut self) -> &mut Raft {
-        &mut self.raft
-    }
-}
 
 impl Protocol {
     /// Forgets which members are up.

@@ -50,8 +50,6 @@ pub struct Backlog {
     /// The entries that were recovered at the start, until all of them are applied.
     recovered: BacklogLimit,
     recovered_last: Index,
-    /// Maximum number of entries that may wait for the state machine, according to its speed.
-    pace: u64,
     /// Number of proposals that this leader has recently accepted from its own clients, and from
     /// those of all other nodes.
     accepted_own: u64,
@@ -64,15 +62,7 @@ impl Backlog {
         let bytes = log.from(applied.next()).map(|(_, entry)| entry.size_bytes()).sum();
         let recovered_last = log.last_index();
         let recovered = BacklogLimit { entries: recovered_last.0 - applied.0, bytes };
-        Backlog {
-            applied,
-            bytes,
-            recovered,
-            recovered_last,
-            pace: u64::MAX,
-            accepted_own: 0,
-            accepted_others: 0,
-        }
+        Backlog { applied, bytes, recovered, recovered_last, accepted_own: 0, accepted_others: 0 }
     }
 
     /// Records that an entry of this size was appended.
@@ -118,12 +108,6 @@ impl Raft {
     /// entries.
     pub fn applied(&mut self, index: Index) {
         self.backlog.advance(&self.log, index);
-    }
-
-    /// Sets how many entries may wait for the state machine, according to its speed. A leader at
-    /// this limit accepts no proposals, so that its clients get their replies in time.
-    pub fn set_pace(&mut self, entries: u64) {
-        self.backlog.pace = entries;
     }
 
     /// Returns the number of entries that the state machine has not applied yet, committed or not.
@@ -179,7 +163,7 @@ impl Raft {
     /// Returns the limit for a leader, which depends on the speed of its state machine.
     fn leader_limit(&self) -> BacklogLimit {
         let BacklogLimit { entries, bytes } = self.config.unapplied;
-        BacklogLimit { entries: entries.min(self.backlog.pace), bytes }
+        BacklogLimit { entries: entries.min(self.environment.pace), bytes }
     }
 
     fn is_beyond(&self, limit: BacklogLimit) -> bool {

@@ -388,7 +388,7 @@ impl Raft {
         self.trace(TraceLevel::Changes, || TraceEvent::Leader(Some(me)));
         self.recover_commit_index();
         // An entry of its own term commits all previous entries (Raft §8).
-        self.append_own(Payload::Internal(self.first_entry.clone()));
+        self.append_own(Payload::Internal(self.environment.first_entry.clone()));
         self.tick_leader(now);
     }
 

@@ -114,7 +114,7 @@ impl Raft {
 
     /// Sends one chunk of the snapshot if the member's window allows it. Returns whether it did.
     pub(super) fn send_chunk(&mut self, member: NodeId, now: Time) -> bool {
-        let Some(&max_bytes) = self.links.append_bytes.get(&member) else { return false };
+        let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
         let Some(leader) = self.role.as_leader_mut() else { return false };
         let chunk = leader.next_chunk(member, self.hard_state.term, max_bytes, now);
         let Some(chunk) = chunk else { return false };
@@ -146,12 +146,6 @@ impl Raft {
             let member = raft.name_of(member);
             format!("sends {member} the snapshot at {index}, because it needs compacted entries")
         });
-    }
-
-    /// Sets the last entry that the user's state machine had applied before this start. This entry
-    /// is committed.
-    pub fn set_machine_index(&mut self, index: Index) {
-        self.snapshots.machine_index = index;
     }
 
     /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs

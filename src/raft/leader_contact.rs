@@ -13,8 +13,6 @@ pub struct LeaderContact {
     pub newest: (Term, u64),
     /// When the node last had contact with a majority, as far as it knows.
     pub quorum_at: Option<Time>,
-    /// Messages that are processed now arrived after this time.
-    pub caught_up_at: Time,
 }
 
 impl LeaderContact {

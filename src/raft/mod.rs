@@ -69,6 +69,7 @@ mod configuration;
 mod disk_stall;
 mod election;
 mod election_timer;
+mod environment;
 mod hard_state;
 mod install_snapshot;
 mod invariants;
@@ -82,7 +83,7 @@ mod resign;
 mod snapshot_state;
 mod step_error;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 
@@ -93,6 +94,7 @@ use crate::rng::Generators;
 
 use self::backlog::{Backlog, BacklogLimit};
 use self::election_timer::ElectionTimer;
+use self::environment::Environment;
 use self::event::{RaftEvent, Recipient, SuspectedViolation};
 use self::leader::Leader;
 use self::leader_contact::LeaderContact;
@@ -106,7 +108,6 @@ use self::snapshot::{Snapshot, SnapshotMeta};
 use self::snapshot_state::SnapshotState;
 use self::snapshot_transfer::SnapshotReceiver;
 use self::trace::{Reporting, TraceEvent, TraceLevel, TraceRecord};
-use self::types::InternalEntry;
 use self::write_tracker::{WriteRequest, WriteTracker};
 
 pub use self::hard_state::{HardState, PersistedState, WriteBatch};
@@ -129,16 +130,6 @@ pub struct RaftConfig {
     /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
     /// proposals.
     pub unapplied: BacklogLimit,
-}
-
-/// The connections to other nodes, as far as they matter for the algorithm.
-#[derive(Clone, Debug, Default)]
-pub struct Links {
-    /// The nodes that can be reached, and the maximum size of the entries in an append to them, in
-    /// bytes.
-    append_bytes: BTreeMap<NodeId, usize>,
-    /// Members to which many messages are waiting.
-    congested: BTreeSet<NodeId>,
 }
 
 /// The work for the disk at the end of a batch of inputs.
@@ -173,9 +164,7 @@ pub struct Raft {
     pub(crate) resumed_at: Time,
     /// The index at which this node was removed, according to another node.
     pub(crate) removal_notice: Option<Index>,
-    pub(crate) links: Links,
-    /// The content of the first entry of a term, if this node is elected.
-    pub(crate) first_entry: InternalEntry,
+    pub(crate) environment: Environment,
     pub(crate) random: Generators,
     pub(crate) reporting: Reporting,
     pub(crate) events: VecDeque<RaftEvent>,
@@ -209,11 +198,10 @@ impl Raft {
             membership,
             role: RoleState::follower(None),
             election_timer: ElectionTimer::new(now),
-            leader_contact: LeaderContact { caught_up_at: now, ..LeaderContact::default() },
+            leader_contact: LeaderContact::default(),
             resumed_at: now,
             removal_notice: None,
-            links: Links::default(),
-            first_entry: InternalEntry::Empty,
+            environment: Environment::new(now),
             random,
             reporting: Reporting::default(),
             events: VecDeque::new(),
@@ -267,12 +255,6 @@ impl Raft {
             | Message::Stopping => panic!("not a message of the algorithm: {message:?}"),
         }
         Ok(())
-    }
-
-    /// Records that all messages that arrived before `at` have been processed.
-    pub fn caught_up(&mut self, at: Time) {
-        let caught_up_at = &mut self.leader_contact.caught_up_at;
-        *caught_up_at = at.max(*caught_up_at);
     }
 
     /// Records that a write and all previous ones are complete.
@@ -353,30 +335,9 @@ impl Raft {
         PersistedState { node_id: me.node_id, hard, snapshot: snapshots.into_latest(), log }
     }
 
-    /// Sets the nodes that can be reached, and the maximum size of the entries in an append to each
-    /// of them, in bytes.
-    pub fn set_links(&mut self, links: BTreeMap<NodeId, usize>) {
-        self.links.append_bytes = links;
-    }
-
-    /// Sets the members to which many messages are waiting. They get no new entries for now.
-    pub fn set_congested(&mut self, members: BTreeSet<NodeId>) {
-        self.links.congested = members;
-    }
-
-    /// Sets the content of the first entry of a term, if this node is elected.
-    pub fn set_first_entry(&mut self, entry: InternalEntry) {
-        self.first_entry = entry;
-    }
-
-    /// Sets which events are traced.
-    pub fn set_trace_level(&mut self, level: TraceLevel) {
-        self.reporting.level = level;
-    }
-
-    /// Returns whether events of this level are traced.
-    pub fn traces(&self, level: TraceLevel) -> bool {
-        self.reporting.level >= level
+    /// Returns the values that the caller keeps up to date.
+    pub fn environment_mut(&mut self) -> &mut Environment {
+        &mut self.environment
     }
 
     /// Returns the random number generators of this node.
@@ -414,6 +375,10 @@ impl Raft {
     /// Returns which writes are complete.
     pub fn writes(&self) -> &WriteTracker {
         &self.writes
+    }
+
+    pub fn environment(&self) -> &Environment {
+        &self.environment
     }
 
     /// Returns the latest snapshot. It covers at least the compacted part of the log.
@@ -531,7 +496,7 @@ impl Raft {
     /// Sends a message as soon as this write is complete. Returns false if the node cannot be
     /// reached.
     fn send_after(&mut self, write: WriteNumber, to: NodeId, message: Message) -> bool {
-        if !self.links.append_bytes.contains_key(&to) {
+        if !self.environment.append_bytes.contains_key(&to) {
             return false;
         }
         self.emit(RaftEvent::Message { to: Recipient::Node(to), message, write });
@@ -570,14 +535,14 @@ impl Raft {
     }
 
     fn trace_step(&mut self, text: impl FnOnce(&Raft) -> String) {
-        if self.traces(TraceLevel::Steps) {
+        if self.environment.trace_level >= TraceLevel::Steps {
             let text = text(self);
             self.trace(TraceLevel::Steps, || TraceEvent::Step(text));
         }
     }
 
     fn trace(&mut self, level: TraceLevel, event: impl FnOnce() -> TraceEvent) {
-        if self.traces(level) {
+        if self.environment.trace_level >= level {
             let (term, role) = (self.hard_state.term, self.role());
             self.emit(RaftEvent::Trace(TraceRecord { term, role, event: event() }));
         }

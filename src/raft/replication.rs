@@ -19,7 +19,6 @@ use crate::membership::Membership;
 
 use super::Raft;
 use super::event::{MembershipChange, RaftEvent, SuspectedViolation};
-use super::message::message_bytes;
 use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     Message,
@@ -164,8 +163,8 @@ impl Raft {
     /// Sends one append if the member's window allows it. Returns whether it did. If the next entry
     /// is compacted, starts to send a snapshot instead.
     fn send_append(&mut self, member: NodeId, now: Time) -> bool {
-        let Some(&max_bytes) = self.links.append_bytes.get(&member) else { return false };
-        if self.links.congested.contains(&member) {
+        let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
+        if self.environment.congested.contains(&member) {
             return false;
         }
         let Some(leader) = self.role.as_leader_mut() else { return false };
@@ -190,7 +189,7 @@ impl Raft {
     }
 
     fn trace_append(&mut self, member: NodeId, append: &AppendEntries) {
-        if self.traces(TraceLevel::Steps) {
+        if self.environment.trace_level >= TraceLevel::Steps {
             let (from, count) = (append.prev_log_index.next(), append.entries.len());
             let member = self.name_of(member);
             self.trace_step(|_| match count {
@@ -198,18 +197,6 @@ impl Raft {
                 1 => format!("sends {member} entry {from}"),
                 _ => format!("sends {member} entries {from} to {}", from.0 + count as u64 - 1),
             });
-        }
-    }
-
-    /// Returns how many bytes of commands to send in one message to the leader, if `waiting_bytes`
-    /// of them wait. There is no limit if this node knows no leader.
-    pub fn proposal_bytes(&self, waiting_bytes: usize) -> usize {
-        match self.leader() {
-            Some(leader) => {
-                let datagram_bytes = self.links.append_bytes.get(&leader).copied();
-                message_bytes(datagram_bytes.unwrap_or(self.config.append_bytes), waiting_bytes)
-            }
-            _ => usize::MAX,
         }
     }
 
@@ -346,8 +333,8 @@ impl Raft {
     /// can only create one when all entries that the state machine has applied are committed.
     pub(super) fn recover_commit_index(&mut self) {
         let is_own_storage = self.snapshots.latest().is_some_and(|latest| !latest.is_complete);
-        if is_own_storage && self.snapshots.machine_index <= self.log.last_index() {
-            self.commit_to(self.snapshots.machine_index);
+        if is_own_storage && self.environment.machine_index <= self.log.last_index() {
+            self.commit_to(self.environment.machine_index);
         }
     }
 
@@ -390,7 +377,7 @@ impl Raft {
         let mut seq = 0;
         let mut verified = Index(0);
         if self.observe_leader(from, m.term, m.seq, now)? {
-            let arrived_at = self.leader_contact.caught_up_at;
+            let arrived_at = self.environment.caught_up_at;
             let quorum_at = Time(arrived_at.0.saturating_sub(m.quorum_age_us));
             self.leader_contact.quorum_at = Some(quorum_at);
             self.follow_commit(m.leader_commit);

@@ -19,8 +19,6 @@ pub struct SnapshotState {
     /// The size of the last complete snapshot in bytes, or 0 if there was none since the node
     /// started. `latest` may be a newer one.
     pub complete_length: u64,
-    /// The last entry that the user's state machine had applied before this start.
-    pub machine_index: Index,
     /// A partially received snapshot from the leader.
     pub incoming: Option<SnapshotReceiver>,
     /// A complete snapshot from the leader that is not decoded yet.

@@ -19,10 +19,9 @@ pub enum TraceLevel {
     Messages,
 }
 
-/// The trace level, and the problems that a node has already logged.
+/// The problems that a node has already logged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reporting {
-    pub(super) level: TraceLevel,
     /// This node was removed.
     pub(super) removal: bool,
     pub(super) disk_stall: bool,

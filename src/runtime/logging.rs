@@ -364,7 +364,7 @@ impl<'a> EventLogger<'a> {
         record: &TraceRecord,
         leader: Option<crate::raft::types::NodeId>,
     ) {
-        let leader = leader.map(|leader| engine.name_of(leader));
+        let leader = leader.map(|leader| engine.raft().name_of(leader));
         let term = record.term.0;
         if self.leader.as_ref() == Some(&(leader.clone(), term)) {
             return;

@@ -396,7 +396,7 @@ impl SimWorld {
                      applied_index={} term={}",
                     node.name,
                     raft.role(),
-                    raft.leader().map_or("none".to_string(), |id| running.engine.name_of(id)),
+                    raft.leader().map_or("none".to_string(), |id| raft.name_of(id)),
                     raft.log().last_index(),
                     raft.commit_index(),
                     raft.applicable(),

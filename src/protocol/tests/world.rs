@@ -374,7 +374,8 @@ impl World {
             let node = &mut self.nodes[node_index];
             let Some(protocol) = node.protocol.as_mut() else { return };
             if !node.hangs_in_apply {
-                protocol.applied(protocol.applicable());
+                let applied = protocol.applicable();
+                protocol.applied(applied);
             }
             protocol.flush(clock, &mut ready);
             if ready.is_empty() {

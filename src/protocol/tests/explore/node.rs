@@ -440,8 +440,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         leader_contact,
         resumed_at: _,
         removal_notice,
-        links: _,
-        first_entry: _,
+        environment: _,
         random: _,
         reporting: _,
         events,
@@ -449,7 +448,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
     assert!(events.is_empty(), "some events were not processed");
     (me, hard_state, log, commit_index, writes, membership).hash(hasher);
     (snapshots, removal_notice, failure, election_timer.refused_older_log).hash(hasher);
-    let LeaderContact { leader, heard_at, newest, quorum_at: _, caught_up_at: _ } = leader_contact;
+    let LeaderContact { leader, heard_at, newest, quorum_at: _ } = leader_contact;
     heard_at.is_some().hash(hasher);
     // Messages of older terms are ignored in any case.
     (newest.0 == hard_state.term).then_some((leader, newest.1)).hash(hasher);
