@@ -287,7 +287,7 @@ impl ClusterHistory {
     /// Checks that a snapshot covers a committed prefix of the log and contains the members at its
     /// index (Raft §7).
     fn check_snapshot(&mut self, protocol: &Protocol) -> PropertyResult {
-        let Some(snapshot) = protocol.snapshot() else { return Ok(()) };
+        let Some(snapshot) = protocol.snapshots().latest() else { return Ok(()) };
         if self.snapshots.get(&protocol.me()) == Some(&snapshot.id.index) {
             return Ok(());
         }

@@ -58,6 +58,7 @@ use bytes::Bytes;
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::liveness::detector::FailureDetector;
 use crate::liveness::{LivenessChange, LivenessTable, LivenessTracker};
+use crate::membership::Membership;
 use crate::membership::address::NodeAddress;
 use crate::membership::autopilot::Autopilot;
 use crate::membership::conf_change::LeaderConfChanges;
@@ -536,7 +537,7 @@ impl Protocol {
             None => Vec::new(),
         };
         let hard = write.hard.then(|| self.hard_state().clone());
-        let install = self.snapshot().filter(|_| write.install).cloned();
+        let install = self.snapshots().latest().filter(|_| write.install).cloned();
         assert!(install.is_some() == write.install, "no snapshot has replaced the log");
         WriteBatch { number: write.number, hard, from: write.from, entries, install }
     }
@@ -613,12 +614,24 @@ impl Protocol {
 
     /// Returns whether a complete snapshot waits for the next flush that returns no write.
     pub fn has_assembled(&self) -> bool {
-        self.failure.is_none() && self.raft.has_assembled_snapshot()
+        self.failure.is_none() && self.snapshots().assembled.is_some()
+    }
+
+    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
+    /// it.
+    pub fn needs_complete_snapshot(&self) -> bool {
+        let is_requested = self.leader_state().is_some_and(|leader| leader.needs_complete_snapshot);
+        is_requested || self.snapshots().is_unreadable()
     }
 
     /// Returns the state that a restart would find if all writes were complete.
     pub fn into_saved(self) -> PersistedState {
         self.raft.into_saved()
+    }
+
+    /// Returns the committed membership and the index of its entry, as far as this node knows.
+    pub fn members_agreed(&self) -> Option<&(Index, Membership)> {
+        self.memberships().agreed(self.commit_index())
     }
 
     /// Returns the liveness of all members, as of the commit index.
@@ -653,10 +666,12 @@ impl Protocol {
         if index == self.commit_index() {
             return self.liveness.table.clone();
         }
-        let snapshot = self.snapshot();
+        let snapshot = self.snapshots().latest();
         let mut table = snapshot.map(|snapshot| snapshot.liveness.clone()).unwrap_or_default();
         let covered = snapshot.map_or(Index(0), |snapshot| snapshot.id.index);
-        for (at, update) in self.raft.liveness_updates(covered, index) {
+        for (at, update) in
+            self.raft.memberships().liveness_updates(self.raft.log(), covered, index)
+        {
             table.apply(at, update);
         }
         table
@@ -723,7 +738,7 @@ impl Protocol {
 
     /// Updates the set of peers after a change of the memberships that this node knows.
     fn update_peers(&mut self) {
-        self.peers.update(self.raft.members(), self.raft.members_index());
+        self.peers.update(self.raft.members(), self.raft.memberships().current_index());
         self.update_links();
     }
 

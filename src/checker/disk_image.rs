@@ -69,8 +69,8 @@ impl DiskImage {
         self.previous_last_index = self.last_index();
         let log = protocol.log();
         let base = (log.base_index(), log.base_term());
-        if self.snapshot.as_ref().map(|s| s.id) != protocol.snapshot().map(|s| s.id) {
-            self.snapshot = protocol.snapshot().cloned();
+        if self.snapshot.as_ref().map(|s| s.id) != protocol.snapshots().latest().map(|s| s.id) {
+            self.snapshot = protocol.snapshots().latest().cloned();
         }
         if self.base != base {
             match base.0 <= self.last_index() && self.term_at(base.0) == Some(base.1) {

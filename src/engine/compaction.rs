@@ -317,7 +317,7 @@ impl<T> Engine<T> {
             // Only relevant if the request fails below. `on_requested` resets it.
             self.snapshotter.retry_at = Some(now.plus(RETRY_US));
         }
-        let members = self.raft.members_at(last)?.clone();
+        let members = self.raft.memberships().at(last)?.clone();
         let term = self.raft.log().term_at(last)?;
         self.snapshotter.on_requested(last);
         let liveness = self.raft.liveness_at(last);
@@ -387,7 +387,7 @@ impl<T> Engine<T> {
             self.raft.incoming_snapshot().take_if(|incoming| incoming.id() == id);
             // The log thread uses the file of an installed snapshot, so this file must not be
             // discarded.
-            if self.raft.snapshot().is_some_and(|latest| latest.id == id) {
+            if self.raft.snapshots().latest().is_some_and(|latest| latest.id == id) {
                 self.stored_snapshot = None;
             }
         }
@@ -447,7 +447,7 @@ impl<T> Engine<T> {
         let is_compacted =
             self.applying_index < self.raft.log().base_index() || self.applying_index == Index(0);
         let covers_more = |snapshot: &&Snapshot| snapshot.id.index > self.applying_index;
-        self.raft.snapshot().filter(|_| is_compacted).filter(covers_more)
+        self.raft.snapshots().latest().filter(|_| is_compacted).filter(covers_more)
     }
 
     /// Returns whether the next entries have been replaced by a snapshot that is not durable yet.

@@ -256,7 +256,7 @@ impl<T> Engine<T> {
                 config.snapshot_every,
                 config.snapshot_every_bytes,
                 raft.me().node_id,
-                raft.snapshot(),
+                raft.snapshots().latest(),
             ),
             snapshot_part_bytes: config.snapshot_part_bytes,
             received_snapshot: None,
@@ -799,7 +799,7 @@ impl<T> Engine<T> {
             TraceEvent::Leader(Some(leader)) => format!("follows {}", self.raft.name_of(*leader)),
             TraceEvent::Members(index) => {
                 // If the entry is already compacted, only later members are known.
-                let members = self.raft.members_at(*index).map(|(_, members)| members);
+                let members = self.raft.memberships().at(*index).map(|(_, members)| members);
                 let members = members.or(self.raft.members());
                 let members = members.into_iter().flat_map(|members| &members.members);
                 let names: Vec<String> = members

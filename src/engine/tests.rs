@@ -149,7 +149,8 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
     cluster.run_until(SECOND, |cluster| cluster.is_answered(ticket));
     let (raft, follower) = (cluster.raft(leader), cluster.raft(behind));
     let (index, term) = (raft.commit_index(), raft.term());
-    let (members_index, members) = raft.members_at(index).expect("the members are known").clone();
+    let (members_index, members) =
+        raft.memberships().at(index).expect("the members are known").clone();
     let made = snapshot::make((index, term), (members_index, &members), raft.liveness(), b"state");
     let (id, data) = (made.id, made.data);
     let (last, from, to) = (follower.log().last_index(), raft.me(), follower.me());
@@ -259,7 +260,7 @@ fn a_node_that_lost_its_log_votes_again() {
     let read = cluster.request(lost, Request::query(&()));
     cluster.wait_for_answers(5 * SECOND);
     assert!(cluster.answer(write).is_ok() && cluster.answer(read).is_ok());
-    cluster.run_until(SECOND, |cluster| cluster.raft(lost).is_voter());
+    cluster.run_until(SECOND, |cluster| cluster.raft(lost).test_is_voter());
     assert_eq!(cluster.raft(lost).role(), crate::status::Role::Follower);
     assert_eq!(cluster.raft(lost).me().node_id, new_node_id);
     assert_eq!(cluster.committed(lost).len(), 21);

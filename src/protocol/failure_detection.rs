@@ -100,13 +100,15 @@ impl Protocol {
 
     /// Applies the liveness entries after `before` up to `index`, which are now committed.
     pub(super) fn commit_liveness(&mut self, before: Index, index: Index, now: Time) {
-        let changes = self.liveness.commit(self.raft.liveness_updates(before, index), now);
+        let changes = self
+            .liveness
+            .commit(self.raft.memberships().liveness_updates(self.raft.log(), before, index), now);
         self.on_liveness_changed(changes);
     }
 
     /// Replaces the liveness of all members by the one in the latest snapshot.
     pub(super) fn restore_liveness(&mut self, now: Time) {
-        let snapshot = self.raft.snapshot();
+        let snapshot = self.raft.snapshots().latest();
         let (table, members_index) = snapshot
             .map(|snapshot| (snapshot.liveness.clone(), snapshot.members_index))
             .unwrap_or_default();
@@ -147,7 +149,7 @@ impl Protocol {
                 Some((leader, duties)) => {
                     duties.detector.silent_since(node_id, contact(leader, node_id))
                 }
-                None if self.leader() == Some(node_id) => self.leader_heard_at(),
+                None if self.leader() == Some(node_id) => self.timers().leader_heard_at,
                 None => None,
             };
             Some(silent_since?.plus(overdue_after_us + 1)..contact_lost_at?)

@@ -218,10 +218,11 @@ impl Protocol {
 
     /// Returns the properties of this node that determine which peers it challenges.
     pub(super) fn challenge_policy(&self) -> ChallengePolicy {
+        let me = self.me().node_id;
         ChallengePolicy {
             uninitialized: self.hard_state().cluster.is_none(),
             outside: self.is_outside(),
-            votes: self.members().map_or(self.config.own.voter, |_| self.is_voter()),
+            votes: self.members().map_or(self.config.own.voter, |members| members.is_voter(me)),
             started_at: self.peers.started_at(),
         }
     }
@@ -230,7 +231,7 @@ impl Protocol {
     /// not start elections, or has lost several. It then sends `Hello` messages to all peers, to be
     /// added to the cluster or to be notified of its removal. Returns false after this notice.
     fn is_outside(&self) -> bool {
-        let lacks_voters = || self.pre_vote_attempts() >= FAILED_ELECTIONS;
+        let lacks_voters = || self.timers().pre_vote_attempts >= FAILED_ELECTIONS;
         let lacks_leader = || self.leader().is_none() && !self.is_removed();
         self.hard_state().cluster.is_none()
             || lacks_leader() && (!self.may_campaign() || lacks_voters())
@@ -240,7 +241,7 @@ impl Protocol {
     /// or from another node. Returns `None` before this node belongs to a cluster.
     fn newest_members(&self) -> Option<&(Index, Membership)> {
         self.hard_state().cluster?;
-        let committed = self.members_at(self.commit_index());
+        let committed = self.memberships().at(self.commit_index());
         self.peers.membership_hint().into_iter().chain(committed).max_by_key(|(index, _)| *index)
     }
 
@@ -279,7 +280,7 @@ impl Protocol {
         let log = self.log();
         if self.leader().is_some()
             || log.is_up_to_date(request.last_log_term, request.last_log_index)
-            || self.members_index() <= self.commit_index()
+            || self.memberships().current_index() <= self.commit_index()
         {
             return;
         }
@@ -287,7 +288,7 @@ impl Protocol {
         let log = LogSummary {
             last_term: log.last_term(),
             last_index: log.last_index(),
-            members_index: self.members_index(),
+            members_index: self.memberships().current_index(),
             members: members.current_only(),
         };
         self.send(to, Message::NewerLog(log));
@@ -353,7 +354,7 @@ impl Protocol {
         if self.hard_state().cluster.is_none() || hint.members.names(self.me().node_id) {
             self.check_versions(versions);
         }
-        if hint.index > self.members_index()
+        if hint.index > self.memberships().current_index()
             && self.peers.set_membership_hint(hint.index, hint.members)
         {
             self.update_peers();

@@ -92,7 +92,9 @@ impl Protocol {
 
     /// Handles the commit of a new membership.
     pub(super) fn on_members_committed(&mut self) {
-        let Some((_, members)) = self.raft.members_at(self.raft.commit_index()) else { return };
+        let Some((_, members)) = self.raft.memberships().at(self.raft.commit_index()) else {
+            return;
+        };
         let Some(duties) = self.duties.as_mut().filter(|_| self.raft.leads()) else { return };
         let me = self.raft.me().node_id;
         // The old node id of a replaced member is added as well, although usually no node with this
@@ -300,7 +302,7 @@ impl Protocol {
     fn end_promotions(&mut self) {
         let Some(members) = self.raft.members() else { return };
         let Some(duties) = &mut self.duties else { return };
-        if self.raft.commit_index() < self.raft.members_index() {
+        if self.raft.commit_index() < self.raft.memberships().current_index() {
             return;
         }
         for waiter in duties.conf_changes.take_promoted(members) {
@@ -332,7 +334,7 @@ impl Protocol {
     }
 
     fn done_conf_change(&self) -> ConfChangeOutcome {
-        let (index, members) = match self.members_at(self.commit_index()) {
+        let (index, members) = match self.memberships().at(self.commit_index()) {
             Some((index, members)) => (*index, members.current_only()),
             None => panic!("the membership must be known to change it"),
         };

@@ -54,6 +54,11 @@ impl Protocol {
         if self.leads() { Err(StepError::NoMember) } else { Ok(()) }
     }
 
+    /// Returns the index at which a former member was removed, if this is committed.
+    pub(super) fn removal_index(&self, node_id: NodeId) -> Option<Index> {
+        self.memberships().removal_index(node_id, self.commit_index())
+    }
+
     /// Returns whether another node id has replaced this one under its name.
     pub(super) fn is_superseded(&self, name: &str, node_id: NodeId) -> bool {
         let Some(members) = self.members() else { return false };

@@ -80,7 +80,7 @@ impl Protocol {
 
     /// Warns once each time that this node has lost contact with a majority.
     pub(super) fn report_missing_majority(&mut self, now: Time) {
-        let since = self.quorum_at(now).unwrap_or(Time(0)).max(self.resumed_at());
+        let since = self.quorum_at(now).unwrap_or(Time(0)).max(self.timers().resumed_at);
         let has_majority = self.leader().is_some() || now.since(since) < NO_MAJORITY_WARNING_US;
         if has_majority || self.is_removed() || self.reported.contact_lost_at == Some(since) {
             return;
@@ -91,7 +91,7 @@ impl Protocol {
         // A majority may have lost its logs. After some elections, `report_quorum_loss` logs this.
         if missing.is_empty()
             && self.may_campaign()
-            && (self.pre_vote_attempts() <= FAILED_ELECTIONS || self.reported.quorum_loss)
+            && (self.timers().pre_vote_attempts <= FAILED_ELECTIONS || self.reported.quorum_loss)
         {
             return;
         }
@@ -132,7 +132,7 @@ impl Protocol {
     /// has lost a few elections. It is also `None` if the node may not start elections.
     pub fn majority_lost(&self) -> Option<Vec<String>> {
         let newest = self.peers.newest_hint(self.last_entry()).or(self.members());
-        let members = newest.filter(|_| self.pre_vote_attempts() >= FAILED_ELECTIONS)?;
+        let members = newest.filter(|_| self.timers().pre_vote_attempts >= FAILED_ELECTIONS)?;
         let gone = |member: &&Member| {
             let ours = |peer: &&Peer| peer.is_uninitialized || peer.cluster == members.cluster;
             let peer = self.peers.by_name(&member.name).filter(ours);
@@ -170,7 +170,7 @@ impl Protocol {
             return;
         }
         self.reported.config_check_at = Some(now.plus(CONFIG_CHECK_INTERVAL_US));
-        let committed = self.members_at(self.commit_index());
+        let committed = self.memberships().at(self.commit_index());
         let Some((_, members)) = committed.filter(|_| self.commit_index() > Index(0)) else {
             return;
         };

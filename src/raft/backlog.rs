@@ -111,7 +111,7 @@ impl Raft {
     }
 
     /// Returns the number of entries that the state machine has not applied yet, committed or not.
-    pub(crate) fn unapplied(&self) -> u64 {
+    pub(super) fn unapplied(&self) -> u64 {
         self.log.last_index().0.saturating_sub(self.backlog.applied.0)
     }
 
@@ -172,7 +172,7 @@ impl Raft {
 
     /// Returns whether this node currently rejects entries from the leader, because its state
     /// machine is too far behind.
-    pub(crate) fn refuses_entries(&self) -> bool {
+    pub(super) fn refuses_entries(&self) -> bool {
         let (BacklogLimit { entries, bytes }, recovered) =
             (self.config.unapplied, self.backlog.recovered);
         let limit = BacklogLimit {

@@ -66,13 +66,7 @@ impl Raft {
         }
     }
 
-    /// Returns when this node starts an election unless it hears from a leader. Returns `None` if
-    /// it is the leader or must not start one.
-    pub fn campaigns_at(&self) -> Option<Time> {
-        (!self.leads() && self.may_campaign()).then_some(self.election_timer.deadline)
-    }
-
-    pub(crate) fn tick_election(&mut self, now: Time) {
+    pub(super) fn tick_election(&mut self, now: Time) {
         if self.leads() {
             return;
         }
@@ -200,7 +194,7 @@ impl Raft {
         self.leads() || heard_at.is_some_and(|at| now.since(at) < shortest_us)
     }
 
-    pub(crate) fn on_pre_vote_reply(&mut self, from: NodeId, m: PreVoteReply, now: Time) {
+    pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, m: PreVoteReply, now: Time) {
         if self.step_down_if_newer(from, m.term, now) {
             return;
         }
@@ -265,7 +259,7 @@ impl Raft {
 
     /// Starts an election in the next term. `leadership_transfer` is true if the leader has asked
     /// for it.
-    pub(crate) fn become_candidate(&mut self, leadership_transfer: bool, now: Time) {
+    pub(super) fn become_candidate(&mut self, leadership_transfer: bool, now: Time) {
         assert!(!self.leads(), "a leader cannot become a candidate");
         if self.hard_state.term == Term(u64::MAX) {
             return self.emit(RaftEvent::TermsExhausted);
@@ -289,7 +283,8 @@ impl Raft {
 
     pub(super) fn on_request_vote(&mut self, from: NodeId, m: RequestVote, now: Time) {
         // A former member may have been the target of a transfer before its removal.
-        let is_transfer = m.leadership_transfer && self.removal_index(from).is_none();
+        let is_transfer = m.leadership_transfer
+            && self.membership.removal_index(from, self.commit_index).is_none();
         if m.term > self.hard_state.term && (is_transfer || !self.has_recent_leader(now)) {
             self.become_follower(m.term, None, now, "a candidate has a newer term");
         }
@@ -321,7 +316,7 @@ impl Raft {
         self.send(from, Message::RequestVoteReply(reply));
     }
 
-    pub(crate) fn on_request_vote_reply(&mut self, from: NodeId, m: RequestVoteReply, now: Time) {
+    pub(super) fn on_request_vote_reply(&mut self, from: NodeId, m: RequestVoteReply, now: Time) {
         if self.step_down_if_newer(from, m.term, now) {
             return;
         }
@@ -393,7 +388,7 @@ impl Raft {
     }
 
     /// Becomes a follower in `term`. Only a newer term resets the vote.
-    pub(crate) fn become_follower(
+    pub(super) fn become_follower(
         &mut self,
         term: Term,
         leader: Option<NodeId>,
@@ -463,7 +458,7 @@ impl Raft {
     /// `seq` is the number of the message, or 0 if it has none. Only a message that is newer than
     /// all previous ones is a contact with the leader. Otherwise, delayed or repeated messages of a
     /// leader that has stepped down could prevent an election.
-    pub(crate) fn observe_leader(
+    pub(super) fn observe_leader(
         &mut self,
         from: NodeId,
         term: Term,
@@ -495,7 +490,7 @@ impl Raft {
     }
 
     /// Steps down if this leader has lost contact with the majority.
-    pub(crate) fn check_quorum(&mut self, now: Time) {
+    pub(super) fn check_quorum(&mut self, now: Time) {
         let Some(leader) = self.role.as_leader_mut() else { return };
         let Some(members) = self.membership.current() else { return };
         let (heartbeat_us, timeout_us) =

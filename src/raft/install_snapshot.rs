@@ -148,14 +148,6 @@ impl Raft {
         });
     }
 
-    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
-    /// it.
-    pub fn needs_complete_snapshot(&self) -> bool {
-        let is_requested =
-            self.role.as_leader().is_some_and(|leader| leader.needs_complete_snapshot);
-        is_requested || self.snapshots.is_unreadable()
-    }
-
     pub(super) fn on_install_snapshot(
         &mut self,
         from: NodeId,

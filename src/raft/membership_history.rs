@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::Index;
+use crate::ids::{Index, NodeId};
 use crate::liveness::LivenessUpdate;
 use crate::membership::Membership;
 
@@ -54,6 +54,15 @@ impl MembershipHistory {
     /// membership with which the node started.
     pub fn agreed(&self, commit_index: Index) -> Option<&(Index, Membership)> {
         self.at(commit_index.max(self.recovered_index).max(self.first_index()))
+    }
+
+    /// Returns the index of the committed membership if it lists this node id as a former member.
+    /// Returns `None` if the latest membership contains the node id again.
+    pub fn removal_index(&self, node_id: NodeId, commit_index: Index) -> Option<Index> {
+        let (index, committed) = self.at(commit_index)?;
+        let current = self.current()?;
+        let is_removed = committed.was_removed(node_id) && !current.names(node_id);
+        is_removed.then_some(*index)
     }
 
     /// Returns the membership before the latest one, unless a snapshot covers the latest one.

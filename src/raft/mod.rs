@@ -82,13 +82,14 @@ mod replication;
 mod resign;
 mod snapshot_state;
 mod step_error;
+#[cfg(test)]
+mod test_access;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
 use crate::ids::{Index, NodeId, NodeInstance, Term, Time, WriteNumber};
-use crate::liveness::LivenessUpdate;
 use crate::membership::Membership;
 use crate::rng::Generators;
 
@@ -104,7 +105,7 @@ use self::message::Message;
 use self::progress::Progress;
 use self::role::Role;
 use self::role_state::RoleState;
-use self::snapshot::{Snapshot, SnapshotMeta};
+use self::snapshot::SnapshotMeta;
 use self::snapshot_state::SnapshotState;
 use self::snapshot_transfer::SnapshotReceiver;
 use self::trace::{Reporting, TraceEvent, TraceLevel, TraceRecord};
@@ -141,6 +142,20 @@ pub struct RaftReady {
     pub assembled: Option<(SnapshotMeta, Bytes)>,
 }
 
+/// The state of the timeouts of a node.
+#[derive(Clone, Copy, Debug)]
+pub struct Timers {
+    /// When this node starts an election unless it hears from a leader. `None` if it is the leader
+    /// or must not start one.
+    pub campaigns_at: Option<Time>,
+    /// Number of pre-votes that this node has started since it last knew a leader.
+    pub pre_vote_attempts: u64,
+    /// When this node last heard from a leader while it was not the leader itself.
+    pub leader_heard_at: Option<Time>,
+    /// When this node last continued after a long suspension, or started.
+    pub resumed_at: Time,
+}
+
 /// The state of the Raft algorithm on one node. Outside of this module, only tests access its
 /// fields.
 #[derive(Debug)]
@@ -170,8 +185,6 @@ pub struct Raft {
     pub(crate) events: VecDeque<RaftEvent>,
 }
 
-/// The `pub` functions are the interface for `protocol` and the layers above it. Outside of this
-/// module, only tests call the `pub(crate)` functions.
 impl Raft {
     /// Creates a node with its persistent state. It does nothing before the first `tick`.
     pub fn new(
@@ -323,11 +336,6 @@ impl Raft {
         &mut self.snapshots.incoming
     }
 
-    /// Returns whether there is a complete snapshot from the leader that is not decoded yet.
-    pub fn has_assembled_snapshot(&self) -> bool {
-        self.snapshots.assembled.is_some()
-    }
-
     /// Returns the state that a restart would find if all writes were complete.
     pub fn into_saved(self) -> PersistedState {
         let Raft { me, hard_state: hard, snapshots, mut log, .. } = self;
@@ -381,14 +389,9 @@ impl Raft {
         &self.environment
     }
 
-    /// Returns the latest snapshot. It covers at least the compacted part of the log.
-    pub fn snapshot(&self) -> Option<&Snapshot> {
-        self.snapshots.latest()
-    }
-
-    /// Returns the membership that is in force at `index`, and the index of its entry.
-    pub fn members_at(&self, index: Index) -> Option<&(Index, Membership)> {
-        self.membership.at(index)
+    /// Returns the latest snapshot, and the one that this node is receiving.
+    pub fn snapshots(&self) -> &SnapshotState {
+        &self.snapshots
     }
 
     pub fn commit_index(&self) -> Index {
@@ -400,29 +403,9 @@ impl Raft {
         self.commit_index.min(self.writes.durable())
     }
 
-    /// Returns the committed membership and the index of its entry, as far as this node knows (see
-    /// [`MembershipHistory::agreed`]).
-    pub fn members_agreed(&self) -> Option<&(Index, Membership)> {
-        self.membership.agreed(self.commit_index)
-    }
-
     /// Returns the membership in the latest entry that contains one, committed or not.
     pub fn members(&self) -> Option<&Membership> {
         self.membership.current()
-    }
-
-    /// Returns the index of the entry that contains the latest membership.
-    pub fn members_index(&self) -> Index {
-        self.membership.current_index()
-    }
-
-    /// Returns the entries after `before` up to `index` that can change the liveness of members.
-    pub fn liveness_updates(
-        &self,
-        before: Index,
-        index: Index,
-    ) -> impl Iterator<Item = (Index, LivenessUpdate<'_>)> {
-        self.membership.liveness_updates(&self.log, before, index)
     }
 
     /// Returns the leader of the current term if it is known. It may be this node.
@@ -466,19 +449,15 @@ impl Raft {
         }
     }
 
-    /// Returns when this node last heard from a leader while it was not the leader itself.
-    pub fn leader_heard_at(&self) -> Option<Time> {
-        self.leader_contact.heard_at
-    }
-
-    /// Returns when this node last continued after a long suspension, or started.
-    pub fn resumed_at(&self) -> Time {
-        self.resumed_at
-    }
-
-    /// Returns the number of pre-votes that this node has started since it last knew a leader.
-    pub fn pre_vote_attempts(&self) -> u64 {
-        self.election_timer.pre_vote_attempts
+    /// Returns the state of the timeouts, for the status of the node and for warnings.
+    pub fn timers(&self) -> Timers {
+        let may_campaign = !self.leads() && self.may_campaign();
+        Timers {
+            campaigns_at: may_campaign.then_some(self.election_timer.deadline),
+            pre_vote_attempts: self.election_timer.pre_vote_attempts,
+            leader_heard_at: self.leader_contact.heard_at,
+            resumed_at: self.resumed_at,
+        }
     }
 
     /// Sends a message to a node as soon as term, vote and cluster are durable. Returns false if

@@ -17,7 +17,7 @@
 //! They need the votes of a majority in their own logs, and do not count themselves. When such a
 //! leader has committed its log, it transfers the leadership to a voter.
 
-use crate::ids::{Index, NodeId, Time};
+use crate::ids::{Index, Time};
 
 use super::Raft;
 use super::trace::{TraceEvent, TraceLevel};
@@ -25,7 +25,7 @@ use super::types::{InternalEntry, Payload};
 
 impl Raft {
     /// Returns whether this node is a voter.
-    pub fn is_voter(&self) -> bool {
+    pub(super) fn is_voter(&self) -> bool {
         self.members().is_some_and(|members| members.is_voter(self.me.node_id))
     }
 
@@ -64,15 +64,6 @@ impl Raft {
             }
             _ => false,
         }
-    }
-
-    /// Returns the index of the committed membership if it lists this node id as a former member.
-    /// Returns `None` if the latest membership contains the node id again.
-    pub fn removal_index(&self, node_id: NodeId) -> Option<Index> {
-        let (index, committed) = self.membership.at(self.commit_index)?;
-        let current = self.membership.current()?;
-        let is_removed = committed.was_removed(node_id) && !current.names(node_id);
-        is_removed.then_some(*index)
     }
 
     /// Handles a notice that this node was removed at `index`.

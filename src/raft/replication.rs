@@ -104,7 +104,7 @@ impl Raft {
     }
 
     /// Handles the timeouts of the leader: unanswered messages and heartbeats.
-    pub(crate) fn tick_leader(&mut self, now: Time) {
+    pub(super) fn tick_leader(&mut self, now: Time) {
         let Some((leader, members)) = self.role.as_leader_mut().zip(self.membership.current())
         else {
             return;
@@ -211,7 +211,7 @@ impl Raft {
         }
     }
 
-    pub(crate) fn on_append_entries(
+    pub(super) fn on_append_entries(
         &mut self,
         from: NodeId,
         m: AppendEntries,

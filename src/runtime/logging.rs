@@ -318,7 +318,7 @@ impl<'a> EventLogger<'a> {
     fn on_members(&mut self, raft: &Protocol, index: Index) {
         let is_up_to_date =
             raft.members_agreed().is_some_and(|(agreed, _)| *agreed <= raft.commit_index());
-        let committed = raft.members_at(index).filter(|_| is_up_to_date);
+        let committed = raft.memberships().at(index).filter(|_| is_up_to_date);
         let Some((index, members)) = committed.filter(|(index, _)| *index > self.members_index)
         else {
             return;

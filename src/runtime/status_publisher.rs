@@ -59,7 +59,7 @@ impl<'a> StatusPublisher<'a> {
         published.applied_index = engine.applied().0;
         published.machine_busy_at = engine.machine_busy_at().map(moment);
         published.last_index = last_index;
-        published.election_at = raft.campaigns_at().map(moment);
+        published.election_at = raft.timers().campaigns_at.map(moment);
         let members_index = raft.members_agreed().map_or(0, |(index, _)| index.0);
         let members_committed = members_index <= commit_index;
         let is_new_term = published.term != raft.term().0;
@@ -90,7 +90,7 @@ impl<'a> StatusPublisher<'a> {
         }
         self.members_committed = members_committed;
         // Programs use new commands when this version has risen, so it must be committed.
-        if let Some((_, members)) = raft.members_at(raft.commit_index()) {
+        if let Some((_, members)) = raft.memberships().at(raft.commit_index()) {
             published.program_version = members.versions.program;
         }
         published.members_index = members_index;

@@ -35,7 +35,7 @@ fn a_leader_whose_state_machine_hangs_accepts_no_more_than_the_limit() {
     world.nodes[0].hangs_in_apply = true;
     load(&mut world, 100);
     assert!(!world.protocol(0).has_room());
-    assert_eq!(world.protocol(0).unapplied(), LIMIT.entries);
+    assert_eq!(world.protocol(0).test_unapplied(), LIMIT.entries);
     assert_eq!(world.leaders(), [0], "the leader has changed");
     world.nodes[0].hangs_in_apply = false;
     world.run_until(100 * MS, "room", |world| world.protocol(0).has_room());
@@ -51,7 +51,7 @@ fn a_follower_whose_state_machine_hangs_does_not_hold_up_the_others() {
         let term = world.protocol(0).term();
         world.nodes[2].hangs_in_apply = true;
         assert!(load(&mut world, 30) > 200);
-        let held = world.protocol(2).unapplied();
+        let held = world.protocol(2).test_unapplied();
         assert!(held < 2 * LIMIT.entries + 100, "{held} entries are not applied");
         if compacted {
             // The leader keeps its log for a member that it can reach, unless the log becomes too
@@ -61,7 +61,10 @@ fn a_follower_whose_state_machine_hangs_does_not_hold_up_the_others() {
             assert!(world.compact(0));
             world.network.restore_all_links();
             world.run_for(500 * MS);
-            assert!(world.protocol(2).snapshot().is_some(), "the backlog was not replaced");
+            assert!(
+                world.protocol(2).snapshots().latest().is_some(),
+                "the backlog was not replaced"
+            );
         }
         world.nodes[2].hangs_in_apply = false;
         world.run_until(2_000 * MS, "c to catch up", World::is_settled);
@@ -125,7 +128,7 @@ fn one_message_does_not_exceed_the_limit() {
     let operations = (0..700).map(|number: u32| number.to_string().into()).collect();
     let propose = Message::Propose(Propose { retry: false, operations });
     assert_eq!(world.forge(1, 0, propose), Err(StepError::Full));
-    assert_eq!(world.protocol(0).unapplied(), LIMIT.entries + LIMIT.entries / 4 + 1);
+    assert_eq!(world.protocol(0).test_unapplied(), LIMIT.entries + LIMIT.entries / 4 + 1);
 }
 
 /// Pitfall slow-state-machine: if all nodes have more commands than the leader's state machine can

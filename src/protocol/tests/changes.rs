@@ -218,7 +218,10 @@ fn a_new_node_has_time_to_answer_after_the_request_had_to_wait() {
         }
     };
     drop_entries(&mut world, 100);
-    assert!(world.protocol(leader).members_index() > world.protocol(leader).commit_index());
+    assert!(
+        world.protocol(leader).memberships().current_index()
+            > world.protocol(leader).commit_index()
+    );
     world.request_add(leader, 4, false);
     drop_entries(&mut world, 2_500);
     assert_eq!(world.leaders(), [leader]);

@@ -65,7 +65,9 @@ fn describe_log(protocol: &Protocol) -> String {
         terms.splice(..terms.len() - TERMS_SHOWN, ["...".to_string()]);
     }
     let mut line = String::new();
-    if let Some(id) = protocol.snapshot().map(|s| s.id).filter(|id| id.index > log.base_index()) {
+    if let Some(id) =
+        protocol.snapshots().latest().map(|s| s.id).filter(|id| id.index > log.base_index())
+    {
         line += &format!(" snapshot {}@{}", id.index, id.term);
     }
     line += " log ";

@@ -378,8 +378,7 @@ fn an_outdated_contact_time_is_not_used() {
     // The node steps down and is elected again. Meanwhile, it receives nothing from the first
     // leader.
     world.step(next, |protocol, now| {
-        let term = protocol.term();
-        protocol.become_follower(term, None, now, "requested by the test");
+        protocol.step_down("requested by the test", now);
     });
     world.network.cut(first, next);
     for other in (0..3).filter(|other| *other != next) {

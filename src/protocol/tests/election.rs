@@ -128,14 +128,14 @@ fn stepping_down_within_a_term_keeps_the_vote() {
     let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
     world.step(0, |protocol, now| {
         protocol.campaign(now);
-        protocol.become_candidate(false, now);
+        protocol.test_become_candidate(now);
     });
     assert_eq!(world.role(0), Some(Role::Candidate));
     let own = world.protocol(0).me().node_id;
     assert_eq!(world.protocol(0).hard_state().voted_for, Some(own));
     let leader = world.protocol(1).me().node_id;
     world
-        .step(0, |protocol, now| protocol.observe_leader(leader, Term(2), 1, now))
+        .step(0, |protocol, now| protocol.test_observe_leader(leader, Term(2), now))
         .unwrap()
         .unwrap();
     assert_eq!(world.protocol(0).hard_state().voted_for, Some(own));
@@ -159,7 +159,7 @@ fn a_newer_term_is_adopted_in_every_role() {
                     protocol.campaign(now);
                 }
                 if role == Role::Candidate || role == Role::Leader {
-                    protocol.become_candidate(false, now);
+                    protocol.test_become_candidate(now);
                 }
             });
             if role == Role::Leader {

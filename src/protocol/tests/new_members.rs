@@ -320,7 +320,7 @@ fn the_membership_in_a_lost_log_does_not_count() {
     let members = Membership::new(members.cluster, own);
     world.isolate(&[0]);
     world.run_until(3_000 * MS, "a to have no leader", |world| {
-        world.protocol(0).leader().is_none() && world.protocol(0).pre_vote_attempts() > 0
+        world.protocol(0).leader().is_none() && world.protocol(0).timers().pre_vote_attempts > 0
     });
     world.forge(1, 0, newer_log((1, 9), members)).expect("b is verified");
     world.crash(1);

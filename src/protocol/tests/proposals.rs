@@ -78,7 +78,7 @@ fn repeated_operations_of_a_lagging_follower_are_ignored() {
     let plan = Plan { unapplied, ..Plan::voters(3) };
     let mut world = World::with_leader(plan, &[&[1], &[1], &[1]], 1, 0);
     world.nodes[2].hangs_in_apply = true;
-    while !world.protocol(2).refuses_entries() {
+    while !world.protocol(2).test_refuses_entries() {
         assert!(world.propose(0, "other"));
         world.run_for(MS);
     }

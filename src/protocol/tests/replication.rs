@@ -57,7 +57,7 @@ fn a_learner_that_is_silent_for_long_gets_few_heartbeats() {
 fn a_commit_index_is_bounded_by_what_was_verified() {
     // Node b has entries 3 and 4 of term 2, which node a has never had.
     let mut world = World::with_logs(Plan::voters(3), &[&[1], &[1, 2, 2], &[1]], 2);
-    world.step(0, |protocol, now| protocol.become_follower(Term(3), None, now, "a newer term"));
+    world.step(0, |protocol, now| protocol.test_become_follower(Term(3), now));
     let term = world.protocol(0).term();
     let heartbeat = |leader_commit| {
         Message::Heartbeat(Heartbeat { term, seq: 1, leader_commit, quorum_age_us: 0 })
@@ -72,13 +72,13 @@ fn a_commit_index_is_bounded_by_what_was_verified() {
         RoleState::Follower(follower) => follower.verified,
         _ => Index(0),
     };
+    let leader = world.protocol(0).me();
     // This append verifies the entries up to index 2. The log ends at 4.
     world
         .step(1, |protocol, now| {
             let (prev_log_index, prev_log_term) = (Index(2), Term(1));
             let m = AppendEntries { term, prev_log_index, prev_log_term, ..Default::default() };
-            let leader = protocol.leader().unwrap();
-            protocol.on_append_entries(leader, m, now)
+            protocol.step(leader, Message::AppendEntries(m), now)
         })
         .unwrap()
         .unwrap();
@@ -133,15 +133,18 @@ fn no_append_removes_the_bootstrap_record() {
     let mut world = settled(&[&[1], &[1], &[1]], 1);
     world.restart(1);
     let now = Time(world.now);
-    let (leader, term) = (world.protocol(0).me().node_id, world.protocol(1).term().next());
+    let (leader, term) = (world.protocol(0).me(), world.protocol(1).term().next());
     let entries = vec![LogEntry { term, payload: Payload::Client("x".into()) }];
     let append = AppendEntries { term, seq: 1, entries, ..Default::default() };
     let protocol = world.nodes[1].protocol.as_mut().expect("it runs");
-    assert_eq!(protocol.on_append_entries(leader, append, now), Err(StepError::Malformed));
+    assert_eq!(
+        protocol.step(leader, Message::AppendEntries(append), now),
+        Err(StepError::Malformed)
+    );
     // Nor does an append at the highest index cause an overflow.
     let append =
         AppendEntries { term, seq: 2, prev_log_index: Index(u64::MAX), ..Default::default() };
-    assert_eq!(protocol.on_append_entries(leader, append, now), Ok(()));
+    assert_eq!(protocol.step(leader, Message::AppendEntries(append), now), Ok(()));
 }
 
 /// A faulty leader sends different entries for the same index in one term. The follower keeps the

@@ -127,7 +127,7 @@ fn votes_depend_on_the_last_entry_of_the_snapshot() {
 #[test]
 fn a_snapshot_of_committed_entries_is_not_installed() {
     let mut world = left_behind(Plan::voters(3), 9);
-    let older = world.protocol(0).snapshot().expect("a has one").clone();
+    let older = world.protocol(0).snapshots().latest().expect("a has one").clone();
     world.propose(0, "y");
     world.run_for(5 * MS);
     assert_eq!(bounds(&world, 1), (0, 10));
@@ -137,7 +137,8 @@ fn a_snapshot_of_committed_entries_is_not_installed() {
     world.step(1, |protocol, now| protocol.install(older.clone(), now)).unwrap().unwrap();
     assert_eq!(bounds(&world, 1), (0, 10));
     assert!(
-        world.protocol(1).snapshot().is_none() && world.protocol(1).snapshots.incoming.is_none()
+        world.protocol(1).snapshots().latest().is_none()
+            && world.protocol(1).snapshots.incoming.is_none()
     );
     assert_eq!(world.installs, 0);
     let acknowledged =

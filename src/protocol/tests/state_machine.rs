@@ -42,7 +42,7 @@ impl World {
     pub fn take_snapshot(&self, node_index: usize) -> Option<Snapshot> {
         let protocol = self.nodes[node_index].protocol.as_ref()?;
         let index = protocol.applicable();
-        let (covered, mut state) = match protocol.snapshot() {
+        let (covered, mut state) = match protocol.snapshots().latest() {
             Some(known) => (known.id.index, snapshot::state_bytes(known).to_vec()),
             None => (Index(0), empty_state()),
         };
@@ -54,7 +54,8 @@ impl World {
             apply(&mut state, index, entry);
         }
         let term = protocol.log().term_at(index).expect("applicable entries are in the log");
-        let (members_index, members) = protocol.members_at(index).expect("its members are known");
+        let (members_index, members) =
+            protocol.memberships().at(index).expect("its members are known");
         Some(snapshot::make(
             (index, term),
             (*members_index, members),
@@ -76,7 +77,7 @@ impl World {
         // The protocol decides which log entries to remove. If it knows a newer snapshot, which is
         // not on the disk yet, the disk keeps all entries.
         let protocol = self.protocol(node_index);
-        if protocol.snapshot() == Some(&snapshot) {
+        if protocol.snapshots().latest() == Some(&snapshot) {
             let base = protocol.log().base_index();
             self.disk_images.get_mut(&node_id).expect("a disk").compacted(&snapshot, base);
         }

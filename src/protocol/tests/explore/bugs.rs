@@ -10,7 +10,7 @@ use crate::protocol::tests::plan::name;
 use crate::raft::log::Log;
 use crate::raft::message::{AppendOutcome, Envelope, Message};
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{Index, InternalEntry, LogEntry, Payload, Term};
+use crate::raft::types::{Index, InternalEntry, LogEntry, NodeInstance, Payload, Term};
 
 /// A bug that is planted from outside: the code of the protocol is unchanged, but its messages, its
 /// state or its disk are manipulated.
@@ -100,7 +100,10 @@ impl Bug {
             (Bug::InstallsOlder, Message::InstallSnapshot(m)) => {
                 let follows =
                     m.term == protocol.term() && protocol.leader().is_some() && !protocol.leads();
-                if follows && m.id.index < protocol.commit_index && protocol.snapshot().is_none() {
+                if follows
+                    && m.id.index < protocol.commit_index
+                    && protocol.snapshots().latest().is_none()
+                {
                     forget_verified(protocol, Index(0));
                     protocol.log = Log::new();
                     protocol.membership.truncate_from(Index(1));
@@ -148,7 +151,9 @@ impl Bug {
             (Bug::CountsVotesByName, Message::RequestVoteReply(reply)) => {
                 let named = protocol.members().and_then(|members| members.named(&sender)?.node_id);
                 if let Some(named) = named.filter(|_| envelope.to == me) {
-                    protocol.on_request_vote_reply(named, reply.clone(), NOW);
+                    let from = NodeInstance { node_id: named, ..envelope.from };
+                    let reply = Message::RequestVoteReply(reply.clone());
+                    protocol.step(from, reply, NOW).expect("votes are never rejected");
                 }
             }
             _ => {}

@@ -369,7 +369,7 @@ fn is_complete(committed: &[(ClusterId, Committed)], node: &ModelNode) -> bool {
 /// all members (Raft §7). The members never change in runs with snapshots.
 fn covers_committed_entries(history: &ModelHistory, node: &ModelNode) -> bool {
     // A snapshot that was not durable is lost in a crash.
-    let Some(snapshot) = node.protocol.snapshot() else { return true };
+    let Some(snapshot) = node.protocol.snapshots().latest() else { return true };
     let covered = &node.facts.covered;
     let committed = committed_in(&history.committed, node);
     let prefix = committed.iter().take(covered.len()).map(|(stamp, _)| stamp);

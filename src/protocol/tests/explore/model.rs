@@ -288,7 +288,8 @@ impl Cluster {
                 false => push(Input::StartElection),
             }
         }
-        let covered = node.protocol.snapshot().map_or(Index(0), |snapshot| snapshot.id.index);
+        let covered =
+            node.protocol.snapshots().latest().map_or(Index(0), |snapshot| snapshot.id.index);
         // A snapshot that covers only the bootstrap record is useless.
         if used.compactions < compactions && node.protocol.applicable() > covered.max(Index(1)) {
             push(Input::Compact);

@@ -241,7 +241,7 @@ impl ModelNode {
             state.extend_from_slice(&stamp.digest.to_le_bytes());
         }
         let (members_index, mut members) =
-            self.protocol.members_at(index).expect("members").clone();
+            self.protocol.memberships().at(index).expect("members").clone();
         bug.at_snapshot(&mut members);
         let snapshot = encoding::snapshot::make(
             (index, term),
@@ -310,12 +310,12 @@ impl ModelNode {
             commit: protocol.commit_index().0,
             cluster: protocol.hard_state().cluster.unwrap_or_default(),
             log: stamps(
-                protocol.snapshot(),
+                protocol.snapshots().latest(),
                 protocol.log().base_index(),
                 protocol.log().from(Index(1)).map(|(_, entry)| entry),
             ),
             stored: stamps(self.disk.snapshot.as_ref(), self.disk.base.0, self.disk.entries.iter()),
-            covered: protocol.snapshot().map_or(Vec::new(), covered),
+            covered: protocol.snapshots().latest().map_or(Vec::new(), covered),
             verified,
             challenges,
         };
@@ -552,7 +552,7 @@ impl fmt::Debug for ModelNode {
             write!(f, " {}", in_short(member))?;
         }
         for (whose, index) in [
-            ("snapshot", protocol.snapshot().map(|snapshot| snapshot.id.index)),
+            ("snapshot", protocol.snapshots().latest().map(|snapshot| snapshot.id.index)),
             ("stored snapshot", disk.snapshot.as_ref().map(|snapshot| snapshot.id.index)),
         ] {
             if let Some(index) = index {

@@ -45,7 +45,7 @@ fn replacements(state: &ModelState) -> impl Iterator<Item = NodeId> {
 /// Returns whether a node has committed a configuration that contains this instance with this role.
 fn is_named(state: &ModelState, node_id: NodeId, role: MemberRole) -> bool {
     state.nodes.iter().any(|node| {
-        let agreed = node.protocol.members_at(node.protocol.commit_index());
+        let agreed = node.protocol.memberships().at(node.protocol.commit_index());
         let member = agreed.and_then(|(_, members)| members.member(node_id));
         member.is_some_and(|member| member.role == role)
     })
@@ -84,7 +84,8 @@ pub const SOMETIMES: [(&str, Condition); 19] = [
         state.nodes.iter().any(candidate) && state.network.iter().any(refusal)
     }),
     (INSTALLED, |_, state| {
-        let have = state.nodes.iter().filter(|node| node.protocol.snapshot().is_some()).count();
+        let have =
+            state.nodes.iter().filter(|node| node.protocol.snapshots().latest().is_some()).count();
         have > usize::from(state.used.compactions)
     }),
     (BOOTSTRAPPED, |_, state| {
@@ -94,7 +95,7 @@ pub const SOMETIMES: [(&str, Condition); 19] = [
         cluster != ClusterId(0) && state.nodes.iter().all(belongs)
     }),
     (BOOTSTRAPPED_AGAIN, |_, state| {
-        let record = |node: &Arc<ModelNode>| node.protocol.members_at(Index(1)).cloned();
+        let record = |node: &Arc<ModelNode>| node.protocol.memberships().at(Index(1)).cloned();
         let mut records = state.nodes.iter().filter_map(record);
         records.any(|(_, record)| replacements(state).any(|node_id| record.names(node_id)))
     }),
@@ -116,14 +117,15 @@ pub const SOMETIMES: [(&str, Condition); 19] = [
     }),
     (VOTES_AGAIN, |_, state| elected_by_replacements(state).next().is_some()),
     (LEADS_AGAIN, |_, state| state.leaders().any(|node| log_number(node.me().node_id) > 1)),
-    (LEARNER_LEADS, |_, state| state.leaders().any(|node| !node.protocol.is_voter())),
+    (LEARNER_LEADS, |_, state| state.leaders().any(|node| !node.protocol.test_is_voter())),
     (SURVIVES, |_, state| {
         let committed = state.history.replacements.iter().any(|replacement| replacement.committed);
         committed && elected_by_replacements(state).any(|node| node.has_client_entry(u64::MAX))
     }),
     (NEEDED, |_, state| {
         state.leaders().any(|node| {
-            let Some((index, members)) = node.protocol.members_at(node.protocol.commit_index())
+            let Some((index, members)) =
+                node.protocol.memberships().at(node.protocol.commit_index())
             else {
                 return false;
             };

@@ -257,7 +257,7 @@ fn advance_leader(protocol: &mut Protocol, input: Input) {
     match input {
         Input::Heartbeat => {
             leader.heartbeat_at = NOW;
-            protocol.tick_leader(NOW);
+            protocol.test_tick_leader(NOW);
         }
         Input::GiveUp => {
             for progress in leader.progress.values_mut() {
@@ -267,7 +267,7 @@ fn advance_leader(protocol: &mut Protocol, input: Input) {
         _ => {
             leader.progress.values_mut().for_each(|progress| progress.contact_at = Time(0));
             leader.silence_counts_from = Time(0);
-            protocol.check_quorum(NOW);
+            protocol.test_check_quorum(NOW);
         }
     }
 }
@@ -275,7 +275,7 @@ fn advance_leader(protocol: &mut Protocol, input: Input) {
 fn time_out(protocol: &mut Protocol) {
     protocol.election_timer.deadline = NOW;
     protocol.leader_contact.heard_at = None;
-    protocol.tick_election(NOW);
+    protocol.test_tick_election(NOW);
 }
 
 /// The election timer expires, and the other voters grant their pre-votes.
@@ -287,7 +287,10 @@ fn start_election(protocol: &mut Protocol) {
     for voter in voters.filter(|voter| *voter != me) {
         if let RoleState::PreCandidate(candidacy) = &protocol.role {
             let (round, term) = (candidacy.round, protocol.term());
-            protocol.on_pre_vote_reply(voter, PreVoteReply { round, term, granted: true }, NOW);
+            let reply = Message::PreVoteReply(PreVoteReply { round, term, granted: true });
+            // The boot id does not matter for votes.
+            let from = NodeInstance { node_id: voter, ..protocol.me() };
+            protocol.step(from, reply, NOW).expect("votes are never rejected");
         }
     }
     assert!(

@@ -19,7 +19,7 @@ fn entries_that_arrive_before_the_installation_are_kept() {
     world.propose(0, "z");
     world.run_for(5 * MS);
     let term = world.protocol(0).term();
-    let snapshot = world.protocol(0).snapshot().expect("a has one").clone();
+    let snapshot = world.protocol(0).snapshots().latest().expect("a has one").clone();
     let chunk = world.envelope(0, 2, whole(term, 50, &snapshot));
     let append = entries(world.protocol(1), 4, 11, term.next());
     let append = world.envelope(1, 2, Message::AppendEntries(append));
@@ -38,7 +38,7 @@ fn entries_that_arrive_before_the_installation_are_kept() {
 #[test]
 fn a_snapshot_to_install_never_comes_with_a_write() {
     let world = left_behind(Plan::voters(3), 9);
-    let snapshot = world.protocol(0).snapshot().expect("a has one").clone();
+    let snapshot = world.protocol(0).snapshots().latest().expect("a has one").clone();
     let term = world.protocol(0).term();
     let append = entries(world.protocol(1), 4, 4, term);
     let append = world.envelope(0, 2, Message::AppendEntries(append));
@@ -58,7 +58,7 @@ fn a_snapshot_to_install_never_comes_with_a_write() {
 #[test]
 fn a_candidate_that_installs_a_snapshot_abandons_its_election() {
     let world = left_behind(Plan::voters(3), 9);
-    let known = world.protocol(0).snapshot().expect("a has one");
+    let known = world.protocol(0).snapshots().latest().expect("a has one");
     let mut members = known.members.clone();
     members.members[2].role = MemberRole::Learner;
     let at = (known.id.index, known.id.term);
@@ -79,11 +79,11 @@ fn a_candidate_that_installs_a_snapshot_abandons_its_election() {
 #[test]
 fn two_snapshots_in_one_step() {
     let mut world = left_behind(Plan::voters(3), 9);
-    let first = world.protocol(0).snapshot().expect("a has one").clone();
+    let first = world.protocol(0).snapshots().latest().expect("a has one").clone();
     world.propose(0, "y");
     world.run_for(5 * MS);
     assert!(world.compact(0));
-    let second = world.protocol(0).snapshot().expect("and another").clone();
+    let second = world.protocol(0).snapshots().latest().expect("and another").clone();
     let term = world.protocol(0).term();
     let chunks: Vec<Envelope> = [(8, &first), (9, &second), (7, &first)]
         .map(|(seq, snapshot)| world.envelope(0, 2, whole(term, seq, snapshot)))

@@ -19,7 +19,7 @@ fn three_writes() -> World {
     world.run_for(5 * MS);
     let term = world.protocol(0).term();
     world.nodes[2].holds_writes = true;
-    let snapshot = world.protocol(0).snapshot().expect("a has one").clone();
+    let snapshot = world.protocol(0).snapshots().latest().expect("a has one").clone();
     let before = entries(world.protocol(1), 4, 4, term);
     let behind = entries(world.protocol(1), 10, 11, term);
     world.forge(0, 2, Message::AppendEntries(before)).unwrap();
@@ -65,7 +65,7 @@ fn a_snapshot_and_later_entries_in_one_write() {
     world.propose(0, "y");
     world.run_for(5 * MS);
     let term = world.protocol(0).term();
-    let snapshot = world.protocol(0).snapshot().expect("a has one").clone();
+    let snapshot = world.protocol(0).snapshots().latest().expect("a has one").clone();
     let chunk = world.envelope(0, 2, whole(term, 50, &snapshot));
     let append = entries(world.protocol(1), 10, 10, term);
     let append = world.envelope(0, 2, Message::AppendEntries(append));
@@ -84,7 +84,7 @@ fn a_snapshot_and_later_entries_in_one_write() {
     disk.write(&record);
     let PersistedState { log, snapshot, .. } = disk.saved(world.nodes[2].node_id);
     assert_eq!((log.base_index(), log.last_index()), (Index(9), Index(10)));
-    assert_eq!(snapshot, protocol.snapshot().cloned());
+    assert_eq!(snapshot, protocol.snapshots().latest().cloned());
 }
 
 /// A node that restarts recovers the members in its snapshot and the log entries after it.
@@ -105,7 +105,7 @@ fn a_restart_finds_what_was_compacted() {
         let protocol = world.protocol(node_index);
         assert_eq!((bounds(&world, node_index), protocol.commit_index()), ((9, 12), Index(11)));
         assert_eq!(protocol.members().cloned(), members);
-        assert_eq!(protocol.members_at(Index(11)).map(|(index, _)| *index), Some(Index(1)));
+        assert_eq!(protocol.memberships().at(Index(11)).map(|(index, _)| *index), Some(Index(1)));
     }
     world.run_until(2_000 * MS, "a settled cluster", World::is_settled);
 }
@@ -123,6 +123,7 @@ fn a_snapshot_that_is_stored_too_late_changes_nothing() {
     world.restart(2);
     world.run_until(1_000 * MS, "a settled cluster", World::is_settled);
     assert_eq!(bounds(&world, 2), (9, 9));
-    let index = |protocol: &Protocol| protocol.snapshot().map(|snapshot| snapshot.id.index);
+    let index =
+        |protocol: &Protocol| protocol.snapshots().latest().map(|snapshot| snapshot.id.index);
     assert_eq!(index(world.protocol(2)), Some(Index(9)));
 }

@@ -98,7 +98,7 @@ fn a_leader_without_a_snapshot_never_sends_one() {
 #[test]
 fn an_invalid_chunk_is_rejected() {
     let world = left_behind(Plan::voters(3), 9);
-    let good = world.protocol(0).snapshot().expect("a has one").clone();
+    let good = world.protocol(0).snapshots().latest().expect("a has one").clone();
     let term = world.protocol(0).term();
     let chunk = InstallSnapshot { term, seq: 20, id: good.id, offset: 0, data: good.data.clone() };
     let long = SnapshotMeta { length: MAX_SNAPSHOT_BYTES + 1, ..good.id };

@@ -78,7 +78,7 @@ fn an_unreadable_snapshot_is_replaced() {
     world.network.restore_all_links();
     world.run_until(1_000 * MS, "a chunk", |world| received(world, 2) > 0);
     world.events.clear();
-    let snapshot = world.protocol(0).snapshot().expect("the log is compacted").clone();
+    let snapshot = world.protocol(0).snapshots().latest().expect("the log is compacted").clone();
     for is_first in [true, false] {
         let result = world.step(0, |protocol, _| protocol.on_unreadable_snapshot(snapshot.id));
         assert_eq!(result, Some(is_first));
