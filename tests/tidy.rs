@@ -175,6 +175,56 @@ fn protocol_does_not_use_fields_of_raft() {
     }
 }
 
+/// Returns the names of the functions of a type in a file that other modules can call.
+fn public_functions(text: &str, of_type: &str) -> Vec<String> {
+    let code = code(text);
+    let start = format!("\nimpl {of_type} {{");
+    let blocks = code.split(&start).skip(1).filter_map(|rest| rest.split("\n}").next());
+    let lines = blocks.flat_map(str::lines).map(str::trim_start);
+    let public = lines.filter(|line| line.starts_with("pub") && !line.starts_with("pub(super)"));
+    let names = public.filter_map(|line| line.split_once("fn ")?.1.split(['(', '<']).next());
+    names.map(str::to_string).collect()
+}
+
+/// `Raft` has few public functions, and they are in three files. Before you raise a limit, consider
+/// a function of a component, or of the protocol.
+#[test]
+fn raft_has_a_small_interface() {
+    for (path, text) in sources("src/raft") {
+        let limit = match path.file_stem().and_then(|stem| stem.to_str()) {
+            Some("mod") => 2,
+            Some("inputs") => 26,
+            Some("view") => 24,
+            // Only tests contain these modules.
+            Some("mutations" | "test_access") => continue,
+            _ => 0,
+        };
+        let found = public_functions(&text, "Raft");
+        assert!(found.len() <= limit, "{}: more than {limit} in {found:?}", path.display());
+    }
+}
+
+/// `Protocol` dereferences to `Raft`. The engine uses this only for inputs that need no verified
+/// sender, and to which neither the membership nor the liveness has to react.
+#[test]
+fn engine_does_not_bypass_the_protocol() {
+    let direct = [
+        "propose_all",
+        "read",
+        "applied",
+        "incoming_snapshot",
+        "on_unreadable_snapshot",
+        "environment_mut",
+    ];
+    let of_protocol = public_functions(include_str!("../src/protocol.rs"), "Protocol");
+    let mut inputs = public_functions(include_str!("../src/raft/inputs.rs"), "Raft");
+    inputs.retain(|name| !direct.contains(&name.as_str()) && !of_protocol.contains(name));
+    assert!(inputs.iter().any(|name| name == "step"), "found only these inputs: {inputs:?}");
+    let calls: Vec<String> = inputs.iter().map(|name| format!("raft.{name}(")).collect();
+    let found = lines_with("src/engine", &calls.iter().map(String::as_str).collect::<Vec<_>>());
+    assert!(found.is_empty(), "the engine bypasses the protocol:\n{}", found.join("\n"));
+}
+
 /// The logger of the program can panic. Only `program_log` calls it, and catches the panic.
 #[test]
 fn only_one_module_calls_the_logger() {

@@ -44,7 +44,7 @@ impl BacklogLimit {
 #[cfg_attr(test, derive(Clone))]
 pub struct Backlog {
     /// The last entry that the state machine has applied or received in a snapshot.
-    applied: Index,
+    pub(super) applied: Index,
     /// Size of all entries after it, in bytes.
     bytes: usize,
     /// The entries that were recovered at the start, until all of them are applied.
@@ -83,7 +83,7 @@ impl Backlog {
     }
 
     /// Records that the state machine has applied the log up to `index`.
-    fn advance(&mut self, log: &Log, index: Index) {
+    pub(super) fn advance(&mut self, log: &Log, index: Index) {
         if index <= self.applied {
             return;
         }
@@ -104,25 +104,9 @@ impl Backlog {
 }
 
 impl Raft {
-    /// Records that the state machine has applied the log up to `index`. This makes room for new
-    /// entries.
-    pub fn applied(&mut self, index: Index) {
-        self.backlog.advance(&self.log, index);
-    }
-
     /// Returns the number of entries that the state machine has not applied yet, committed or not.
     pub(super) fn unapplied(&self) -> u64 {
         self.log.last_index().0.saturating_sub(self.backlog.applied.0)
-    }
-
-    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
-    pub fn unapplied_commits(&self) -> u64 {
-        self.applicable().0.saturating_sub(self.backlog.applied.0)
-    }
-
-    /// Returns whether this node is the leader and accepts proposals of its own clients.
-    pub fn has_room(&self) -> bool {
-        self.role.as_leader().is_some_and(|leader| !self.is_full(leader, self.me.node_id))
     }
 
     /// Returns whether this leader currently rejects proposals of the clients of `proposer`.

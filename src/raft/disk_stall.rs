@@ -12,21 +12,14 @@ const DISK_STALL_TIMEOUTS: u64 = 5;
 const MAX_DISK_STALL_TIMEOUT_US: u64 = 10_000_000;
 
 impl Raft {
-    /// Returns for how long the disk has completed no write, in microseconds. Returns `None` if the
-    /// disk is not stalled.
-    pub fn disk_stalled_for(&self, now: Time) -> Option<u64> {
-        let waiting_us = now.since(self.disk_silent_since()?);
-        (waiting_us > self.disk_stall_timeout_us()).then_some(waiting_us)
-    }
-
     /// Returns since when the disk has completed nothing although a write is pending. A suspension
     /// of this node does not count, unless the disk was stalled before.
-    fn disk_silent_since(&self) -> Option<Time> {
+    pub(super) fn disk_silent_since(&self) -> Option<Time> {
         let since = self.writes.waiting_since()?;
         Some(if self.reporting.disk_stall { since } else { since.max(self.resumed_at) })
     }
 
-    fn disk_stall_timeout_us(&self) -> u64 {
+    pub(super) fn disk_stall_timeout_us(&self) -> u64 {
         (self.config.election_timeout_us.1 * DISK_STALL_TIMEOUTS).min(MAX_DISK_STALL_TIMEOUT_US)
     }
 

@@ -47,12 +47,6 @@ use super::trace::{TraceEvent, TraceLevel};
 use super::types::Payload;
 
 impl Raft {
-    /// Sets a new random election timeout. Until it expires, a candidate repeats its requests.
-    pub fn reset_election_timer(&mut self, now: Time) {
-        self.election_timer.reset(self.config.election_timeout_us, &mut self.random.local, now);
-        self.election_timer.repeats_requests_at = now.plus(self.config.heartbeat_us);
-    }
-
     /// Returns whether the current term, or the vote in it, is not durable yet.
     pub(super) fn is_writing_vote(&self) -> bool {
         !self.writes.is_completed(self.writes.hard_gate())
@@ -88,12 +82,12 @@ impl Raft {
         {
             self.reset_election_timer(now);
         } else if self.may_campaign() && !self.is_writing_vote() {
-            self.campaign(now);
+            self.become_pre_candidate(now);
         }
     }
 
     /// Starts a pre-vote. This does not change the term.
-    pub fn campaign(&mut self, now: Time) {
+    pub(super) fn become_pre_candidate(&mut self, now: Time) {
         assert!(self.may_campaign(), "this node must not start a pre-vote");
         let round = self.random.secure.next_nonzero();
         let granted = BTreeSet::from([self.me.node_id]);
@@ -418,19 +412,6 @@ impl Raft {
         if previous_leader != leader || leader.is_some() && is_new_term {
             self.trace(TraceLevel::Changes, || TraceEvent::Leader(leader));
         }
-    }
-
-    /// Becomes a follower without a known leader, in the current term.
-    pub fn step_down(&mut self, why: &str, now: Time) {
-        self.become_follower(self.hard_state.term, None, now, why);
-    }
-
-    /// Asks a node to start an election immediately (thesis §3.10).
-    pub fn ask_to_lead(&mut self, to: NodeId) {
-        assert!(self.leads() && to != self.me.node_id, "only a leader can ask, and only others");
-        self.trace_step(|raft| format!("asks {} to start an election", raft.name_of(to)));
-        let term = self.hard_state.term;
-        self.send(to, Message::TimeoutNow(TimeoutNow { term }));
     }
 
     /// Stops being a candidate. The vote and the election timeout stay the same.

@@ -41,22 +41,6 @@ const MIN_TRANSFER_PAUSE_US: u64 = 60_000_000;
 const MAX_INDEX: Index = Index(u64::MAX / 2);
 
 impl Raft {
-    /// Uses a snapshot that this node has written: removes the entries that it covers and that no
-    /// member needs.
-    pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
-        let index = snapshot.id.index;
-        assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");
-        if !self.snapshots.is_improved_by(&snapshot) {
-            return;
-        }
-        // A snapshot contains only applied entries.
-        self.applied(index);
-        self.snapshots.set_latest(snapshot);
-        self.membership.covered(index);
-        self.trace(TraceLevel::Changes, || TraceEvent::Compacted(index));
-        self.trim(now);
-    }
-
     /// Removes the entries that the snapshot covers. Keeps the last ones, and those that a member
     /// needs to catch up. Otherwise a member might never catch up, because the log is trimmed
     /// during the transfer of each snapshot.
@@ -84,15 +68,6 @@ impl Raft {
             // A follower that receives a snapshot before the start of the log needs a newer one.
             leader.abort_snapshots_if(|sent| sent.index < base);
         }
-    }
-
-    /// Stops all transfers of a snapshot that cannot be read. The members wait for another one.
-    /// Returns whether this node needs a new snapshot from now on.
-    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
-        if let Some(leader) = self.role.as_leader_mut() {
-            leader.abort_snapshots_if(|sent| sent == id);
-        }
-        self.snapshots.on_unreadable(id)
     }
 
     /// Returns the lowest index, but at least `least`, such that the entries after it up to `index`
@@ -193,42 +168,22 @@ impl Raft {
     }
 
     /// Returns whether the log contains, or once contained, all entries that the snapshot covers.
-    fn holds(&self, id: SnapshotMeta) -> bool {
+    pub(super) fn holds(&self, id: SnapshotMeta) -> bool {
         id.index <= self.commit_index || self.log.term_at(id.index) == Some(id.term)
     }
 
     /// Marks the log as verified and committed up to `index`, where a snapshot of the leader ends.
     /// All leaders have these entries (Raft §5.4).
-    fn verify_up_to(&mut self, index: Index) {
+    pub(super) fn verify_up_to(&mut self, index: Index) {
         if let Some(follower) = self.role.as_follower_mut() {
             follower.on_verified(index);
             self.follow_commit(index);
         }
     }
 
-    /// Replaces the log by a snapshot that was received and decoded (Raft Figure 13). The entries
-    /// in it are committed, but they are neither acknowledged nor applied before the snapshot is
-    /// durable.
-    pub fn install(&mut self, snapshot: Snapshot) -> Result<(), StepError> {
+    /// Replaces the log by a snapshot of the leader that covers entries which the log lacks.
+    pub(super) fn replace_log(&mut self, snapshot: Snapshot) {
         let (index, term) = (snapshot.id.index, snapshot.id.term);
-        if term > self.hard_state.term {
-            return Err(StepError::Malformed);
-        }
-        if Some(snapshot.members.cluster) != self.hard_state.cluster {
-            return Err(StepError::ForeignCluster);
-        }
-        if !snapshot.is_complete {
-            return Err(StepError::Malformed);
-        }
-        // The entries may have arrived while the snapshot was decoded, together with later ones
-        // that this node has acknowledged. These must not be removed.
-        if self.holds(snapshot.id) {
-            self.verify_up_to(index);
-            return Ok(());
-        }
-        if self.leads() {
-            return Err(StepError::Malformed);
-        }
         assert!(
             index > self.commit_index,
             "a snapshot at {index} replaces the log, but the commit index is {}",
@@ -254,7 +209,6 @@ impl Raft {
         self.emit(RaftEvent::SnapshotInstalled);
         self.on_membership_changed(before);
         self.trace_removal();
-        Ok(())
     }
 
     pub(super) fn on_install_snapshot_reply(

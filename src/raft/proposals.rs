@@ -16,7 +16,7 @@ use crate::ids::{Index, NodeId};
 
 use super::Raft;
 use super::log::Log;
-use super::message::{Message, Propose};
+use super::message::Propose;
 use super::progress::Progress;
 use super::step_error::StepError;
 use super::types::Payload;
@@ -60,29 +60,6 @@ impl DuplicateFilter {
 }
 
 impl Raft {
-    /// Appends a command of this node's own clients to the log and returns its index. The next
-    /// `ready` sends it to the followers. Fails if this node is not the leader, or if it currently
-    /// accepts no proposals (`backlog`).
-    pub fn propose(&mut self, command: Bytes) -> Result<Index, StepError> {
-        let leader = self.role.as_leader().ok_or(StepError::NotLeader)?;
-        if self.is_full(leader, self.me.node_id) {
-            return Err(StepError::Full);
-        }
-        self.on_accepted(self.me.node_id);
-        Ok(self.append_own(Payload::Client(command)))
-    }
-
-    /// Appends commands of this node's clients to the log, or sends them to the leader. Returns
-    /// false if no leader is known, if the leader cannot be reached, or if this node is the leader
-    /// and accepts no more proposals. In the last case, it may have appended some of the commands.
-    pub fn propose_all(&mut self, propose: Propose) -> bool {
-        match self.leader() {
-            Some(leader) if leader == self.me.node_id => self.on_propose(leader, propose).is_ok(),
-            Some(leader) => self.send(leader, Message::Propose(propose)),
-            None => false,
-        }
-    }
-
     /// Appends the commands of another node, or those of `propose_all`, until the log is full. The
     /// sender repeats the others.
     pub(super) fn on_propose(&mut self, from: NodeId, m: Propose) -> Result<(), StepError> {

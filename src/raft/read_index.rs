@@ -21,9 +21,8 @@ use std::collections::VecDeque;
 use crate::ids::{Index, NodeInstance, Time};
 
 use super::Raft;
-use super::event::{RaftEvent, ReadState};
+use super::event::{RaftEvent, ReadState, Recipient};
 use super::message::{Message, ReadIndex, ReadIndexReply};
-use super::quorum;
 use super::step_error::StepError;
 
 /// Maximum number of reads that a leader keeps. It drops further ones, and their nodes ask again.
@@ -57,12 +56,18 @@ pub struct ReadIndexQueue {
 }
 
 impl ReadIndexQueue {
-    fn push(&mut self, read: PendingRead) -> Result<(), StepError> {
+    /// Returns whether reads wait for the replies to a round of heartbeats.
+    pub(super) fn has_rounds(&self) -> bool {
+        !self.rounds.is_empty()
+    }
+
+    /// Adds a read of another node, or of this node if `from` is `None`.
+    pub(super) fn push(&mut self, from: Option<NodeInstance>, id: u64) -> Result<(), StepError> {
         let confirming: usize = self.rounds.iter().map(|round| round.reads.len()).sum();
         if confirming + self.waiting.len() >= MAX_PENDING_READS {
             return Err(StepError::Full);
         }
-        self.waiting.push(read);
+        self.waiting.push(PendingRead { from, id });
         Ok(())
     }
 
@@ -77,7 +82,7 @@ impl ReadIndexQueue {
     }
 
     /// Returns the reads of all rounds up to `acked_seq`, which a majority has answered.
-    fn confirm(&mut self, acked_seq: u64) -> Vec<(PendingRead, Index)> {
+    pub(super) fn confirm(&mut self, acked_seq: u64) -> Vec<(PendingRead, Index)> {
         let mut confirmed = Vec::new();
         while self.rounds.front().is_some_and(|round| round.seq <= acked_seq) {
             if let Some(ReadRound { index, reads, .. }) = self.rounds.pop_front() {
@@ -89,29 +94,13 @@ impl ReadIndexQueue {
 }
 
 impl Raft {
-    /// Requests an index for a linearizable read. The result is a `ReadState` with this `id`. Each
-    /// `id` must be used only once per start of the node.
-    ///
-    /// Returns false if no leader is known, if the leader cannot be reached, or if this node is the
-    /// leader and too many reads are pending. A request may remain unanswered if the leader changes
-    /// or a message is lost.
-    pub fn read(&mut self, id: u64) -> bool {
-        if let Some(leader) = self.role.as_leader_mut() {
-            return leader.reads.push(PendingRead { from: None, id }).is_ok();
-        }
-        match self.leader() {
-            Some(leader) => self.send(leader, Message::ReadIndex(ReadIndex { id })),
-            None => false,
-        }
-    }
-
     pub(super) fn on_read_index(
         &mut self,
         from: NodeInstance,
         m: ReadIndex,
     ) -> Result<(), StepError> {
         let leader = self.role.as_leader_mut().ok_or(StepError::NotLeader)?;
-        leader.reads.push(PendingRead { from: Some(from), id: m.id })
+        leader.reads.push(Some(from), m.id)
     }
 
     pub(super) fn on_read_index_reply(&mut self, m: ReadIndexReply) {
@@ -139,22 +128,14 @@ impl Raft {
         self.confirm_reads();
     }
 
-    /// Answers the reads whose round a majority has confirmed. The protocol calls this after it has
-    /// handled a reply, because the reply may have led to another membership.
-    pub fn confirm_reads(&mut self) {
-        let Some(members) = self.membership.current() else { return };
-        let leader = self.role.as_leader_mut().filter(|leader| !leader.reads.rounds.is_empty());
-        let Some(leader) = leader else { return };
-        let acked_seq = quorum::reached_by_majority(members, |voter| leader.acked_seq(voter));
-        for (PendingRead { from, id }, index) in leader.reads.confirm(acked_seq) {
-            match from {
-                None => self.emit(RaftEvent::ReadConfirmed(ReadState { id, index })),
-                Some(from) => {
-                    self.send_to_instance(
-                        from,
-                        Message::ReadIndexReply(ReadIndexReply { id, index }),
-                    );
-                }
+    /// Sends the index of a confirmed read to the node that has asked for it.
+    pub(super) fn answer_read(&mut self, PendingRead { from, id }: PendingRead, index: Index) {
+        match from {
+            None => self.emit(RaftEvent::ReadConfirmed(ReadState { id, index })),
+            Some(from) => {
+                let message = Message::ReadIndexReply(ReadIndexReply { id, index });
+                let (to, write) = (Recipient::Instance(from), self.writes.hard_gate());
+                self.emit(RaftEvent::Message { to, message, write });
             }
         }
     }

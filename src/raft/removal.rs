@@ -18,6 +18,7 @@
 //! leader has committed its log, it transfers the leadership to a voter.
 
 use crate::ids::{Index, Time};
+use crate::membership::Membership;
 
 use super::Raft;
 use super::trace::{TraceEvent, TraceLevel};
@@ -29,31 +30,28 @@ impl Raft {
         self.members().is_some_and(|members| members.is_voter(self.me.node_id))
     }
 
-    /// Returns whether this node may start an election. This does not require a vote, see the
-    /// introduction of this module.
-    pub fn may_campaign(&self) -> bool {
+    /// Returns whether this node starts elections without a vote, see the introduction of this
+    /// module.
+    pub(super) fn campaigns_without_vote(&self) -> bool {
         let is_removal_uncommitted = || {
             let before = self.membership.before_current();
             self.membership.current_index() > self.commit_index
                 && before.is_some_and(|members| members.is_voter(self.me.node_id))
         };
-        let is_needed = self.election_timer.refused_older_log;
-        (self.is_voter() || is_needed || is_removal_uncommitted()) && !self.is_removed()
+        self.election_timer.refused_older_log || is_removal_uncommitted()
     }
 
-    /// Returns whether this node is a former member, as far as it knows.
-    pub fn is_removed(&self) -> bool {
-        let Some(members) = self.members() else { return false };
+    /// Returns whether another node has reported the removal of this node, and the notice is still
+    /// valid. `members` is the latest membership.
+    pub(super) fn is_removed_by_notice(&self, members: &Membership) -> bool {
         let members_index = self.membership.current_index();
-        let by_log = members.was_removed(self.me.node_id) && members_index <= self.commit_index;
         // The notice is outdated if a later membership contains this node again. But if this node's
         // log has another entry at the index of the notice, its later entries will be removed.
-        let by_notice = self.removal_notice.is_some_and(|index| {
+        self.removal_notice.is_some_and(|index| {
             let is_newest =
                 index > members_index || index == members_index && !members.names(self.me.node_id);
             is_newest || index > self.commit_index && !self.entry_removes_self(index)
-        });
-        by_log || by_notice
+        })
     }
 
     /// Returns whether the entry at `index` contains a membership without this node.

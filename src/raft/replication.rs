@@ -62,6 +62,19 @@ impl Raft {
         index
     }
 
+    /// Appends a new membership without checking whether the change is allowed.
+    pub(super) fn append_any_members(&mut self, next: Membership, now: Time) -> Index {
+        assert!(next.is_valid(), "an invalid membership: {next:?}");
+        let index = self.append_own(Payload::Internal(InternalEntry::Members(Box::new(next))));
+        if let (Some(leader), Some(members)) =
+            (self.role.as_leader_mut(), self.membership.current())
+        {
+            // The protocol then sets the last contact with the new members (`set_first_contact`).
+            leader.set_members(members, self.log.last_index(), Time(0), now);
+        }
+        index
+    }
+
     /// Removes the entries from `from` on, and everything that depends on them.
     fn truncate(&mut self, from: Index) {
         assert!(!self.leads(), "a leader never removes its entries (Raft Figure 3)");
@@ -95,14 +108,6 @@ impl Raft {
         }
     }
 
-    /// Appends an entry that the protocol itself creates. Fails if this node is not the leader.
-    pub fn propose_internal(&mut self, entry: InternalEntry) -> Result<Index, StepError> {
-        if !self.leads() {
-            return Err(StepError::NotLeader);
-        }
-        Ok(self.append_own(Payload::Internal(entry)))
-    }
-
     /// Handles the timeouts of the leader: unanswered messages and heartbeats.
     pub(super) fn tick_leader(&mut self, now: Time) {
         let Some((leader, members)) = self.role.as_leader_mut().zip(self.membership.current())
@@ -121,25 +126,6 @@ impl Raft {
             self.check_disk(now);
         }
         self.emit(RaftEvent::LeaderTicked);
-    }
-
-    /// Sends a heartbeat to these members. Returns its `seq`: only replies to it or to later
-    /// messages confirm this round.
-    pub fn send_heartbeats(&mut self, members: &[NodeId], now: Time) -> u64 {
-        let (term, leader_commit) = (self.hard_state.term, self.commit_index);
-        let quorum_age_us = self.quorum_at(now).map_or(0, |at| now.since(at));
-        let Some(leader) = self.role.as_leader_mut() else { return 0 };
-        leader.begin_round(self.config.heartbeat_us / 8, now);
-        let seq = leader.next_seq();
-        for member in members {
-            // A member that the leader does not hear is disconnected, although it hears the leader.
-            let progress = self.leader_state().and_then(|leader| leader.progress.get(member));
-            let silence_us = progress.map_or(0, |progress| now.since(progress.contact_at));
-            let quorum_age_us = quorum_age_us.max(silence_us);
-            let heartbeat = Heartbeat { term, seq, leader_commit, quorum_age_us };
-            self.send(*member, Message::Heartbeat(heartbeat));
-        }
-        seq
     }
 
     /// Starts a round of heartbeats for new reads. Then sends each member what it may receive now:

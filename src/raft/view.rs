@@ -1,0 +1,193 @@
+//! All functions that read the state of [`Raft`] from outside of the algorithm.
+
+use crate::ids::{Index, NodeId, NodeInstance, Term, Time};
+use crate::membership::Membership;
+
+use super::environment::Environment;
+use super::leader::Leader;
+use super::log::Log;
+use super::membership_history::MembershipHistory;
+use super::role::Role;
+use super::role_state::RoleState;
+use super::snapshot_state::SnapshotState;
+use super::write_tracker::WriteTracker;
+use super::{HardState, Raft};
+
+/// The state of the timeouts of a node.
+#[derive(Clone, Copy, Debug)]
+pub struct Timers {
+    /// When this node starts an election unless it hears from a leader. `None` if it is the leader
+    /// or must not start one.
+    pub campaigns_at: Option<Time>,
+    /// Number of pre-votes that this node has started since it last knew a leader.
+    pub pre_vote_attempts: u64,
+    /// When this node last heard from a leader while it was not the leader itself.
+    pub leader_heard_at: Option<Time>,
+    /// When this node last continued after a long suspension, or started.
+    pub resumed_at: Time,
+}
+
+/// The components.
+impl Raft {
+    pub fn me(&self) -> NodeInstance {
+        self.me
+    }
+
+    /// Returns term, vote and cluster.
+    pub fn hard_state(&self) -> &HardState {
+        &self.hard_state
+    }
+
+    pub fn term(&self) -> Term {
+        self.hard_state.term
+    }
+
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
+    pub fn commit_index(&self) -> Index {
+        self.commit_index
+    }
+
+    /// Returns the last entry that may be applied: it is committed, and durable on this node.
+    pub fn applicable(&self) -> Index {
+        self.commit_index.min(self.writes.durable())
+    }
+
+    /// Returns which writes are complete.
+    pub fn writes(&self) -> &WriteTracker {
+        &self.writes
+    }
+
+    /// Returns the latest snapshot, and the one that this node is receiving.
+    pub fn snapshots(&self) -> &SnapshotState {
+        &self.snapshots
+    }
+
+    /// Returns the memberships in the log.
+    pub fn memberships(&self) -> &MembershipHistory {
+        &self.membership
+    }
+
+    /// Returns the membership in the latest entry that contains one, committed or not.
+    pub fn members(&self) -> Option<&Membership> {
+        self.membership.current()
+    }
+
+    pub fn environment(&self) -> &Environment {
+        &self.environment
+    }
+}
+
+/// The role, and what this node may do in it.
+impl Raft {
+    pub fn role(&self) -> Role {
+        match &self.role {
+            RoleState::Leader(_) => Role::Leader,
+            RoleState::PreCandidate(_) => Role::PreCandidate,
+            RoleState::Candidate(_) => Role::Candidate,
+            RoleState::Follower(_) if self.hard_state.cluster.is_none() => Role::Uninitialized,
+            RoleState::Follower(_) if self.is_removed() => Role::Removed,
+            RoleState::Follower(_) if self.is_voter() => Role::Follower,
+            RoleState::Follower(_) => Role::Learner,
+        }
+    }
+
+    /// Returns the leader of the current term if it is known. It may be this node.
+    pub fn leader(&self) -> Option<NodeId> {
+        match &self.role {
+            RoleState::Leader(_) => Some(self.me.node_id),
+            RoleState::Follower(follower) => follower.leader,
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
+        }
+    }
+
+    /// Returns whether this node is the leader.
+    pub fn leads(&self) -> bool {
+        matches!(self.role, RoleState::Leader(_))
+    }
+
+    /// Returns the data of the leader's role, or `None` if this node is not the leader.
+    pub fn leader_state(&self) -> Option<&Leader> {
+        self.role.as_leader()
+    }
+
+    /// Returns whether this node is a former member, as far as it knows.
+    pub fn is_removed(&self) -> bool {
+        let Some(members) = self.members() else { return false };
+        let is_committed = self.membership.current_index() <= self.commit_index;
+        is_committed && members.was_removed(self.me.node_id) || self.is_removed_by_notice(members)
+    }
+
+    /// Returns whether this node may start an election. This does not require a vote (`removal`).
+    pub fn may_campaign(&self) -> bool {
+        (self.is_voter() || self.campaigns_without_vote()) && !self.is_removed()
+    }
+
+    /// Returns whether the next change of the membership is allowed: the previous one must be
+    /// committed, and so must an entry of the leader's term (Ongaro's note of 2015). No leadership
+    /// transfer may be in progress, and a leader without a vote makes no changes.
+    pub fn may_change_members(&self) -> bool {
+        self.role.as_leader().is_some_and(|leader| {
+            leader.has_committed_in_term(&self.membership, self.commit_index)
+                && self.is_voter()
+                && !leader.is_transferring_leadership()
+        })
+    }
+
+    /// Returns whether this node is the leader and accepts proposals of its own clients.
+    pub fn has_room(&self) -> bool {
+        self.role.as_leader().is_some_and(|leader| !self.is_full(leader, self.me.node_id))
+    }
+
+    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
+    pub fn unapplied_commits(&self) -> u64 {
+        self.applicable().0.saturating_sub(self.backlog.applied.0)
+    }
+}
+
+/// Deadlines and contacts.
+impl Raft {
+    /// Returns when to call `tick` next if there is no other input.
+    pub fn deadline(&self) -> Option<Time> {
+        let of_role = match self.role.as_leader() {
+            Some(leader) => Some(leader.deadline()),
+            None => {
+                let may_campaign = self.may_campaign() && !self.is_writing_vote();
+                let is_needed = self.leader().is_some() || may_campaign;
+                let deadline = is_needed.then_some(self.election_timer.deadline);
+                deadline.into_iter().chain(self.repeats_requests_at()).min()
+            }
+        };
+        of_role.into_iter().chain(self.disk_stall_deadline()).min()
+    }
+
+    /// Returns the state of the timeouts, for the status of the node and for warnings.
+    pub fn timers(&self) -> Timers {
+        let may_campaign = !self.leads() && self.may_campaign();
+        Timers {
+            campaigns_at: may_campaign.then_some(self.election_timer.deadline),
+            pre_vote_attempts: self.election_timer.pre_vote_attempts,
+            leader_heard_at: self.leader_contact.heard_at,
+            resumed_at: self.resumed_at,
+        }
+    }
+
+    /// Returns when this node last had contact with a majority, as far as it knows.
+    pub fn quorum_at(&self, now: Time) -> Option<Time> {
+        match &self.role {
+            RoleState::Leader(leader) => {
+                self.members().map(|members| leader.quorum_at(members, now))
+            }
+            _ => self.leader_contact.quorum_at,
+        }
+    }
+
+    /// Returns for how long the disk has completed no write, in microseconds. Returns `None` if the
+    /// disk is not stalled.
+    pub fn disk_stalled_for(&self, now: Time) -> Option<u64> {
+        let waiting_us = now.since(self.disk_silent_since()?);
+        (waiting_us > self.disk_stall_timeout_us()).then_some(waiting_us)
+    }
+}
