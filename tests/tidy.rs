@@ -204,10 +204,10 @@ fn raft_has_a_small_interface() {
     }
 }
 
-/// `Protocol` dereferences to `Raft`. The engine uses this only for inputs that need no verified
+/// `Protocol` dereferences to `Raft`. Higher layers use this only for inputs that need no verified
 /// sender, and to which neither the membership nor the liveness has to react.
 #[test]
-fn engine_does_not_bypass_the_protocol() {
+fn higher_layers_do_not_bypass_the_protocol() {
     let direct = [
         "propose_all",
         "read",
@@ -220,9 +220,11 @@ fn engine_does_not_bypass_the_protocol() {
     let mut inputs = public_functions(include_str!("../src/raft/inputs.rs"), "Raft");
     inputs.retain(|name| !direct.contains(&name.as_str()) && !of_protocol.contains(name));
     assert!(inputs.iter().any(|name| name == "step"), "found only these inputs: {inputs:?}");
-    let calls: Vec<String> = inputs.iter().map(|name| format!("raft.{name}(")).collect();
-    let found = lines_with("src/engine", &calls.iter().map(String::as_str).collect::<Vec<_>>());
-    assert!(found.is_empty(), "the engine bypasses the protocol:\n{}", found.join("\n"));
+    for (folder, raft) in [("src/engine", "raft"), ("src/runtime", "raft_mut()")] {
+        let calls: Vec<String> = inputs.iter().map(|name| format!("{raft}.{name}(")).collect();
+        let found = lines_with(folder, &calls.iter().map(String::as_str).collect::<Vec<_>>());
+        assert!(found.is_empty(), "{folder} bypasses the protocol:\n{}", found.join("\n"));
+    }
 }
 
 /// The logger of the program can panic. Only `program_log` calls it, and catches the panic.

@@ -42,12 +42,12 @@ use crate::membership::peers::PeerConfig;
 use crate::operation::Operation;
 use crate::protocol;
 use crate::protocol::Protocol;
-use crate::protocol::ready::{OutboundMessage, Ready, TraceEvent, TraceLevel, TraceRecord};
+use crate::protocol::ready::{OutboundMessage, Ready, TraceEvent, TraceRecord};
 use crate::raft::log::Log;
 use crate::raft::message::{Envelope, Message};
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
-use crate::raft::types::{BootId, Index, LogEntry, NodeId, Term, Time, WriteNumber};
+use crate::raft::types::{BootId, Index, LogEntry, NodeId, Term, Time};
 use crate::raft::{PersistedState, StepError, WriteBatch};
 use crate::rng::Seed;
 use crate::transport::crypto::DatagramSealer;
@@ -84,8 +84,8 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) results: Vec<(T, RequestResult)>,
     /// Work for the state machine's thread, if there is one.
     pub(crate) job: Option<ApplyJob>,
-    /// Writes for the disk, if there is one, in order. The caller calls `Engine::written` when they
-    /// are durable.
+    /// Writes for the disk, if there is one, in order. The caller calls `Protocol::written` when
+    /// they are durable.
     pub(crate) writes: Vec<WriteBatch>,
     /// Messages with data of a snapshot on disk. The caller passes them to `read_chunk`, and the
     /// results to `Engine::chunk_read`. Reading may take long.
@@ -99,7 +99,7 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) save: Option<Snapshot>,
     /// The disk can delete the log up to this index, because a durable snapshot covers it.
     pub(crate) trim: Option<Index>,
-    /// Host names to resolve. The caller passes the results to `Engine::resolved`.
+    /// Host names to resolve. The caller passes the results to `Protocol::resolved`.
     pub(crate) lookups: Vec<NodeAddress>,
     /// Trace events.
     pub(crate) trace: Vec<TraceRecord>,
@@ -393,18 +393,6 @@ impl<T> Engine<T> {
         }
     }
 
-    /// Records that all datagrams that arrived before `at` have been processed. Datagrams that are
-    /// processed later count as having arrived after `at`, because the time that they waited in the
-    /// socket is unknown.
-    pub(crate) fn caught_up(&mut self, at: Time) {
-        self.raft.caught_up(at);
-    }
-
-    /// Records the IP addresses of a host name. An empty list means that it cannot be resolved.
-    pub(crate) fn resolved(&mut self, name: &NodeAddress, addresses: Vec<SocketAddr>) {
-        self.raft.resolved(name, addresses);
-    }
-
     /// Records that the system rejected a datagram as too long.
     pub(crate) fn refused(&mut self, to: SocketAddr, bytes: usize, now: Time) {
         self.transport.on_send_rejected(to, bytes, now);
@@ -414,11 +402,6 @@ impl<T> Engine<T> {
     /// Accepts a request. Its result will be part of an `EngineOutput`.
     pub(crate) fn request(&mut self, ticket: T, request: Request, now: Time) {
         self.requests.add(ticket, request, now);
-    }
-
-    /// Records that this write, and all before it, are durable.
-    pub(crate) fn written(&mut self, number: WriteNumber, now: Time) {
-        self.raft.written(number, now);
     }
 
     /// Processes the results of a job, or of a part of it. Returns the results of requests that have
@@ -533,8 +516,8 @@ impl<T> Engine<T> {
         let peers = peers.filter_map(|peer| Some((peer.address?, peer.verified)));
         self.transport.finish(cluster, peers, now, &mut output.datagrams);
         self.process_path_events();
-        if let Some(reason) = self.obsolete_log() {
-            self.requests.end_all(&RequestError::Unavailable { reason });
+        if let Some(reason) = self.raft.obsolete_log() {
+            self.requests.end_all(&RequestError::Unavailable { reason: reason.to_string() });
         } else if let Some(reason) = self.failure() {
             self.requests.end_all(&RequestError::Failed { reason });
         } else if self.raft.is_removed() {
@@ -773,11 +756,6 @@ impl<T> Engine<T> {
         self.raft.into_saved()
     }
 
-    /// Sets the level of detail of the trace events.
-    pub(crate) fn set_trace_level(&mut self, detail: TraceLevel) {
-        self.raft.environment_mut().trace_level = detail;
-    }
-
     /// Returns the numbers of received datagrams, rejected datagrams and dropped messages.
     pub(crate) fn counts(&self) -> &DatagramCounters {
         &self.counts
@@ -786,11 +764,6 @@ impl<T> Engine<T> {
     /// Returns why this node has failed, if it has.
     pub(crate) fn failure(&self) -> Option<String> {
         self.raft.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())
-    }
-
-    /// Returns why the node must continue with an empty log, if it must.
-    pub(crate) fn obsolete_log(&self) -> Option<String> {
-        self.raft.obsolete_log().map(ToString::to_string)
     }
 
     /// Formats a trace event without its index, with names instead of node ids.
@@ -824,8 +797,8 @@ impl<T> Engine<T> {
         &self.raft
     }
 
-    /// Returns the protocol, so that tests can plant bugs.
-    #[cfg(test)]
+    /// Returns the protocol, for the inputs that concern no other part of the engine: `written`,
+    /// `caught_up`, `resolved` and the trace level.
     pub(crate) fn raft_mut(&mut self) -> &mut Protocol {
         &mut self.raft
     }

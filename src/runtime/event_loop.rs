@@ -166,7 +166,7 @@ impl<'a> EventLoop<'a> {
         let mut events = Events::with_capacity(16);
         let mut gatherer = BatchGatherer::default();
         loop {
-            self.engine.set_trace_level(self.logger.trace_level());
+            self.engine.raft_mut().environment_mut().trace_level = self.logger.trace_level();
             let deadline = self.engine.deadline();
             if let Err(error) = self.wait(poll, &mut events, deadline) {
                 return StopReason::Failed(format!("cannot wait for datagrams: {error}"));
@@ -189,8 +189,8 @@ impl<'a> EventLoop<'a> {
             if self.engine.may_stop(now) {
                 return StopReason::Stopped;
             }
-            if let Some(reason) = self.engine.obsolete_log() {
-                return StopReason::LogObsolete(reason);
+            if let Some(reason) = self.engine.raft().obsolete_log() {
+                return StopReason::LogObsolete(reason.to_string());
             }
             if let Some(failure) = self.engine.failure() {
                 return StopReason::Failed(failure);
@@ -269,7 +269,7 @@ impl<'a> EventLoop<'a> {
                 Ok(true) => {}
                 Ok(false) => {
                     self.socket_ready = false;
-                    self.engine.caught_up(now);
+                    self.engine.raft_mut().caught_up(now);
                     return;
                 }
                 // The socket reported many errors of earlier sends. There may be more datagrams.
@@ -329,7 +329,7 @@ impl<'a> EventLoop<'a> {
 
     fn take_run_input(&mut self, input: RunInput, now: Time) -> Result<(), StopReason> {
         match input {
-            RunInput::Written(number) => self.engine.written(number, now),
+            RunInput::Written(number) => self.engine.raft_mut().written(number, now),
             RunInput::Saved => {
                 self.logger.log_snapshot_saved(DelayedWork::Snapshot);
                 self.logger.log_snapshot_saved(DelayedWork::Transfer);
@@ -348,7 +348,7 @@ impl<'a> EventLoop<'a> {
             }
             RunInput::Resolved(name, addresses) => {
                 self.resolver.on_resolved(&name);
-                self.engine.resolved(&name, addresses);
+                self.engine.raft_mut().resolved(&name, addresses);
             }
             RunInput::Shortage(work, reason) => self.logger.log_shortage(work, reason),
             RunInput::DiskFailed(reason) => {

@@ -94,7 +94,7 @@ impl<N: Network> Environment for Engines<N> {
     }
 
     fn handle(cluster: &mut Harness<Self>, (to, mut bytes): Self::Event) -> Result<(), Infallible> {
-        cluster.nodes[to].caught_up(Time(cluster.now));
+        cluster.nodes[to].raft_mut().caught_up(Time(cluster.now));
         cluster.nodes[to].datagram(&mut bytes, Time(cluster.now));
         cluster.flush(to);
         Ok(())

@@ -148,7 +148,7 @@ impl RunningNode {
             match input {
                 NodeEvent::Datagram(mut bytes) => self.engine.datagram(&mut bytes, time),
                 NodeEvent::Request(ticket, request) => self.engine.request(ticket, request, time),
-                NodeEvent::Written(number) => self.engine.written(number, time),
+                NodeEvent::Written(number) => self.engine.raft_mut().written(number, time),
                 NodeEvent::Saved => self.engine.saved(time),
                 NodeEvent::Done(done) => drop(self.engine.done(*done, time)),
                 NodeEvent::ChunkRead(result) => self.engine.chunk_read(*result, time),
@@ -156,7 +156,7 @@ impl RunningNode {
                 NodeEvent::SnapshotWritten(result) => self.engine.snapshot_written(*result),
             }
         }
-        self.engine.caught_up(time);
+        self.engine.raft_mut().caught_up(time);
         if time >= self.engine.deadline() {
             self.engine.tick(time);
         }
