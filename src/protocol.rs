@@ -85,11 +85,6 @@ pub use self::failure::{Failure, ObsoleteLog};
 /// longest election timeout.
 const MOVED_AFTER_TIMEOUTS: u64 = 10;
 
-/// The term in a message may be at most this much higher than that of this node. The limit is more
-/// than the number of elections in 20 years. Without it, a single forged message could use up all
-/// terms.
-const MAX_TERM_GAP: u64 = 1 << 32;
-
 /// The validated configuration of a node.
 #[derive(Clone, Debug)]
 pub struct ProtocolConfig {
@@ -294,7 +289,7 @@ impl Protocol {
         {
             return Err(StepError::ForeignCluster);
         }
-        if message.term().is_some_and(|term| term.0.saturating_sub(self.term().0) > MAX_TERM_GAP) {
+        if message.term().is_some_and(|term| self.hard_state().is_implausible(term)) {
             return Err(StepError::Malformed);
         }
         self.check_cluster(cluster, now)?;
@@ -724,15 +719,9 @@ impl Protocol {
         self.update_links();
     }
 
-    /// Sets the maximum size of the entries in an append to the peer at this address, in bytes.
-    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: usize) {
+    /// Sets the maximum size of the entries in an append to an address, in bytes, or removes it.
+    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: Option<usize>) {
         self.peers.set_append_bytes(address, bytes);
-        self.update_links();
-    }
-
-    /// Removes the limit for an address that no peer uses any more.
-    pub fn forget_append_bytes(&mut self, address: SocketAddr) {
-        self.peers.forget_append_bytes(address);
         self.update_links();
     }
 

@@ -376,9 +376,9 @@ impl<T> Engine<T> {
         for event in self.transport.take_path_events() {
             match event {
                 PathEvent::AppendLimit { address, bytes } => {
-                    self.raft.set_append_bytes(address, bytes);
+                    self.raft.set_append_bytes(address, Some(bytes));
                 }
-                PathEvent::Removed(address) => self.raft.forget_append_bytes(address),
+                PathEvent::Removed(address) => self.raft.set_append_bytes(address, None),
                 PathEvent::Reduced { address, from_bytes, to_bytes } => {
                     let mut peers = self.raft.peers().iter();
                     let peer = peers.find(|peer| peer.address == Some(address));

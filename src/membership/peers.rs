@@ -413,14 +413,13 @@ impl PeerTable {
         Some(peer)
     }
 
-    /// Sets the maximum size of the entries in an append to the peer at this address, in bytes.
-    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: usize) {
-        self.append_bytes.insert(address, bytes);
-    }
-
-    /// Removes the limit for an address that no peer uses any more.
-    pub fn forget_append_bytes(&mut self, address: SocketAddr) {
-        self.append_bytes.remove(&address);
+    /// Sets the maximum size of the entries in an append to this address, in bytes. `None` removes
+    /// the limit of an address that no peer uses any more.
+    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: Option<usize>) {
+        match bytes {
+            Some(bytes) => self.append_bytes.insert(address, bytes),
+            None => self.append_bytes.remove(&address),
+        };
     }
 
     /// Asserts that the names are sorted and do not include the own one, and that the index of the

@@ -169,7 +169,7 @@ impl Protocol {
         if m.members.cluster != cluster || cluster.0 == 0 {
             return Err(StepError::Malformed);
         }
-        if self.hard_state().cluster.is_some_and(|own| own != cluster) {
+        if self.is_foreign(cluster) {
             return Err(StepError::ForeignCluster);
         }
         if !m.members.names(self.me().node_id) {

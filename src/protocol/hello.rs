@@ -120,7 +120,7 @@ impl Protocol {
     }
 
     /// Returns whether this is another cluster than that of this node.
-    fn is_foreign(&self, cluster: ClusterId) -> bool {
+    pub(super) fn is_foreign(&self, cluster: ClusterId) -> bool {
         cluster.0 != 0 && self.hard_state().cluster.is_some_and(|own| own != cluster)
     }
 
@@ -284,13 +284,7 @@ impl Protocol {
         {
             return;
         }
-        let Some(members) = self.members() else { return };
-        let log = LogSummary {
-            last_term: log.last_term(),
-            last_index: log.last_index(),
-            members_index: self.memberships().current_index(),
-            members: members.current_only(),
-        };
+        let Some(log) = self.memberships().summary(log) else { return };
         self.send(to, Message::NewerLog(log));
     }
 

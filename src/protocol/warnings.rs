@@ -255,9 +255,7 @@ impl Protocol {
         let peer = &self.peers.peers()[peer_index];
         let name = &peer.node.name;
         let uninitialized = peer.is_uninitialized && self.hard_state().cluster.is_none();
-        let foreign = !peer.is_uninitialized
-            && self.hard_state().cluster.is_some_and(|own| own != peer.cluster);
-        if foreign || self.reported.different_settings.contains(name) {
+        if self.is_foreign(peer.cluster) || self.reported.different_settings.contains(name) {
             return;
         }
         let conflicts =

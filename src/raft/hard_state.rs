@@ -10,6 +10,11 @@ use super::role::Role;
 use super::snapshot::Snapshot;
 use super::types::LogEntry;
 
+/// The term in a message may be at most this much higher than that of this node. The limit is more
+/// than the number of elections in 20 years. Without it, a single forged message could use up all
+/// terms.
+const MAX_TERM_GAP: u64 = 1 << 32;
+
 /// The part of the persistent state that must be durable before any message depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -21,13 +26,19 @@ pub struct HardState {
     pub voted_for: Option<NodeId>,
 }
 
+impl HardState {
+    /// Returns whether the term in a message is much too high.
+    pub fn is_implausible(&self, term: Term) -> bool {
+        term.0.saturating_sub(self.term.0) > MAX_TERM_GAP
+    }
+}
+
 /// A write with its complete content. `entries` replace the log from `from` on.
 ///
 /// After a crash, the last entries of the write may be missing. But a write that contains term,
 /// vote and cluster is atomic. Otherwise the disk could contain a log without its cluster, or a
 /// cluster without its bootstrap record.
 #[derive(Clone, Debug, Default)]
-#[cfg_attr(not(any(test, feature = "sim")), allow(dead_code))] // for logs on disk
 pub struct WriteBatch {
     /// Its number, which is reported when the write completes.
     pub number: WriteNumber,
@@ -80,13 +91,7 @@ impl PersistedState {
     /// leader: its cluster may not exist any more.
     pub fn lost_log(&self) -> Option<LogSummary> {
         let memberships = MembershipHistory::of(self.snapshot.as_ref(), &self.log);
-        let summary = LogSummary {
-            last_term: self.log.last_term(),
-            last_index: self.log.last_index(),
-            members_index: memberships.current_index(),
-            members: memberships.current()?.current_only(),
-        };
-        (summary.last_term > Term(0)).then_some(summary)
+        memberships.summary(&self.log).filter(|summary| summary.last_term > Term(0))
     }
 
     /// Drops the log and the snapshot, because the next start reads them from disk.

@@ -48,7 +48,9 @@ impl Raft {
             Message::HeartbeatReply(m) => return self.on_heartbeat_reply(from, m, now),
             Message::CommitNotice(m) => return self.on_commit_notice(from, m, now),
             Message::ReadIndex(m) => return self.on_read_index(instance, m),
-            Message::ReadIndexReply(m) => self.on_read_index_reply(m),
+            // The reply may come from a leader that was deposed since. The index is still valid,
+            // because this leader was confirmed after the request.
+            Message::ReadIndexReply(m) => self.answer_read(None, m.id, m.index),
             Message::Propose(m) => return self.on_propose(from, m),
             Message::InstallSnapshot(m) => return self.on_install_snapshot(from, m, now),
             Message::InstallSnapshotReply(m) => {
@@ -183,7 +185,7 @@ impl Raft {
         let Some(leader) = leader else { return };
         let acked_seq = quorum::reached_by_majority(members, |voter| leader.acked_seq(voter));
         for (read, index) in leader.reads.confirm(acked_seq) {
-            self.answer_read(read, index);
+            self.answer_read(read.from, read.id, index);
         }
     }
 }

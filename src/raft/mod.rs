@@ -212,12 +212,6 @@ impl Raft {
         self.send_after(self.writes.hard_gate(), to, message)
     }
 
-    /// Sends a message that does not depend on term and vote. Returns false if the node cannot be
-    /// reached.
-    fn send_early(&mut self, to: NodeId, message: Message) -> bool {
-        self.send_after(self.writes.cluster_gate(), to, message)
-    }
-
     /// Sends a message as soon as this write is complete. Returns false if the node cannot be
     /// reached.
     fn send_after(&mut self, write: WriteNumber, to: NodeId, message: Message) -> bool {

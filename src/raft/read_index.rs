@@ -32,8 +32,8 @@ const MAX_PENDING_READS: usize = 4096;
 /// id, because a restarted node uses the same ids for other reads.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingRead {
-    from: Option<NodeInstance>,
-    id: u64,
+    pub(super) from: Option<NodeInstance>,
+    pub(super) id: u64,
 }
 
 /// The reads that one round of heartbeats confirms.
@@ -103,12 +103,6 @@ impl Raft {
         leader.reads.push(Some(from), m.id)
     }
 
-    pub(super) fn on_read_index_reply(&mut self, m: ReadIndexReply) {
-        // The reply may come from a leader that was deposed since. The index is still valid,
-        // because this leader was confirmed after the request.
-        self.emit(RaftEvent::ReadConfirmed(ReadState { id: m.id, index: m.index }));
-    }
-
     /// Starts one round of heartbeats for all reads that have none yet. Only voters confirm it.
     pub(super) fn flush_reads(&mut self, now: Time) {
         let commit_index = self.commit_index;
@@ -128,8 +122,8 @@ impl Raft {
         self.confirm_reads();
     }
 
-    /// Sends the index of a confirmed read to the node that has asked for it.
-    pub(super) fn answer_read(&mut self, PendingRead { from, id }: PendingRead, index: Index) {
+    /// Sends the index of a confirmed read to `from`, or to this node if `from` is `None`.
+    pub(super) fn answer_read(&mut self, from: Option<NodeInstance>, id: u64, index: Index) {
         match from {
             None => self.emit(RaftEvent::ReadConfirmed(ReadState { id, index })),
             Some(from) => {

@@ -383,7 +383,7 @@ impl Raft {
             // not wait until the new term is durable. It acknowledges no entries before. It also
             // confirms that this node has not voted in a later term. This stays true if the node
             // crashes now, because votes are durable before they are sent.
-            self.send_early(from, reply);
+            self.send_after(self.writes.cluster_gate(), from, reply);
         } else {
             self.send(from, reply);
         }
