@@ -20,7 +20,8 @@
 //! # Modules
 //!
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster.
-//! - `membership_changes` and `removal` carry out what `membership` decides.
+//! - `membership_changes` and `removal` carry out what `membership` decides. `membership_changes`
+//!   also transfers the leadership.
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
 //! - `disputes` verifies reported safety violations, and `lost_entries` replaces members whose
 //!   disks were reset.

@@ -1,4 +1,4 @@
-//! What the algorithm knows about the network, the state machine and the program around it.
+//! The facts about the network, the state machine and the program that the algorithm depends on.
 
 use std::collections::{BTreeMap, BTreeSet};
 

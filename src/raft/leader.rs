@@ -17,6 +17,7 @@ use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
 use super::resign::Resignation;
 use super::snapshot::SnapshotMeta;
+use super::step_error::StepError;
 use super::types::LogEntry;
 
 /// Number of heartbeat rounds whose start times are kept.
@@ -169,6 +170,22 @@ impl Leader {
     /// round is not recorded any more.
     pub fn round_started_at(&self, seq: u64) -> Option<Time> {
         self.rounds.iter().rev().find(|(before, _)| *before < seq).map(|(_, at)| *at)
+    }
+
+    /// Records a reply to the message `seq`. Returns the progress of its sender, or `None` if the
+    /// sender is not a member. Returns an error if this leader has not sent such a message.
+    pub(super) fn on_reply(
+        &mut self,
+        from: NodeId,
+        seq: u64,
+    ) -> Result<Option<&mut Progress>, StepError> {
+        if seq > self.seq {
+            return Err(StepError::Malformed);
+        }
+        let round_started_at = self.round_started_at(seq);
+        let Some(progress) = self.progress.get_mut(&from) else { return Ok(None) };
+        progress.on_reply(seq, round_started_at);
+        Ok(Some(progress))
     }
 
     /// Returns when this leader last had contact with a majority.

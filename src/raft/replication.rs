@@ -402,9 +402,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Records a reply to the message `seq`. Returns the progress of its sender, or `None` if this
-    /// node does not lead in the term of the reply, or if the sender is not a member. Returns an
-    /// error if this leader has not sent such a message.
+    /// Records a reply to the message `seq`. See `Leader::on_reply` for the result. It is also
+    /// `None` if this node does not lead in the term of the reply.
     pub(super) fn record_reply(
         &mut self,
         from: NodeId,
@@ -416,13 +415,7 @@ impl Raft {
             return Ok(None);
         }
         let Some(leader) = self.role.as_leader_mut() else { return Ok(None) };
-        if seq > leader.seq {
-            return Err(StepError::Malformed);
-        }
-        let round_started_at = leader.round_started_at(seq);
-        let Some(progress) = leader.progress.get_mut(&from) else { return Ok(None) };
-        progress.on_reply(seq, round_started_at);
-        Ok(Some(progress))
+        leader.on_reply(from, seq)
     }
 
     /// Returns an error if a reply in the leader's term confirms entries that the leader lacks.
