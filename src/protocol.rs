@@ -20,7 +20,8 @@
 //! # Modules
 //!
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster.
-//! - `membership_changes` and `removal` carry out what `membership` decides.
+//! - `membership_changes` and `removal` carry out what `membership` decides. `membership_changes`
+//!   also transfers the leadership.
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
 //! - `disputes` verifies reported safety violations, and `lost_entries` replaces members whose
 //!   disks were reset.
@@ -51,7 +52,7 @@ mod tests;
 mod versions;
 mod warnings;
 
-use std::ops::Deref;
+use std::ops::{Deref, DerefMut};
 
 use ::core::net::SocketAddr;
 
@@ -60,19 +61,20 @@ use bytes::Bytes;
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::liveness::detector::FailureDetector;
 use crate::liveness::{LivenessChange, LivenessTable, LivenessTracker};
+use crate::membership::Membership;
 use crate::membership::address::NodeAddress;
 use crate::membership::autopilot::Autopilot;
 use crate::membership::conf_change::LeaderConfChanges;
 use crate::membership::message::LogSummary;
 use crate::membership::peers::{BootstrapStatus, Peer, PeerConfig, PeerTable};
 use crate::membership::versions::{ClusterVersions, SupportedVersions};
-use crate::raft::event::RaftEvent;
-use crate::raft::message::{Envelope, Message, Propose};
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::snapshot_transfer::SnapshotReceiver;
+use crate::raft::event::{RaftEvent, Recipient};
+use crate::raft::message::{Envelope, Message, message_bytes};
+use crate::raft::snapshot::Snapshot;
 use crate::raft::trace::{TraceEvent, TraceLevel, TraceRecord};
 use crate::raft::types::InternalEntry;
-use crate::raft::{PersistedState, Raft, RaftConfig, StepError};
+use crate::raft::write_tracker::WriteRequest;
+use crate::raft::{PersistedState, Raft, RaftConfig, RaftReady, StepError, WriteBatch};
 use crate::rng::{Generators, Seed};
 
 use self::disputes::Disputes;
@@ -135,7 +137,10 @@ impl ProtocolConfig {
     }
 }
 
-/// The protocol state of one node. Dereferences to its [`Raft`] state, for read access.
+/// The protocol state of one node.
+///
+/// Dereferences to its [`Raft`] state, for read access and for the inputs to which no other module
+/// has to react, such as `read` and `applied`. `tests/tidy.rs` lists these inputs.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Protocol {
@@ -170,6 +175,12 @@ impl Deref for Protocol {
 
     fn deref(&self) -> &Raft {
         &self.raft
+    }
+}
+
+impl DerefMut for Protocol {
+    fn deref_mut(&mut self) -> &mut Raft {
+        &mut self.raft
     }
 }
 
@@ -288,7 +299,7 @@ impl Protocol {
         {
             return Err(StepError::ForeignCluster);
         }
-        if message.term().is_some_and(|term| self.raft.is_implausible(term)) {
+        if message.term().is_some_and(|term| self.hard_state().is_implausible(term)) {
             return Err(StepError::Malformed);
         }
         self.check_cluster(cluster, now)?;
@@ -296,7 +307,6 @@ impl Protocol {
         self.check_member(from, &message)?;
         self.trace(TraceLevel::Messages, || TraceEvent::Message(format!("got {message:?}")));
         match message {
-            Message::Removed(m) => self.raft.on_removed(m.index, now),
             Message::ConfChange(m) => return self.on_conf_change(from, m, now),
             Message::ConfChangeReply(m) => self.outbox.ready.changes.push(m),
             Message::Stopping => {
@@ -306,7 +316,6 @@ impl Protocol {
             }
             message => {
                 if let Message::PreVote(request) = &message {
-                    self.raft.contact_soon(from.node_id, now);
                     self.explain_refusal(from.node_id, request);
                 }
                 return self.raft.step(from, message, now);
@@ -367,6 +376,10 @@ impl Protocol {
                 }
             }
             RaftEvent::MembershipChanged(change) => self.on_membership_changed(*change, now),
+            RaftEvent::Truncated(from) => {
+                let lowest = &mut self.outbox.ready.truncated;
+                *lowest = Some(lowest.map_or(from, |lowest| lowest.min(from)));
+            }
             RaftEvent::Committed { before, index, is_membership_new } => {
                 self.commit_liveness(before, index, now);
                 if is_membership_new {
@@ -421,7 +434,8 @@ impl Protocol {
     /// because more messages may be waiting.
     pub fn caught_up(&mut self, at: Time) {
         self.peers.caught_up(at);
-        self.raft.caught_up(at);
+        let caught_up_at = &mut self.raft.environment_mut().caught_up_at;
+        *caught_up_at = at.max(*caught_up_at);
     }
 
     /// Records that a write and all previous ones are complete.
@@ -429,7 +443,7 @@ impl Protocol {
         self.process_events(now);
         self.raft.written(number, now);
         // The messages that waited for this write are sent before new ones.
-        self.outbox.on_written(|write| self.raft.is_written(write));
+        self.outbox.on_written(|write| self.raft.writes().is_completed(write));
         self.process_events(now);
     }
 
@@ -498,25 +512,16 @@ impl Protocol {
     pub fn flush(&mut self, now: Time, ready: &mut Ready) {
         self.process_events(now);
         if self.failure.is_none() {
-            self.raft.flush(now);
+            let RaftReady { write, assembled } = self.raft.ready(now);
+            (self.outbox.ready.write, self.outbox.ready.assembled) = (write, assembled);
             self.process_events(now);
-        }
-        self.raft.free_compacted_entries();
-        if self.failure.is_some() {
+        } else {
             self.outbox.drop_messages();
         }
         self.outbox.take(ready);
-        ready.truncated = self.raft.take_truncation();
-        if self.failure.is_none() {
-            ready.write = self.raft.next_write(now);
-        }
-        if ready.write.is_none() {
-            ready.assembled = self.raft.take_assembled_snapshot();
-        }
-        self.raft.check();
         assert!(self.duties.is_some() == self.leads(), "only a leader has the duties of a leader");
         let awaited = self.outbox.awaiting_write.front().map(|(write, _)| *write);
-        let is_late = awaited.is_some_and(|write| self.raft.is_written(write));
+        let is_late = awaited.is_some_and(|write| self.raft.writes().is_completed(write));
         assert!(!is_late, "a message still waits for {awaited:?}, which is complete");
     }
 
@@ -539,6 +544,22 @@ impl Protocol {
         first
     }
 
+    /// Returns the content of a write, taken from the current state.
+    pub fn record(&self, write: &WriteRequest) -> WriteBatch {
+        let entries = match write.from {
+            Some(from) => self.log().from(from).map(|(_, entry)| entry.clone()).collect(),
+            None => Vec::new(),
+        };
+        let hard = write.hard.then(|| self.hard_state().clone());
+        let install = self.snapshots().latest().filter(|_| write.install).cloned();
+        assert!(install.is_some() == write.install, "no snapshot has replaced the log");
+        let base = self.log().base_index();
+        assert!(write.from.is_none_or(|from| from > base), "{write:?} needs entries up to {base}");
+        let is_base = install.as_ref().is_none_or(|snapshot| snapshot.id.index == base);
+        assert!(is_base, "the installed snapshot does not end at {base}, where the log starts");
+        WriteBatch { number: write.number, hard, from: write.from, entries, install }
+    }
+
     /// Appends a command of this node's own clients to the log and returns its index. The next
     /// `flush` sends it to the followers. Fails if this node is not the leader, or if it currently
     /// accepts no proposals.
@@ -549,9 +570,19 @@ impl Protocol {
         self.raft.propose(command)
     }
 
-    /// Appends commands to the log, or sends them to the leader (see [`Raft::propose_all`]).
-    pub fn propose_all(&mut self, propose: Propose) -> bool {
-        self.raft.propose_all(propose)
+    /// Returns how many bytes of commands to send in one message to the leader, if `waiting_bytes`
+    /// of them wait. There is no limit if this node knows no leader.
+    pub fn proposal_bytes(&self, waiting_bytes: usize) -> usize {
+        match self.leader() {
+            Some(leader) => {
+                let datagram_bytes = self.environment().append_bytes.get(&leader).copied();
+                message_bytes(
+                    datagram_bytes.unwrap_or(self.config.raft.append_bytes),
+                    waiting_bytes,
+                )
+            }
+            _ => usize::MAX,
+        }
     }
 
     /// Appends the cluster time in microseconds to the log. Returns the index of the entry, or `None`
@@ -563,53 +594,30 @@ impl Protocol {
         self.raft.propose_internal(InternalEntry::Tick(time_us)).ok()
     }
 
-    /// Requests an index for a linearizable read (see [`Raft::read`]).
-    pub fn read(&mut self, id: u64) -> bool {
-        self.raft.read(id)
-    }
-
-    /// Prepares the stop of this node (see [`Raft::resign`]).
+    /// Prepares the stop of this node. A leader starts to transfer the leadership. Returns the time
+    /// at which the node stops at the latest, or `None` if it can stop immediately, because it is
+    /// not the leader or no other node can take over.
     pub fn resign(&mut self, now: Time) -> Option<Time> {
         if self.failure.is_some() {
             return None;
         }
-        let stops_at = self.raft.resign(now);
+        let stops_at = self.start_resignation(now);
         self.process_events(now);
         stops_at
     }
 
     /// Announces to the leader that this node stops now. Returns false if no other node leads.
-    pub fn announce_stop(&mut self) -> bool {
-        self.failure.is_none() && self.raft.announce_stop()
-    }
-
-    /// Records that the state machine has applied the log up to `index`. This makes room for new
-    /// entries.
-    pub fn applied(&mut self, index: Index) {
-        self.raft.applied(index);
-    }
-
-    /// Sets how many entries the state machine applies within a short time (see
-    /// [`Raft::set_pace`]).
-    pub fn set_pace(&mut self, entries: u64) {
-        self.raft.set_pace(entries);
-    }
-
-    /// Sets the last entry that the user's state machine had applied before this start (see
-    /// [`Raft::set_machine_index`]).
-    pub fn set_machine_index(&mut self, index: Index) {
-        self.raft.set_machine_index(index);
+    pub fn announce_stop(&mut self, now: Time) -> bool {
+        self.process_events(now);
+        let Some(leader) = self.leader().filter(|_| !self.leads()) else { return false };
+        let write = self.writes().cluster_gate();
+        self.failure.is_none() && self.send_after(write, Recipient::Node(leader), Message::Stopping)
     }
 
     /// Uses a snapshot that this node has written to compact the log.
     pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
         self.raft.compact(snapshot, now);
         self.process_events(now);
-    }
-
-    /// Stops sending a snapshot that cannot be read (see [`Raft::on_unreadable_snapshot`]).
-    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
-        self.raft.on_unreadable_snapshot(id)
     }
 
     /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).
@@ -622,14 +630,16 @@ impl Protocol {
         result
     }
 
-    /// Returns the snapshot that the leader is sending (see [`Raft::incoming_snapshot`]).
-    pub fn incoming_snapshot(&mut self) -> &mut Option<SnapshotReceiver> {
-        self.raft.incoming_snapshot()
-    }
-
     /// Returns whether a complete snapshot waits for the next flush that returns no write.
     pub fn has_assembled(&self) -> bool {
-        self.failure.is_none() && self.raft.has_assembled_snapshot()
+        self.failure.is_none() && self.snapshots().assembled.is_some()
+    }
+
+    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
+    /// it.
+    pub fn needs_complete_snapshot(&self) -> bool {
+        let is_requested = self.leader_state().is_some_and(|leader| leader.needs_complete_snapshot);
+        is_requested || self.snapshots().is_unreadable()
     }
 
     /// Returns the state that a restart would find if all writes were complete.
@@ -637,8 +647,9 @@ impl Protocol {
         self.raft.into_saved()
     }
 
-    pub fn set_trace_level(&mut self, level: TraceLevel) {
-        self.raft.set_trace_level(level);
+    /// Returns the committed membership and the index of its entry, as far as this node knows.
+    pub fn members_agreed(&self) -> Option<&(Index, Membership)> {
+        self.memberships().agreed(self.commit_index())
     }
 
     /// Returns the liveness of all members, as of the commit index.
@@ -674,11 +685,13 @@ impl Protocol {
         if index == self.commit_index() {
             return self.liveness.table.clone();
         }
-        let snapshot = self.snapshot();
+        let snapshot = self.snapshots().latest();
         let mut table = snapshot.map(|snapshot| snapshot.liveness.clone()).unwrap_or_default();
         let covered = snapshot.map_or(Index(0), |snapshot| snapshot.id.index);
         assert!(covered <= index, "the liveness at {index} is compacted up to {covered}");
-        for (at, update) in self.raft.liveness_updates(covered, index) {
+        for (at, update) in
+            self.raft.memberships().liveness_updates(self.raft.log(), covered, index)
+        {
             table.apply(at, update);
         }
         table
@@ -688,15 +701,15 @@ impl Protocol {
         self.peers.peers()
     }
 
-    /// Sets the addresses to which many messages are waiting (see [`Raft::set_congested`]).
+    /// Sets the addresses to which many messages are waiting. They get no new entries for now.
     pub fn set_congested(&mut self, addresses: &[SocketAddr]) {
         if addresses.is_empty() {
-            return self.raft.set_congested(Default::default());
+            return self.raft.environment_mut().congested.clear();
         }
         let is_congested = |peer: &&Peer| peer.address.is_some_and(|at| addresses.contains(&at));
         let peers = self.peers.peers().iter().filter(is_congested);
         let members = peers.filter_map(|peer| peer.verified).map(|instance| instance.node_id);
-        self.raft.set_congested(members.collect());
+        self.raft.environment_mut().congested = members.collect();
     }
 
     /// Returns the address of the current leader, if another node leads.
@@ -731,21 +744,15 @@ impl Protocol {
         self.update_links();
     }
 
-    /// Sets the maximum size of the entries in an append to the peer at this address, in bytes.
-    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: usize) {
+    /// Sets the maximum size of the entries in an append to an address, in bytes, or removes it.
+    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: Option<usize>) {
         self.peers.set_append_bytes(address, bytes);
-        self.update_links();
-    }
-
-    /// Removes the limit for an address that no peer uses any more.
-    pub fn forget_append_bytes(&mut self, address: SocketAddr) {
-        self.peers.forget_append_bytes(address);
         self.update_links();
     }
 
     /// Updates the set of peers after a change of the memberships that this node knows.
     fn update_peers(&mut self) {
-        self.peers.update(self.raft.members(), self.raft.members_index());
+        self.peers.update(self.raft.members(), self.raft.memberships().current_index());
         self.update_links();
     }
 
@@ -753,7 +760,7 @@ impl Protocol {
     /// called after each change of the peer table.
     fn update_links(&mut self) {
         self.peers.check();
-        self.raft.set_links(self.peers.links());
+        self.raft.environment_mut().append_bytes = self.peers.links();
     }
 
     /// Returns the name of the node with this node id, if it is known.
@@ -766,13 +773,13 @@ impl Protocol {
         peer.or(member.map(|member| member.name.as_str()))
     }
 
-    /// Returns the name of a node for log lines.
-    fn name_of(&self, node_id: NodeId) -> String {
+    /// Returns the name of a node for log lines, or its node id if the name is unknown.
+    pub fn name_of(&self, node_id: NodeId) -> String {
         self.known_name(node_id).map_or_else(|| node_id.to_string(), str::to_string)
     }
 
     fn trace(&mut self, level: TraceLevel, event: impl FnOnce() -> TraceEvent) {
-        if self.raft.traces(level) {
+        if self.environment().trace_level >= level {
             let (term, role) = (self.term(), self.role());
             self.outbox.ready.trace.push(TraceRecord { term, role, event: event() });
         }

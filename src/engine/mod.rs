@@ -42,12 +42,12 @@ use crate::membership::peers::PeerConfig;
 use crate::operation::Operation;
 use crate::protocol;
 use crate::protocol::Protocol;
-use crate::protocol::ready::{OutboundMessage, Ready, TraceEvent, TraceLevel, TraceRecord};
+use crate::protocol::ready::{OutboundMessage, Ready, TraceEvent, TraceRecord};
 use crate::raft::log::Log;
 use crate::raft::message::{Envelope, Message};
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
-use crate::raft::types::{BootId, Index, LogEntry, NodeId, Term, Time, WriteNumber};
+use crate::raft::types::{BootId, Index, LogEntry, NodeId, Term, Time};
 use crate::raft::{PersistedState, StepError, WriteBatch};
 use crate::rng::Seed;
 use crate::transport::crypto::DatagramSealer;
@@ -82,8 +82,8 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) results: Vec<(T, RequestResult)>,
     /// Work for the state machine's thread, if there is one.
     pub(crate) job: Option<ApplyJob>,
-    /// Writes for the disk, if there is one, in order. The caller calls `Engine::written` when they
-    /// are durable.
+    /// Writes for the disk, if there is one, in order. The caller calls `Protocol::written` when
+    /// they are durable.
     pub(crate) writes: Vec<WriteBatch>,
     /// Messages with data of a snapshot on disk. The caller passes them to `read_chunk`, and the
     /// results to `Engine::chunk_read`. Reading may take long.
@@ -97,7 +97,7 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) save: Option<Snapshot>,
     /// The disk can delete the log up to this index, because a durable snapshot covers it.
     pub(crate) trim: Option<Index>,
-    /// Host names to resolve. The caller passes the results to `Engine::resolved`.
+    /// Host names to resolve. The caller passes the results to `Protocol::resolved`.
     pub(crate) lookups: Vec<NodeAddress>,
     /// Trace events.
     pub(crate) trace: Vec<TraceRecord>,
@@ -235,7 +235,7 @@ impl<T> Engine<T> {
         let own_address = own_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
         let retry_interval_us = config.protocol.raft.heartbeat_us * 2;
         let mut raft = Protocol::new(config.protocol, state, boot_id, seed, now);
-        raft.set_machine_index(applier.machine_applied_index());
+        raft.environment_mut().machine_index = applier.machine_applied_index();
         let sealer = DatagramSealer::new(config.secrets.as_ref(), raft.me());
         let transport = Transport::new(
             raft.me(),
@@ -246,7 +246,7 @@ impl<T> Engine<T> {
         );
         let pace = ApplyPace::new();
         if applier.is_elsewhere() {
-            raft.set_pace(pace.room());
+            raft.environment_mut().pace = pace.room();
         }
         Engine {
             requests: PendingRequests::new(raft.me(), config.request_timeout_us, retry_interval_us),
@@ -254,7 +254,7 @@ impl<T> Engine<T> {
                 config.snapshot_every,
                 config.snapshot_every_bytes,
                 raft.me().node_id,
-                raft.snapshot(),
+                raft.snapshots().latest(),
             ),
             snapshot_part_bytes: config.snapshot_part_bytes,
             received_snapshot: None,
@@ -374,9 +374,9 @@ impl<T> Engine<T> {
         for event in self.transport.take_path_events() {
             match event {
                 PathEvent::AppendLimit { address, bytes } => {
-                    self.raft.set_append_bytes(address, bytes);
+                    self.raft.set_append_bytes(address, Some(bytes));
                 }
-                PathEvent::Removed(address) => self.raft.forget_append_bytes(address),
+                PathEvent::Removed(address) => self.raft.set_append_bytes(address, None),
                 PathEvent::Reduced { address, from_bytes, to_bytes } => {
                     let mut peers = self.raft.peers().iter();
                     let peer = peers.find(|peer| peer.address == Some(address));
@@ -391,18 +391,6 @@ impl<T> Engine<T> {
         }
     }
 
-    /// Records that all datagrams that arrived before `at` have been processed. Datagrams that are
-    /// processed later count as having arrived after `at`, because the time that they waited in the
-    /// socket is unknown.
-    pub(crate) fn caught_up(&mut self, at: Time) {
-        self.raft.caught_up(at);
-    }
-
-    /// Records the IP addresses of a host name. An empty list means that it cannot be resolved.
-    pub(crate) fn resolved(&mut self, name: &NodeAddress, addresses: Vec<SocketAddr>) {
-        self.raft.resolved(name, addresses);
-    }
-
     /// Records that the system rejected a datagram as too long.
     pub(crate) fn refused(&mut self, to: SocketAddr, bytes: usize, now: Time) {
         self.transport.on_send_rejected(to, bytes, now);
@@ -412,11 +400,6 @@ impl<T> Engine<T> {
     /// Accepts a request. Its result will be part of an `EngineOutput`.
     pub(crate) fn request(&mut self, ticket: T, request: Request, now: Time) {
         self.requests.add(ticket, request, now);
-    }
-
-    /// Records that this write, and all before it, are durable.
-    pub(crate) fn written(&mut self, number: WriteNumber, now: Time) {
-        self.raft.written(number, now);
     }
 
     /// Processes the results of a job, or of a part of it. Returns the results of requests that have
@@ -430,7 +413,7 @@ impl<T> Engine<T> {
         let entries =
             result.state.client_entries.saturating_sub(self.applier.state().client_entries);
         self.pace.report(entries, result.duration_us);
-        self.raft.set_pace(self.pace.room());
+        self.raft.environment_mut().pace = self.pace.room();
         self.process_applied(result, now)
     }
 
@@ -502,7 +485,7 @@ impl<T> Engine<T> {
         self.drive_compaction(output, now);
         self.append_tick(now);
         if self.stops_at.is_some() && !self.has_announced_stop {
-            self.has_announced_stop = self.raft.announce_stop();
+            self.has_announced_stop = self.raft.announce_stop(now);
         }
         for _ in 0..MAX_FLUSH_ROUNDS {
             // After a leader change, send nothing before the next round. `process_ready` first
@@ -531,8 +514,8 @@ impl<T> Engine<T> {
         let peers = peers.filter_map(|peer| Some((peer.address?, peer.verified)));
         self.transport.finish(cluster, peers, now, &mut output.datagrams);
         self.process_path_events();
-        if let Some(reason) = self.obsolete_log() {
-            self.requests.end_all(&RequestError::Unavailable { reason });
+        if let Some(reason) = self.raft.obsolete_log() {
+            self.requests.end_all(&RequestError::Unavailable { reason: reason.to_string() });
         } else if let Some(reason) = self.failure() {
             self.requests.end_all(&RequestError::Failed { reason });
         } else if self.raft.is_removed() {
@@ -771,11 +754,6 @@ impl<T> Engine<T> {
         self.raft.into_saved()
     }
 
-    /// Sets the level of detail of the trace events.
-    pub(crate) fn set_trace_level(&mut self, detail: TraceLevel) {
-        self.raft.set_trace_level(detail);
-    }
-
     /// Returns the numbers of received datagrams, rejected datagrams and dropped messages.
     pub(crate) fn counts(&self) -> &DatagramCounters {
         &self.counts
@@ -786,23 +764,13 @@ impl<T> Engine<T> {
         self.raft.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())
     }
 
-    /// Returns why the node must continue with an empty log, if it must.
-    pub(crate) fn obsolete_log(&self) -> Option<String> {
-        self.raft.obsolete_log().map(ToString::to_string)
-    }
-
-    /// Returns the name of a node, or its node id if the name is unknown.
-    pub(crate) fn name_of(&self, node_id: NodeId) -> String {
-        self.raft.known_name(node_id).map_or_else(|| node_id.to_string(), str::to_string)
-    }
-
     /// Formats a trace event without its index, with names instead of node ids.
     pub(crate) fn in_words(&self, event: &TraceEvent) -> String {
         match event {
-            TraceEvent::Leader(Some(leader)) => format!("follows {}", self.name_of(*leader)),
+            TraceEvent::Leader(Some(leader)) => format!("follows {}", self.raft.name_of(*leader)),
             TraceEvent::Members(index) => {
                 // If the entry is already compacted, only later members are known.
-                let members = self.raft.members_at(*index).map(|(_, members)| members);
+                let members = self.raft.memberships().at(*index).map(|(_, members)| members);
                 let members = members.or(self.raft.members());
                 let members = members.into_iter().flat_map(|members| &members.members);
                 let names: Vec<String> = members
@@ -827,8 +795,8 @@ impl<T> Engine<T> {
         &self.raft
     }
 
-    /// Returns the protocol, so that tests can plant bugs.
-    #[cfg(test)]
+    /// Returns the protocol, for the inputs that concern no other part of the engine: `written`,
+    /// `caught_up`, `resolved` and the trace level.
     pub(crate) fn raft_mut(&mut self) -> &mut Protocol {
         &mut self.raft
     }

@@ -180,7 +180,7 @@ impl Protocol {
         if m.first && m.members.history.last_index() > Index(1) {
             return Err(StepError::Malformed);
         }
-        if self.hard_state().cluster.is_some_and(|own| own != cluster) {
+        if self.is_foreign(cluster) {
             return Err(StepError::ForeignCluster);
         }
         if !m.members.names(self.me().node_id) {

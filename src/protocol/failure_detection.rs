@@ -72,10 +72,11 @@ impl Protocol {
         assert!(view.members.len() == leader.progress.len(), "a follower is not a member");
         let assessment = duties.detector.assess(&view, now);
         if !assessment.suspected.is_empty() {
-            let seq = self.raft.send_heartbeats(now);
+            let followers: Vec<NodeId> = leader.progress.keys().copied().collect();
+            let seq = self.raft.send_heartbeats(&followers, now);
             duties.detector.on_confirming_round(&assessment.suspected, seq, now);
         } else if !assessment.probes.is_empty() {
-            self.raft.send_heartbeats_to(&assessment.probes, now);
+            self.raft.send_heartbeats(&assessment.probes, now);
         }
         for (member, entry) in assessment.entries {
             if let Ok(index) = self.raft.propose_internal(InternalEntry::Liveness(entry)) {
@@ -100,13 +101,15 @@ impl Protocol {
 
     /// Applies the liveness entries after `before` up to `index`, which are now committed.
     pub(super) fn commit_liveness(&mut self, before: Index, index: Index, now: Time) {
-        let changes = self.liveness.commit(self.raft.liveness_updates(before, index), now);
+        let changes = self
+            .liveness
+            .commit(self.raft.memberships().liveness_updates(self.raft.log(), before, index), now);
         self.on_liveness_changed(changes);
     }
 
     /// Replaces the liveness of all members by the one in the latest snapshot.
     pub(super) fn restore_liveness(&mut self, now: Time) {
-        let snapshot = self.raft.snapshot();
+        let snapshot = self.raft.snapshots().latest();
         let (table, members_index) = snapshot
             .map(|snapshot| (snapshot.liveness.clone(), snapshot.members_index))
             .unwrap_or_default();
@@ -128,7 +131,7 @@ impl Protocol {
     fn update_first_entry(&mut self) {
         if self.config.failure_timeout_us.is_some() {
             let entry = self.liveness.entry_of_new_leader(&self.config.own.name, self.raft.me());
-            self.raft.set_first_entry(InternalEntry::Liveness(entry));
+            self.raft.environment_mut().first_entry = InternalEntry::Liveness(entry);
         }
     }
 
@@ -147,7 +150,7 @@ impl Protocol {
                 Some((leader, duties)) => {
                     duties.detector.silent_since(node_id, contact(leader, node_id))
                 }
-                None if self.leader() == Some(node_id) => self.leader_heard_at(),
+                None if self.leader() == Some(node_id) => self.timers().leader_heard_at,
                 None => None,
             };
             Some(silent_since?.plus(overdue_after_us + 1)..contact_lost_at?)

@@ -33,7 +33,10 @@ impl StateBefore {
             );
             let is_same_cluster = old.cluster.is_none() || old.cluster == new.cluster;
             assert!(is_same_cluster, "the cluster changes from {old:?} to {new:?}");
-            assert!(!raft.is_written(raft.hard_state_write()), "no write contains {new:?}");
+            assert!(
+                !raft.writes().is_completed(raft.writes().hard_gate()),
+                "no write contains {new:?}"
+            );
         }
         let (old_commit, commit) = (self.commit_index, raft.commit_index());
         assert!(commit >= old_commit, "the commit index decreases from {old_commit} to {commit}");

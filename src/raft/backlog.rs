@@ -44,14 +44,12 @@ impl BacklogLimit {
 #[cfg_attr(test, derive(Clone))]
 pub struct Backlog {
     /// The last entry that the state machine has applied or received in a snapshot.
-    applied: Index,
+    pub(super) applied: Index,
     /// Size of all entries after it, in bytes.
     bytes: usize,
     /// The entries that were recovered at the start, until all of them are applied.
     recovered: BacklogLimit,
     recovered_last: Index,
-    /// Maximum number of entries that may wait for the state machine, according to its speed.
-    pace: u64,
     /// Number of proposals that this leader has recently accepted from its own clients, and from
     /// those of all other nodes.
     accepted_own: u64,
@@ -64,15 +62,7 @@ impl Backlog {
         let bytes = log.from(applied.next()).map(|(_, entry)| entry.size_bytes()).sum();
         let recovered_last = log.last_index();
         let recovered = BacklogLimit { entries: recovered_last.0 - applied.0, bytes };
-        Backlog {
-            applied,
-            bytes,
-            recovered,
-            recovered_last,
-            pace: u64::MAX,
-            accepted_own: 0,
-            accepted_others: 0,
-        }
+        Backlog { applied, bytes, recovered, recovered_last, accepted_own: 0, accepted_others: 0 }
     }
 
     /// Records that an entry of this size was appended.
@@ -93,7 +83,7 @@ impl Backlog {
     }
 
     /// Records that the state machine has applied the log up to `index`.
-    fn advance(&mut self, log: &Log, index: Index) {
+    pub(super) fn advance(&mut self, log: &Log, index: Index) {
         if index <= self.applied {
             return;
         }
@@ -114,31 +104,9 @@ impl Backlog {
 }
 
 impl Raft {
-    /// Records that the state machine has applied the log up to `index`. This makes room for new
-    /// entries.
-    pub fn applied(&mut self, index: Index) {
-        self.backlog.advance(&self.log, index);
-    }
-
-    /// Sets how many entries may wait for the state machine, according to its speed. A leader at
-    /// this limit accepts no proposals, so that its clients get their replies in time.
-    pub fn set_pace(&mut self, entries: u64) {
-        self.backlog.pace = entries;
-    }
-
     /// Returns the number of entries that the state machine has not applied yet, committed or not.
-    pub(crate) fn unapplied(&self) -> u64 {
+    pub(super) fn unapplied(&self) -> u64 {
         self.log.last_index().0.saturating_sub(self.backlog.applied.0)
-    }
-
-    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
-    pub fn unapplied_commits(&self) -> u64 {
-        self.applicable().0.saturating_sub(self.backlog.applied.0)
-    }
-
-    /// Returns whether this node is the leader and accepts proposals of its own clients.
-    pub fn has_room(&self) -> bool {
-        self.role.as_leader().is_some_and(|leader| !self.is_full(leader, self.me.node_id))
     }
 
     /// Returns whether this leader currently rejects proposals of the clients of `proposer`.
@@ -179,7 +147,7 @@ impl Raft {
     /// Returns the limit for a leader, which depends on the speed of its state machine.
     fn leader_limit(&self) -> BacklogLimit {
         let BacklogLimit { entries, bytes } = self.config.unapplied;
-        BacklogLimit { entries: entries.min(self.backlog.pace), bytes }
+        BacklogLimit { entries: entries.min(self.environment.pace), bytes }
     }
 
     fn is_beyond(&self, limit: BacklogLimit) -> bool {
@@ -188,7 +156,7 @@ impl Raft {
 
     /// Returns whether this node currently rejects entries from the leader, because its state
     /// machine is too far behind.
-    pub(crate) fn refuses_entries(&self) -> bool {
+    pub(super) fn refuses_entries(&self) -> bool {
         let (BacklogLimit { entries, bytes }, recovered) =
             (self.config.unapplied, self.backlog.recovered);
         let limit = BacklogLimit {

@@ -47,12 +47,6 @@ use super::trace::{TraceEvent, TraceLevel};
 use super::types::Payload;
 
 impl Raft {
-    /// Sets a new random election timeout. Until it expires, a candidate repeats its requests.
-    pub fn reset_election_timer(&mut self, now: Time) {
-        self.election_timer.reset(self.config.election_timeout_us, &mut self.random.local, now);
-        self.election_timer.repeats_requests_at = now.plus(self.config.heartbeat_us);
-    }
-
     /// Returns whether the current term, or the vote in it, is not durable yet.
     pub(super) fn is_writing_vote(&self) -> bool {
         !self.writes.is_completed(self.writes.hard_gate())
@@ -66,13 +60,7 @@ impl Raft {
         }
     }
 
-    /// Returns when this node starts an election unless it hears from a leader. Returns `None` if
-    /// it is the leader or must not start one.
-    pub fn campaigns_at(&self) -> Option<Time> {
-        (!self.leads() && self.may_campaign()).then_some(self.election_timer.deadline)
-    }
-
-    pub(crate) fn tick_election(&mut self, now: Time) {
+    pub(super) fn tick_election(&mut self, now: Time) {
         if self.leads() {
             return;
         }
@@ -94,12 +82,12 @@ impl Raft {
         {
             self.reset_election_timer(now);
         } else if self.may_campaign() && !self.is_writing_vote() {
-            self.campaign(now);
+            self.become_pre_candidate(now);
         }
     }
 
     /// Starts a pre-vote. This does not change the term.
-    pub fn campaign(&mut self, now: Time) {
+    pub(super) fn become_pre_candidate(&mut self, now: Time) {
         assert!(self.may_campaign(), "this node must not start a pre-vote");
         assert!(!self.leads(), "a leader cannot start a pre-vote");
         let round = self.random.secure.next_nonzero();
@@ -173,6 +161,9 @@ impl Raft {
     /// Replies to a pre-vote. This changes neither the term, nor the vote, nor the election
     /// timeout.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, m: PreVote, now: Time) {
+        if let Some(leader) = self.role.as_leader_mut() {
+            leader.contact_soon(from, now);
+        }
         let has_recent_leader = self.has_recent_leader(now);
         let is_up_to_date = self.log.is_up_to_date(m.last_log_term, m.last_log_index);
         self.election_timer.refused_older_log |= !has_recent_leader && !is_up_to_date;
@@ -198,7 +189,7 @@ impl Raft {
         self.leads() || heard_at.is_some_and(|at| now.since(at) < shortest_us)
     }
 
-    pub(crate) fn on_pre_vote_reply(&mut self, from: NodeId, m: PreVoteReply, now: Time) {
+    pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, m: PreVoteReply, now: Time) {
         if self.step_down_if_newer(from, m.term, now) {
             return;
         }
@@ -263,7 +254,7 @@ impl Raft {
 
     /// Starts an election in the next term. `leadership_transfer` is true if the leader has asked
     /// for it.
-    pub(crate) fn become_candidate(&mut self, leadership_transfer: bool, now: Time) {
+    pub(super) fn become_candidate(&mut self, leadership_transfer: bool, now: Time) {
         assert!(!self.leads(), "a leader cannot become a candidate");
         assert!(self.may_campaign(), "this node must not start an election");
         if self.hard_state.term == Term(u64::MAX) {
@@ -289,7 +280,8 @@ impl Raft {
 
     pub(super) fn on_request_vote(&mut self, from: NodeId, m: RequestVote, now: Time) {
         // A former member may have been the target of a transfer before its removal.
-        let is_transfer = m.leadership_transfer && self.removal_index(from).is_none();
+        let is_transfer = m.leadership_transfer
+            && self.membership.removal_index(from, self.commit_index).is_none();
         if m.term > self.hard_state.term && (is_transfer || !self.has_recent_leader(now)) {
             self.become_follower(m.term, None, now, "a candidate has a newer term");
         }
@@ -321,7 +313,7 @@ impl Raft {
         self.send(from, Message::RequestVoteReply(reply));
     }
 
-    pub(crate) fn on_request_vote_reply(&mut self, from: NodeId, m: RequestVoteReply, now: Time) {
+    pub(super) fn on_request_vote_reply(&mut self, from: NodeId, m: RequestVoteReply, now: Time) {
         if self.step_down_if_newer(from, m.term, now) {
             return;
         }
@@ -388,13 +380,13 @@ impl Raft {
         self.trace(TraceLevel::Changes, || TraceEvent::Leader(Some(me)));
         self.recover_commit_index();
         // An entry of its own term commits all previous entries (Raft §8).
-        self.append_own(Payload::Internal(self.first_entry.clone()));
+        self.append_own(Payload::Internal(self.environment.first_entry.clone()));
         assert!(self.log.last_index() == term_start, "the term does not start at {term_start}");
         self.tick_leader(now);
     }
 
     /// Becomes a follower in `term`. Only a newer term resets the vote.
-    pub(crate) fn become_follower(
+    pub(super) fn become_follower(
         &mut self,
         term: Term,
         leader: Option<NodeId>,
@@ -429,11 +421,6 @@ impl Raft {
         }
     }
 
-    /// Becomes a follower without a known leader, in the current term.
-    pub fn step_down(&mut self, why: &str, now: Time) {
-        self.become_follower(self.hard_state.term, None, now, why);
-    }
-
     /// Stops being a candidate. The vote and the election timeout stay the same.
     pub(super) fn abandon_candidacy(&mut self, why: &str) {
         if matches!(self.role, RoleState::PreCandidate(_) | RoleState::Candidate(_)) {
@@ -459,7 +446,7 @@ impl Raft {
     /// `seq` is the number of the message, or 0 if it has none. Only a message that is newer than
     /// all previous ones is a contact with the leader. Otherwise, delayed or repeated messages of a
     /// leader that has stepped down could prevent an election.
-    pub(crate) fn observe_leader(
+    pub(super) fn observe_leader(
         &mut self,
         from: NodeId,
         term: Term,
@@ -492,23 +479,14 @@ impl Raft {
         Ok(true)
     }
 
-    /// Check-quorum (thesis §6.2): a leader without contact with a majority steps down. The time
-    /// limit is the longest election timeout plus the time that its votes took. Otherwise no leader
-    /// could keep its role if round trips are longer than the timeout. This is checked at each
-    /// heartbeat, so the leader also steps down if the limit would be reached before the next one.
-    pub(crate) fn check_quorum(&mut self, now: Time) {
-        let Some(leader) = self.role.as_leader() else { return };
-        let Some(members) = self.members() else { return };
-        let quorum_at = leader.quorum_at(members, now);
-        let silent_since = quorum_at.max(leader.silence_counts_from);
-        if now.since(silent_since) + self.config.heartbeat_us > leader.max_silence_us {
+    /// Steps down if this leader has lost contact with the majority.
+    pub(super) fn check_quorum(&mut self, now: Time) {
+        let Some(leader) = self.role.as_leader_mut() else { return };
+        let Some(members) = self.membership.current() else { return };
+        let (heartbeat_us, timeout_us) =
+            (self.config.heartbeat_us, self.config.election_timeout_us);
+        if !leader.check_quorum(members, heartbeat_us, timeout_us.1, now) {
             self.step_down("cannot reach a majority", now);
-        } else if quorum_at > leader.silence_counts_from {
-            let longest_us = self.config.election_timeout_us.1;
-            let answer_us = now.since(quorum_at);
-            if let Some(leader) = self.role.as_leader_mut() {
-                leader.reduce_max_silence(longest_us + 2 * answer_us);
-            }
         }
     }
 }

@@ -41,27 +41,6 @@ const MIN_TRANSFER_PAUSE_US: u64 = 60_000_000;
 const MAX_INDEX: Index = Index(u64::MAX / 2);
 
 impl Raft {
-    /// Uses a snapshot that this node has written: removes the entries that it covers and that no
-    /// member needs.
-    pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
-        let index = snapshot.id.index;
-        assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");
-        if !self.snapshots.is_improved_by(&snapshot) {
-            return;
-        }
-        let term = self.log.term_at(index);
-        assert!(term == Some(snapshot.id.term), "{:?} ends at an entry of {term:?}", snapshot.id);
-        let members_index = self.membership.at(index).map(|(since, _)| *since);
-        let has_members = members_index == Some(snapshot.members_index);
-        assert!(has_members, "the snapshot at {index} lacks the members of {members_index:?}");
-        // A snapshot contains only applied entries.
-        self.applied(index);
-        self.snapshots.set_latest(snapshot);
-        self.membership.covered(index);
-        self.trace(TraceLevel::Changes, || TraceEvent::Compacted(index));
-        self.trim(now);
-    }
-
     /// Removes the entries that the snapshot covers. Keeps the last ones, and those that a member
     /// needs to catch up. Otherwise a member might never catch up, because the log is trimmed
     /// during the transfer of each snapshot.
@@ -88,21 +67,8 @@ impl Raft {
         assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
         if let Some(leader) = self.role.as_leader_mut() {
             // A follower that receives a snapshot before the start of the log needs a newer one.
-            for progress in leader.progress.values_mut() {
-                progress.abort_snapshot_if(|sent| sent.index < base);
-            }
+            leader.abort_snapshots_if(|sent| sent.index < base);
         }
-    }
-
-    /// Stops all transfers of a snapshot that cannot be read. The members wait for another one.
-    /// Returns whether this node needs a new snapshot from now on.
-    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
-        if let Some(leader) = self.role.as_leader_mut() {
-            for progress in leader.progress.values_mut() {
-                progress.abort_snapshot_if(|sent| sent == id);
-            }
-        }
-        self.snapshots.on_unreadable(id)
     }
 
     /// Returns the lowest index, but at least `least`, such that the entries after it up to `index`
@@ -124,7 +90,7 @@ impl Raft {
 
     /// Sends one chunk of the snapshot if the member's window allows it. Returns whether it did.
     pub(super) fn send_chunk(&mut self, member: NodeId, now: Time) -> bool {
-        let Some(&max_bytes) = self.links.append_bytes.get(&member) else { return false };
+        let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
         let Some(leader) = self.role.as_leader_mut() else { return false };
         let chunk = leader.next_chunk(member, self.hard_state.term, max_bytes, now);
         let Some(chunk) = chunk else { return false };
@@ -156,20 +122,6 @@ impl Raft {
             let member = raft.name_of(member);
             format!("sends {member} the snapshot at {index}, because it needs compacted entries")
         });
-    }
-
-    /// Sets the last entry that the user's state machine had applied before this start. This entry
-    /// is committed.
-    pub fn set_machine_index(&mut self, index: Index) {
-        self.snapshots.machine_index = index;
-    }
-
-    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
-    /// it.
-    pub fn needs_complete_snapshot(&self) -> bool {
-        let is_requested =
-            self.role.as_leader().is_some_and(|leader| leader.needs_complete_snapshot);
-        is_requested || self.snapshots.is_unreadable()
     }
 
     pub(super) fn on_install_snapshot(
@@ -217,42 +169,22 @@ impl Raft {
     }
 
     /// Returns whether the log contains, or once contained, all entries that the snapshot covers.
-    fn holds(&self, id: SnapshotMeta) -> bool {
+    pub(super) fn holds(&self, id: SnapshotMeta) -> bool {
         id.index <= self.commit_index || self.log.term_at(id.index) == Some(id.term)
     }
 
     /// Marks the log as verified and committed up to `index`, where a snapshot of the leader ends.
     /// All leaders have these entries (Raft §5.4).
-    fn verify_up_to(&mut self, index: Index) {
+    pub(super) fn verify_up_to(&mut self, index: Index) {
         if let Some(follower) = self.role.as_follower_mut() {
             follower.on_verified(index);
             self.follow_commit(index);
         }
     }
 
-    /// Replaces the log by a snapshot that was received and decoded (Raft Figure 13). The entries
-    /// in it are committed, but they are neither acknowledged nor applied before the snapshot is
-    /// durable.
-    pub fn install(&mut self, snapshot: Snapshot) -> Result<(), StepError> {
+    /// Replaces the log by a snapshot of the leader that covers entries which the log lacks.
+    pub(super) fn replace_log(&mut self, snapshot: Snapshot) {
         let (index, term) = (snapshot.id.index, snapshot.id.term);
-        if term > self.hard_state.term {
-            return Err(StepError::Malformed);
-        }
-        if Some(snapshot.members.cluster) != self.hard_state.cluster {
-            return Err(StepError::ForeignCluster);
-        }
-        if !snapshot.is_complete {
-            return Err(StepError::Malformed);
-        }
-        // The entries may have arrived while the snapshot was decoded, together with later ones
-        // that this node has acknowledged. These must not be removed.
-        if self.holds(snapshot.id) {
-            self.verify_up_to(index);
-            return Ok(());
-        }
-        if self.leads() {
-            return Err(StepError::Malformed);
-        }
         assert!(
             index > self.commit_index,
             "a snapshot at {index} replaces the log, but the commit index is {}",
@@ -260,7 +192,7 @@ impl Raft {
         );
         self.abandon_candidacy("lacks committed entries");
         let dropped = self.commit_index.next();
-        self.add_truncation(dropped);
+        self.emit(RaftEvent::Truncated(dropped));
         self.writes.installed(self.commit_index);
         // The entry at this index is missing or conflicts with the snapshot. So none of the entries
         // after it belongs to the leader's log.
@@ -280,7 +212,6 @@ impl Raft {
         self.emit(RaftEvent::SnapshotInstalled);
         self.on_membership_changed(before);
         self.trace_removal();
-        Ok(())
     }
 
     pub(super) fn on_install_snapshot_reply(

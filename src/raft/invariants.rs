@@ -31,7 +31,7 @@ use super::role_state::RoleState;
 
 impl Raft {
     /// Asserts the invariants.
-    pub fn check(&self) {
+    pub(super) fn check(&self) {
         let last = self.log.last_index();
         let durable = self.writes.durable();
         assert!(self.commit_index <= last, "commit {} beyond {last}", self.commit_index);
@@ -61,7 +61,8 @@ impl Raft {
                 assert!(follower.leader != Some(self.me.node_id), "a follower follows itself");
             }
             RoleState::Leader(leader) => {
-                assert!(!self.must_hand_over(), "a leader without a vote has not stepped down");
+                let must_hand_over = leader.must_hand_over(&self.membership, self.commit_index);
+                assert!(!must_hand_over, "a leader without a vote has not stepped down");
                 assert!(
                     self.hard_state.voted_for == Some(self.me.node_id),
                     "the leader did not vote for itself"
@@ -100,7 +101,8 @@ impl Raft {
     pub(super) fn check_incoming(&self, from: NodeId, message: &Message) {
         assert!(from != self.me.node_id, "a message from this node itself: {message:?}");
         assert!(self.hard_state.cluster.is_some(), "an uninitialized node got {message:?}");
-        let is_implausible = message.term().is_some_and(|term| self.is_implausible(term));
+        let is_implausible =
+            message.term().is_some_and(|term| self.hard_state.is_implausible(term));
         assert!(!is_implausible, "the term is much too high: {message:?}");
     }
 
@@ -112,7 +114,7 @@ impl Raft {
         assert!(message.term().is_none_or(|sent| sent == term), "not in term {term}: {message:?}");
         let may_overtake = match message {
             Message::HeartbeatReply(m) => m.matched == Index(0) || !self.is_writing_vote(),
-            message => matches!(message, Message::Stopping),
+            _ => false,
         };
         let waits = write >= self.writes.hard_gate();
         assert!(waits || may_overtake, "sent before term and vote are durable: {message:?}");
@@ -204,10 +206,7 @@ impl Raft {
             Message::InstallSnapshotReply(m) => {
                 assert!(m.received <= m.id.length, "the leader would reject {m:?}");
             }
-            Message::Propose(_)
-            | Message::ReadIndex(_)
-            | Message::ConfChange(_)
-            | Message::Stopping => {
+            Message::Propose(_) | Message::ReadIndex(_) => {
                 assert!(self.leader() == Some(to), "{to} is not the leader: {message:?}");
             }
             _ => {}

@@ -2,9 +2,10 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::Index;
+use crate::ids::{Index, NodeId};
 use crate::liveness::LivenessUpdate;
 use crate::membership::Membership;
+use crate::membership::message::LogSummary;
 
 use super::log::Log;
 use super::snapshot::Snapshot;
@@ -56,6 +57,15 @@ impl MembershipHistory {
         self.at(commit_index.max(self.recovered_index).max(self.first_index()))
     }
 
+    /// Returns the index of the committed membership if it lists this node id as a former member.
+    /// Returns `None` if the latest membership contains the node id again.
+    pub fn removal_index(&self, node_id: NodeId, commit_index: Index) -> Option<Index> {
+        let (index, committed) = self.at(commit_index)?;
+        let current = self.current()?;
+        let is_removed = committed.was_removed(node_id) && !current.names(node_id);
+        is_removed.then_some(*index)
+    }
+
     /// Returns the membership before the latest one, unless a snapshot covers the latest one.
     pub fn before_current(&self) -> Option<&Membership> {
         self.history.iter().rev().nth(1).map(|(_, members)| members)
@@ -74,6 +84,13 @@ impl MembershipHistory {
     /// Returns the index of the latest membership.
     pub fn current_index(&self) -> Index {
         self.history.back().map_or(Index(0), |(index, _)| *index)
+    }
+
+    /// Describes the log for another node. Returns `None` if the log is empty.
+    pub fn summary(&self, log: &Log) -> Option<LogSummary> {
+        let (last_term, last_index) = (log.last_term(), log.last_index());
+        let (members_index, members) = (self.current_index(), self.current()?.current_only());
+        Some(LogSummary { last_term, last_index, members_index, members })
     }
 
     /// Returns the entries after `before` up to `index` that can change the liveness of members.

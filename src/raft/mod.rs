@@ -1,10 +1,10 @@
 //! The Raft algorithm of one node, as in the paper, without I/O.
 //!
 //! ```text
-//!   step(message) ──────┐                        ┌──► messages to other nodes, by node id
-//!   propose, read ──────┤                        ├──► the next write
-//!   written(number) ────┼──► Raft ──► events ────┼──► confirmed reads
-//!   tick(now) ──────────┘                        └──► changes of role, members and commit index
+//!   step(message) ──────┐           ┌──► next_event ──► messages by node id, confirmed reads,
+//!   propose, read ──────┤           │                   changes of role, members and commit index
+//!   written(number) ────┼──► Raft ──┤
+//!   tick(now) ──────────┘           └──► ready ───────► the next write, a received snapshot
 //! ```
 //!
 //! The algorithm knows the other nodes only by their node ids. [`protocol`](crate::protocol)
@@ -16,6 +16,8 @@
 //!
 //! # Modules
 //!
+//! - Interface: `inputs` contains all public functions that change the state, and `view` all that
+//!   read it. `environment` contains the values that the caller keeps up to date.
 //! - Elections: `election`, `election_timer` and `leader_contact`. `resign` transfers the
 //!   leadership before a node stops. A leader whose disk does not complete writes steps down
 //!   (`disk_stall`).
@@ -27,9 +29,9 @@
 //!   how far the state machine may lag behind.
 //! - Data: `types` defines the entries, `snapshot` the snapshots, and `hard_state` the persistent
 //!   state.
-//! - Membership: `configuration` changes the members, `membership_history` contains the memberships
-//!   in the log, and `removal` handles nodes without a vote.
-//! - Roles: `role` and `leader` contain the data of each role.
+//! - Membership: `membership_history` contains the memberships in the log, and `removal` handles
+//!   nodes without a vote.
+//! - Roles: `role_state` and `leader` contain the data of each role.
 //! - Client requests: `proposals` for commands, and `read_index` for linearizable reads.
 //! - Safety: `invariants` asserts the invariants of one node.
 //! - Messages and events: `message`, `event` and `trace`.
@@ -65,11 +67,12 @@ pub mod types;
 pub mod write_tracker;
 
 mod commit_notifier;
-mod configuration;
 mod disk_stall;
 mod election;
 mod election_timer;
+mod environment;
 mod hard_state;
+mod inputs;
 mod install_snapshot;
 mod invariants;
 mod membership_history;
@@ -81,41 +84,32 @@ mod replication;
 mod resign;
 mod snapshot_state;
 mod step_error;
+#[cfg(test)]
+mod test_access;
+mod view;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use bytes::Bytes;
-
-use crate::ids::{Index, NodeId, NodeInstance, Term, Time, WriteNumber};
-use crate::liveness::LivenessUpdate;
-use crate::membership::Membership;
+use crate::ids::{Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::rng::Generators;
 
 use self::backlog::{Backlog, BacklogLimit};
 use self::election_timer::ElectionTimer;
+use self::environment::Environment;
 use self::event::{RaftEvent, Recipient, SuspectedViolation};
-use self::leader::Leader;
 use self::leader_contact::LeaderContact;
 use self::log::Log;
 use self::membership_history::MembershipHistory;
 use self::message::Message;
 use self::progress::Progress;
-use self::role::Role;
 use self::role_state::RoleState;
-use self::snapshot::{Snapshot, SnapshotMeta};
 use self::snapshot_state::SnapshotState;
-use self::snapshot_transfer::SnapshotReceiver;
 use self::trace::{Reporting, TraceEvent, TraceLevel, TraceRecord};
-use self::types::InternalEntry;
-use self::write_tracker::{WriteRequest, WriteTracker};
+use self::write_tracker::WriteTracker;
 
 pub use self::hard_state::{HardState, PersistedState, WriteBatch};
+pub use self::inputs::RaftReady;
 pub use self::step_error::StepError;
-
-/// The term in a message may be at most this much higher than that of this node. The limit is more
-/// than the number of elections in 20 years. Without it, a single forged message could use up all
-/// terms.
-const MAX_TERM_GAP: u64 = 1 << 32;
 
 /// The settings of the algorithm.
 #[derive(Clone, Debug)]
@@ -134,16 +128,6 @@ pub struct RaftConfig {
     /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
     /// proposals.
     pub unapplied: BacklogLimit,
-}
-
-/// The connections to other nodes, as far as they matter for the algorithm.
-#[derive(Clone, Debug, Default)]
-pub struct Links {
-    /// The nodes that can be reached, and the maximum size of the entries in an append to them, in
-    /// bytes.
-    append_bytes: BTreeMap<NodeId, usize>,
-    /// Members to which many messages are waiting.
-    congested: BTreeSet<NodeId>,
 }
 
 /// The state of the Raft algorithm on one node. Outside of this module, only tests access its
@@ -169,18 +153,12 @@ pub struct Raft {
     pub(crate) resumed_at: Time,
     /// The index at which this node was removed, according to another node.
     pub(crate) removal_notice: Option<Index>,
-    pub(crate) links: Links,
-    /// The content of the first entry of a term, if this node is elected.
-    pub(crate) first_entry: InternalEntry,
+    pub(crate) environment: Environment,
     pub(crate) random: Generators,
     pub(crate) reporting: Reporting,
-    /// The lowest index at which entries were removed since the last flush.
-    pub(crate) truncated: Option<Index>,
     pub(crate) events: VecDeque<RaftEvent>,
 }
 
-/// The `pub` functions are the interface for `protocol` and the layers above it. Outside of this
-/// module, only tests call the `pub(crate)` functions.
 impl Raft {
     /// Creates a node with its persistent state. It does nothing before the first `tick`.
     pub fn new(
@@ -207,182 +185,18 @@ impl Raft {
             membership,
             role: RoleState::follower(None),
             election_timer: ElectionTimer::new(now),
-            leader_contact: LeaderContact { caught_up_at: now, ..LeaderContact::default() },
+            leader_contact: LeaderContact::default(),
             resumed_at: now,
             removal_notice: None,
-            links: Links::default(),
-            first_entry: InternalEntry::Empty,
+            environment: Environment::new(now),
             random,
             reporting: Reporting::default(),
-            truncated: None,
             events: VecDeque::new(),
         };
         // A crash may have come between the last snapshot and the compaction that follows it.
         raft.trim(now);
         raft.reset_election_timer(now);
         raft
-    }
-
-    /// Processes a Raft message from a member. An error is the reason why the content of the
-    /// message was ignored. This node may still have adopted its term.
-    pub fn step(
-        &mut self,
-        instance: NodeInstance,
-        message: Message,
-        now: Time,
-    ) -> Result<(), StepError> {
-        let from = instance.node_id;
-        self.check_incoming(from, &message);
-        match message {
-            Message::PreVote(m) => self.on_pre_vote(from, m, now),
-            Message::PreVoteReply(m) => self.on_pre_vote_reply(from, m, now),
-            Message::RequestVote(m) => self.on_request_vote(from, m, now),
-            Message::RequestVoteReply(m) => self.on_request_vote_reply(from, m, now),
-            Message::AppendEntries(m) => return self.on_append_entries(from, m, now),
-            Message::AppendEntriesReply(m) => return self.on_append_entries_reply(from, m, now),
-            Message::Heartbeat(m) => return self.on_heartbeat(from, m, now),
-            Message::HeartbeatReply(m) => return self.on_heartbeat_reply(from, m, now),
-            Message::CommitNotice(m) => return self.on_commit_notice(from, m, now),
-            Message::ReadIndex(m) => return self.on_read_index(instance, m),
-            Message::ReadIndexReply(m) => self.on_read_index_reply(m),
-            Message::Propose(m) => return self.on_propose(from, m),
-            Message::InstallSnapshot(m) => return self.on_install_snapshot(from, m, now),
-            Message::InstallSnapshotReply(m) => {
-                return self.on_install_snapshot_reply(from, m, now);
-            }
-            Message::TimeoutNow(m) => self.on_timeout_now(from, m, now),
-            Message::LogLost(m) => {
-                if self.observe_leader(from, m.term, 0, now)? {
-                    let lost = SuspectedViolation::EntriesLost { leader: from, index: m.index };
-                    return Err(self.report_violation(lost, vec![from]));
-                }
-            }
-            Message::Hello(_)
-            | Message::Bootstrapped(_)
-            | Message::MembershipHint(_)
-            | Message::NewerLog(_)
-            | Message::Removed(_)
-            | Message::ConfChange(_)
-            | Message::ConfChangeReply(_)
-            | Message::Stopping => panic!("not a message of the algorithm: {message:?}"),
-        }
-        Ok(())
-    }
-
-    /// Returns whether the term in a message is much too high.
-    pub fn is_implausible(&self, term: Term) -> bool {
-        term.0.saturating_sub(self.hard_state.term.0) > MAX_TERM_GAP
-    }
-
-    /// Records that all messages that arrived before `at` have been processed.
-    pub fn caught_up(&mut self, at: Time) {
-        let caught_up_at = &mut self.leader_contact.caught_up_at;
-        *caught_up_at = at.max(*caught_up_at);
-    }
-
-    /// Records that a write and all previous ones are complete.
-    pub fn written(&mut self, number: WriteNumber, now: Time) {
-        let vote_issued_at = self.writes.hard_waits_since();
-        self.writes.complete(number, now);
-        if vote_issued_at.is_some_and(|at| at < now) {
-            self.on_vote_written(now);
-        }
-        self.report_disk_stall(now);
-        self.count_own_vote(now);
-        self.advance_commit();
-    }
-
-    /// Processes all timeouts that have expired.
-    pub fn tick(&mut self, now: Time) {
-        let late_us = self.deadline().map_or(0, |due| now.since(due));
-        if late_us > self.config.election_timeout_us.1 {
-            self.resumed_at = now;
-        }
-        self.report_disk_stall(now);
-        self.tick_leader(now);
-        self.tick_election(now);
-    }
-
-    /// Returns when to call `tick` next if there is no other input.
-    pub fn deadline(&self) -> Option<Time> {
-        let of_role = match self.role.as_leader() {
-            Some(leader) => Some(leader.deadline()),
-            None => {
-                let may_campaign = self.may_campaign() && !self.is_writing_vote();
-                let is_needed = self.leader().is_some() || may_campaign;
-                let deadline = is_needed.then_some(self.election_timer.deadline);
-                deadline.into_iter().chain(self.repeats_requests_at()).min()
-            }
-        };
-        of_role.into_iter().chain(self.disk_stall_deadline()).min()
-    }
-
-    /// Creates the messages that wait for the end of a batch, such as appends and acknowledgements.
-    pub fn flush(&mut self, now: Time) {
-        self.flush_leader(now);
-        self.flush_follower();
-    }
-
-    /// Returns the next event. All events must be processed after each step.
-    pub fn next_event(&mut self) -> Option<RaftEvent> {
-        self.events.pop_front()
-    }
-
-    /// Returns the next write, or `None` if nothing has changed since the last one.
-    pub fn next_write(&mut self, now: Time) -> Option<WriteRequest> {
-        self.writes.issue(self.log.last_index(), now)
-    }
-
-    /// Returns the write that contains the current term, vote and cluster.
-    pub fn hard_state_write(&self) -> WriteNumber {
-        self.writes.hard_gate()
-    }
-
-    /// Returns whether this write is complete.
-    pub fn is_written(&self, number: WriteNumber) -> bool {
-        self.writes.is_completed(number)
-    }
-
-    /// Returns the content of a write, taken from the current state.
-    pub fn record(&self, write: &WriteRequest) -> WriteBatch {
-        let entries = match write.from {
-            Some(from) => self.log.from(from).map(|(_, entry)| entry.clone()).collect(),
-            None => Vec::new(),
-        };
-        let hard = write.hard.then(|| self.hard_state.clone());
-        let install = self.snapshots.latest().filter(|_| write.install).cloned();
-        assert!(install.is_some() == write.install, "no snapshot has replaced the log");
-        let base = self.log.base_index();
-        assert!(write.from.is_none_or(|from| from > base), "{write:?} needs entries up to {base}");
-        let is_base = install.as_ref().is_none_or(|snapshot| snapshot.id.index == base);
-        assert!(is_base, "the installed snapshot does not end at {base}, where the log starts");
-        WriteBatch { number: write.number, hard, from: write.from, entries, install }
-    }
-
-    /// Frees some of the compacted entries.
-    pub fn free_compacted_entries(&mut self) {
-        self.log.free_compacted_step();
-    }
-
-    /// Returns the lowest index at which entries were removed since the last call.
-    pub fn take_truncation(&mut self) -> Option<Index> {
-        self.truncated.take()
-    }
-
-    /// Takes the complete snapshot from the leader that is not decoded yet, if there is one.
-    pub fn take_assembled_snapshot(&mut self) -> Option<(SnapshotMeta, Bytes)> {
-        self.snapshots.assembled.take()
-    }
-
-    /// Returns the snapshot that the leader is sending. The caller can replace it, to continue a
-    /// transfer after a restart, or to end one that failed.
-    pub fn incoming_snapshot(&mut self) -> &mut Option<SnapshotReceiver> {
-        &mut self.snapshots.incoming
-    }
-
-    /// Returns whether there is a complete snapshot from the leader that is not decoded yet.
-    pub fn has_assembled_snapshot(&self) -> bool {
-        self.snapshots.assembled.is_some()
     }
 
     /// Returns the state that a restart would find if all writes were complete.
@@ -392,184 +206,21 @@ impl Raft {
         PersistedState { node_id: me.node_id, hard, snapshot: snapshots.into_latest(), log }
     }
 
-    /// Sets the nodes that can be reached, and the maximum size of the entries in an append to each
-    /// of them, in bytes.
-    pub fn set_links(&mut self, links: BTreeMap<NodeId, usize>) {
-        self.links.append_bytes = links;
-    }
-
-    /// Sets the members to which many messages are waiting. They get no new entries for now.
-    pub fn set_congested(&mut self, members: BTreeSet<NodeId>) {
-        self.links.congested = members;
-    }
-
-    /// Sets the content of the first entry of a term, if this node is elected.
-    pub fn set_first_entry(&mut self, entry: InternalEntry) {
-        self.first_entry = entry;
-    }
-
-    /// Sets which events are traced.
-    pub fn set_trace_level(&mut self, level: TraceLevel) {
-        self.reporting.level = level;
-    }
-
-    /// Returns whether events of this level are traced.
-    pub fn traces(&self, level: TraceLevel) -> bool {
-        self.reporting.level >= level
-    }
-
-    /// Returns the random number generators of this node.
-    pub fn random(&mut self) -> &mut Generators {
-        &mut self.random
-    }
-
-    pub fn me(&self) -> NodeInstance {
-        self.me
-    }
-
-    pub fn term(&self) -> Term {
-        self.hard_state.term
-    }
-
-    /// Returns term, vote and cluster.
-    pub fn hard_state(&self) -> &HardState {
-        &self.hard_state
-    }
-
-    pub fn log(&self) -> &Log {
-        &self.log
-    }
-
-    /// Returns the latest snapshot. It covers at least the compacted part of the log.
-    pub fn snapshot(&self) -> Option<&Snapshot> {
-        self.snapshots.latest()
-    }
-
-    /// Returns the membership that is in force at `index`, and the index of its entry.
-    pub fn members_at(&self, index: Index) -> Option<&(Index, Membership)> {
-        self.membership.at(index)
-    }
-
-    pub fn commit_index(&self) -> Index {
-        self.commit_index
-    }
-
-    /// Returns the last entry that may be applied: it is committed, and durable on this node.
-    pub fn applicable(&self) -> Index {
-        self.commit_index.min(self.writes.durable())
-    }
-
-    /// Returns the committed membership and the index of its entry, as far as this node knows (see
-    /// [`MembershipHistory::agreed`]).
-    pub fn members_agreed(&self) -> Option<&(Index, Membership)> {
-        self.membership.agreed(self.commit_index)
-    }
-
-    /// Returns the membership in the latest entry that contains one, committed or not.
-    pub fn members(&self) -> Option<&Membership> {
-        self.membership.current()
-    }
-
-    /// Returns the index of the entry that contains the latest membership.
-    pub fn members_index(&self) -> Index {
-        self.membership.current_index()
-    }
-
-    /// Returns the entries after `before` up to `index` that can change the liveness of members.
-    pub fn liveness_updates(
-        &self,
-        before: Index,
-        index: Index,
-    ) -> impl Iterator<Item = (Index, LivenessUpdate<'_>)> {
-        self.membership.liveness_updates(&self.log, before, index)
-    }
-
-    /// Returns the leader of the current term if it is known. It may be this node.
-    pub fn leader(&self) -> Option<NodeId> {
-        match &self.role {
-            RoleState::Leader(_) => Some(self.me.node_id),
-            RoleState::Follower(follower) => follower.leader,
-            RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
-        }
-    }
-
-    /// Returns whether this node is the leader.
-    pub fn leads(&self) -> bool {
-        matches!(self.role, RoleState::Leader(_))
-    }
-
-    /// Returns the data of the leader's role, or `None` if this node is not the leader.
-    pub fn leader_state(&self) -> Option<&Leader> {
-        self.role.as_leader()
-    }
-
-    pub fn role(&self) -> Role {
-        match &self.role {
-            RoleState::Leader(_) => Role::Leader,
-            RoleState::PreCandidate(_) => Role::PreCandidate,
-            RoleState::Candidate(_) => Role::Candidate,
-            RoleState::Follower(_) if self.hard_state.cluster.is_none() => Role::Uninitialized,
-            RoleState::Follower(_) if self.is_removed() => Role::Removed,
-            RoleState::Follower(_) if self.is_voter() => Role::Follower,
-            RoleState::Follower(_) => Role::Learner,
-        }
-    }
-
-    /// Returns when this node last had contact with a majority, as far as it knows.
-    pub fn quorum_at(&self, now: Time) -> Option<Time> {
-        match &self.role {
-            RoleState::Leader(leader) => {
-                self.members().map(|members| leader.quorum_at(members, now))
-            }
-            _ => self.leader_contact.quorum_at,
-        }
-    }
-
-    /// Returns when this node last heard from a leader while it was not the leader itself.
-    pub fn leader_heard_at(&self) -> Option<Time> {
-        self.leader_contact.heard_at
-    }
-
-    /// Returns when this node last continued after a long suspension, or started.
-    pub fn resumed_at(&self) -> Time {
-        self.resumed_at
-    }
-
-    /// Returns the number of pre-votes that this node has started since it last knew a leader.
-    pub fn pre_vote_attempts(&self) -> u64 {
-        self.election_timer.pre_vote_attempts
-    }
-
     /// Sends a message to a node as soon as term, vote and cluster are durable. Returns false if
     /// the node cannot be reached.
-    pub fn send(&mut self, to: NodeId, message: Message) -> bool {
-        self.send_after(self.hard_state_write(), to, message)
-    }
-
-    /// Sends a message that does not depend on term and vote. It only waits for the cluster id,
-    /// which is written together with the first entry. Returns false if the node cannot be reached.
-    fn send_early(&mut self, to: NodeId, message: Message) -> bool {
-        let is_cluster_durable = self.writes.durable() > Index(0);
-        let write = if is_cluster_durable { WriteNumber(0) } else { self.hard_state_write() };
-        self.send_after(write, to, message)
+    fn send(&mut self, to: NodeId, message: Message) -> bool {
+        self.send_after(self.writes.hard_gate(), to, message)
     }
 
     /// Sends a message as soon as this write is complete. Returns false if the node cannot be
     /// reached.
     fn send_after(&mut self, write: WriteNumber, to: NodeId, message: Message) -> bool {
         self.check_outgoing(to, &message, write);
-        if !self.links.append_bytes.contains_key(&to) {
+        if !self.environment.append_bytes.contains_key(&to) {
             return false;
         }
         self.emit(RaftEvent::Message { to: Recipient::Node(to), message, write });
         true
-    }
-
-    /// Sends a message that only this node instance can use.
-    fn send_to_instance(&mut self, to: NodeInstance, message: Message) {
-        let write = self.hard_state_write();
-        self.check_outgoing(to.node_id, &message, write);
-        self.emit(RaftEvent::Message { to: Recipient::Instance(to), message, write });
     }
 
     fn emit(&mut self, event: RaftEvent) {
@@ -598,14 +249,14 @@ impl Raft {
     }
 
     fn trace_step(&mut self, text: impl FnOnce(&Raft) -> String) {
-        if self.traces(TraceLevel::Steps) {
+        if self.environment.trace_level >= TraceLevel::Steps {
             let text = text(self);
             self.trace(TraceLevel::Steps, || TraceEvent::Step(text));
         }
     }
 
     fn trace(&mut self, level: TraceLevel, event: impl FnOnce() -> TraceEvent) {
-        if self.traces(level) {
+        if self.environment.trace_level >= level {
             let (term, role) = (self.hard_state.term, self.role());
             self.emit(RaftEvent::Trace(TraceRecord { term, role, event: event() }));
         }

@@ -17,7 +17,8 @@
 //! They need the votes of a majority in their own logs, and do not count themselves. When such a
 //! leader has committed its log, it transfers the leadership to a voter.
 
-use crate::ids::{Index, NodeId, Time};
+use crate::ids::{Index, Time};
+use crate::membership::Membership;
 
 use super::Raft;
 use super::trace::{TraceEvent, TraceLevel};
@@ -25,35 +26,32 @@ use super::types::{InternalEntry, Payload};
 
 impl Raft {
     /// Returns whether this node is a voter.
-    pub fn is_voter(&self) -> bool {
+    pub(super) fn is_voter(&self) -> bool {
         self.members().is_some_and(|members| members.is_voter(self.me.node_id))
     }
 
-    /// Returns whether this node may start an election. This does not require a vote, see the
-    /// introduction of this module.
-    pub fn may_campaign(&self) -> bool {
+    /// Returns whether this node starts elections without a vote, see the introduction of this
+    /// module.
+    pub(super) fn campaigns_without_vote(&self) -> bool {
         let is_removal_uncommitted = || {
             let before = self.membership.before_current();
             self.membership.current_index() > self.commit_index
                 && before.is_some_and(|members| members.is_voter(self.me.node_id))
         };
-        let is_needed = self.election_timer.refused_older_log;
-        (self.is_voter() || is_needed || is_removal_uncommitted()) && !self.is_removed()
+        self.election_timer.refused_older_log || is_removal_uncommitted()
     }
 
-    /// Returns whether this node is a former member, as far as it knows.
-    pub fn is_removed(&self) -> bool {
-        let Some(members) = self.members() else { return false };
+    /// Returns whether another node has reported the removal of this node, and the notice is still
+    /// valid. `members` is the latest membership.
+    pub(super) fn is_removed_by_notice(&self, members: &Membership) -> bool {
         let members_index = self.membership.current_index();
-        let by_log = members.was_removed(self.me.node_id) && members_index <= self.commit_index;
         // The notice is outdated if a later membership contains this node again. But if this node's
         // log has another entry at the index of the notice, its later entries will be removed.
-        let by_notice = self.removal_notice.is_some_and(|index| {
+        self.removal_notice.is_some_and(|index| {
             let is_newest =
                 index > members_index || index == members_index && !members.names(self.me.node_id);
             is_newest || index > self.commit_index && !self.entry_removes_self(index)
-        });
-        by_log || by_notice
+        })
     }
 
     /// Returns whether the entry at `index` contains a membership without this node.
@@ -66,17 +64,8 @@ impl Raft {
         }
     }
 
-    /// Returns the index of the committed membership if it lists this node id as a former member.
-    /// Returns `None` if the latest membership contains the node id again.
-    pub fn removal_index(&self, node_id: NodeId) -> Option<Index> {
-        let (index, committed) = self.membership.at(self.commit_index)?;
-        let current = self.membership.current()?;
-        let is_removed = committed.was_removed(node_id) && !current.names(node_id);
-        is_removed.then_some(*index)
-    }
-
     /// Handles a notice that this node was removed at `index`.
-    pub fn on_removed(&mut self, index: Index, now: Time) {
+    pub(super) fn on_removed(&mut self, index: Index, now: Time) {
         let was_removed = self.is_removed();
         self.removal_notice = self.removal_notice.max(Some(index));
         if !was_removed && self.is_removed() {

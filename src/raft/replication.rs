@@ -19,7 +19,6 @@ use crate::membership::Membership;
 
 use super::Raft;
 use super::event::{MembershipChange, RaftEvent, SuspectedViolation};
-use super::message::message_bytes;
 use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     Message,
@@ -66,6 +65,19 @@ impl Raft {
         index
     }
 
+    /// Appends a new membership without checking whether the change is allowed.
+    pub(super) fn append_any_members(&mut self, next: Membership, now: Time) -> Index {
+        assert!(next.is_valid(), "an invalid membership: {next:?}");
+        let index = self.append_own(Payload::Internal(InternalEntry::Members(Box::new(next))));
+        if let (Some(leader), Some(members)) =
+            (self.role.as_leader_mut(), self.membership.current())
+        {
+            // The protocol then sets the last contact with the new members (`set_first_contact`).
+            leader.set_members(members, self.log.last_index(), Time(0), now);
+        }
+        index
+    }
+
     /// Removes the entries from `from` on, and everything that depends on them.
     fn truncate(&mut self, from: Index) {
         assert!(!self.leads(), "a leader never removes its entries (Raft Figure 3)");
@@ -78,7 +90,7 @@ impl Raft {
         self.trace_step(|_| format!("removes its entries from {from} on"));
         self.backlog.truncated(&self.log, from);
         self.log.truncate_from(from);
-        self.add_truncation(from);
+        self.emit(RaftEvent::Truncated(from));
         self.writes.truncated(from);
         if let Some(follower) = self.role.as_follower_mut() {
             follower.verified = follower.verified.min(from.previous());
@@ -100,22 +112,8 @@ impl Raft {
         }
     }
 
-    /// Records that the entries from `from` on were removed from the log.
-    pub(super) fn add_truncation(&mut self, from: Index) {
-        self.truncated = Some(self.truncated.map_or(from, |lowest| lowest.min(from)));
-    }
-
-    /// Appends an entry that the protocol itself creates. Fails if this node is not the leader.
-    pub fn propose_internal(&mut self, entry: InternalEntry) -> Result<Index, StepError> {
-        assert!(!matches!(entry, InternalEntry::Members(_)), "members change by `append_members`");
-        if !self.leads() {
-            return Err(StepError::NotLeader);
-        }
-        Ok(self.append_own(Payload::Internal(entry)))
-    }
-
     /// Handles the timeouts of the leader: unanswered messages and heartbeats.
-    pub(crate) fn tick_leader(&mut self, now: Time) {
+    pub(super) fn tick_leader(&mut self, now: Time) {
         let Some((leader, members)) = self.role.as_leader_mut().zip(self.membership.current())
         else {
             return;
@@ -126,45 +124,12 @@ impl Raft {
         if now >= leader.heartbeat_at {
             let receivers = leader.heartbeat_receivers(members, now);
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
-            self.send_heartbeats_to(&receivers, now);
+            self.send_heartbeats(&receivers, now);
             self.emit(RaftEvent::HeartbeatsSent);
             self.check_quorum(now);
             self.check_disk(now);
         }
         self.emit(RaftEvent::LeaderTicked);
-    }
-
-    /// Handles a sign of life from a member that may have been silent (see `Leader::contact_soon`).
-    pub fn contact_soon(&mut self, member: NodeId, now: Time) {
-        if let Some(leader) = self.role.as_leader_mut() {
-            leader.contact_soon(member, now);
-        }
-    }
-
-    /// Sends a heartbeat to each member. Returns its `seq`: only replies to it or to later messages
-    /// confirm this round.
-    pub fn send_heartbeats(&mut self, now: Time) -> u64 {
-        let Some(leader) = self.role.as_leader() else { return 0 };
-        let members: Vec<NodeId> = leader.progress.keys().copied().collect();
-        self.send_heartbeats_to(&members, now)
-    }
-
-    /// Sends a heartbeat to these members. Returns its `seq`.
-    pub fn send_heartbeats_to(&mut self, members: &[NodeId], now: Time) -> u64 {
-        let (term, leader_commit) = (self.hard_state.term, self.commit_index);
-        let quorum_age_us = self.quorum_at(now).map_or(0, |at| now.since(at));
-        let Some(leader) = self.role.as_leader_mut() else { return 0 };
-        leader.begin_round(self.config.heartbeat_us / 8, now);
-        let seq = leader.next_seq();
-        for member in members {
-            // A member that the leader does not hear is disconnected, although it hears the leader.
-            let progress = self.leader_state().and_then(|leader| leader.progress.get(member));
-            let silence_us = progress.map_or(0, |progress| now.since(progress.contact_at));
-            let quorum_age_us = quorum_age_us.max(silence_us);
-            let heartbeat = Heartbeat { term, seq, leader_commit, quorum_age_us };
-            self.send(*member, Message::Heartbeat(heartbeat));
-        }
-        seq
     }
 
     /// Starts a round of heartbeats for new reads. Then sends each member what it may receive now:
@@ -188,8 +153,8 @@ impl Raft {
     /// Sends one append if the member's window allows it. Returns whether it did. If the next entry
     /// is compacted, starts to send a snapshot instead.
     fn send_append(&mut self, member: NodeId, now: Time) -> bool {
-        let Some(&max_bytes) = self.links.append_bytes.get(&member) else { return false };
-        if self.links.congested.contains(&member) {
+        let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
+        if self.environment.congested.contains(&member) {
             return false;
         }
         let Some(leader) = self.role.as_leader_mut() else { return false };
@@ -214,7 +179,7 @@ impl Raft {
     }
 
     fn trace_append(&mut self, member: NodeId, append: &AppendEntries) {
-        if self.traces(TraceLevel::Steps) {
+        if self.environment.trace_level >= TraceLevel::Steps {
             let (from, count) = (append.prev_log_index.next(), append.entries.len());
             let member = self.name_of(member);
             self.trace_step(|_| match count {
@@ -222,18 +187,6 @@ impl Raft {
                 1 => format!("sends {member} entry {from}"),
                 _ => format!("sends {member} entries {from} to {}", from.0 + count as u64 - 1),
             });
-        }
-    }
-
-    /// Returns how many bytes of commands to send in one message to the leader, if `waiting_bytes`
-    /// of them wait. There is no limit if this node knows no leader.
-    pub fn proposal_bytes(&self, waiting_bytes: usize) -> usize {
-        match self.leader() {
-            Some(leader) => {
-                let datagram_bytes = self.links.append_bytes.get(&leader).copied();
-                message_bytes(datagram_bytes.unwrap_or(self.config.append_bytes), waiting_bytes)
-            }
-            _ => usize::MAX,
         }
     }
 
@@ -248,7 +201,7 @@ impl Raft {
         }
     }
 
-    pub(crate) fn on_append_entries(
+    pub(super) fn on_append_entries(
         &mut self,
         from: NodeId,
         m: AppendEntries,
@@ -375,8 +328,8 @@ impl Raft {
     /// can only create one when all entries that the state machine has applied are committed.
     pub(super) fn recover_commit_index(&mut self) {
         let is_own_storage = self.snapshots.latest().is_some_and(|latest| !latest.is_complete);
-        if is_own_storage && self.snapshots.machine_index <= self.log.last_index() {
-            self.commit_to(self.snapshots.machine_index);
+        if is_own_storage && self.environment.machine_index <= self.log.last_index() {
+            self.commit_to(self.environment.machine_index);
         }
     }
 
@@ -421,7 +374,7 @@ impl Raft {
         let mut seq = 0;
         let mut verified = Index(0);
         if self.observe_leader(from, m.term, m.seq, now)? {
-            let arrived_at = self.leader_contact.caught_up_at;
+            let arrived_at = self.environment.caught_up_at;
             let quorum_at = Time(arrived_at.0.saturating_sub(m.quorum_age_us));
             self.leader_contact.quorum_at = Some(quorum_at);
             self.follow_commit(m.leader_commit);
@@ -441,7 +394,7 @@ impl Raft {
             // not wait until the new term is durable. It acknowledges no entries before. It also
             // confirms that this node has not voted in a later term. This stays true if the node
             // crashes now, because votes are durable before they are sent.
-            self.send_early(from, reply);
+            self.send_after(self.writes.cluster_gate(), from, reply);
         } else {
             self.send(from, reply);
         }
@@ -460,9 +413,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Records a reply to the message `seq`. Returns the progress of its sender, or `None` if this
-    /// node does not lead in the term of the reply, or if the sender is not a member. Returns an
-    /// error if this leader has not sent such a message.
+    /// Records a reply to the message `seq`. See `Leader::on_reply` for the result. It is also
+    /// `None` if this node does not lead in the term of the reply.
     pub(super) fn record_reply(
         &mut self,
         from: NodeId,
@@ -474,13 +426,7 @@ impl Raft {
             return Ok(None);
         }
         let Some(leader) = self.role.as_leader_mut() else { return Ok(None) };
-        if seq > leader.seq {
-            return Err(StepError::Malformed);
-        }
-        let round_started_at = leader.round_started_at(seq);
-        let Some(progress) = leader.progress.get_mut(&from) else { return Ok(None) };
-        progress.on_reply(seq, round_started_at);
-        Ok(Some(progress))
+        leader.on_reply(from, seq)
     }
 
     /// Returns an error if a reply in the leader's term confirms entries that the leader lacks.

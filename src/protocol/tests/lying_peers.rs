@@ -170,7 +170,7 @@ impl Attack {
                 return Message::HeartbeatReply(reply);
             }
             9 | 10 => {
-                let id = self.node.snapshot().map(|latest| latest.id).unwrap_or_default();
+                let id = self.node.snapshots().latest().map(|latest| latest.id).unwrap_or_default();
                 let received = self.below(id.length + 2);
                 let reply = InstallSnapshotReply { term, seq, id, received };
                 return Message::InstallSnapshotReply(reply);
@@ -240,7 +240,7 @@ impl Attack {
     fn compact(&mut self) {
         let index = self.node.applicable();
         let Some(term) = self.node.log().term_at(index) else { return };
-        let Some((since, members)) = self.node.members_at(index) else { return };
+        let Some((since, members)) = self.node.memberships().at(index) else { return };
         let made =
             snapshot::make((index, term), (*since, members), &self.node.liveness_at(index), b"");
         let bytes = made.data.in_memory().expect("it is in memory").clone();
@@ -249,7 +249,8 @@ impl Attack {
 
     fn flush(&mut self) {
         let mut ready = Ready::default();
-        self.node.applied(self.node.applicable());
+        let applicable = self.node.applicable();
+        self.node.applied(applicable);
         self.node.flush(self.now, &mut ready);
         self.writes.extend(ready.write.map(|write| self.node.record(&write).number));
         for outgoing in ready.messages {

@@ -241,7 +241,7 @@ impl ModelNode {
             state.extend_from_slice(&stamp.digest.to_le_bytes());
         }
         let (members_index, mut members) =
-            self.protocol.members_at(index).expect("members").clone();
+            self.protocol.memberships().at(index).expect("members").clone();
         bug.at_snapshot(&mut members);
         let snapshot = encoding::snapshot::make(
             (index, term),
@@ -310,12 +310,12 @@ impl ModelNode {
             commit: protocol.commit_index().0,
             cluster: protocol.hard_state().cluster.unwrap_or_default(),
             log: stamps(
-                protocol.snapshot(),
+                protocol.snapshots().latest(),
                 protocol.log().base_index(),
                 protocol.log().from(Index(1)).map(|(_, entry)| entry),
             ),
             stored: stamps(self.disk.snapshot.as_ref(), self.disk.base.0, self.disk.entries.iter()),
-            covered: protocol.snapshot().map_or(Vec::new(), covered),
+            covered: protocol.snapshots().latest().map_or(Vec::new(), covered),
             verified,
             challenges,
         };
@@ -440,17 +440,15 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         leader_contact,
         resumed_at: _,
         removal_notice,
-        links: _,
-        first_entry: _,
+        environment: _,
         random: _,
         reporting: _,
-        truncated: _,
         events,
     } = raft;
     assert!(events.is_empty(), "some events were not processed");
     (me, hard_state, log, commit_index, writes, membership).hash(hasher);
     (snapshots, removal_notice, failure, election_timer.refused_older_log).hash(hasher);
-    let LeaderContact { leader, heard_at, newest, quorum_at: _, caught_up_at: _ } = leader_contact;
+    let LeaderContact { leader, heard_at, newest, quorum_at: _ } = leader_contact;
     heard_at.is_some().hash(hasher);
     // Messages of older terms are ignored in any case.
     (newest.0 == hard_state.term).then_some((leader, newest.1)).hash(hasher);
@@ -554,7 +552,7 @@ impl fmt::Debug for ModelNode {
             write!(f, " {}", in_short(member))?;
         }
         for (whose, index) in [
-            ("snapshot", protocol.snapshot().map(|snapshot| snapshot.id.index)),
+            ("snapshot", protocol.snapshots().latest().map(|snapshot| snapshot.id.index)),
             ("stored snapshot", disk.snapshot.as_ref().map(|snapshot| snapshot.id.index)),
         ] {
             if let Some(index) = index {
