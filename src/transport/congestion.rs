@@ -68,9 +68,6 @@ const CONGESTED_ROUND_TRIPS: u64 = 200;
 const MIN_CONGESTED_US: u64 = 1_000_000;
 /// The maximum window in bytes.
 const MAX_BYTES: f64 = 2_097_152.0;
-/// Memory that the system needs for a received datagram in addition to its length, in bytes.
-/// Measured on Linux: 90 datagrams of 1,400 bytes fill a buffer of 425,984 bytes.
-const DATAGRAM_OVERHEAD: usize = 3_400;
 /// The receive buffer that Linux grants by default, in bytes. It is assumed until the receiver
 /// reports its own.
 const DEFAULT_BUFFER_BYTES: usize = 425_984;
@@ -82,6 +79,19 @@ const MIN_MEASUREMENT_US: u64 = 1_000;
 const SHORTEST_ROUND_TRIP_AGE_US: u64 = 10_000_000;
 /// Time between two bursts in microseconds. Timers are not more precise.
 const BURST_INTERVAL_US: u64 = 1_000;
+
+/// Returns how much of a receive buffer a datagram with this much content needs. Linux stores it
+/// with its headers in a block whose size is a power of two, and long datagrams in pages. Some
+/// network drivers need more. Their overflows reduce the window like any other loss.
+pub(super) fn memory_bytes(content_bytes: usize) -> usize {
+    const HEADER_BYTES: usize = 512;
+    const MAX_BLOCK_BYTES: usize = 16_384;
+    const DESCRIPTOR_BYTES: usize = 320;
+    match content_bytes + HEADER_BYTES {
+        bytes @ ..=MAX_BLOCK_BYTES => bytes.next_power_of_two() + DESCRIPTOR_BYTES,
+        bytes => bytes + HEADER_BYTES + DESCRIPTOR_BYTES,
+    }
+}
 
 /// The congestion window of one path. All sizes are in bytes.
 #[derive(Debug)]
@@ -268,8 +278,8 @@ impl CongestionWindow {
     /// Returns how many bytes of datagrams fit into the receiver's buffer. A quarter of the buffer
     /// is left to other messages.
     fn burst_bytes(&self) -> f64 {
-        let (datagram, buffer) = (self.datagram_bytes as f64, self.buffer_bytes as f64);
-        0.75 * buffer * datagram / (datagram + DATAGRAM_OVERHEAD as f64)
+        let datagrams = 0.75 * self.buffer_bytes as f64 / memory_bytes(self.datagram_bytes) as f64;
+        datagrams * self.datagram_bytes as f64
     }
 
     /// Returns whether a datagram of this length may bypass the window. If so, counts it as sent.
@@ -277,7 +287,7 @@ impl CongestionWindow {
         if now.since(self.bypass_since) >= BURST_INTERVAL_US {
             self.renew_bypass(now);
         }
-        let bypassed_bytes = self.bypassed_bytes + bytes + DATAGRAM_OVERHEAD;
+        let bypassed_bytes = self.bypassed_bytes + memory_bytes(bytes);
         let fits = bypassed_bytes <= self.buffer_bytes / 4;
         if fits {
             self.bypassed_bytes = bypassed_bytes;

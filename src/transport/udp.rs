@@ -477,6 +477,20 @@ mod tests {
         }
     }
 
+    /// The congestion window relies on this estimate.
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_estimated_number_of_datagrams_fits_into_the_receive_buffer() {
+        for length in [100, 1_200, 1_452, 4_000, 8_900, 30_000, 60_000] {
+            let (a, mut b) = (bind(any_port()).unwrap(), super::bind(any_port(), 200_000).unwrap());
+            let memory_bytes = crate::transport::congestion::memory_bytes(length);
+            // The window uses three quarters of the buffer.
+            let count = b.receive_buffer_bytes * 3 / 4 / memory_bytes;
+            (0..count).for_each(|_| a.socket.send_one(&vec![7; length], b.address).unwrap());
+            assert_eq!(received(&mut b, count).len(), count);
+        }
+    }
+
     #[test]
     fn an_unreachable_peer_does_not_affect_the_socket() {
         let [mut a, mut b] = [bind(any_port()).unwrap(), bind(any_port()).unwrap()];

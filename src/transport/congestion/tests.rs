@@ -147,7 +147,7 @@ fn the_minimum_window_adapts_to_a_longer_path() {
     assert_eq!(datagrams_after_losses(true), 131);
 }
 
-/// With the default settings of Linux, a burst of 90 datagrams overflows the receive buffer.
+/// With the default limit of Linux, 184 datagrams fill the receive buffer of a node.
 #[test]
 fn a_burst_fits_into_the_buffer_of_the_receiver() {
     let burst = |window: &mut CongestionWindow, now| {
@@ -163,7 +163,7 @@ fn a_burst_fits_into_the_buffer_of_the_receiver() {
         window.set_round_trip(round_trip_us);
         grow(&mut window, &mut now, 10);
         let datagrams = burst(&mut window, now);
-        assert!((40..90).contains(&datagrams), "{datagrams} for {round_trip_us} us");
+        assert!((40..140).contains(&datagrams), "{datagrams} for {round_trip_us} us");
         // Without an acknowledgement, the rest of the window follows in later bursts.
         let ready_at = window.ready_at(datagrams * 1_400);
         let has_rest = datagrams < window.datagrams();

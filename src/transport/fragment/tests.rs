@@ -229,9 +229,10 @@ fn transfers_continue_after_one_side_was_cleared() {
         assert!(world.outgoing.push(1, message(1, 100_000)));
         world.run();
         assert!(world.outgoing.push(1, message(2, 300_000)));
-        for _ in 0..6 {
+        for _ in 0..3 {
             world.step();
         }
+        assert!(world.incoming.stored_bytes() > 0 && world.delivered.len() == 1);
         if clears_outgoing {
             world.outgoing.clear();
         } else {
