@@ -54,7 +54,7 @@ const LONG_COMMAND_BYTES: usize = 1_000;
 const NEW_MEMBER: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What separates the new member and the receiver of the plain copy from the other nodes.
+/// The disk and the priority of the new member and of the receiver of the plain copy.
 #[derive(Default)]
 struct MemberHost {
     folder: Option<PathBuf>,
