@@ -14,7 +14,7 @@
 //! It never acknowledges or commits later entries, whatever the leader's commit index is: these
 //! entries may come from an earlier leader.
 
-use crate::ids::{Index, NodeId, Term, Time};
+use crate::ids::{ClusterId, Index, NodeId, Term, Time};
 use crate::membership::Membership;
 
 use super::Raft;
@@ -207,7 +207,7 @@ impl Raft {
         m: AppendEntries,
         now: Time,
     ) -> Result<(), StepError> {
-        check_append(&m)?;
+        check_append(&m, self.hard_state.cluster)?;
         if !self.observe_leader(from, m.term, m.seq, now)? {
             // `seq` belongs to an old term. If the sender leads again in the current term, it may
             // have used the same number for another message, which this reply must not acknowledge.
@@ -529,13 +529,13 @@ impl Raft {
 
 /// Checks that the terms in an append never decrease and are not above the leader's term, that the
 /// term at index 0 is 0, that the indexes do not overflow, and that the memberships are valid.
-fn check_append(m: &AppendEntries) -> Result<(), StepError> {
+fn check_append(m: &AppendEntries, cluster: Option<ClusterId>) -> Result<(), StepError> {
     let is_rising = m.entries.windows(2).all(|pair| pair[0].term <= pair[1].term);
     let continues_previous = m.entries.first().is_none_or(|entry| entry.term >= m.prev_log_term);
     let is_within_term = m.entries.last().map_or(m.prev_log_term, |entry| entry.term) <= m.term;
     let has_room = m.prev_log_index.0.checked_add(m.entries.len() as u64).is_some();
     let is_start_valid = m.prev_log_index != Index(0) || m.prev_log_term == Term(0);
-    let are_members_valid = has_room && has_valid_members(m.prev_log_index, &m.entries);
+    let are_members_valid = has_room && has_valid_members(m, cluster);
     if is_rising && continues_previous && is_within_term && is_start_valid && are_members_valid {
         Ok(())
     } else {
@@ -543,14 +543,14 @@ fn check_append(m: &AppendEntries) -> Result<(), StepError> {
     }
 }
 
-/// Returns whether the log starts with a membership, and whether no membership names a change after
-/// its own entry.
-fn has_valid_members(prev_log_index: Index, entries: &[LogEntry]) -> bool {
-    (1..).zip(entries).all(|(position, entry)| {
-        let index = Index(prev_log_index.0 + position);
+/// Returns whether the log starts with a membership, and whether each membership belongs to
+/// `cluster` and names no change after its own entry.
+fn has_valid_members(m: &AppendEntries, cluster: Option<ClusterId>) -> bool {
+    (1..).zip(&m.entries).all(|(position, entry)| {
+        let index = Index(m.prev_log_index.0 + position);
         match &entry.payload {
             Payload::Internal(InternalEntry::Members(members)) => {
-                members.history.last_index() <= index
+                Some(members.cluster) == cluster && members.history.last_index() <= index
             }
             _ => index > Index(1),
         }

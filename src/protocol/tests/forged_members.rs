@@ -77,6 +77,14 @@ fn a_history_that_names_a_later_entry_is_rejected() {
     assert_eq!(snapshot::open_bytes(id, bytes.into()), Err(DecodeError::Malformed));
 }
 
+/// All other nodes would reject the snapshots and membership hints of this node.
+#[test]
+fn a_membership_of_another_cluster_is_rejected() {
+    let (world, mut members) = cluster();
+    members.cluster.0 ^= 1;
+    assert_eq!(append(&world, members).err(), Some(StepError::Malformed));
+}
+
 /// The log of an exported node contains such a membership, too.
 #[test]
 fn a_snapshot_is_readable_after_a_member_has_lost_its_node_id() {
