@@ -3,6 +3,7 @@
 use crate::raft::HardState;
 use crate::raft::log::Log;
 use crate::raft::snapshot::SnapshotMeta;
+use crate::raft::types::{InternalEntry, Payload};
 
 use super::format::Checkpoint;
 use super::record::{EntriesChange, WalRecord};
@@ -84,6 +85,11 @@ impl ReplayedState {
                 return Err(format!(
                     "entry {index} has term {term}, but the current term is {current}"
                 ));
+            }
+            if let Payload::Internal(InternalEntry::Members(members)) = &entry.payload
+                && members.history.last_index() > index
+            {
+                return Err(format!("entry {index} names a later change of the members"));
             }
             self.log.append(entry);
         }

@@ -321,3 +321,17 @@ fn marks_are_written_once_and_only_on_request() {
     assert!(!wal.lacks_mark(), "records that are not durable are not marked");
     assert_eq!(read(&files).unwrap().unwrap().hard, hard(4, 0));
 }
+
+/// The checksums are valid. The node could not create a snapshot with this membership.
+#[test]
+fn a_membership_that_names_a_later_change_is_damage() {
+    let (files, mut wal) = empty_log();
+    let mut members = members();
+    members.history.forgotten = Index(2);
+    let payload = Payload::Internal(InternalEntry::Members(Box::new(members)));
+    wal.append(&[vote(1, 2), append(1, vec![LogEntry { term: Term(1), payload }])]).unwrap();
+    wal.sync().unwrap();
+    drop(wal);
+    let error = Wal::open_sized(files, NAME, NODE_ID, SEGMENT_BYTES).err().expect("an error");
+    assert!(error.to_string().contains("entry 1 names a later change"), "{error}");
+}
