@@ -116,8 +116,7 @@ pub(super) struct CongestionWindow {
     /// Number of bytes that may still be sent before the next burst starts.
     burst_left: f64,
     next_burst_at: Time,
-    /// The part of the receiver's buffer that messages have used without the window since
-    /// `bypass_since`.
+    /// Number of bytes of client data that have bypassed the window since `bypass_since`.
     bypassed_bytes: usize,
     bypass_since: Time,
 }
@@ -282,12 +281,14 @@ impl CongestionWindow {
         datagrams * self.datagram_bytes as f64
     }
 
-    /// Returns whether a datagram of this length may bypass the window. If so, counts it as sent.
+    /// Returns whether this many bytes of client data may bypass the window. If so, counts them as
+    /// sent. The memory for the datagram itself does not count: a burst of tiny commands would then
+    /// wait for the window, although a node cannot send enough of them to fill a buffer that fast.
     pub(super) fn try_bypass(&mut self, bytes: usize, now: Time) -> bool {
         if now.since(self.bypass_since) >= BURST_INTERVAL_US {
             self.renew_bypass(now);
         }
-        let bypassed_bytes = self.bypassed_bytes + memory_bytes(bytes);
+        let bypassed_bytes = self.bypassed_bytes + bytes;
         let fits = bypassed_bytes <= self.buffer_bytes / 4;
         if fits {
             self.bypassed_bytes = bypassed_bytes;

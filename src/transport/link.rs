@@ -621,6 +621,17 @@ mod tests {
         assert!(transport.links[0].has_fragments_due(), "the other appends wait");
     }
 
+    /// On a long path, waiting for the window would cost whole round trips.
+    #[test]
+    fn a_burst_of_tiny_appends_bypasses_the_window() {
+        let there = address("10.0.0.2:1");
+        let mut transport = transport("10.0.0.1:1");
+        for index in 1..=200 {
+            transport.send(to_node_2(there, append(index, 10)), Time(0));
+        }
+        assert!(!transport.links[0].has_fragments_due());
+    }
+
     /// Fragments would need acknowledgements, and could delay the appends.
     #[test]
     fn short_appends_bypass_the_window_after_a_reply_or_a_pause() {
