@@ -72,3 +72,22 @@ pub(crate) fn open_resources(
     .map_err(|source| Error::Machine { source })?;
     Ok(NodeResources { bound_socket, state_machine, disk, secrets, lost_log })
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_socket_has_buffers_of_the_configured_size() {
+        let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let nodes = json!({"a": {"ip": free.ip(), "port": free.port()}});
+        let config = Config::try_from(json!({"nodes": nodes, "socket_buffer_bytes": 200_000}));
+        let poll = mio::Poll::new().unwrap();
+        let resources = open_resources(&config.unwrap(), "a", None, poll.registry()).unwrap();
+        // Linux grants twice the requested size.
+        let bytes = resources.bound_socket.receive_buffer_bytes;
+        assert!((200_000..=400_000).contains(&bytes), "{bytes}");
+    }
+}

@@ -601,12 +601,14 @@ mod tests {
     fn an_append_that_does_not_fit_starts_a_new_datagram() {
         let there = address("127.0.0.1:2");
         let mut transport = transport("127.0.0.1:1");
+        let link = transport.link_to(there);
+        transport.links[link].fragment_sender.set_peer_buffer(8 << 20);
         for index in 1..=3 {
-            transport.send(to_node_2(there, append(index, 31_000)), Time(0));
+            transport.send(to_node_2(there, append(index, 40_000)), Time(0));
         }
         let datagrams = finish(&mut transport, there);
         let lengths: Vec<usize> = datagrams.iter().map(Vec::len).collect();
-        assert!(lengths.len() == 3 && lengths.iter().all(|length| *length > 31_000), "{lengths:?}");
+        assert!(lengths.len() == 3 && lengths.iter().all(|length| *length > 40_000), "{lengths:?}");
     }
 
     #[test]

@@ -163,7 +163,9 @@ fn a_burst_fits_into_the_buffer_of_the_receiver() {
         window.set_round_trip(round_trip_us);
         grow(&mut window, &mut now, 10);
         let datagrams = burst(&mut window, now);
-        assert!((40..140).contains(&datagrams), "{datagrams} for {round_trip_us} us");
+        // Bursts on long paths are shorter, because they are spread over the round trip.
+        let least = if round_trip_us <= 1_000 { 130 } else { 40 };
+        assert!((least..140).contains(&datagrams), "{datagrams} for {round_trip_us} us");
         // Without an acknowledgement, the rest of the window follows in later bursts.
         let ready_at = window.ready_at(datagrams * 1_400);
         let has_rest = datagrams < window.datagrams();
