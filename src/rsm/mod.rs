@@ -559,8 +559,8 @@ impl ReplicatedState {
         }
     }
 
-    /// Applies a new command: calls the state machine and the commit hooks. Returns the output, if
-    /// it is known. Returns `None` if the state machine has failed.
+    /// Applies a new command: calls the state machine and the commit hooks. Returns `None` if the
+    /// state machine has failed, and `Some(None)` if it had applied the command before this start.
     fn execute(&mut self, payload: &Bytes, command: &Command<'_>) -> Option<Option<Output>> {
         let (index, term) = (self.state.applied.0, self.state.term);
         let (id_range, value_range) = (command.id_range.clone(), command.value_range.clone());

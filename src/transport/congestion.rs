@@ -30,9 +30,10 @@
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
 //! millisecond. This also spares the buffers of routers.
 //!
-//! Entries, commands and snapshot data that fit into one datagram may bypass the window, which saves
-//! their acknowledgements. They may fill a quarter of the receiver's buffer, until the receiver is
-//! heard again or a millisecond has passed. Further messages are sent like long ones.
+//! Entries, commands and snapshot data that fit into one datagram may bypass the window, so that the
+//! transport need not acknowledge them. This is limited to a quarter of the receiver's buffer, and
+//! further messages are sent in fragments. The count restarts after a millisecond, or when a short
+//! message from the receiver arrives.
 
 #[cfg(test)]
 mod tests;
@@ -80,9 +81,9 @@ const SHORTEST_ROUND_TRIP_AGE_US: u64 = 10_000_000;
 /// Time between two bursts in microseconds. Timers are not more precise.
 const BURST_INTERVAL_US: u64 = 1_000;
 
-/// Returns how much of a receive buffer a datagram with this much content needs. Linux stores it
-/// with its headers in a block whose size is a power of two, and long datagrams in pages. Some
-/// network drivers need more. Their overflows reduce the window like any other loss.
+/// Returns the space that a datagram with this much content takes in a receive buffer. Linux stores
+/// it with its headers in a block whose size is a power of two, and long datagrams in pages. With
+/// some network drivers it takes more. If the buffer then overflows, the losses reduce the window.
 pub(super) fn memory_bytes(content_bytes: usize) -> usize {
     const HEADER_BYTES: usize = 512;
     const MAX_BLOCK_BYTES: usize = 16_384;
@@ -282,8 +283,8 @@ impl CongestionWindow {
     }
 
     /// Returns whether this many bytes of client data may bypass the window. If so, counts them as
-    /// sent. The memory for the datagram itself does not count: a burst of tiny commands would then
-    /// wait for the window, although a node cannot send enough of them to fill a buffer that fast.
+    /// sent. The overhead of `memory_bytes` is not counted, because it would make bursts of tiny
+    /// commands wait for the window.
     pub(super) fn try_bypass(&mut self, bytes: usize, now: Time) -> bool {
         if now.since(self.bypass_since) >= BURST_INTERVAL_US {
             self.renew_bypass(now);
