@@ -167,10 +167,10 @@ mod tests {
     /// No other node can tell whether this follower is up, so it is declared down once. All others
     /// stay up.
     #[test]
+    #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
     fn follower_that_the_leader_cannot_hear_is_declared_down_once() {
         let run = FalsePositiveRun::new(6).one_way(OneWay::ToTheLeader);
-        let duration = if cfg!(debug_assertions) { FIVE_MINUTES / 5 } else { FIVE_MINUTES };
-        let report = run.run(duration).expect("no property is violated");
+        let report = run.run(FIVE_MINUTES).expect("no property is violated");
         assert_eq!((report.false_positives, report.leaders), (1, 1));
     }
 }

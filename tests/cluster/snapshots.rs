@@ -344,11 +344,9 @@ fn stopped_follower_catches_up_with_a_snapshot() {
             true => cluster.drop_node(away),
             false => cluster.node(away).stop(),
         }
-        let (since, mut n) = (Instant::now(), 0);
-        while n < 400 || since.elapsed() < ms(2_500) {
-            ask(cluster.node(here), json!({ "n": n }));
-            n += 1;
-        }
+        thread::sleep(ms(2_500));
+        let n = 400;
+        (0..n).for_each(|n| drop(ask(cluster.node(here), json!({ "n": n }))));
         events.try_iter().for_each(drop);
         match dropped {
             true => cluster.restart(away),
@@ -402,19 +400,14 @@ fn follower_catches_up_many_entries_with_20_percent_packet_loss() {
     let (away, here) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.node(away).stop();
     // The leader keeps old entries for a recently active member for up to three seconds.
-    let (since, mut entries) = (Instant::now(), 0);
-    while since.elapsed() < ms(3_500) {
-        ask(cluster.node(here), json!({ "n": entries }));
-        entries += 1;
-    }
-    cluster.commit_all(here, 1_000, (entries..entries + ENTRIES).map(|n| json!({ "n": n })));
-    entries += ENTRIES;
+    thread::sleep(ms(3_500));
+    cluster.commit_all(here, 1_000, (0..ENTRIES).map(|n| json!({ "n": n })));
 
     cluster.relay().set_faults(Faults { loss: 20, ..Faults::default() });
     let events = cluster.configs[away].events();
     let mut served = 0;
     let serve = || {
-        assert_eq!(ask(cluster.node(leader), json!({"n": entries + served})).value, json!(1));
+        assert_eq!(ask(cluster.node(leader), json!({"n": ENTRIES + served})).value, json!(1));
         served += 1;
     };
     while_repeating(serve, || {
@@ -430,7 +423,7 @@ fn follower_catches_up_many_entries_with_20_percent_packet_loss() {
     });
     assert!(served > 2, "the leader served only {served} requests in the meantime");
     cluster.relay().set_faults(Faults::default());
-    let expected = expected_state(entries + served + 2);
+    let expected = expected_state(ENTRIES + served + 2);
     for node_index in 0..3 {
         assert_eq!(state(cluster.node(node_index)), expected, "on {}", cluster.names[node_index]);
     }

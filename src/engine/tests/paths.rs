@@ -48,6 +48,7 @@ fn a_large_cluster_bootstraps_between_hosts() {
 /// Each command needs two datagrams. More commands are in transit than the transport can queue as
 /// separate messages.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn many_commands_of_two_datagrams_are_committed_in_time() {
     let (mut cluster, leader) = between_hosts();
     let send = |cluster: &mut Cluster| {
@@ -81,6 +82,7 @@ fn the_age_of_the_state_is_known_although_the_log_is_compacted_often() {
 
 /// A command of two datagrams among many short ones does not interrupt the stream of appends.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_long_command_does_not_delay_short_ones_behind_it() {
     let (mut cluster, leader) = between_hosts();
     let send = |cluster: &mut Cluster, number: usize| {
@@ -170,6 +172,7 @@ fn a_lost_first_append_does_not_cause_a_transfer_of_the_whole_log() {
 /// The round trip is longer than the initial timeout. It must be measured, so that a burst is sent
 /// only once.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_burst_is_sent_once_on_a_slow_path() {
     for trip in [5, 16, 20, 30] {
         let (mut cluster, leader) = on_a_path_of(trip * MILLISECOND);
@@ -186,6 +189,7 @@ fn a_burst_is_sent_once_on_a_slow_path() {
 /// A command that needs many datagrams takes long to arrive. It must not be sent again in this
 /// time.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_long_command_is_not_sent_again_while_in_transit() {
     for (size, jitter) in [(20_000, 0), (700_000, 0), (700_000, 3_000), (1_000_000, 200)] {
         let (mut cluster, leader) = on_a_path_of(20 * MILLISECOND);
@@ -224,6 +228,7 @@ fn a_command_in_the_log_is_not_sent_again() {
 /// If the round trip is about as long as the retry interval, a follower repeats commands that have
 /// already arrived. The leader must not append them again.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn repeated_commands_do_not_fill_the_log_on_slow_paths() {
     let jitters = if cfg!(debug_assertions) { &[10][..] } else { &[0, 10] };
     let trip = 50;
@@ -245,6 +250,7 @@ fn repeated_commands_do_not_fill_the_log_on_slow_paths() {
 /// The first command is lost, and more commands follow than a session accepts. All must be
 /// committed once, with few additional entries in the log.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_lost_command_delays_no_more_than_the_session_window() {
     let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
     let other = (leader + 1) % 3;
@@ -269,6 +275,7 @@ fn a_lost_command_delays_no_more_than_the_session_window() {
 /// arrive early. They must be sent again immediately, although all their fragments have arrived.
 /// Found by the simulator: each dozen entries took 0.2 s.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn reordered_long_entries_are_sent_again_immediately() {
     let mut worst = 0;
     for seed in 0..4 {

@@ -210,10 +210,16 @@ fn nodes_find_each_other_after_repeated_address_changes() {
     }
 }
 
+/// Returns the simulation of a seed. In debug builds, the faults end early.
+fn affordable(seed: u64) -> Simulation {
+    let simulation = Simulation::new(seed);
+    if cfg!(debug_assertions) { simulation.fault_phase(Duration::from_secs(4)) } else { simulation }
+}
+
 fn traced(seed: u64) -> (Report, Vec<String>) {
     let lines = Rc::new(RefCell::new(Vec::new()));
     let sink = Rc::clone(&lines);
-    let simulation = Simulation::new(seed).trace(move |line| sink.borrow_mut().push(line.into()));
+    let simulation = affordable(seed).trace(move |line| sink.borrow_mut().push(line.into()));
     let report = simulation.run().unwrap_or_else(|violation| panic!("{violation}"));
     let lines = lines.take();
     (report, lines)
@@ -234,12 +240,11 @@ fn seed_determines_the_whole_run() {
         }
         assert_eq!(first, second);
         assert!(lines.len() > 500, "{} lines", lines.len());
-        let untraced =
-            Simulation::new(seed).run().unwrap_or_else(|violation| panic!("{violation}"));
+        let untraced = affordable(seed).run().unwrap_or_else(|violation| panic!("{violation}"));
         assert_eq!(untraced, first);
         digests.insert(first.digest);
     }
-    digests.extend(Simulation::new(4).run().map(|report| report.digest));
+    digests.extend(affordable(4).run().map(|report| report.digest));
     assert_eq!(digests.len(), seeds.len() + 1, "different seeds produce different runs");
 }
 

@@ -66,6 +66,7 @@ const TWO_VOTERS: Bounds = Bounds {
 };
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_bootstrap() {
     let bounds =
         Bounds { losses: 0, challenges: Some([[0, 3, 3], [1, 0, 1], [1, 1, 0]]), ..BOOTSTRAP };

@@ -1,6 +1,7 @@
 //! Runs the model checker and searches for planted bugs.
 
 use std::collections::BTreeSet;
+use std::env;
 use std::num::NonZeroUsize;
 use std::sync::atomic::Ordering;
 use std::thread::{self, available_parallelism};
@@ -20,13 +21,18 @@ const MAX_STATES: usize = 3_000_000;
 /// Explores all states within `bounds`, and prints their number. Panics if a property is violated
 /// or if an expected event does not occur. Only runs with a limit for sequence numbers may skip
 /// states, and they must skip some.
+///
+/// If the environment variable `EXPLORE_STATES` is set, stops after this number of states. An
+/// incomplete run only checks the properties.
 pub fn explore(bounds: Bounds, expected: &[&str]) {
     let newest_seq = bounds.newest_seq;
     let test = thread::current();
     let name = test.name().unwrap_or_default();
     let start = Instant::now();
     let threads = available_parallelism().map_or(1, NonZeroUsize::get);
-    let checker = Cluster::new(bounds).checker().threads(threads);
+    let max_states = env::var("EXPLORE_STATES").map(|text| text.parse().expect("a number"));
+    let max_states = max_states.unwrap_or(usize::MAX);
+    let checker = Cluster::new(bounds).checker().threads(threads).target_state_count(max_states);
     let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
     let (cluster, found) = (checker.model(), checker.discoveries());
     let skipped_states = cluster.skipped_states.load(Ordering::Relaxed);
@@ -48,6 +54,9 @@ pub fn explore(bounds: Bounds, expected: &[&str]) {
         // `ClusterHistory` must not find a violation on this path either.
         let broken = replay::check(cluster, &path);
         assert!(broken.is_none(), "{name}: `ClusterHistory` finds {broken:?}");
+    }
+    if checker.state_count() >= max_states {
+        return;
     }
     let found: BTreeSet<&str> = found.keys().copied().collect();
     let expected: BTreeSet<&str> = expected.iter().copied().collect();
