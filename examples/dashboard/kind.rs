@@ -35,7 +35,7 @@ impl Kind {
 
 const HEADER_BYTES: usize = 50;
 /// Magic number, version, and the encryption flag of an unencrypted datagram.
-const HEADER_START: [u8; 6] = *b"KTKI\x06\x00";
+const HEADER_START: [u8; 6] = *b"KTKI\x07\x00";
 
 /// Returns the type of a datagram.
 pub fn of(datagram: &[u8]) -> Kind {
@@ -54,7 +54,7 @@ pub fn of(datagram: &[u8]) -> Kind {
 fn of_message(kind: u8) -> Kind {
     match kind {
         3..=6 | 17 => Kind::Vote,
-        7 | 8 | 11 | 15 | 16 => Kind::Entries,
+        7 | 8 | 11 | 15 | 16 | 25 | 26 => Kind::Entries,
         9 | 10 => Kind::Heartbeat,
         12..=14 | 19 | 20 => Kind::Request,
         _ => Kind::Other,

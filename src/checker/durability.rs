@@ -87,21 +87,7 @@ impl ClusterHistory {
 /// Returns the current term of the sender, or 0 if the message does not contain it. A `PreVote`
 /// contains only the term of a possible election.
 pub fn term_of(message: &Message) -> Term {
-    match message {
-        Message::RequestVote(m) => m.term,
-        Message::RequestVoteReply(m) => m.term,
-        Message::PreVoteReply(m) => m.term,
-        Message::AppendEntries(m) => m.term,
-        Message::AppendEntriesReply(m) => m.term,
-        Message::Heartbeat(m) => m.term,
-        Message::HeartbeatReply(m) => m.term,
-        Message::CommitNotice(m) => m.term,
-        Message::InstallSnapshot(m) => m.term,
-        Message::InstallSnapshotReply(m) => m.term,
-        Message::TimeoutNow(m) => m.term,
-        Message::LogLost(m) => m.term,
-        _ => Term(0),
-    }
+    message.term().filter(|_| !matches!(message, Message::PreVote(_))).unwrap_or_default()
 }
 
 /// Returns the index up to which the sender acknowledges its log with this message, or 0.

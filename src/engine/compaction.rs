@@ -9,6 +9,9 @@
 //! written for snapshots stay within a small multiple of the bytes written for the log. The log is
 //! in memory, so `snapshot_every_bytes` lets the user choose less memory and more writes instead.
 //!
+//! A node postpones the next snapshot while it sends a large one. It could not compact its log yet,
+//! and the next snapshot would replace the file from which the transfer continues after a restart.
+//!
 //! Saving a large state slows down the disk and the clients of the node. Each node therefore uses
 //! its own fraction of all limits, so that the nodes of a cluster rarely do this at the same time.
 
@@ -18,7 +21,6 @@ use bytes::Bytes;
 
 use crate::encoding::snapshot;
 use crate::protocol::ready::OutboundMessage;
-use crate::raft::message::Message;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotReceiver, StoredPart};
 use crate::raft::types::{Index, NodeId, Time};
@@ -44,7 +46,7 @@ pub(crate) type ChunkResult = Result<OutboundMessage, (SnapshotMeta, io::Error)>
 
 /// Reads the snapshot data that a message of `EngineOutput::unread_chunks` refers to.
 pub(crate) fn read_chunk(mut message: OutboundMessage) -> ChunkResult {
-    if let Message::InstallSnapshot(chunk) = &mut message.envelope.message {
+    if let Some(chunk) = message.envelope.message.chunk_mut() {
         chunk.data = chunk.data.load().map_err(|error| (chunk.id, error))?.into();
     }
     Ok(message)
@@ -154,6 +156,11 @@ impl Snapshotter {
                 None if is_needed && now >= self.complete_at => true,
                 None => index > self.covered && (has_enough_entries && is_worthwhile || is_long),
             }
+    }
+
+    /// Returns whether the log is short enough to postpone a snapshot that is due.
+    fn can_postpone(&self) -> bool {
+        self.retry_at.is_none() && self.log_bytes < MAX_LOG_BYTES.max(self.snapshot_bytes)
     }
 
     /// Returns when to request a snapshot even if there are no new entries. `is_needed` is true if
@@ -311,6 +318,9 @@ impl<T> Engine<T> {
         if !self.snapshotter.is_due(last, is_needed, now) {
             return None;
         }
+        if self.raft.snapshots().is_latest_in_transit() && self.snapshotter.can_postpone() {
+            return None;
+        }
         let is_complete = is_needed && now >= self.snapshotter.complete_at;
         self.snapshotter.is_for_member = is_complete;
         if self.snapshotter.due_at(is_needed).is_some() {
@@ -414,10 +424,8 @@ impl<T> Engine<T> {
         output: &mut EngineOutput<T>,
         now: Time,
     ) {
-        match &message.envelope.message {
-            Message::InstallSnapshot(chunk) if chunk.data.in_memory().is_none() => {
-                output.unread_chunks.push(message);
-            }
+        match message.envelope.message.chunk() {
+            Some(chunk) if chunk.data.in_memory().is_none() => output.unread_chunks.push(message),
             _ => self.transport.send(message, now),
         }
     }

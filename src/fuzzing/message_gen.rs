@@ -12,10 +12,10 @@ use crate::membership::{Member, MemberRole, Membership, RecordedConfChange, Remo
 use crate::operation;
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, Bootstrapped, CommitNotice, ConfChange,
-    ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Heartbeat,
-    HeartbeatReply, Hello, InstallSnapshot, InstallSnapshotReply, LogLost, LogSummary,
-    MembershipHint, Message, Permit, PreVote, PreVoteReply, Propose, ReadIndex, ReadIndexReply,
-    RemovedNotice, RequestVote, RequestVoteReply, TimeoutNow,
+    ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, FetchChunk,
+    FetchChunkReply, Heartbeat, HeartbeatReply, Hello, InstallSnapshot, InstallSnapshotReply,
+    LogLost, LogSummary, MembershipHint, Message, Permit, PreVote, PreVoteReply, Propose,
+    ReadIndex, ReadIndexReply, RemovedNotice, RequestVote, RequestVoteReply, TimeoutNow,
 };
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::{
@@ -54,7 +54,7 @@ pub(crate) fn message_of(choices: &[u8]) -> Message {
 
 /// Returns a message of any kind.
 pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
-    let kind = feed.below(24);
+    let kind = feed.below(26);
     let mut number = || feed.number(&known.numbers);
     match kind {
         0 => hello(feed),
@@ -90,6 +90,7 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             seq: number(),
             leader_commit: Index(number()),
             quorum_age_us: number(),
+            keep_from: Index(number()),
         }),
         9 => Message::HeartbeatReply(HeartbeatReply {
             term: Term(number()),
@@ -104,12 +105,15 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
         }),
         11 => Message::ReadIndex(ReadIndex { id: number() }),
         12 => Message::ReadIndexReply(ReadIndexReply { id: number(), index: Index(number()) }),
-        13 => {
-            let (term, seq, id) = (Term(number()), number(), snapshot_id(feed, known));
-            let offset = if feed.flag() { 0 } else { feed.number(&known.numbers) };
-            let length = feed.below(64);
-            let data = Bytes::copy_from_slice(feed.take(length)).into();
-            Message::InstallSnapshot(InstallSnapshot { term, seq, id, offset, data })
+        13 => Message::InstallSnapshot(chunk(feed, known)),
+        24 => {
+            let InstallSnapshot { term, seq, id, offset, data } = chunk(feed, known);
+            let (follower, length) = (member_id(feed, known), data.length());
+            Message::FetchChunk(FetchChunk { term, seq, follower, id, offset, length })
+        }
+        25 => {
+            let (follower, chunk) = (member_id(feed, known), chunk(feed, known));
+            Message::FetchChunkReply(FetchChunkReply { follower, chunk })
         }
         14 => {
             let (term, seq, id) = (Term(number()), number(), snapshot_id(feed, known));
@@ -165,6 +169,26 @@ fn conf_change(feed: &mut Feed<'_>) -> ConfChange {
         1 => ConfChange::Remove { name },
         _ => ConfChange::Transfer { to: name },
     }
+}
+
+fn chunk(feed: &mut Feed<'_>, known: &Known) -> InstallSnapshot {
+    let (term, seq) = (Term(feed.number(&known.numbers)), feed.number(&known.numbers));
+    let id = snapshot_id(feed, known);
+    let offset = if feed.flag() { 0 } else { feed.number(&known.numbers) };
+    let length = feed.below(64);
+    InstallSnapshot {
+        term,
+        seq,
+        id,
+        offset,
+        data: Bytes::copy_from_slice(feed.take(length)).into(),
+    }
+}
+
+/// Returns the node id of a member, or 0.
+fn member_id(feed: &mut Feed<'_>, known: &Known) -> NodeId {
+    let member = known.members.get(feed.below(known.members.len() + 1));
+    member.and_then(|member| member.node_id).unwrap_or_default()
 }
 
 fn snapshot_id(feed: &mut Feed<'_>, known: &Known) -> SnapshotMeta {

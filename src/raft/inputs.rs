@@ -57,6 +57,8 @@ impl Raft {
             Message::InstallSnapshotReply(m) => {
                 return self.on_install_snapshot_reply(from, m, now);
             }
+            Message::FetchChunk(m) => return self.on_fetch_chunk(from, m, now),
+            Message::FetchChunkReply(m) => return self.on_fetch_chunk_reply(from, m, now),
             Message::TimeoutNow(m) => self.on_timeout_now(from, m, now),
             Message::Removed(m) => self.on_removed(m.index, now),
             Message::LogLost(m) => {
@@ -111,6 +113,7 @@ impl Raft {
         self.flush_leader(now);
         self.flush_follower();
         self.log.free_compacted_step();
+        self.snapshots.release_unused(now);
         let write = self.next_write(now);
         let assembled = self.snapshots.assembled.take_if(|_| write.is_none());
         self.check();
@@ -329,6 +332,7 @@ impl Raft {
     pub fn send_heartbeats(&mut self, members: &[NodeId], now: Time) -> u64 {
         let (term, leader_commit) = (self.hard_state.term, self.commit_index);
         let quorum_age_us = self.quorum_at(now).map_or(0, |at| now.since(at));
+        let keep_from = self.keep_from();
         let Some(leader) = self.role.as_leader_mut() else { return 0 };
         leader.begin_round(self.config.heartbeat_us / 8, now);
         let seq = leader.next_seq();
@@ -337,7 +341,7 @@ impl Raft {
             let progress = self.leader_state().and_then(|leader| leader.progress.get(member));
             let silence_us = progress.map_or(0, |progress| now.since(progress.contact_at));
             let quorum_age_us = quorum_age_us.max(silence_us);
-            let heartbeat = Heartbeat { term, seq, leader_commit, quorum_age_us };
+            let heartbeat = Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from };
             self.send(*member, Message::Heartbeat(heartbeat));
         }
         seq

@@ -6,7 +6,7 @@
 //! Differences from Figure 13:
 //!
 //! - Each chunk states which snapshot it belongs to, so a transfer can be resumed after a loss, or
-//!   with another leader.
+//!   with another leader (`fetch_snapshot`).
 //! - A follower acknowledges a snapshot in the same way as entries, when it is durable.
 
 use crate::ids::{Index, NodeId, Time};
@@ -17,6 +17,7 @@ use super::log::Log;
 use super::membership_history::MembershipHistory;
 use super::message::{InstallSnapshot, InstallSnapshotReply, Message};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
+use super::snapshot_transfer::SnapshotSender;
 use super::step_error::StepError;
 use super::trace::{TraceEvent, TraceLevel};
 use super::types::LogEntry;
@@ -27,7 +28,7 @@ const MAX_TAIL_BYTES: usize = 16 * 1024 * 1024;
 /// The node keeps this many times more entries if its latest snapshot is incomplete. For a follower
 /// that needs a compacted entry, it would have to create a complete snapshot, which may be large.
 const LONG_TAIL_FACTOR: u64 = 16;
-/// Maximum size of the entries that a leader keeps for members that are catching up. The limit is
+/// Maximum size of the entries that are kept for members that are catching up. The limit is
 /// higher if the last complete snapshot was larger.
 const MAX_CATCH_UP_BYTES: usize = 64 * 1024 * 1024;
 /// The leader stops keeping entries for a member that has been silent for this many times the
@@ -54,13 +55,14 @@ impl Raft {
         let tail = Index(index.0.saturating_sub(tail_entries));
         let tail = self.index_within_bytes(index, MAX_TAIL_BYTES, tail);
         // The transfer of a large snapshot takes longer, so more entries must be kept.
-        let snapshot_length = usize::try_from(self.snapshots.complete_length);
+        let snapshot_length = usize::try_from(self.snapshots.last_complete.length);
         let limit = MAX_CATCH_UP_BYTES.max(snapshot_length.unwrap_or(usize::MAX));
         let max_silence_us = self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS;
-        let leader = self.role.as_leader();
         let max_pause_us = max_silence_us.max(MIN_TRANSFER_PAUSE_US);
-        let needed =
-            leader.and_then(|leader| leader.oldest_index_needed(max_silence_us, max_pause_us, now));
+        let needed = match self.role.as_leader() {
+            Some(leader) => leader.oldest_index_needed(max_silence_us, max_pause_us, now),
+            None => self.snapshots.leader_needs_after,
+        };
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
         self.log.compact_to(tail.min(needed).min(index));
         let base = self.log.base_index();
@@ -92,32 +94,38 @@ impl Raft {
     pub(super) fn send_chunk(&mut self, member: NodeId, now: Time) -> bool {
         let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
         let Some(leader) = self.role.as_leader_mut() else { return false };
-        let chunk = leader.next_chunk(member, self.hard_state.term, max_bytes, now);
-        let Some(chunk) = chunk else { return false };
-        self.trace_step(|raft| {
-            let member = raft.name_of(member);
-            let (start, index) = (chunk.offset, chunk.id.index);
-            let end = start + chunk.data.length();
-            format!("sends {member} bytes {start} to {end} of the snapshot at {index}")
-        });
-        self.send(member, Message::InstallSnapshot(chunk))
+        let next = leader.next_chunk(member, self.hard_state.term, max_bytes, now);
+        let Some((to, message)) = next else { return false };
+        if let Message::InstallSnapshot(chunk) = &message {
+            self.snapshots.start_reading(chunk.id, now);
+            self.trace_step(|raft| {
+                let member = raft.name_of(member);
+                let (start, index) = (chunk.offset, chunk.id.index);
+                let end = start + chunk.data.length();
+                format!("sends {member} bytes {start} to {end} of the snapshot at {index}")
+            });
+        }
+        self.send(to, message)
     }
 
     /// Starts to send a snapshot to a member that needs compacted entries, or continues an
     /// interrupted transfer. If the latest snapshot is incomplete or unreadable, waits for a new
     /// one.
-    pub(super) fn begin_snapshot(&mut self, member: NodeId) {
-        let Some(leader) = self.role.as_leader_mut() else { return };
-        let Some(progress) = leader.progress.get_mut(&member) else { return };
+    pub(super) fn begin_snapshot(&mut self, member: NodeId, now: Time) {
+        let Some(progress) = self.progress_mut(member) else { return };
         if progress.resume_snapshot() {
             return;
         }
-        let Some(snapshot) = self.snapshots.sendable() else {
+        let partial = progress.take_partial_snapshot();
+        let continued = partial.and_then(|partial| self.continued_transfer(partial, now));
+        let sender = continued.or_else(|| self.snapshots.sendable().map(SnapshotSender::new));
+        let Some(leader) = self.role.as_leader_mut() else { return };
+        let Some((sender, progress)) = sender.zip(leader.progress.get_mut(&member)) else {
             leader.needs_complete_snapshot = true;
             return;
         };
-        progress.become_snapshot(snapshot);
-        let index = snapshot.id.index;
+        let index = sender.id().index;
+        progress.become_snapshot(sender);
         self.trace_step(|raft| {
             let member = raft.name_of(member);
             format!("sends {member} the snapshot at {index}, because it needs compacted entries")

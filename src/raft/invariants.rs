@@ -127,6 +127,7 @@ impl Raft {
             | Message::Heartbeat(_)
             | Message::CommitNotice(_)
             | Message::InstallSnapshot(_)
+            | Message::FetchChunk(_)
             | Message::TimeoutNow(_)
             | Message::ReadIndexReply(_) => self.check_leader_message(message),
             _ => self.check_follower_message(to, message),
@@ -169,8 +170,13 @@ impl Raft {
                 // Otherwise the follower would need another snapshot after this one.
                 let base = self.log.base_index();
                 assert!(m.id.index >= base, "sends {:?}, but the log starts after {base}", m.id);
-                (Some(m.seq), m.id.index)
+                let term = self.log.term_at(m.id.index);
+                assert!(term == Some(m.id.term), "sends {:?}, but the log has {term:?}", m.id);
+                // Other messages may have been sent while the chunk was fetched.
+                assert!(m.seq <= leader.seq, "{} is above number {}", m.seq, leader.seq);
+                (None, m.id.index)
             }
+            Message::FetchChunk(m) => (Some(m.seq).filter(|seq| *seq > 0), m.id.index),
             _ => return,
         };
         // Replies confirm reads and contacts by this number.
@@ -206,7 +212,7 @@ impl Raft {
             Message::InstallSnapshotReply(m) => {
                 assert!(m.received <= m.id.length, "the leader would reject {m:?}");
             }
-            Message::Propose(_) | Message::ReadIndex(_) => {
+            Message::Propose(_) | Message::ReadIndex(_) | Message::FetchChunkReply(_) => {
                 assert!(self.leader() == Some(to), "{to} is not the leader: {message:?}");
             }
             _ => {}

@@ -9,7 +9,9 @@ use crate::membership::Membership;
 
 use super::log::Log;
 use super::membership_history::MembershipHistory;
-use super::message::{AppendEntries, InstallSnapshot, LONG_MESSAGE_BYTES, message_bytes};
+use super::message::{
+    AppendEntries, FetchChunk, InstallSnapshot, LONG_MESSAGE_BYTES, Message, message_bytes,
+};
 use super::progress::Progress;
 use super::proposals::DuplicateFilter;
 use super::quorum;
@@ -17,6 +19,7 @@ use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
 use super::resign::Resignation;
 use super::snapshot::SnapshotMeta;
+use super::snapshot_transfer::SnapshotSource;
 use super::step_error::StepError;
 use super::types::LogEntry;
 
@@ -331,6 +334,13 @@ impl Leader {
         progress.is_some_and(|progress| now.since(progress.contact_at) <= self.max_silence_us)
     }
 
+    /// Returns whether this leader is in contact with a majority that does not include `member`.
+    pub fn has_majority_without(&self, member: NodeId, members: &Membership, now: Time) -> bool {
+        quorum::reached_by_majority(members, |voter| {
+            voter == self.me || voter != member && self.is_in_contact(voter, now)
+        })
+    }
+
     /// Returns whether all other members have recently answered the leader. Members that have never
     /// been started do not count.
     pub fn is_in_contact_with_all(&self, members: &Membership, now: Time) -> bool {
@@ -371,23 +381,39 @@ impl Leader {
     }
 
     /// Returns the next chunk of a snapshot for a follower, if its window allows one, and records
-    /// that it is sent now.
+    /// that it is sent now. If another member has the snapshot, returns the request for the chunk.
+    /// The first value is the recipient.
     pub fn next_chunk(
         &mut self,
-        member: NodeId,
+        follower: NodeId,
         term: Term,
         max_bytes: usize,
         now: Time,
-    ) -> Option<InstallSnapshot> {
+    ) -> Option<(NodeId, Message)> {
         let seq = self.seq + 1;
-        let progress = self.progress.get_mut(&member)?;
+        let progress = self.progress.get_mut(&follower)?;
         if !progress.may_send_chunk() || !self.snapshot_rate.allows(now) {
             return None;
         }
-        let (id, offset, data) = progress.next_chunk(max_bytes, seq, now)?;
-        self.snapshot_rate.on_sent(data.length(), now);
+        let (offset, length) = progress.next_chunk(max_bytes, seq, now)?;
+        self.snapshot_rate.on_sent(length, now);
         self.seq = seq;
-        Some(InstallSnapshot { term, seq, id, offset, data })
+        let sender = progress.sender()?;
+        let id = sender.id();
+        Some(match &sender.source {
+            SnapshotSource::Own(data) => {
+                let data = data.slice(offset, length);
+                (
+                    follower,
+                    Message::InstallSnapshot(InstallSnapshot { term, seq, id, offset, data }),
+                )
+            }
+            SnapshotSource::Member(source) => (
+                *source,
+                Message::FetchChunk(FetchChunk { term, seq, follower, id, offset, length }),
+            ),
+            SnapshotSource::Unknown(_) => unreachable!("no chunk is sent without a source"),
+        })
     }
 
     /// Returns the index after which all entries are needed by followers that are catching up and

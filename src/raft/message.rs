@@ -64,6 +64,9 @@ pub enum Message {
     /// A chunk of a snapshot, for a follower that needs compacted entries (Raft §7).
     InstallSnapshot(InstallSnapshot),
     InstallSnapshotReply(InstallSnapshotReply),
+    /// Requests a chunk of a snapshot that the leader does not have (`fetch_snapshot`).
+    FetchChunk(FetchChunk),
+    FetchChunkReply(FetchChunkReply),
     /// Asks the recipient to start an election immediately: a leadership transfer (thesis §3.10).
     TimeoutNow(TimeoutNow),
     /// Notifies the recipient that it was removed from the cluster.
@@ -97,6 +100,8 @@ impl Message {
             Message::CommitNotice(m) => Some(m.term),
             Message::InstallSnapshot(m) => Some(m.term),
             Message::InstallSnapshotReply(m) => Some(m.term),
+            Message::FetchChunk(m) => Some(m.term),
+            Message::FetchChunkReply(m) => Some(m.chunk.term),
             Message::TimeoutNow(m) => Some(m.term),
             Message::LogLost(m) => Some(m.term),
             Message::Hello(_)
@@ -110,6 +115,24 @@ impl Message {
             | Message::ConfChange(_)
             | Message::ConfChangeReply(_)
             | Message::Stopping => None,
+        }
+    }
+
+    /// Returns the chunk of a snapshot in the message, if it contains one.
+    pub fn chunk(&self) -> Option<&InstallSnapshot> {
+        match self {
+            Message::InstallSnapshot(chunk)
+            | Message::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
+            _ => None,
+        }
+    }
+
+    /// Returns the chunk of a snapshot in the message, if it contains one.
+    pub fn chunk_mut(&mut self) -> Option<&mut InstallSnapshot> {
+        match self {
+            Message::InstallSnapshot(chunk)
+            | Message::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
+            _ => None,
         }
     }
 }
@@ -210,6 +233,9 @@ pub struct Heartbeat {
     pub leader_commit: Index,
     /// Time since the leader had contact with a majority and with the recipient, in microseconds.
     pub quorum_age_us: u64,
+    /// The first entry in the leader's log if its snapshots are large, and otherwise 0. Voters keep
+    /// the entries from here on, so that they can continue a transfer as the next leader.
+    pub keep_from: Index,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -275,14 +301,38 @@ pub struct InstallSnapshot {
 }
 
 /// The reply to a chunk. The complete snapshot is acknowledged like entries when it is durable.
+///
+/// A follower that has a part of a large snapshot also sends it before it rejects an append.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct InstallSnapshotReply {
     pub term: Term,
-    /// The `seq` of the chunk; 0 if it was from an old term.
+    /// The `seq` of the chunk or append; 0 if it was from an old term.
     pub seq: u64,
     pub id: SnapshotMeta,
     /// The number of bytes from the start of the snapshot that were received without a gap.
     pub received: u64,
+}
+
+/// Requests a chunk of a snapshot, which the leader passes on to a follower.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct FetchChunk {
+    pub term: Term,
+    /// The `seq` of the chunk; 0 if the leader only asks whether the recipient has the snapshot.
+    pub seq: u64,
+    /// The node that needs the chunk.
+    pub follower: NodeId,
+    pub id: SnapshotMeta,
+    /// The offset and the length of the chunk, in bytes.
+    pub offset: u64,
+    pub length: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct FetchChunkReply {
+    /// The node that needs the chunk.
+    pub follower: NodeId,
+    /// The requested chunk. Its data is empty if the sender does not have the snapshot.
+    pub chunk: InstallSnapshot,
 }
 
 /// Asks a follower to take over the leadership.

@@ -25,8 +25,9 @@
 //!   each follower has, `write_tracker` tracks what this node has on disk, and `quorum` decides
 //!   what is committed. `commit_notifier` decides when to send the commit index separately.
 //! - Log: `log` stores the entries in memory, `install_snapshot` compacts it and installs
-//!   snapshots, and `snapshot_transfer` sends and receives a snapshot in chunks. `backlog` limits
-//!   how far the state machine may lag behind.
+//!   snapshots, and `snapshot_transfer` sends and receives a snapshot in chunks. `fetch_snapshot`
+//!   continues a transfer after a change of the leader. `backlog` limits how far the state machine
+//!   may lag behind.
 //! - Data: `types` defines the entries, `snapshot` the snapshots, and `hard_state` the persistent
 //!   state.
 //! - Membership: `membership_history` contains the memberships in the log, and `removal` handles
@@ -71,6 +72,7 @@ mod disk_stall;
 mod election;
 mod election_timer;
 mod environment;
+mod fetch_snapshot;
 mod hard_state;
 mod inputs;
 mod install_snapshot;

@@ -43,10 +43,9 @@ mod tests;
 
 use super::commit_notifier::CommitNotifier;
 use super::inflights::{InflightAppend, Inflights};
-use super::snapshot::{Snapshot, SnapshotMeta};
-use super::snapshot_transfer::SnapshotSender;
+use super::snapshot::SnapshotMeta;
+use super::snapshot_transfer::{PartialSnapshot, SnapshotSender};
 use super::types::{Index, Time};
-use crate::snapshot_data::SnapshotData;
 
 /// The window of a new leader, in bytes.
 const INITIAL_WINDOW: usize = 256 * 1024;
@@ -96,6 +95,9 @@ pub struct Progress {
     /// The transfer of a snapshot that was interrupted. It continues if the follower still needs a
     /// snapshot, because the follower may have stored a part of it.
     interrupted: Option<Box<SnapshotSender>>,
+    /// The part of a snapshot that the follower has reported during a probe, and whether the leader
+    /// has already considered it.
+    partial: Option<(PartialSnapshot, bool)>,
     window: usize,
     /// Appends of up to this many bytes fit into a datagram.
     pub datagram_bytes: usize,
@@ -130,6 +132,7 @@ impl Progress {
             next_index: last_index.next(),
             state: ProgressState::Probe { in_flight: None },
             interrupted: None,
+            partial: None,
             window: INITIAL_WINDOW,
             datagram_bytes: usize::MAX,
             window_reduced_at_seq: 0,
@@ -218,45 +221,59 @@ impl Progress {
         true
     }
 
-    /// Starts to send this snapshot, because the leader has compacted the next entry.
-    pub fn become_snapshot(&mut self, snapshot: &Snapshot) {
-        assert!(
-            snapshot.id.index > self.match_index,
-            "a snapshot at {} for a follower that matches up to {}",
-            snapshot.id.index,
-            self.match_index
-        );
-        assert!(snapshot.is_complete, "another node cannot use the snapshot {:?}", snapshot.id);
-        self.state = ProgressState::Snapshot(Box::new(SnapshotSender::new(snapshot)));
+    /// Returns the part of a snapshot that the follower has reported. Returns it again only after
+    /// it has grown, so that a transfer that makes no progress is not repeated without end.
+    pub fn take_partial_snapshot(&mut self) -> Option<PartialSnapshot> {
+        let (partial, is_taken) = self.partial.as_mut()?;
+        let is_new = !std::mem::replace(is_taken, true);
+        Some(*partial).filter(|partial| is_new && partial.id.index > self.match_index)
+    }
+
+    /// Starts this transfer, because the leader has compacted the next entry.
+    pub fn become_snapshot(&mut self, sender: SnapshotSender) {
+        self.state = ProgressState::Snapshot(Box::new(sender));
+        self.check();
+    }
+
+    /// Returns the transfer of a snapshot that is in progress.
+    pub fn sender(&self) -> Option<&SnapshotSender> {
+        let ProgressState::Snapshot(sender) = &self.state else { return None };
+        Some(sender)
+    }
+
+    /// Returns the transfer of a snapshot that is in progress.
+    pub fn sender_mut(&mut self) -> Option<&mut SnapshotSender> {
+        let ProgressState::Snapshot(sender) = &mut self.state else { return None };
+        Some(sender)
     }
 
     /// Returns whether the next chunk of a snapshot may be sent now.
     pub fn may_send_chunk(&self) -> bool {
-        let ProgressState::Snapshot(sender) = &self.state else { return false };
-        self.unanswered < MAX_TIMEOUTS && sender.may_send(self.window)
+        self.unanswered < MAX_TIMEOUTS && self.sender().is_some_and(|it| it.may_send(self.window))
     }
 
-    /// Returns the next chunk of the snapshot if it may be sent now: the snapshot's id, the offset
-    /// and the data. Records the chunk as sent in the message `seq`.
-    pub fn next_chunk(
-        &mut self,
-        limit: usize,
-        seq: u64,
-        now: Time,
-    ) -> Option<(SnapshotMeta, u64, SnapshotData)> {
+    /// Returns the offset and the length of the next chunk of the snapshot, if it may be sent now.
+    /// Records the chunk as sent in the message `seq`.
+    pub fn next_chunk(&mut self, limit: usize, seq: u64, now: Time) -> Option<(u64, u64)> {
         if !self.may_send_chunk() {
             return None;
         }
         self.datagram_bytes = limit;
-        let ProgressState::Snapshot(sender) = &mut self.state else { return None };
-        let (offset, chunk) = sender.next_chunk(limit);
-        sender.on_sent(seq, offset, chunk.length() as usize, now);
-        Some((sender.id(), offset, chunk))
+        let sender = self.sender_mut()?;
+        let (offset, length) = sender.next_chunk(limit);
+        sender.on_sent(seq, offset, length, now);
+        Some((offset, length as u64))
     }
 
-    /// Handles the reply to the chunk `seq`. The follower has all bytes of the snapshot below
-    /// `received`.
+    /// Handles the reply to the chunk or probe `seq`. The follower has all bytes of the snapshot
+    /// below `received`.
     pub fn on_received(&mut self, seq: u64, id: SnapshotMeta, received: u64, now: Time) {
+        let is_known =
+            |(known, _): (PartialSnapshot, _)| known.id == id && known.received >= received;
+        let is_probe = matches!(self.state, ProgressState::Probe { .. });
+        if is_probe && id.is_large() && !self.partial.is_some_and(is_known) {
+            self.partial = Some((PartialSnapshot { id, received }, false));
+        }
         let ProgressState::Snapshot(sender) = &mut self.state else { return };
         if sender.id() != id {
             return;
@@ -633,7 +650,7 @@ impl Progress {
 
     fn become_replicate(&mut self) {
         self.state = ProgressState::Replicate(Inflights::default());
-        self.interrupted = None;
+        (self.interrupted, self.partial) = (None, None);
         self.next_index = self.match_index.next();
         self.check();
     }

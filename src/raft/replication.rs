@@ -126,6 +126,7 @@ impl Raft {
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
             self.send_heartbeats(&receivers, now);
             self.emit(RaftEvent::HeartbeatsSent);
+            self.search_sources(now);
             self.check_quorum(now);
             self.check_disk(now);
         }
@@ -165,7 +166,7 @@ impl Raft {
         }
         // A follower that rejects entries still gets a snapshot, because this replaces its backlog.
         if next_index.previous() < self.log.base_index() {
-            self.begin_snapshot(member);
+            self.begin_snapshot(member, now);
             return false;
         }
         if progress.is_full() {
@@ -264,6 +265,7 @@ impl Raft {
         });
         let outcome =
             AppendOutcome::Mismatch { prev_log_index: m.prev_log_index, hint_index, hint_term };
+        self.report_partial_snapshot(from, m.seq);
         self.send_append_reply(from, m.seq, outcome);
         Ok(())
     }
@@ -378,6 +380,7 @@ impl Raft {
             let quorum_at = Time(arrived_at.0.saturating_sub(m.quorum_age_us));
             self.leader_contact.quorum_at = Some(quorum_at);
             self.follow_commit(m.leader_commit);
+            self.keep_entries_from(m.keep_from, now);
             if let Some(follower) = self.role.as_follower() {
                 (seq, verified) = (m.seq, follower.verified);
             }

@@ -2,7 +2,7 @@
 //!
 //! The protocol does not interpret the bytes of a snapshot. Two snapshots with the same
 //! `SnapshotMeta` have the same bytes, so a new leader can continue the transfer of the previous
-//! one.
+//! one (`fetch_snapshot`).
 
 use crate::ids::{Index, Term};
 use crate::liveness::LivenessTable;
@@ -11,6 +11,8 @@ use crate::snapshot_data::SnapshotData;
 
 /// Maximum size of a snapshot in bytes.
 pub const MAX_SNAPSHOT_BYTES: u64 = 1 << 36;
+/// Maximum size of a small snapshot in bytes. It fits into one message.
+const MAX_SMALL_BYTES: u64 = 59_000;
 
 /// Identifies a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,6 +23,13 @@ pub struct SnapshotMeta {
     pub length: u64,
     /// The CRC-32 checksum of its bytes.
     pub checksum: u32,
+}
+
+impl SnapshotMeta {
+    /// Returns whether it is worthwhile to continue an interrupted transfer of this snapshot.
+    pub fn is_large(&self) -> bool {
+        self.length > MAX_SMALL_BYTES
+    }
 }
 
 /// A snapshot, with the parts of it that the protocol needs.

@@ -21,13 +21,13 @@
 //! parts (`SnapshotReceiver::take_part`), stores them, and installs the complete snapshot. After a
 //! restart, the transfer continues after the parts that were stored.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
 use super::message::message_bytes;
 use super::snapshot::{Snapshot, SnapshotMeta};
-use super::types::{Term, Time};
+use super::types::{NodeId, Term, Time};
 use crate::snapshot_data::SnapshotData;
 
 /// A chunk is lost when a chunk that was sent this many chunks later has been answered.
@@ -60,12 +60,44 @@ struct SnapshotChunk {
     at: Time,
 }
 
+/// The part of a snapshot that a follower has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
+pub struct PartialSnapshot {
+    pub id: SnapshotMeta,
+    /// The follower has all bytes below this offset.
+    pub received: u64,
+}
+
+/// Where the leader gets the chunks of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
+pub enum SnapshotSource {
+    /// The leader has the snapshot itself.
+    Own(SnapshotData),
+    /// The leader fetches them from this member (`fetch_snapshot`).
+    Member(NodeId),
+    /// The leader searches for a member that has the snapshot.
+    Unknown(SourceSearch),
+}
+
+/// The search for a member that has a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
+pub struct SourceSearch {
+    pub started_at: Time,
+    /// How long to wait for members that do not answer, in microseconds.
+    pub timeout_us: u64,
+    /// The members that do not have the snapshot.
+    pub excluded: BTreeSet<NodeId>,
+}
+
 /// The leader's side of a transfer to one follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
 pub struct SnapshotSender {
     id: SnapshotMeta,
-    data: SnapshotData,
+    pub source: SnapshotSource,
     /// The unanswered chunks, in the order in which they were sent.
     in_flight: VecDeque<SnapshotChunk>,
     bytes_in_flight: usize,
@@ -95,29 +127,33 @@ pub struct SnapshotSender {
 impl SnapshotSender {
     /// Creates a transfer that starts with the first byte.
     pub fn new(snapshot: &Snapshot) -> SnapshotSender {
+        assert!(snapshot.is_complete, "another node cannot use the snapshot {:?}", snapshot.id);
         let length = snapshot.data.length();
         assert!(length == snapshot.id.length, "{length} bytes are not {:?}", snapshot.id);
-        SnapshotSender::of(snapshot.id, snapshot.data.clone(), 0)
+        SnapshotSender::of(snapshot.id, SnapshotSource::Own(snapshot.data.clone()))
     }
 
     /// Creates another transfer of the same snapshot. Its first reply shows which part the follower
     /// has stored. Returns `None` if the follower has received everything, or nothing new in several
-    /// attempts. The snapshot may then be damaged.
+    /// attempts. The snapshot may then be damaged. Also returns `None` if the snapshot belongs to
+    /// another member, which may have failed.
     pub fn restarted(&self) -> Option<SnapshotSender> {
-        if self.received >= self.id.length {
+        if self.received >= self.id.length || !matches!(self.source, SnapshotSource::Own(_)) {
             return None;
         }
         let retries_left = match self.first_received.is_some_and(|first| self.received > first) {
             true => MAX_ATTEMPTS_WITHOUT_PROGRESS,
             false => self.retries_left.checked_sub(1)?,
         };
-        Some(SnapshotSender::of(self.id, self.data.clone(), retries_left))
+        Some(SnapshotSender { retries_left, ..SnapshotSender::of(self.id, self.source.clone()) })
     }
 
-    fn of(id: SnapshotMeta, data: SnapshotData, retries_left: u32) -> SnapshotSender {
+    /// Creates a transfer from this source. The reply to its first chunk shows which part the
+    /// follower has.
+    pub fn of(id: SnapshotMeta, source: SnapshotSource) -> SnapshotSender {
         SnapshotSender {
             id,
-            data,
+            source,
             in_flight: VecDeque::new(),
             bytes_in_flight: 0,
             lost: BTreeMap::new(),
@@ -128,7 +164,7 @@ impl SnapshotSender {
             answered: false,
             answered_since: None,
             waiting_since: None,
-            retries_left,
+            retries_left: 0,
         }
     }
 
@@ -143,7 +179,7 @@ impl SnapshotSender {
             true => self.bytes_in_flight < window,
             false => self.in_flight.is_empty(),
         };
-        self.is_any_left() && free
+        self.is_any_left() && free && !matches!(self.source, SnapshotSource::Unknown(_))
     }
 
     /// Returns whether some bytes were never sent, or were lost.
@@ -151,14 +187,13 @@ impl SnapshotSender {
         self.next < self.id.length || !self.lost.is_empty()
     }
 
-    /// Returns the offset and the data of the next chunk. `limit` bytes fit into a datagram.
-    pub fn next_chunk(&self, limit: usize) -> (u64, SnapshotData) {
+    /// Returns the offset and the length of the next chunk. `limit` bytes fit into a datagram.
+    pub fn next_chunk(&self, limit: usize) -> (u64, usize) {
         let (offset, length) = match self.lost.first_key_value() {
             Some((offset, length)) => (*offset, *length),
             None => (self.next, (self.id.length - self.next) as usize),
         };
-        let length = length.min(message_bytes(limit.max(1), length));
-        (offset, self.data.slice(offset, length as u64))
+        (offset, length.min(message_bytes(limit.max(1), length)))
     }
 
     /// Records that this chunk was sent as message `seq`.
@@ -460,6 +495,12 @@ mod tests {
         data.in_memory().expect("it is in memory").clone()
     }
 
+    fn next_chunk(sender: &SnapshotSender, limit: usize) -> (u64, SnapshotData) {
+        let SnapshotSource::Own(data) = &sender.source else { panic!("{sender:?} has no data") };
+        let (offset, length) = sender.next_chunk(limit);
+        (offset, data.slice(offset, length as u64))
+    }
+
     /// Transfers a snapshot over a path that loses, duplicates and reorders chunks and replies.
     /// Returns the number of the last message.
     fn transfer(seed: u64, length: usize, limit: usize, receiver: &mut SnapshotReceiver) -> u64 {
@@ -475,7 +516,7 @@ mod tests {
             }
             now += rng.between(1, 500);
             while sender.may_send(10 * limit) {
-                let (offset, chunk) = sender.next_chunk(limit);
+                let (offset, chunk) = next_chunk(&sender, limit);
                 seq += rng.between(1, 3);
                 sender.on_sent(seq, offset, chunk.length() as usize, Time(now));
                 chunks.push((seq, offset, bytes(&chunk)));
@@ -529,14 +570,14 @@ mod tests {
         let mut receiver = SnapshotReceiver::new(snapshot.id);
         assert!(receiver.take(0, bytes(&snapshot.data.slice(0, 6_000))));
         let mut sender = SnapshotSender::new(&snapshot);
-        let (offset, chunk) = sender.next_chunk(1_000);
+        let (offset, chunk) = next_chunk(&sender, 1_000);
         sender.on_sent(1, offset, chunk.length() as usize, Time(0));
         assert!(!sender.may_send(100_000), "one chunk until the follower has answered");
         receiver.take(offset, bytes(&chunk));
         sender.on_reply(1, receiver.received(), Time(5));
         let mut left = Vec::new();
         while sender.may_send(100_000) {
-            let (offset, chunk) = sender.next_chunk(1_000);
+            let (offset, chunk) = next_chunk(&sender, 1_000);
             sender.on_sent(2 + left.len() as u64, offset, chunk.length() as usize, Time(6));
             left.push(offset);
             receiver.take(offset, bytes(&chunk));
@@ -574,11 +615,11 @@ mod tests {
         for (number, seconds) in (1..9).zip((0..).step_by(10)) {
             let now = Time(seconds * 1_000_000);
             assert!(!sender.is_unheard(now));
-            let (offset, chunk) = sender.next_chunk(1_000);
+            let (offset, chunk) = next_chunk(&sender, 1_000);
             sender.on_sent(number, offset, chunk.length() as usize, now);
             sender.on_reply(number, offset + chunk.length(), now.plus(100));
         }
-        let (offset, chunk) = sender.next_chunk(1_000);
+        let (offset, chunk) = next_chunk(&sender, 1_000);
         sender.on_sent(9, offset, chunk.length() as usize, Time(90_000_000));
         assert!(sender.is_unheard(Time(96_000_000)));
     }

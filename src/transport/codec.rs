@@ -18,7 +18,7 @@
 //!                             0  Matched    n index
 //!                             1  Mismatch   n prev_log_index, n hint_index, n hint_term
 //!                             2  Stale
-//!    9  Heartbeat           n term, n seq, n leader_commit, n quorum_age_us
+//!    9  Heartbeat           n term, n seq, n leader_commit, n quorum_age_us, n keep_from
 //!   10  HeartbeatReply      n term, n seq, n matched, n verified, 1 full
 //!   11  CommitNotice        n term, n leader_commit
 //!   12  ReadIndex           n id
@@ -41,6 +41,8 @@
 //!   22  LogLost             n term, n index
 //!   23  NewerLog            n last term, n last index, n members index, membership
 //!   24  Stopping
+//!   25  FetchChunk          n term, n seq, 8 follower, snapshot, n offset, n length
+//!   26  FetchChunkReply     8 follower, then as InstallSnapshot
 //!
 //!   snapshot     n index, n term, n length, 4 checksum
 //!   permit       n term, n number, n last index
@@ -65,12 +67,12 @@ use crate::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, Bootstrapped, CommitNotice, ConfChange,
-    ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Heartbeat,
-    HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost, LogSummary, MembershipHint,
-    Message, Permit, PreVote, PreVoteReply, Propose, ReadIndex, ReadIndexReply, RemovedNotice,
-    RequestVote, RequestVoteReply, TimeoutNow,
+    ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, FetchChunk,
+    FetchChunkReply, Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost,
+    LogSummary, MembershipHint, Message, Permit, PreVote, PreVoteReply, Propose, ReadIndex,
+    ReadIndexReply, RemovedNotice, RequestVote, RequestVoteReply, TimeoutNow,
 };
-use crate::raft::types::{Index, LogEntry};
+use crate::raft::types::{Index, LogEntry, NodeId};
 
 use super::DecodeError;
 use super::fragment::MessageBytes;
@@ -111,6 +113,8 @@ const KIND_MEMBERSHIP_HINT: u8 = 21;
 const KIND_LOG_LOST: u8 = 22;
 const KIND_NEWER_LOG: u8 = 23;
 const KIND_STOPPING: u8 = 24;
+const KIND_FETCH_CHUNK: u8 = 25;
+const KIND_FETCH_CHUNK_REPLY: u8 = 26;
 
 const CHANGE_ADD: u8 = 0;
 const CHANGE_REMOVE: u8 = 1;
@@ -175,11 +179,11 @@ pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
         }
         Message::AppendEntries(append) => put_append_entries(append, out),
         Message::AppendEntriesReply(reply) => put_append_entries_reply(reply, out),
-        Message::Heartbeat(heartbeat) => put_numbers(
-            KIND_HEARTBEAT,
-            [heartbeat.term.0, heartbeat.seq, heartbeat.leader_commit.0, heartbeat.quorum_age_us],
-            out,
-        ),
+        Message::Heartbeat(heartbeat) => {
+            let Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from } = *heartbeat;
+            let numbers = [term.0, seq, leader_commit.0, quorum_age_us, keep_from.0];
+            put_numbers(KIND_HEARTBEAT, numbers, out);
+        }
         Message::HeartbeatReply(reply) => {
             let numbers = [reply.term.0, reply.seq, reply.matched.0, reply.verified.0];
             put_numbers(KIND_HEARTBEAT_REPLY, numbers, out);
@@ -193,9 +197,16 @@ pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
             put_numbers(KIND_READ_INDEX_REPLY, [reply.id, reply.index.0], out);
         }
         Message::Propose(propose) => put_propose(propose, out),
-        Message::InstallSnapshot(chunk) => {
-            let data = put_chunk_head(chunk, out);
+        Message::InstallSnapshot(_) | Message::FetchChunkReply(_) => {
+            let data = put_chunk_head(message, out);
             out.extend_from_slice(data);
+        }
+        Message::FetchChunk(request) => {
+            put_numbers(KIND_FETCH_CHUNK, [request.term.0, request.seq], out);
+            out.extend_from_slice(&request.follower.0.to_le_bytes());
+            put_snapshot_meta(&request.id, out);
+            put_varint(out, request.offset);
+            put_varint(out, request.length);
         }
         Message::InstallSnapshotReply(reply) => {
             put_numbers(KIND_INSTALL_SNAPSHOT_REPLY, [reply.term.0, reply.seq], out);
@@ -282,6 +293,7 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
             seq: from.varint()?,
             leader_commit: take_index(from)?,
             quorum_age_us: from.varint()?,
+            keep_from: take_index(from)?,
         }),
         KIND_HEARTBEAT_REPLY => Message::HeartbeatReply(HeartbeatReply {
             term: take_term(from)?,
@@ -299,12 +311,18 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
             Message::ReadIndexReply(ReadIndexReply { id: from.varint()?, index: take_index(from)? })
         }
         KIND_PROPOSE => Message::Propose(take_propose(from)?),
-        KIND_INSTALL_SNAPSHOT => Message::InstallSnapshot(InstallSnapshot {
+        KIND_INSTALL_SNAPSHOT => Message::InstallSnapshot(take_chunk(from)?),
+        KIND_FETCH_CHUNK => Message::FetchChunk(FetchChunk {
             term: take_term(from)?,
             seq: from.varint()?,
+            follower: NodeId(from.u64()?),
             id: take_snapshot_meta(from)?,
             offset: from.varint()?,
-            data: take_operation(from)?.into(),
+            length: from.varint()?,
+        }),
+        KIND_FETCH_CHUNK_REPLY => Message::FetchChunkReply(FetchChunkReply {
+            follower: NodeId(from.u64()?),
+            chunk: take_chunk(from)?,
         }),
         KIND_INSTALL_SNAPSHOT_REPLY => Message::InstallSnapshotReply(InstallSnapshotReply {
             term: take_term(from)?,
@@ -408,15 +426,33 @@ pub fn encode_entries(append: &AppendEntries) -> MessageBytes {
     bytes
 }
 
-/// Appends a chunk of a snapshot, including the kind byte, but without the data at its end. Returns
-/// these.
-pub fn put_chunk_head<'a>(chunk: &'a InstallSnapshot, out: &mut Vec<u8>) -> &'a Bytes {
-    put_numbers(KIND_INSTALL_SNAPSHOT, [chunk.term.0, chunk.seq], out);
+/// Appends a message with a chunk of a snapshot, but without the data at its end. Returns the data.
+/// Panics if the message contains no chunk.
+pub fn put_chunk_head<'a>(message: &'a Message, out: &mut Vec<u8>) -> &'a Bytes {
+    let chunk = message.chunk().expect("the message contains a chunk");
+    if let Message::FetchChunkReply(reply) = message {
+        out.push(KIND_FETCH_CHUNK_REPLY);
+        out.extend_from_slice(&reply.follower.0.to_le_bytes());
+    } else {
+        out.push(KIND_INSTALL_SNAPSHOT);
+    }
+    put_varint(out, chunk.term.0);
+    put_varint(out, chunk.seq);
     put_snapshot_meta(&chunk.id, out);
     let data = chunk.data.in_memory().expect("the engine has read the chunk");
     put_varint(out, chunk.offset);
     put_varint(out, data.len() as u64);
     data
+}
+
+fn take_chunk(from: &mut Reader<'_>) -> Result<InstallSnapshot, DecodeError> {
+    Ok(InstallSnapshot {
+        term: take_term(from)?,
+        seq: from.varint()?,
+        id: take_snapshot_meta(from)?,
+        offset: from.varint()?,
+        data: take_operation(from)?.into(),
+    })
 }
 
 fn take_append_entries(from: &mut Reader<'_>) -> Result<AppendEntries, DecodeError> {

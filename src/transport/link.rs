@@ -15,7 +15,9 @@ use bytes::Bytes;
 
 use crate::membership::versions::PROTOCOL_VERSION;
 use crate::protocol::ready::OutboundMessage;
-use crate::raft::message::{AppendEntries, AppendEntriesReply, AppendOutcome, Envelope, Message};
+use crate::raft::message::{
+    AppendEntries, AppendEntriesReply, AppendOutcome, Envelope, FetchChunkReply, Message,
+};
 use crate::raft::types::{ClusterId, Index, LogEntry, NodeInstance, Term, Time};
 
 use super::crypto::DatagramSealer;
@@ -276,8 +278,8 @@ impl Transport {
                 codec::put_append_head(append, &mut self.scratch);
                 entries.after(Bytes::copy_from_slice(&self.scratch))
             }
-            Message::InstallSnapshot(chunk) => {
-                let data = codec::put_chunk_head(chunk, &mut self.scratch);
+            Message::InstallSnapshot(_) | Message::FetchChunkReply(_) => {
+                let data = codec::put_chunk_head(message, &mut self.scratch);
                 [Bytes::copy_from_slice(&self.scratch), data.clone()].into_iter().collect()
             }
             _ => {
@@ -487,8 +489,7 @@ fn client_bytes(message: &Message) -> usize {
     match message {
         Message::AppendEntries(append) => append.entries.iter().map(LogEntry::size_bytes).sum(),
         Message::Propose(propose) => propose.operations.iter().map(Bytes::len).sum(),
-        Message::InstallSnapshot(chunk) => chunk.data.length() as usize,
-        _ => 0,
+        _ => message.chunk().map_or(0, |chunk| chunk.data.length() as usize),
     }
 }
 
@@ -526,6 +527,12 @@ fn long_tag(message: &Message, header: &Header) -> Option<u64> {
         }
         Message::InstallSnapshot(chunk) => {
             for number in [chunk.id.index.0, chunk.id.term.0, chunk.offset] {
+                hasher.update(&number.to_le_bytes());
+            }
+            Some(CHUNK | u64::from(hasher.finalize()))
+        }
+        Message::FetchChunkReply(FetchChunkReply { follower, chunk }) => {
+            for number in [follower.0, chunk.id.index.0, chunk.offset, chunk.data.length()] {
                 hasher.update(&number.to_le_bytes());
             }
             Some(CHUNK | u64::from(hasher.finalize()))

@@ -541,6 +541,51 @@ impl StateMachine for Pages {
     }
 }
 
+/// Returns the names of the files of the snapshots that a node is receiving.
+fn partial_snapshots(cluster: &Cluster, node_index: usize) -> Vec<String> {
+    let files = fs::read_dir(cluster.folder(node_index)).expect("a folder").flatten();
+    let names = files.filter_map(|file| file.file_name().into_string().ok());
+    names.filter(|name| name.ends_with(".received.new")).collect()
+}
+
+/// The leader restarts while it sends a large snapshot, and another node takes over. The new member
+/// still installs this snapshot, although later ones were due on all nodes in the meantime.
+#[test]
+fn transfer_of_a_snapshot_continues_with_another_leader() {
+    let keys = json!({
+        "snapshot_every_bytes": 100_000, "snapshot_every": 10,
+        "snapshot_bytes_per_second": 1_000_000,
+        "election_timeout_ms": [1_000, 2_000],
+    });
+    let mut cluster = ClusterBuilder::voters(3)
+        .durable()
+        .keys(keys)
+        .configure(|config| config.state_machine(|_| Pages::default()))
+        .start();
+    let leader = cluster.wait_leader();
+    let long_commands = |count| (0..count).map(|_| json!("x".repeat(15_000)));
+    cluster.commit_all(leader, 1, long_commands(50));
+    let added = cluster.new_member();
+    let events = cluster.configs[added].events();
+    let request =
+        Request::add_learner(&cluster.names[added], cluster.address_of(added).to_string());
+    ask(cluster.node(leader), request);
+    let file = until_some("a part of the snapshot", || partial_snapshots(&cluster, added).pop());
+    cluster.commit_all(leader, 1, long_commands(10));
+    cluster.drop_node(leader);
+    cluster.wait_leader_among((0..3).filter(|node_index| *node_index != leader));
+    cluster.restart(leader);
+    let installed = until_some("the snapshot", || {
+        events.try_iter().find_map(|event| match event {
+            Event::Snapshot { index, received: true, .. } => Some(index),
+            _ => None,
+        })
+    });
+    // The name is `snapshot-INDEX-TERM`.
+    assert_eq!(file.split('-').nth(1).and_then(|index| index.parse().ok()), Some(installed));
+    assert_eq!(state(cluster.node(added)), state(cluster.node(leader)));
+}
+
 /// A new member stores a large snapshot while it arrives. The member is restarted in the meantime.
 #[test]
 fn large_snapshot_arrives_in_parts_despite_a_restart() {
@@ -556,10 +601,7 @@ fn large_snapshot_arrives_in_parts_despite_a_restart() {
     let added = cluster.new_member();
     let request = cluster.add_request(added);
     let pending = cluster.node(0).client_request(request).expect("it is accepted");
-    let partial_files = |cluster: &Cluster| {
-        let files = fs::read_dir(cluster.folder(added)).expect("a folder").flatten();
-        files.filter(|file| file.file_name().to_string_lossy().ends_with(".received.new")).count()
-    };
+    let partial_files = |cluster: &Cluster| partial_snapshots(cluster, added).len();
     until("a part of the snapshot", || partial_files(&cluster) == 1);
     cluster.drop_node(added);
     assert_eq!(partial_files(&cluster), 1, "the transfer cannot continue");

@@ -16,7 +16,7 @@ use crate::protocol::Protocol;
 use crate::protocol::ready::Ready;
 use crate::raft::message::*;
 use crate::raft::role_state::RoleState;
-use crate::raft::snapshot::Snapshot;
+use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::types::*;
 use crate::rng::Rng;
 use crate::transport::codec;
@@ -101,6 +101,21 @@ impl Attack {
         snapshot::make(at, (members_index, &members), &LivenessTable::default(), b"")
     }
 
+    /// Returns the id of the node's snapshot, or of a large one that ends near the start of its log.
+    fn snapshot_id(&mut self) -> SnapshotMeta {
+        let index = Index(self.near(self.node.log().base_index().0));
+        let term = self.node.log().term_at(index).unwrap_or_default();
+        let large = SnapshotMeta { index, term, length: 60_000, checksum: 0 };
+        let own = self.node.snapshots().latest().map(|latest| latest.id);
+        own.filter(|_| self.below(2) == 0).unwrap_or(large)
+    }
+
+    fn fetched_chunk(&mut self, term: Term, seq: u64) -> FetchChunkReply {
+        let (id, follower) = (self.snapshot_id(), self.node_id());
+        let (offset, data) = (self.below(id.length + 1), vec![0; self.below(4) as usize].into());
+        FetchChunkReply { follower, chunk: InstallSnapshot { term, seq, id, offset, data } }
+    }
+
     fn request(&mut self) -> ConfChangeRequest {
         if let Some(request) = self.request.take().filter(|request| request.permit.is_some()) {
             return request;
@@ -137,7 +152,18 @@ impl Attack {
                 let Snapshot { id, data, .. } = self.snapshot(term);
                 Message::InstallSnapshot(InstallSnapshot { term, seq, id, offset: 0, data })
             }
-            12..=15 => Message::Heartbeat(Heartbeat { term, seq, leader_commit, quorum_age_us: 0 }),
+            12..=15 => Message::Heartbeat(Heartbeat {
+                term,
+                seq,
+                leader_commit,
+                quorum_age_us: 0,
+                keep_from: index,
+            }),
+            18 => {
+                let FetchChunkReply { follower, chunk } = self.fetched_chunk(term, seq);
+                let (id, offset, length) = (chunk.id, chunk.offset, chunk.data.length());
+                Message::FetchChunk(FetchChunk { term, seq, follower, id, offset, length })
+            }
             16 | 17 => Message::CommitNotice(CommitNotice { term, leader_commit }),
             _ => {
                 let prev_log_term = self.node.log().term_at(index).unwrap_or(term);
@@ -157,7 +183,7 @@ impl Attack {
     fn reply(&mut self, term: Term) -> Message {
         let seq = self.node.leader_state().map_or(0, |leader| leader.seq);
         let (seq, index, other) = (self.near(seq), self.index(), self.index());
-        let outcome = match self.below(16) {
+        let outcome = match self.below(20) {
             0..=3 => AppendOutcome::Matched { index },
             4 | 5 => AppendOutcome::Mismatch {
                 prev_log_index: index,
@@ -169,8 +195,9 @@ impl Attack {
                 let reply = HeartbeatReply { term, seq, matched, verified, full };
                 return Message::HeartbeatReply(reply);
             }
-            9 | 10 => {
-                let id = self.node.snapshots().latest().map(|latest| latest.id).unwrap_or_default();
+            16 | 17 => return Message::FetchChunkReply(self.fetched_chunk(term, seq)),
+            9 | 10 | 18 | 19 => {
+                let id = self.snapshot_id();
                 let received = self.below(id.length + 2);
                 let reply = InstallSnapshotReply { term, seq, id, received };
                 return Message::InstallSnapshotReply(reply);
@@ -241,8 +268,10 @@ impl Attack {
         let index = self.node.applicable();
         let Some(term) = self.node.log().term_at(index) else { return };
         let Some((since, members)) = self.node.memberships().at(index) else { return };
-        let made =
-            snapshot::make((index, term), (*since, members), &self.node.liveness_at(index), b"");
+        // A leader continues the transfer of another snapshot only if its own one is longer.
+        let (liveness, state) =
+            (self.node.liveness_at(index), vec![0; 60_000 * (self.seq as usize % 2)]);
+        let made = snapshot::make((index, term), (*since, members), &liveness, &state);
         let bytes = made.data.in_memory().expect("it is in memory").clone();
         self.node.compact(snapshot::open_bytes(made.id, bytes).expect("it is valid"), self.now);
     }

@@ -28,6 +28,10 @@ pub struct Plan {
     pub append_bytes: usize,
     /// Number of log entries to keep when a snapshot covers them.
     pub tail_entries: u64,
+    /// Size of the initial state. The default is large enough to send a snapshot in several chunks.
+    pub state_bytes: usize,
+    /// Maximum rate at which a leader sends snapshots, in bytes per second.
+    pub snapshot_rate: Option<u64>,
     /// Time without contact after which a member is declared down, in microseconds. `None` disables
     /// the failure detector.
     pub failure_timeout_us: Option<u64>,
@@ -45,6 +49,8 @@ impl Plan {
             by_majority: false,
             append_bytes: 1_000,
             tail_entries: 0,
+            state_bytes: 3_000,
+            snapshot_rate: None,
             failure_timeout_us: None,
             unapplied: BacklogLimit::DEFAULT,
             seed: 1,

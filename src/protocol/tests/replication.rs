@@ -60,7 +60,7 @@ fn a_commit_index_is_bounded_by_what_was_verified() {
     world.step(0, |protocol, now| protocol.test_become_follower(Term(3), now));
     let term = world.protocol(0).term();
     let heartbeat = |leader_commit| {
-        Message::Heartbeat(Heartbeat { term, seq: 1, leader_commit, quorum_age_us: 0 })
+        Message::Heartbeat(Heartbeat { term, seq: 1, leader_commit, ..Heartbeat::default() })
     };
     world.forge(0, 1, heartbeat(Index(4))).unwrap();
     assert_eq!(world.protocol(1).commit_index(), Index(0), "no entry is verified");

@@ -414,6 +414,8 @@ fn show(flight: &Flight, word: &str) -> Option<String> {
         Message::InstallSnapshotReply(m) => {
             format!("term {} snapshot {}@{} has {}", m.term, m.id.index, m.id.term, m.received)
         }
+        Message::FetchChunk(m) => format!("term {} bytes from {}", m.term, m.offset),
+        Message::FetchChunkReply(m) => format!("{} bytes", m.chunk.data.length()),
         Message::TimeoutNow(m) => format!("term {}", m.term),
         Message::MembershipHint(_) | Message::NewerLog(_) => return None,
         Message::Removed(m) => format!("at {}", m.index),

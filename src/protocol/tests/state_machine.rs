@@ -14,12 +14,9 @@ use crate::encoding::snapshot;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::types::{ClusterId, Index, LogEntry};
 
-/// Size of the initial state. It is large enough to send each snapshot in several chunks.
-const HEAD_BYTES: usize = 3_000;
-
 /// Returns the state before the first entry.
-fn empty_state() -> Vec<u8> {
-    (0..HEAD_BYTES).map(|at| (at * 31 + at / 256) as u8).collect()
+fn empty_state(bytes: usize) -> Vec<u8> {
+    (0..bytes).map(|at| (at * 31 + at / 256) as u8).collect()
 }
 
 fn apply(state: &mut Vec<u8>, index: Index, entry: &LogEntry) {
@@ -44,7 +41,7 @@ impl World {
         let index = protocol.applicable();
         let (covered, mut state) = match protocol.snapshots().latest() {
             Some(known) => (known.id.index, snapshot::state_bytes(known).to_vec()),
-            None => (Index(0), empty_state()),
+            None => (Index(0), empty_state(self.plan.state_bytes)),
         };
         if index <= covered {
             return None;
@@ -107,7 +104,7 @@ impl World {
     /// Checks that a snapshot contains the state of the committed log at its index.
     fn check_snapshot(&self, cluster: ClusterId, snapshot: &Snapshot) -> PropertyResult {
         let committed = self.history.committed_in(cluster);
-        let mut state = empty_state();
+        let mut state = empty_state(self.plan.state_bytes);
         let reached = snapshot.id.index.0 as usize;
         for (at, (entry, _)) in committed.iter().take(reached).enumerate() {
             apply(&mut state, Index(at as u64 + 1), entry);

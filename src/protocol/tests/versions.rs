@@ -147,14 +147,14 @@ fn assert_excluded(mut world: World, warnings: [&[&str]; 2]) {
 #[test]
 fn nodes_without_a_common_protocol_version_ignore_each_other() {
     let mut world = World::new(Plan { by_majority: true, ..Plan::voters(3) });
-    world.nodes[2].versions.protocol = VersionRange { oldest: 7, newest: 8 };
+    world.nodes[2].versions.protocol = VersionRange { oldest: 8, newest: 9 };
     assert_excluded(
         world,
         [
-            &["ignores c, because it supports the protocol versions 7 to 8, and this node 6"],
+            &["ignores c, because it supports the protocol versions 8 to 9, and this node 7"],
             &[
-                "ignores a, because it supports the protocol versions 6, and this node 7 to 8",
-                "ignores b, because it supports the protocol versions 6, and this node 7 to 8",
+                "ignores a, because it supports the protocol versions 7, and this node 8 to 9",
+                "ignores b, because it supports the protocol versions 7, and this node 8 to 9",
             ],
         ],
     );
@@ -168,18 +168,18 @@ fn both_sides_warn_about_a_member_without_a_common_protocol_version() {
     world.run_until(10_000 * MS, "a leader", World::is_settled);
     world.run_for(5_000 * MS);
     world.crash(2);
-    world.nodes[2].versions.protocol = VersionRange { oldest: 7, newest: 8 };
+    world.nodes[2].versions.protocol = VersionRange { oldest: 8, newest: 9 };
     world.start(2);
     world.run_for(3_000 * MS);
     assert_eq!(
         world.warnings(0),
-        ["ignores c, because it supports the protocol versions 7 to 8, and this node 6"]
+        ["ignores c, because it supports the protocol versions 8 to 9, and this node 7"]
     );
     assert_eq!(
         world.warnings(2),
         [
-            "ignores a, because it supports the protocol versions 6, and this node 7 to 8",
-            "ignores b, because it supports the protocol versions 6, and this node 7 to 8",
+            "ignores a, because it supports the protocol versions 7, and this node 8 to 9",
+            "ignores b, because it supports the protocol versions 7, and this node 8 to 9",
         ]
     );
 }

@@ -198,6 +198,7 @@ impl World {
             raft: RaftConfig {
                 tail_entries: self.plan.tail_entries,
                 append_bytes: self.plan.append_bytes,
+                snapshot_bytes_per_second: self.plan.snapshot_rate,
                 unapplied: self.plan.unapplied,
                 ..defaults.raft
             },

@@ -3,6 +3,7 @@
 use super::super::types::ClusterId;
 use super::*;
 use crate::membership::Membership;
+use crate::raft::snapshot::Snapshot;
 
 fn replicating() -> Progress {
     let mut progress = Progress::new(Index(0), Time(0));
@@ -200,7 +201,7 @@ fn sending_snapshot_of(length: u64) -> (Progress, SnapshotMeta) {
         data,
     };
     let mut progress = Progress::new(Index(9), Time(0));
-    progress.become_snapshot(&snapshot);
+    progress.become_snapshot(SnapshotSender::new(&snapshot));
     (progress, id)
 }
 
@@ -210,11 +211,11 @@ fn sending_snapshot_of(length: u64) -> (Progress, SnapshotMeta) {
 fn a_late_reply_to_a_long_chunk_does_not_shrink_the_window() {
     let (mut progress, id) = sending_snapshot_of(100_000);
     let before = progress.window;
-    let (_, _, chunk) = progress.next_chunk(1_000, 1, Time(0)).expect("a chunk");
-    assert!(chunk.length() > 50_000);
+    let (_, length) = progress.next_chunk(1_000, 1, Time(0)).expect("a chunk");
+    assert!(length > 50_000);
     assert!(!progress.on_tick(Time(600_000)));
-    progress.on_received(1, id, chunk.length(), Time(600_000));
-    assert_eq!(progress.window, before + chunk.length() as usize / 4);
+    progress.on_received(1, id, length, Time(600_000));
+    assert_eq!(progress.window, before + length as usize / 4);
 }
 
 /// If late replies did not count, the leader would send only one chunk at a time on this path.
@@ -325,8 +326,8 @@ fn duplicate_replies_to_a_chunk_do_not_widen_the_window() {
     let (mut progress, id) = sending_snapshot();
     let before = progress.window;
     for (seq, offset) in [(1, 0), (2, 1_000)] {
-        let (_, at, piece) = progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
-        assert_eq!((at, piece.length()), (offset, 1_000));
+        let (at, length) = progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
+        assert_eq!((at, length), (offset, 1_000));
         for _ in 0..100 {
             progress.on_received(seq, id, offset + 1_000, Time(500));
         }

@@ -167,6 +167,24 @@ fn interrupted_snapshot_transfers_continue_after_a_crash() {
     assert!(is_frequent(|(resumed, _)| *resumed) && is_frequent(|(_, torn)| *torn), "{results:?}");
 }
 
+/// The transfer of a snapshot takes seconds, so the leader often changes in the meantime.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+fn all_properties_hold_if_new_leaders_continue_transfers() {
+    let make = |seed: u64| {
+        let new = if seed.is_multiple_of(2) { Simulation::new } else { Simulation::of_members };
+        let mut simulation = new(seed).voters(5).disks(true).clients(2).snapshot_every(100);
+        let scenario = &mut simulation.scenario;
+        (scenario.constant_bytes, scenario.snapshot_bytes_per_second) = (300_000, Some(300_000));
+        simulation
+    };
+    let seeds = std::env::var("SEEDS").map_or(60, |text| text.parse().expect("a number"));
+    let reports = run_all(0..seeds, make);
+    let continued = reports.iter().filter(|report| report.fetched_chunks > 0).count();
+    println!("{continued} of {seeds} runs with fetched chunks");
+    assert!(continued > 0, "no leader has continued a transfer");
+}
+
 /// All properties also hold with membership changes, repeated memory loss and leadership transfers.
 /// Some clusters have two or four voters, and some lose one voter too many. These must continue
 /// correctly or stop and report the reason.

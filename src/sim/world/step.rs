@@ -4,7 +4,7 @@
 use crate::engine::{EngineOutput, read_chunk};
 use crate::program_log::Fields;
 use crate::protocol::ready::TraceEvent;
-use crate::raft::message::Envelope;
+use crate::raft::message::{Envelope, Message};
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::{DatagramBatch, datagrams};
 use crate::transport::{DatagramPart, decode_part, frame};
@@ -147,6 +147,9 @@ impl SimWorld {
         }
         for message in output.unread_chunks.drain(..) {
             let Some(running) = &mut self.nodes[node_index].running else { break };
+            if let Message::FetchChunkReply(reply) = &message.envelope.message {
+                self.env.fetched_chunks += u64::from(reply.chunk.offset > 0);
+            }
             let result = Box::new(read_chunk(message));
             running.enqueue(super::NodeEvent::ChunkRead(result), now);
         }

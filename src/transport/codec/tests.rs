@@ -109,8 +109,9 @@ fn heartbeats_are_short() {
         seq: 10_000,
         leader_commit: Index(1_000_000),
         quorum_age_us: 30_000,
+        keep_from: Index(0),
     });
-    assert_eq!(encoded(&beat).len(), 1 + 1 + 2 + 3 + 3);
+    assert_eq!(encoded(&beat).len(), 1 + 1 + 2 + 3 + 3 + 1);
 }
 
 /// Pitfall invalid-datagram: a count is accepted only if enough bytes follow.
@@ -144,7 +145,7 @@ fn each_error_has_its_own_reason() {
     let refusal = |bytes: &[u8]| decode_message(bytes).unwrap_err();
     assert_eq!(refusal(&[]), DecodeError::TooShort);
     assert_eq!(refusal(&[0]), DecodeError::Kind);
-    assert_eq!(refusal(&[KIND_STOPPING + 1]), DecodeError::Kind);
+    assert_eq!(refusal(&[KIND_FETCH_CHUNK_REPLY + 1]), DecodeError::Kind);
     assert_eq!(refusal(&[KIND_READ_INDEX, 0x80, 0]), DecodeError::Varint);
     assert_eq!(refusal(&[KIND_READ_INDEX, 1, 1]), DecodeError::Trailing);
     assert_eq!(refusal(&[KIND_REQUEST_VOTE_REPLY, 1, 2]), DecodeError::Malformed);

@@ -29,8 +29,12 @@ fn header(from: NodeInstance, to: NodeInstance) -> Header {
 
 /// Returns a sealed datagram with one part.
 fn sealed(seal: &mut DatagramSealer, from: NodeInstance, to: NodeInstance, part: &[u8]) -> Vec<u8> {
+    sealed_with(seal, header(from, to), part)
+}
+
+fn sealed_with(seal: &mut DatagramSealer, header: Header, part: &[u8]) -> Vec<u8> {
     let mut writer = FrameWriter::new();
-    writer.begin(&header(from, to), 1_400, seal.integrity());
+    writer.begin(&header, 1_400, seal.integrity());
     assert!(writer.push(part));
     writer.complete(|buffer, start| seal.seal(buffer, start));
     writer.replace_buffer(Vec::new())
@@ -135,7 +139,8 @@ fn a_sealed_datagram_has_the_documented_format() {
     let from = NodeInstance { node_id: NodeId(1), boot_id: BootId(2) };
     let mut seal = seal_of(from, &[FIRST]);
     seal.set_counter(0x0102_0304_0506);
-    let datagram = sealed(&mut seal, from, instance(3), b"abc");
+    let header = Header { version: 6, ..header(from, instance(3)) };
+    let datagram = sealed_with(&mut seal, header, b"abc");
     let hex: String = datagram.iter().map(|byte| format!("{byte:02x}")).collect();
     // These bytes were verified with an implementation in another language.
     let expected = [

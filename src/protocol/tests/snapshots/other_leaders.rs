@@ -1,0 +1,235 @@
+//! A new leader continues the transfer of a large snapshot that another member has.
+
+use bytes::Bytes;
+
+use super::super::world::{Flight, MS, Plan, World};
+use super::{bounds, received};
+use crate::raft::StepError;
+use crate::raft::message::{
+    FetchChunk, FetchChunkReply, InstallSnapshot, InstallSnapshotReply, Message,
+};
+use crate::raft::snapshot::SnapshotMeta;
+use crate::raft::snapshot_transfer::SnapshotSource;
+use crate::raft::types::{Index, Term};
+
+/// The first leader, the second one, and the node that receives a snapshot.
+const FIRST: usize = 0;
+const SECOND: usize = 1;
+const RECEIVER: usize = 2;
+/// With this rate limit, the transfer of the state takes ten seconds.
+const STATE_BYTES: usize = 600_000;
+const BYTES_PER_SECOND: u64 = 60_000;
+
+fn commit(world: &mut World, leader: usize) {
+    world.propose(leader, "x");
+    world.run_for(50 * MS);
+}
+
+/// Creates a cluster whose first leader has sent half of its snapshot. The second leader, which is
+/// not elected yet, has a later one.
+fn half_transferred(voters: usize) -> (World, SnapshotMeta) {
+    let rate = Some(BYTES_PER_SECOND);
+    let plan = Plan { state_bytes: STATE_BYTES, snapshot_rate: rate, ..Plan::voters(voters) };
+    let mut world = World::with_leader(plan, &vec![&[1][..]; voters], 1, FIRST);
+    world.isolate(&[RECEIVER]);
+    world.run_for(3_100 * MS);
+    commit(&mut world, FIRST);
+    assert!(world.compact(FIRST));
+    commit(&mut world, FIRST);
+    for node in (0..voters).filter(|node| ![FIRST, RECEIVER].contains(node)) {
+        assert!(world.compact(node));
+    }
+    world.network.restore_all_links();
+    let is_half = |world: &World| received(world, RECEIVER) > STATE_BYTES as u64 / 2;
+    world.run_until(8_000 * MS, "half of the snapshot", is_half);
+    let id = world.protocol(FIRST).snapshots().latest().expect("a snapshot").id;
+    (world, id)
+}
+
+/// Crashes the first leader, elects the second one, and records the messages from now on.
+fn change_leader(world: &mut World) {
+    world.crash(FIRST);
+    world.events.clear();
+    world.sent = Some(Vec::new());
+    world.forget_leader_contact();
+    world.expire_election_timer(SECOND);
+    world.run_until(20 * MS, "another leader", |world| world.leader() == Some(SECOND));
+    world.run_for(10 * MS);
+}
+
+/// Returns the recorded chunks for the receiver.
+fn chunks(world: &World) -> Vec<&InstallSnapshot> {
+    let sent = world.sent.iter().flatten().filter(|flight| flight.to == RECEIVER);
+    sent.filter_map(|flight: &Flight| flight.envelope.message.chunk()).collect()
+}
+
+/// Returns the time until the second leader sends its own snapshot, in milliseconds.
+fn wait_for_own_snapshot(world: &mut World, old: SnapshotMeta) -> u64 {
+    let is_sent = |world: &World| chunks(world).iter().any(|chunk| chunk.id != old);
+    let waited_us = world.run_until(20_000 * MS, "another snapshot", is_sent);
+    world.run_until(15_000 * MS, "the whole snapshot", World::is_settled);
+    waited_us / MS
+}
+
+fn source(world: &World) -> Option<&SnapshotSource> {
+    world.progress(SECOND, RECEIVER).sender().map(|sender| &sender.source)
+}
+
+fn wait_for_source(world: &mut World) {
+    let is_found = |world: &World| matches!(source(world), Some(SnapshotSource::Member(_)));
+    world.run_until(1_000 * MS, "a source", is_found);
+}
+
+#[test]
+fn voters_keep_the_entries_that_their_leader_keeps() {
+    let (mut world, id) = half_transferred(3);
+    let last = id.index.0 + 1;
+    assert_eq!(bounds(&world, SECOND), (id.index.0, last));
+    world.run_until(8_000 * MS, "the snapshot", World::is_settled);
+    commit(&mut world, FIRST);
+    assert!(world.compact(FIRST));
+    world.run_for(50 * MS);
+    assert_eq!(bounds(&world, SECOND), (last, last + 1), "the entries are not needed any more");
+}
+
+/// The leader repeats only the first chunk, whose reply shows what the receiver has.
+#[test]
+fn the_rest_of_a_snapshot_is_fetched_from_the_restarted_leader() {
+    for (voters, down_ms, loss_permille) in [(3, 1_000, 0), (5, 4_000, 0), (5, 1_000, 100)] {
+        let (mut world, id) = half_transferred(voters);
+        let before = received(&world, RECEIVER);
+        change_leader(&mut world);
+        world.faults.loss_permille = loss_permille;
+        world.run_for(down_ms * MS);
+        world.start(FIRST);
+        world.run_until(20_000 * MS, "the snapshot", World::is_settled);
+        assert_eq!((world.installs, bounds(&world, RECEIVER).0), (1, id.index.0));
+        for chunk in chunks(&world) {
+            assert!(chunk.id == id && (chunk.offset == 0 || chunk.offset >= before), "{chunk:?}");
+        }
+    }
+}
+
+/// The next snapshot of the source does not end the transfer.
+#[test]
+fn the_source_keeps_the_snapshot_in_transit() {
+    let (mut world, id) = half_transferred(5);
+    change_leader(&mut world);
+    world.start(FIRST);
+    wait_for_source(&mut world);
+    assert!(world.protocol(FIRST).snapshots().is_latest_in_transit());
+    commit(&mut world, SECOND);
+    assert!(world.compact(FIRST));
+    world.run_until(8_000 * MS, "the snapshot", World::is_settled);
+    assert!(chunks(&world).iter().all(|chunk| chunk.id == id));
+    world.run_for(3_100 * MS);
+    let now = world.clock(FIRST);
+    let mut first = world.protocol(FIRST).clone();
+    assert!(first.snapshots.start_reading(id, now).is_none(), "the snapshot is never released");
+}
+
+/// The leader waits as long as it would take to send the first half again. It waits less if it
+/// needs the receiver for a majority.
+#[test]
+fn the_leader_sends_its_own_snapshot_if_the_source_stays_down() {
+    for (voters, expected_ms) in [(5, 5_000..6_500), (3, 1_900..2_100)] {
+        let (mut world, id) = half_transferred(voters);
+        change_leader(&mut world);
+        let waited_ms = wait_for_own_snapshot(&mut world, id);
+        assert!(expected_ms.contains(&waited_ms), "{voters} voters: {waited_ms} ms");
+    }
+}
+
+#[test]
+fn the_leader_does_not_wait_if_no_member_has_the_snapshot() {
+    let (mut world, id) = half_transferred(5);
+    assert!(world.compact(FIRST));
+    change_leader(&mut world);
+    world.start(FIRST);
+    let waited_ms = wait_for_own_snapshot(&mut world, id);
+    assert!(waited_ms < 500, "{waited_ms} ms");
+}
+
+#[test]
+fn the_leader_sends_its_own_snapshot_if_the_source_fails() {
+    for is_unreadable in [true, false] {
+        let (mut world, id) = half_transferred(5);
+        change_leader(&mut world);
+        world.start(FIRST);
+        wait_for_source(&mut world);
+        match is_unreadable {
+            true => drop(world.step(FIRST, |first, _| first.on_unreadable_snapshot(id))),
+            false => world.crash(FIRST),
+        }
+        let waited_ms = wait_for_own_snapshot(&mut world, id);
+        assert_eq!(waited_ms < 1_100, is_unreadable, "{waited_ms} ms");
+    }
+}
+
+/// The source answers the search, but its chunks never arrive.
+#[test]
+fn a_transfer_without_progress_is_not_repeated() {
+    let (mut world, id) = half_transferred(5);
+    change_leader(&mut world);
+    world.start(FIRST);
+    let is_fetched = |flight: &Flight| match &flight.envelope.message {
+        Message::FetchChunkReply(reply) => reply.chunk.data.length() > 1,
+        _ => false,
+    };
+    for _ in 0..6_000 {
+        world.run_for(MS);
+        world.take_messages(is_fetched);
+    }
+    assert!(chunks(&world).iter().any(|chunk| chunk.id != id));
+}
+
+/// The log of the leader must continue the snapshot.
+#[test]
+fn a_snapshot_that_is_not_in_the_log_is_not_fetched() {
+    for (index, term) in [(-1, 0), (0, 1), (100, 0)] {
+        let (mut world, id) = half_transferred(5);
+        world.crash(RECEIVER);
+        change_leader(&mut world);
+        world.start(RECEIVER);
+        let is_probe = |flight: &Flight| {
+            flight.to == RECEIVER && matches!(flight.envelope.message, Message::AppendEntries(_))
+        };
+        world.run_until(1_000 * MS, "a probe", |world| world.events.values().any(is_probe));
+        let index = Index(id.index.0.saturating_add_signed(index));
+        let forged = SnapshotMeta { index, term: Term(id.term.0 + term), ..id };
+        let term = world.protocol(SECOND).term();
+        let reply = InstallSnapshotReply { term, seq: 0, id: forged, received: id.length / 2 };
+        world.forge(RECEIVER, SECOND, Message::InstallSnapshotReply(reply)).expect("it is valid");
+        let waited_ms = wait_for_own_snapshot(&mut world, id);
+        assert!(waited_ms < 50, "{waited_ms} ms");
+    }
+}
+
+/// Pitfall invalid-datagram: both messages are checked, and only the chunks of the source are
+/// passed on.
+#[test]
+fn invalid_requests_and_replies_are_dropped() {
+    let (mut world, id) = half_transferred(5);
+    change_leader(&mut world);
+    world.start(FIRST);
+    wait_for_source(&mut world);
+    let (term, follower) = (world.protocol(SECOND).term(), world.nodes[RECEIVER].node_id);
+    for (offset, length) in [(0, 0), (0, 100_000), (id.length, 1), (u64::MAX, 2)] {
+        let request =
+            Message::FetchChunk(FetchChunk { term, seq: 1, follower, id, offset, length });
+        assert_eq!(world.forge(SECOND, FIRST, request), Err(StepError::Malformed));
+    }
+    let forged = Bytes::from_static(b"forged");
+    for (from, seq, offset, result) in [
+        (FIRST, 1, id.length - 1, Err(StepError::Malformed)),
+        (FIRST, u64::MAX, 0, Err(StepError::Malformed)),
+        (RECEIVER, 1, 0, Err(StepError::Malformed)),
+        (3, 1, 0, Ok(())),
+    ] {
+        let chunk = InstallSnapshot { term, seq, id, offset, data: forged.clone().into() };
+        let reply = Message::FetchChunkReply(FetchChunkReply { follower, chunk });
+        assert_eq!(world.forge(from, SECOND, reply), result);
+    }
+    world.run_until(8_000 * MS, "the snapshot", World::is_settled);
+    assert!(chunks(&world).iter().all(|chunk| chunk.data.in_memory() != Some(&forged)));
+}
