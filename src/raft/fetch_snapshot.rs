@@ -9,7 +9,7 @@
 //!                        probe ────────────────────►
 //!                        ◄──── InstallSnapshotReply  has a part of another leader's snapshot
 //!                        ◄──────────────── Mismatch
-//!   ◄─────────────────── FetchChunk                  asks all members for the first byte
+//!   ◄─────────────────── FetchChunk                  asks all voters for the first byte
 //!   FetchChunkReply ───►                             the first one that has it is the source
 //!   ◄─────────────────── FetchChunk
 //!   FetchChunkReply ───► InstallSnapshot ──────────►
@@ -20,7 +20,8 @@
 //! start.
 //!
 //! After the snapshot, the follower needs the next entries from the new leader. Therefore all
-//! voters keep the entries that their leader keeps (`Heartbeat::keep_from`).
+//! voters keep the entries that their leader keeps (`Heartbeat::keep_from`), within their own limit
+//! for the size of these entries.
 //!
 //! This is safe because the leader sends only a snapshot whose last entry is in its log and
 //! committed. The snapshot then has the same state as one of its own at this index (Raft §5.4.3).
@@ -41,7 +42,7 @@ use super::step_error::StepError;
 const ASSUMED_BYTES_PER_SECOND: u64 = 10_000_000;
 /// The longest wait for a source, in microseconds.
 const MAX_SEARCH_US: u64 = 60_000_000;
-/// The longest wait if the leader cannot commit entries without the follower, in microseconds.
+/// The longest wait if the leader cannot commit entries in the meantime, in microseconds.
 const MAX_URGENT_SEARCH_US: u64 = 2_000_000;
 /// Maximum length of a chunk in bytes. No datagram is longer.
 const MAX_CHUNK_BYTES: u64 = 65_535;
@@ -99,11 +100,7 @@ impl Raft {
 impl Raft {
     /// Returns the value of `Heartbeat::keep_from`.
     pub(super) fn keep_from(&self) -> Index {
-        if self.snapshots.last_complete.is_large() {
-            self.log.base_index().next()
-        } else {
-            Index(0)
-        }
+        if self.largest_snapshot().is_large() { self.log.base_index().next() } else { Index(0) }
     }
 
     /// Returns a transfer of the rest of a snapshot that this leader does not have. Returns `None`
@@ -145,10 +142,13 @@ impl Raft {
         let Some(sender) = leader.progress[&follower].sender() else { return };
         let SnapshotSource::Unknown(search) = &sender.source else { return };
         let (term, id) = (self.hard_state.term, sender.id());
-        let is_candidate = |node: &NodeId| *node != follower && !search.excluded.contains(node);
+        // The source was a leader, so it is a voter.
+        let is_candidate = |node: &NodeId| {
+            *node != follower && members.is_voter(*node) && !search.excluded.contains(node)
+        };
         let candidates: Vec<NodeId> =
             leader.progress.keys().copied().filter(is_candidate).collect();
-        let max_us = match leader.has_majority_without(follower, members, now) {
+        let max_us = match leader.can_commit(members, now) {
             true => MAX_SEARCH_US,
             false => MAX_URGENT_SEARCH_US,
         };

@@ -55,7 +55,7 @@ impl Raft {
         let tail = Index(index.0.saturating_sub(tail_entries));
         let tail = self.index_within_bytes(index, MAX_TAIL_BYTES, tail);
         // The transfer of a large snapshot takes longer, so more entries must be kept.
-        let snapshot_length = usize::try_from(self.snapshots.last_complete.length);
+        let snapshot_length = usize::try_from(self.largest_snapshot().length);
         let limit = MAX_CATCH_UP_BYTES.max(snapshot_length.unwrap_or(usize::MAX));
         let max_silence_us = self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS;
         let max_pause_us = max_silence_us.max(MIN_TRANSFER_PAUSE_US);
@@ -71,6 +71,13 @@ impl Raft {
             // A follower that receives a snapshot before the start of the log needs a newer one.
             leader.abort_snapshots_if(|sent| sent.index < base);
         }
+    }
+
+    /// Returns the longest of the last complete snapshot and those that this node sends as a leader.
+    pub(super) fn largest_snapshot(&self) -> SnapshotMeta {
+        let followers = self.role.as_leader().into_iter().flat_map(|it| it.progress.values());
+        let sent = followers.filter_map(|progress| Some(progress.sender()?.id()));
+        sent.fold(self.snapshots.last_complete, |a, b| if b.length > a.length { b } else { a })
     }
 
     /// Returns the lowest index, but at least `least`, such that the entries after it up to `index`

@@ -334,10 +334,12 @@ impl Leader {
         progress.is_some_and(|progress| now.since(progress.contact_at) <= self.max_silence_us)
     }
 
-    /// Returns whether this leader is in contact with a majority that does not include `member`.
-    pub fn has_majority_without(&self, member: NodeId, members: &Membership, now: Time) -> bool {
+    /// Returns whether this leader is in contact with a majority that can acknowledge new entries.
+    pub fn can_commit(&self, members: &Membership, now: Time) -> bool {
+        let is_ready = |it: &Progress| !it.is_receiving_snapshot() && it.lost().is_none();
         quorum::reached_by_majority(members, |voter| {
-            voter == self.me || voter != member && self.is_in_contact(voter, now)
+            let is_ready = self.progress.get(&voter).is_some_and(is_ready);
+            voter == self.me || is_ready && self.is_in_contact(voter, now)
         })
     }
 

@@ -195,6 +195,10 @@ impl Raft {
             reporting: Reporting::default(),
             events: VecDeque::new(),
         };
+        // Until the first heartbeat, it is unknown which entries the leader keeps.
+        if raft.snapshots.last_complete.is_large() && raft.is_voter() {
+            raft.snapshots.leader_needs_after = Some(raft.log.base_index());
+        }
         // A crash may have come between the last snapshot and the compaction that follows it.
         raft.trim(now);
         raft.reset_election_timer(now);

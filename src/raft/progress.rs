@@ -44,7 +44,7 @@ mod tests;
 use super::commit_notifier::CommitNotifier;
 use super::inflights::{InflightAppend, Inflights};
 use super::snapshot::SnapshotMeta;
-use super::snapshot_transfer::{PartialSnapshot, SnapshotSender};
+use super::snapshot_transfer::{PartialSnapshot, PartialSnapshotReports, SnapshotSender};
 use super::types::{Index, Time};
 
 /// The window of a new leader, in bytes.
@@ -95,9 +95,8 @@ pub struct Progress {
     /// The transfer of a snapshot that was interrupted. It continues if the follower still needs a
     /// snapshot, because the follower may have stored a part of it.
     interrupted: Option<Box<SnapshotSender>>,
-    /// The part of a snapshot that the follower has reported during a probe, and whether the leader
-    /// has already considered it.
-    partial: Option<(PartialSnapshot, bool)>,
+    /// The parts of large snapshots that the follower has reported during probes.
+    partial: PartialSnapshotReports,
     window: usize,
     /// Appends of up to this many bytes fit into a datagram.
     pub datagram_bytes: usize,
@@ -132,7 +131,7 @@ impl Progress {
             next_index: last_index.next(),
             state: ProgressState::Probe { in_flight: None },
             interrupted: None,
-            partial: None,
+            partial: PartialSnapshotReports::default(),
             window: INITIAL_WINDOW,
             datagram_bytes: usize::MAX,
             window_reduced_at_seq: 0,
@@ -221,12 +220,9 @@ impl Progress {
         true
     }
 
-    /// Returns the part of a snapshot that the follower has reported. Returns it again only after
-    /// it has grown, so that a transfer that makes no progress is not repeated without end.
+    /// Takes the part of a snapshot that the follower has reported, if it still needs the rest.
     pub fn take_partial_snapshot(&mut self) -> Option<PartialSnapshot> {
-        let (partial, is_taken) = self.partial.as_mut()?;
-        let is_new = !std::mem::replace(is_taken, true);
-        Some(*partial).filter(|partial| is_new && partial.id.index > self.match_index)
+        self.partial.take().filter(|partial| partial.id.index > self.match_index)
     }
 
     /// Starts this transfer, because the leader has compacted the next entry.
@@ -268,11 +264,8 @@ impl Progress {
     /// Handles the reply to the chunk or probe `seq`. The follower has all bytes of the snapshot
     /// below `received`.
     pub fn on_received(&mut self, seq: u64, id: SnapshotMeta, received: u64, now: Time) {
-        let is_known =
-            |(known, _): (PartialSnapshot, _)| known.id == id && known.received >= received;
-        let is_probe = matches!(self.state, ProgressState::Probe { .. });
-        if is_probe && id.is_large() && !self.partial.is_some_and(is_known) {
-            self.partial = Some((PartialSnapshot { id, received }, false));
+        if matches!(self.state, ProgressState::Probe { .. }) && id.is_large() {
+            self.partial.add(PartialSnapshot { id, received });
         }
         let ProgressState::Snapshot(sender) = &mut self.state else { return };
         if sender.id() != id {
@@ -650,7 +643,7 @@ impl Progress {
 
     fn become_replicate(&mut self) {
         self.state = ProgressState::Replicate(Inflights::default());
-        (self.interrupted, self.partial) = (None, None);
+        (self.interrupted, self.partial) = (None, PartialSnapshotReports::default());
         self.next_index = self.match_index.next();
         self.check();
     }

@@ -48,6 +48,9 @@ const UNANSWERED_AFTER_US: u64 = 5_000_000;
 /// Number of successive attempts without progress after which a partial transfer is given up. In
 /// this time, a stalled disk of the follower usually recovers.
 const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 12;
+/// The same number for the snapshot of another member. It is lower, because the leader can send its
+/// own snapshot instead.
+const MAX_FETCH_ATTEMPTS: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -67,6 +70,31 @@ pub struct PartialSnapshot {
     pub id: SnapshotMeta,
     /// The follower has all bytes below this offset.
     pub received: u64,
+}
+
+/// Remembers which part of a snapshot a follower has reported, and how often.
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(test, derive(Hash))]
+pub struct PartialSnapshotReports {
+    /// The last report, until the leader has considered it.
+    new: Option<PartialSnapshot>,
+    /// The longest part that the leader has considered, and the attempts since it has grown.
+    longest: Option<(PartialSnapshot, u32)>,
+}
+
+impl PartialSnapshotReports {
+    pub fn add(&mut self, partial: PartialSnapshot) {
+        self.new = Some(partial);
+    }
+
+    /// Takes the last report. Returns `None` if several transfers have added nothing to this part.
+    pub fn take(&mut self) -> Option<PartialSnapshot> {
+        let new = self.new.take()?;
+        let same = self.longest.filter(|(old, _)| old.id == new.id && old.received >= new.received);
+        let (longest, attempts) = same.unwrap_or((new, 0));
+        self.longest = Some((longest, attempts.saturating_add(1)));
+        (attempts < MAX_FETCH_ATTEMPTS).then_some(new)
+    }
 }
 
 /// Where the leader gets the chunks of a snapshot.

@@ -16,7 +16,8 @@ use bytes::Bytes;
 use crate::membership::versions::PROTOCOL_VERSION;
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, Envelope, FetchChunkReply, Message,
+    AppendEntries, AppendEntriesReply, AppendOutcome, Envelope, FetchChunkReply, InstallSnapshot,
+    Message,
 };
 use crate::raft::types::{ClusterId, Index, LogEntry, NodeInstance, Term, Time};
 
@@ -532,7 +533,8 @@ fn long_tag(message: &Message, header: &Header) -> Option<u64> {
             Some(CHUNK | u64::from(hasher.finalize()))
         }
         Message::FetchChunkReply(FetchChunkReply { follower, chunk }) => {
-            for number in [follower.0, chunk.id.index.0, chunk.offset, chunk.data.length()] {
+            let InstallSnapshot { term, id, offset, data, .. } = chunk;
+            for number in [term.0, follower.0, id.index.0, *offset, data.length()] {
                 hasher.update(&number.to_le_bytes());
             }
             Some(CHUNK | u64::from(hasher.finalize()))

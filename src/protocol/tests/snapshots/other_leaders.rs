@@ -110,6 +110,27 @@ fn the_rest_of_a_snapshot_is_fetched_from_the_restarted_leader() {
     }
 }
 
+/// As in a rolling restart.
+#[test]
+fn a_voter_keeps_the_entries_across_a_restart() {
+    let (mut world, id) = half_transferred(3);
+    world.restart(SECOND);
+    assert_eq!(bounds(&world, SECOND).0, id.index.0);
+}
+
+/// The leader has the other voters in contact, but two of them cannot acknowledge entries.
+#[test]
+fn voters_that_receive_a_snapshot_do_not_count_for_a_commit() {
+    let (mut world, _) = half_transferred(5);
+    change_leader(&mut world);
+    let mut leader = world.leader_state(SECOND).clone();
+    let (members, now) = (world.protocol(SECOND).members().expect("members"), world.clock(SECOND));
+    leader.progress.remove(&world.nodes[FIRST].node_id);
+    assert!(leader.can_commit(members, now));
+    leader.progress.insert(world.nodes[3].node_id, world.progress(SECOND, RECEIVER).clone());
+    assert!(!leader.can_commit(members, now));
+}
+
 /// The next snapshot of the source does not end the transfer.
 #[test]
 fn the_source_keeps_the_snapshot_in_transit() {
@@ -168,7 +189,7 @@ fn the_leader_sends_its_own_snapshot_if_the_source_fails() {
 
 /// The source answers the search, but its chunks never arrive.
 #[test]
-fn a_transfer_without_progress_is_not_repeated() {
+fn a_transfer_without_progress_is_given_up_after_three_attempts() {
     let (mut world, id) = half_transferred(5);
     change_leader(&mut world);
     world.start(FIRST);
@@ -176,11 +197,13 @@ fn a_transfer_without_progress_is_not_repeated() {
         Message::FetchChunkReply(reply) => reply.chunk.data.length() > 1,
         _ => false,
     };
-    for _ in 0..6_000 {
-        world.run_for(MS);
-        world.take_messages(is_fetched);
+    for (seconds, is_given_up) in [(12, false), (5, true)] {
+        for _ in 0..seconds * 1_000 {
+            world.run_for(MS);
+            world.take_messages(is_fetched);
+        }
+        assert_eq!(chunks(&world).iter().any(|chunk| chunk.id != id), is_given_up);
     }
-    assert!(chunks(&world).iter().any(|chunk| chunk.id != id));
 }
 
 /// The log of the leader must continue the snapshot.
