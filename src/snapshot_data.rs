@@ -17,6 +17,9 @@ const READ_BYTES: u64 = 1 << 20;
 pub trait ReadAt: Send + Sync {
     /// Fills the buffer with the bytes from `offset` on. Fails if there are not enough.
     fn read_exact_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
+
+    /// Tells the system that this part of the file will probably not be read again.
+    fn release_cache(&self, _offset: u64, _length: u64) {}
 }
 
 /// A snapshot or a part of it. Clones share the bytes.

@@ -17,6 +17,7 @@
 //!   --member-idle       the new member and the receiver of the plain copy only get the processor
 //!                       time that the others leave. On separate hosts, they take none from them.
 //!                       Requires `chrt`
+//!   --rate MB           the config key `snapshot_bytes_per_second`, in megabytes (default: none)
 //! ```
 //!
 //! Requires Linux. The memory must be about five times as large as the state, and the free disk
@@ -54,11 +55,13 @@ const LONG_COMMAND_BYTES: usize = 1_000;
 const NEW_MEMBER: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The disk and the priority of the new member and of the receiver of the plain copy.
+/// The disk, the priority and the connection of the new member. The first two also apply to the
+/// receiver of the plain copy.
 #[derive(Default)]
 struct MemberHost {
     folder: Option<PathBuf>,
     is_idle: bool,
+    bytes_per_second: Option<u64>,
 }
 
 impl MemberHost {
@@ -88,6 +91,9 @@ fn main() -> Result<()> {
             Long("dir") => folder = parser.value()?.into(),
             Long("member-dir") => member_host.folder = Some(parser.value()?.into()),
             Long("member-idle") => member_host.is_idle = true,
+            Long("rate") => {
+                member_host.bytes_per_second = Some(parser.value()?.parse::<u64>()? * 1_000_000);
+            }
             Long("receive") => {
                 return receive(&parser.value()?.string()?, parser.value()?.as_ref());
             }
@@ -198,10 +204,13 @@ fn measure(
         let port = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
         ports.insert(format!("node{number}"), json!({"ip": "127.0.0.1", "port": port}));
         if number >= 2 {
-            let keys = json!({
+            let mut keys = json!({
                 "nodes": ports, "data_dir": data_dir(number), "request_timeout_ms": 60_000,
                 "snapshot_every": SNAPSHOT_EVERY, "snapshot_every_bytes": LOG_BYTES,
             });
+            if let Some(rate) = member_host.bytes_per_second {
+                keys["snapshot_bytes_per_second"] = rate.into();
+            }
             fs::write(dir.join(format!("{}.json", ports.len())), keys.to_string())?;
         }
     }
@@ -240,6 +249,8 @@ fn measure(
     let during = reports(&mut nodes)?;
     rows.push(Row::new("a new member receives it", started, &during));
     let source = saved(NEW_MEMBER).ok_or("the new member has not received a snapshot")?;
+    // The plain copy reads from the page cache.
+    io::copy(&mut File::open(&source)?, &mut io::sink())?;
     reset(&mut nodes[..3])?;
     let copy_seconds = copy_over_tcp(&source, &data_dir(NEW_MEMBER).join("copy"), member_host)?;
     let rate_kept_by_copy = rate(&reports(&mut nodes[..3])?, copy_seconds) / idle_rate;

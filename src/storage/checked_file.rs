@@ -3,6 +3,10 @@
 //! A node reads its snapshot long after it has written or verified the file, for example to send it
 //! to a new member. It therefore keeps one checksum per chunk in memory, and verifies each chunk
 //! that it reads. Damaged bytes never reach the state machine or another node.
+//!
+//! A large snapshot is read once from start to end. The parts that were read are removed from the
+//! page cache, so that they do not displace other files, and the restored state can use their
+//! memory.
 
 use std::io;
 use std::sync::Arc;
@@ -11,6 +15,9 @@ use crate::snapshot_data::{ReadAt, SnapshotData};
 
 /// Number of bytes that one checksum covers. The checksums of 1 GB need 250 KB of memory.
 const CHUNK_BYTES: usize = 16 << 10;
+/// A file is removed from the page cache in parts of this size, in bytes. The part before the
+/// current one stays, because the leader may have to send some of it again.
+const CACHED_BYTES: u64 = 8 << 20;
 
 /// Calculates the checksum of a snapshot, and those of its chunks.
 #[derive(Default)]
@@ -91,6 +98,10 @@ impl ReadAt for CheckedFile {
             }
         }
         buffer.copy_from_slice(&chunks[(offset - from) as usize..][..buffer.len()]);
+        let part = (self.start + end) / CACHED_BYTES;
+        if part > (self.start + offset) / CACHED_BYTES && part >= 2 {
+            self.file.release_cache((part - 2) * CACHED_BYTES, CACHED_BYTES);
+        }
         Ok(())
     }
 }
@@ -103,6 +114,30 @@ mod tests {
 
     const START: u64 = 64;
     const CHUNK: u64 = CHUNK_BYTES as u64;
+
+    /// A file of zeros that records which parts are removed from the page cache.
+    #[derive(Default)]
+    struct Zeros(parking_lot::Mutex<Vec<(u64, u64)>>);
+
+    impl ReadAt for Zeros {
+        fn read_exact_at(&self, _: u64, buffer: &mut [u8]) -> io::Result<()> {
+            buffer.fill(0);
+            Ok(())
+        }
+
+        fn release_cache(&self, offset: u64, length: u64) {
+            self.0.lock().push((offset, length));
+        }
+    }
+
+    #[test]
+    fn parts_that_were_read_are_removed_from_the_page_cache() {
+        let file = Arc::new(Zeros::default());
+        let data = SnapshotData::in_file(file.clone(), START, 3 * CACHED_BYTES + 1_000);
+        let data = Checksums::of(&data).expect("no error").protect(file.clone(), START);
+        data.for_each_part(|_| Ok(())).expect("no error");
+        assert_eq!(*file.0.lock(), [(0, CACHED_BYTES), (CACHED_BYTES, CACHED_BYTES)]);
+    }
 
     /// Writes a snapshot of this length. Returns the disk, the bytes, and the protected snapshot.
     fn written(length: u64) -> (SimFiles, Vec<u8>, SnapshotData) {

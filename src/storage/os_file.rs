@@ -95,6 +95,14 @@ impl ReadAt for OsFile {
     fn read_exact_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         File::read_exact_at(self, offset, buffer)
     }
+
+    #[cfg(target_os = "linux")]
+    fn release_cache(&self, offset: u64, length: u64) {
+        use rustix::fs::{Advice, fadvise};
+
+        // It is only a hint, so an error does no harm.
+        let _ = fadvise(&**self, offset, std::num::NonZeroU64::new(length), Advice::DontNeed);
+    }
 }
 
 impl Drop for OsFile {
