@@ -18,6 +18,7 @@
 //!                       time that the others leave. On separate hosts, they take none from them.
 //!                       Requires `chrt`
 //!   --rate MB           the config key `snapshot_bytes_per_second`, in megabytes (default: none)
+//!   --joins N           only compares a new member with the plain copy, N times
 //! ```
 //!
 //! Requires Linux. The memory must be about five times as large as the state, and the free disk
@@ -84,6 +85,7 @@ fn main() -> Result<()> {
     let (mut megabytes, mut folder) = (200, std::env::temp_dir());
     let mut member_host = MemberHost::default();
     let (mut child, mut streams) = (None::<(PathBuf, String)>, true);
+    let mut joins = None;
     let mut parser = lexopt::Parser::from_env();
     while let Some(argument) = parser.next()? {
         match argument {
@@ -94,6 +96,7 @@ fn main() -> Result<()> {
             Long("rate") => {
                 member_host.bytes_per_second = Some(parser.value()?.parse::<u64>()? * 1_000_000);
             }
+            Long("joins") => joins = Some(parser.value()?.parse()?),
             Long("receive") => {
                 return receive(&parser.value()?.string()?, parser.value()?.as_ref());
             }
@@ -103,16 +106,38 @@ fn main() -> Result<()> {
             other => return Err(other.unexpected().into()),
         }
     }
-    match child {
-        Some((config, name)) => node::run(&config, &name, streams),
-        None => compare(&folder, &member_host, megabytes),
+    match (child, joins) {
+        (Some((config, name)), _) => node::run(&config, &name, streams),
+        (None, Some(count)) => compare_joins(&folder, &member_host, megabytes, count),
+        (None, None) => compare(&folder, &member_host, megabytes),
     }
+}
+
+/// Adds a member to `count` new clusters, and prints one line for each.
+fn compare_joins(
+    folder: &Path,
+    member_host: &MemberHost,
+    megabytes: u64,
+    count: u32,
+) -> Result<()> {
+    println!("speed of the new member / copy   rate of the clients   during the copy");
+    for _ in 0..count {
+        let it = measure(folder, member_host, megabytes, true, false)?;
+        let seconds = it.rows.last().ok_or("no result")?.seconds;
+        println!(
+            "{:>30.2}{:>22.2}{:>18.2}",
+            it.copy_seconds / seconds,
+            it.rate_kept,
+            it.rate_kept_by_copy
+        );
+    }
+    Ok(())
 }
 
 /// Measures both kinds of state machines, and prints the results.
 fn compare(folder: &Path, member_host: &MemberHost, megabytes: u64) -> Result<()> {
-    let streamed = measure(folder, member_host, megabytes, true)?;
-    let simple = measure(folder, member_host, megabytes, false)?;
+    let streamed = measure(folder, member_host, megabytes, true, true)?;
+    let simple = measure(folder, member_host, megabytes, false, true)?;
     println!(
         "{:<28}{:^20}{:^20}{:^20}{:^20}\n{:<28}{}",
         format!("{megabytes} MB of state"),
@@ -185,11 +210,13 @@ impl Row {
     }
 }
 
+/// Measures a new cluster. Its nodes replace their snapshots at the end if `replaces` is true.
 fn measure(
     folder: &Path,
     member_host: &MemberHost,
     megabytes: u64,
     streams: bool,
+    replaces: bool,
 ) -> Result<Measurement> {
     let (dir, member_dir) =
         (TempDir::below(folder)?, member_host.folder.as_deref().map(TempDir::below).transpose()?);
@@ -255,24 +282,32 @@ fn measure(
     let copy_seconds = copy_over_tcp(&source, &data_dir(NEW_MEMBER).join("copy"), member_host)?;
     let rate_kept_by_copy = rate(&reports(&mut nodes[..3])?, copy_seconds) / idle_rate;
 
-    reset(&mut nodes)?;
-    let started = Instant::now();
-    for node in &mut nodes {
-        node.ask(&json!({"command_bytes": LONG_COMMAND_BYTES}))?;
+    if replaces {
+        rows.push(replace_snapshots(&mut nodes, saved)?);
     }
-    for _ in 0..2 {
-        let old: Vec<PathBuf> = (0..nodes.len()).filter_map(saved).collect();
-        while old.iter().any(|snapshot| snapshot.exists()) {
-            thread::sleep(POLL_INTERVAL);
-        }
-    }
-    rows.push(Row::new("all nodes replace it twice", started, &reports(&mut nodes)?));
     Ok(Measurement {
         rows,
         copy_seconds,
         rate_kept_by_copy,
         rate_kept: rate(&during[..3], seconds) / idle_rate,
     })
+}
+
+/// Sends long commands until all nodes have replaced their snapshots twice. `saved` returns the file
+/// of a node's snapshot.
+fn replace_snapshots(nodes: &mut [Node], saved: impl Fn(usize) -> Option<PathBuf>) -> Result<Row> {
+    reset(nodes)?;
+    let started = Instant::now();
+    for node in &mut *nodes {
+        node.ask(&json!({"command_bytes": LONG_COMMAND_BYTES}))?;
+    }
+    for _ in 0..2 {
+        let old: Vec<PathBuf> = (0..nodes.len()).filter_map(&saved).collect();
+        while old.iter().any(|snapshot| snapshot.exists()) {
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+    Ok(Row::new("all nodes replace it twice", started, &reports(nodes)?))
 }
 
 /// The process of a node.
