@@ -72,9 +72,10 @@ use crate::raft::message::{
     LogSummary, MembershipHint, Message, Permit, PreVote, PreVoteReply, Propose, ReadIndex,
     ReadIndexReply, RemovedNotice, RequestVote, RequestVoteReply, TimeoutNow,
 };
-use crate::raft::types::{Index, LogEntry, NodeId};
+use crate::raft::types::{Index, LogEntry, NodeId, Time};
 
 use super::DecodeError;
+use super::entry_buffers::EntryBuffers;
 use super::fragment::MessageBytes;
 #[cfg(test)]
 use crate::encoding::reader::MAX_VARINT_BYTES;
@@ -396,24 +397,28 @@ pub fn put_append_head(append: &AppendEntries, out: &mut Vec<u8>) {
 
 /// Encodes the entries of an append. They depend on its term, but not on its receiver. Long values
 /// are shared with the entries, and not copied.
-pub fn encode_entries(append: &AppendEntries) -> MessageBytes {
+pub(super) fn encode_entries(
+    append: &AppendEntries,
+    buffers: &mut EntryBuffers,
+    now: Time,
+) -> MessageBytes {
     let lengths = append.entries.iter().map(LogEntry::size_bytes);
     let copied_bytes = lengths.filter(|bytes| *bytes < MIN_SHARED_BYTES).sum::<usize>();
-    let mut copied = Vec::with_capacity(copied_bytes + MIN_SHARED_BYTES);
     // Each shared value, with the number of copied bytes before it.
     let mut shared = Vec::new();
-    let mut term_before = append.term;
-    for entry in &append.entries {
-        match put_entry_head(entry, term_before, &mut copied) {
-            Some(value) if value.len() >= MIN_SHARED_BYTES => {
-                shared.push((copied.len(), value.clone()));
+    let mut copied = buffers.fill(copied_bytes + MIN_SHARED_BYTES, now, |copied| {
+        let mut term_before = append.term;
+        for entry in &append.entries {
+            match put_entry_head(entry, term_before, copied) {
+                Some(value) if value.len() >= MIN_SHARED_BYTES => {
+                    shared.push((copied.len(), value.clone()));
+                }
+                value => copied.extend_from_slice(value.map_or(&[], |value| value)),
             }
-            value => copied.extend_from_slice(value.map_or(&[], |value| value)),
+            term_before = entry.term;
         }
-        term_before = entry.term;
-    }
+    });
     let length = copied.len() + shared.iter().map(|(_, value)| value.len()).sum::<usize>();
-    let mut copied = Bytes::from(copied);
     let mut split_at = 0;
     let mut bytes = MessageBytes::default();
     for (at, value) in shared {

@@ -24,6 +24,7 @@ use crate::raft::types::{ClusterId, Index, LogEntry, NodeInstance, Term, Time};
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
 use super::datagram_writer::{APPEND_OVERHEAD_BYTES, DatagramWriter, SendContext};
+use super::entry_buffers::EntryBuffers;
 use super::fragment::{FragmentReceiver, FragmentSender, MAX_LONG_BYTES, MessageBytes, QueueRoom};
 use super::frame::{DatagramFrame, Header};
 use super::path::DatagramLimits;
@@ -50,6 +51,7 @@ pub struct Transport {
     /// The last encoded entries of a long append in this flush, with its term, its `prev_log_index`
     /// and their number.
     last_entries: Option<((Term, Index, usize), MessageBytes)>,
+    entry_buffers: EntryBuffers,
     path_events: Vec<PathEvent>,
 }
 
@@ -119,6 +121,7 @@ impl Transport {
             context: SendContext::new(sealer, receive_buffer_bytes),
             scratch: Vec::new(),
             last_entries: None,
+            entry_buffers: EntryBuffers::default(),
             path_events: Vec::new(),
         }
     }
@@ -273,7 +276,8 @@ impl Transport {
                 // Within a term, a leader never changes an entry.
                 let key = (append.term, append.prev_log_index, append.entries.len());
                 if self.last_entries.as_ref().is_none_or(|(last_key, _)| *last_key != key) {
-                    self.last_entries = Some((key, codec::encode_entries(append)));
+                    let (buffers, now) = (&mut self.entry_buffers, self.context.now);
+                    self.last_entries = Some((key, codec::encode_entries(append, buffers, now)));
                 }
                 let (_, entries) = self.last_entries.as_ref().expect("they were just encoded");
                 codec::put_append_head(append, &mut self.scratch);
@@ -341,8 +345,10 @@ impl Transport {
         }
     }
 
-    /// Drops the incomplete messages of which no new fragments arrive any more.
+    /// Drops the incomplete messages of which no new fragments arrive any more, and frees unused
+    /// buffers.
     pub fn tick(&mut self, now: Time) {
+        self.entry_buffers.tick(now);
         for link in &mut self.links {
             link.fragment_receiver.expire(now);
         }

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! - `link` contains the `Transport`, with one link to each other node.
-//! - `codec` encodes a message as a kind byte and a body.
+//! - `codec` encodes a message as a kind byte and a body. `entry_buffers` reuses the memory for
+//!   encoded entries.
 //! - `frame` defines the format of a datagram: several parts under one header.
 //! - `datagram_writer` combines messages to one node into datagrams, and `datagram_batch` stores
 //!   them until they are sent.
@@ -37,6 +38,7 @@ mod congestion;
 pub mod crypto;
 pub mod datagram_batch;
 mod datagram_writer;
+mod entry_buffers;
 pub mod fragment;
 pub mod frame;
 pub mod link;
