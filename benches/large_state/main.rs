@@ -293,8 +293,8 @@ fn measure(
     })
 }
 
-/// Sends long commands until all nodes have replaced their snapshots twice. `saved` returns the file
-/// of a node's snapshot.
+/// Sends long commands until all nodes have replaced their snapshots twice. `saved` returns the
+/// file of a node's snapshot.
 fn replace_snapshots(nodes: &mut [Node], saved: impl Fn(usize) -> Option<PathBuf>) -> Result<Row> {
     reset(nodes)?;
     let started = Instant::now();

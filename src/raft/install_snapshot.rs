@@ -73,7 +73,7 @@ impl Raft {
         }
     }
 
-    /// Returns the longest of the last complete snapshot and those that this node sends as a leader.
+    /// Returns the last complete snapshot, or a longer one that this node sends as a leader.
     pub(super) fn largest_snapshot(&self) -> SnapshotMeta {
         let followers = self.role.as_leader().into_iter().flat_map(|it| it.progress.values());
         let sent = followers.filter_map(|progress| Some(progress.sender()?.id()));

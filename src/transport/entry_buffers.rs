@@ -1,8 +1,8 @@
 //! Reuses the buffers in which the entries of long appends are encoded.
 //!
-//! A leader under load frees about a megabyte of these buffers at once, when a follower acknowledges
-//! them. The allocator returns this memory to the system, and the next appends would cause page
-//! faults.
+//! A leader under load frees about a megabyte of these buffers at once, when a follower
+//! acknowledges them. The allocator would return this memory to the system, and the next appends
+//! would cause page faults.
 
 use bytes::Bytes;
 

@@ -101,7 +101,7 @@ impl Attack {
         snapshot::make(at, (members_index, &members), &LivenessTable::default(), b"")
     }
 
-    /// Returns the id of the node's snapshot, or of a large one that ends near the start of its log.
+    /// Returns the id of the node's snapshot, or of a large one that ends near the base of its log.
     fn snapshot_id(&mut self) -> SnapshotMeta {
         let index = Index(self.near(self.node.log().base_index().0));
         let term = self.node.log().term_at(index).unwrap_or_default();
