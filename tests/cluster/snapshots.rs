@@ -541,11 +541,14 @@ impl StateMachine for Pages {
     }
 }
 
-/// Returns the names of the files of the snapshots that a node is receiving.
-fn partial_snapshots(cluster: &Cluster, node_index: usize) -> Vec<String> {
+/// The end of the name of a snapshot that a node is receiving.
+const PARTIAL: &str = ".received.new";
+
+/// Returns the names of a node's snapshot files that have this end.
+fn files_ending(cluster: &Cluster, node_index: usize, end: &str) -> Vec<String> {
     let files = fs::read_dir(cluster.folder(node_index)).expect("a folder").flatten();
     let names = files.filter_map(|file| file.file_name().into_string().ok());
-    names.filter(|name| name.ends_with(".received.new")).collect()
+    names.filter(|name| name.starts_with("snapshot-") && name.ends_with(end)).collect()
 }
 
 /// The leader restarts while it sends a large snapshot, and another node takes over. The new member
@@ -555,7 +558,7 @@ fn transfer_of_a_snapshot_continues_with_another_leader() {
     let keys = json!({
         "snapshot_every_bytes": 100_000, "snapshot_every": 10,
         "snapshot_bytes_per_second": 1_000_000,
-        "election_timeout_ms": [1_000, 2_000],
+        "election_timeout_ms": [4_000, 8_000],
     });
     let mut cluster = ClusterBuilder::voters(3)
         .durable()
@@ -565,12 +568,18 @@ fn transfer_of_a_snapshot_continues_with_another_leader() {
     let leader = cluster.wait_leader();
     let long_commands = |count| (0..count).map(|_| json!("x".repeat(15_000)));
     cluster.commit_all(leader, 1, long_commands(50));
+    // Let the leader complete the snapshots that are due. It would not postpone them any more.
+    for _ in 0..3 {
+        until("the leader's snapshot", || files_ending(&cluster, leader, ".new").is_empty());
+        ask(cluster.node(leader), "short");
+    }
     let added = cluster.new_member();
     let events = cluster.configs[added].events();
     let request =
         Request::add_learner(&cluster.names[added], cluster.address_of(added).to_string());
     ask(cluster.node(leader), request);
-    let file = until_some("a part of the snapshot", || partial_snapshots(&cluster, added).pop());
+    let file =
+        until_some("a part of the snapshot", || files_ending(&cluster, added, PARTIAL).pop());
     cluster.commit_all(leader, 1, long_commands(10));
     cluster.drop_node(leader);
     cluster.wait_leader_among((0..3).filter(|node_index| *node_index != leader));
@@ -601,7 +610,7 @@ fn large_snapshot_arrives_in_parts_despite_a_restart() {
     let added = cluster.new_member();
     let request = cluster.add_request(added);
     let pending = cluster.node(0).client_request(request).expect("it is accepted");
-    let partial_files = |cluster: &Cluster| partial_snapshots(cluster, added).len();
+    let partial_files = |cluster: &Cluster| files_ending(cluster, added, PARTIAL).len();
     until("a part of the snapshot", || partial_files(&cluster) == 1);
     cluster.drop_node(added);
     assert_eq!(partial_files(&cluster), 1, "the transfer cannot continue");

@@ -110,6 +110,17 @@ fn the_rest_of_a_snapshot_is_fetched_from_the_restarted_leader() {
     }
 }
 
+/// Otherwise it might replace the snapshot before the new leader has asked for it.
+#[test]
+fn a_node_postpones_its_next_snapshot_after_a_restart() {
+    let (mut world, _) = half_transferred(3);
+    world.isolate(&[FIRST]);
+    world.restart(FIRST);
+    assert!(world.protocol(FIRST).snapshots().is_latest_in_transit());
+    world.run_for(3_500 * MS);
+    assert!(!world.protocol(FIRST).snapshots().is_latest_in_transit());
+}
+
 /// As in a rolling restart.
 #[test]
 fn a_voter_keeps_the_entries_across_a_restart() {
