@@ -26,6 +26,7 @@ fn cluster_grows_to_five_and_shrinks_to_one_under_load() {
 
 /// Like the previous test, but with logs on disk and with snapshots for new nodes.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn durable_cluster_grows_with_snapshots_and_shrinks_under_load() {
     let keys = json!({"request_timeout_ms": 20_000, "snapshot_every": 50});
     grow_and_shrink(ClusterBuilder::voters(1).keys(keys).durable(), true);
@@ -153,6 +154,7 @@ fn nodes_become_voters_again_after_their_folders_are_deleted() {
 /// the leader repeats its reply.
 /// Pitfalls: overlapping-changes, removed-node-campaigns.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn members_can_be_changed_with_20_percent_packet_loss() {
     let keys = json!({"request_timeout_ms": 20_000, "snapshot_every": 200});
     Load::run(ClusterBuilder::voters(4).keys(keys).relay(61), |load| {

@@ -386,8 +386,9 @@ fn stopped_follower_catches_up_with_a_snapshot() {
 /// packet. The snapshot is then split into hundreds of datagrams. Pitfalls: crash-during-snapshot,
 /// leader-without-snapshot.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn follower_catches_up_many_entries_with_20_percent_packet_loss() {
-    const ENTRIES: u64 = if cfg!(debug_assertions) { 20_000 } else { 100_000 };
+    const ENTRIES: u64 = 100_000;
     let call_log = CallLog::default();
     let keys = json!({"request_timeout_ms": 60_000});
     let mut builder = ClusterBuilder::voters(3).relay(21).durable().keys(keys);

@@ -210,11 +210,12 @@ fn followers_can_elect_a_leader_after_a_wrong_answer() {
 
 /// Only the host names of nodes that do not answer are resolved again.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_healthy_cluster_resolves_no_names() {
     let mut world = settled(Plan::voters(3).learners(4));
     world.run_for(10_000 * MS);
     world.lookups.fill(0);
-    let minutes = if cfg!(debug_assertions) { 1 } else { 10 };
+    let minutes = 10;
     world.run_for(minutes * 60_000 * MS);
     assert_eq!(world.lookups, vec![0; 7], "lookups within {minutes} minutes");
 }

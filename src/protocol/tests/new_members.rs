@@ -146,6 +146,7 @@ fn a_learner_with_the_newest_log_lets_the_cluster_continue() {
 /// Learners challenge only voters, and other learners only if no voter replies. If a hundred
 /// learners challenged each other, they would do little else.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn learners_challenge_each_other_only_without_voters() {
     let mut world = World::new(Plan::voters(3).learners(20));
     world.sent = Some(Vec::new());

@@ -42,8 +42,9 @@ struct Outcome {
 /// The new cluster continues with the exported entries. The new cluster and the returning members
 /// do not exchange any entries.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn exported_cluster_ignores_returning_members() {
-    let seeds = if cfg!(debug_assertions) { 1 } else { 20 };
+    let seeds = 20;
     let mut sum = Outcome::default();
     for seed in 0..seeds {
         let outcome = run(seed).unwrap_or_else(|violation| panic!("run {seed}: {violation}"));

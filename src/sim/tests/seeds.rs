@@ -64,18 +64,16 @@ fn all_properties_hold_despite_faults() {
 /// Typed state machines receive liveness changes, and their queries return the whole state. The
 /// comparison with a new state machine must include these changes.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn state_machines_may_depend_on_the_liveness_of_members() {
     let make = |seed| {
-        let mut simulation = Simulation::new(seed).fault_phase(Duration::from_secs(2)).clients(3);
-        if cfg!(debug_assertions) {
-            simulation = simulation.voters(3).learners(0);
-            simulation.scenario.max_client_pause_us = 50_000;
-        }
-        simulation
+        Simulation::new(seed)
+            .fault_phase(Duration::from_secs(2))
+            .clients(3)
             .state_machine(|_| MemberCounter::default(), |rng| rng.between(1, 9))
             .queries(|_| serde_json::Value::Null)
     };
-    run_all(0..if cfg!(debug_assertions) { 4 } else { 40 }, make);
+    run_all(0..40, make);
 }
 
 /// A `Value` cannot represent an integer of more than 64 bits.
@@ -160,6 +158,7 @@ fn interrupt_snapshot(seed: u64) -> Result<(u64, u64), Box<Violation>> {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn interrupted_snapshot_transfers_continue_after_a_crash() {
     let interrupt = |seed| interrupt_snapshot(seed).unwrap_or_else(|error| panic!("{error}"));
     let results: Vec<(u64, u64)> = (0..10).map(interrupt).collect();
@@ -268,9 +267,9 @@ fn seed_determines_the_whole_run() {
 
 /// Without faults, clusters of one to five voters answer every request.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn every_request_is_answered_without_faults() {
-    let sizes = if cfg!(debug_assertions) { &[1, 2, 3][..] } else { &[1, 2, 3, 5] };
-    for &voters in sizes {
+    for voters in [1, 2, 3, 5] {
         let mut simulation = Simulation::new(1).voters(voters).learners(1).faults(Faults::NONE);
         simulation.scenario.max_client_pause_us = 20_000;
         let report = simulation

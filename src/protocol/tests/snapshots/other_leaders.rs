@@ -183,6 +183,7 @@ fn the_leader_does_not_wait_if_no_member_has_the_snapshot() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn the_leader_sends_its_own_snapshot_if_the_source_fails() {
     for is_unreadable in [true, false] {
         let (mut world, id) = half_transferred(5);
@@ -219,6 +220,7 @@ fn a_transfer_without_progress_is_given_up_after_three_attempts() {
 
 /// The log of the leader must continue the snapshot.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_snapshot_that_is_not_in_the_log_is_not_fetched() {
     for (index, term) in [(-1, 0), (0, 1), (100, 0)] {
         let (mut world, id) = half_transferred(5);
