@@ -59,10 +59,14 @@ impl Raft {
         let limit = MAX_CATCH_UP_BYTES.max(snapshot_length.unwrap_or(usize::MAX));
         let max_silence_us = self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS;
         let max_pause_us = max_silence_us.max(MIN_TRANSFER_PAUSE_US);
-        let needed = match self.role.as_leader() {
-            Some(leader) => leader.oldest_index_needed(max_silence_us, max_pause_us, now),
-            None => self.snapshots.leader_needs_after,
-        };
+        let leader = self.role.as_leader();
+        // A new leader does not know yet what its followers need.
+        if leader.is_some_and(|leader| now.since(leader.silence_counts_from) > max_silence_us) {
+            self.snapshots.leader_needs_after = None;
+        }
+        let needed =
+            leader.and_then(|leader| leader.oldest_index_needed(max_silence_us, max_pause_us, now));
+        let needed = needed.into_iter().chain(self.snapshots.leader_needs_after).min();
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
         self.log.compact_to(tail.min(needed).min(index));
         let base = self.log.base_index();

@@ -55,7 +55,7 @@ fn many_commands_of_two_datagrams_are_committed_in_time() {
         cluster.run_for(MILLISECOND);
         cluster.command(leader, json!("x".repeat(2_000)))
     };
-    let count = if cfg!(debug_assertions) { 1_000 } else { 2_000 };
+    let count = 2_000;
     let commands: Vec<u64> = (0..count).map(|_| send(&mut cluster)).collect();
     cluster.wait_for_answers(SECOND);
     // The window of a new path is small at first.
@@ -230,9 +230,8 @@ fn a_command_in_the_log_is_not_sent_again() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn repeated_commands_do_not_fill_the_log_on_slow_paths() {
-    let jitters = if cfg!(debug_assertions) { &[10][..] } else { &[0, 10] };
     let trip = 50;
-    for &jitter in jitters {
+    for jitter in [0, 10] {
         let (mut cluster, leader) = on_a_path_of(trip * MILLISECOND);
         cluster.network.faults.set_delay(trip * MILLISECOND, (trip + jitter) * MILLISECOND);
         let before = cluster.raft_mut(leader).log().last_index().0;

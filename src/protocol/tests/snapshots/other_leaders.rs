@@ -121,6 +121,20 @@ fn a_node_postpones_its_next_snapshot_after_a_restart() {
     assert!(!world.protocol(FIRST).snapshots().is_latest_in_transit());
 }
 
+/// The new leader completes a snapshot before it knows what the receiver has.
+#[test]
+fn a_new_leader_keeps_the_entries_until_its_followers_have_answered() {
+    let (mut world, id) = half_transferred(5);
+    world.isolate(&[RECEIVER]);
+    change_leader(&mut world);
+    assert!(world.compact(SECOND));
+    assert_eq!(bounds(&world, SECOND).0, id.index.0);
+    world.run_for(3_100 * MS);
+    commit(&mut world, SECOND);
+    assert!(world.compact(SECOND));
+    assert!(bounds(&world, SECOND).0 > id.index.0, "the entries are kept for silent members");
+}
+
 /// As in a rolling restart.
 #[test]
 fn a_voter_keeps_the_entries_across_a_restart() {
