@@ -1,16 +1,20 @@
 //! A new leader continues the transfer of a large snapshot that another member has.
 
+use std::io;
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, received};
-use crate::raft::StepError;
 use crate::raft::message::{
     FetchChunk, FetchChunkReply, InstallSnapshot, InstallSnapshotReply, Message,
 };
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::SnapshotSource;
-use crate::raft::types::{Index, Term};
+use crate::raft::types::{Index, Term, Time};
+use crate::raft::{Raft, StepError};
+use crate::snapshot_data::{ReadAt, SnapshotData};
 
 /// The first leader, the second one, and the node that receives a snapshot.
 const FIRST: usize = 0;
@@ -110,15 +114,31 @@ fn the_rest_of_a_snapshot_is_fetched_from_the_restarted_leader() {
     }
 }
 
-/// Otherwise it might replace the snapshot before the new leader has asked for it.
+/// Otherwise it might replace the snapshot before the new leader has asked for it. For a node
+/// without a disk, a short log is more important.
 #[test]
-fn a_node_postpones_its_next_snapshot_after_a_restart() {
-    let (mut world, _) = half_transferred(3);
-    world.isolate(&[FIRST]);
-    world.restart(FIRST);
-    assert!(world.protocol(FIRST).snapshots().is_latest_in_transit());
-    world.run_for(3_500 * MS);
-    assert!(!world.protocol(FIRST).snapshots().is_latest_in_transit());
+fn a_node_with_a_disk_postpones_its_next_snapshot_after_a_restart() {
+    struct UnreadFile;
+
+    impl ReadAt for UnreadFile {
+        fn read_exact_at(&self, _: u64, _: &mut [u8]) -> io::Result<()> {
+            unreachable!("the protocol reads no files")
+        }
+    }
+
+    let (world, id) = half_transferred(3);
+    for has_disk in [true, false] {
+        let before = world.protocol(FIRST).raft.clone();
+        let (config, me, random) = (before.config.clone(), before.me, before.random.clone());
+        let mut saved = before.into_saved();
+        if let Some(snapshot) = saved.snapshot.as_mut().filter(|_| has_disk) {
+            snapshot.data = SnapshotData::in_file(Arc::new(UnreadFile), 0, id.length);
+        }
+        let mut raft = Raft::new(config, me, saved, random, Time(0));
+        assert_eq!(raft.snapshots().is_latest_in_transit(), has_disk);
+        raft.ready(Time(3_500 * MS));
+        assert!(!raft.snapshots().is_latest_in_transit());
+    }
 }
 
 /// The new leader completes a snapshot before it knows what the receiver has.
