@@ -12,7 +12,6 @@ use crate::common::temp_dir::disk_usage;
 
 /// A single node. Each start writes a new term, a vote and an entry.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn single_node_does_not_accumulate_files_after_crashes() {
     crash_loop(2, 1);
 }
