@@ -9,8 +9,9 @@
 //! written for snapshots stay within a small multiple of the bytes written for the log. The log is
 //! in memory, so `snapshot_every_bytes` lets the user choose less memory and more writes instead.
 //!
-//! A node postpones the next snapshot while it sends a large one. It could not compact its log yet,
-//! and the next snapshot would replace the file from which the transfer continues after a restart.
+//! A node postpones the next snapshot while it sends a large one. The receiver still needs the log,
+//! so no entries could be removed. The next snapshot would also replace the file that is needed to
+//! continue the transfer after a restart.
 //!
 //! Saving a large state slows down the disk and the clients of the node. Each node therefore uses
 //! its own fraction of all limits, so that the nodes of a cluster rarely do this at the same time.

@@ -23,8 +23,8 @@
 //! voters keep the entries that their leader keeps (`Heartbeat::keep_from`), within their own limit
 //! for the size of these entries.
 //!
-//! This is safe because the leader sends only a snapshot whose last entry is in its log and
-//! committed. The snapshot then has the same state as one of its own at this index (Raft §5.4.3).
+//! Sending another node's snapshot is safe because its last entry must be committed and in the
+//! leader's log. All nodes have the same state at this index (Raft §5.4.3).
 
 use std::collections::BTreeSet;
 
@@ -66,8 +66,8 @@ impl Raft {
     pub(super) fn keep_entries_from(&mut self, index: Index, now: Time) {
         let is_needed = index > Index(0) && self.is_voter();
         let needed_after = is_needed.then(|| index.previous());
-        if self.snapshots.leader_needs_after != needed_after {
-            self.snapshots.leader_needs_after = needed_after;
+        if self.snapshots.keep_after != needed_after {
+            self.snapshots.keep_after = needed_after;
             self.trim(now);
         }
     }
@@ -87,7 +87,8 @@ impl Raft {
             return Err(StepError::Malformed);
         }
         if self.observe_leader(from, term, seq, now)? {
-            let data = self.snapshots.start_reading(id, now).map(|data| data.slice(offset, length));
+            let data =
+                self.snapshots.mark_in_transit(id, now).map(|data| data.slice(offset, length));
             let data = data.unwrap_or_else(|| Bytes::new().into());
             let chunk = InstallSnapshot { term, seq, id, offset, data };
             self.send(from, Message::FetchChunkReply(FetchChunkReply { follower, chunk }));
@@ -104,7 +105,8 @@ impl Raft {
     }
 
     /// Returns a transfer of the rest of a snapshot that this leader does not have. Returns `None`
-    /// if the log does not continue this snapshot, or if the leader's own one is shorter.
+    /// if the log lacks the last entry of this snapshot, or if sending the leader's own snapshot
+    /// takes no more bytes than sending the rest.
     pub(super) fn continued_transfer(
         &self,
         partial: PartialSnapshot,

@@ -60,13 +60,14 @@ impl Raft {
         let max_silence_us = self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS;
         let max_pause_us = max_silence_us.max(MIN_TRANSFER_PAUSE_US);
         let leader = self.role.as_leader();
-        // A new leader does not know yet what its followers need.
+        // A new leader keeps the entries that its predecessor kept, until its followers have had
+        // time to report what they need.
         if leader.is_some_and(|leader| now.since(leader.silence_counts_from) > max_silence_us) {
-            self.snapshots.leader_needs_after = None;
+            self.snapshots.keep_after = None;
         }
         let needed =
             leader.and_then(|leader| leader.oldest_index_needed(max_silence_us, max_pause_us, now));
-        let needed = needed.into_iter().chain(self.snapshots.leader_needs_after).min();
+        let needed = needed.into_iter().chain(self.snapshots.keep_after).min();
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
         self.log.compact_to(tail.min(needed).min(index));
         let base = self.log.base_index();
@@ -108,7 +109,7 @@ impl Raft {
         let next = leader.next_chunk(member, self.hard_state.term, max_bytes, now);
         let Some((to, message)) = next else { return false };
         if let Message::InstallSnapshot(chunk) = &message {
-            self.snapshots.start_reading(chunk.id, now);
+            self.snapshots.mark_in_transit(chunk.id, now);
             self.trace_step(|raft| {
                 let member = raft.name_of(member);
                 let (start, index) = (chunk.offset, chunk.id.index);

@@ -302,7 +302,8 @@ pub struct InstallSnapshot {
 
 /// The reply to a chunk. The complete snapshot is acknowledged like entries when it is durable.
 ///
-/// A follower that has a part of a large snapshot also sends it before it rejects an append.
+/// A follower that has a part of a large snapshot also sends this reply before it rejects an
+/// append.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct InstallSnapshotReply {
     pub term: Term,

@@ -197,11 +197,11 @@ impl Raft {
         };
         // Until the first heartbeat, it is unknown which entries the leader keeps.
         if raft.snapshots.last_complete.is_large() && raft.is_voter() {
-            raft.snapshots.leader_needs_after = Some(raft.log.base_index());
+            raft.snapshots.keep_after = Some(raft.log.base_index());
         }
         // This node may have been sending its snapshot file, and a new leader may need the rest.
         if raft.snapshots.latest().is_some_and(|latest| latest.data.in_memory().is_none()) {
-            raft.snapshots.start_reading(raft.snapshots.last_complete, now);
+            raft.snapshots.mark_in_transit(raft.snapshots.last_complete, now);
         }
         // A crash may have come between the last snapshot and the compaction that follows it.
         raft.trim(now);

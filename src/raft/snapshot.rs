@@ -26,7 +26,8 @@ pub struct SnapshotMeta {
 }
 
 impl SnapshotMeta {
-    /// Returns whether it is worthwhile to continue an interrupted transfer of this snapshot.
+    /// Returns whether the snapshot needs several messages. A new leader continues only the
+    /// transfers of such snapshots.
     pub fn is_large(&self) -> bool {
         self.length > MAX_SMALL_BYTES
     }

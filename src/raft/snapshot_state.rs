@@ -28,7 +28,7 @@ pub struct SnapshotState {
     in_transit: Option<(SnapshotMeta, SnapshotData, Time)>,
     /// The index after which this node keeps its log because its leader does, or because the
     /// previous leader did.
-    pub leader_needs_after: Option<Index>,
+    pub keep_after: Option<Index>,
     /// A partially received snapshot from the leader.
     pub incoming: Option<SnapshotReceiver>,
     /// A complete snapshot from the leader that is not decoded yet.
@@ -61,7 +61,7 @@ impl SnapshotState {
 
     /// Returns the data of this snapshot if this node can send it, and records that it is in
     /// transit.
-    pub fn start_reading(&mut self, id: SnapshotMeta, now: Time) -> Option<SnapshotData> {
+    pub fn mark_in_transit(&mut self, id: SnapshotMeta, now: Time) -> Option<SnapshotData> {
         let latest = self.sendable().map(|latest| (latest.id, &latest.data));
         let in_transit = self.in_transit.as_ref().map(|(id, data, _)| (*id, data));
         let (_, data) = latest.into_iter().chain(in_transit).find(|(known, _)| *known == id)?;

@@ -48,8 +48,8 @@ const UNANSWERED_AFTER_US: u64 = 5_000_000;
 /// Number of successive attempts without progress after which a partial transfer is given up. In
 /// this time, a stalled disk of the follower usually recovers.
 const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 12;
-/// The same number for the snapshot of another member. It is lower, because the leader can send its
-/// own snapshot instead.
+/// Number of attempts without progress after which the leader stops fetching another member's
+/// snapshot. It is low, because the leader can send its own snapshot instead.
 const MAX_FETCH_ATTEMPTS: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

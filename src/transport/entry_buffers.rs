@@ -10,7 +10,7 @@ use crate::raft::types::Time;
 
 /// The capacity of each buffer, in bytes. It is enough for a long message.
 const CAPACITY: usize = 64 * 1024;
-/// Entries of fewer bytes do not get such a buffer.
+/// Shorter appends get a buffer of their own size, which is not reused.
 const MIN_BYTES: usize = CAPACITY / 4;
 /// Maximum number of buffers. Together they are as large as the largest window.
 const MAX_BUFFERS: usize = 32;
@@ -25,7 +25,7 @@ pub(super) struct EntryBuffers {
 }
 
 impl EntryBuffers {
-    /// Returns the bytes that `write` appends to an empty buffer. These are at most `max_bytes`.
+    /// Returns the bytes that `write` appends to an empty buffer with room for `max_bytes`.
     pub(super) fn fill(
         &mut self,
         max_bytes: usize,

@@ -191,7 +191,7 @@ fn the_source_keeps_the_snapshot_in_transit() {
     world.run_for(3_100 * MS);
     let now = world.clock(FIRST);
     let mut first = world.protocol(FIRST).clone();
-    assert!(first.snapshots.start_reading(id, now).is_none(), "the snapshot is never released");
+    assert!(first.snapshots.mark_in_transit(id, now).is_none(), "the snapshot is never released");
 }
 
 /// The leader waits as long as it would take to send the first half again. It waits less if it
@@ -252,11 +252,12 @@ fn a_transfer_without_progress_is_given_up_after_three_attempts() {
     }
 }
 
-/// The log of the leader must continue the snapshot.
+/// The leader's log must contain the last entry of the snapshot, and the missing part must be
+/// shorter than the leader's own snapshot.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn a_snapshot_that_is_not_in_the_log_is_not_fetched() {
-    for (index, term) in [(-1, 0), (0, 1), (100, 0)] {
+fn an_unsuitable_snapshot_is_not_fetched() {
+    for (index, term, size_factor) in [(-1, 0, 1), (0, 1, 1), (100, 0, 1), (0, 0, 10)] {
         let (mut world, id) = half_transferred(5);
         world.crash(RECEIVER);
         change_leader(&mut world);
@@ -266,7 +267,8 @@ fn a_snapshot_that_is_not_in_the_log_is_not_fetched() {
         };
         world.run_until(1_000 * MS, "a probe", |world| world.events.values().any(is_probe));
         let index = Index(id.index.0.saturating_add_signed(index));
-        let forged = SnapshotMeta { index, term: Term(id.term.0 + term), ..id };
+        let length = id.length * size_factor;
+        let forged = SnapshotMeta { index, term: Term(id.term.0 + term), length, ..id };
         let term = world.protocol(SECOND).term();
         let reply = InstallSnapshotReply { term, seq: 0, id: forged, received: id.length / 2 };
         world.forge(RECEIVER, SECOND, Message::InstallSnapshotReply(reply)).expect("it is valid");
