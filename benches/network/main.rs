@@ -8,7 +8,8 @@
 //!   --secs S          duration of each measurement in seconds (default: 2)
 //!   --size N --k N    a single case: size of a value in bytes, and number of outstanding requests
 //!   --snapshot MB     instead of commits, measures a snapshot of this size and a plain TCP copy
-//!   --baseline FILE   another build of this benchmark, which is measured in turn with this one
+//!   --baseline FILE   another build of this benchmark, which is measured in turn with this one;
+//!                     may be repeated
 //!   --peers FILE      program of `benches/peers`: compares with openraft (TCP) and raft-rs (UDP)
 //!   --floor           compares with the same threads and messages without the Raft protocol
 //!   --tcp             compares with plain TCP streams to the two other hosts
@@ -78,7 +79,7 @@ struct Options {
     size: Option<usize>,
     k: Option<usize>,
     snapshot_mb: Option<usize>,
-    baseline: Option<PathBuf>,
+    baselines: Vec<PathBuf>,
     peers: Option<PathBuf>,
     floor: bool,
     tcp: bool,
@@ -100,7 +101,7 @@ fn options() -> Result<Options, lexopt::Error> {
         size: None,
         k: None,
         snapshot_mb: None,
-        baseline: None,
+        baselines: Vec::new(),
         peers: None,
         floor: false,
         tcp: false,
@@ -121,7 +122,7 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("size") => options.size = Some(args.value()?.parse()?),
             Long("k") => options.k = Some(args.value()?.parse()?),
             Long("snapshot") => options.snapshot_mb = Some(args.value()?.parse()?),
-            Long("baseline") => options.baseline = Some(args.value()?.into()),
+            Long("baseline") => options.baselines.push(args.value()?.into()),
             Long("peers") => options.peers = Some(args.value()?.into()),
             Long("floor") => options.floor = true,
             Long("floor-on") => options.floor_on = Some(args.value()?.string()?),
@@ -226,8 +227,8 @@ fn measure_snapshot(
 fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dyn Error>> {
     let own = std::env::current_exe()?;
     let mut systems = vec![System::start(network, "kontiki", &own, PORT, options.settings)?];
-    if let Some(program) = &options.baseline {
-        systems.push(System::start(network, "baseline", program, PORT + 1, options.settings)?);
+    for (port, program) in (LOSSLESS_PORT + 2..).zip(&options.baselines) {
+        systems.push(System::start(network, "baseline", program, port, options.settings)?);
     }
     if options.conditions.loss_percent > 0.0 {
         systems.push(System::start(network, "no loss", &own, LOSSLESS_PORT, options.settings)?);
