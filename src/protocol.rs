@@ -701,17 +701,6 @@ impl Protocol {
         self.peers.peers()
     }
 
-    /// Sets the addresses to which many messages are waiting. They get no new entries for now.
-    pub fn set_congested(&mut self, addresses: &[SocketAddr]) {
-        if addresses.is_empty() {
-            return self.raft.environment_mut().congested.clear();
-        }
-        let is_congested = |peer: &&Peer| peer.address.is_some_and(|at| addresses.contains(&at));
-        let peers = self.peers.peers().iter().filter(is_congested);
-        let members = peers.filter_map(|peer| peer.verified).map(|instance| instance.node_id);
-        self.raft.environment_mut().congested = members.collect();
-    }
-
     /// Returns the address of the current leader, if another node leads.
     pub fn leader_address(&self) -> Option<SocketAddr> {
         self.peers.by_node_id(self.leader()?)?.address

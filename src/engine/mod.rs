@@ -556,7 +556,9 @@ impl<T> Engine<T> {
         // `flush_in_memory` may make this node the leader.
         let was_leader = self.raft.leads();
         if was_leader {
-            self.raft.set_congested(&self.transport.congested());
+            let windows = &mut self.raft.environment_mut().send_windows;
+            windows.clear();
+            windows.extend(self.transport.send_windows());
         }
         let appended = match self.persistence {
             Persistence::Memory => self.raft.flush_in_memory(now, &mut self.ready),

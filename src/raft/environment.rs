@@ -1,9 +1,10 @@
 //! The facts about the network, the state machine and the program that the algorithm depends on.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::ids::{Index, NodeId, Time};
 
+use super::progress::MIN_WINDOW;
 use super::trace::TraceLevel;
 use super::types::InternalEntry;
 
@@ -14,8 +15,9 @@ pub struct Environment {
     /// The nodes that can be reached, and the maximum size of the entries in an append to them, in
     /// bytes.
     pub append_bytes: BTreeMap<NodeId, usize>,
-    /// Members to which many messages are waiting. They get no new entries for now.
-    pub congested: BTreeSet<NodeId>,
+    /// The number of bytes that may be in flight to a member, according to the congestion control
+    /// of the transport. It is `MIN_WINDOW` for members that are not listed.
+    pub send_windows: Vec<(NodeId, usize)>,
     /// Messages that are processed now arrived after this time.
     pub caught_up_at: Time,
     /// Maximum number of entries that may wait for the state machine, according to its speed. A
@@ -35,12 +37,18 @@ impl Environment {
     pub(super) fn new(now: Time) -> Environment {
         Environment {
             append_bytes: BTreeMap::new(),
-            congested: BTreeSet::new(),
+            send_windows: Vec::new(),
             caught_up_at: now,
             pace: u64::MAX,
             machine_index: Index(0),
             first_entry: InternalEntry::Empty,
             trace_level: TraceLevel::default(),
         }
+    }
+
+    /// Returns the number of bytes that may be in flight to a member.
+    pub(super) fn send_window(&self, member: NodeId) -> usize {
+        let listed = self.send_windows.iter().find(|(node_id, _)| *node_id == member);
+        listed.map_or(MIN_WINDOW, |(_, window)| *window)
     }
 }

@@ -152,23 +152,13 @@ impl Inflights {
     }
 
     /// Marks the appends as lost that were sent before `seq`, end after `there`, and were not
-    /// rejected. Returns the highest number of these appends that have at most `datagram_bytes`,
-    /// and the highest number of any append in flight. Returns `None` if no such append was lost.
-    pub fn on_overtaken(
-        &mut self,
-        seq: u64,
-        there: Index,
-        datagram_bytes: usize,
-    ) -> Option<(u64, u64)> {
-        let mut newest_lost = None;
+    /// rejected.
+    pub fn on_overtaken(&mut self, seq: u64, there: Index) {
         for one in &mut self.slots {
             let sent = one.sent;
             if one.state == InflightState::InTransit && sent.seq < seq && sent.last > there {
                 one.state = InflightState::Lost;
                 self.lost += 1;
-                if sent.bytes <= datagram_bytes {
-                    newest_lost = newest_lost.max(Some(sent.seq));
-                }
             }
         }
         assert!(
@@ -177,8 +167,6 @@ impl Inflights {
             self.lost,
             self.slots.len()
         );
-        let newest = self.slots.iter().map(|one| one.sent.seq).max();
-        newest_lost.zip(newest)
     }
 
     /// If the first append was rejected, nothing is missing before it. The follower would have
@@ -190,26 +178,25 @@ impl Inflights {
         }
     }
 
-    /// Handles the reply to `seq`: removes the appends up to `match_index`. Returns their size in
-    /// bytes, and when `seq` was sent if it is one of them. The time of a rejected append is not
-    /// returned: it waited in the follower's buffer, so it does not measure the round trip.
-    pub fn on_matched(&mut self, seq: u64, match_index: Index) -> (usize, Option<Time>) {
-        let (mut freed, mut left_at) = (0, None);
+    /// Handles the reply to `seq`: removes the appends up to `match_index`. Returns when `seq` was
+    /// sent if it is one of them. The time of a rejected append is not returned: it waited in the
+    /// follower's buffer, so it does not measure the round trip.
+    pub fn on_matched(&mut self, seq: u64, match_index: Index) -> Option<Time> {
+        let mut left_at = None;
         while let Some(InflightSlot { sent, state }) = self.slots.front().copied() {
             if sent.last > match_index {
                 break;
             }
-            freed += sent.bytes;
+            self.bytes -= sent.bytes;
             self.lost -= usize::from(state == InflightState::Lost);
             if sent.seq == seq && state != InflightState::Rejected {
                 left_at = Some(sent.at);
             }
             self.slots.pop_front();
         }
-        self.bytes -= freed;
         let is_balanced = !self.slots.is_empty() || (self.bytes, self.lost) == (0, 0);
         assert!(is_balanced, "{} bytes and {} losses without an append", self.bytes, self.lost);
-        (freed, left_at)
+        left_at
     }
 
     /// For the state space exploration: replaces the numbers of the appends by those that `number`

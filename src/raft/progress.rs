@@ -19,6 +19,8 @@
 //!   because its virtual machine was reset to an older state. `protocol::lost_entries` decides how
 //!   to continue.
 //!
+//! The window is an input: the congestion control of the transport determines it.
+//!
 //! # Lost datagrams
 //!
 //! While it replicates, the leader detects a lost append in one of three ways:
@@ -27,13 +29,11 @@
 //! 2. The reply to a later heartbeat shows that the follower did not receive the append.
 //! 3. No reply arrives for several round trips.
 //!
-//! In the first two cases, only the lost appends are sent again (`inflights`), and the window
-//! shrinks by a quarter, at most once per round trip. In the third case, the leader halves the
-//! window and probes again, starting after the last entry that is known to match.
+//! In the first two cases, only the lost appends are sent again (`inflights`). In the third case,
+//! the leader probes again, starting after the last entry that is known to match.
 //!
-//! The loss of a message that is longer than a datagram does not shrink the window, because shorter
-//! messages can overtake it. The transport sends the lost parts again, and limits how many bytes of
-//! such messages are in flight. The leader waits at least two seconds for the reply.
+//! If a message is longer than a datagram, the transport sends its lost parts again. The leader
+//! therefore waits at least two seconds for the reply.
 //!
 //! After two timeouts in a row, the leader sends no more entries until the follower replies to a
 //! heartbeat. So a dead follower costs only heartbeats.
@@ -47,19 +47,12 @@ use super::snapshot::SnapshotMeta;
 use super::snapshot_transfer::{PartialSnapshot, PartialSnapshotReports, SnapshotSender};
 use super::types::{Index, Time};
 
-/// The window of a new leader, in bytes.
-const INITIAL_WINDOW: usize = 256 * 1024;
-/// The limits of the window, in bytes. The lower one is the size of a full datagram. The upper one
-/// is safe for a socket buffer of 4 MiB, and allows 100 MB/s with round trips of 20 ms.
-const MIN_WINDOW: usize = 64 * 1024;
-pub const MAX_WINDOW: usize = 2 * 1024 * 1024;
-/// The limit of the window if any round trip was shorter than `SHORT_PATH_US`. On such paths,
-/// `MAX_WINDOW` made large values 10 to 20 % slower.
-const MAX_SHORT_PATH_WINDOW: usize = 1024 * 1024;
-const SHORT_PATH_US: u64 = 2_000;
-/// The window grows by this number of bytes for each chunk of a snapshot that arrives.
-const WINDOW_STEP: usize = 1024;
-/// The limits of the time that the leader waits for a reply, in microseconds.
+/// The window of a path whose capacity is low or unknown, in bytes.
+pub const MIN_WINDOW: usize = 256 * 1024;
+/// The largest window in bytes. It allows 400 MB/s with round trips of 20 ms.
+pub const MAX_WINDOW: usize = 8 * 1024 * 1024;
+/// The limits of the time that the leader waits for a reply, in microseconds. On a slower path, it
+/// waits for two round trips.
 const MIN_REPLY_TIMEOUT_US: u64 = 10_000;
 const MAX_REPLY_TIMEOUT_US: u64 = 400_000;
 /// Longer round trips are ignored: one of the nodes was suspended.
@@ -97,11 +90,10 @@ pub struct Progress {
     interrupted: Option<Box<SnapshotSender>>,
     /// The parts of large snapshots that the follower has reported during probes.
     partial: PartialSnapshotReports,
+    /// Number of bytes that may be in flight. The last message may exceed it.
     window: usize,
     /// Appends of up to this many bytes fit into a datagram.
     pub datagram_bytes: usize,
-    /// The window has already been reduced for losses of appends with a lower number than this.
-    window_reduced_at_seq: u64,
     /// The number of the last append or chunk that timed out, and when it was sent. Its late reply
     /// still measures the round trip. Otherwise the round trip of a path that became slow would
     /// never be measured.
@@ -112,8 +104,6 @@ pub struct Progress {
     full: bool,
     /// The smoothed round trip time and its mean deviation (RFC 6298), in microseconds.
     round_trip: Option<(u64, u64)>,
-    /// Whether any round trip was shorter than `SHORT_PATH_US`.
-    is_short_path: bool,
     /// The highest `seq` of the leader that the follower has answered.
     pub acked_seq: u64,
     /// When the leader started the latest round of messages that the follower has answered.
@@ -132,14 +122,12 @@ impl Progress {
             state: ProgressState::Probe { in_flight: None },
             interrupted: None,
             partial: PartialSnapshotReports::default(),
-            window: INITIAL_WINDOW,
+            window: MIN_WINDOW,
             datagram_bytes: usize::MAX,
-            window_reduced_at_seq: 0,
             timed_out: None,
             unanswered: 0,
             full: false,
             round_trip: None,
-            is_short_path: false,
             acked_seq: 0,
             contact_at,
             commit_notifier: CommitNotifier::new(last_index.next()),
@@ -174,11 +162,18 @@ impl Progress {
         lost.map_or((self.next_index, None), |(first, last)| (first, Some(last)))
     }
 
+    /// Sets the number of bytes that may be in flight. With 0, no appends or chunks are sent.
+    pub fn set_window(&mut self, bytes: usize) {
+        assert!(bytes <= MAX_WINDOW, "a window of {bytes} bytes");
+        self.window = bytes;
+    }
+
     /// Returns whether an append may be sent now. `pending` is true if the log has entries from
-    /// `next_index` on. A lost append may always be sent again, because it still occupies its part
-    /// of the window.
+    /// `next_index` on. A lost append needs no room, because it still occupies its part of the
+    /// window.
     pub fn may_send(&self, pending: bool) -> bool {
         match &self.state {
+            _ if self.window == 0 => false,
             ProgressState::Probe { in_flight } => {
                 in_flight.is_none() && self.unanswered < MAX_TIMEOUTS
             }
@@ -245,7 +240,8 @@ impl Progress {
 
     /// Returns whether the next chunk of a snapshot may be sent now.
     pub fn may_send_chunk(&self) -> bool {
-        self.unanswered < MAX_TIMEOUTS && self.sender().is_some_and(|it| it.may_send(self.window))
+        let has_room = self.window > 0 && self.sender().is_some_and(|it| it.may_send(self.window));
+        has_room && self.unanswered < MAX_TIMEOUTS
     }
 
     /// Returns the offset and the length of the next chunk of the snapshot, if it may be sent now.
@@ -271,23 +267,11 @@ impl Progress {
         if sender.id() != id {
             return;
         }
-        let bytes_before = sender.bytes_in_flight();
-        // `on_reply` removes the lost chunks from the chunks in flight.
-        let oldest = sender.oldest_in_flight();
-        let is_long = oldest.is_some_and(|(_, _, length)| length > self.datagram_bytes);
-        let (left_at, lost) = sender.on_reply(seq, received, now);
-        let freed = bytes_before - sender.bytes_in_flight();
         self.unanswered = 0;
-        match left_at {
+        match sender.on_reply(seq, received, now) {
             // The reply is a duplicate, or the chunk had timed out.
             None => self.measure_timed_out(seq, now),
-            Some(at) => {
-                self.on_round_trip(now.since(at));
-                self.grow_window(WINDOW_STEP.max(freed / 4));
-            }
-        }
-        if lost && !is_long {
-            self.halve_window();
+            Some(sent_at) => self.on_round_trip(now.since(sent_at)),
         }
     }
 
@@ -362,9 +346,7 @@ impl Progress {
                 }
             }
             ProgressState::Replicate(inflights) => {
-                let (freed, left_at) = inflights.on_matched(seq, self.match_index);
-                measured = left_at.map(|at| now.since(at));
-                self.grow_window(freed / 4);
+                measured = inflights.on_matched(seq, self.match_index).map(|at| now.since(at));
             }
             ProgressState::Snapshot(sender) => {
                 if self.match_index >= sender.id().index {
@@ -435,10 +417,9 @@ impl Progress {
             ProgressState::Replicate(inflights) => {
                 let Some((left_at, overtook)) = inflights.on_refused(seq) else { return false };
                 if overtook {
+                    inflights.on_overtaken(seq, agree);
                     self.on_round_trip(now.since(left_at));
-                    self.on_overtaken(seq, agree);
                 } else {
-                    self.halve_window();
                     self.become_probe(agree.next());
                 }
             }
@@ -450,32 +431,11 @@ impl Progress {
         true
     }
 
-    /// Marks the rejected appends as in transit again, if the follower does not buffer them.
-    fn doubt_refused(&mut self) {
-        if let ProgressState::Replicate(inflights) = &mut self.state {
-            inflights.doubt_refused();
-        }
-    }
-
-    /// Marks the appends as lost that were sent before `seq`, end after `there`, and were not
-    /// rejected.
-    fn on_overtaken(&mut self, seq: u64, there: Index) {
-        let ProgressState::Replicate(inflights) = &mut self.state else { return };
-        let lost = inflights.on_overtaken(seq, there, self.datagram_bytes);
-        let Some((newest_lost, newest)) = lost else { return };
-        if newest_lost >= self.window_reduced_at_seq {
-            self.window_reduced_at_seq = newest + 1;
-            // A random loss does not mean that the path is overloaded, so half would be too much.
-            // Only the lost appends are sent again.
-            self.window = (self.window * 3 / 4).max(MIN_WINDOW);
-        }
-    }
-
     /// Handles the reply to the heartbeat `seq`: the follower has verified the leader's log up to
     /// `verified`. Appends that were sent before the heartbeat and end after this index are lost.
     /// Returns whether there were any in the state `Replicate`.
     pub fn on_heartbeat_reply(&mut self, seq: u64, verified: Index, now: Time) -> bool {
-        match &self.state {
+        match &mut self.state {
             ProgressState::Probe { in_flight } => {
                 if in_flight.is_none_or(|sent| sent.seq < seq && sent.last > verified) {
                     self.unanswered = 0;
@@ -490,8 +450,8 @@ impl Progress {
                 // Until then it does not commit these entries.
                 let forgotten = front.is_none() && verified < self.match_index;
                 if lost {
-                    self.doubt_refused();
-                    self.on_overtaken(seq, verified);
+                    inflights.doubt_refused();
+                    inflights.on_overtaken(seq, verified);
                 } else if forgotten {
                     self.become_probe(self.match_index.next());
                 }
@@ -505,7 +465,8 @@ impl Progress {
                 if unused || sender.is_unheard(now) {
                     // The probe finds out where the follower's log ends. It may have the snapshot
                     // by now.
-                    self.become_probe(sender.id().index.next());
+                    let next_index = sender.id().index.next();
+                    self.become_probe(next_index);
                 }
                 false
             }
@@ -547,15 +508,11 @@ impl Progress {
     /// Handles a timeout if one is due. Returns whether there was one.
     pub fn on_tick(&mut self, now: Time) -> bool {
         let is_due = self.deadline().is_some_and(|deadline| now >= deadline);
-        let Some((seq, sent_at, bytes)) = self.oldest_in_flight().filter(|_| is_due) else {
+        let Some((seq, sent_at, _)) = self.oldest_in_flight().filter(|_| is_due) else {
             return false;
         };
         self.unanswered += 1;
         self.timed_out = Some((seq, sent_at));
-        let is_probe = matches!(self.state, ProgressState::Probe { .. });
-        if !is_probe && bytes <= self.datagram_bytes {
-            self.halve_window();
-        }
         match &mut self.state {
             // The next probe is sent at the same index. Only a reply can change it.
             ProgressState::Probe { in_flight } => *in_flight = None,
@@ -598,7 +555,8 @@ impl Progress {
             // A heartbeat usually detects a loss earlier.
             None => MAX_REPLY_TIMEOUT_US,
         };
-        (reply_timeout << self.unanswered.min(4)).clamp(MIN_REPLY_TIMEOUT_US, MAX_REPLY_TIMEOUT_US)
+        let max_us = MAX_REPLY_TIMEOUT_US.max(2 * self.round_trip_us().unwrap_or(0));
+        (reply_timeout << self.unanswered.min(4)).clamp(MIN_REPLY_TIMEOUT_US, max_us)
     }
 
     fn measure_timed_out(&mut self, seq: u64, now: Time) {
@@ -611,25 +569,12 @@ impl Progress {
         if sample > MAX_ROUND_TRIP_US {
             return;
         }
-        self.is_short_path |= sample < SHORT_PATH_US;
         self.round_trip = Some(match self.round_trip {
             None => (sample, sample / 2),
             Some((smoothed, deviation)) => {
                 ((smoothed * 7 + sample) / 8, (deviation * 3 + smoothed.abs_diff(sample)) / 4)
             }
         });
-    }
-
-    /// Enlarges the window, unless the round trips are already close to the timeout.
-    fn grow_window(&mut self, bytes: usize) {
-        if self.round_trip_us().is_none_or(|us| us < LONG_REPLY_TIMEOUT_US / 2) {
-            let max_window = if self.is_short_path { MAX_SHORT_PATH_WINDOW } else { MAX_WINDOW };
-            self.window = (self.window + bytes).min(max_window);
-        }
-    }
-
-    fn halve_window(&mut self) {
-        self.window = (self.window / 2).max(MIN_WINDOW);
     }
 
     fn become_probe(&mut self, next_index: Index) {
@@ -648,15 +593,12 @@ impl Progress {
         self.check();
     }
 
-    /// For the state space exploration: resets the window and all measured times, and replaces the
-    /// numbers of the messages in flight by those that `number` returns.
+    /// For the state space exploration: resets all measured times, and replaces the numbers of
+    /// the messages in flight by those that `number` returns.
     #[cfg(test)]
     pub fn settle(&mut self, number: impl Fn(u64) -> u64) {
-        self.window = INITIAL_WINDOW;
-        self.window_reduced_at_seq = 0;
         self.timed_out = None;
         self.round_trip = None;
-        self.is_short_path = false;
         self.acked_seq = 0;
         match &mut self.state {
             ProgressState::Probe { in_flight } => {
@@ -675,7 +617,6 @@ impl Progress {
             self.next_index,
             self.match_index
         );
-        assert!((MIN_WINDOW..=MAX_WINDOW).contains(&self.window), "a window of {}", self.window);
         match &self.state {
             ProgressState::Replicate(inflights) => {
                 inflights.check(self.match_index, self.next_index);

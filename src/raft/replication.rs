@@ -144,6 +144,10 @@ impl Raft {
         let mut last = None;
         while let Some(member) = self.role.as_leader().and_then(|leader| leader.member_after(last))
         {
+            let window = self.environment.send_window(member);
+            if let Some(progress) = self.progress_mut(member) {
+                progress.set_window(window);
+            }
             while self.send_append(member, now) {}
             while self.send_chunk(member, now) {}
             self.send_commit_notice(member, now);
@@ -155,9 +159,6 @@ impl Raft {
     /// is compacted, starts to send a snapshot instead.
     fn send_append(&mut self, member: NodeId, now: Time) -> bool {
         let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
-        if self.environment.congested.contains(&member) {
-            return false;
-        }
         let Some(leader) = self.role.as_leader_mut() else { return false };
         let Some(progress) = leader.progress.get(&member) else { return false };
         let (next_index, _) = progress.next_append();

@@ -34,7 +34,7 @@ use crate::snapshot_data::SnapshotData;
 const REORDER_THRESHOLD: u64 = 8;
 /// A follower buffers a chunk only if it starts at most this many bytes after the first gap. This
 /// is also the maximum size of all buffered chunks.
-const MAX_EARLY_BYTES: u64 = 4 * 1024 * 1024;
+const MAX_EARLY_BYTES: u64 = 16 * 1024 * 1024;
 /// Maximum number of buffered chunks.
 const MAX_EARLY_CHUNKS: usize = 4096;
 /// A follower accepts no further chunks while it has to store more than this number of bytes.
@@ -247,8 +247,8 @@ impl SnapshotSender {
     }
 
     /// Handles the reply to the chunk `seq`: the follower has all bytes below `received`. Returns
-    /// when the chunk was sent if it was in flight, and whether other chunks were lost.
-    pub fn on_reply(&mut self, seq: u64, received: u64, now: Time) -> (Option<Time>, bool) {
+    /// when the chunk was sent if it was in flight.
+    pub fn on_reply(&mut self, seq: u64, received: u64, now: Time) -> Option<Time> {
         assert!(received <= self.id.length, "a reply with {received} bytes of {:?}", self.id);
         self.answered = true;
         self.first_received.get_or_insert(received);
@@ -267,7 +267,6 @@ impl SnapshotSender {
             !known && chunk.number > overtaken
         });
         self.waiting_since = (!self.in_flight.is_empty()).then_some(now);
-        let has_lost = !lost.is_empty();
         self.lose(lost);
         self.forget_lost_below(there);
         let is_missing = self.lost.first_key_value().is_none_or(|(offset, _)| *offset >= there);
@@ -277,7 +276,7 @@ impl SnapshotSender {
         if self.in_flight.is_empty() && !self.is_any_left() {
             self.answered_since.get_or_insert(now);
         }
-        (answered.map(|chunk| chunk.at), has_lost)
+        answered.map(|chunk| chunk.at)
     }
 
     /// Marks all chunks in flight as lost, after a timeout.
@@ -305,10 +304,6 @@ impl SnapshotSender {
     /// length.
     pub fn oldest_in_flight(&self) -> Option<(u64, Time, usize)> {
         self.in_flight.front().map(|chunk| (chunk.seq, chunk.at, chunk.length))
-    }
-
-    pub fn bytes_in_flight(&self) -> usize {
-        self.bytes_in_flight
     }
 
     fn lose(&mut self, chunks: impl IntoIterator<Item = SnapshotChunk>) {

@@ -30,15 +30,18 @@ use super::harness::{MILLISECOND, SECOND};
 use super::network::Arrival;
 use super::rng::micros;
 
-/// Bandwidth of the link of each node, and the size of its queue. Datagrams that do not fit into
-/// the queue are dropped.
-const BITS_PER_SECOND: u64 = 1_000_000_000;
-const QUEUE_BYTES: u64 = 4 << 20;
+/// The link of a node to the network.
+#[derive(Clone, Copy, Debug)]
+struct Uplink {
+    bits_per_second: u64,
+    /// Datagrams that do not fit into the queue are dropped.
+    queue_bytes: u64,
+}
+
+const FAST_UPLINK: Uplink = Uplink { bits_per_second: 1_000_000_000, queue_bytes: 4 << 20 };
 /// Average network delay, and the range in which it varies.
 const DELAY_US: u64 = 50 * MILLISECOND;
 const JITTER_US: u64 = 200;
-/// Length of a command value as JSON.
-const VALUE_BYTES: usize = 64;
 /// Time to run before the measurement starts.
 const WARM_UP_US: u64 = 5 * SECOND;
 
@@ -62,6 +65,9 @@ pub struct WanRun {
     seed: u64,
     loss_permille: u32,
     outstanding: usize,
+    /// Length of a command value as JSON.
+    value_bytes: usize,
+    uplink: Uplink,
 }
 
 /// The measurements of a run. See [`WanRun`] for an example.
@@ -86,7 +92,7 @@ impl WanRun {
 
     /// Creates a run without loss and with one pending request.
     pub fn new(seed: u64) -> WanRun {
-        WanRun { seed, loss_permille: 0, outstanding: 1 }
+        WanRun { seed, loss_permille: 0, outstanding: 1, value_bytes: 64, uplink: FAST_UPLINK }
     }
 
     /// Sets the rate of lost datagrams, in permille.
@@ -108,6 +114,7 @@ impl WanRun {
         let network = WanNetwork {
             rng: SimRng::new(!self.seed),
             loss_permille: 0,
+            uplink: self.uplink,
             free_at_ns: [0; NODES],
             last_arrivals: BTreeMap::new(),
             datagrams: 0,
@@ -117,11 +124,11 @@ impl WanRun {
         let first_term = cluster.raft(leader).term();
         cluster.network.loss_permille = self.loss_permille;
         let mut pending: Vec<u64> =
-            (0..self.outstanding).map(|_| send_command(&mut cluster, leader)).collect();
+            (0..self.outstanding).map(|_| self.send_command(&mut cluster, leader)).collect();
         cluster.flush(leader);
-        run_client(&mut cluster, leader, &mut pending, WARM_UP_US);
+        self.run_client(&mut cluster, leader, &mut pending, WARM_UP_US);
         cluster.network.datagrams = 0;
-        let ended = run_client(&mut cluster, leader, &mut pending, micros(duration));
+        let ended = self.run_client(&mut cluster, leader, &mut pending, micros(duration));
         let is_committed = |ticket: &&u64| cluster.result(**ticket).is_some_and(Result::is_ok);
         let committed = ended.iter().filter(is_committed);
         let mut latencies: Vec<u64> = committed.map(|ticket| cluster.latency(*ticket)).collect();
@@ -134,6 +141,35 @@ impl WanRun {
             datagrams: cluster.network.datagrams,
             elections: cluster.raft(leader).term().0 - first_term.0,
         }
+    }
+
+    /// Sends a command, and returns its ticket.
+    fn send_command(&self, cluster: &mut WanCluster, node: usize) -> u64 {
+        let number = format!("{:010}", cluster.sent_requests());
+        let value = json!(format!("{number:x<width$}", width = self.value_bytes - 2));
+        cluster.add_request(node, Request::from(&value))
+    }
+
+    /// Runs for `micros`. The client replaces each request that has ended with a new one. Returns the
+    /// tickets of the requests that have ended.
+    fn run_client(
+        &self,
+        cluster: &mut WanCluster,
+        node: usize,
+        pending: &mut Vec<u64>,
+        micros: u64,
+    ) -> Vec<u64> {
+        let end = cluster.now().plus(micros).0;
+        let mut ended = Vec::new();
+        while cluster.advance(end) {
+            while cluster.open_requests() < pending.len() {
+                let before = ended.len();
+                ended.extend(pending.extract_if(.., |ticket| cluster.result(*ticket).is_some()));
+                pending.extend((before..ended.len()).map(|_| self.send_command(cluster, node)));
+                cluster.flush(node);
+            }
+        }
+        ended
     }
 }
 
@@ -161,6 +197,7 @@ impl WanReport {
 struct WanNetwork {
     rng: SimRng,
     loss_permille: u32,
+    uplink: Uplink,
     /// When the link of each node will have sent its queue, in nanoseconds.
     free_at_ns: [u64; NODES],
     /// Time of the last arrival on each path.
@@ -188,13 +225,14 @@ impl Network for WanNetwork {
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
         self.datagrams += 1;
         let Some(to) = to else { return Vec::new() };
+        let Uplink { bits_per_second, queue_bytes } = self.uplink;
         let now_ns = 1_000 * now.0;
         let free_at_ns = &mut self.free_at_ns[from];
-        let queued_bytes = free_at_ns.saturating_sub(now_ns) * BITS_PER_SECOND / 8 / 1_000_000_000;
-        if queued_bytes + bytes.len() as u64 > QUEUE_BYTES {
+        let queued_bytes = free_at_ns.saturating_sub(now_ns) * bits_per_second / 8 / 1_000_000_000;
+        if queued_bytes + bytes.len() as u64 > queue_bytes {
             return Vec::new();
         }
-        let transmission_ns = bytes.len() as u64 * 8 * 1_000_000_000 / BITS_PER_SECOND;
+        let transmission_ns = bytes.len() as u64 * 8 * 1_000_000_000 / bits_per_second;
         *free_at_ns = now_ns.max(*free_at_ns) + transmission_ns;
         let sent_at = Time(*free_at_ns / 1_000);
         if self.rng.permille(self.loss_permille) {
@@ -208,34 +246,6 @@ impl Network for WanNetwork {
 }
 
 type WanCluster = EngineCluster<WanNetwork>;
-
-/// Sends a command, and returns its ticket.
-fn send_command(cluster: &mut WanCluster, node: usize) -> u64 {
-    let number = format!("{:010}", cluster.sent_requests());
-    let value = json!(format!("{number:x<width$}", width = VALUE_BYTES - 2));
-    cluster.add_request(node, Request::from(&value))
-}
-
-/// Runs for `micros`. The client replaces each request that has ended with a new one. Returns the
-/// tickets of the requests that have ended.
-fn run_client(
-    cluster: &mut WanCluster,
-    node: usize,
-    pending: &mut Vec<u64>,
-    micros: u64,
-) -> Vec<u64> {
-    let end = cluster.now().plus(micros).0;
-    let mut ended = Vec::new();
-    while cluster.advance(end) {
-        while cluster.open_requests() < pending.len() {
-            let before = ended.len();
-            ended.extend(pending.extract_if(.., |ticket| cluster.result(*ticket).is_some()));
-            pending.extend((before..ended.len()).map(|_| send_command(cluster, node)));
-            cluster.flush(node);
-        }
-    }
-    ended
-}
 
 #[cfg(test)]
 mod tests {
@@ -268,6 +278,34 @@ mod tests {
                 percent >= min_percent,
                 "{lost} of 1,000 lost: {percent} % of the throughput without loss"
             );
+        }
+    }
+
+    /// Returns the share of the leader's link that committed values use.
+    fn used_share(uplink: Uplink, value_bytes: usize, outstanding: usize, seconds: u64) -> f64 {
+        let run = WanRun { value_bytes, outstanding, uplink, ..WanRun::new(1) };
+        let report = run.run(Duration::from_secs(seconds));
+        assert_eq!((report.failed, report.elections), (0, 0), "{uplink:?}");
+        let bits = 8 * report.commits() * value_bytes * (NODES - 1);
+        bits as f64 / (seconds * uplink.bits_per_second) as f64
+    }
+
+    /// Each follower needs more than 3 MB in flight.
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+    fn long_values_fill_a_fast_link() {
+        let share = used_share(FAST_UPLINK, 30_000, 300, 2);
+        assert!(share > 0.8, "{share}");
+    }
+
+    /// The queue holds 16 s of data, so no loss stops the growth of the congestion windows.
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+    fn a_slow_link_with_a_large_queue_causes_no_timeouts() {
+        let uplink = Uplink { bits_per_second: 10_000_000, queue_bytes: 20_000_000 };
+        for (value_bytes, outstanding) in [(500, 256), (500, 2_000), (30_000, 100)] {
+            let share = used_share(uplink, value_bytes, outstanding, 20);
+            assert!(share > 0.85, "{share} with {outstanding} values of {value_bytes} bytes");
         }
     }
 }

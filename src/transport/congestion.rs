@@ -30,14 +30,14 @@
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
 //! millisecond. This also spares the buffers of routers.
 //!
-//! Entries, commands and snapshot data that fit into one datagram may bypass the window, so that the
-//! transport need not acknowledge them. This is limited to a quarter of the receiver's buffer, and
-//! further messages are sent in fragments. The count restarts after a millisecond, or when a short
-//! message from the receiver arrives.
+//! This is the only flow control of a node. Raft has no window of its own: it sends a member as many
+//! entries or chunks of a snapshot as `send_window` allows. Small amounts need no acknowledgements
+//! (`bypass`).
 
 #[cfg(test)]
 mod tests;
 
+use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 use crate::raft::types::Time;
 
 /// The factor by which a loss reduces the window.
@@ -67,8 +67,12 @@ const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
 /// least for `MIN_CONGESTED_US` microseconds.
 const CONGESTED_ROUND_TRIPS: u64 = 200;
 const MIN_CONGESTED_US: u64 = 1_000_000;
-/// The maximum window in bytes.
-const MAX_BYTES: f64 = 2_097_152.0;
+/// The maximum window for each millisecond of the shortest round trip time, in bytes. On short
+/// paths, a larger window made large values 10 to 20 % slower.
+const MAX_BYTES_PER_MS: usize = 1 << 20;
+/// The window does not grow beyond `MIN_BYTES` while queues delay datagrams by more than this time,
+/// in microseconds. Otherwise a slow path with a large queue would cause timeouts in Raft.
+const MAX_QUEUE_US: u64 = 400_000;
 /// The receive buffer that Linux grants by default, in bytes. It is assumed until the receiver
 /// reports its own.
 const DEFAULT_BUFFER_BYTES: usize = 425_984;
@@ -117,9 +121,6 @@ pub(super) struct CongestionWindow {
     /// Number of bytes that may still be sent before the next burst starts.
     burst_left: f64,
     next_burst_at: Time,
-    /// Number of bytes of client data that have bypassed the window since `bypass_since`.
-    bypassed_bytes: usize,
-    bypass_since: Time,
 }
 
 /// Measures how many bytes arrive per microsecond.
@@ -248,8 +249,6 @@ impl CongestionWindow {
             before_losses: None,
             burst_left: 0.0,
             next_burst_at: Time(0),
-            bypassed_bytes: 0,
-            bypass_since: Time(0),
         };
         window.limit();
         window
@@ -282,30 +281,27 @@ impl CongestionWindow {
         datagrams * self.datagram_bytes as f64
     }
 
-    /// Returns whether this many bytes of client data may bypass the window. If so, counts them as
-    /// sent. The overhead of `memory_bytes` is not counted, because it would make bursts of tiny
-    /// commands wait for the window.
-    pub(super) fn try_bypass(&mut self, bytes: usize, now: Time) -> bool {
-        if now.since(self.bypass_since) >= BURST_INTERVAL_US {
-            self.renew_bypass(now);
-        }
-        let bypassed_bytes = self.bypassed_bytes + bytes;
-        let fits = bypassed_bytes <= self.buffer_bytes / 4;
-        if fits {
-            self.bypassed_bytes = bypassed_bytes;
-        }
-        fits
+    /// Returns the size of the receiver's socket buffer.
+    pub(super) fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes
     }
 
-    /// Records that the receiver has probably read the datagrams that bypassed the window.
-    pub(super) fn renew_bypass(&mut self, now: Time) {
-        (self.bypassed_bytes, self.bypass_since) = (0, now);
+    /// Returns how many bytes Raft may have in flight. It is twice the window, because Raft also
+    /// counts data that waits for a lost datagram or for the disk of the receiver.
+    pub(super) fn send_window(&self) -> usize {
+        (2 * self.bytes as usize).clamp(MIN_WINDOW, self.max_bytes())
+    }
+
+    fn max_bytes(&self) -> usize {
+        let shortest_ms = self.shortest_round_trip.all_time_us.unwrap_or(0) / 1_000;
+        MAX_BYTES_PER_MS.saturating_mul(shortest_ms.max(1) as usize).min(MAX_WINDOW)
     }
 
     fn limit(&mut self) {
         let bursts = (self.round_trip_us as f64 / BURST_INTERVAL_US as f64).max(1.0);
         let least = (MIN_DATAGRAMS * self.datagram_bytes) as f64;
-        self.bytes = self.bytes.min(bursts * self.burst_bytes()).min(MAX_BYTES).max(least);
+        let most = (bursts * self.burst_bytes()).min(self.max_bytes() as f64);
+        self.bytes = self.bytes.min(most).max(least);
     }
 
     /// Returns whether the window has room for another datagram.
@@ -359,7 +355,8 @@ impl CongestionWindow {
         self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now);
         self.shortest_round_trip.on_measured(self.round_trip_us, was_full, now);
         self.losses.add(acked_bytes / self.datagram_bytes, 0, self.round_trip_us, now);
-        if !was_full {
+        let queue_us = self.round_trip_us.saturating_sub(self.shortest_round_trip.us);
+        if !was_full || queue_us > MAX_QUEUE_US && self.bytes >= MIN_BYTES {
             return;
         }
         if self.bytes < self.slow_start_below {

@@ -12,7 +12,7 @@ use crate::raft::types::Time;
 const CAPACITY: usize = 64 * 1024;
 /// Shorter appends get a buffer of their own size, which is not reused.
 const MIN_BYTES: usize = CAPACITY / 4;
-/// Maximum number of buffers. Together they are as large as the largest window.
+/// Maximum number of buffers. Together they hold twice the largest window of a short path.
 const MAX_BUFFERS: usize = 32;
 /// The buffers are freed if none was needed for this time, in microseconds.
 const FREE_AFTER_US: u64 = 1_000_000;

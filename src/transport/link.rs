@@ -1,8 +1,8 @@
 //! Converts messages to other nodes into datagrams, and received datagrams into messages.
 //!
 //! Short messages to one node share a datagram. A message that is too long for a datagram is sent
-//! in fragments (`fragment`), and so is client data that could overflow the buffer of the receiver
-//! (`congestion`). Fragments from senders that are not verified are dropped before they use any
+//! in fragments (`fragment`), and so is client data that may not bypass the congestion window
+//! (`bypass`). Fragments from senders that are not verified are dropped before they use any
 //! memory.
 //!
 //! Each link measures how long its datagrams may be (`path`), and reports how many bytes of entries
@@ -19,7 +19,7 @@ use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, Envelope, FetchChunkReply, InstallSnapshot,
     Message,
 };
-use crate::raft::types::{ClusterId, Index, LogEntry, NodeInstance, Term, Time};
+use crate::raft::types::{ClusterId, Index, LogEntry, NodeId, NodeInstance, Term, Time};
 
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
@@ -145,10 +145,9 @@ impl Transport {
         link.map_or(QueueRoom::MAX, |link| link.fragment_sender.room())
     }
 
-    /// Returns the addresses to which no further long message can be in flight.
-    pub fn congested(&self) -> Vec<SocketAddr> {
-        let links = self.links.iter().filter(|link| link.fragment_sender.is_congested());
-        links.map(|link| link.writer.address).collect()
+    /// Returns how many bytes of entries or snapshot data may be in flight to each node.
+    pub fn send_windows(&self) -> impl Iterator<Item = (NodeId, usize)> {
+        self.links.iter().map(|link| (link.peer.node_id, link.fragment_sender.send_window()))
     }
 
     /// Drops the commands for previous leaders that have not arrived yet. `leader` is the address of
@@ -205,7 +204,7 @@ impl Transport {
                     if is_mismatch(&message)
                         && let Some(link) = link_to_sender(self)
                     {
-                        self.links[link].fragment_sender.forget_arrived();
+                        self.links[link].fragment_sender.on_append_missing(now);
                     }
                     if let Some(link) = sender().and_then(|address| self.find_link(address)) {
                         self.links[link].fragment_sender.on_peer_heard(now);
@@ -566,7 +565,7 @@ mod tests {
     use super::*;
     use crate::membership::{Member, MemberRole, Membership};
     use crate::raft::message::MembershipHint;
-    use crate::raft::types::{BootId, NodeId, Payload};
+    use crate::raft::types::{BootId, Payload};
     use crate::transport::datagram_batch::datagrams;
 
     const CLUSTER: ClusterId = ClusterId(1);
@@ -656,10 +655,13 @@ mod tests {
         let (mut leader, mut follower) = (transport("127.0.0.1:1"), transport("127.0.0.1:2"));
         follower.send(to_node_2(there, Message::Stopping), Time(0));
         let mut reply = finish(&mut follower, there).remove(0);
+        let link = leader.link_to(there);
+        leader.links[link].fragment_sender.set_first_round_trip(10);
         for index in 1..=20 {
-            leader.send(to_node_2(there, append(index, 50_000)), Time(0));
+            let now = Time(index * 10);
+            leader.send(to_node_2(there, append(index, 50_000)), now);
             let mut frame = leader.open(&mut reply, |_| true).expect("a frame");
-            assert!(leader.next_message(&mut frame, || Some(there), Time(0)).is_some());
+            assert!(leader.next_message(&mut frame, || Some(there), now).is_some());
         }
         for index in 21..=40 {
             leader.send(to_node_2(there, append(index, 50_000)), Time(index * 1_000));
@@ -667,13 +669,29 @@ mod tests {
         assert!(!leader.links[0].has_fragments_due());
     }
 
+    /// The congestion window can only respond to further losses if it sees them.
+    #[test]
+    fn short_appends_are_sent_as_fragments_after_a_loss() {
+        let there = address("10.0.0.2:1");
+        let (mut leader, mut follower) = (transport("10.0.0.1:1"), transport("10.0.0.2:1"));
+        let (prev_log_index, hint_index, hint_term) = (Index(2), Index(1), Term(1));
+        let outcome = AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term };
+        let reply = AppendEntriesReply { term: Term(1), seq: 1, outcome };
+        follower.send(to_node_2(there, Message::AppendEntriesReply(reply)), Time(0));
+        let mut reply = finish(&mut follower, there).remove(0);
+        let mut frame = leader.open(&mut reply, |_| true).expect("a frame");
+        assert!(leader.next_message(&mut frame, || Some(there), Time(0)).is_some());
+        leader.send(to_node_2(there, append(1, 10)), Time(0));
+        assert!(leader.links[0].has_fragments_due());
+    }
+
     /// Each entry is too long to share an append with another one.
     #[test]
-    fn a_whole_window_fits_into_a_queue_that_is_not_congested() {
+    fn a_whole_window_fits_into_the_queue_while_the_window_is_open() {
         let there = address("10.0.0.2:1");
         let mut transport = transport("10.0.0.1:1");
         let mut indexes = 1..;
-        while transport.congested().is_empty() {
+        while transport.send_windows().all(|(_, window)| window > 0) {
             transport.send(to_node_2(there, append(indexes.next().unwrap(), 2_000)), Time(0));
         }
         for index in indexes.take(crate::raft::progress::MAX_WINDOW.div_ceil(29_500)) {

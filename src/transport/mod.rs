@@ -18,7 +18,7 @@
 //!   them until they are sent.
 //! - `crypto` encrypts and authenticates datagrams. Without a secret it adds a checksum.
 //! - `fragment` transfers messages that are longer than a datagram.
-//! - `congestion` limits the number of bytes in flight.
+//! - `congestion` limits the number of bytes in flight, and `bypass` exempts small amounts.
 //! - `round_trip` measures the round trip time, and determines how long to wait for an answer.
 //! - `path` measures how long the datagrams on a path may be.
 //! - `reorder` buffers appends that arrive before their predecessors.
@@ -33,6 +33,7 @@
 //! more than a small multiple of the input's length. Each message has exactly one encoding: numbers
 //! use their shortest form, unused bits are zero, and no bytes follow the end.
 
+mod bypass;
 pub mod codec;
 mod congestion;
 pub mod crypto;

@@ -18,7 +18,7 @@ use crate::raft::types::{Index, LogEntry, Term};
 
 /// Maximum number of buffered bytes and appends. Except for very long entries, a leader does not
 /// have more of them in flight to one node (`raft::progress`, `raft::inflights`).
-const MAX_BYTES: usize = 2 * MAX_WINDOW;
+const MAX_BYTES: usize = MAX_WINDOW + (2 << 20);
 const MAX_APPENDS: usize = 1024;
 
 /// The early appends of one term.
@@ -162,7 +162,7 @@ mod tests {
             insert(&mut buffer, append(prev, 10), TERM);
         }
         assert_eq!(drain(&mut buffer, 1), (1..=MAX_APPENDS as u64).collect::<Vec<_>>());
-        for prev in 1..=100 {
+        for prev in 1..=200 {
             insert(&mut buffer, append(prev, 60_000), TERM);
             assert!(buffer.bytes <= MAX_BYTES, "{} bytes", buffer.bytes);
         }

@@ -141,7 +141,7 @@ fn appends_in_flight_match_a_simple_model() {
                     model.iter().map(|sent| sent.bytes).sum::<usize>(),
                     "seed {seed}"
                 );
-                assert!(bytes < MAX_WINDOW + 60_000, "seed {seed}: {bytes} bytes in flight");
+                assert!(bytes < MIN_WINDOW + 60_000, "seed {seed}: {bytes} bytes in flight");
             }
             progress.check();
         }
@@ -170,6 +170,15 @@ fn late_replies_measure_a_path_that_became_slow() {
     progress.on_sent(4, Index(3), 50, Time(100_000));
     let timeout_us = progress.deadline().expect("an append is in flight").since(Time(100_000));
     assert!(timeout_us > 80_000, "replies take 80 ms, but time out after {timeout_us} us");
+}
+
+#[test]
+fn the_timeout_is_longer_than_a_very_long_round_trip() {
+    let mut progress = Progress::new(Index(0), Time(0));
+    progress.on_sent(1, Index(1), 50, Time(0));
+    progress.on_matched(1, Index(1), Time(600_000));
+    progress.on_sent(2, Index(2), 50, Time(1_000_000));
+    assert!(!progress.on_tick(Time(1_700_000)));
 }
 
 /// Pitfall stale-rejection: a stale rejection does not reset the progress after a later success.
@@ -206,16 +215,15 @@ fn sending_snapshot_of(length: u64) -> (Progress, SnapshotMeta) {
 }
 
 /// If a chunk needs many datagrams and one of them is lost, the reply takes two round trips. This is
-/// no reason to send less.
+/// no reason to send the chunk again.
 #[test]
-fn a_late_reply_to_a_long_chunk_does_not_shrink_the_window() {
+fn a_late_reply_to_a_long_chunk_is_no_timeout() {
     let (mut progress, id) = sending_snapshot_of(100_000);
-    let before = progress.window;
     let (_, length) = progress.next_chunk(1_000, 1, Time(0)).expect("a chunk");
     assert!(length > 50_000);
     assert!(!progress.on_tick(Time(600_000)));
     progress.on_received(1, id, length, Time(600_000));
-    assert_eq!(progress.window, before + length as usize / 4);
+    assert_eq!(progress.round_trip_us(), Some(600_000));
 }
 
 /// If late replies did not count, the leader would send only one chunk at a time on this path.
@@ -291,50 +299,6 @@ fn a_transfer_without_replies_is_restarted() {
     assert_eq!(progress.next_index(), Index(10));
 }
 
-#[test]
-fn only_long_paths_get_the_largest_window() {
-    for (round_trip_us, expected) in [(500, MAX_SHORT_PATH_WINDOW), (20_000, MAX_WINDOW)] {
-        let mut progress = Progress::new(Index(0), Time(0));
-        for seq in 1..=200 {
-            progress.on_sent(seq, Index(seq), 60_000, Time(seq * round_trip_us));
-            progress.on_matched(seq, Index(seq), Time((seq + 1) * round_trip_us));
-        }
-        assert_eq!(progress.window, expected, "round trips of {round_trip_us} us");
-    }
-}
-
-/// The path carries 300 KB per second, so the largest window would take seven seconds.
-#[test]
-fn the_window_does_not_cause_timeouts_on_a_slow_path() {
-    let mut progress = replicating();
-    progress.datagram_bytes = 1_400;
-    let mut sent = 0;
-    for arrived in 1..=200 {
-        while progress.may_send(true) {
-            sent += 1;
-            progress.on_sent(1 + sent, Index(sent), 30_000, Time((arrived - 1) * 100_000));
-        }
-        let now = Time(arrived * 100_000);
-        assert!(!progress.on_tick(now), "a timeout with a window of {} bytes", progress.window);
-        progress.on_matched(1 + arrived, Index(arrived), now);
-    }
-}
-
-/// Only the first reply to a chunk makes the window larger.
-#[test]
-fn duplicate_replies_to_a_chunk_do_not_widen_the_window() {
-    let (mut progress, id) = sending_snapshot();
-    let before = progress.window;
-    for (seq, offset) in [(1, 0), (2, 1_000)] {
-        let (at, length) = progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
-        assert_eq!((at, length), (offset, 1_000));
-        for _ in 0..100 {
-            progress.on_received(seq, id, offset + 1_000, Time(500));
-        }
-    }
-    assert_eq!(progress.window, before + 2 * WINDOW_STEP);
-}
-
 /// The follower has received the entries of the probe, but has not written them yet.
 #[test]
 fn entries_of_a_matching_probe_are_not_sent_again() {
@@ -355,10 +319,12 @@ fn the_window_limits_the_bytes_in_flight() {
         sent += 1;
         progress.on_sent(1 + sent, Index(sent), 60_000, Time(0));
     }
-    assert!(sent as usize * 60_000 <= INITIAL_WINDOW + 60_000, "{sent} datagrams");
+    assert!(sent as usize * 60_000 <= MIN_WINDOW + 60_000, "{sent} datagrams");
     assert!(!progress.may_send(false));
     progress.on_matched(2, Index(1), Time(500));
     assert!(progress.may_send(true), "a reply makes room");
+    progress.set_window(0);
+    assert!(!progress.may_send(true), "the transport has no room");
 }
 
 #[test]
@@ -382,18 +348,6 @@ fn a_heartbeat_reply_reveals_lost_appends() {
     assert!(!progress.on_heartbeat_reply(3, Index(4), Time(0)), "the entries arrived");
     assert!(progress.on_heartbeat_reply(4, Index(2), Time(0)));
     assert_eq!(progress.next_append(), (Index(1), Some(Index(4))));
-}
-
-/// Heartbeats overtake long appends. This is no sign of an overloaded path.
-#[test]
-fn only_lost_datagrams_reduce_the_window() {
-    for (bytes, is_reduced) in [(1_000, true), (1_001, false)] {
-        let mut progress = replicating();
-        progress.datagram_bytes = 1_000;
-        progress.on_sent(2, Index(4), bytes, Time(0));
-        assert!(progress.on_heartbeat_reply(3, Index(0), Time(0)), "the append is sent again");
-        assert_eq!(progress.window < INITIAL_WINDOW, is_reduced, "{bytes} bytes");
-    }
 }
 
 #[test]
@@ -494,25 +448,6 @@ fn a_rejection_of_the_first_append_in_flight_is_not_a_loss() {
     assert!(progress.on_mismatch(2, Index(5), Index(3), Time(2_000)));
     assert!(matches!(progress.state, ProgressState::Probe { .. }));
     assert_eq!(progress.next_index(), Index(4));
-}
-
-/// The window shrinks by a quarter. A loss in the next round trip reduces it again.
-#[test]
-fn losses_within_one_round_trip_reduce_the_window_once() {
-    let mut progress = replicating_through(9);
-    let before = progress.window;
-    progress.on_mismatch(5, Index(3), Index(1), Time(3_000));
-    assert_eq!(progress.window, before * 3 / 4);
-    progress.on_mismatch(9, Index(7), Index(1), Time(3_000));
-    assert_eq!(
-        progress.window,
-        before * 3 / 4,
-        "6 to 8 were sent before the first loss was detected"
-    );
-    resend_lost(&mut progress, 10, Time(3_000));
-    progress.on_sent(20, Index(9), 100, Time(3_000));
-    progress.on_mismatch(20, Index(8), Index(1), Time(4_000));
-    assert_eq!(progress.window, before * 3 / 4 * 3 / 4, "the second attempt was lost as well");
 }
 
 /// A rejected append is acknowledged only after the missing one has arrived, so this time is not

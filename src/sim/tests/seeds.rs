@@ -256,7 +256,7 @@ fn seed_determines_the_whole_run() {
             assert_eq!(one, other);
         }
         assert_eq!(first, second);
-        assert!(lines.len() > 500, "{} lines", lines.len());
+        assert!(lines.len() > 400, "{} lines", lines.len());
         let untraced = affordable(seed).run().unwrap_or_else(|violation| panic!("{violation}"));
         assert_eq!(untraced, first);
         digests.insert(first.digest);

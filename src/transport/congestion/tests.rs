@@ -88,7 +88,7 @@ fn the_window_grows_at_least_like_reno() {
 #[test]
 fn the_window_stays_within_its_limits() {
     let (mut window, mut now) = (pure_cubic_window(), Time(0));
-    assert_eq!(grow(&mut window, &mut now, 10).last(), Some(&2_097));
+    assert_eq!(grow(&mut window, &mut now, 10).last(), Some(&8_388));
     for _ in 0..20 {
         window.on_lost(Time(0));
     }
@@ -96,6 +96,17 @@ fn the_window_stays_within_its_limits() {
     window.on_unanswered();
     assert_eq!(window.datagrams(), 2);
     assert_eq!(grow(&mut window, &mut now, 5), [4, 8, 16, 32, 64]);
+}
+
+#[test]
+fn only_long_paths_get_the_largest_send_window() {
+    for (round_trip_us, expected) in [(500, 1 << 20), (3_000, 3 << 20), (20_000, MAX_WINDOW)] {
+        let mut window = window();
+        window.set_round_trip(round_trip_us);
+        assert_eq!(window.send_window(), MIN_WINDOW);
+        grow(&mut window, &mut Time(0), 12);
+        assert_eq!(window.send_window(), expected, "round trips of {round_trip_us} us");
+    }
 }
 
 /// Ten datagrams arrive per round trip. Losses then reduce the window to three times as many.

@@ -1,6 +1,6 @@
 //! Reassembles the long messages of one instance of a peer.
 //!
-//! A long message takes at most twice the bytes that have arrived, or 1 MiB, whatever length the
+//! A long message takes at most twice the bytes that have arrived, or 320 KiB, whatever length the
 //! sender announces.
 //!
 //! If there are too many messages or bytes, the message that has waited longest for a new fragment
@@ -17,15 +17,15 @@ use super::{DecodeError, Fragment, FragmentAck, MAX_AHEAD, put_ack};
 
 /// Maximum number of incomplete messages. It is greater than the number that a sender transmits at
 /// the same time, because messages that the sender has given up remain for a while.
-pub(super) const MAX_MESSAGES: usize = 48;
+pub(super) const MAX_MESSAGES: usize = 160;
 /// Minimum size of the buffer for a message, unless the message is shorter.
-pub(super) const MIN_BUFFER_BYTES: usize = 1 << 20;
+pub(super) const MIN_BUFFER_BYTES: usize = 320 << 10;
 /// Number of completed messages that are remembered, so that late copies of their fragments are
 /// recognized.
-const MAX_COMPLETED: usize = 64;
+const MAX_COMPLETED: usize = 192;
 /// Maximum number of messages that wait for an acknowledgement. Further messages are acknowledged
 /// when their fragments are sent again.
-pub(super) const MAX_TO_ACKNOWLEDGE: usize = 64;
+pub(super) const MAX_TO_ACKNOWLEDGE: usize = 192;
 
 /// The received fragments of one message.
 #[derive(Debug)]

@@ -16,18 +16,19 @@ use std::collections::VecDeque;
 
 use crate::raft::types::Time;
 
+use super::super::bypass::{Bypass, BypassPath};
 use super::super::congestion::CongestionWindow;
 use super::super::round_trip::RoundTrip;
 use super::MAX_LONG_BYTES;
 use super::queued_message::{QueuedMessage, SentFragment, Transmission};
 use super::{FragmentAck, MIN_FRAGMENT_BYTES, MessageBytes};
 
-/// Maximum number of queued messages, including those in flight. A queue that is not congested has
-/// room for a whole window of appends (`raft::progress`), even if they have half of the usual
-/// length.
-pub(super) const MAX_QUEUE: usize = 128;
-/// Maximum number of messages in flight. It is lower than the number that a receiver accepts.
-const MAX_IN_FLIGHT_MESSAGES: usize = 40;
+/// Maximum number of queued messages, including those in flight. While the send window is open,
+/// there is room for a whole window of appends, even if they have half of the usual length.
+pub(super) const MAX_QUEUE: usize = 512;
+/// Maximum number of messages in flight. It is enough for the largest window, and lower than the
+/// number that a receiver accepts.
+const MAX_IN_FLIGHT_MESSAGES: usize = 144;
 /// Number of unanswered probes after which all fragments count as lost.
 const MAX_PROBES: u32 = 3;
 /// On a path that keeps the order, a fragment is lost if this many later ones have arrived.
@@ -86,6 +87,7 @@ pub struct FragmentSender {
     transmissions: VecDeque<Transmission>,
     bytes_in_flight: usize,
     window: CongestionWindow,
+    bypass: Bypass,
     /// Whether the window prevented a transmission in the last poll.
     is_window_full: bool,
     /// Losses of transmissions up to this one have already reduced the window.
@@ -124,6 +126,7 @@ impl FragmentSender {
             transmissions: VecDeque::new(),
             bytes_in_flight: 0,
             window: CongestionWindow::new(part_bytes),
+            bypass: Bypass::default(),
             is_window_full: false,
             reduced_up_to: 0,
             round_trip: RoundTrip::default(),
@@ -188,9 +191,10 @@ impl FragmentSender {
         }
     }
 
-    /// Returns whether a new message would have to wait until another one has arrived.
-    pub fn is_congested(&self) -> bool {
-        self.queue.len() >= MAX_IN_FLIGHT_MESSAGES
+    /// Returns how many bytes Raft may have in flight to the peer. Returns 0 if a new message would
+    /// have to wait until another one has arrived, so that Raft collects entries for a longer one.
+    pub fn send_window(&self) -> usize {
+        if self.queue.len() < MAX_IN_FLIGHT_MESSAGES { self.window.send_window() } else { 0 }
     }
 
     /// Removes the messages whose tags `is_obsolete` selects.
@@ -215,10 +219,11 @@ impl FragmentSender {
             .any(|(arrived, at)| *arrived == tag && now.since(*at) < RECENTLY_ARRIVED_US)
     }
 
-    /// Resets `has_arrived`. To be called when the peer could not use a message, so that the same
-    /// message can be sent again immediately.
-    pub fn forget_arrived(&mut self) {
+    /// Records that the peer has rejected an append, because an earlier one is missing. Resets
+    /// `has_arrived`, so that the same message can be sent again immediately.
+    pub fn on_append_missing(&mut self, now: Time) {
         self.arrived.clear();
+        self.bypass.on_lost(self.bypass_path(), now);
     }
 
     /// Returns the total length of all queued messages.
@@ -228,16 +233,23 @@ impl FragmentSender {
     }
 
     /// Returns whether a short message with this many bytes of client data may bypass the queue. If
-    /// so, counts it as sent. It must not overtake fragments that were never sent, and must fit into
-    /// the buffer of the peer.
+    /// so, counts it as sent. It must not overtake fragments that were never sent.
     pub fn try_bypass(&mut self, bytes: usize, now: Time) -> bool {
         let is_blocked = self.queue.back().is_some_and(QueuedMessage::has_new);
-        !is_blocked && self.window.try_bypass(bytes, now)
+        !is_blocked && self.bypass.try_send(bytes, self.bypass_path(), now)
     }
 
     /// Records that a short message from the peer has arrived.
     pub fn on_peer_heard(&mut self, now: Time) {
-        self.window.renew_bypass(now);
+        self.bypass.on_peer_heard(self.bypass_path(), now);
+    }
+
+    fn bypass_path(&self) -> BypassPath {
+        BypassPath {
+            datagram_bytes: self.part_bytes,
+            buffer_bytes: self.window.buffer_bytes(),
+            round_trip_us: self.round_trip.smoothed_us(),
+        }
     }
 
     /// Returns whether the queue is empty. Messages in flight are part of the queue.

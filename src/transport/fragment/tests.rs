@@ -281,7 +281,7 @@ fn a_message_that_the_receiver_dropped_is_sent_again() {
         // Fragments of many other messages arrive, so the receiver drops this message.
         world.now = world.now.plus(1);
         for id in 0..MAX_MESSAGES as u64 {
-            let flood = first_fragment(1_000 + round * 100 + id, 1_000, &[0; 300]);
+            let flood = first_fragment(1_000 * (1 + round) + id, 1_000, &[0; 300]);
             world.incoming.on_fragment(world.now, &flood).unwrap();
         }
     }

@@ -1,0 +1,122 @@
+//! Decides which client data may bypass the congestion window of a path.
+//!
+//! Entries, commands and snapshot data that fit into one datagram are cheapest as plain messages,
+//! which the transport does not acknowledge. The congestion window cannot see whether they arrive.
+//! They may therefore bypass it only under two conditions:
+//!
+//! - There are few of them: 128 KiB per round trip, or ten datagrams if these are longer. They
+//!   must also fit into a quarter of the receiver's buffer.
+//! - The receiver has not recently reported a missing append.
+//!
+//! All other client data is sent in fragments, which the window limits.
+
+use crate::raft::types::Time;
+
+/// Number of bytes per round trip that may bypass the window.
+const MAX_BYTES: usize = 128 * 1024;
+/// The same limit in datagrams. The higher limit applies.
+const MAX_DATAGRAMS: usize = 10;
+/// The round trip time that is assumed before the first measurement, in microseconds.
+const FIRST_ROUND_TRIP_US: u64 = 50_000;
+/// Time in which a receiver usually reads its buffer, in microseconds.
+const READ_TIME_US: u64 = 1_000;
+/// Number of round trips after a loss in which nothing bypasses the window.
+const CLOSED_ROUND_TRIPS: u64 = 100;
+
+/// Counts the client data that bypasses the congestion window of one path.
+#[derive(Debug, Default)]
+pub(super) struct Bypass {
+    /// Number of bytes that have bypassed the window since `counted_since`.
+    bytes: usize,
+    counted_since: Time,
+    /// Nothing bypasses the window before this time.
+    closed_until: Time,
+}
+
+/// The properties of a path on which the limit depends.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BypassPath {
+    /// Maximum length of a datagram.
+    pub(super) datagram_bytes: usize,
+    /// Size of the receiver's socket buffer.
+    pub(super) buffer_bytes: usize,
+    /// The round trip time in microseconds, or 0 if it was never measured.
+    pub(super) round_trip_us: u64,
+}
+
+impl BypassPath {
+    fn round_trip_us(self) -> u64 {
+        if self.round_trip_us == 0 { FIRST_ROUND_TRIP_US } else { self.round_trip_us }
+    }
+}
+
+impl Bypass {
+    /// Returns whether this many bytes may bypass the window. If so, counts them as sent.
+    pub(super) fn try_send(&mut self, bytes: usize, path: BypassPath, now: Time) -> bool {
+        self.restart_count_after(path.round_trip_us().max(READ_TIME_US), now);
+        let max_bytes = MAX_BYTES.max(MAX_DATAGRAMS * path.datagram_bytes);
+        let fits = self.bytes + bytes <= max_bytes.min(path.buffer_bytes / 4);
+        let may_send = fits && now >= self.closed_until;
+        if may_send {
+            self.bytes += bytes;
+        }
+        may_send
+    }
+
+    /// Records that a message from the receiver has arrived, so it is reading its buffer.
+    pub(super) fn on_peer_heard(&mut self, path: BypassPath, now: Time) {
+        self.restart_count_after(path.round_trip_us(), now);
+    }
+
+    /// Records that the receiver has reported a missing append.
+    pub(super) fn on_lost(&mut self, path: BypassPath, now: Time) {
+        self.closed_until = now.plus(CLOSED_ROUND_TRIPS * path.round_trip_us());
+    }
+
+    fn restart_count_after(&mut self, interval_us: u64, now: Time) {
+        if now.since(self.counted_since) >= interval_us {
+            (self.bytes, self.counted_since) = (0, now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATH: BypassPath =
+        BypassPath { datagram_bytes: 1_400, buffer_bytes: 8 << 20, round_trip_us: 20_000 };
+
+    /// Returns how many messages of 1 KiB may be sent now.
+    fn burst(bypass: &mut Bypass, path: BypassPath, now: u64) -> usize {
+        (0..).take_while(|_| bypass.try_send(1_024, path, Time(now))).count()
+    }
+
+    #[test]
+    fn the_limit_applies_to_each_round_trip() {
+        let mut bypass = Bypass::default();
+        assert_eq!(burst(&mut bypass, PATH, 0), 128);
+        bypass.on_peer_heard(PATH, Time(19_000));
+        assert_eq!(burst(&mut bypass, PATH, 19_000), 0);
+        assert_eq!(burst(&mut bypass, PATH, 20_000), 128);
+    }
+
+    #[test]
+    fn a_receiver_with_a_small_buffer_gets_time_to_read_it() {
+        let path = BypassPath { buffer_bytes: 400 << 10, round_trip_us: 100, ..PATH };
+        let mut bypass = Bypass::default();
+        assert_eq!(burst(&mut bypass, path, 0), 100);
+        assert_eq!(burst(&mut bypass, path, 500), 0);
+        bypass.on_peer_heard(path, Time(500));
+        assert_eq!(burst(&mut bypass, path, 500), 100);
+        assert_eq!(burst(&mut bypass, path, 500 + READ_TIME_US), 100);
+    }
+
+    #[test]
+    fn a_loss_closes_the_bypass_for_some_time() {
+        let mut bypass = Bypass::default();
+        bypass.on_lost(PATH, Time(0));
+        assert_eq!(burst(&mut bypass, PATH, 1_900_000), 0);
+        assert_eq!(burst(&mut bypass, PATH, 2_000_000), 128);
+    }
+}
