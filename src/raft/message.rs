@@ -86,6 +86,15 @@ pub enum Message {
 }
 
 impl Message {
+    /// Returns the approximate length of the entries, commands or snapshot data, in bytes.
+    pub fn client_bytes(&self) -> usize {
+        match self {
+            Message::AppendEntries(append) => append.entries.iter().map(LogEntry::size_bytes).sum(),
+            Message::Propose(propose) => propose.operations.iter().map(Bytes::len).sum(),
+            _ => self.chunk().map_or(0, |chunk| chunk.data.length() as usize),
+        }
+    }
+
     /// Returns the term in the message, if it contains one.
     pub fn term(&self) -> Option<Term> {
         match self {

@@ -60,8 +60,8 @@ mod hello;
 use bytes::Bytes;
 
 use crate::encoding::entry::{
-    MAX_RESERVED_COUNT, put_address, put_entries, put_entry_head, put_membership, put_name,
-    take_address, take_entries, take_membership, take_name, take_operation, take_term,
+    MAX_RESERVED_COUNT, put_address, put_entries, put_membership, put_name, take_address,
+    take_entries, take_membership, take_name, take_operation, take_term,
 };
 use crate::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
@@ -72,11 +72,9 @@ use crate::raft::message::{
     LogSummary, MembershipHint, Message, Permit, PreVote, PreVoteReply, Propose, ReadIndex,
     ReadIndexReply, RemovedNotice, RequestVote, RequestVoteReply, TimeoutNow,
 };
-use crate::raft::types::{Index, LogEntry, NodeId, Time};
+use crate::raft::types::{Index, NodeId};
 
 use super::DecodeError;
-use super::entry_buffers::EntryBuffers;
-use super::fragment::MessageBytes;
 #[cfg(test)]
 use crate::encoding::reader::MAX_VARINT_BYTES;
 
@@ -84,8 +82,6 @@ use crate::encoding::reader::MAX_VARINT_BYTES;
 /// bounds the memory for a long message of empty entries, which take 1 byte each in the message and
 /// 40 bytes in memory.
 pub const MAX_ENTRIES: usize = 65_536;
-/// Minimum length of a value that a long message shares with the log. Shorter ones are copied.
-const MIN_SHARED_BYTES: usize = 4_096;
 #[cfg(test)]
 /// Maximum length of an `AppendEntries` message without its entries.
 pub const MAX_APPEND_BYTES: usize = 1 + 6 * MAX_VARINT_BYTES;
@@ -393,42 +389,6 @@ pub fn put_append_head(append: &AppendEntries, out: &mut Vec<u8>) {
         count as u64,
     ];
     put_numbers(KIND_APPEND_ENTRIES, numbers, out);
-}
-
-/// Encodes the entries of an append. They depend on its term, but not on its receiver. Long values
-/// are shared with the entries, and not copied.
-pub(super) fn encode_entries(
-    append: &AppendEntries,
-    buffers: &mut EntryBuffers,
-    now: Time,
-) -> MessageBytes {
-    let lengths = append.entries.iter().map(LogEntry::size_bytes);
-    let copied_bytes = lengths.filter(|bytes| *bytes < MIN_SHARED_BYTES).sum::<usize>();
-    // Each shared value, with the number of copied bytes before it.
-    let mut shared = Vec::new();
-    let mut copied = buffers.fill(copied_bytes + MIN_SHARED_BYTES, now, |copied| {
-        let mut term_before = append.term;
-        for entry in &append.entries {
-            match put_entry_head(entry, term_before, copied) {
-                Some(value) if value.len() >= MIN_SHARED_BYTES => {
-                    shared.push((copied.len(), value.clone()));
-                }
-                value => copied.extend_from_slice(value.map_or(&[], |value| value)),
-            }
-            term_before = entry.term;
-        }
-    });
-    let length = copied.len() + shared.iter().map(|(_, value)| value.len()).sum::<usize>();
-    let mut split_at = 0;
-    let mut bytes = MessageBytes::default();
-    for (at, value) in shared {
-        bytes.push(copied.split_to(at - split_at));
-        bytes.push(value);
-        split_at = at;
-    }
-    bytes.push(copied);
-    assert!(bytes.len() == length, "the entries have {} instead of {length} bytes", bytes.len());
-    bytes
 }
 
 /// Appends a message with a chunk of a snapshot, but without the data at its end. Returns the data.

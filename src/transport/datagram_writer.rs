@@ -8,6 +8,7 @@ use crate::raft::types::{NodeInstance, Time};
 use super::crypto::DatagramSealer;
 use super::datagram_batch::{BatchBuffers, BufferPool, DatagramBatch};
 use super::frame::{FrameWriter, Header};
+use super::message_bytes::MessageSlice;
 use super::path::{self, DatagramLimits, Path, Probe, ProbeAnswer};
 
 /// Number of bytes in a part that are reserved for everything except the entries of an append.
@@ -90,14 +91,14 @@ impl DatagramWriter {
     /// Adds a part to the current frame. Starts a new one if the part does not fit, or if the
     /// current one has another header.
     pub(super) fn push(&mut self, header: &Header, part: &[u8], context: &mut SendContext) {
-        self.push_joined(header, (part, &[]), context);
+        self.push_joined(header, (part, &MessageSlice::default()), context);
     }
 
     /// Like `push`, for a part that consists of two slices.
     pub(super) fn push_joined(
         &mut self,
         header: &Header,
-        (head, body): (&[u8], &[u8]),
+        (head, body): (&[u8], &MessageSlice<'_>),
         context: &mut SendContext,
     ) {
         if self.header.as_ref() == Some(header) && self.frame.push_joined(head, body) {

@@ -1,4 +1,4 @@
-//! Reuses the buffers in which the entries of long appends are encoded.
+//! Reuses the buffers in which the short entries of long appends are encoded.
 //!
 //! A leader under load frees about a megabyte of these buffers at once, when a follower
 //! acknowledges them. The allocator would return this memory to the system, and the next appends

@@ -33,14 +33,12 @@
 //! `FragmentSender` sends and `FragmentReceiver` receives. Each pair serves one instance of a peer.
 //! Both limit the number, total length and age of their messages, whatever the peer sends.
 
-mod message_bytes;
 mod queued_message;
 mod receiver;
 mod sender;
 #[cfg(test)]
 mod tests;
 
-pub use message_bytes::MessageBytes;
 pub use receiver::FragmentReceiver;
 pub use sender::{FragmentSender, QueueRoom};
 

@@ -38,6 +38,7 @@
 use crate::raft::types::{BootId, ClusterId, NodeId, NodeInstance};
 
 use super::DecodeError;
+use super::message_bytes::MessageSlice;
 use crate::encoding::reader::{Reader, put_varint, varint_len};
 
 /// The first bytes of each datagram.
@@ -150,14 +151,17 @@ impl FrameWriter {
         assert!(self.capacity >= least, "no part fits in a datagram of {capacity} bytes");
         self.parts = 0;
         self.integrity = integrity;
-        self.buffer.extend_from_slice(&MAGIC);
         let Header { version, cluster, from, to } = header;
-        self.buffer.extend_from_slice(&[*version, integrity as u8]);
-        for number in [cluster.0, from.node_id.0, from.boot_id.0, to.node_id.0, to.boot_id.0] {
-            self.buffer.extend_from_slice(&number.to_le_bytes());
+        let mut bytes = [0; SEALED_HEADER_BYTES];
+        bytes[..4].copy_from_slice(&MAGIC);
+        bytes[4..6].copy_from_slice(&[*version, integrity as u8]);
+        let numbers = [cluster.0, from.node_id.0, from.boot_id.0, to.node_id.0, to.boot_id.0];
+        for (field, number) in bytes[6..COMMON_HEADER_BYTES].chunks_exact_mut(8).zip(numbers) {
+            field.copy_from_slice(&number.to_le_bytes());
         }
-        assert_eq!(self.len(), COMMON_HEADER_BYTES, "the header has a wrong length");
-        self.buffer.resize(self.start + integrity.header_bytes(), 0);
+        // A copy of constant length is faster.
+        self.buffer.extend_from_slice(&bytes);
+        self.buffer.truncate(self.start + integrity.header_bytes());
     }
 
     /// Returns the length of the current frame.
@@ -175,11 +179,11 @@ impl FrameWriter {
 
     /// Adds a part. Returns `false` and changes nothing if it does not fit.
     pub fn push(&mut self, part: &[u8]) -> bool {
-        self.push_joined(part, &[])
+        self.push_joined(part, &MessageSlice::default())
     }
 
     /// Like `push`, for a part that consists of two slices.
-    pub fn push_joined(&mut self, head: &[u8], body: &[u8]) -> bool {
+    pub fn push_joined(&mut self, head: &[u8], body: &MessageSlice<'_>) -> bool {
         let length = head.len() + body.len();
         assert!(length > 0, "a part has a kind byte");
         if length > self.room() {
@@ -187,7 +191,7 @@ impl FrameWriter {
         }
         put_varint(&mut self.buffer, length as u64);
         self.buffer.extend_from_slice(head);
-        self.buffer.extend_from_slice(body);
+        body.append_to(&mut self.buffer);
         self.parts += 1;
         true
     }

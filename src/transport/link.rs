@@ -19,19 +19,23 @@ use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, Envelope, FetchChunkReply, InstallSnapshot,
     Message,
 };
-use crate::raft::types::{ClusterId, Index, LogEntry, NodeId, NodeInstance, Term, Time};
+use crate::raft::types::{ClusterId, NodeId, NodeInstance, Time};
 
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
 use super::datagram_writer::{APPEND_OVERHEAD_BYTES, DatagramWriter, SendContext};
-use super::entry_buffers::EntryBuffers;
-use super::fragment::{FragmentReceiver, FragmentSender, MAX_LONG_BYTES, MessageBytes, QueueRoom};
+use super::fragment::{FragmentReceiver, FragmentSender, MAX_LONG_BYTES, QueueRoom};
 use super::frame::{DatagramFrame, Header};
+use super::message_bytes::MessageSlice;
+use super::message_encoder::MessageEncoder;
 use super::path::DatagramLimits;
 use super::{DatagramPart, DecodeError, codec, decode_part};
 
 /// A long message is dropped if none of its fragments arrives within this time.
 const FRAGMENT_TIMEOUT_US: u64 = 10_000_000;
+/// A message that fits into a datagram uses the `MessageEncoder` if it has at least this much client
+/// data, in bytes. Otherwise, encoding it for each receiver is faster.
+const MIN_SHARED_MESSAGE_BYTES: usize = 4_096;
 /// Maximum number of probes that are answered in one flush.
 const MAX_PROBE_ANSWERS: usize = 16;
 
@@ -46,12 +50,9 @@ pub struct Transport {
     /// Greater than all message and acknowledgement numbers of removed links.
     next_number: u64,
     context: SendContext,
-    /// Buffer for encoding messages.
+    /// Buffer for encoding messages with little client data.
     scratch: Vec<u8>,
-    /// The last encoded entries of a long append in this flush, with its term, its `prev_log_index`
-    /// and their number.
-    last_entries: Option<((Term, Index, usize), MessageBytes)>,
-    entry_buffers: EntryBuffers,
+    encoder: MessageEncoder,
     path_events: Vec<PathEvent>,
 }
 
@@ -120,8 +121,7 @@ impl Transport {
             next_number: 0,
             context: SendContext::new(sealer, receive_buffer_bytes),
             scratch: Vec::new(),
-            last_entries: None,
-            entry_buffers: EntryBuffers::default(),
+            encoder: MessageEncoder::default(),
             path_events: Vec::new(),
         }
     }
@@ -237,7 +237,7 @@ impl Transport {
         let link = &mut self.links[position];
         let Envelope { cluster, from, to, .. } = envelope;
         let header = Header { version: PROTOCOL_VERSION, cluster, from, to };
-        let client_bytes = client_bytes(&envelope.message);
+        let client_bytes = envelope.message.client_bytes();
         let is_long = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
             || client_bytes > 0 && !link.fragment_sender.try_bypass(client_bytes, now);
         let tag = if is_long { long_tag(&envelope.message, &header) } else { None };
@@ -248,50 +248,28 @@ impl Transport {
         if tag.is_some_and(|tag| link.peer == envelope.to && is_in_transit(tag)) {
             return;
         }
-        let mut encoded = None;
         if tag.is_none() {
             link.writer.make_room(client_bytes, &mut self.context);
+        }
+        let bytes = if tag.is_none() && client_bytes < MIN_SHARED_MESSAGE_BYTES {
             self.scratch.clear();
             codec::encode_message(&envelope.message, &mut self.scratch);
             if self.scratch.len() <= link.writer.part_limit() {
                 return link.writer.push(&header, &self.scratch, &mut self.context);
             }
-            encoded = Some(Bytes::copy_from_slice(&self.scratch).into());
+            Bytes::copy_from_slice(&self.scratch).into()
+        } else {
+            self.encoder.encode(envelope.message, now)
+        };
+        if tag.is_none() && bytes.len() <= link.writer.part_limit() {
+            let whole = bytes.slice(0..bytes.len());
+            return link.writer.push_joined(&header, (&[], &whole), &mut self.context);
         }
-        let bytes = encoded.unwrap_or_else(|| self.encode_long(&envelope.message));
-        let position = self.link_to_instance(address, envelope.to);
+        let position = self.link_to_instance(address, to);
         let link = &mut self.links[position];
         // If the queue is full, the message is lost, like a datagram in a congested network.
         link.fragment_sender.push(tag.unwrap_or(0), bytes);
         link.send_fragments(&header, &mut self.context);
-    }
-
-    /// Encodes a long message. Long values and the data of snapshots are not copied. A leader usually
-    /// sends the same entries to all followers, so they are encoded only once.
-    fn encode_long(&mut self, message: &Message) -> MessageBytes {
-        self.scratch.clear();
-        match message {
-            Message::AppendEntries(append) => {
-                // Within a term, a leader never changes an entry.
-                let key = (append.term, append.prev_log_index, append.entries.len());
-                if self.last_entries.as_ref().is_none_or(|(last_key, _)| *last_key != key) {
-                    let (buffers, now) = (&mut self.entry_buffers, self.context.now);
-                    self.last_entries = Some((key, codec::encode_entries(append, buffers, now)));
-                }
-                let (_, entries) = self.last_entries.as_ref().expect("they were just encoded");
-                codec::put_append_head(append, &mut self.scratch);
-                entries.after(Bytes::copy_from_slice(&self.scratch))
-            }
-            Message::InstallSnapshot(_) | Message::FetchChunkReply(_) => {
-                let data = codec::put_chunk_head(message, &mut self.scratch);
-                [Bytes::copy_from_slice(&self.scratch), data.clone()].into_iter().collect()
-            }
-            _ => {
-                let mut bytes = Vec::with_capacity(client_bytes(message) + APPEND_OVERHEAD_BYTES);
-                codec::encode_message(message, &mut bytes);
-                Bytes::from(bytes).into()
-            }
-        }
     }
 
     /// Completes the datagrams of this flush, with all fragments, acknowledgements and probes that
@@ -305,7 +283,7 @@ impl Transport {
         batches: &mut Vec<DatagramBatch>,
     ) {
         self.context.now = now;
-        self.last_entries = None;
+        self.encoder.finish();
         for link in &mut self.links {
             let (address, instance) = (link.writer.address, link.peer);
             let header = |to| Header { version: PROTOCOL_VERSION, cluster, from: self.own, to };
@@ -347,7 +325,7 @@ impl Transport {
     /// Drops the incomplete messages of which no new fragments arrive any more, and frees unused
     /// buffers.
     pub fn tick(&mut self, now: Time) {
-        self.entry_buffers.tick(now);
+        self.encoder.tick(now);
         for link in &mut self.links {
             link.fragment_receiver.expire(now);
         }
@@ -469,7 +447,9 @@ impl Link {
         if std::mem::take(&mut self.must_acknowledge) {
             self.fragment_receiver.poll_acks(&mut |part| writer.push(header, part, context));
         }
-        let mut push = |head: &[u8], body: &[u8]| writer.push_joined(header, (head, body), context);
+        let mut push = |head: &[u8], data: MessageSlice<'_>| {
+            writer.push_joined(header, (head, &data), context)
+        };
         self.fragment_sender.poll_joined(now, &mut push);
     }
 
@@ -487,15 +467,6 @@ impl Link {
             let to_bytes = self.writer.path.bytes();
             events.push(PathEvent::Reduced { address, from_bytes, to_bytes });
         }
-    }
-}
-
-/// Returns the approximate length of the client data in a message, in bytes.
-fn client_bytes(message: &Message) -> usize {
-    match message {
-        Message::AppendEntries(append) => append.entries.iter().map(LogEntry::size_bytes).sum(),
-        Message::Propose(propose) => propose.operations.iter().map(Bytes::len).sum(),
-        _ => message.chunk().map_or(0, |chunk| chunk.data.length() as usize),
     }
 }
 
@@ -565,7 +536,7 @@ mod tests {
     use super::*;
     use crate::membership::{Member, MemberRole, Membership};
     use crate::raft::message::MembershipHint;
-    use crate::raft::types::{BootId, Payload};
+    use crate::raft::types::{BootId, Index, LogEntry, Payload, Term};
     use crate::transport::datagram_batch::datagrams;
 
     const CLUSTER: ClusterId = ClusterId(1);

@@ -11,8 +11,9 @@
 //! ```
 //!
 //! - `link` contains the `Transport`, with one link to each other node.
-//! - `codec` encodes a message as a kind byte and a body. `entry_buffers` reuses the memory for
-//!   encoded entries.
+//! - `codec` encodes a message as a kind byte and a body.
+//! - `message_encoder` encodes messages with much client data, which they share with the log
+//!   (`message_bytes`). `entry_buffers` reuses the memory for short entries.
 //! - `frame` defines the format of a datagram: several parts under one header.
 //! - `datagram_writer` combines messages to one node into datagrams, and `datagram_batch` stores
 //!   them until they are sent.
@@ -43,6 +44,8 @@ mod entry_buffers;
 pub mod fragment;
 pub mod frame;
 pub mod link;
+mod message_bytes;
+mod message_encoder;
 pub mod path;
 pub mod reorder;
 mod round_trip;

@@ -6,7 +6,8 @@ use std::collections::VecDeque;
 use crate::encoding::reader::varint_len;
 use crate::raft::types::Time;
 
-use super::{Fragment, FragmentAck, MAX_AHEAD, MessageBytes, put_fragment};
+use super::super::message_bytes::{MessageBytes, MessageSlice};
+use super::{Fragment, FragmentAck, MAX_AHEAD, put_fragment};
 
 /// Upper limit of `Fragment::order`, to calculate the length of a header. At a million
 /// transmissions per second, it is reached after 17 years.
@@ -190,8 +191,8 @@ impl QueuedMessage {
     }
 
     /// Encodes the fragment at position `at` after the prefix for transmission `order`. Appends its
-    /// beginning to `part`, and returns the rest.
-    pub(super) fn put(&self, at: usize, order: u64, part: &mut Vec<u8>) -> &[u8] {
+    /// header to `part`, and returns its data.
+    pub(super) fn put(&self, at: usize, order: u64, part: &mut Vec<u8>) -> MessageSlice<'_> {
         let index = self.prefix + at as u64;
         let start = index as usize * self.fragment_bytes;
         let end = self.len().min(start + self.fragment_bytes);
@@ -204,13 +205,7 @@ impl QueuedMessage {
             bytes: &[],
         };
         put_fragment(&fragment, part);
-        let mut slices = self.bytes.slices(start..end);
-        let mut last = slices.next().expect("a fragment is not empty");
-        for slice in slices {
-            part.extend_from_slice(last);
-            last = slice;
-        }
-        last
+        self.bytes.slice(start..end)
     }
 
     /// Processes an acknowledgement and returns the fragments that it acknowledges for the first

@@ -18,10 +18,11 @@ use crate::raft::types::Time;
 
 use super::super::bypass::{Bypass, BypassPath};
 use super::super::congestion::CongestionWindow;
+use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::super::round_trip::RoundTrip;
 use super::MAX_LONG_BYTES;
 use super::queued_message::{QueuedMessage, SentFragment, Transmission};
-use super::{FragmentAck, MIN_FRAGMENT_BYTES, MessageBytes};
+use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 
 /// Maximum number of queued messages, including those in flight. While the send window is open,
 /// there is room for a whole window of appends, even if they have half of the usual length.
@@ -287,12 +288,16 @@ impl FragmentSender {
     /// Like `poll_joined`, but calls `emit` with whole parts.
     #[cfg(any(test, fuzzing))]
     pub fn poll(&mut self, now: Time, emit: &mut dyn FnMut(&[u8])) {
-        self.poll_joined(now, &mut |head, body| emit(&[head, body].concat()));
+        self.poll_joined(now, &mut |head, data| {
+            let mut part = head.to_vec();
+            data.append_to(&mut part);
+            emit(&part);
+        });
     }
 
-    /// Calls `emit` with each fragment that is due, encoded as a part of a frame in two slices.
+    /// Calls `emit` with each fragment that is due, as the header and the data of a part.
     /// Gives up messages without progress.
-    pub fn poll_joined(&mut self, now: Time, emit: &mut dyn FnMut(&[u8], &[u8])) {
+    pub fn poll_joined(&mut self, now: Time, emit: &mut impl FnMut(&[u8], MessageSlice<'_>)) {
         let Some(first) = self.queue.front() else { return };
         // Later messages may have longer fragments.
         self.window.set_datagram_bytes(first.part_bytes);

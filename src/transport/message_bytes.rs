@@ -1,0 +1,161 @@
+//! An encoded message that shares its bytes with other messages and with the log.
+//!
+//! ```text
+//!   message   │ head │                     body                      │
+//!   body             │ copied │ shared value │ copied │ shared value │
+//! ```
+//!
+//! The head belongs to one receiver. The body is the same for all receivers, and refers to long
+//! values in the log. These values are copied only once for each receiver: into the datagram.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+/// The bytes of a message.
+#[derive(Clone, Debug, Default)]
+pub struct MessageBytes {
+    head: Bytes,
+    body: Option<Arc<MessageBody>>,
+}
+
+/// The end of a message.
+#[derive(Debug, Default)]
+pub struct MessageBody {
+    /// All bytes except for the shared values.
+    copied: Bytes,
+    values: Vec<SharedValue>,
+}
+
+#[derive(Debug)]
+struct SharedValue {
+    /// Position of the value in the body.
+    start: usize,
+    /// Number of copied bytes before the value.
+    copied_before: usize,
+    bytes: Bytes,
+}
+
+/// A range of a message. By default, it is empty.
+#[derive(Clone, Debug, Default)]
+pub struct MessageSlice<'a> {
+    message: Option<&'a MessageBytes>,
+    range: Range<usize>,
+}
+
+impl MessageBytes {
+    /// Creates a message with a copy of this head.
+    pub fn new(head: &[u8], body: Arc<MessageBody>) -> MessageBytes {
+        MessageBytes { head: Bytes::copy_from_slice(head), body: Some(body) }
+    }
+
+    /// Returns the length in bytes.
+    pub fn len(&self) -> usize {
+        self.head.len() + self.body.as_ref().map_or(0, |body| body.len())
+    }
+
+    /// Returns the bytes in this range. Panics if it is outside of the message.
+    pub fn slice(&self, range: Range<usize>) -> MessageSlice<'_> {
+        assert!(range.end <= self.len(), "{range:?} of {} bytes", self.len());
+        MessageSlice { message: Some(self), range }
+    }
+}
+
+impl From<Bytes> for MessageBytes {
+    fn from(head: Bytes) -> MessageBytes {
+        MessageBytes { head, body: None }
+    }
+}
+
+impl MessageBody {
+    /// Creates a body of the `copied` bytes and of shared values. Each value is paired with the
+    /// number of copied bytes before it.
+    pub fn new(copied: Bytes, values: Vec<(usize, Bytes)>) -> MessageBody {
+        let mut shared_bytes = 0;
+        let values = values.into_iter().map(|(copied_before, bytes)| {
+            let start = copied_before + shared_bytes;
+            shared_bytes += bytes.len();
+            SharedValue { start, copied_before, bytes }
+        });
+        MessageBody { copied, values: values.collect() }
+    }
+
+    fn len(&self) -> usize {
+        self.copied.len() + self.shared_bytes(self.values.len())
+    }
+
+    /// Returns the total length of the first `count` values.
+    fn shared_bytes(&self, count: usize) -> usize {
+        self.values[..count].last().map_or(0, |last| last.end() - last.copied_before)
+    }
+
+    /// Appends the bytes in this range.
+    fn append_to(&self, Range { start: mut at, end }: Range<usize>, out: &mut Vec<u8>) {
+        let first = self.values.partition_point(|value| value.end() <= at);
+        let mut shared_bytes = self.shared_bytes(first);
+        for value in self.values[first..].iter().take_while(|value| value.start < end) {
+            if at < value.start {
+                out.extend_from_slice(&self.copied[at - shared_bytes..value.copied_before]);
+                at = value.start;
+            }
+            let value_end = value.end().min(end);
+            out.extend_from_slice(&value.bytes[at - value.start..value_end - value.start]);
+            at = value_end;
+            shared_bytes += value.bytes.len();
+        }
+        if at < end {
+            out.extend_from_slice(&self.copied[at - shared_bytes..end - shared_bytes]);
+        }
+    }
+}
+
+impl SharedValue {
+    fn end(&self) -> usize {
+        self.start + self.bytes.len()
+    }
+}
+
+impl MessageSlice<'_> {
+    /// Returns the length in bytes.
+    pub fn len(&self) -> usize {
+        self.range.len()
+    }
+
+    /// Appends the bytes.
+    pub fn append_to(&self, out: &mut Vec<u8>) {
+        let Some(MessageBytes { head, body }) = self.message else { return };
+        let Range { start, end } = self.range;
+        if start < head.len() {
+            out.extend_from_slice(&head[start..end.min(head.len())]);
+        }
+        if let Some(body) = body.as_ref().filter(|_| end > head.len()) {
+            body.append_to(start.saturating_sub(head.len())..end - head.len(), out);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_range_has_the_right_bytes() {
+        let whole = b"abCDefGHIjkLM";
+        for (copied, length) in [("efjk", 13), ("efjkz", 14)] {
+            let values = [(0, "CD"), (2, "G"), (2, "HI"), (4, "LM")];
+            let values = values.map(|(at, value)| (at, Bytes::from(value)));
+            let body = MessageBody::new(copied.into(), values.into());
+            let bytes = MessageBytes::new(b"ab", Arc::new(body));
+            assert_eq!(bytes.len(), length);
+            let whole = [whole, &b"z"[..]].concat();
+            for start in 0..=length {
+                for end in start..=length {
+                    let mut found = Vec::new();
+                    bytes.slice(start..end).append_to(&mut found);
+                    assert_eq!(found, whole[start..end], "{start}..{end}");
+                }
+            }
+        }
+    }
+}
