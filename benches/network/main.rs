@@ -178,6 +178,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut systems = start_all(&network, &options)?;
     // Indexed by case and system.
     let mut figures = vec![vec![Vec::new(); systems.len()]; cases.len()];
+    let mut udp_shares = Vec::new();
     for round in 1..=options.rounds {
         for (case, &(size, k)) in cases.iter().enumerate() {
             eprint!("\rround {round} of {}: {k} x {size} B    ", options.rounds);
@@ -185,6 +186,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 for system in &mut systems {
                     system.begin(k, size, options.seconds)?;
                 }
+                udp_shares.extend(measure_udp_share(options.seconds));
                 for (system, figures) in systems.iter_mut().zip(&mut figures[case]) {
                     figures.push(system.finish(options.seconds)?);
                 }
@@ -200,7 +202,24 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     eprintln!();
     print_table(&systems, &cases, &figures);
+    if !udp_shares.is_empty() {
+        println!("bytes of UDP relative to TCP: {:.2}", median(&udp_shares, |share| *share));
+    }
     Ok(())
+}
+
+/// Waits for a measurement of this duration, and returns the bytes of UDP relative to those of TCP.
+/// Returns `None` if the relay carries no TCP. Commits would not show the share, because they do not
+/// depend on the slowest follower.
+fn measure_udp_share(seconds: f64) -> Option<f64> {
+    let relayed_after = |seconds| {
+        std::thread::sleep(Duration::from_secs_f64(seconds));
+        namespaces::relayed_bytes()
+    };
+    // The warm-up takes a fifth of the time.
+    let ([udp_before, tcp_before], [udp, tcp]) =
+        (relayed_after(seconds / 5.0), relayed_after(seconds));
+    (tcp > tcp_before).then(|| (udp - udp_before) as f64 / (tcp - tcp_before) as f64)
 }
 
 fn measure_snapshot(

@@ -156,6 +156,14 @@ fn start_relay(_: &str, _: Duration, _: Option<f64>) -> Result<(), String> {
     Err("a delay or a limited rate requires Linux".to_string())
 }
 
+/// Returns how many bytes of UDP and of TCP the relay has delivered.
+pub fn relayed_bytes() -> [u64; 2] {
+    #[cfg(target_os = "linux")]
+    return relay::delivered_bytes();
+    #[cfg(not(target_os = "linux"))]
+    [0, 0]
+}
+
 fn ip(arguments: &str) -> Result<(), String> {
     let describe = |problem: String| format!("ip {arguments}: {}", problem.trim());
     let output: io::Result<_> = Command::new("ip").args(arguments.split_whitespace()).output();
