@@ -67,9 +67,9 @@ const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
 /// least for `MIN_CONGESTED_US` microseconds.
 const CONGESTED_ROUND_TRIPS: u64 = 200;
 const MIN_CONGESTED_US: u64 = 1_000_000;
-/// The maximum window for each millisecond of the shortest round trip time, in bytes. On short
-/// paths, a larger window made large values 10 to 20 % slower.
-const MAX_BYTES_PER_MS: usize = 1 << 20;
+/// The limit of `send_window` for each millisecond of the shortest round trip time, in bytes. On
+/// short paths, a higher limit made large values 10 to 20 % slower.
+const SEND_WINDOW_PER_MS: usize = 1 << 20;
 /// The window does not grow beyond `MIN_BYTES` while queues delay datagrams by more than this time,
 /// in microseconds. Otherwise a slow path with a large queue would cause timeouts in Raft.
 const MAX_QUEUE_US: u64 = 400_000;
@@ -289,18 +289,15 @@ impl CongestionWindow {
     /// Returns how many bytes Raft may have in flight. It is twice the window, because Raft also
     /// counts data that waits for a lost datagram or for the disk of the receiver.
     pub(super) fn send_window(&self) -> usize {
-        (2 * self.bytes as usize).clamp(MIN_WINDOW, self.max_bytes())
-    }
-
-    fn max_bytes(&self) -> usize {
-        let shortest_ms = self.shortest_round_trip.all_time_us.unwrap_or(0) / 1_000;
-        MAX_BYTES_PER_MS.saturating_mul(shortest_ms.max(1) as usize).min(MAX_WINDOW)
+        let shortest_ms = self.shortest_round_trip.all_time_us.unwrap_or(0) as usize / 1_000;
+        let max_bytes = SEND_WINDOW_PER_MS.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
+        (2 * self.bytes as usize).clamp(MIN_WINDOW, max_bytes)
     }
 
     fn limit(&mut self) {
         let bursts = (self.round_trip_us as f64 / BURST_INTERVAL_US as f64).max(1.0);
         let least = (MIN_DATAGRAMS * self.datagram_bytes) as f64;
-        let most = (bursts * self.burst_bytes()).min(self.max_bytes() as f64);
+        let most = (bursts * self.burst_bytes()).min(MAX_WINDOW as f64);
         self.bytes = self.bytes.min(most).max(least);
     }
 
