@@ -73,6 +73,7 @@ pub(crate) struct Command<'a> {
 
 impl Operation<'_> {
     /// Decodes an operation. Returns `None` if the bytes are invalid.
+    #[inline(always)]
     pub fn decode(bytes: &[u8]) -> Option<Operation<'_>> {
         let (&kind, mut rest) = bytes.split_first()?;
         match kind {
@@ -172,6 +173,7 @@ fn decode_open(rest: &[u8]) -> Option<NodeInstance> {
     (node_id.0 != 0 && boot_id.0 != 0).then_some(NodeInstance { node_id, boot_id })
 }
 
+#[inline(always)]
 fn decode_command(bytes: &[u8]) -> Option<Command<'_>> {
     let (&kind, mut rest) = bytes.split_first()?;
     let session = Index(take_varint(&mut rest).ok()?);

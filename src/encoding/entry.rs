@@ -142,6 +142,7 @@ pub fn take_entries(
 }
 
 /// Decodes an entry. `term_before` is the same as for `put_entry`.
+#[inline(always)]
 fn take_entry(reader: &mut Reader<'_>, term_before: Term) -> Result<LogEntry, DecodeError> {
     let head = reader.u8()?;
     if head & !(PAYLOAD_BITS | ENTRY_HAS_TERM) != 0 {
@@ -187,6 +188,7 @@ pub fn take_liveness_entry(reader: &mut Reader<'_>) -> Result<LivenessEntry, Dec
 }
 
 /// Decodes an operation.
+#[inline(always)]
 pub fn take_operation(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
     let length = reader.length()?;
     reader.take_shared(length)

@@ -3,6 +3,9 @@
 //! A varint is encoded as LEB128: each byte contains seven bits of the number, lowest bits first.
 //! The top bit is set in all bytes except for the last one. Only the shortest encoding of a number
 //! is accepted, so that equal messages have equal bytes.
+//!
+//! The functions that run for each entry are always inlined. Otherwise they return their results
+//! through memory, which stalls the processor.
 
 use bytes::Bytes;
 
@@ -32,7 +35,7 @@ pub fn each_varint_byte(mut value: u64, mut put: impl FnMut(u8)) {
 }
 
 /// Decodes a varint from the start of `bytes`, and advances `bytes` beyond it.
-#[inline]
+#[inline(always)]
 pub fn take_varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
     // Most numbers are lengths or differences that need one byte.
     if let [byte @ ..0x80, rest @ ..] = *bytes {
@@ -108,6 +111,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads `count` bytes that can be kept longer than the input.
+    #[inline(always)]
     pub fn take_shared(&mut self, count: usize) -> Result<Bytes, DecodeError> {
         let start = self.at;
         self.take(count)?;
@@ -159,7 +163,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a varint.
-    #[inline]
+    #[inline(always)]
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut rest = &self.bytes[self.at..];
         let value = take_varint(&mut rest)?;
@@ -169,7 +173,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a varint that is the length of data that follows. Returns an error if fewer bytes
     /// remain.
-    #[inline]
+    #[inline(always)]
     pub fn length(&mut self) -> Result<usize, DecodeError> {
         let length = self.varint()?;
         if length > self.left() as u64 { Err(DecodeError::TooShort) } else { Ok(length as usize) }

@@ -92,6 +92,7 @@ impl Log {
     }
 
     /// Appends an entry and returns its index.
+    #[inline(always)]
     pub fn append(&mut self, entry: LogEntry) -> Index {
         assert!(
             entry.term >= self.last_term(),

@@ -120,6 +120,7 @@ impl Sessions {
     }
 
     /// Finds the session that client entry `now` names, renews it and raises its floor.
+    #[inline(always)]
     pub fn renew(
         &mut self,
         id: Index,
@@ -153,8 +154,7 @@ impl Sessions {
             return if reply.is_some() { SeqCheck::Duplicate } else { SeqCheck::New };
         }
         let new_slots = offset + 1 - session.replies.len();
-        let has_share = offset < self.share();
-        if has_share || self.reply_slots + new_slots <= self.max_reply_slots {
+        if self.reply_slots + new_slots <= self.max_reply_slots || offset < self.share() {
             SeqCheck::New
         } else {
             SeqCheck::BeyondWindow
