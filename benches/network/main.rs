@@ -13,7 +13,8 @@
 //!   --peers FILE      program of `benches/peers`: compares with openraft (TCP) and raft-rs (UDP)
 //!   --floor           compares with the same threads and messages without the Raft protocol
 //!   --tcp             compares with plain TCP streams to the two other hosts
-//!   --sealed          encrypts the datagrams of kontiki and of the baseline
+//!   --sealed          encrypts the datagrams of kontiki and of the baseline, and compares with a
+//!                     cluster that does not
 //!   --buffer BYTES    limits the socket buffers of kontiki and of the baseline, as a low
 //!                     `net.core.rmem_max` does, and compares with buffers of 4 MiB
 //!   --separate        without offloading: each datagram or TCP segment is a packet of its own
@@ -255,6 +256,10 @@ fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dy
     if options.settings.buffer_bytes.is_some() {
         let settings = Settings { buffer_bytes: None, ..options.settings };
         systems.push(System::start(network, "4 MiB", &own, LOSSLESS_PORT + 1, settings)?);
+    }
+    if options.settings.sealed {
+        let settings = Settings { sealed: false, ..options.settings };
+        systems.push(System::start(network, "plain", &own, PORT + 1, settings)?);
     }
     if options.floor {
         let mut command = Command::new(&own);
