@@ -558,7 +558,7 @@ impl<T> Engine<T> {
         if was_leader {
             let windows = &mut self.raft.environment_mut().send_windows;
             windows.clear();
-            windows.extend(self.transport.send_windows());
+            windows.extend(self.transport.send_windows(now));
         }
         let appended = match self.persistence {
             Persistence::Memory => self.raft.flush_in_memory(now, &mut self.ready),

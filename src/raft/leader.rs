@@ -375,8 +375,9 @@ impl Leader {
         let seq = self.seq;
         progress.datagram_bytes = max_bytes;
         progress.on_sent(seq, last, size_bytes, now);
-        // A long append takes longer to arrive than a notice.
-        if size_bytes <= max_bytes {
+        // A long append takes longer to arrive than a notice. The transport drops a repeated append
+        // if the first one is still in transit.
+        if size_bytes <= max_bytes && last_lost.is_none() {
             progress.commit_notifier.on_sent(leader_commit);
         }
         Some(AppendEntries { term, seq, prev_log_index, prev_log_term, leader_commit, entries })
@@ -487,5 +488,29 @@ fn count_for_append(
     match short {
         Some(short) if message_bytes(max_bytes, size_bytes) == max_bytes => short,
         _ => (count, size_bytes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::{InternalEntry, Payload};
+
+    /// The transport drops the repeated append if the first one is only late.
+    #[test]
+    fn a_repeated_append_does_not_replace_a_commit_notice() {
+        let (follower, term, now) = (NodeId(2), Term(1), Time(0));
+        let mut log = Log::new();
+        log.append(LogEntry { term, payload: Payload::Internal(InternalEntry::Empty) });
+        let mut progress = Progress::new(Index(0), now);
+        progress.on_sent(1, Index(0), 0, now);
+        progress.on_matched(1, Index(0), now);
+        progress.on_sent(2, Index(1), 8, now);
+        assert!(progress.on_heartbeat_reply(3, Index(0), now), "the append seems to be lost");
+        let mut leader = Leader { seq: 3, ..Leader::new(NodeId(1), Index(1), 1_000, now) };
+        leader.progress.insert(follower, progress);
+        assert!(leader.next_append(follower, &log, term, Index(1), 1_000, now).is_some());
+        let progress = leader.progress.get_mut(&follower).expect("the follower");
+        assert!(progress.commit_notifier.is_due(Index(1), Index(1), now));
     }
 }

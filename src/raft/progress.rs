@@ -32,8 +32,8 @@
 //! In the first two cases, only the lost appends are sent again (`inflights`). In the third case,
 //! the leader probes again, starting after the last entry that is known to match.
 //!
-//! If a message is longer than a datagram, the transport sends its lost parts again. The leader
-//! therefore waits at least two seconds for the reply.
+//! The transport repeats the lost parts of a message that is longer than a datagram. The leader
+//! therefore waits at least two seconds for the reply to such a message.
 //!
 //! After two timeouts in a row, the leader sends no more entries until the follower replies to a
 //! heartbeat. So a dead follower costs only heartbeats.

@@ -38,7 +38,7 @@ const MAX_EARLY_BYTES: u64 = 16 * 1024 * 1024;
 /// Maximum number of buffered chunks.
 const MAX_EARLY_CHUNKS: usize = 4096;
 /// A follower accepts no further chunks while it has to store more than this number of bytes.
-const MAX_UNSTORED_BYTES: u64 = 16 * 1024 * 1024;
+const MAX_UNSTORED_BYTES: u64 = 32 * 1024 * 1024;
 /// If the follower has answered all chunks, but has not installed the snapshot after this time, it
 /// has lost the snapshot. In microseconds.
 const FORGOTTEN_AFTER_US: u64 = 2_000_000;

@@ -29,8 +29,8 @@ pub(super) struct Bypass {
     /// Number of bytes that have bypassed the window since `counted_since`.
     bytes: usize,
     counted_since: Time,
-    /// Nothing bypasses the window before this time.
-    closed_until: Time,
+    /// When the receiver last reported a missing append.
+    lost_at: Option<Time>,
 }
 
 /// The properties of a path on which the limit depends.
@@ -56,7 +56,8 @@ impl Bypass {
         self.restart_count_after(path.round_trip_us().max(READ_TIME_US), now);
         let max_bytes = MAX_BYTES.max(MAX_DATAGRAMS * path.datagram_bytes);
         let fits = self.bytes + bytes <= max_bytes.min(path.buffer_bytes / 4);
-        let may_send = fits && now >= self.closed_until;
+        let closed_us = CLOSED_ROUND_TRIPS * path.round_trip_us();
+        let may_send = fits && self.lost_at.is_none_or(|at| now.since(at) >= closed_us);
         if may_send {
             self.bytes += bytes;
         }
@@ -69,8 +70,8 @@ impl Bypass {
     }
 
     /// Records that the receiver has reported a missing append.
-    pub(super) fn on_lost(&mut self, path: BypassPath, now: Time) {
-        self.closed_until = now.plus(CLOSED_ROUND_TRIPS * path.round_trip_us());
+    pub(super) fn on_lost(&mut self, now: Time) {
+        self.lost_at = Some(now);
     }
 
     fn restart_count_after(&mut self, interval_us: u64, now: Time) {
@@ -115,7 +116,7 @@ mod tests {
     #[test]
     fn a_loss_closes_the_bypass_for_some_time() {
         let mut bypass = Bypass::default();
-        bypass.on_lost(PATH, Time(0));
+        bypass.on_lost(Time(0));
         assert_eq!(burst(&mut bypass, PATH, 1_900_000), 0);
         assert_eq!(burst(&mut bypass, PATH, 2_000_000), 128);
     }

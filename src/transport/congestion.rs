@@ -351,7 +351,7 @@ impl CongestionWindow {
         let acked = acked_bytes as f64;
         self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now);
         self.shortest_round_trip.on_measured(self.round_trip_us, was_full, now);
-        self.losses.add(acked_bytes / self.datagram_bytes, 0, self.round_trip_us, now);
+        self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
         let queue_us = self.round_trip_us.saturating_sub(self.shortest_round_trip.us);
         if !was_full || queue_us > MAX_QUEUE_US && self.bytes >= MIN_BYTES {
             return;

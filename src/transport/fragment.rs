@@ -57,8 +57,8 @@ pub const MAX_LONG_BYTES: usize = 2 * ((16 << 20) + 4096);
 /// Minimum length of a fragment, except for the last one of a message. It keeps the overhead per
 /// fragment small.
 pub const MIN_FRAGMENT_BYTES: usize = 256;
-/// Maximum length of the bitmap in an acknowledgement. It covers more fragments than the congestion
-/// window allows on a path with an MTU of 1,500 bytes.
+/// Maximum length of the bitmap in an acknowledgement. It covers 2.8 MB of a message on a path with
+/// an MTU of 1,500 bytes.
 const MAX_BITMAP_BYTES: usize = 256;
 /// Number of fragments after the first missing one that are sent and stored.
 const MAX_AHEAD: u64 = 8 * MAX_BITMAP_BYTES as u64;

@@ -146,8 +146,10 @@ impl Transport {
     }
 
     /// Returns how many bytes of entries or snapshot data may be in flight to each node.
-    pub fn send_windows(&self) -> impl Iterator<Item = (NodeId, usize)> {
-        self.links.iter().map(|link| (link.peer.node_id, link.fragment_sender.send_window()))
+    pub fn send_windows(&self, now: Time) -> impl Iterator<Item = (NodeId, usize)> {
+        self.links
+            .iter()
+            .map(move |link| (link.peer.node_id, link.fragment_sender.send_window(now)))
     }
 
     /// Drops the commands for previous leaders that have not arrived yet. `leader` is the address of
@@ -269,6 +271,7 @@ impl Transport {
         let link = &mut self.links[position];
         // If the queue is full, the message is lost, like a datagram in a congested network.
         link.fragment_sender.push(tag.unwrap_or(0), bytes);
+        link.fragment_sender.pace_messages(now);
         link.send_fragments(&header, &mut self.context);
     }
 
@@ -482,7 +485,7 @@ fn assert_terms_are_sorted(append: &AppendEntries) {
 const PROPOSE_TAG: u64 = 2 << 32;
 
 /// Returns a tag that identifies a message which may need fragments. Appends are identified by
-/// their predecessor, because a leader never rewrites its log within a term. Operations are
+/// their range of entries, because a leader never rewrites its log within a term. Operations are
 /// identified by their first bytes, which contain session and sequence number. The tag is never 0.
 /// Returns `None` for messages without client data, which are normally short.
 fn long_tag(message: &Message, header: &Header) -> Option<u64> {
@@ -491,7 +494,8 @@ fn long_tag(message: &Message, header: &Header) -> Option<u64> {
     let mut hasher = crc32fast::Hasher::new();
     match message {
         Message::AppendEntries(append) => {
-            for number in [append.prev_log_index.0, append.term.0, header.from.boot_id.0] {
+            let count = append.entries.len() as u64;
+            for number in [append.prev_log_index.0, count, append.term.0, header.from.boot_id.0] {
                 hasher.update(&number.to_le_bytes());
             }
             Some(APPEND | u64::from(hasher.finalize()))
@@ -656,13 +660,28 @@ mod tests {
         assert!(leader.links[0].has_fragments_due());
     }
 
+    /// After a timeout, the leader starts at the same entry, but may send more entries.
+    #[test]
+    fn only_an_append_with_the_same_entries_is_a_repetition() {
+        let there = address("10.0.0.2:1");
+        let mut transport = transport("10.0.0.1:1");
+        let mut longer = append(1, 3_000);
+        if let Message::AppendEntries(append) = &mut longer {
+            append.entries.extend_from_within(..);
+        }
+        for message in [append(1, 3_000), append(1, 3_000), longer] {
+            transport.send(to_node_2(there, message), Time(0));
+        }
+        assert_eq!(QueueRoom::MAX.messages - transport.room_to(there).messages, 2);
+    }
+
     /// Each entry is too long to share an append with another one.
     #[test]
     fn a_whole_window_fits_into_the_queue_while_the_window_is_open() {
         let there = address("10.0.0.2:1");
         let mut transport = transport("10.0.0.1:1");
         let mut indexes = 1..;
-        while transport.send_windows().all(|(_, window)| window > 0) {
+        while transport.send_windows(Time(0)).all(|(_, window)| window > 0) {
             transport.send(to_node_2(there, append(indexes.next().unwrap(), 2_000)), Time(0));
         }
         for index in indexes.take(crate::raft::progress::MAX_WINDOW.div_ceil(29_500)) {

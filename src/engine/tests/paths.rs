@@ -95,6 +95,26 @@ fn a_long_command_does_not_delay_short_ones_behind_it() {
     assert!(slowest < 60 * MILLISECOND, "{slowest} us");
 }
 
+/// Each command is sent in an append of its own. After the loss, the congestion window limits these
+/// appends, although it has never been used and is still small.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn many_short_appends_recover_quickly_from_a_loss() {
+    let (mut cluster, leader) = between_hosts();
+    let send = |cluster: &mut Cluster, number: usize| {
+        cluster.run_for(MILLISECOND / 5);
+        if number == 2_000 {
+            cluster.events.clear();
+        }
+        cluster.command(leader, json!(number))
+    };
+    let commands: Vec<u64> = (0..6_000).map(|number| send(&mut cluster, number)).collect();
+    cluster.wait_for_answers(SECOND);
+    let slowest = |from: usize| longest_latency(&cluster, &commands[from..]) / MILLISECOND;
+    assert!(slowest(1_000) < 200, "{} ms after the loss", slowest(1_000));
+    assert!(slowest(4_000) < 55, "{} ms after the recovery", slowest(4_000));
+}
+
 /// A follower sends more long commands at the same time than the transport can queue.
 #[test]
 fn many_long_commands_of_a_follower_are_committed_in_time() {

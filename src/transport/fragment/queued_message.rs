@@ -13,6 +13,9 @@ use super::{Fragment, FragmentAck, MAX_AHEAD, put_fragment};
 /// transmissions per second, it is reached after 17 years.
 const MAX_ORDER: u64 = 1 << 49;
 
+/// Length of the headers of a fragment and its packet that the congestion window counts, in bytes.
+const HEADER_BYTES: usize = 96;
+
 /// State of a fragment that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FragmentState {
@@ -120,10 +123,15 @@ impl QueuedMessage {
         self.bytes.len()
     }
 
-    /// Returns the length of the parts in flight. The last one counts as if it were as long as the
-    /// others.
+    /// Returns the number of bytes that each fragment takes in the congestion window. The last one
+    /// counts as if it were as long as the others.
+    pub(super) fn window_bytes(&self) -> usize {
+        self.part_bytes.min(self.len() + HEADER_BYTES)
+    }
+
+    /// Returns the number of bytes that the fragments in flight take in the congestion window.
     pub(super) fn bytes_in_flight(&self) -> usize {
-        self.in_flight as usize * self.part_bytes
+        self.in_flight as usize * self.window_bytes()
     }
 
     /// Returns whether a fragment can be sent for the first time.

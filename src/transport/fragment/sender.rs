@@ -27,9 +27,11 @@ use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 /// Maximum number of queued messages, including those in flight. While the send window is open,
 /// there is room for a whole window of appends, even if they have half of the usual length.
 pub(super) const MAX_QUEUE: usize = 512;
-/// Maximum number of messages in flight. It is enough for the largest window, and lower than the
-/// number that a receiver accepts.
+/// Maximum number of messages in flight. Appends of the maximum length then fill the largest
+/// window. It is lower than the number that a receiver accepts.
 const MAX_IN_FLIGHT_MESSAGES: usize = 144;
+/// Number of times per round trip that the send window opens while many messages are queued.
+const PACED_MESSAGES_PER_ROUND_TRIP: usize = MAX_IN_FLIGHT_MESSAGES / 2;
 /// Number of unanswered probes after which all fragments count as lost.
 const MAX_PROBES: u32 = 3;
 /// On a path that keeps the order, a fragment is lost if this many later ones have arrived.
@@ -89,6 +91,8 @@ pub struct FragmentSender {
     bytes_in_flight: usize,
     window: CongestionWindow,
     bypass: Bypass,
+    /// The send window is closed until this time (`pace_messages`).
+    paused_until: Option<Time>,
     /// Whether the window prevented a transmission in the last poll.
     is_window_full: bool,
     /// Losses of transmissions up to this one have already reduced the window.
@@ -128,6 +132,7 @@ impl FragmentSender {
             bytes_in_flight: 0,
             window: CongestionWindow::new(part_bytes),
             bypass: Bypass::default(),
+            paused_until: None,
             is_window_full: false,
             reduced_up_to: 0,
             round_trip: RoundTrip::default(),
@@ -192,10 +197,22 @@ impl FragmentSender {
         }
     }
 
-    /// Returns how many bytes Raft may have in flight to the peer. Returns 0 if a new message would
-    /// have to wait until another one has arrived, so that Raft collects entries for a longer one.
-    pub fn send_window(&self) -> usize {
-        if self.queue.len() < MAX_IN_FLIGHT_MESSAGES { self.window.send_window() } else { 0 }
+    /// Returns how many bytes Raft may have in flight to the peer. Returns 0 while a new message
+    /// would have to wait, so that Raft collects entries for a longer one.
+    pub fn send_window(&self, now: Time) -> usize {
+        // An empty queue has no deadline that would end the pause.
+        let is_paused = !self.is_empty() && self.paused_until.is_some_and(|until| now < until);
+        let has_room = self.queue.len() < MAX_IN_FLIGHT_MESSAGES;
+        if has_room && !is_paused { self.window.send_window() } else { 0 }
+    }
+
+    /// Closes the send window for a moment if many messages are queued. Otherwise, short messages
+    /// could reach their limit early in a round trip, and later ones would wait for the rest of it.
+    pub fn pace_messages(&mut self, now: Time) {
+        if self.queue.len() >= PACED_MESSAGES_PER_ROUND_TRIP / 2 {
+            let interval_us = self.round_trip.smoothed_us() / PACED_MESSAGES_PER_ROUND_TRIP as u64;
+            self.paused_until = Some(now.plus(interval_us));
+        }
     }
 
     /// Removes the messages whose tags `is_obsolete` selects.
@@ -224,7 +241,7 @@ impl FragmentSender {
     /// `has_arrived`, so that the same message can be sent again immediately.
     pub fn on_append_missing(&mut self, now: Time) {
         self.arrived.clear();
-        self.bypass.on_lost(self.bypass_path(), now);
+        self.bypass.on_lost(now);
     }
 
     /// Returns the total length of all queued messages.
@@ -298,6 +315,7 @@ impl FragmentSender {
     /// Calls `emit` with each fragment that is due, as the header and the data of a part.
     /// Gives up messages without progress.
     pub fn poll_joined(&mut self, now: Time, emit: &mut impl FnMut(&[u8], MessageSlice<'_>)) {
+        self.paused_until.take_if(|until| *until <= now);
         let Some(first) = self.queue.front() else { return };
         // Later messages may have longer fragments.
         self.window.set_datagram_bytes(first.part_bytes);
@@ -318,8 +336,8 @@ impl FragmentSender {
                 emit(&self.part, body);
                 self.transmissions.push_back(message.on_sent(at, now, self.next_order));
                 self.next_order += 1;
-                self.bytes_in_flight += message.part_bytes;
-                self.window.on_sent(message.part_bytes);
+                self.bytes_in_flight += message.window_bytes();
+                self.window.on_sent(message.window_bytes());
                 self.last_sent_at = now;
                 is_probe = false;
             }
@@ -341,7 +359,7 @@ impl FragmentSender {
         let message = &mut self.queue[position];
         let in_flight_before = message.bytes_in_flight();
         let Some(arrived) = message.on_ack(ack) else { return };
-        let arrived_bytes = arrived.len() * message.part_bytes;
+        let arrived_bytes = arrived.len() * message.window_bytes();
         self.bytes_in_flight = self.bytes_in_flight + message.bytes_in_flight() - in_flight_before;
         if message.record_progress(ack, now) {
             self.progress_at = now;
@@ -392,7 +410,12 @@ impl FragmentSender {
         let loss = self.first_in_flight().and_then(|(_, fragment)| self.lost_at(&fragment));
         let ends =
             messages().filter_map(|message| Some(message.progress_at?.plus(self.timeout_us)));
-        send.into_iter().chain(loss).chain(self.probe_at()).chain(ends).min()
+        send.into_iter()
+            .chain(loss)
+            .chain(self.probe_at())
+            .chain(ends)
+            .chain(self.paused_until)
+            .min()
     }
 
     /// Returns the position of a message in the queue.
@@ -486,7 +509,7 @@ impl FragmentSender {
         let position = self.position(transmission.message).expect("the message is queued");
         let message = &mut self.queue[position];
         message.on_lost(transmission, is_overtaken);
-        self.bytes_in_flight -= message.part_bytes;
+        self.bytes_in_flight -= message.window_bytes();
         self.drop_finished_transmissions();
     }
 
