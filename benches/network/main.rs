@@ -210,8 +210,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Waits for a measurement of this duration, and returns the bytes of UDP relative to those of TCP.
-/// Returns `None` if the relay carries no TCP. Commits would not show the share, because they do not
-/// depend on the slowest follower.
+/// Returns `None` if the relay carries no TCP. Commits would not show the share, because they do
+/// not depend on the slowest follower.
 fn measure_udp_share(seconds: f64) -> Option<f64> {
     let relayed_after = |seconds| {
         std::thread::sleep(Duration::from_secs_f64(seconds));

@@ -150,8 +150,8 @@ impl WanRun {
         cluster.add_request(node, Request::from(&value))
     }
 
-    /// Runs for `micros`. The client replaces each request that has ended with a new one. Returns the
-    /// tickets of the requests that have ended.
+    /// Runs for `micros`. The client replaces each request that has ended with a new one. Returns
+    /// the tickets of the requests that have ended.
     fn run_client(
         &self,
         cluster: &mut WanCluster,

@@ -30,9 +30,8 @@
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
 //! millisecond. This also spares the buffers of routers.
 //!
-//! This is the only flow control of a node. Raft has no window of its own: it sends a member as many
-//! entries or chunks of a snapshot as `send_window` allows. Small amounts need no acknowledgements
-//! (`bypass`).
+//! This is the only congestion control of a node. Raft sends a member as many entries or chunks of
+//! a snapshot as `send_window` allows. Small amounts need no acknowledgements (`bypass`).
 
 #[cfg(test)]
 mod tests;

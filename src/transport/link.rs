@@ -33,8 +33,8 @@ use super::{DatagramPart, DecodeError, codec, decode_part};
 
 /// A long message is dropped if none of its fragments arrives within this time.
 const FRAGMENT_TIMEOUT_US: u64 = 10_000_000;
-/// A message that fits into a datagram uses the `MessageEncoder` if it has at least this much client
-/// data, in bytes. Otherwise, encoding it for each receiver is faster.
+/// A message that fits into a datagram uses the `MessageEncoder` if it has at least this much
+/// client data, in bytes. Otherwise, encoding it for each receiver is faster.
 const MIN_SHARED_MESSAGE_BYTES: usize = 4_096;
 /// Maximum number of probes that are answered in one flush.
 const MAX_PROBE_ANSWERS: usize = 16;

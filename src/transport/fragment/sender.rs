@@ -410,12 +410,7 @@ impl FragmentSender {
         let loss = self.first_in_flight().and_then(|(_, fragment)| self.lost_at(&fragment));
         let ends =
             messages().filter_map(|message| Some(message.progress_at?.plus(self.timeout_us)));
-        send.into_iter()
-            .chain(loss)
-            .chain(self.probe_at())
-            .chain(ends)
-            .chain(self.paused_until)
-            .min()
+        [send, loss, self.probe_at(), self.paused_until].into_iter().flatten().chain(ends).min()
     }
 
     /// Returns the position of a message in the queue.
