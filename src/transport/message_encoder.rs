@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::encoding::entry::put_entry_head;
 use crate::raft::message::{AppendEntries, Message};
-use crate::raft::types::{Index, LogEntry, Payload, Term, Time};
+use crate::raft::types::{Index, Payload, Term, Time};
 
 use super::codec;
 use super::entry_buffers::EntryBuffers;
@@ -61,20 +61,20 @@ impl MessageEncoder {
         if let Some((_, body)) = self.encoded.iter().find(|(known, _)| *known == key) {
             return Arc::clone(body);
         }
-        let copied_bytes = |entry: &LogEntry| match &entry.payload {
-            Payload::Client(value) if value.len() >= MIN_SHARED_BYTES => MAX_ENTRY_HEAD_BYTES,
-            _ => entry.size_bytes(),
-        };
-        let mut shared = Vec::new();
-        let copied = self.buffers.fill(append.entries.iter().map(copied_bytes).sum(), now, |out| {
+        let (mut copied_bytes, mut shared_count) = (0, 0);
+        for entry in &append.entries {
+            let is_shared = matches!(&entry.payload, Payload::Client(value) if is_shared(value));
+            copied_bytes += if is_shared { MAX_ENTRY_HEAD_BYTES } else { entry.size_bytes() };
+            shared_count += usize::from(is_shared);
+        }
+        let mut shared = Vec::with_capacity(shared_count);
+        let copied = self.buffers.fill(copied_bytes, now, |out| {
             let mut term_before = append.term;
             for entry in append.entries {
                 put_entry_head(&entry, term_before, out);
                 term_before = entry.term;
                 match entry.payload {
-                    Payload::Client(value) if value.len() >= MIN_SHARED_BYTES => {
-                        shared.push((out.len(), value));
-                    }
+                    Payload::Client(value) if is_shared(&value) => shared.push((out.len(), value)),
                     Payload::Client(value) => out.extend_from_slice(&value),
                     Payload::Internal(_) => {}
                 }
@@ -98,10 +98,14 @@ impl MessageEncoder {
     }
 }
 
+fn is_shared(value: &Bytes) -> bool {
+    value.len() >= MIN_SHARED_BYTES
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::InternalEntry;
+    use crate::raft::types::{InternalEntry, LogEntry};
 
     fn append(seq: u64, prev_log_index: u64) -> Message {
         let client = |length| Payload::Client(vec![prev_log_index as u8; length].into());
