@@ -56,9 +56,22 @@ fn all_properties_hold_despite_faults() {
     assert!(faults > 50 * SEEDS, "{faults} faults");
     assert!(sum(|r| r.answered) > 250 * SEEDS && sum(|r| r.unknown) > 2 * SEEDS);
     assert!(sum(|r| r.leaders) > 2 * SEEDS, "{} leaders", sum(|r| r.leaders));
-    let (resumed, torn) = (sum(|r| r.resumed_snapshots), sum(|r| r.torn_snapshots));
-    println!("{resumed} resumed transfers of snapshots, {torn} torn snapshot files");
-    assert!(resumed > 0 && torn > 0, "no transfer of a snapshot was interrupted");
+    assert!(sum(|r| r.torn_snapshots) > 0, "no snapshot file was torn");
+}
+
+/// Only one of about 200 seeds interrupts a transfer, so this test selects the promising ones.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+fn some_runs_resume_the_transfer_of_a_snapshot() {
+    let has_long_transfers = |Simulation { scenario, .. }: &Simulation| {
+        scenario.disks
+            && scenario.constant_bytes > 0
+            && scenario.snapshot_bytes_per_second.is_some()
+    };
+    let simulations = (0..5_000).map(Simulation::new).filter(has_long_transfers);
+    let mut reports =
+        simulations.map(|it| it.run().unwrap_or_else(|violation| panic!("{violation}")));
+    assert!(reports.any(|report| report.resumed_snapshots > 0), "no transfer was resumed");
 }
 
 /// Typed state machines receive liveness changes, and their queries return the whole state. The
@@ -272,6 +285,8 @@ fn every_request_is_answered_without_faults() {
     for voters in [1, 2, 3, 5] {
         let mut simulation = Simulation::new(1).voters(voters).learners(1).faults(Faults::NONE);
         simulation.scenario.max_client_pause_us = 20_000;
+        // With a lower limit, the leader refuses most commands of a burst until they time out.
+        simulation.scenario.unapplied.entries = 1_000;
         let report = simulation
             .clients(3)
             .snapshot_every(100)
