@@ -292,7 +292,7 @@ mod tests {
 
     /// Each follower needs more than 3 MB in flight.
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+    #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
     fn long_values_fill_a_fast_link() {
         let share = used_share(FAST_UPLINK, 30_000, 300, 2);
         assert!(share > 0.8, "{share}");
