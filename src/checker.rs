@@ -158,7 +158,7 @@ fn check_members(protocol: &Protocol) -> PropertyResult {
 }
 
 /// Limit for snapshot data that is buffered because earlier data is missing.
-const EARLY_BYTES: usize = 32 << 20;
+const EARLY_BYTES: usize = 16 << 20;
 
 /// Upper bound for the size of an entry. No setting allows larger entries.
 const ENTRY_BYTES: usize = 32 << 20;

@@ -45,7 +45,7 @@ pub(super) struct BypassPath {
 }
 
 impl BypassPath {
-    fn round_trip_us(self) -> u64 {
+    fn assumed_round_trip_us(self) -> u64 {
         if self.round_trip_us == 0 { FIRST_ROUND_TRIP_US } else { self.round_trip_us }
     }
 }
@@ -53,10 +53,10 @@ impl BypassPath {
 impl Bypass {
     /// Returns whether this many bytes may bypass the window. If so, counts them as sent.
     pub(super) fn try_send(&mut self, bytes: usize, path: BypassPath, now: Time) -> bool {
-        self.restart_count_after(path.round_trip_us().max(READ_TIME_US), now);
+        self.restart_count_after(path.assumed_round_trip_us().max(READ_TIME_US), now);
         let max_bytes = MAX_BYTES.max(MAX_DATAGRAMS * path.datagram_bytes);
         let fits = self.bytes + bytes <= max_bytes.min(path.buffer_bytes / 4);
-        let closed_us = CLOSED_ROUND_TRIPS * path.round_trip_us();
+        let closed_us = CLOSED_ROUND_TRIPS * path.assumed_round_trip_us();
         let may_send = fits && self.lost_at.is_none_or(|at| now.since(at) >= closed_us);
         if may_send {
             self.bytes += bytes;
@@ -66,7 +66,7 @@ impl Bypass {
 
     /// Records that a message from the receiver has arrived, so it is reading its buffer.
     pub(super) fn on_peer_heard(&mut self, path: BypassPath, now: Time) {
-        self.restart_count_after(path.round_trip_us(), now);
+        self.restart_count_after(path.assumed_round_trip_us(), now);
     }
 
     /// Records that the receiver has reported a missing append.
@@ -111,6 +111,19 @@ mod tests {
         bypass.on_peer_heard(path, Time(500));
         assert_eq!(burst(&mut bypass, path, 500), 100);
         assert_eq!(burst(&mut bypass, path, 500 + READ_TIME_US), 100);
+    }
+
+    #[test]
+    fn a_path_with_long_datagrams_has_a_higher_limit() {
+        let path = BypassPath { datagram_bytes: 50 << 10, ..PATH };
+        assert_eq!(burst(&mut Bypass::default(), path, 0), 500);
+    }
+
+    #[test]
+    fn an_unknown_round_trip_counts_as_a_long_one() {
+        let path = BypassPath { round_trip_us: 0, ..PATH };
+        let mut bypass = Bypass::default();
+        assert_eq!([0, 49_000, 50_000].map(|now| burst(&mut bypass, path, now)), [128, 0, 128]);
     }
 
     #[test]

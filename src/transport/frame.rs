@@ -159,7 +159,7 @@ impl FrameWriter {
         for (field, number) in bytes[6..COMMON_HEADER_BYTES].chunks_exact_mut(8).zip(numbers) {
             field.copy_from_slice(&number.to_le_bytes());
         }
-        // A copy of constant length is faster.
+        // Copying the longest header and truncating it is faster than a copy of variable length.
         self.buffer.extend_from_slice(&bytes);
         self.buffer.truncate(self.start + integrity.header_bytes());
     }

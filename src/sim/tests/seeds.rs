@@ -259,7 +259,7 @@ fn traced(seed: u64) -> (Report, Vec<String>) {
 /// (`examples/tests/simulate.rs` compares two processes.)
 #[test]
 fn seed_determines_the_whole_run() {
-    let seeds: &[u64] = if cfg!(debug_assertions) { &[3] } else { &[3, 11, 12] };
+    let seeds: &[u64] = if cfg!(debug_assertions) { &[11] } else { &[3, 11, 12] };
     let mut digests = BTreeSet::new();
     for &seed in seeds {
         let (first, lines) = traced(seed);
@@ -269,7 +269,7 @@ fn seed_determines_the_whole_run() {
             assert_eq!(one, other);
         }
         assert_eq!(first, second);
-        assert!(lines.len() > 400, "{} lines", lines.len());
+        assert!(lines.len() > 500, "{} lines", lines.len());
         let untraced = affordable(seed).run().unwrap_or_else(|violation| panic!("{violation}"));
         assert_eq!(untraced, first);
         digests.insert(first.digest);

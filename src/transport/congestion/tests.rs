@@ -271,3 +271,14 @@ fn an_own_queue_does_not_count_as_capacity() {
     window.on_lost(now);
     assert!(window.datagrams() < before * 3 / 4, "{before}, then {}", window.datagrams());
 }
+
+/// A short message takes less than a datagram in the window, but counts as one that has arrived.
+#[test]
+fn rare_losses_of_short_messages_do_not_count_as_frequent_losses() {
+    let mut window = window();
+    for _ in 0..3 * LOSS_SAMPLE_DATAGRAMS {
+        (0..100).for_each(|_| window.on_acked(DATAGRAM / 10, false, Time(0)));
+        window.count_losses(1, Time(0));
+    }
+    assert_eq!(window.losses.congested_until, Time(0));
+}

@@ -13,7 +13,7 @@ use super::{Fragment, FragmentAck, MAX_AHEAD, put_fragment};
 /// transmissions per second, it is reached after 17 years.
 const MAX_ORDER: u64 = 1 << 49;
 
-/// Length of the headers of a fragment and its packet that the congestion window counts, in bytes.
+/// Approximate length of the headers of a fragment and its packet, in bytes.
 const HEADER_BYTES: usize = 96;
 
 /// State of a fragment that was sent.
@@ -123,8 +123,8 @@ impl QueuedMessage {
         self.bytes.len()
     }
 
-    /// Returns the number of bytes that each fragment takes in the congestion window. The last one
-    /// counts as if it were as long as the others.
+    /// Returns the number of bytes that each fragment takes in the congestion window. If there are
+    /// several, the last one counts as if it were as long as the others.
     pub(super) fn window_bytes(&self) -> usize {
         self.part_bytes.min(self.len() + HEADER_BYTES)
     }

@@ -27,8 +27,8 @@ use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 /// Maximum number of queued messages, including those in flight. While the send window is open,
 /// there is room for a whole window of appends, even if they have half of the usual length.
 pub(super) const MAX_QUEUE: usize = 512;
-/// Maximum number of messages in flight. Appends of the maximum length then fill the largest
-/// window. It is lower than the number that a receiver accepts.
+/// Maximum number of messages in flight. This many appends of the maximum length fill the largest
+/// window. A receiver accepts more messages than this.
 const MAX_IN_FLIGHT_MESSAGES: usize = 144;
 /// Number of times per round trip that the send window opens while many messages are queued.
 const PACED_MESSAGES_PER_ROUND_TRIP: usize = MAX_IN_FLIGHT_MESSAGES / 2;
