@@ -83,6 +83,13 @@ impl fmt::Display for Index {
     }
 }
 
+impl NodeId {
+    /// Returns the node id that is displayed as this text.
+    pub fn parse(text: &str) -> Option<NodeId> {
+        u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(NodeId)
+    }
+}
+
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)

@@ -27,14 +27,16 @@
 //!   disks were reset.
 //! - `versions` raises the versions of the cluster after a rolling upgrade, and stops a node that
 //!   does not support them.
-//! - `outbox` sends messages when the state that they depend on is durable, and `ready` defines the
-//!   output.
+//! - `message` defines the messages. `outbox` sends them when the state that they depend on is
+//!   durable. `ready` defines the output, and `trace` the events for the log of the program.
 //! - `invariants` asserts what an input must never change.
 //! - `warnings` reports problems that a person has to solve, and `failure` contains the reasons why
 //!   a node stops.
 
+pub mod message;
 pub mod outbox;
 pub mod ready;
+pub mod trace;
 
 mod bootstrap;
 mod disputes;
@@ -68,10 +70,10 @@ use crate::membership::conf_change::LeaderConfChanges;
 use crate::membership::message::LogSummary;
 use crate::membership::peers::{BootstrapStatus, Peer, PeerConfig, PeerTable};
 use crate::membership::versions::{ClusterVersions, SupportedVersions};
+use crate::protocol::message::{Envelope, Message};
 use crate::raft::event::{RaftEvent, Recipient};
-use crate::raft::message::{Envelope, Message, message_bytes};
+use crate::raft::message::{RaftMessage, message_bytes};
 use crate::raft::snapshot::Snapshot;
-use crate::raft::trace::{TraceEvent, TraceLevel, TraceRecord};
 use crate::raft::types::InternalEntry;
 use crate::raft::write_tracker::WriteRequest;
 use crate::raft::{PersistedState, Raft, RaftConfig, RaftReady, StepError, WriteBatch};
@@ -81,6 +83,7 @@ use self::disputes::Disputes;
 use self::invariants::StateBefore;
 use self::outbox::Outbox;
 use self::ready::Ready;
+use self::trace::{TraceEvent, TraceLevel};
 use self::warnings::ReportedProblems;
 
 pub use self::failure::{Failure, ObsoleteLog};
@@ -156,6 +159,17 @@ pub struct Protocol {
     outbox: Outbox,
 }
 
+/// The sender of a message, according to the peer table.
+#[derive(Clone, Copy, Debug)]
+pub struct Sender {
+    /// The position of the peer whose verified instance has the sender's node id.
+    position: Option<usize>,
+    /// The address of the sender, if it is that instance, belongs to this node's cluster, and has
+    /// addressed this instance. An uninitialized node sends the cluster id 0, and accepts any
+    /// cluster id. Fragments from other senders must not be stored.
+    pub address: Option<SocketAddr>,
+}
+
 /// The decisions of a leader about the members of its cluster.
 #[derive(Clone, Debug)]
 struct LeaderDuties {
@@ -226,46 +240,80 @@ impl Protocol {
         protocol
     }
 
-    /// Returns the address of the sender if a message was sent to this node instance, by a verified
-    /// node instance, and in this node's cluster. The messages of an uninitialized node have the
-    /// cluster id 0, and it accepts those of any cluster.
-    /// Fragments of other messages must not be stored.
-    pub fn sender_address(
-        &self,
-        cluster: ClusterId,
-        from: NodeInstance,
-        to: NodeInstance,
-    ) -> Option<SocketAddr> {
-        let peer = self.peers.by_node_id(from.node_id)?;
-        let is_own_cluster = match cluster.0 {
-            0 => peer.is_uninitialized,
-            _ => self.hard_state().cluster.is_none_or(|own| own == cluster),
+    /// Finds the sender of a message in the peer table. The result is valid until the next input.
+    pub fn find_sender(&self, cluster: ClusterId, from: NodeInstance, to: NodeInstance) -> Sender {
+        let position = self.peers.verified_position(from.node_id);
+        let is_valid = |peer: &&Peer| {
+            let is_own_cluster = match cluster.0 {
+                0 => peer.is_uninitialized,
+                _ => self.hard_state().cluster.is_none_or(|own| own == cluster),
+            };
+            to == self.me() && is_own_cluster && peer.verified == Some(from)
         };
-        let is_valid = to == self.me() && is_own_cluster && peer.verified == Some(from);
-        peer.address.filter(|_| is_valid)
+        let peer = position.map(|position| &self.peers()[position]).filter(is_valid);
+        Sender { position, address: peer.and_then(|peer| peer.address) }
+    }
+
+    /// Like `receive_from`, for a message whose sender has not been looked up yet.
+    #[cfg(test)]
+    pub fn receive(&mut self, envelope: Envelope, now: Time) -> Result<(), StepError> {
+        let sender = self.find_sender(envelope.cluster, envelope.from, envelope.to);
+        self.receive_from(sender, envelope, now)
     }
 
     /// Processes a message. An error is the reason why the content of the message was ignored. This
     /// node may still have adopted the term of the message, or challenge an unknown sender.
-    pub fn receive(&mut self, envelope: Envelope, now: Time) -> Result<(), StepError> {
+    pub fn receive_from(
+        &mut self,
+        sender: Sender,
+        envelope: Envelope,
+        now: Time,
+    ) -> Result<(), StepError> {
         if self.failure.is_some() {
             return Err(StepError::Failed);
         }
         self.process_events(now);
         let before = StateBefore::of(&self.raft);
-        let result = self.route(envelope, now);
+        let result = self.route(sender, envelope, now);
         self.process_events(now);
         before.check(&self.raft);
         result
     }
 
     /// Verifies the sender of a message and passes the message on.
-    fn route(&mut self, envelope: Envelope, now: Time) -> Result<(), StepError> {
-        let Envelope { cluster, from, to, message } = envelope;
-        if let Message::Hello(hello) = message {
-            return self.on_hello(cluster, from, to, hello, now);
+    fn route(&mut self, sender: Sender, envelope: Envelope, now: Time) -> Result<(), StepError> {
+        if !matches!(envelope.message, Message::Hello(_)) {
+            self.verify(sender, &envelope, now)?;
         }
-        let me = self.me();
+        if envelope.message.is_between_members() {
+            self.admit(&envelope, now)?;
+        }
+        let Envelope { cluster, from, to, message } = envelope;
+        match message {
+            Message::Raft(message) => {
+                if let RaftMessage::PreVote(request) = &message {
+                    self.explain_refusal(from.node_id, request);
+                }
+                self.raft.step(from, message, now)?;
+            }
+            Message::Hello(m) => self.on_hello(cluster, from, to, m, now)?,
+            Message::Bootstrapped(m) => self.on_bootstrapped(cluster, m, now)?,
+            Message::MembershipHint(m) => self.on_membership_hint(cluster, from.node_id, m)?,
+            Message::NewerLog(m) => self.on_newer_log(cluster, from.node_id, m)?,
+            Message::ConfChange(m) => self.on_conf_change(from, m, now)?,
+            Message::ConfChangeReply(m) => self.outbox.ready.changes.push(m),
+            Message::Stopping => {
+                if let Some(duties) = &mut self.duties {
+                    duties.detector.on_stopping(from, now);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a verified instance of another node has sent the message to this instance.
+    fn verify(&mut self, sender: Sender, envelope: &Envelope, now: Time) -> Result<(), StepError> {
+        let (me, from, to) = (self.me(), envelope.from, envelope.to);
         if to != me {
             // The sender does not know yet that this node has restarted.
             if to.node_id == me.node_id {
@@ -274,7 +322,7 @@ impl Protocol {
             }
             return Err(StepError::WrongInstance);
         }
-        if !self.peers.heard(from, now) {
+        if !sender.position.is_some_and(|position| self.peers.heard(position, from, now)) {
             self.challenge_sender(from, now);
             return Err(StepError::NotVerified);
         }
@@ -282,45 +330,29 @@ impl Protocol {
         if from.node_id == me.node_id {
             return Err(StepError::UnknownSender);
         }
-        if let Message::Bootstrapped(m) = message {
-            return self.on_bootstrapped(cluster, m, now);
-        }
-        if let Message::MembershipHint(m) = message {
-            return self.on_membership_hint(cluster, from.node_id, m);
-        }
-        if let Message::NewerLog(m) = message {
-            return self.on_newer_log(cluster, from.node_id, m);
-        }
+        Ok(())
+    }
+
+    /// Checks that a message comes from a member of this node's cluster, and has a plausible term.
+    /// An uninitialized node joins the cluster of the sender.
+    fn admit(&mut self, envelope: &Envelope, now: Time) -> Result<(), StepError> {
+        let Envelope { cluster, from, message, .. } = envelope;
         // A pre-vote must not change any state, so it does not make an uninitialized node join the
         // cluster. The sender has sent the bootstrap record before it. A former member that had not
         // joined the cluster before its removal must not join it either.
         if self.hard_state().cluster.is_none()
-            && matches!(message, Message::PreVote(_) | Message::Removed(_))
+            && matches!(message.raft(), Some(RaftMessage::PreVote(_) | RaftMessage::Removed(_)))
         {
             return Err(StepError::ForeignCluster);
         }
-        if message.term().is_some_and(|term| self.hard_state().is_implausible(term)) {
+        let term = message.raft().and_then(RaftMessage::term);
+        if term.is_some_and(|term| self.hard_state().is_implausible(term)) {
             return Err(StepError::Malformed);
         }
-        self.check_cluster(cluster, now)?;
-        assert!(self.hard_state().cluster == Some(cluster), "a message of another cluster");
-        self.check_member(from, &message)?;
+        self.check_cluster(*cluster, now)?;
+        assert!(self.hard_state().cluster == Some(*cluster), "a message of another cluster");
+        self.check_member(*from, message)?;
         self.trace(TraceLevel::Messages, || TraceEvent::Message(format!("got {message:?}")));
-        match message {
-            Message::ConfChange(m) => return self.on_conf_change(from, m, now),
-            Message::ConfChangeReply(m) => self.outbox.ready.changes.push(m),
-            Message::Stopping => {
-                if let Some(duties) = &mut self.duties {
-                    duties.detector.on_stopping(from, now);
-                }
-            }
-            message => {
-                if let Message::PreVote(request) = &message {
-                    self.explain_refusal(from.node_id, request);
-                }
-                return self.raft.step(from, message, now);
-            }
-        }
         Ok(())
     }
 
@@ -346,10 +378,10 @@ impl Protocol {
         match event {
             // Drops the message if the recipient is not verified.
             RaftEvent::Message { to, message, write } => {
-                self.send_after(write, to, message);
+                self.send_after(write, to, message.into());
             }
             RaftEvent::ReadConfirmed(read) => self.outbox.ready.reads.push(read),
-            RaftEvent::Trace(record) => self.outbox.ready.trace.push(record),
+            RaftEvent::Trace { term, role, trace } => self.on_raft_trace(term, role, trace),
             // The voters must know the cluster before they vote. Then a majority of them can
             // continue even if this node loses its log afterwards.
             RaftEvent::PreVoteStarted => self.send_bootstrap_record_to_all(),
@@ -689,9 +721,7 @@ impl Protocol {
         let mut table = snapshot.map(|snapshot| snapshot.liveness.clone()).unwrap_or_default();
         let covered = snapshot.map_or(Index(0), |snapshot| snapshot.id.index);
         assert!(covered <= index, "the liveness at {index} is compacted up to {covered}");
-        for (at, update) in
-            self.raft.memberships().liveness_updates(self.raft.log(), covered, index)
-        {
+        for (at, update) in failure_detection::liveness_updates(&self.raft, covered, index) {
             table.apply(at, update);
         }
         table
@@ -765,21 +795,6 @@ impl Protocol {
     /// Returns the name of a node for log lines, or its node id if the name is unknown.
     pub fn name_of(&self, node_id: NodeId) -> String {
         self.known_name(node_id).map_or_else(|| node_id.to_string(), str::to_string)
-    }
-
-    fn trace(&mut self, level: TraceLevel, event: impl FnOnce() -> TraceEvent) {
-        if self.environment().trace_level >= level {
-            let (term, role) = (self.term(), self.role());
-            self.outbox.ready.trace.push(TraceRecord { term, role, event: event() });
-        }
-    }
-
-    fn trace_step(&mut self, text: impl FnOnce() -> String) {
-        self.trace(TraceLevel::Steps, || TraceEvent::Step(text()));
-    }
-
-    pub fn warn(&mut self, text: String) {
-        self.trace(TraceLevel::Changes, || TraceEvent::Warning(text));
     }
 
     /// Stops this node and logs the reason.

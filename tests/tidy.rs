@@ -155,12 +155,13 @@ fn protocol_modules_use_only_lower_modules() {
 }
 
 /// The Raft algorithm identifies other nodes only by their node ids. Of `membership` and
-/// `liveness`, it uses only the data in log entries, snapshots and messages.
+/// `liveness`, it uses only the data in log entries and snapshots.
 #[test]
 fn raft_uses_only_node_ids() {
-    let names = ["SocketAddr", ".address", ".name.", ".name)", ".name,", "named("];
+    let names = ["SocketAddr", ".address", ".name.", ".name)", ".name,", "named(", "name_of"];
     let logic = ["peers::", "conf_change::", "autopilot::", "permits::", "detector::"];
-    let found = lines_with("src/raft", &[&names[..], &logic[..]].concat());
+    let types = ["Envelope", "Hello", "ConfChangeRequest", "LivenessChange", "LivenessUpdate"];
+    let found = lines_with("src/raft", &[&names[..], &logic, &types].concat());
     assert!(found.is_empty(), "the Raft algorithm uses more than node ids:\n{}", found.join("\n"));
 }
 
@@ -300,7 +301,7 @@ fn library_imports() -> imports::Imports {
 /// call the protocol.
 #[test]
 fn engine_and_simulator_do_no_io() {
-    let found = lines_with("src/transport", &["raft::Raft"]);
+    let found = lines_with("src/transport", &["raft::Raft;", "Raft::", "protocol::Protocol"]);
     assert!(found.is_empty(), "the transport calls the protocol:\n{}", found.join("\n"));
     let io =
         ["std::time", "std::fs", "std::thread", "mio::", "socket2", "getrandom", "program_log"];

@@ -3,7 +3,8 @@
 
 use super::{ClusterHistory, DiskImage, Property, PropertyResult, ensure};
 use crate::protocol::Protocol;
-use crate::raft::message::{AppendOutcome, Envelope, Message};
+use crate::protocol::message::{Envelope, Message};
+use crate::raft::message::{AppendOutcome, RaftMessage};
 use crate::raft::types::{Index, NodeId, Term};
 
 /// The term, vote and cluster id in a message, and the entries that it acknowledges, are durable
@@ -35,7 +36,7 @@ impl ClusterHistory {
         // entries.
         let is_early_reply = matches!(
             &envelope.message,
-            Message::HeartbeatReply(m) if m.seq > 0 && m.matched == Index(0)
+            Message::Raft(RaftMessage::HeartbeatReply(m)) if m.seq > 0 && m.matched == Index(0)
         );
         ensure(&DURABLE_FIRST, disk.hard.term >= term || is_early_reply, || {
             format!("sends term {term} before it is durable")
@@ -87,26 +88,27 @@ impl ClusterHistory {
 /// Returns the current term of the sender, or 0 if the message does not contain it. A `PreVote`
 /// contains only the term of a possible election.
 pub fn term_of(message: &Message) -> Term {
-    message.term().filter(|_| !matches!(message, Message::PreVote(_))).unwrap_or_default()
+    let message = message.raft().filter(|message| !matches!(message, RaftMessage::PreVote(_)));
+    message.and_then(RaftMessage::term).unwrap_or_default()
 }
 
 /// Returns the index up to which the sender acknowledges its log with this message, or 0.
 pub fn acknowledged_by(message: &Message) -> Index {
     match message {
-        Message::AppendEntriesReply(m) => match m.outcome {
+        Message::Raft(RaftMessage::AppendEntriesReply(m)) => match m.outcome {
             AppendOutcome::Matched { index } => index,
             _ => Index(0),
         },
-        Message::HeartbeatReply(m) => m.matched,
+        Message::Raft(RaftMessage::HeartbeatReply(m)) => m.matched,
         _ => Index(0),
     }
 }
 
 /// Returns the candidate that the sender votes for with this message. `None` if it is not a vote.
 pub fn vote_in(envelope: &Envelope) -> Option<NodeId> {
-    match &envelope.message {
-        Message::RequestVote(_) => Some(envelope.from.node_id),
-        Message::RequestVoteReply(m) if m.granted => Some(envelope.to.node_id),
+    match envelope.message.raft()? {
+        RaftMessage::RequestVote(_) => Some(envelope.from.node_id),
+        RaftMessage::RequestVoteReply(m) if m.granted => Some(envelope.to.node_id),
         _ => None,
     }
 }

@@ -21,7 +21,9 @@ use std::io;
 use bytes::Bytes;
 
 use crate::encoding::snapshot;
+use crate::protocol::message::Message;
 use crate::protocol::ready::OutboundMessage;
+use crate::raft::message::RaftMessage;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotReceiver, StoredPart};
 use crate::raft::types::{Index, NodeId, Time};
@@ -47,7 +49,9 @@ pub(crate) type ChunkResult = Result<OutboundMessage, (SnapshotMeta, io::Error)>
 
 /// Reads the snapshot data that a message of `EngineOutput::unread_chunks` refers to.
 pub(crate) fn read_chunk(mut message: OutboundMessage) -> ChunkResult {
-    if let Some(chunk) = message.envelope.message.chunk_mut() {
+    if let Message::Raft(message) = &mut message.envelope.message
+        && let Some(chunk) = message.chunk_mut()
+    {
         chunk.data = chunk.data.load().map_err(|error| (chunk.id, error))?.into();
     }
     Ok(message)
@@ -425,7 +429,7 @@ impl<T> Engine<T> {
         output: &mut EngineOutput<T>,
         now: Time,
     ) {
-        match message.envelope.message.chunk() {
+        match message.envelope.message.raft().and_then(RaftMessage::chunk) {
             Some(chunk) if chunk.data.in_memory().is_none() => output.unread_chunks.push(message),
             _ => self.transport.send(message, now),
         }

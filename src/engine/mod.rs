@@ -41,10 +41,12 @@ use crate::membership::address::NodeAddress;
 use crate::membership::peers::PeerConfig;
 use crate::operation::Operation;
 use crate::protocol;
-use crate::protocol::Protocol;
-use crate::protocol::ready::{OutboundMessage, Ready, TraceEvent, TraceRecord};
+use crate::protocol::message::{Envelope, Message};
+use crate::protocol::ready::{OutboundMessage, Ready};
+use crate::protocol::trace::{TraceEvent, TraceRecord};
+use crate::protocol::{Protocol, Sender};
 use crate::raft::log::Log;
-use crate::raft::message::{Envelope, Message};
+use crate::raft::message::RaftMessage;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::types::{BootId, Index, LogEntry, NodeId, Term, Time};
@@ -284,19 +286,19 @@ impl<T> Engine<T> {
     /// modified.
     pub(crate) fn datagram(&mut self, bytes: &mut [u8], now: Time) {
         self.counts.received += 1;
-        let is_verified =
-            |instance| self.raft.peers().iter().any(|peer| peer.verified == Some(instance));
-        let mut frame = match self.transport.open(bytes, is_verified) {
+        let verified = self.raft.peers().iter().filter_map(|peer| peer.verified);
+        let mut frame = match self.transport.open(bytes, verified) {
             Ok(frame) => frame,
             Err(error) => return self.counts.refuse(error),
         };
         let Header { cluster, from, to, .. } = frame.header;
-        loop {
-            let sender = || self.raft.sender_address(cluster, from, to);
-            match self.transport.next_message(&mut frame, sender, now) {
+        while !frame.parts.is_empty() {
+            // The previous message may have verified the sender.
+            let sender = self.raft.find_sender(cluster, from, to);
+            match self.transport.next_message(&mut frame, sender.address, now) {
                 None => return,
                 Some(Ok(message)) => {
-                    self.receive(Envelope { cluster, from, to, message }, now);
+                    self.receive(sender, Envelope { cluster, from, to, message }, now);
                 }
                 Some(Err(PartError::Invalid(error))) => self.counts.refuse(error),
                 Some(Err(PartError::UnverifiedSender)) => {
@@ -308,11 +310,11 @@ impl<T> Engine<T> {
 
     /// Passes a message to the protocol. Buffers an append that arrives before its predecessor.
     /// After any other append, also passes the buffered appends that continue it.
-    fn receive(&mut self, envelope: Envelope, now: Time) {
-        let is_append = matches!(envelope.message, Message::AppendEntries(_));
+    fn receive(&mut self, sender: Sender, envelope: Envelope, now: Time) {
+        let is_append = envelope.message.append().is_some();
         let is_early = ReorderBuffer::is_early(&envelope.message, self.raft.log().last_index());
         let early = is_early.then(|| envelope.clone());
-        if !self.step(envelope, now) || !is_append {
+        if !self.step(sender, envelope, now) || !is_append {
             return;
         }
         if let Some(envelope) = early {
@@ -321,24 +323,27 @@ impl<T> Engine<T> {
         while let Some(next) =
             self.reorder_buffer.next(self.raft.term(), self.raft.log().last_index())
         {
-            self.step(next, now);
+            let sender = self.raft.find_sender(next.cluster, next.from, next.to);
+            self.step(sender, next, now);
         }
     }
 
     /// Passes a message to the protocol. Returns whether it was accepted. Invalid operations are
     /// rejected here, so that they never enter a log.
-    fn step(&mut self, envelope: Envelope, now: Time) -> bool {
-        if let Message::Propose(propose) = &envelope.message
+    fn step(&mut self, sender: Sender, envelope: Envelope, now: Time) -> bool {
+        if let Message::Raft(RaftMessage::Propose(propose)) = &envelope.message
             && propose.operations.iter().any(|operation| Operation::decode(operation).is_none())
         {
             self.counts.refuse(DecodeError::Malformed);
             return false;
         }
         let heartbeat = match &envelope.message {
-            Message::Heartbeat(heartbeat) => Some((heartbeat.term, heartbeat.leader_commit)),
+            Message::Raft(RaftMessage::Heartbeat(heartbeat)) => {
+                Some((heartbeat.term, heartbeat.leader_commit))
+            }
             _ => None,
         };
-        if let Err(error) = self.raft.receive(envelope, now) {
+        if let Err(error) = self.raft.receive_from(sender, envelope, now) {
             self.counts.drop_message(error);
             return false;
         }

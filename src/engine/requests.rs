@@ -26,7 +26,7 @@ mod queries;
 use crate::client::{Reply, Request, RequestKind, RequestResult};
 use crate::error::RequestError;
 use crate::protocol::Protocol;
-use crate::protocol::ready::BootstrapWait;
+use crate::protocol::trace::BootstrapWait;
 use crate::raft::types::{Index, NodeInstance, Time};
 use crate::rsm::SessionOutcome;
 use crate::transport::fragment::QueueRoom;

@@ -14,9 +14,9 @@ use super::requests::PendingRequests;
 use super::*;
 use crate::client::{Request, RequestResult};
 use crate::encoding::snapshot;
-use crate::raft::message::{
-    AppendEntries, ConfChangeOutcome, ConfChangeReply, Envelope, InstallSnapshot, Message,
-};
+use crate::membership::message::{ConfChangeOutcome, ConfChangeReply};
+use crate::protocol::message::{Envelope, Message};
+use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
 use crate::raft::types::{Index, NodeInstance};
 use crate::rng::seed_from;
 use crate::rsm::ReplicatedState;
@@ -163,7 +163,10 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
         entries: vec![raft.log().entry(last.next()).expect("the follower lacks entries").clone()],
     };
     let chunk = InstallSnapshot { term, seq: 1, id, offset: 0, data };
-    let messages = [Message::AppendEntries(append), Message::InstallSnapshot(chunk)];
+    let messages = [
+        Message::Raft(RaftMessage::AppendEntries(append)),
+        Message::Raft(RaftMessage::InstallSnapshot(chunk)),
+    ];
     let cluster_id = raft.hard_state().cluster.expect("the cluster was bootstrapped");
     let now = cluster.now();
     let engine = &mut cluster.nodes[behind];

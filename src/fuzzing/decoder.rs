@@ -8,7 +8,8 @@ use crate::keyring::Keyring;
 use crate::membership::versions::PROTOCOL_VERSION;
 use crate::membership::{Member, Membership};
 use crate::operation;
-use crate::raft::message::{Envelope, Message};
+use crate::protocol::message::{Envelope, Message};
+use crate::raft::message::RaftMessage;
 use crate::raft::types::{
     BootId, ClusterId, InternalEntry, LogEntry, NodeId, NodeInstance, Payload,
 };
@@ -71,10 +72,10 @@ fn check_forged(input: &[u8]) {
     let mut valid = encrypted(&[1, 1]);
     for datagram in [&mut input.to_vec(), &mut [&valid[..SEALED_HEADER_BYTES], input].concat()] {
         if *datagram != valid {
-            assert!(sealer.open(datagram, |_| false).is_err(), "a forged datagram was accepted");
+            assert!(sealer.open(datagram, []).is_err(), "a forged datagram was accepted");
         }
     }
-    assert!(sealer.open(&mut valid, |_| false).is_ok());
+    assert!(sealer.open(&mut valid, []).is_ok());
 }
 
 /// Asserts that encryption does not change the content of a datagram.
@@ -84,7 +85,7 @@ fn check_encrypted(input: &[u8]) {
     let mut encrypted = encrypted(input);
     let plain = with_header(input);
     let expected = frame::open(&plain).map(|frame| frame.parts.collect::<Vec<_>>());
-    let opened = sealer.open(&mut encrypted, |_| false);
+    let opened = sealer.open(&mut encrypted, []);
     let opened = opened.map(|frame| frame.parts.collect::<Vec<_>>());
     assert_eq!(opened, expected, "encryption changed the content");
 }
@@ -167,8 +168,8 @@ fn check_message(bytes: &[u8], message: &Message) {
 /// Returns the client operations in a message.
 fn operations(message: &Message) -> impl Iterator<Item = &Bytes> {
     let (entries, operations): (&[LogEntry], &[Bytes]) = match message {
-        Message::AppendEntries(append) => (&append.entries, &[]),
-        Message::Propose(propose) => (&[], &propose.operations),
+        Message::Raft(RaftMessage::AppendEntries(append)) => (&append.entries, &[]),
+        Message::Raft(RaftMessage::Propose(propose)) => (&[], &propose.operations),
         _ => (&[], &[]),
     };
     let operations_in_entries = entries.iter().filter_map(|entry| match &entry.payload {
@@ -193,7 +194,7 @@ fn memory_of(message: &Message) -> usize {
             hello.name.capacity() + hello.cluster_name.as_ref().map_or(0, String::capacity)
         }
         Message::Bootstrapped(message) => memory_of_members(&message.members),
-        Message::AppendEntries(append) => {
+        Message::Raft(RaftMessage::AppendEntries(append)) => {
             let members = append.entries.iter().map(|entry| match &entry.payload {
                 Payload::Internal(InternalEntry::Members(members)) => memory_of_members(members),
                 Payload::Internal(InternalEntry::Empty)
@@ -203,7 +204,9 @@ fn memory_of(message: &Message) -> usize {
             });
             append.entries.capacity() * size_of::<LogEntry>() + members.sum::<usize>()
         }
-        Message::Propose(propose) => propose.operations.capacity() * size_of::<Bytes>(),
+        Message::Raft(RaftMessage::Propose(propose)) => {
+            propose.operations.capacity() * size_of::<Bytes>()
+        }
         _ => 0,
     }
 }

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 use crate::membership::Membership;
 use crate::membership::versions::PROTOCOL_VERSION;
 use crate::protocol::Failure;
+use crate::protocol::message::{Envelope, Message};
 use crate::raft::HardState;
-use crate::raft::message::{Envelope, Message};
 use crate::raft::types::{BootId, ClusterId, Index, NodeId, NodeInstance};
 use crate::status::Role;
 use crate::transport::fragment::{self, Fragment};
@@ -467,5 +467,5 @@ fn open_datagram<'a>(
     to: usize,
     datagram: &'a mut [u8],
 ) -> Result<DatagramFrame<'a>, DecodeError> {
-    cluster.sealer(cluster.instance(to)).open(datagram, |_| false)
+    cluster.sealer(cluster.instance(to)).open(datagram, [])
 }

@@ -7,15 +7,19 @@ use bytes::Bytes;
 use crate::encoding::command_buf::CommandBuf;
 #[cfg(test)]
 use crate::membership::address::NodeAddress;
+use crate::membership::message::{
+    Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
+    ConfChangeRequest, Hello, LogSummary, MembershipHint, Permit,
+};
 use crate::membership::settings::Settings;
 use crate::membership::{Member, MemberRole, Membership, RecordedConfChange, RemovedMember};
 use crate::operation;
+use crate::protocol::message::Message;
 use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, Bootstrapped, CommitNotice, ConfChange,
-    ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, FetchChunk,
-    FetchChunkReply, Heartbeat, HeartbeatReply, Hello, InstallSnapshot, InstallSnapshotReply,
-    LogLost, LogSummary, MembershipHint, Message, Permit, PreVote, PreVoteReply, Propose,
-    ReadIndex, ReadIndexReply, RemovedNotice, RequestVote, RequestVoteReply, TimeoutNow,
+    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, FetchChunk, FetchChunkReply,
+    Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost, PreVote,
+    PreVoteReply, Propose, RaftMessage, ReadIndex, ReadIndexReply, RemovedNotice, RequestVote,
+    RequestVoteReply, TimeoutNow,
 };
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::{
@@ -62,66 +66,81 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             first: feed.below(2) == 0,
             members: membership(feed, known),
         }),
-        2 => Message::PreVote(PreVote {
+        2 => Message::Raft(RaftMessage::PreVote(PreVote {
             round: number(),
             term: Term(number()),
             last_log_index: Index(number()),
             last_log_term: Term(number()),
-        }),
-        3 => Message::PreVoteReply(PreVoteReply {
+        })),
+        3 => Message::Raft(RaftMessage::PreVoteReply(PreVoteReply {
             round: number(),
             term: Term(number()),
             granted: feed.flag(),
-        }),
-        4 => Message::RequestVote(RequestVote {
+        })),
+        4 => Message::Raft(RaftMessage::RequestVote(RequestVote {
             term: Term(number()),
             last_log_index: Index(number()),
             last_log_term: Term(number()),
             leadership_transfer: feed.flag(),
-        }),
-        5 => Message::RequestVoteReply(RequestVoteReply {
+        })),
+        5 => Message::Raft(RaftMessage::RequestVoteReply(RequestVoteReply {
             term: Term(number()),
             granted: feed.flag(),
-        }),
-        6 => append(feed, known),
-        7 => reply(feed, known),
-        8 => Message::Heartbeat(Heartbeat {
+        })),
+        6 => append(feed, known).into(),
+        7 => reply(feed, known).into(),
+        8 => Message::Raft(RaftMessage::Heartbeat(Heartbeat {
             term: Term(number()),
             seq: number(),
             leader_commit: Index(number()),
             quorum_age_us: number(),
             keep_from: Index(number()),
-        }),
-        9 => Message::HeartbeatReply(HeartbeatReply {
+        })),
+        9 => Message::Raft(RaftMessage::HeartbeatReply(HeartbeatReply {
             term: Term(number()),
             seq: number(),
             matched: Index(number()),
             verified: Index(number()),
             full: feed.flag(),
-        }),
-        10 => Message::CommitNotice(CommitNotice {
+        })),
+        10 => Message::Raft(RaftMessage::CommitNotice(CommitNotice {
             term: Term(number()),
             leader_commit: Index(number()),
-        }),
-        11 => Message::ReadIndex(ReadIndex { id: number() }),
-        12 => Message::ReadIndexReply(ReadIndexReply { id: number(), index: Index(number()) }),
-        13 => Message::InstallSnapshot(chunk(feed, known)),
+        })),
+        11 => Message::Raft(RaftMessage::ReadIndex(ReadIndex { id: number() })),
+        12 => Message::Raft(RaftMessage::ReadIndexReply(ReadIndexReply {
+            id: number(),
+            index: Index(number()),
+        })),
+        13 => Message::Raft(RaftMessage::InstallSnapshot(chunk(feed, known))),
         24 => {
             let InstallSnapshot { term, seq, id, offset, data } = chunk(feed, known);
             let (follower, length) = (member_id(feed, known), data.length());
-            Message::FetchChunk(FetchChunk { term, seq, follower, id, offset, length })
+            Message::Raft(RaftMessage::FetchChunk(FetchChunk {
+                term,
+                seq,
+                follower,
+                id,
+                offset,
+                length,
+            }))
         }
         25 => {
             let (follower, chunk) = (member_id(feed, known), chunk(feed, known));
-            Message::FetchChunkReply(FetchChunkReply { follower, chunk })
+            Message::Raft(RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk }))
         }
         14 => {
             let (term, seq, id) = (Term(number()), number(), snapshot_id(feed, known));
             let received = feed.number(&known.numbers);
-            Message::InstallSnapshotReply(InstallSnapshotReply { term, seq, id, received })
+            Message::Raft(RaftMessage::InstallSnapshotReply(InstallSnapshotReply {
+                term,
+                seq,
+                id,
+                received,
+            }))
         }
-        15 => Message::TimeoutNow(TimeoutNow { term: Term(number()) }),
-        16 => Message::Removed(RemovedNotice { index: Index(number()) }),
+        15 => Message::Raft(RaftMessage::TimeoutNow(TimeoutNow { term: Term(number()) })),
+        16 => Message::Raft(RaftMessage::Removed(RemovedNotice { index: Index(number()) })),
         19 => {
             let index = Index(number());
             Message::MembershipHint(MembershipHint { index, members: membership(feed, known) })
@@ -149,11 +168,14 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             Message::ConfChangeReply(ConfChangeReply { id, permit, outcome })
         }
         23 => Message::Stopping,
-        20 => Message::LogLost(LogLost { term: Term(number()), index: Index(number()) }),
+        20 => Message::Raft(RaftMessage::LogLost(LogLost {
+            term: Term(number()),
+            index: Index(number()),
+        })),
         _ => {
             let retry = feed.flag();
             let operations = (0..feed.below(4)).map(|_| operation(feed, known)).collect();
-            Message::Propose(Propose { retry, operations })
+            Message::Raft(RaftMessage::Propose(Propose { retry, operations }))
         }
     }
 }
@@ -235,11 +257,11 @@ pub(super) fn hello(feed: &mut Feed<'_>) -> Message {
     })
 }
 
-fn append(feed: &mut Feed<'_>, known: &Known) -> Message {
+fn append(feed: &mut Feed<'_>, known: &Known) -> RaftMessage {
     let [term, seq, prev_log_index, prev_log_term, leader_commit] =
         [(); 5].map(|()| feed.number(&known.numbers));
     let entries = (0..feed.below(4)).map(|_| entry(feed, known)).collect();
-    Message::AppendEntries(AppendEntries {
+    RaftMessage::AppendEntries(AppendEntries {
         term: Term(term),
         seq,
         prev_log_index: Index(prev_log_index),
@@ -249,7 +271,7 @@ fn append(feed: &mut Feed<'_>, known: &Known) -> Message {
     })
 }
 
-fn reply(feed: &mut Feed<'_>, known: &Known) -> Message {
+fn reply(feed: &mut Feed<'_>, known: &Known) -> RaftMessage {
     let choice = feed.below(3);
     let [term, seq, first, second, third] = [(); 5].map(|()| feed.number(&known.numbers));
     let outcome = match choice {
@@ -261,7 +283,7 @@ fn reply(feed: &mut Feed<'_>, known: &Known) -> Message {
         },
         _ => AppendOutcome::Stale,
     };
-    Message::AppendEntriesReply(AppendEntriesReply { term: Term(term), seq, outcome })
+    RaftMessage::AppendEntriesReply(AppendEntriesReply { term: Term(term), seq, outcome })
 }
 
 fn entry(feed: &mut Feed<'_>, known: &Known) -> LogEntry {

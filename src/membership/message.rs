@@ -42,13 +42,6 @@ pub struct Bootstrapped {
     pub members: Membership,
 }
 
-/// Notifies the recipient that it is no longer a member.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct RemovedNotice {
-    /// The index of a committed entry whose membership does not contain the recipient.
-    pub index: Index,
-}
-
 /// The latest committed membership, for a node that does not have it in its log yet. The recipient
 /// learns with which nodes to communicate, and which versions the cluster uses. Its own log decides
 /// who may vote.

@@ -217,11 +217,6 @@ impl Membership {
         self.members.iter().find(|member| member.node_id == Some(node_id))
     }
 
-    /// Returns the name of a member for log lines. For other nodes, returns the node id.
-    pub fn describe(&self, node_id: NodeId) -> String {
-        self.member(node_id).map_or_else(|| node_id.to_string(), |member| member.name.clone())
-    }
-
     pub fn named(&self, name: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.name == name)
     }

@@ -452,11 +452,18 @@ impl PeerTable {
         verified.map(|(node_id, position)| (*node_id, max_append_bytes(position))).collect()
     }
 
-    /// Records a message that is not a `Hello`. Returns whether its sender is verified. If the
-    /// sender is a new boot of a verified node, it is challenged.
-    pub fn heard(&mut self, from: NodeInstance, now: Time) -> bool {
-        let Some(&position) = self.verified.get(&from.node_id) else { return false };
-        let peer = &mut self.peers[position];
+    /// Returns the position of the peer whose verified instance has this node id.
+    pub fn verified_position(&self, node_id: NodeId) -> Option<usize> {
+        self.verified.get(&node_id).copied()
+    }
+
+    /// Records a message that is not a `Hello`. `position` is the `verified_position` of its
+    /// sender. Returns whether the sender is verified. If it is a new boot of a verified node, it
+    /// is challenged.
+    pub fn heard(&mut self, position: usize, from: NodeInstance, now: Time) -> bool {
+        let has_node_id =
+            |peer: &&mut Peer| peer.verified.is_some_and(|it| it.node_id == from.node_id);
+        let Some(peer) = self.peers.get_mut(position).filter(has_node_id) else { return false };
         if peer.verified == Some(from) {
             peer.heard_at = Some(self.caught_up_at);
             return true;

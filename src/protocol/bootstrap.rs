@@ -6,9 +6,9 @@ use crate::membership::message::Bootstrapped;
 use crate::membership::peers::{BootstrapStatus, Prospect, fingerprint};
 use crate::membership::{Member, Membership};
 
+use crate::protocol::message::Message;
+use crate::protocol::trace::{BootstrapWait, TraceEvent, TraceLevel};
 use crate::raft::StepError;
-use crate::raft::message::Message;
-use crate::raft::trace::{BootstrapWait, TraceEvent, TraceLevel};
 use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 use super::{Failure, ObsoleteLog, Protocol};

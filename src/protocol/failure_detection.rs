@@ -4,14 +4,15 @@
 use std::ops::Range;
 
 use crate::ids::{Index, NodeId, Time};
-use crate::liveness::LivenessChange;
 use crate::liveness::detector::{
     ClusterView, Contact, FailureDetector, MemberView, overdue_after_us,
 };
+use crate::liveness::{LivenessChange, LivenessUpdate};
 use crate::membership::{Member, Membership};
+use crate::protocol::trace::{TraceEvent, TraceLevel};
+use crate::raft::Raft;
 use crate::raft::leader::Leader;
-use crate::raft::trace::{TraceEvent, TraceLevel};
-use crate::raft::types::InternalEntry;
+use crate::raft::types::{InternalEntry, Payload};
 
 use super::Protocol;
 
@@ -101,9 +102,7 @@ impl Protocol {
 
     /// Applies the liveness entries after `before` up to `index`, which are now committed.
     pub(super) fn commit_liveness(&mut self, before: Index, index: Index, now: Time) {
-        let changes = self
-            .liveness
-            .commit(self.raft.memberships().liveness_updates(self.raft.log(), before, index), now);
+        let changes = self.liveness.commit(liveness_updates(&self.raft, before, index), now);
         self.on_liveness_changed(changes);
     }
 
@@ -164,5 +163,29 @@ fn contact(leader: &Leader, member: NodeId) -> Contact {
     progress.map_or(Contact::default(), |progress| Contact {
         seq: progress.acked_seq,
         at: progress.contact_at,
+    })
+}
+
+/// Returns the entries after `before` up to `index` that can change the liveness of members.
+pub(super) fn liveness_updates(
+    raft: &Raft,
+    before: Index,
+    index: Index,
+) -> impl Iterator<Item = (Index, LivenessUpdate<'_>)> {
+    let log = raft.log();
+    assert!(before >= log.base_index(), "the entries after {before} are compacted");
+    assert!(index <= log.last_index(), "the entries up to {index} are not in the log");
+    let entries = log.from(before.next()).take_while(move |(at, _)| *at <= index);
+    entries.filter_map(move |(at, entry)| match &entry.payload {
+        Payload::Internal(InternalEntry::Liveness(liveness)) => {
+            let (_, members) = raft.memberships().at(at)?;
+            Some((at, LivenessUpdate::Liveness(*liveness, members)))
+        }
+        Payload::Internal(InternalEntry::Members(members)) => {
+            Some((at, LivenessUpdate::Membership(members)))
+        }
+        Payload::Internal(InternalEntry::Empty | InternalEntry::Tick(_)) | Payload::Client(_) => {
+            None
+        }
     })
 }

@@ -5,13 +5,15 @@ use ::core::net::SocketAddr;
 
 use crate::ids::{ClusterId, Index, NodeId, NodeInstance, Term, Time};
 use crate::membership::Membership;
-use crate::membership::message::{Hello, LogSummary, MembershipHint, RemovedNotice};
+use crate::membership::message::{Hello, LogSummary, MembershipHint};
 use crate::membership::peers::{ChallengePolicy, HelloOutcome};
 use crate::membership::settings::Settings;
+use crate::raft::message::RemovedNotice;
 
+use crate::protocol::message::{Envelope, Message};
+use crate::protocol::trace::{TraceEvent, TraceLevel};
 use crate::raft::StepError;
-use crate::raft::message::{Envelope, Message, PreVote};
-use crate::raft::trace::{TraceEvent, TraceLevel};
+use crate::raft::message::{PreVote, RaftMessage};
 
 use super::Protocol;
 use super::warnings::FAILED_ELECTIONS;
@@ -140,7 +142,7 @@ impl Protocol {
             if (hello.challenge != 0 || hello.answer != 0)
                 && let Some(index) = self.removal_index(from.node_id)
             {
-                let notice = Message::Removed(RemovedNotice { index });
+                let notice = Message::Raft(RaftMessage::Removed(RemovedNotice { index }));
                 self.send_to_address(address, from, notice);
             }
         }

@@ -8,7 +8,8 @@
 //! receives the entries again and remains a voter.
 
 use crate::ids::Time;
-use crate::raft::message::{LogLost, Message};
+use crate::protocol::message::Message;
+use crate::raft::message::{LogLost, RaftMessage};
 
 use super::Protocol;
 
@@ -21,7 +22,7 @@ impl Protocol {
             let members = self.members();
             if members.is_some_and(|members| self.reaches_majority(members, index, since)) {
                 let term = self.term();
-                self.send(member, Message::LogLost(LogLost { term, index }));
+                self.send(member, Message::Raft(RaftMessage::LogLost(LogLost { term, index })));
             } else if now.since(since) > self.config.raft.election_timeout_us.1 {
                 let last_index = self.log().last_index();
                 if let Some(leader) = self.raft.leader_state_mut() {

@@ -12,9 +12,9 @@ use crate::membership::message::{
     ConfChange, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
 
+use crate::protocol::message::Message;
 use crate::raft::StepError;
 use crate::raft::event::MembershipChange;
-use crate::raft::message::Message;
 use crate::raft::quorum;
 
 use super::Protocol;

@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use ::core::net::SocketAddr;
 
 use crate::ids::{NodeId, NodeInstance, WriteNumber};
+use crate::protocol::message::{Envelope, Message};
+use crate::protocol::trace::{TraceEvent, TraceLevel};
 use crate::raft::event::Recipient;
-use crate::raft::message::{Envelope, Message};
-use crate::raft::trace::{TraceEvent, TraceLevel};
 
 use super::Protocol;
 use super::ready::{OutboundMessage, Ready};

@@ -11,12 +11,14 @@ use bytes::Bytes;
 
 use crate::ids::Index;
 use crate::membership::address::NodeAddress;
-use crate::raft::message::{ConfChangeReply, Envelope};
+use crate::membership::message::ConfChangeReply;
+use crate::protocol::message::Envelope;
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::write_tracker::WriteRequest;
 
+use super::trace::TraceRecord;
+
 pub use crate::raft::event::ReadState;
-pub use crate::raft::trace::{BootstrapWait, TraceEvent, TraceLevel, TraceRecord};
 
 /// The output since the last `Protocol::flush`. The buffers are reused.
 #[derive(Debug, Default)]

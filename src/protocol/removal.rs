@@ -3,9 +3,10 @@
 
 use crate::ids::{Index, NodeId, NodeInstance};
 use crate::membership::Membership;
-use crate::membership::message::RemovedNotice;
+use crate::protocol::message::Message;
 use crate::raft::StepError;
-use crate::raft::message::Message;
+use crate::raft::message::RaftMessage;
+use crate::raft::message::RemovedNotice;
 
 use super::Protocol;
 
@@ -13,7 +14,7 @@ impl Protocol {
     /// Notifies a node of its removal, and sends it the membership. If the node has contact only
     /// with other removed nodes, it can then notify them.
     pub(super) fn notify_of_removal(&mut self, to: NodeInstance, index: Index) {
-        if self.send_to_instance(to, Message::Removed(RemovedNotice { index })) {
+        if self.send_to_instance(to, Message::Raft(RaftMessage::Removed(RemovedNotice { index }))) {
             self.send_membership_hint(to.node_id, Index(0));
         }
     }
@@ -42,8 +43,11 @@ impl Protocol {
         from: NodeInstance,
         message: &Message,
     ) -> Result<(), StepError> {
-        let requests_vote = matches!(message, Message::PreVote(_) | Message::RequestVote(_));
-        if !requests_vote && !self.leads() || matches!(message, Message::Removed(_)) {
+        let requests_vote =
+            matches!(message.raft(), Some(RaftMessage::PreVote(_) | RaftMessage::RequestVote(_)));
+        if !requests_vote && !self.leads()
+            || matches!(message, Message::Raft(RaftMessage::Removed(_)))
+        {
             return Ok(());
         }
         let is_absent = |members: &Membership| !members.names(from.node_id);

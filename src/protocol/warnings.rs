@@ -13,7 +13,7 @@ use crate::membership::peers::Peer;
 use crate::membership::settings::Settings;
 use crate::membership::{Member, MemberRole, Membership};
 
-use crate::raft::trace::{BootstrapWait, TraceEvent, TraceLevel};
+use crate::protocol::trace::{BootstrapWait, TraceEvent, TraceLevel};
 
 use super::Protocol;
 

@@ -30,20 +30,19 @@
 //! - The longer the votes for a leader took, the longer it may lead without contact with a
 //!   majority.
 
-use std::collections::BTreeSet;
-
 use crate::ids::{NodeId, Term, Time};
 
 use super::Raft;
 use super::election_timer::MAX_LATE_REPLY_DOUBLINGS;
 use super::event::{RaftEvent, SuspectedViolation};
 use super::leader::Leader;
-use super::message::{Message, PreVote, PreVoteReply, RequestVote, RequestVoteReply, TimeoutNow};
-use super::quorum;
+use super::message::{
+    PreVote, PreVoteReply, RaftMessage, RequestVote, RequestVoteReply, TimeoutNow,
+};
 use super::rate_limit::RateLimit;
 use super::role_state::{Candidate, PreCandidate, RoleState};
 use super::step_error::StepError;
-use super::trace::{TraceEvent, TraceLevel};
+use super::trace::{RaftTrace, TraceLevel};
 use super::types::Payload;
 
 impl Raft {
@@ -91,17 +90,16 @@ impl Raft {
         assert!(self.may_campaign(), "this node must not start a pre-vote");
         assert!(!self.leads(), "a leader cannot start a pre-vote");
         let round = self.random.secure.next_nonzero();
-        let granted = BTreeSet::from([self.me.node_id]);
         let candidacy = self.role.candidacy().cloned();
         self.role =
-            RoleState::PreCandidate(PreCandidate { round, started_at: now, granted, candidacy });
+            RoleState::PreCandidate(PreCandidate::new(self.me.node_id, round, candidacy, now));
         self.election_timer.on_pre_vote(round, now);
         self.reset_election_timer(now);
         // An isolated node starts one pre-vote after another, so only the first one is logged at
         // `info`.
         let is_first = self.election_timer.pre_vote_attempts == 1;
         let level = if is_first { TraceLevel::Changes } else { TraceLevel::Steps };
-        self.trace(level, || TraceEvent::Role("starts a pre-vote".to_string()));
+        self.trace(level, || RaftTrace::Role("starts a pre-vote".to_string()));
         self.emit(RaftEvent::PreVoteStarted);
         self.request_votes();
         self.count_pre_votes(now);
@@ -135,22 +133,10 @@ impl Raft {
     }
 
     fn send_vote_requests(&mut self) {
-        let (last_log_index, last_log_term) = (self.log.last_index(), self.log.last_term());
-        let term = self.hard_state.term;
+        let (term, log) = (self.hard_state.term, &self.log);
         let message = match &self.role {
-            RoleState::PreCandidate(PreCandidate { round, .. }) => {
-                let (round, term) = (*round, term.next());
-                Message::PreVote(PreVote { round, term, last_log_index, last_log_term })
-            }
-            RoleState::Candidate(Candidate { leadership_transfer, .. }) => {
-                let leadership_transfer = *leadership_transfer;
-                Message::RequestVote(RequestVote {
-                    term,
-                    last_log_index,
-                    last_log_term,
-                    leadership_transfer,
-                })
-            }
+            RoleState::PreCandidate(role) => RaftMessage::PreVote(role.request(term, log)),
+            RoleState::Candidate(role) => RaftMessage::RequestVote(role.request(term, log)),
             RoleState::Follower(_) | RoleState::Leader(_) => return,
         };
         for voter in self.election_timer.unanswered.clone() {
@@ -168,17 +154,14 @@ impl Raft {
         let is_up_to_date = self.log.is_up_to_date(m.last_log_term, m.last_log_index);
         self.election_timer.refused_older_log |= !has_recent_leader && !is_up_to_date;
         let granted = m.term > self.hard_state.term && !has_recent_leader && is_up_to_date;
-        self.trace_step(|raft| {
-            let from = raft.name_of(from);
-            format!("{} a pre-vote to {from} for term {}", verb(granted), m.term)
-        });
+        self.trace_step(|| format!("{} a pre-vote to {from} for term {}", verb(granted), m.term));
         if granted {
             // If this node is a candidate too, stop repeating its requests, so that the two nodes do
             // not compete for the remaining voters.
             self.election_timer.repeats_requests_at = self.election_timer.deadline;
         }
         let reply = PreVoteReply { round: m.round, term: self.hard_state.term, granted };
-        self.send(from, Message::PreVoteReply(reply));
+        self.send(from, RaftMessage::PreVoteReply(reply));
     }
 
     /// Returns whether this node is the leader, or has heard from a leader within the shortest
@@ -208,7 +191,7 @@ impl Raft {
             }
             return;
         }
-        pre_candidate.granted.insert(from);
+        pre_candidate.on_granted(from);
         self.count_pre_votes(now);
     }
 
@@ -218,7 +201,7 @@ impl Raft {
         // the voters were unreachable at first.
         let reply_time_us =
             now.since(pre_candidate.started_at).min(self.election_timer.late_reply_us);
-        if self.is_majority(&pre_candidate.granted) {
+        if self.members().is_some_and(|members| pre_candidate.would_win(members)) {
             self.report_slow_replies(reply_time_us);
             self.become_candidate(false, now);
         }
@@ -245,9 +228,7 @@ impl Raft {
     pub(super) fn on_timeout_now(&mut self, from: NodeId, m: TimeoutNow, now: Time) {
         let is_from_leader = m.term == self.hard_state.term && self.leader() == Some(from);
         if is_from_leader && self.may_campaign() && self.disk_stalled_for(now).is_none() {
-            self.trace_step(|raft| {
-                format!("takes over the leadership from {}", raft.name_of(from))
-            });
+            self.trace_step(|| format!("takes over the leadership from {from}"));
             self.become_candidate(true, now);
         }
     }
@@ -265,16 +246,10 @@ impl Raft {
         self.hard_state.voted_for = Some(self.me.node_id);
         self.writes.hard_changed();
         let own_vote = self.writes.hard_gate();
-        let granted = BTreeSet::new();
-        self.role = RoleState::Candidate(Candidate {
-            started_at: now,
-            leadership_transfer,
-            granted,
-            own_vote,
-        });
+        self.role = RoleState::Candidate(Candidate::new(own_vote, leadership_transfer, now));
         self.reset_election_timer(now);
         assert!(self.is_writing_vote(), "the own vote is not written");
-        self.trace(TraceLevel::Changes, || TraceEvent::Role("requests votes".to_string()));
+        self.trace(TraceLevel::Changes, || RaftTrace::Role("requests votes".to_string()));
         self.request_votes();
     }
 
@@ -306,11 +281,9 @@ impl Raft {
                 self.become_follower(m.term, None, now, "voted for another candidate");
             }
         }
-        self.trace_step(|raft| {
-            format!("{} its vote to {} in term {}", verb(granted), raft.name_of(from), m.term)
-        });
+        self.trace_step(|| format!("{} its vote to {from} in term {}", verb(granted), m.term));
         let reply = RequestVoteReply { term: self.hard_state.term, granted };
-        self.send(from, Message::RequestVoteReply(reply));
+        self.send(from, RaftMessage::RequestVoteReply(reply));
     }
 
     pub(super) fn on_request_vote_reply(&mut self, from: NodeId, m: RequestVoteReply, now: Time) {
@@ -323,7 +296,7 @@ impl Raft {
         }
         let Some(candidate) = self.role.candidacy_mut() else { return };
         if is_current && m.granted {
-            candidate.granted.insert(from);
+            candidate.on_granted(from);
             self.count_votes(now);
         }
     }
@@ -331,8 +304,7 @@ impl Raft {
     /// Counts the candidate's own vote when it is durable.
     pub(super) fn count_own_vote(&mut self, now: Time) {
         let Some(candidate) = self.role.candidacy_mut() else { return };
-        if self.writes.is_completed(candidate.own_vote) && candidate.granted.insert(self.me.node_id)
-        {
+        if self.writes.is_completed(candidate.own_vote) && candidate.on_granted(self.me.node_id) {
             self.count_votes(now);
         }
     }
@@ -340,15 +312,9 @@ impl Raft {
     fn count_votes(&mut self, now: Time) {
         let Some(candidate) = self.role.candidacy() else { return };
         let requested_at = candidate.started_at;
-        if self.is_majority(&candidate.granted) {
+        if self.members().is_some_and(|members| candidate.has_won(members)) {
             self.become_leader(requested_at, now);
         }
-    }
-
-    /// Returns whether these nodes contain a majority of the voters.
-    fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        let members = self.members();
-        members.is_some_and(|members| quorum::is_majority(members, |voter| nodes.contains(&voter)))
     }
 
     /// Becomes the leader. `requested_at` is when this node requested the votes.
@@ -376,8 +342,8 @@ impl Raft {
         self.role = RoleState::Leader(Box::new(leader));
         self.election_timer.on_leader_known();
         self.emit(RaftEvent::BecameLeader { previous_leader });
-        self.trace(TraceLevel::Changes, || TraceEvent::Role("was elected".to_string()));
-        self.trace(TraceLevel::Changes, || TraceEvent::Leader(Some(me)));
+        self.trace(TraceLevel::Changes, || RaftTrace::Role("was elected".to_string()));
+        self.trace(TraceLevel::Changes, || RaftTrace::Leader(Some(me)));
         self.recover_commit_index();
         // An entry of its own term commits all previous entries (Raft §8).
         self.append_own(Payload::Internal(self.environment.first_entry.clone()));
@@ -414,10 +380,10 @@ impl Raft {
         }
         self.role = RoleState::follower(leader);
         if !was_follower {
-            self.trace(TraceLevel::Changes, || TraceEvent::Role(why.to_string()));
+            self.trace(TraceLevel::Changes, || RaftTrace::Role(why.to_string()));
         }
         if previous_leader != leader || leader.is_some() && is_new_term {
-            self.trace(TraceLevel::Changes, || TraceEvent::Leader(leader));
+            self.trace(TraceLevel::Changes, || RaftTrace::Leader(leader));
         }
     }
 
@@ -425,7 +391,7 @@ impl Raft {
     pub(super) fn abandon_candidacy(&mut self, why: &str) {
         if matches!(self.role, RoleState::PreCandidate(_) | RoleState::Candidate(_)) {
             self.role = RoleState::follower(None);
-            self.trace(TraceLevel::Changes, || TraceEvent::Role(why.to_string()));
+            self.trace(TraceLevel::Changes, || RaftTrace::Role(why.to_string()));
         }
     }
 
@@ -434,7 +400,7 @@ impl Raft {
         if term <= self.hard_state.term {
             return false;
         }
-        let why = format!("{} has a newer term", self.name_of(from));
+        let why = format!("{from} has a newer term");
         self.become_follower(term, None, now, &why);
         true
     }
@@ -466,7 +432,7 @@ impl Raft {
             }
             None if !is_new => return Err(StepError::Outdated),
             None => {
-                let why = format!("{} is the leader", self.name_of(from));
+                let why = format!("{from} is the leader");
                 self.become_follower(term, Some(from), now, &why);
             }
         }

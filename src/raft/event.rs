@@ -6,22 +6,23 @@
 use crate::ids::{Index, NodeId, NodeInstance, Term, Time, WriteNumber};
 use crate::membership::Membership;
 
-use super::message::Message;
-use super::trace::TraceRecord;
+use super::message::RaftMessage;
+use super::role::Role;
+use super::trace::RaftTrace;
 
 #[derive(Clone, Debug)]
 pub enum RaftEvent {
     /// Send this message when the write is complete.
     Message {
         to: Recipient,
-        message: Message,
+        message: RaftMessage,
         /// The write that contains the term and the vote that the message depends on.
         write: WriteNumber,
     },
     /// A read of this node can be served when its index is applied.
     ReadConfirmed(ReadState),
-    /// An event for the log of the program.
-    Trace(TraceRecord),
+    /// An event for the log of the program, with the term and role of this node at that time.
+    Trace { term: Term, role: Role, trace: RaftTrace },
     /// This node is about to request pre-votes.
     PreVoteStarted,
     /// This node was elected.

@@ -33,7 +33,9 @@ use bytes::Bytes;
 use crate::ids::{Index, NodeId, Time};
 
 use super::Raft;
-use super::message::{FetchChunk, FetchChunkReply, InstallSnapshot, InstallSnapshotReply, Message};
+use super::message::{
+    FetchChunk, FetchChunkReply, InstallSnapshot, InstallSnapshotReply, RaftMessage,
+};
 use super::snapshot_transfer::{PartialSnapshot, SnapshotSender, SnapshotSource, SourceSearch};
 use super::step_error::StepError;
 
@@ -57,7 +59,7 @@ impl Raft {
         let (id, received) = (incoming.id(), incoming.received());
         if id.is_large() && received > 0 {
             let reply = InstallSnapshotReply { term: self.hard_state.term, seq, id, received };
-            self.send(leader, Message::InstallSnapshotReply(reply));
+            self.send(leader, RaftMessage::InstallSnapshotReply(reply));
         }
     }
 
@@ -91,7 +93,7 @@ impl Raft {
                 self.snapshots.mark_in_transit(id, now).map(|data| data.slice(offset, length));
             let data = data.unwrap_or_else(|| Bytes::new().into());
             let chunk = InstallSnapshot { term, seq, id, offset, data };
-            self.send(from, Message::FetchChunkReply(FetchChunkReply { follower, chunk }));
+            self.send(from, RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk }));
         }
         Ok(())
     }
@@ -156,7 +158,7 @@ impl Raft {
         };
         let has_expired = now.since(search.started_at) >= search.timeout_us.min(max_us);
         if candidates.is_empty() || has_expired {
-            self.trace_step(|_| format!("finds no member with the snapshot at {}", id.index));
+            self.trace_step(|| format!("finds no member with the snapshot at {}", id.index));
             if let Some(progress) = self.progress_mut(follower) {
                 progress.abort_snapshot_if(|sent| sent == id);
             }
@@ -164,7 +166,7 @@ impl Raft {
             for member in candidates {
                 let request =
                     FetchChunk { term, seq: SEARCH_SEQ, follower, id, offset: 0, length: 1 };
-                self.send(member, Message::FetchChunk(request));
+                self.send(member, RaftMessage::FetchChunk(request));
             }
         }
     }
@@ -195,8 +197,7 @@ impl Raft {
             }
             SnapshotSource::Unknown(_) => {
                 sender.source = SnapshotSource::Member(from);
-                self.trace_step(|raft| {
-                    let (follower, from) = (raft.name_of(follower), raft.name_of(from));
+                self.trace_step(|| {
                     format!("sends {follower} the rest of the snapshot at {} of {from}", id.index)
                 });
             }
@@ -204,7 +205,7 @@ impl Raft {
                 if length == 0 {
                     progress.abort_snapshot_if(|sent| sent == id);
                 } else {
-                    self.send(follower, Message::InstallSnapshot(chunk));
+                    self.send(follower, RaftMessage::InstallSnapshot(chunk));
                 }
             }
             SnapshotSource::Member(_) | SnapshotSource::Own(_) => {}

@@ -9,10 +9,10 @@ use crate::rng::Generators;
 use super::environment::Environment;
 use super::event::{RaftEvent, SuspectedViolation};
 use super::leader::Leader;
-use super::message::{Heartbeat, Message, Propose, ReadIndex, TimeoutNow};
+use super::message::{Heartbeat, Propose, RaftMessage, ReadIndex, TimeoutNow};
 use super::snapshot::{Snapshot, SnapshotMeta};
 use super::snapshot_transfer::SnapshotReceiver;
-use super::trace::{TraceEvent, TraceLevel};
+use super::trace::{RaftTrace, TraceLevel};
 use super::types::{InternalEntry, LogEntry, Payload};
 use super::write_tracker::WriteRequest;
 use super::{Raft, StepError, quorum};
@@ -33,47 +33,42 @@ impl Raft {
     pub fn step(
         &mut self,
         instance: NodeInstance,
-        message: Message,
+        message: RaftMessage,
         now: Time,
     ) -> Result<(), StepError> {
         let from = instance.node_id;
         self.check_incoming(from, &message);
         match message {
-            Message::PreVote(m) => self.on_pre_vote(from, m, now),
-            Message::PreVoteReply(m) => self.on_pre_vote_reply(from, m, now),
-            Message::RequestVote(m) => self.on_request_vote(from, m, now),
-            Message::RequestVoteReply(m) => self.on_request_vote_reply(from, m, now),
-            Message::AppendEntries(m) => return self.on_append_entries(from, m, now),
-            Message::AppendEntriesReply(m) => return self.on_append_entries_reply(from, m, now),
-            Message::Heartbeat(m) => return self.on_heartbeat(from, m, now),
-            Message::HeartbeatReply(m) => return self.on_heartbeat_reply(from, m, now),
-            Message::CommitNotice(m) => return self.on_commit_notice(from, m, now),
-            Message::ReadIndex(m) => return self.on_read_index(instance, m),
+            RaftMessage::PreVote(m) => self.on_pre_vote(from, m, now),
+            RaftMessage::PreVoteReply(m) => self.on_pre_vote_reply(from, m, now),
+            RaftMessage::RequestVote(m) => self.on_request_vote(from, m, now),
+            RaftMessage::RequestVoteReply(m) => self.on_request_vote_reply(from, m, now),
+            RaftMessage::AppendEntries(m) => return self.on_append_entries(from, m, now),
+            RaftMessage::AppendEntriesReply(m) => {
+                return self.on_append_entries_reply(from, m, now);
+            }
+            RaftMessage::Heartbeat(m) => return self.on_heartbeat(from, m, now),
+            RaftMessage::HeartbeatReply(m) => return self.on_heartbeat_reply(from, m, now),
+            RaftMessage::CommitNotice(m) => return self.on_commit_notice(from, m, now),
+            RaftMessage::ReadIndex(m) => return self.on_read_index(instance, m),
             // The reply may come from a leader that was deposed since. The index is still valid,
             // because this leader was confirmed after the request.
-            Message::ReadIndexReply(m) => self.answer_read(None, m.id, m.index),
-            Message::Propose(m) => return self.on_propose(from, m),
-            Message::InstallSnapshot(m) => return self.on_install_snapshot(from, m, now),
-            Message::InstallSnapshotReply(m) => {
+            RaftMessage::ReadIndexReply(m) => self.answer_read(None, m.id, m.index),
+            RaftMessage::Propose(m) => return self.on_propose(from, m),
+            RaftMessage::InstallSnapshot(m) => return self.on_install_snapshot(from, m, now),
+            RaftMessage::InstallSnapshotReply(m) => {
                 return self.on_install_snapshot_reply(from, m, now);
             }
-            Message::FetchChunk(m) => return self.on_fetch_chunk(from, m, now),
-            Message::FetchChunkReply(m) => return self.on_fetch_chunk_reply(from, m, now),
-            Message::TimeoutNow(m) => self.on_timeout_now(from, m, now),
-            Message::Removed(m) => self.on_removed(m.index, now),
-            Message::LogLost(m) => {
+            RaftMessage::FetchChunk(m) => return self.on_fetch_chunk(from, m, now),
+            RaftMessage::FetchChunkReply(m) => return self.on_fetch_chunk_reply(from, m, now),
+            RaftMessage::TimeoutNow(m) => self.on_timeout_now(from, m, now),
+            RaftMessage::Removed(m) => self.on_removed(m.index, now),
+            RaftMessage::LogLost(m) => {
                 if self.observe_leader(from, m.term, 0, now)? {
                     let lost = SuspectedViolation::EntriesLost { leader: from, index: m.index };
                     return Err(self.report_violation(lost, vec![from]));
                 }
             }
-            Message::Hello(_)
-            | Message::Bootstrapped(_)
-            | Message::MembershipHint(_)
-            | Message::NewerLog(_)
-            | Message::ConfChange(_)
-            | Message::ConfChangeReply(_)
-            | Message::Stopping => panic!("not a message of the algorithm: {message:?}"),
         }
         Ok(())
     }
@@ -152,7 +147,7 @@ impl Raft {
     pub fn propose_all(&mut self, propose: Propose) -> bool {
         match self.leader() {
             Some(leader) if leader == self.me.node_id => self.on_propose(leader, propose).is_ok(),
-            Some(leader) => self.send(leader, Message::Propose(propose)),
+            Some(leader) => self.send(leader, RaftMessage::Propose(propose)),
             None => false,
         }
     }
@@ -177,7 +172,7 @@ impl Raft {
             return leader.reads.push(None, id).is_ok();
         }
         match self.leader() {
-            Some(leader) => self.send(leader, Message::ReadIndex(ReadIndex { id })),
+            Some(leader) => self.send(leader, RaftMessage::ReadIndex(ReadIndex { id })),
             None => false,
         }
     }
@@ -216,7 +211,7 @@ impl Raft {
         self.applied(index);
         self.snapshots.set_latest(snapshot);
         self.membership.covered(index);
-        self.trace(TraceLevel::Changes, || TraceEvent::Compacted(index));
+        self.trace(TraceLevel::Changes, || RaftTrace::Compacted(index));
         self.trim(now);
     }
 
@@ -322,9 +317,9 @@ impl Raft {
     /// Asks a node to start an election immediately (thesis §3.10).
     pub fn ask_to_lead(&mut self, to: NodeId) {
         assert!(self.leads() && to != self.me.node_id, "only a leader can ask, and only others");
-        self.trace_step(|raft| format!("asks {} to start an election", raft.name_of(to)));
+        self.trace_step(|| format!("asks {to} to start an election"));
         let term = self.hard_state.term;
-        self.send(to, Message::TimeoutNow(TimeoutNow { term }));
+        self.send(to, RaftMessage::TimeoutNow(TimeoutNow { term }));
     }
 
     /// Sends a heartbeat to these members. Returns its `seq`: only replies to it or to later
@@ -342,7 +337,7 @@ impl Raft {
             let silence_us = progress.map_or(0, |progress| now.since(progress.contact_at));
             let quorum_age_us = quorum_age_us.max(silence_us);
             let heartbeat = Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from };
-            self.send(*member, Message::Heartbeat(heartbeat));
+            self.send(*member, RaftMessage::Heartbeat(heartbeat));
         }
         seq
     }

@@ -15,11 +15,11 @@ use super::Raft;
 use super::event::RaftEvent;
 use super::log::Log;
 use super::membership_history::MembershipHistory;
-use super::message::{InstallSnapshot, InstallSnapshotReply, Message};
+use super::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
 use super::snapshot_transfer::SnapshotSender;
 use super::step_error::StepError;
-use super::trace::{TraceEvent, TraceLevel};
+use super::trace::{RaftTrace, TraceLevel};
 use super::types::LogEntry;
 
 /// Maximum size of the entries that a node keeps for followers that are slightly behind, although a
@@ -108,10 +108,9 @@ impl Raft {
         let Some(leader) = self.role.as_leader_mut() else { return false };
         let next = leader.next_chunk(member, self.hard_state.term, max_bytes, now);
         let Some((to, message)) = next else { return false };
-        if let Message::InstallSnapshot(chunk) = &message {
+        if let RaftMessage::InstallSnapshot(chunk) = &message {
             self.snapshots.mark_in_transit(chunk.id, now);
-            self.trace_step(|raft| {
-                let member = raft.name_of(member);
+            self.trace_step(|| {
                 let (start, index) = (chunk.offset, chunk.id.index);
                 let end = start + chunk.data.length();
                 format!("sends {member} bytes {start} to {end} of the snapshot at {index}")
@@ -138,8 +137,7 @@ impl Raft {
         };
         let index = sender.id().index;
         progress.become_snapshot(sender);
-        self.trace_step(|raft| {
-            let member = raft.name_of(member);
+        self.trace_step(|| {
             format!("sends {member} the snapshot at {index}, because it needs compacted entries")
         });
     }
@@ -156,7 +154,7 @@ impl Raft {
         if !self.observe_leader(from, term, seq, now)? {
             let reply =
                 InstallSnapshotReply { term: self.hard_state.term, seq: 0, id, received: 0 };
-            self.send(from, Message::InstallSnapshotReply(reply));
+            self.send(from, RaftMessage::InstallSnapshotReply(reply));
             return Ok(());
         }
         // A committed entry is also in the leader's log (Raft §5.4), and so are all entries before
@@ -176,7 +174,7 @@ impl Raft {
         // While the disk of this node is stalled, the leader may send several snapshots. Each would
         // stay in memory until it is written.
         if self.log.base_index() > self.writes.durable() {
-            self.trace_step(|_| "accepts no snapshot until the last one is written".to_string());
+            self.trace_step(|| "accepts no snapshot until the last one is written".to_string());
             return Ok(());
         }
         // The message numbers start again with each term.
@@ -184,7 +182,7 @@ impl Raft {
             return Ok(());
         };
         let reply = InstallSnapshotReply { term, seq, id, received };
-        self.send(from, Message::InstallSnapshotReply(reply));
+        self.send(from, RaftMessage::InstallSnapshotReply(reply));
         Ok(())
     }
 
@@ -228,7 +226,7 @@ impl Raft {
         }
         assert!(self.role.is_follower(), "only a follower installs a snapshot");
         assert!(self.writes.durable() < index, "the snapshot at {index} is durable too early");
-        self.trace(TraceLevel::Changes, || TraceEvent::Installed(index));
+        self.trace(TraceLevel::Changes, || RaftTrace::Installed(index));
         self.emit(RaftEvent::SnapshotInstalled);
         self.on_membership_changed(before);
         self.trace_removal();

@@ -26,7 +26,7 @@
 use crate::ids::{Index, NodeId, WriteNumber};
 
 use super::Raft;
-use super::message::{AppendEntries, AppendOutcome, Message, PreVote, RequestVote};
+use super::message::{AppendEntries, AppendOutcome, PreVote, RaftMessage, RequestVote};
 use super::role_state::RoleState;
 
 impl Raft {
@@ -98,7 +98,7 @@ impl Raft {
     }
 
     /// Asserts what the protocol verifies before it passes a message on.
-    pub(super) fn check_incoming(&self, from: NodeId, message: &Message) {
+    pub(super) fn check_incoming(&self, from: NodeId, message: &RaftMessage) {
         assert!(from != self.me.node_id, "a message from this node itself: {message:?}");
         assert!(self.hard_state.cluster.is_some(), "an uninitialized node got {message:?}");
         let is_implausible =
@@ -107,66 +107,66 @@ impl Raft {
     }
 
     /// Asserts that a new message agrees with the state of this node. It is sent after `write`.
-    pub(super) fn check_outgoing(&self, to: NodeId, message: &Message, write: WriteNumber) {
+    pub(super) fn check_outgoing(&self, to: NodeId, message: &RaftMessage, write: WriteNumber) {
         assert!(to != self.me.node_id, "a message to this node itself: {message:?}");
         let term = self.hard_state.term;
-        let term = if matches!(message, Message::PreVote(_)) { term.next() } else { term };
+        let term = if matches!(message, RaftMessage::PreVote(_)) { term.next() } else { term };
         assert!(message.term().is_none_or(|sent| sent == term), "not in term {term}: {message:?}");
         let may_overtake = match message {
-            Message::HeartbeatReply(m) => m.matched == Index(0) || !self.is_writing_vote(),
+            RaftMessage::HeartbeatReply(m) => m.matched == Index(0) || !self.is_writing_vote(),
             _ => false,
         };
         let waits = write >= self.writes.hard_gate();
         assert!(waits || may_overtake, "sent before term and vote are durable: {message:?}");
         match message {
-            Message::PreVote(_)
-            | Message::PreVoteReply(_)
-            | Message::RequestVote(_)
-            | Message::RequestVoteReply(_) => self.check_election_message(to, message),
-            Message::AppendEntries(_)
-            | Message::Heartbeat(_)
-            | Message::CommitNotice(_)
-            | Message::InstallSnapshot(_)
-            | Message::FetchChunk(_)
-            | Message::TimeoutNow(_)
-            | Message::ReadIndexReply(_) => self.check_leader_message(message),
+            RaftMessage::PreVote(_)
+            | RaftMessage::PreVoteReply(_)
+            | RaftMessage::RequestVote(_)
+            | RaftMessage::RequestVoteReply(_) => self.check_election_message(to, message),
+            RaftMessage::AppendEntries(_)
+            | RaftMessage::Heartbeat(_)
+            | RaftMessage::CommitNotice(_)
+            | RaftMessage::InstallSnapshot(_)
+            | RaftMessage::FetchChunk(_)
+            | RaftMessage::TimeoutNow(_)
+            | RaftMessage::ReadIndexReply(_) => self.check_leader_message(message),
             _ => self.check_follower_message(to, message),
         }
     }
 
-    fn check_election_message(&self, to: NodeId, message: &Message) {
-        if let Message::PreVote(PreVote { last_log_term, last_log_index, .. })
-        | Message::RequestVote(RequestVote { last_log_term, last_log_index, .. }) = message
+    fn check_election_message(&self, to: NodeId, message: &RaftMessage) {
+        if let RaftMessage::PreVote(PreVote { last_log_term, last_log_index, .. })
+        | RaftMessage::RequestVote(RequestVote { last_log_term, last_log_index, .. }) = message
         {
             let last = (self.log.last_term(), self.log.last_index());
             assert!((*last_log_term, *last_log_index) == last, "{message:?} instead of {last:?}");
         }
         let voted_for = self.hard_state.voted_for;
         match message {
-            Message::RequestVote(_) => {
+            RaftMessage::RequestVote(_) => {
                 assert!(voted_for == Some(self.me.node_id), "requests votes without its own one");
             }
-            Message::RequestVoteReply(m) if m.granted => {
+            RaftMessage::RequestVoteReply(m) if m.granted => {
                 assert!(voted_for == Some(to), "grants {to} the vote for {voted_for:?}");
             }
-            Message::PreVoteReply(m) if m.granted => {
+            RaftMessage::PreVoteReply(m) if m.granted => {
                 assert!(!self.leads(), "a leader grants a pre-vote to {to}");
             }
             _ => {}
         }
     }
 
-    fn check_leader_message(&self, message: &Message) {
+    fn check_leader_message(&self, message: &RaftMessage) {
         let Some(leader) = self.role.as_leader() else { panic!("only a leader sends {message:?}") };
         let (seq, commit) = match message {
-            Message::AppendEntries(m) => {
+            RaftMessage::AppendEntries(m) => {
                 self.check_own_append(m);
                 (Some(m.seq), m.leader_commit)
             }
-            Message::Heartbeat(m) => (Some(m.seq), m.leader_commit),
-            Message::CommitNotice(m) => (None, m.leader_commit),
-            Message::ReadIndexReply(m) => (None, m.index),
-            Message::InstallSnapshot(m) => {
+            RaftMessage::Heartbeat(m) => (Some(m.seq), m.leader_commit),
+            RaftMessage::CommitNotice(m) => (None, m.leader_commit),
+            RaftMessage::ReadIndexReply(m) => (None, m.index),
+            RaftMessage::InstallSnapshot(m) => {
                 // Otherwise the follower would need another snapshot after this one.
                 let base = self.log.base_index();
                 assert!(m.id.index >= base, "sends {:?}, but the log starts after {base}", m.id);
@@ -176,7 +176,7 @@ impl Raft {
                 assert!(m.seq <= leader.seq, "{} is above number {}", m.seq, leader.seq);
                 (None, m.id.index)
             }
-            Message::FetchChunk(m) => (Some(m.seq).filter(|seq| *seq > 0), m.id.index),
+            RaftMessage::FetchChunk(m) => (Some(m.seq).filter(|seq| *seq > 0), m.id.index),
             _ => return,
         };
         // Replies confirm reads and contacts by this number.
@@ -193,9 +193,9 @@ impl Raft {
         assert!(self.log.term_at(last) == Some(last_term), "no entry {last} of term {last_term}");
     }
 
-    fn check_follower_message(&self, to: NodeId, message: &Message) {
+    fn check_follower_message(&self, to: NodeId, message: &RaftMessage) {
         match message {
-            Message::AppendEntriesReply(m) => match m.outcome {
+            RaftMessage::AppendEntriesReply(m) => match m.outcome {
                 AppendOutcome::Matched { index } => self.check_acknowledgement(to, index),
                 AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term } => {
                     // Otherwise the leader would send the same append again.
@@ -205,14 +205,16 @@ impl Raft {
                 }
                 AppendOutcome::Stale => assert!(m.seq == 0, "confirms an old term: {m:?}"),
             },
-            Message::HeartbeatReply(m) if m.verified > Index(0) || m.matched > Index(0) => {
+            RaftMessage::HeartbeatReply(m) if m.verified > Index(0) || m.matched > Index(0) => {
                 assert!(m.matched <= m.verified, "the leader would reject {m:?}");
                 self.check_acknowledgement(to, m.matched);
             }
-            Message::InstallSnapshotReply(m) => {
+            RaftMessage::InstallSnapshotReply(m) => {
                 assert!(m.received <= m.id.length, "the leader would reject {m:?}");
             }
-            Message::Propose(_) | Message::ReadIndex(_) | Message::FetchChunkReply(_) => {
+            RaftMessage::Propose(_)
+            | RaftMessage::ReadIndex(_)
+            | RaftMessage::FetchChunkReply(_) => {
                 assert!(self.leader() == Some(to), "{to} is not the leader: {message:?}");
             }
             _ => {}

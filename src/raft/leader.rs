@@ -10,7 +10,7 @@ use crate::membership::Membership;
 use super::log::Log;
 use super::membership_history::MembershipHistory;
 use super::message::{
-    AppendEntries, FetchChunk, InstallSnapshot, LONG_MESSAGE_BYTES, Message, message_bytes,
+    AppendEntries, FetchChunk, InstallSnapshot, LONG_MESSAGE_BYTES, RaftMessage, message_bytes,
 };
 use super::progress::Progress;
 use super::proposals::DuplicateFilter;
@@ -392,7 +392,7 @@ impl Leader {
         term: Term,
         max_bytes: usize,
         now: Time,
-    ) -> Option<(NodeId, Message)> {
+    ) -> Option<(NodeId, RaftMessage)> {
         let seq = self.seq + 1;
         let progress = self.progress.get_mut(&follower)?;
         if !progress.may_send_chunk() || !self.snapshot_rate.allows(now) {
@@ -408,12 +408,12 @@ impl Leader {
                 let data = data.slice(offset, length);
                 (
                     follower,
-                    Message::InstallSnapshot(InstallSnapshot { term, seq, id, offset, data }),
+                    RaftMessage::InstallSnapshot(InstallSnapshot { term, seq, id, offset, data }),
                 )
             }
             SnapshotSource::Member(source) => (
                 *source,
-                Message::FetchChunk(FetchChunk { term, seq, follower, id, offset, length }),
+                RaftMessage::FetchChunk(FetchChunk { term, seq, follower, id, offset, length }),
             ),
             SnapshotSource::Unknown(_) => unreachable!("no chunk is sent without a source"),
         })

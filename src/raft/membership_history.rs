@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use crate::ids::{Index, NodeId};
-use crate::liveness::LivenessUpdate;
 use crate::membership::Membership;
 use crate::membership::message::LogSummary;
 
@@ -91,29 +90,6 @@ impl MembershipHistory {
         let (last_term, last_index) = (log.last_term(), log.last_index());
         let (members_index, members) = (self.current_index(), self.current()?.current_only());
         Some(LogSummary { last_term, last_index, members_index, members })
-    }
-
-    /// Returns the entries after `before` up to `index` that can change the liveness of members.
-    pub fn liveness_updates<'a>(
-        &'a self,
-        log: &'a Log,
-        before: Index,
-        index: Index,
-    ) -> impl Iterator<Item = (Index, LivenessUpdate<'a>)> {
-        assert!(before >= log.base_index(), "the entries after {before} are compacted");
-        assert!(index <= log.last_index(), "the entries up to {index} are not in the log");
-        let entries = log.from(before.next()).take_while(move |(at, _)| *at <= index);
-        entries.filter_map(move |(at, entry)| match &entry.payload {
-            Payload::Internal(InternalEntry::Liveness(liveness)) => {
-                let (_, members) = self.at(at)?;
-                Some((at, LivenessUpdate::Liveness(*liveness, members)))
-            }
-            Payload::Internal(InternalEntry::Members(members)) => {
-                Some((at, LivenessUpdate::Membership(members)))
-            }
-            Payload::Internal(InternalEntry::Empty | InternalEntry::Tick(_))
-            | Payload::Client(_) => None,
-        })
     }
 
     /// Adds a membership that was appended to the log.

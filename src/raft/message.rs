@@ -1,6 +1,5 @@
-//! The messages between nodes. Each message has one recipient.
+//! The messages of the Raft algorithm. Each message has one recipient.
 //!
-//! A message is sent in an `Envelope`, which contains the cluster, the sender and the recipient.
 //! The rounds and request ids in messages are unique only for one boot of the node that generated
 //! them, and the sequence numbers of a leader (`seq`) only for one term. Except in a `PreVote`,
 //! `term` is the current term of the sender.
@@ -8,13 +7,8 @@
 use bytes::Bytes;
 
 use super::snapshot::SnapshotMeta;
-use super::types::{BootId, ClusterId, Index, LogEntry, NodeId, NodeInstance, Term};
+use super::types::{Index, LogEntry, NodeId, Term};
 use crate::snapshot_data::SnapshotData;
-
-pub use crate::membership::message::{
-    Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
-    ConfChangeRequest, Hello, LogSummary, MembershipHint, Permit, RemovedNotice,
-};
 
 /// Size of a long message with entries, commands or snapshot data, in bytes. Its fragments fit into
 /// one system call.
@@ -22,24 +16,9 @@ pub(super) const LONG_MESSAGE_BYTES: usize = 59_000;
 /// A long message is used only if at least this number of bytes wait to be sent.
 pub const MIN_LONG_MESSAGE_BYTES: usize = 16_000;
 
-/// A message with its sender and recipient.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Envelope {
-    /// The sender's cluster; 0 while the sender is uninitialized.
-    pub cluster: ClusterId,
-    pub from: NodeInstance,
-    /// The node instance that the message is meant for. Only a `Hello` may have zeros here.
-    pub to: NodeInstance,
-    pub message: Message,
-}
-
 /// A message. If the Raft paper has a name for a message, this name is used.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Message {
-    /// Introduces the sender and verifies the recipient (`peers`).
-    Hello(Hello),
-    /// The bootstrap record or a later membership, for an uninitialized node in it (`peers`).
-    Bootstrapped(Bootstrapped),
+pub enum RaftMessage {
     /// Asks whether the recipient would vote for the sender (thesis §9.6).
     PreVote(PreVote),
     /// The reply to `PreVote`. It does not change the state of the node that sends it.
@@ -74,23 +53,16 @@ pub enum Message {
     /// Notifies the recipient that it has lost acknowledged entries. It must start over with an
     /// empty log.
     LogLost(LogLost),
-    /// The latest membership, so that a node that lags behind can find the leader.
-    MembershipHint(MembershipHint),
-    /// The reason why a pre-vote was refused: the log of the sender is newer.
-    NewerLog(LogSummary),
-    /// A configuration change or a leadership transfer, forwarded to the leader.
-    ConfChange(ConfChangeRequest),
-    ConfChangeReply(ConfChangeReply),
-    /// Announces to the leader that the sender stops now.
-    Stopping,
 }
 
-impl Message {
+impl RaftMessage {
     /// Returns the approximate length of the entries, commands or snapshot data, in bytes.
     pub fn client_bytes(&self) -> usize {
         match self {
-            Message::AppendEntries(append) => append.entries.iter().map(LogEntry::size_bytes).sum(),
-            Message::Propose(propose) => propose.operations.iter().map(Bytes::len).sum(),
+            RaftMessage::AppendEntries(append) => {
+                append.entries.iter().map(LogEntry::size_bytes).sum()
+            }
+            RaftMessage::Propose(propose) => propose.operations.iter().map(Bytes::len).sum(),
             _ => self.chunk().map_or(0, |chunk| chunk.data.length() as usize),
         }
     }
@@ -98,40 +70,33 @@ impl Message {
     /// Returns the term in the message, if it contains one.
     pub fn term(&self) -> Option<Term> {
         match self {
-            Message::PreVote(m) => Some(m.term),
-            Message::PreVoteReply(m) => Some(m.term),
-            Message::RequestVote(m) => Some(m.term),
-            Message::RequestVoteReply(m) => Some(m.term),
-            Message::AppendEntries(m) => Some(m.term),
-            Message::AppendEntriesReply(m) => Some(m.term),
-            Message::Heartbeat(m) => Some(m.term),
-            Message::HeartbeatReply(m) => Some(m.term),
-            Message::CommitNotice(m) => Some(m.term),
-            Message::InstallSnapshot(m) => Some(m.term),
-            Message::InstallSnapshotReply(m) => Some(m.term),
-            Message::FetchChunk(m) => Some(m.term),
-            Message::FetchChunkReply(m) => Some(m.chunk.term),
-            Message::TimeoutNow(m) => Some(m.term),
-            Message::LogLost(m) => Some(m.term),
-            Message::Hello(_)
-            | Message::Bootstrapped(_)
-            | Message::ReadIndex(_)
-            | Message::ReadIndexReply(_)
-            | Message::Propose(_)
-            | Message::Removed(_)
-            | Message::MembershipHint(_)
-            | Message::NewerLog(_)
-            | Message::ConfChange(_)
-            | Message::ConfChangeReply(_)
-            | Message::Stopping => None,
+            RaftMessage::PreVote(m) => Some(m.term),
+            RaftMessage::PreVoteReply(m) => Some(m.term),
+            RaftMessage::RequestVote(m) => Some(m.term),
+            RaftMessage::RequestVoteReply(m) => Some(m.term),
+            RaftMessage::AppendEntries(m) => Some(m.term),
+            RaftMessage::AppendEntriesReply(m) => Some(m.term),
+            RaftMessage::Heartbeat(m) => Some(m.term),
+            RaftMessage::HeartbeatReply(m) => Some(m.term),
+            RaftMessage::CommitNotice(m) => Some(m.term),
+            RaftMessage::InstallSnapshot(m) => Some(m.term),
+            RaftMessage::InstallSnapshotReply(m) => Some(m.term),
+            RaftMessage::FetchChunk(m) => Some(m.term),
+            RaftMessage::FetchChunkReply(m) => Some(m.chunk.term),
+            RaftMessage::TimeoutNow(m) => Some(m.term),
+            RaftMessage::LogLost(m) => Some(m.term),
+            RaftMessage::ReadIndex(_)
+            | RaftMessage::ReadIndexReply(_)
+            | RaftMessage::Propose(_)
+            | RaftMessage::Removed(_) => None,
         }
     }
 
     /// Returns the chunk of a snapshot in the message, if it contains one.
     pub fn chunk(&self) -> Option<&InstallSnapshot> {
         match self {
-            Message::InstallSnapshot(chunk)
-            | Message::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
+            RaftMessage::InstallSnapshot(chunk)
+            | RaftMessage::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
             _ => None,
         }
     }
@@ -139,8 +104,8 @@ impl Message {
     /// Returns the chunk of a snapshot in the message, if it contains one.
     pub fn chunk_mut(&mut self) -> Option<&mut InstallSnapshot> {
         match self {
-            Message::InstallSnapshot(chunk)
-            | Message::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
+            RaftMessage::InstallSnapshot(chunk)
+            | RaftMessage::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
             _ => None,
         }
     }
@@ -351,17 +316,19 @@ pub struct TimeoutNow {
     pub term: Term,
 }
 
+/// Notifies the recipient that it is no longer a member.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RemovedNotice {
+    /// The index of a committed entry whose membership does not contain the recipient.
+    pub index: Index,
+}
+
 /// Notifies the recipient that it has lost acknowledged entries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LogLost {
     pub term: Term,
     /// The last entry that the recipient had acknowledged.
     pub index: Index,
-}
-
-impl Envelope {
-    /// The recipient if the node instance is not known yet.
-    pub const ANYONE: NodeInstance = NodeInstance { node_id: NodeId(0), boot_id: BootId(0) };
 }
 
 /// Returns the size of the next message with entries, commands or snapshot data, if `waiting_bytes`

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The algorithm knows the other nodes only by their node ids. [`protocol`](crate::protocol)
-//! verifies these nodes, finds their addresses, and processes the events.
+//! verifies these nodes, finds their addresses and names, and processes the events.
 //!
 //! The algorithm uses no clock, socket, file, thread, lock or global state, and no map with a
 //! random order. All random numbers come from one seed. So the same inputs always give the same
@@ -102,11 +102,11 @@ use self::event::{RaftEvent, Recipient, SuspectedViolation};
 use self::leader_contact::LeaderContact;
 use self::log::Log;
 use self::membership_history::MembershipHistory;
-use self::message::Message;
+use self::message::RaftMessage;
 use self::progress::Progress;
 use self::role_state::RoleState;
 use self::snapshot_state::SnapshotState;
-use self::trace::{Reporting, TraceEvent, TraceLevel, TraceRecord};
+use self::trace::{RaftTrace, Reporting, TraceLevel};
 use self::write_tracker::WriteTracker;
 
 pub use self::hard_state::{HardState, PersistedState, WriteBatch};
@@ -218,13 +218,13 @@ impl Raft {
 
     /// Sends a message to a node as soon as term, vote and cluster are durable. Returns false if
     /// the node cannot be reached.
-    fn send(&mut self, to: NodeId, message: Message) -> bool {
+    fn send(&mut self, to: NodeId, message: RaftMessage) -> bool {
         self.send_after(self.writes.hard_gate(), to, message)
     }
 
     /// Sends a message as soon as this write is complete. Returns false if the node cannot be
     /// reached.
-    fn send_after(&mut self, write: WriteNumber, to: NodeId, message: Message) -> bool {
+    fn send_after(&mut self, write: WriteNumber, to: NodeId, message: RaftMessage) -> bool {
         self.check_outgoing(to, &message, write);
         if !self.environment.append_bytes.contains_key(&to) {
             return false;
@@ -248,31 +248,23 @@ impl Raft {
         StepError::Disputed
     }
 
-    /// Returns the name of a member for log lines. For other nodes, returns the node id.
-    fn name_of(&self, node_id: NodeId) -> String {
-        self.members().map_or_else(|| node_id.to_string(), |members| members.describe(node_id))
-    }
-
     /// Returns the progress of a follower, if this node is the leader.
     fn progress_mut(&mut self, member: NodeId) -> Option<&mut Progress> {
         self.role.as_leader_mut()?.progress.get_mut(&member)
     }
 
-    fn trace_step(&mut self, text: impl FnOnce(&Raft) -> String) {
-        if self.environment.trace_level >= TraceLevel::Steps {
-            let text = text(self);
-            self.trace(TraceLevel::Steps, || TraceEvent::Step(text));
-        }
+    fn trace_step(&mut self, text: impl FnOnce() -> String) {
+        self.trace(TraceLevel::Steps, || RaftTrace::Step(text()));
     }
 
-    fn trace(&mut self, level: TraceLevel, event: impl FnOnce() -> TraceEvent) {
+    fn trace(&mut self, level: TraceLevel, event: impl FnOnce() -> RaftTrace) {
         if self.environment.trace_level >= level {
             let (term, role) = (self.hard_state.term, self.role());
-            self.emit(RaftEvent::Trace(TraceRecord { term, role, event: event() }));
+            self.emit(RaftEvent::Trace { term, role, trace: event() });
         }
     }
 
     fn warn(&mut self, text: String) {
-        self.trace(TraceLevel::Changes, || TraceEvent::Warning(text));
+        self.trace(TraceLevel::Changes, || RaftTrace::Warning(text));
     }
 }

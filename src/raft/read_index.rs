@@ -22,7 +22,7 @@ use crate::ids::{Index, NodeInstance, Time};
 
 use super::Raft;
 use super::event::{RaftEvent, ReadState, Recipient};
-use super::message::{Message, ReadIndex, ReadIndexReply};
+use super::message::{RaftMessage, ReadIndex, ReadIndexReply};
 use super::step_error::StepError;
 
 /// Maximum number of reads that a leader keeps. It drops further ones, and their nodes ask again.
@@ -131,7 +131,7 @@ impl Raft {
         match from {
             None => self.emit(RaftEvent::ReadConfirmed(ReadState { id, index })),
             Some(from) => {
-                let message = Message::ReadIndexReply(ReadIndexReply { id, index });
+                let message = RaftMessage::ReadIndexReply(ReadIndexReply { id, index });
                 let (to, write) = (Recipient::Instance(from), self.writes.hard_gate());
                 self.check_outgoing(from.node_id, &message, write);
                 self.emit(RaftEvent::Message { to, message, write });

@@ -21,7 +21,7 @@ use crate::ids::{Index, Time};
 use crate::membership::Membership;
 
 use super::Raft;
-use super::trace::{TraceEvent, TraceLevel};
+use super::trace::{RaftTrace, TraceLevel};
 use super::types::{InternalEntry, Payload};
 
 impl Raft {
@@ -84,7 +84,7 @@ impl Raft {
             if is_removed {
                 let members_index = self.membership.current_index();
                 let index = self.removal_notice.map_or(members_index, |at| at.max(members_index));
-                self.trace(TraceLevel::Changes, || TraceEvent::Removed(index));
+                self.trace(TraceLevel::Changes, || RaftTrace::Removed(index));
             }
         }
     }

@@ -21,12 +21,12 @@ use super::Raft;
 use super::event::{MembershipChange, RaftEvent, SuspectedViolation};
 use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
-    Message,
+    RaftMessage,
 };
 use super::progress::Progress;
 use super::quorum;
 use super::step_error::StepError;
-use super::trace::{TraceEvent, TraceLevel};
+use super::trace::{RaftTrace, TraceLevel};
 use super::types::{InternalEntry, LogEntry, Payload};
 
 impl Raft {
@@ -87,7 +87,7 @@ impl Raft {
             self.commit_index
         );
         assert!(from <= self.log.last_index(), "truncation from {from} removes no entry");
-        self.trace_step(|_| format!("removes its entries from {from} on"));
+        self.trace_step(|| format!("removes its entries from {from} on"));
         self.backlog.truncated(&self.log, from);
         self.log.truncate_from(from);
         self.emit(RaftEvent::Truncated(from));
@@ -108,7 +108,7 @@ impl Raft {
         self.emit(RaftEvent::MembershipChanged(Box::new(change)));
         if is_different {
             let index = self.membership.current_index();
-            self.trace(TraceLevel::Changes, || TraceEvent::Members(index));
+            self.trace(TraceLevel::Changes, || RaftTrace::Members(index));
         }
     }
 
@@ -177,19 +177,16 @@ impl Raft {
         let append = leader.next_append(member, &self.log, term, commit_index, max_bytes, now);
         let Some(append) = append else { return false };
         self.trace_append(member, &append);
-        self.send(member, Message::AppendEntries(append))
+        self.send(member, RaftMessage::AppendEntries(append))
     }
 
     fn trace_append(&mut self, member: NodeId, append: &AppendEntries) {
-        if self.environment.trace_level >= TraceLevel::Steps {
-            let (from, count) = (append.prev_log_index.next(), append.entries.len());
-            let member = self.name_of(member);
-            self.trace_step(|_| match count {
-                0 => format!("probes the log of {member} at {}", from.previous()),
-                1 => format!("sends {member} entry {from}"),
-                _ => format!("sends {member} entries {from} to {}", from.0 + count as u64 - 1),
-            });
-        }
+        let (from, count) = (append.prev_log_index.next(), append.entries.len());
+        self.trace_step(|| match count {
+            0 => format!("probes the log of {member} at {}", from.previous()),
+            1 => format!("sends {member} entry {from}"),
+            _ => format!("sends {member} entries {from} to {}", from.0 + count as u64 - 1),
+        });
     }
 
     /// Sends a separate notice of the commit index if one is due (`commit_notifier`).
@@ -199,7 +196,7 @@ impl Raft {
         let match_index = progress.match_index();
         if progress.commit_notifier.is_due(leader_commit, match_index, now) {
             progress.commit_notifier.on_sent(leader_commit);
-            self.send(member, Message::CommitNotice(CommitNotice { term, leader_commit }));
+            self.send(member, RaftMessage::CommitNotice(CommitNotice { term, leader_commit }));
         }
     }
 
@@ -227,7 +224,7 @@ impl Raft {
             // The entries count as lost. The next heartbeat reply contains the reason.
             entries.clear();
             let unapplied = self.unapplied();
-            self.trace_step(|_| format!("rejects new entries: {unapplied} are not applied yet"));
+            self.trace_step(|| format!("rejects new entries: {unapplied} are not applied yet"));
         }
         let last = Index(prev_log_index.0 + entries.len() as u64);
         let last_term = entries.last().map(|entry| entry.term);
@@ -245,7 +242,7 @@ impl Raft {
 
     fn send_append_reply(&mut self, to: NodeId, seq: u64, outcome: AppendOutcome) {
         let reply = AppendEntriesReply { term: self.hard_state.term, seq, outcome };
-        self.send(to, Message::AppendEntriesReply(reply));
+        self.send(to, RaftMessage::AppendEntriesReply(reply));
     }
 
     /// Rejects an append because the previous entry is missing. The reply states up to which index
@@ -256,8 +253,7 @@ impl Raft {
         }
         let (hint_index, hint_term) =
             self.log.find_conflict_by_term(m.prev_log_index.previous(), m.prev_log_term);
-        self.trace_step(|raft| {
-            let from = raft.name_of(from);
+        self.trace_step(|| {
             format!(
                 "rejects entries from {from}: entry {} of term {} is missing, the logs may agree up \
                  to {hint_index}",
@@ -302,7 +298,7 @@ impl Raft {
             self.append_to_log(entry);
         }
         if let Some(first) = first_new {
-            self.trace_step(|_| match first == index {
+            self.trace_step(|| match first == index {
                 true => format!("appends entry {index}"),
                 false => format!("appends entries {first} to {index}"),
             });
@@ -346,7 +342,7 @@ impl Raft {
         assert!(self.leads() || is_verified, "commits entry {index}, which is not verified");
         let before = std::mem::replace(&mut self.commit_index, index);
         self.snapshots.drop_committed(index);
-        self.trace_step(|_| format!("commits up to {index}"));
+        self.trace_step(|| format!("commits up to {index}"));
         let members = self.membership.at(index);
         let is_membership_new = members.is_some_and(|(since, _)| *since > before);
         self.emit(RaftEvent::Committed { before, index, is_membership_new });
@@ -392,7 +388,7 @@ impl Raft {
         };
         let full = self.refuses_entries();
         let reply = HeartbeatReply { term: self.hard_state.term, seq, matched, verified, full };
-        let reply = Message::HeartbeatReply(reply);
+        let reply = RaftMessage::HeartbeatReply(reply);
         if seq > 0 {
             // A member whose disk is slow must not look dead after an election, so the reply does
             // not wait until the new term is durable. It acknowledges no entries before. It also
@@ -472,7 +468,6 @@ impl Raft {
                 match progress.lost_entries(m.seq, agrees_to) {
                     Some(lost) => {
                         progress.become_lost(lost, now);
-                        let from = self.name_of(from);
                         self.warn(format!(
                             "{from} lost entries up to {lost} that it had acknowledged: its disk \
                              or virtual machine was set back to an older state"

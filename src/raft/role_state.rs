@@ -2,9 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::ids::{Index, NodeId, Time, WriteNumber};
+use crate::ids::{Index, NodeId, Term, Time, WriteNumber};
+use crate::membership::Membership;
 
 use super::leader::Leader;
+use super::log::Log;
+use super::message::{PreVote, RequestVote};
+use super::quorum;
 
 /// The role of a node, with the data of this role.
 #[derive(Debug)]
@@ -145,6 +149,29 @@ pub struct PreCandidate {
     pub candidacy: Option<Candidate>,
 }
 
+impl PreCandidate {
+    /// Starts a round of pre-votes, in which the node `me` votes for itself.
+    pub fn new(me: NodeId, round: u64, candidacy: Option<Candidate>, now: Time) -> PreCandidate {
+        PreCandidate { round, started_at: now, granted: BTreeSet::from([me]), candidacy }
+    }
+
+    /// Returns the request for a pre-vote. `term` is the current term.
+    pub fn request(&self, term: Term, log: &Log) -> PreVote {
+        let (last_log_index, last_log_term) = (log.last_index(), log.last_term());
+        PreVote { round: self.round, term: term.next(), last_log_index, last_log_term }
+    }
+
+    /// Records that a voter would vote for this node.
+    pub fn on_granted(&mut self, voter: NodeId) {
+        self.granted.insert(voter);
+    }
+
+    /// Returns whether a majority would vote for this node.
+    pub fn would_win(&self, members: &Membership) -> bool {
+        quorum::is_majority(members, |voter| self.granted.contains(&voter))
+    }
+}
+
 #[derive(Clone, Debug)]
 #[cfg_attr(test, derive(Hash))]
 pub struct Candidate {
@@ -156,6 +183,30 @@ pub struct Candidate {
     pub granted: BTreeSet<NodeId>,
     /// The write that makes its own vote durable. The vote counts only afterwards.
     pub own_vote: WriteNumber,
+}
+
+impl Candidate {
+    /// Starts an election without any votes. `own_vote` is the write that contains the own one.
+    pub fn new(own_vote: WriteNumber, leadership_transfer: bool, now: Time) -> Candidate {
+        Candidate { started_at: now, leadership_transfer, granted: BTreeSet::new(), own_vote }
+    }
+
+    /// Returns the request for a vote in this term.
+    pub fn request(&self, term: Term, log: &Log) -> RequestVote {
+        let (last_log_index, last_log_term) = (log.last_index(), log.last_term());
+        let leadership_transfer = self.leadership_transfer;
+        RequestVote { term, last_log_index, last_log_term, leadership_transfer }
+    }
+
+    /// Records a vote. Returns whether it is new.
+    pub fn on_granted(&mut self, voter: NodeId) -> bool {
+        self.granted.insert(voter)
+    }
+
+    /// Returns whether a majority has voted for this node.
+    pub fn has_won(&self, members: &Membership) -> bool {
+        quorum::is_majority(members, |voter| self.granted.contains(&voter))
+    }
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ use crate::mailbox::{DelayedWork, Mailbox, Responder};
 use crate::membership::Member;
 use crate::program_log::{self, Fields};
 use crate::protocol::Protocol;
-use crate::protocol::ready::{TraceEvent, TraceLevel, TraceRecord};
+use crate::protocol::trace::{TraceEvent, TraceLevel, TraceRecord};
 use crate::raft::types::{Index, Time};
 use crate::status::Role;
 use crate::transport::DecodeError;

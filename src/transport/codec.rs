@@ -65,12 +65,16 @@ use crate::encoding::entry::{
 };
 use crate::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
+use crate::membership::message::{
+    Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
+    ConfChangeRequest, LogSummary, MembershipHint, Permit,
+};
+use crate::protocol::message::Message;
 use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, Bootstrapped, CommitNotice, ConfChange,
-    ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, FetchChunk,
-    FetchChunkReply, Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost,
-    LogSummary, MembershipHint, Message, Permit, PreVote, PreVoteReply, Propose, ReadIndex,
-    ReadIndexReply, RemovedNotice, RequestVote, RequestVoteReply, TimeoutNow,
+    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, FetchChunk, FetchChunkReply,
+    Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost, PreVote,
+    PreVoteReply, Propose, RaftMessage, ReadIndex, ReadIndexReply, RemovedNotice, RequestVote,
+    RequestVoteReply, TimeoutNow,
 };
 use crate::raft::types::{Index, NodeId};
 
@@ -148,6 +152,7 @@ const OUTCOME_STALE: u8 = 2;
 /// panics if the data of a snapshot chunk is not in memory.
 pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
     match message {
+        Message::Raft(message) => put_raft_message(message, out),
         Message::Hello(hello) => {
             out.push(KIND_HELLO);
             hello::put_hello(hello, out);
@@ -156,66 +161,7 @@ pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
             out.extend_from_slice(&[KIND_BOOTSTRAPPED, u8::from(record.first)]);
             put_membership(&record.members, out);
         }
-        Message::PreVote(request) => put_numbers(
-            KIND_PRE_VOTE,
-            [request.round, request.term.0, request.last_log_index.0, request.last_log_term.0],
-            out,
-        ),
-        Message::PreVoteReply(reply) => {
-            put_numbers(KIND_PRE_VOTE_REPLY, [reply.round, reply.term.0], out);
-            out.push(u8::from(reply.granted));
-        }
-        Message::RequestVote(request) => {
-            let numbers = [request.term.0, request.last_log_index.0, request.last_log_term.0];
-            put_numbers(KIND_REQUEST_VOTE, numbers, out);
-            out.push(u8::from(request.leadership_transfer));
-        }
-        Message::RequestVoteReply(reply) => {
-            put_numbers(KIND_REQUEST_VOTE_REPLY, [reply.term.0], out);
-            out.push(u8::from(reply.granted));
-        }
-        Message::AppendEntries(append) => put_append_entries(append, out),
-        Message::AppendEntriesReply(reply) => put_append_entries_reply(reply, out),
-        Message::Heartbeat(heartbeat) => {
-            let Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from } = *heartbeat;
-            let numbers = [term.0, seq, leader_commit.0, quorum_age_us, keep_from.0];
-            put_numbers(KIND_HEARTBEAT, numbers, out);
-        }
-        Message::HeartbeatReply(reply) => {
-            let numbers = [reply.term.0, reply.seq, reply.matched.0, reply.verified.0];
-            put_numbers(KIND_HEARTBEAT_REPLY, numbers, out);
-            out.push(u8::from(reply.full));
-        }
-        Message::CommitNotice(commit) => {
-            put_numbers(KIND_COMMIT_NOTICE, [commit.term.0, commit.leader_commit.0], out);
-        }
-        Message::ReadIndex(request) => put_numbers(KIND_READ_INDEX, [request.id], out),
-        Message::ReadIndexReply(reply) => {
-            put_numbers(KIND_READ_INDEX_REPLY, [reply.id, reply.index.0], out);
-        }
-        Message::Propose(propose) => put_propose(propose, out),
-        Message::InstallSnapshot(_) | Message::FetchChunkReply(_) => {
-            let data = put_chunk_head(message, out);
-            out.extend_from_slice(data);
-        }
-        Message::FetchChunk(request) => {
-            put_numbers(KIND_FETCH_CHUNK, [request.term.0, request.seq], out);
-            out.extend_from_slice(&request.follower.0.to_le_bytes());
-            put_snapshot_meta(&request.id, out);
-            put_varint(out, request.offset);
-            put_varint(out, request.length);
-        }
-        Message::InstallSnapshotReply(reply) => {
-            put_numbers(KIND_INSTALL_SNAPSHOT_REPLY, [reply.term.0, reply.seq], out);
-            put_snapshot_meta(&reply.id, out);
-            put_varint(out, reply.received);
-        }
-        Message::TimeoutNow(request) => put_numbers(KIND_TIMEOUT_NOW, [request.term.0], out),
         Message::Stopping => out.push(KIND_STOPPING),
-        Message::Removed(notice) => put_numbers(KIND_REMOVED, [notice.index.0], out),
-        Message::LogLost(notice) => {
-            put_numbers(KIND_LOG_LOST, [notice.term.0, notice.index.0], out)
-        }
         Message::MembershipHint(hint) => {
             put_numbers(KIND_MEMBERSHIP_HINT, [hint.index.0], out);
             put_membership(&hint.members, out);
@@ -234,6 +180,70 @@ pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
             put_numbers(KIND_CONF_CHANGE_REPLY, [reply.id], out);
             put_optional_permit(reply.permit, out);
             put_change_outcome(&reply.outcome, out);
+        }
+    }
+}
+
+fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
+    match message {
+        RaftMessage::PreVote(request) => put_numbers(
+            KIND_PRE_VOTE,
+            [request.round, request.term.0, request.last_log_index.0, request.last_log_term.0],
+            out,
+        ),
+        RaftMessage::PreVoteReply(reply) => {
+            put_numbers(KIND_PRE_VOTE_REPLY, [reply.round, reply.term.0], out);
+            out.push(u8::from(reply.granted));
+        }
+        RaftMessage::RequestVote(request) => {
+            let numbers = [request.term.0, request.last_log_index.0, request.last_log_term.0];
+            put_numbers(KIND_REQUEST_VOTE, numbers, out);
+            out.push(u8::from(request.leadership_transfer));
+        }
+        RaftMessage::RequestVoteReply(reply) => {
+            put_numbers(KIND_REQUEST_VOTE_REPLY, [reply.term.0], out);
+            out.push(u8::from(reply.granted));
+        }
+        RaftMessage::AppendEntries(append) => put_append_entries(append, out),
+        RaftMessage::AppendEntriesReply(reply) => put_append_entries_reply(reply, out),
+        RaftMessage::Heartbeat(heartbeat) => {
+            let Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from } = *heartbeat;
+            let numbers = [term.0, seq, leader_commit.0, quorum_age_us, keep_from.0];
+            put_numbers(KIND_HEARTBEAT, numbers, out);
+        }
+        RaftMessage::HeartbeatReply(reply) => {
+            let numbers = [reply.term.0, reply.seq, reply.matched.0, reply.verified.0];
+            put_numbers(KIND_HEARTBEAT_REPLY, numbers, out);
+            out.push(u8::from(reply.full));
+        }
+        RaftMessage::CommitNotice(commit) => {
+            put_numbers(KIND_COMMIT_NOTICE, [commit.term.0, commit.leader_commit.0], out);
+        }
+        RaftMessage::ReadIndex(request) => put_numbers(KIND_READ_INDEX, [request.id], out),
+        RaftMessage::ReadIndexReply(reply) => {
+            put_numbers(KIND_READ_INDEX_REPLY, [reply.id, reply.index.0], out);
+        }
+        RaftMessage::Propose(propose) => put_propose(propose, out),
+        RaftMessage::InstallSnapshot(_) | RaftMessage::FetchChunkReply(_) => {
+            let data = put_chunk_head(message, out);
+            out.extend_from_slice(data);
+        }
+        RaftMessage::FetchChunk(request) => {
+            put_numbers(KIND_FETCH_CHUNK, [request.term.0, request.seq], out);
+            out.extend_from_slice(&request.follower.0.to_le_bytes());
+            put_snapshot_meta(&request.id, out);
+            put_varint(out, request.offset);
+            put_varint(out, request.length);
+        }
+        RaftMessage::InstallSnapshotReply(reply) => {
+            put_numbers(KIND_INSTALL_SNAPSHOT_REPLY, [reply.term.0, reply.seq], out);
+            put_snapshot_meta(&reply.id, out);
+            put_varint(out, reply.received);
+        }
+        RaftMessage::TimeoutNow(request) => put_numbers(KIND_TIMEOUT_NOW, [request.term.0], out),
+        RaftMessage::Removed(notice) => put_numbers(KIND_REMOVED, [notice.index.0], out),
+        RaftMessage::LogLost(notice) => {
+            put_numbers(KIND_LOG_LOST, [notice.term.0, notice.index.0], out)
         }
     }
 }
@@ -258,79 +268,6 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
             first: from.flag()?,
             members: take_membership(from)?,
         }),
-        KIND_PRE_VOTE => Message::PreVote(PreVote {
-            round: from.varint()?,
-            term: take_term(from)?,
-            last_log_index: take_index(from)?,
-            last_log_term: take_term(from)?,
-        }),
-        KIND_PRE_VOTE_REPLY => Message::PreVoteReply(PreVoteReply {
-            round: from.varint()?,
-            term: take_term(from)?,
-            granted: from.flag()?,
-        }),
-        KIND_REQUEST_VOTE => Message::RequestVote(RequestVote {
-            term: take_term(from)?,
-            last_log_index: take_index(from)?,
-            last_log_term: take_term(from)?,
-            leadership_transfer: from.flag()?,
-        }),
-        KIND_REQUEST_VOTE_REPLY => Message::RequestVoteReply(RequestVoteReply {
-            term: take_term(from)?,
-            granted: from.flag()?,
-        }),
-        KIND_APPEND_ENTRIES => Message::AppendEntries(take_append_entries(from)?),
-        KIND_APPEND_ENTRIES_REPLY => Message::AppendEntriesReply(AppendEntriesReply {
-            term: take_term(from)?,
-            seq: from.varint()?,
-            outcome: take_outcome(from)?,
-        }),
-        KIND_HEARTBEAT => Message::Heartbeat(Heartbeat {
-            term: take_term(from)?,
-            seq: from.varint()?,
-            leader_commit: take_index(from)?,
-            quorum_age_us: from.varint()?,
-            keep_from: take_index(from)?,
-        }),
-        KIND_HEARTBEAT_REPLY => Message::HeartbeatReply(HeartbeatReply {
-            term: take_term(from)?,
-            seq: from.varint()?,
-            matched: take_index(from)?,
-            verified: take_index(from)?,
-            full: from.flag()?,
-        }),
-        KIND_COMMIT_NOTICE => Message::CommitNotice(CommitNotice {
-            term: take_term(from)?,
-            leader_commit: take_index(from)?,
-        }),
-        KIND_READ_INDEX => Message::ReadIndex(ReadIndex { id: from.varint()? }),
-        KIND_READ_INDEX_REPLY => {
-            Message::ReadIndexReply(ReadIndexReply { id: from.varint()?, index: take_index(from)? })
-        }
-        KIND_PROPOSE => Message::Propose(take_propose(from)?),
-        KIND_INSTALL_SNAPSHOT => Message::InstallSnapshot(take_chunk(from)?),
-        KIND_FETCH_CHUNK => Message::FetchChunk(FetchChunk {
-            term: take_term(from)?,
-            seq: from.varint()?,
-            follower: NodeId(from.u64()?),
-            id: take_snapshot_meta(from)?,
-            offset: from.varint()?,
-            length: from.varint()?,
-        }),
-        KIND_FETCH_CHUNK_REPLY => Message::FetchChunkReply(FetchChunkReply {
-            follower: NodeId(from.u64()?),
-            chunk: take_chunk(from)?,
-        }),
-        KIND_INSTALL_SNAPSHOT_REPLY => Message::InstallSnapshotReply(InstallSnapshotReply {
-            term: take_term(from)?,
-            seq: from.varint()?,
-            id: take_snapshot_meta(from)?,
-            received: from.varint()?,
-        }),
-        KIND_TIMEOUT_NOW => Message::TimeoutNow(TimeoutNow { term: take_term(from)? }),
-        KIND_LOG_LOST => {
-            Message::LogLost(LogLost { term: take_term(from)?, index: take_index(from)? })
-        }
         KIND_MEMBERSHIP_HINT => Message::MembershipHint(MembershipHint {
             index: take_index(from)?,
             members: take_membership(from)?,
@@ -342,7 +279,6 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
             members: take_membership(from)?,
         }),
         KIND_STOPPING => Message::Stopping,
-        KIND_REMOVED => Message::Removed(RemovedNotice { index: take_index(from)? }),
         KIND_CONF_CHANGE => Message::ConfChange(ConfChangeRequest {
             id: from.varint()?,
             permit: take_optional_permit(from)?,
@@ -353,10 +289,91 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
             permit: take_optional_permit(from)?,
             outcome: take_change_outcome(from)?,
         }),
-        _ => return Err(DecodeError::Kind),
+        kind => Message::Raft(take_raft_message(kind, from)?),
     };
     cursor.finish()?;
     Ok(message)
+}
+
+fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, DecodeError> {
+    Ok(match kind {
+        KIND_PRE_VOTE => RaftMessage::PreVote(PreVote {
+            round: from.varint()?,
+            term: take_term(from)?,
+            last_log_index: take_index(from)?,
+            last_log_term: take_term(from)?,
+        }),
+        KIND_PRE_VOTE_REPLY => RaftMessage::PreVoteReply(PreVoteReply {
+            round: from.varint()?,
+            term: take_term(from)?,
+            granted: from.flag()?,
+        }),
+        KIND_REQUEST_VOTE => RaftMessage::RequestVote(RequestVote {
+            term: take_term(from)?,
+            last_log_index: take_index(from)?,
+            last_log_term: take_term(from)?,
+            leadership_transfer: from.flag()?,
+        }),
+        KIND_REQUEST_VOTE_REPLY => RaftMessage::RequestVoteReply(RequestVoteReply {
+            term: take_term(from)?,
+            granted: from.flag()?,
+        }),
+        KIND_APPEND_ENTRIES => RaftMessage::AppendEntries(take_append_entries(from)?),
+        KIND_APPEND_ENTRIES_REPLY => RaftMessage::AppendEntriesReply(AppendEntriesReply {
+            term: take_term(from)?,
+            seq: from.varint()?,
+            outcome: take_outcome(from)?,
+        }),
+        KIND_HEARTBEAT => RaftMessage::Heartbeat(Heartbeat {
+            term: take_term(from)?,
+            seq: from.varint()?,
+            leader_commit: take_index(from)?,
+            quorum_age_us: from.varint()?,
+            keep_from: take_index(from)?,
+        }),
+        KIND_HEARTBEAT_REPLY => RaftMessage::HeartbeatReply(HeartbeatReply {
+            term: take_term(from)?,
+            seq: from.varint()?,
+            matched: take_index(from)?,
+            verified: take_index(from)?,
+            full: from.flag()?,
+        }),
+        KIND_COMMIT_NOTICE => RaftMessage::CommitNotice(CommitNotice {
+            term: take_term(from)?,
+            leader_commit: take_index(from)?,
+        }),
+        KIND_READ_INDEX => RaftMessage::ReadIndex(ReadIndex { id: from.varint()? }),
+        KIND_READ_INDEX_REPLY => RaftMessage::ReadIndexReply(ReadIndexReply {
+            id: from.varint()?,
+            index: take_index(from)?,
+        }),
+        KIND_PROPOSE => RaftMessage::Propose(take_propose(from)?),
+        KIND_INSTALL_SNAPSHOT => RaftMessage::InstallSnapshot(take_chunk(from)?),
+        KIND_FETCH_CHUNK => RaftMessage::FetchChunk(FetchChunk {
+            term: take_term(from)?,
+            seq: from.varint()?,
+            follower: NodeId(from.u64()?),
+            id: take_snapshot_meta(from)?,
+            offset: from.varint()?,
+            length: from.varint()?,
+        }),
+        KIND_FETCH_CHUNK_REPLY => RaftMessage::FetchChunkReply(FetchChunkReply {
+            follower: NodeId(from.u64()?),
+            chunk: take_chunk(from)?,
+        }),
+        KIND_INSTALL_SNAPSHOT_REPLY => RaftMessage::InstallSnapshotReply(InstallSnapshotReply {
+            term: take_term(from)?,
+            seq: from.varint()?,
+            id: take_snapshot_meta(from)?,
+            received: from.varint()?,
+        }),
+        KIND_TIMEOUT_NOW => RaftMessage::TimeoutNow(TimeoutNow { term: take_term(from)? }),
+        KIND_LOG_LOST => {
+            RaftMessage::LogLost(LogLost { term: take_term(from)?, index: take_index(from)? })
+        }
+        KIND_REMOVED => RaftMessage::Removed(RemovedNotice { index: take_index(from)? }),
+        _ => return Err(DecodeError::Kind),
+    })
 }
 
 fn take_index(from: &mut Reader<'_>) -> Result<Index, DecodeError> {
@@ -393,9 +410,9 @@ pub fn put_append_head(append: &AppendEntries, out: &mut Vec<u8>) {
 
 /// Appends a message with a chunk of a snapshot, but without the data at its end. Returns the data.
 /// Panics if the message contains no chunk.
-pub fn put_chunk_head<'a>(message: &'a Message, out: &mut Vec<u8>) -> &'a Bytes {
+pub fn put_chunk_head<'a>(message: &'a RaftMessage, out: &mut Vec<u8>) -> &'a Bytes {
     let chunk = message.chunk().expect("the message contains a chunk");
-    if let Message::FetchChunkReply(reply) = message {
+    if let RaftMessage::FetchChunkReply(reply) = message {
         out.push(KIND_FETCH_CHUNK_REPLY);
         out.extend_from_slice(&reply.follower.0.to_le_bytes());
     } else {

@@ -58,13 +58,13 @@
 
 mod replay_window;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 
 use crate::keyring::{Keyring, Secret};
-use crate::raft::message::Envelope;
+use crate::protocol::message::Envelope;
 use crate::raft::types::NodeInstance;
 
 use super::DecodeError;
@@ -165,15 +165,15 @@ impl DatagramSealer {
     }
 
     /// Opens a datagram. A datagram that is not authentic does not change the state, but its content
-    /// may be overwritten. `is_verified` returns whether the window of an instance must be kept.
+    /// may be overwritten. The replay windows of the `verified` instances are kept.
     pub fn open<'a>(
         &mut self,
         datagram: &'a mut [u8],
-        is_verified: impl Fn(NodeInstance) -> bool,
+        verified: impl IntoIterator<Item = NodeInstance>,
     ) -> Result<DatagramFrame<'a>, DecodeError> {
         match self {
             DatagramSealer::Checksum => frame::open(datagram),
-            DatagramSealer::Secret(sealed) => sealed.open(datagram, is_verified),
+            DatagramSealer::Secret(sealed) => sealed.open(datagram, verified),
         }
     }
 }
@@ -199,7 +199,7 @@ impl Sealed {
     fn open<'a>(
         &mut self,
         datagram: &'a mut [u8],
-        is_verified: impl Fn(NodeInstance) -> bool,
+        verified: impl IntoIterator<Item = NodeInstance>,
     ) -> Result<DatagramFrame<'a>, DecodeError> {
         let (header, mut cursor) = frame::read_header(datagram, Integrity::Seal)?;
         let fingerprint: [u8; 4] = cursor.array()?;
@@ -237,7 +237,7 @@ impl Sealed {
                 let key = new_key.expect("a new key was derived for an unknown sender");
                 let mut sender = Box::new(Sender { key, window: ReplayWindow::new(), last_opened });
                 sender.window.take(counter);
-                self.forget(&is_verified);
+                self.forget(verified);
                 self.senders.insert((from, source), sender);
             }
         }
@@ -247,12 +247,13 @@ impl Sealed {
 
     /// If there are too many senders that are not verified, removes the one that has been silent
     /// for the longest time.
-    fn forget(&mut self, is_verified: impl Fn(NodeInstance) -> bool) {
+    fn forget(&mut self, verified: impl IntoIterator<Item = NodeInstance>) {
         if self.senders.len() < MAX_UNVERIFIED_SENDERS {
             return;
         }
+        let verified = BTreeSet::from_iter(verified);
         let unverified =
-            || self.senders.iter().filter(|((instance, _), _)| !is_verified(*instance));
+            || self.senders.iter().filter(|((instance, _), _)| !verified.contains(instance));
         if unverified().count() >= MAX_UNVERIFIED_SENDERS
             && let Some(oldest) = unverified().min_by_key(|(_, sender)| sender.last_opened)
         {

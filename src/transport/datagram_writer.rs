@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::raft::message::Envelope;
+use crate::protocol::message::Envelope;
 use crate::raft::types::{NodeInstance, Time};
 
 use super::crypto::DatagramSealer;

@@ -339,6 +339,13 @@ pub struct Parts<'a> {
     rest: &'a [u8],
 }
 
+impl Parts<'_> {
+    /// Returns whether no part is left.
+    pub fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+}
+
 impl<'a> Iterator for Parts<'a> {
     type Item = &'a [u8];
 

@@ -14,10 +14,10 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::membership::versions::PROTOCOL_VERSION;
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, Envelope, FetchChunkReply, InstallSnapshot,
-    Message,
+    AppendEntries, AppendEntriesReply, AppendOutcome, FetchChunkReply, InstallSnapshot, RaftMessage,
 };
 use crate::raft::types::{ClusterId, NodeId, NodeInstance, Time};
 
@@ -176,28 +176,28 @@ impl Transport {
     }
 
     /// Opens a received datagram. `next_message` then returns the messages in it. The bytes may be
-    /// modified. `is_verified` returns whether a node instance is verified.
+    /// modified. `verified` are the verified node instances.
     pub fn open<'a>(
         &mut self,
         datagram: &'a mut [u8],
-        is_verified: impl Fn(NodeInstance) -> bool,
+        verified: impl IntoIterator<Item = NodeInstance>,
     ) -> Result<DatagramFrame<'a>, DecodeError> {
-        self.context.sealer.open(datagram, is_verified)
+        self.context.sealer.open(datagram, verified)
     }
 
     /// Returns the next message of a datagram, or why a part was dropped. Returns `None` after the
     /// last part. Processes the fragments, acknowledgements and probes before the message.
     ///
-    /// `sender` returns the address of the datagram's sender if it is verified. The messages must
+    /// `sender` is the address of the datagram's sender if it is verified. The messages must
     /// be processed one by one, because one of them can verify the sender of the next parts.
     pub fn next_message(
         &mut self,
         frame: &mut DatagramFrame<'_>,
-        sender: impl Fn() -> Option<SocketAddr>,
+        sender: Option<SocketAddr>,
         now: Time,
     ) -> Option<Result<Message, PartError>> {
         let link_to_sender = |transport: &mut Transport| {
-            sender().map(|address| transport.link_to_instance(address, frame.header.from))
+            sender.map(|address| transport.link_to_instance(address, frame.header.from))
         };
         let mut link = None;
         for part in frame.parts.by_ref() {
@@ -208,7 +208,7 @@ impl Transport {
                     {
                         self.links[link].fragment_sender.on_append_missing(now);
                     }
-                    if let Some(link) = sender().and_then(|address| self.find_link(address)) {
+                    if let Some(link) = sender.and_then(|address| self.find_link(address)) {
                         self.links[link].fragment_sender.on_peer_heard(now);
                     }
                     return Some(Ok(message));
@@ -231,7 +231,7 @@ impl Transport {
     pub fn send(&mut self, message: OutboundMessage, now: Time) {
         let OutboundMessage { address, envelope } = message;
         assert_eq!(envelope.from, self.own, "a message has another sender");
-        if let Message::AppendEntries(append) = &envelope.message {
+        if let Some(append) = envelope.message.append() {
             assert_terms_are_sorted(append);
         }
         self.context.now = now;
@@ -492,27 +492,27 @@ fn long_tag(message: &Message, header: &Header) -> Option<u64> {
     const APPEND: u64 = 1 << 32;
     const CHUNK: u64 = 3 << 32;
     let mut hasher = crc32fast::Hasher::new();
-    match message {
-        Message::AppendEntries(append) => {
+    match message.raft()? {
+        RaftMessage::AppendEntries(append) => {
             let count = append.entries.len() as u64;
             for number in [append.prev_log_index.0, count, append.term.0, header.from.boot_id.0] {
                 hasher.update(&number.to_le_bytes());
             }
             Some(APPEND | u64::from(hasher.finalize()))
         }
-        Message::Propose(propose) => {
+        RaftMessage::Propose(propose) => {
             for operation in &propose.operations {
                 hasher.update(&operation[..operation.len().min(32)]);
             }
             Some(PROPOSE_TAG | u64::from(hasher.finalize()))
         }
-        Message::InstallSnapshot(chunk) => {
+        RaftMessage::InstallSnapshot(chunk) => {
             for number in [chunk.id.index.0, chunk.id.term.0, chunk.offset] {
                 hasher.update(&number.to_le_bytes());
             }
             Some(CHUNK | u64::from(hasher.finalize()))
         }
-        Message::FetchChunkReply(FetchChunkReply { follower, chunk }) => {
+        RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk }) => {
             let InstallSnapshot { term, id, offset, data, .. } = chunk;
             for number in [term.0, follower.0, id.index.0, *offset, data.length()] {
                 hasher.update(&number.to_le_bytes());
@@ -528,18 +528,18 @@ fn long_tag(message: &Message, header: &Header) -> Option<u64> {
 fn is_mismatch(message: &Message) -> bool {
     matches!(
         message,
-        Message::AppendEntriesReply(AppendEntriesReply {
+        Message::Raft(RaftMessage::AppendEntriesReply(AppendEntriesReply {
             outcome: AppendOutcome::Mismatch { .. },
             ..
-        })
+        }))
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::membership::message::MembershipHint;
     use crate::membership::{Member, MemberRole, Membership};
-    use crate::raft::message::MembershipHint;
     use crate::raft::types::{BootId, Index, LogEntry, Payload, Term};
     use crate::transport::datagram_batch::datagrams;
 
@@ -567,14 +567,14 @@ mod tests {
 
     fn append(index: u64, length: usize) -> Message {
         let payload = Payload::Client(vec![b'x'; length].into());
-        Message::AppendEntries(AppendEntries {
+        Message::Raft(RaftMessage::AppendEntries(AppendEntries {
             term: Term(1),
             seq: 1,
             prev_log_index: Index(index),
             prev_log_term: Term(1),
             leader_commit: Index(1),
             entries: vec![LogEntry { term: Term(1), payload }],
-        })
+        }))
     }
 
     /// Completes all datagrams. Node 2 is the only peer, and is verified at this address.
@@ -635,8 +635,8 @@ mod tests {
         for index in 1..=20 {
             let now = Time(index * 10);
             leader.send(to_node_2(there, append(index, 50_000)), now);
-            let mut frame = leader.open(&mut reply, |_| true).expect("a frame");
-            assert!(leader.next_message(&mut frame, || Some(there), now).is_some());
+            let mut frame = leader.open(&mut reply, []).expect("a frame");
+            assert!(leader.next_message(&mut frame, Some(there), now).is_some());
         }
         for index in 21..=40 {
             leader.send(to_node_2(there, append(index, 50_000)), Time(index * 1_000));
@@ -652,10 +652,11 @@ mod tests {
         let (prev_log_index, hint_index, hint_term) = (Index(2), Index(1), Term(1));
         let outcome = AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term };
         let reply = AppendEntriesReply { term: Term(1), seq: 1, outcome };
-        follower.send(to_node_2(there, Message::AppendEntriesReply(reply)), Time(0));
+        follower
+            .send(to_node_2(there, Message::Raft(RaftMessage::AppendEntriesReply(reply))), Time(0));
         let mut reply = finish(&mut follower, there).remove(0);
-        let mut frame = leader.open(&mut reply, |_| true).expect("a frame");
-        assert!(leader.next_message(&mut frame, || Some(there), Time(0)).is_some());
+        let mut frame = leader.open(&mut reply, []).expect("a frame");
+        assert!(leader.next_message(&mut frame, Some(there), Time(0)).is_some());
         leader.send(to_node_2(there, append(1, 10)), Time(0));
         assert!(leader.links[0].has_fragments_due());
     }
@@ -666,7 +667,7 @@ mod tests {
         let there = address("10.0.0.2:1");
         let mut transport = transport("10.0.0.1:1");
         let mut longer = append(1, 3_000);
-        if let Message::AppendEntries(append) = &mut longer {
+        if let Message::Raft(RaftMessage::AppendEntries(append)) = &mut longer {
             append.entries.extend_from_within(..);
         }
         for message in [append(1, 3_000), append(1, 3_000), longer] {
@@ -701,7 +702,7 @@ mod tests {
             let there = address(there);
             transport.send(to_node_2(there, append(number as u64, 3_000)), Time(0));
             for mut datagram in finish(&mut transport, there) {
-                let frame = DatagramSealer::Checksum.open(&mut datagram, |_| true);
+                let frame = DatagramSealer::Checksum.open(&mut datagram, []);
                 for part in frame.expect("a frame").parts {
                     let part = decode_part(part, PROTOCOL_VERSION);
                     // Datagrams can also contain probes.
@@ -743,7 +744,7 @@ mod tests {
             transport.finish(CLUSTER, peers.clone(), Time(now), &mut batches);
             for (_, datagram) in datagrams(&batches) {
                 let mut datagram = datagram.to_vec();
-                let frame = DatagramSealer::Checksum.open(&mut datagram, |_| true);
+                let frame = DatagramSealer::Checksum.open(&mut datagram, []);
                 let frame = frame.expect("a frame");
                 assert_eq!(frame.header.to, instance(2));
                 let parts = frame.parts.map(|part| decode_part(part, PROTOCOL_VERSION));

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::encoding::entry::put_entry_head;
-use crate::raft::message::{AppendEntries, Message};
+use crate::protocol::message::Message;
+use crate::raft::message::{AppendEntries, RaftMessage};
 use crate::raft::types::{Index, Payload, Term, Time};
 
 use super::codec;
@@ -38,11 +39,11 @@ impl MessageEncoder {
     pub(super) fn encode(&mut self, message: Message, now: Time) -> MessageBytes {
         self.head.clear();
         let body = match message {
-            Message::AppendEntries(append) => {
+            Message::Raft(RaftMessage::AppendEntries(append)) => {
                 codec::put_append_head(&append, &mut self.head);
                 self.entries_of(append, now)
             }
-            Message::InstallSnapshot(_) | Message::FetchChunkReply(_) => {
+            Message::Raft(message) if message.chunk().is_some() => {
                 let data = codec::put_chunk_head(&message, &mut self.head);
                 Arc::new(MessageBody::new(data.clone(), Vec::new()))
             }
@@ -111,14 +112,14 @@ mod tests {
         let client = |length| Payload::Client(vec![prev_log_index as u8; length].into());
         let empty = Payload::Internal(InternalEntry::Empty);
         let entries = [(1, client(5)), (1, client(600)), (2, empty), (2, client(512))];
-        Message::AppendEntries(AppendEntries {
+        Message::Raft(RaftMessage::AppendEntries(AppendEntries {
             term: Term(2),
             seq,
             prev_log_index: Index(prev_log_index),
             prev_log_term: Term(1),
             leader_commit: Index(1),
             entries: entries.map(|(term, payload)| LogEntry { term: Term(term), payload }).into(),
-        })
+        }))
     }
 
     /// A leader sends all appends for one follower before those for the next one.

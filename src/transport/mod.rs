@@ -52,7 +52,7 @@ mod round_trip;
 pub mod udp;
 
 use crate::membership::versions::PROTOCOL_VERSION;
-use crate::raft::message::Message;
+use crate::protocol::message::Message;
 
 use self::fragment::{Fragment, FragmentAck};
 use self::path::ProbeAnswer;
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
     use crate::fuzzing::message_of;
     use crate::membership::message::Hello;
-    use crate::raft::message::ReadIndex;
+    use crate::raft::message::{RaftMessage, ReadIndex};
     use crate::rng::Rng;
 
     proptest! {
@@ -119,7 +119,7 @@ mod tests {
     fn only_a_hello_is_decoded_in_every_version() {
         let parts = [
             Message::Hello(Hello { name: "a".to_string(), ..Hello::default() }),
-            Message::ReadIndex(ReadIndex { id: 1 }),
+            Message::Raft(RaftMessage::ReadIndex(ReadIndex { id: 1 })),
         ]
         .map(|message| {
             let mut part = Vec::new();

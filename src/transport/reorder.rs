@@ -12,7 +12,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::raft::message::{AppendEntries, Envelope, Message};
+use crate::protocol::message::{Envelope, Message};
+use crate::raft::message::AppendEntries;
 use crate::raft::progress::MAX_WINDOW;
 use crate::raft::types::{Index, LogEntry, Term};
 
@@ -33,14 +34,14 @@ pub struct ReorderBuffer {
 impl ReorderBuffer {
     /// Returns whether a message is an append that does not continue the log yet.
     pub fn is_early(message: &Message, last_index: Index) -> bool {
-        matches!(message, Message::AppendEntries(append) if append.prev_log_index > last_index)
+        message.append().is_some_and(|append| append.prev_log_index > last_index)
     }
 
     /// Buffers an early append. If there is no room, drops the appends with the highest indexes,
     /// because they are needed last.
     pub fn insert(&mut self, envelope: Envelope, term: Term) {
         self.clear_other_terms(term);
-        let Message::AppendEntries(append) = &envelope.message else { return };
+        let Some(append) = envelope.message.append() else { return };
         if append.term != term || append.entries.is_empty() {
             return;
         }
@@ -81,6 +82,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::raft::message::RaftMessage;
     use crate::raft::types::{ClusterId, Payload};
 
     const TERM: Term = Term(3);
@@ -99,14 +101,14 @@ mod tests {
 
     fn insert(buffer: &mut ReorderBuffer, append: AppendEntries, term: Term) {
         let (from, to) = (Envelope::ANYONE, Envelope::ANYONE);
-        let message = Message::AppendEntries(append);
+        let message = Message::Raft(RaftMessage::AppendEntries(append));
         buffer.insert(Envelope { cluster: ClusterId(1), from, to, message }, term);
     }
 
     fn drain(buffer: &mut ReorderBuffer, mut last_index: u64) -> Vec<u64> {
         let mut all = Vec::new();
         while let Some(envelope) = buffer.next(TERM, Index(last_index)) {
-            let Message::AppendEntries(append) = envelope.message else { unreachable!() };
+            let append = envelope.message.append().expect("an append");
             last_index = last_index.max(append.prev_log_index.0 + append.entries.len() as u64);
             all.push(append.prev_log_index.0);
         }
@@ -128,8 +130,12 @@ mod tests {
 
     #[test]
     fn appends_after_a_gap_are_early() {
-        let is_early =
-            |prev| ReorderBuffer::is_early(&Message::AppendEntries(append(prev, 10)), Index(5));
+        let is_early = |prev| {
+            ReorderBuffer::is_early(
+                &Message::Raft(RaftMessage::AppendEntries(append(prev, 10))),
+                Index(5),
+            )
+        };
         assert!(!is_early(4) && !is_early(5));
         assert!(is_early(6));
     }

@@ -10,7 +10,7 @@ use crate::keyring::Keyring;
 use crate::membership::peers::PeerConfig;
 use crate::operation::Operation;
 use crate::protocol::Protocol;
-use crate::protocol::ready::{TraceEvent, TraceRecord};
+use crate::protocol::trace::{TraceEvent, TraceRecord};
 use crate::raft::types::{Index, LogEntry, Payload, Time};
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::SECOND;

@@ -4,7 +4,7 @@
 use super::world::{MS, Plan, World};
 use crate::raft::StepError;
 use crate::raft::backlog::BacklogLimit;
-use crate::raft::message::{Message, Propose};
+use crate::raft::message::{Propose, RaftMessage};
 use crate::raft::types::Index;
 
 const LIMIT: BacklogLimit = BacklogLimit { entries: 20, bytes: 1_000_000 };
@@ -126,7 +126,7 @@ fn one_message_does_not_exceed_the_limit() {
     let mut world = world();
     world.nodes[0].hangs_in_apply = true;
     let operations = (0..700).map(|number: u32| number.to_string().into()).collect();
-    let propose = Message::Propose(Propose { retry: false, operations });
+    let propose = RaftMessage::Propose(Propose { retry: false, operations });
     assert_eq!(world.forge(1, 0, propose), Err(StepError::Full));
     assert_eq!(world.protocol(0).test_unapplied(), LIMIT.entries + LIMIT.entries / 4 + 1);
 }
@@ -155,7 +155,7 @@ fn a_slow_state_machine_serves_the_clients_of_all_nodes() {
             } else if round % 6 == 2 * node_index {
                 // A follower sends rejected commands again after 60 ms.
                 let operations = vec!["other".into(); 100];
-                let propose = Message::Propose(Propose { retry: false, operations });
+                let propose = RaftMessage::Propose(Propose { retry: false, operations });
                 _ = world.forge(node_index, 0, propose);
             }
             *accepted += last_index(&world) - before;

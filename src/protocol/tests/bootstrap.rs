@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use super::world::{Flight, MS, Plan, World};
 use crate::checker::ClusterHistory;
-use crate::raft::message::Message;
+use crate::protocol::message::Message;
+use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 use crate::raft::types::Index;
 
@@ -81,7 +82,9 @@ fn an_uninitialized_voter_may_join_a_cluster_after_it_was_verified() {
 fn a_pre_vote_without_the_record_initializes_no_node() {
     let mut world = just_bootstrapped(Plan::voters(3));
     assert_eq!(world.take_messages(is_bootstrap_record).len(), 2);
-    world.deliver(|flight| matches!(flight.envelope.message, Message::PreVote(_)));
+    world.deliver(|flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::PreVote(_)))
+    });
     world.erase_disk(0);
     world.events.clear();
     world.start(0);

@@ -4,8 +4,9 @@
 
 use super::world::{Flight, MS, Plan, World};
 use crate::membership::message::Hello;
+use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
-use crate::raft::message::{Envelope, Message};
+use crate::raft::message::RaftMessage;
 use crate::raft::types::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::rng::Rng;
 
@@ -61,7 +62,7 @@ fn challenges_cannot_be_predicted_from_earlier_messages() {
         for flight in sent.iter().filter(|flight| flight.from == node_index) {
             let drawn = match &flight.envelope.message {
                 Message::Hello(hello) => hello.challenge,
-                Message::PreVote(ask) => ask.round,
+                Message::Raft(RaftMessage::PreVote(ask)) => ask.round,
                 _ => 0,
             };
             for number in [drawn, flight.envelope.cluster.0] {

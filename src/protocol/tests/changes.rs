@@ -1,7 +1,9 @@
 //! Configuration changes that clients request: cases that are hard to express in scripts.
 
 use super::world::{Flight, MS, Plan, World};
-use crate::raft::message::{ConfChangeError, ConfChangeOutcome, Message};
+use crate::membership::message::{ConfChangeError, ConfChangeOutcome};
+use crate::protocol::message::Message;
+use crate::raft::message::RaftMessage;
 use crate::raft::types::{Index, Time};
 
 /// A node that belongs to another cluster cannot be added.
@@ -40,7 +42,10 @@ fn one_log_is_one_member() {
 
 fn acknowledges(flight: &Flight) -> bool {
     let message = &flight.envelope.message;
-    matches!(message, Message::AppendEntriesReply(_) | Message::HeartbeatReply(_))
+    matches!(
+        message,
+        Message::Raft(RaftMessage::AppendEntriesReply(_) | RaftMessage::HeartbeatReply(_))
+    )
 }
 
 /// A voter that lost its log does not count as reachable, even if it replied recently. If b were
@@ -143,7 +148,9 @@ fn no_transfer_to_a_silent_voter_is_started() {
 #[test]
 fn a_late_transfer_request_loses_no_entries() {
     let mut world = World::with_spares(0);
-    let asked = |flight: &Flight| matches!(flight.envelope.message, Message::TimeoutNow(_));
+    let asked = |flight: &Flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::TimeoutNow(_)))
+    };
     world.request_transfer(0, 1);
     let mut late = Vec::new();
     while world.conf_change_reply(0).is_none() {
@@ -211,9 +218,7 @@ fn a_new_node_has_time_to_answer_after_the_request_had_to_wait() {
     world.restart_with_empty_log(3);
     let drop_entries = |world: &mut World, ms: u64| {
         for _ in 0..ms {
-            world.take_messages(|flight| {
-                matches!(flight.envelope.message, Message::AppendEntries(_))
-            });
+            world.take_messages(|flight| flight.envelope.message.append().is_some());
             world.run_for(MS);
         }
     };

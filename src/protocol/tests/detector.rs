@@ -3,8 +3,10 @@
 
 use super::liveness::others;
 use super::world::{Flight, MS, Plan, World};
-use crate::protocol::ready::TraceEvent;
-use crate::raft::message::{ConfChange, HeartbeatReply, Message};
+use crate::membership::message::ConfChange;
+use crate::protocol::message::Message;
+use crate::protocol::trace::TraceEvent;
+use crate::raft::message::{HeartbeatReply, RaftMessage};
 use crate::raft::role::Role;
 use crate::raft::types::{Index, InternalEntry, NodeId, Payload};
 
@@ -217,7 +219,8 @@ fn probes_are_sent_at_a_constant_rate() {
         world.run_for(MS / 4);
     }
     let probe = |flight: &&Flight| {
-        flight.to == dead && matches!(flight.envelope.message, Message::Heartbeat(_))
+        flight.to == dead
+            && matches!(flight.envelope.message, Message::Raft(RaftMessage::Heartbeat(_)))
     };
     let sent = world.sent.iter().flatten().filter(probe).count();
     // One probe every 5 ms after 75 ms of silence, and the heartbeats.
@@ -244,7 +247,9 @@ fn without_loss_no_member_is_probed() {
     world.sent = Some(Vec::new());
     world.run_for(3_000 * MS);
     let sent = world.sent.take().unwrap();
-    let is_heartbeat = |flight: &&Flight| matches!(flight.envelope.message, Message::Heartbeat(_));
+    let is_heartbeat = |flight: &&Flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::Heartbeat(_)))
+    };
     let heartbeats = sent.iter().filter(is_heartbeat);
     assert!((198..=202).contains(&heartbeats.count()), "two members, every 30 ms");
 }
@@ -415,7 +420,7 @@ fn a_reply_that_waits_in_the_buffer_counts() {
         let matched = world.protocol(from).log().last_index();
         let term = world.protocol(leader).term();
         let reply = HeartbeatReply { term, seq, matched, verified: matched, full: false };
-        Message::HeartbeatReply(reply)
+        Message::Raft(RaftMessage::HeartbeatReply(reply))
     };
     let answers = [(other, answer(other)), (paused, answer(paused))];
     drop(heard);

@@ -1,8 +1,10 @@
 //! Disks that are slow or hang, and disks that were set back to an older state.
 
 use super::world::{MS, Plan, World};
-use crate::protocol::ready::{Ready, TraceEvent};
-use crate::raft::message::{Envelope, Heartbeat, Message};
+use crate::protocol::message::{Envelope, Message};
+use crate::protocol::ready::Ready;
+use crate::protocol::trace::TraceEvent;
+use crate::raft::message::{Heartbeat, RaftMessage};
 use crate::raft::role::Role;
 use crate::raft::types::{Index, Time, WriteNumber};
 
@@ -132,7 +134,7 @@ fn a_follower_reports_that_its_disk_hangs() {
         let due = protocol.deadline();
         now = now.plus(30 * MS);
         let beat = Heartbeat { term: protocol.term(), seq, ..Default::default() };
-        let (to, message) = (protocol.me(), Message::Heartbeat(beat));
+        let (to, message) = (protocol.me(), Message::Raft(RaftMessage::Heartbeat(beat)));
         let cluster = cluster.expect("it belongs to a cluster");
         protocol.receive(Envelope { cluster, from, to, message }, now).expect("it is taken");
         if now >= due {

@@ -2,9 +2,11 @@
 //! it.
 
 use super::world::{MS, Plan, World};
+use crate::membership::message::MembershipHint;
 use crate::protocol::Protocol;
+use crate::protocol::message::Message;
 use crate::raft::StepError;
-use crate::raft::message::{AppendEntries, Heartbeat, MembershipHint, Message};
+use crate::raft::message::{AppendEntries, Heartbeat, RaftMessage};
 use crate::raft::role_state::RoleState;
 use crate::raft::types::{Index, Term};
 
@@ -34,7 +36,7 @@ impl Trio {
     }
 
     /// Delivers a forged message to the victim. `from` is the supposed sender.
-    fn forge(&mut self, from: usize, message: Message) -> Result<(), StepError> {
+    fn forge(&mut self, from: usize, message: impl Into<Message>) -> Result<(), StepError> {
         self.world.forge(from, self.victim, message)
     }
 
@@ -46,16 +48,16 @@ impl Trio {
     }
 }
 
-fn heartbeat(term: Term) -> Message {
-    Message::Heartbeat(Heartbeat { term, seq: 1, ..Default::default() })
+fn heartbeat(term: Term) -> RaftMessage {
+    RaftMessage::Heartbeat(Heartbeat { term, seq: 1, ..Default::default() })
 }
 
 /// Returns an append that contradicts a committed entry.
-fn contradiction(term: Term) -> Message {
+fn contradiction(term: Term) -> RaftMessage {
     // The first entry of a leader is at index 2, and never has the term 0.
     let (prev_log_index, prev_log_term) = (Index(2), Term(0));
     let append = AppendEntries { prev_log_index, prev_log_term, ..Default::default() };
-    Message::AppendEntries(AppendEntries { term, seq: 1_000, ..append })
+    RaftMessage::AppendEntries(AppendEntries { term, seq: 1_000, ..append })
 }
 
 #[test]

@@ -2,8 +2,9 @@
 
 use super::plan::messages_in;
 use super::world::{Flight, MS, Plan, World};
-use crate::protocol::ready::TraceEvent;
-use crate::raft::message::{Heartbeat, Message, PreVote, RequestVote, RequestVoteReply};
+use crate::protocol::message::Message;
+use crate::protocol::trace::TraceEvent;
+use crate::raft::message::{Heartbeat, PreVote, RaftMessage, RequestVote, RequestVoteReply};
 use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
 use crate::raft::types::{Index, Term, Time};
@@ -12,8 +13,8 @@ fn cluster_with_logs(logs: &[&[u64]], term: u64) -> World {
     World::with_logs(Plan::voters(logs.len()), logs, term)
 }
 
-fn request(term: u64, last: (u64, u64)) -> Message {
-    Message::RequestVote(RequestVote {
+fn request(term: u64, last: (u64, u64)) -> RaftMessage {
+    RaftMessage::RequestVote(RequestVote {
         term: Term(term),
         last_log_index: Index(last.0),
         last_log_term: Term(last.1),
@@ -22,13 +23,14 @@ fn request(term: u64, last: (u64, u64)) -> Message {
 }
 
 fn is_vote(flight: &Flight) -> bool {
-    matches!(flight.envelope.message, Message::RequestVoteReply(_))
+    matches!(flight.envelope.message, Message::Raft(RaftMessage::RequestVoteReply(_)))
 }
 
 /// Returns the granted votes in transit, as pairs of voter and candidate.
 fn votes(world: &World) -> Vec<(usize, usize)> {
     let given = world.events.values().filter(|flight| {
-        matches!(&flight.envelope.message, Message::RequestVoteReply(reply) if reply.granted)
+        let message = flight.envelope.message.raft();
+        matches!(message, Some(RaftMessage::RequestVoteReply(reply)) if reply.granted)
     });
     given.map(|flight| (flight.from, flight.to)).collect()
 }
@@ -85,7 +87,9 @@ fn duplicate_old_and_learner_votes_are_not_counted() {
         assert_eq!(leader, 0);
         world.isolate(&[0]);
         world.expire_election_timer(1);
-        let prevotes = world.take_messages(|f| matches!(f.envelope.message, Message::PreVote(_)));
+        let prevotes = world.take_messages(|f| {
+            matches!(f.envelope.message, Message::Raft(RaftMessage::PreVote(_)))
+        });
         world.network.restore_all_links();
         world.crash(0);
         for flight in prevotes {
@@ -98,26 +102,29 @@ fn duplicate_old_and_learner_votes_are_not_counted() {
         }
         world.expire_election_timer(1);
         world.deliver(|f| {
-            matches!(f.envelope.message, Message::PreVote(_) | Message::PreVoteReply(_))
+            matches!(
+                f.envelope.message,
+                Message::Raft(RaftMessage::PreVote(_) | RaftMessage::PreVoteReply(_))
+            )
         });
         assert_eq!(world.role(1), Some(Role::Candidate), "{voters} voters");
         let term = world.protocol(1).term();
         world.events.clear();
         for learner in [voters, voters + 1] {
             let reply = RequestVoteReply { term, granted: true };
-            world.forge(learner, 1, Message::RequestVoteReply(reply)).unwrap();
+            world.forge(learner, 1, RaftMessage::RequestVoteReply(reply)).unwrap();
         }
         for _ in 0..3 {
             let old = RequestVoteReply { term: Term(term.0 - 1), granted: true };
-            world.forge(2, 1, Message::RequestVoteReply(old)).unwrap();
+            world.forge(2, 1, RaftMessage::RequestVoteReply(old)).unwrap();
             for _ in &helpers {
                 let reply = RequestVoteReply { term, granted: true };
-                world.forge(2, 1, Message::RequestVoteReply(reply)).unwrap();
+                world.forge(2, 1, RaftMessage::RequestVoteReply(reply)).unwrap();
             }
         }
         assert_eq!(world.role(1), Some(Role::Candidate), "{voters} voters");
         let reply = RequestVoteReply { term, granted: true };
-        world.forge(voters - 1, 1, Message::RequestVoteReply(reply)).unwrap();
+        world.forge(voters - 1, 1, Message::Raft(RaftMessage::RequestVoteReply(reply))).unwrap();
         assert_eq!(world.role(1), Some(Role::Leader), "{voters} voters");
     }
 }
@@ -164,12 +171,12 @@ fn a_newer_term_is_adopted_in_every_role() {
             });
             if role == Role::Leader {
                 let reply = RequestVoteReply { term: Term(2), granted: true };
-                world.forge(1, 0, Message::RequestVoteReply(reply)).unwrap();
+                world.forge(1, 0, RaftMessage::RequestVoteReply(reply)).unwrap();
             }
             assert_eq!(world.role(0), Some(role));
             // The forged message can violate the safety properties, so it is passed to the protocol
             // without any checks.
-            let sticky = role == Role::Leader && matches!(message, Message::RequestVote(_));
+            let sticky = role == Role::Leader && matches!(message, RaftMessage::RequestVote(_));
             let envelope = world.envelope(2, 0, message.clone());
             let now = Time(world.now);
             let protocol = world.nodes[0].protocol.as_mut().unwrap();
@@ -189,7 +196,7 @@ fn a_pre_vote_request_changes_no_state() {
     let (last_log_index, last_log_term) = (Index(2), Term(1));
     for term in [1, 2, 50] {
         let m = PreVote { round: 7, term: Term(term), last_log_index, last_log_term };
-        world.forge(0, 1, Message::PreVote(m)).unwrap();
+        world.forge(0, 1, RaftMessage::PreVote(m)).unwrap();
     }
     assert_eq!((world.protocol(1).hard_state().clone(), world.protocol(1).deadline()), before);
 }
@@ -206,7 +213,7 @@ fn a_candidate_that_cannot_win_does_not_delay_others() {
         world.forge(1, 2, request(term, (2, 1))).unwrap();
         let (last_log_index, last_log_term) = (Index(2), Term(1));
         let m = PreVote { round: 1, term: Term(term + 1), last_log_index, last_log_term };
-        world.forge(1, 2, Message::PreVote(m)).unwrap();
+        world.forge(1, 2, RaftMessage::PreVote(m)).unwrap();
     }
     assert_eq!(timer(&world), before);
     world.run_until(1_500 * MS, "the election of node c", |world| world.leaders() == [2]);
@@ -334,11 +341,14 @@ fn lost_requests_of_a_candidate_are_repeated() {
     let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
     world.crash(2);
     world.expire_election_timer(0);
-    let is_pre_vote = |flight: &Flight| matches!(flight.envelope.message, Message::PreVote(_));
+    let is_pre_vote =
+        |flight: &Flight| matches!(flight.envelope.message, Message::Raft(RaftMessage::PreVote(_)));
     assert_eq!(world.take_messages(is_pre_vote).len(), 2);
     let took_us =
         world.run_until(100 * MS, "a candidate", |world| world.role(0) == Some(Role::Candidate));
-    let is_request = |flight: &Flight| matches!(flight.envelope.message, Message::RequestVote(_));
+    let is_request = |flight: &Flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::RequestVote(_)))
+    };
     assert_eq!(world.take_messages(is_request).len(), 2);
     let took_us = took_us + world.run_until(100 * MS, "a leader", |world| world.leaders() == [0]);
     assert!(took_us < 100 * MS, "{took_us} us");
@@ -366,7 +376,7 @@ fn a_candidate_that_grants_a_pre_vote_repeats_no_requests() {
     world.events.clear();
     let (last_log_index, last_log_term) = (Index(2), Term(1));
     let m = PreVote { round: 7, term: Term(2), last_log_index, last_log_term };
-    world.forge(1, 0, Message::PreVote(m)).unwrap();
+    world.forge(1, 0, RaftMessage::PreVote(m)).unwrap();
     let timer = &world.protocol(0).election_timer;
     assert_eq!(timer.repeats_requests_at, timer.deadline);
 }
@@ -417,7 +427,7 @@ fn a_candidate_counts_its_own_vote_when_it_is_durable() {
     world.run_for(10 * MS);
     assert_eq!(world.role(0), Some(Role::Candidate));
     let reply = RequestVoteReply { term: Term(2), granted: true };
-    world.forge(1, 0, Message::RequestVoteReply(reply)).unwrap();
+    world.forge(1, 0, RaftMessage::RequestVoteReply(reply)).unwrap();
     assert_eq!(world.role(0), Some(Role::Candidate), "its own vote is not durable");
     assert!(!world.events.values().any(is_vote));
     assert!(world.complete(0));
@@ -466,7 +476,7 @@ fn a_leader_that_is_elected_again_is_reported() {
     let term = Term(world.protocol(leader).term().0 + 1);
     world.nodes[follower].trace_events.clear();
     let heartbeat = Heartbeat { term, seq: 1, ..Heartbeat::default() };
-    world.forge(leader, follower, Message::Heartbeat(heartbeat)).expect("a valid heartbeat");
+    world.forge(leader, follower, RaftMessage::Heartbeat(heartbeat)).expect("a valid heartbeat");
     let leader_id = world.nodes[leader].node_id;
     let is_report =
         |event: &TraceEvent| matches!(event, TraceEvent::Leader(id) if *id == Some(leader_id));

@@ -5,13 +5,15 @@ use super::world::{MS, Plan, World};
 use crate::encoding::{DecodeError, snapshot};
 use crate::liveness::LivenessTable;
 use crate::membership::Membership;
+use crate::membership::message::{
+    Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeRequest, Hello,
+    MembershipHint,
+};
 use crate::protocol::Protocol;
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
 use crate::raft::StepError;
-use crate::raft::message::{
-    AppendEntries, Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeRequest,
-    Envelope, Heartbeat, Hello, MembershipHint, Message,
-};
+use crate::raft::message::{AppendEntries, Heartbeat, RaftMessage};
 use crate::raft::types::{
     BootId, Index, InternalEntry, LogEntry, NodeInstance, Payload, Term, Time,
 };
@@ -38,7 +40,7 @@ fn append(world: &World, members: Membership) -> Result<Protocol, StepError> {
         leader_commit: prev_log_index.next(),
         entries: vec![LogEntry { term, payload }],
     };
-    protocol.receive(world.envelope(0, 1, Message::AppendEntries(append)), Time(world.now))?;
+    protocol.receive(world.envelope(0, 1, RaftMessage::AppendEntries(append)), Time(world.now))?;
     Ok(protocol)
 }
 
@@ -147,7 +149,7 @@ fn messages_from_a_copy_of_the_own_log_are_rejected() {
     let hello = Hello { name: "c".into(), answer, ..Hello::default() };
     assert_eq!(protocol.receive(envelope(Message::Hello(hello)), now), Ok(()));
     let heartbeat = Heartbeat { term: term.next(), seq: 1, ..Heartbeat::default() };
-    let result = protocol.receive(envelope(Message::Heartbeat(heartbeat)), now);
+    let result = protocol.receive(envelope(Message::Raft(RaftMessage::Heartbeat(heartbeat))), now);
     assert_eq!(result, Err(StepError::UnknownSender));
     assert!(protocol.leads());
 }

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use super::world::{MS, Plan, World};
 use crate::membership::address::NodeAddress;
 use crate::membership::message::Hello;
+use crate::membership::message::{ConfChange, ConfChangeError, ConfChangeOutcome};
 use crate::membership::versions::VersionRange;
-use crate::protocol::ready::TraceEvent;
-use crate::raft::message::{ConfChange, ConfChangeError, ConfChangeOutcome, Envelope, Message};
+use crate::protocol::message::{Envelope, Message};
+use crate::protocol::trace::TraceEvent;
 use crate::raft::types::{BootId, ClusterId, NodeId, NodeInstance};
 
 /// Creates nodes whose host names cannot be resolved yet.

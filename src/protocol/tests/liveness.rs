@@ -3,7 +3,8 @@
 
 use super::detector::{all_up, is_up, liveness_changes, liveness_changes_of, wait_for_liveness};
 use super::world::{MS, Plan, World};
-use crate::raft::message::Message;
+use crate::protocol::message::Message;
+use crate::raft::message::RaftMessage;
 
 /// These nodes still reply, but complete no writes until `let_write` is called.
 fn hold_writes(world: &mut World, node_indexes: &[usize]) {
@@ -87,7 +88,9 @@ fn a_leader_declares_no_member_down_during_a_transfer() {
     while world.conf_change_reply(leader).is_none() {
         assert_eq!(world.protocol(leader).log().last_index(), before);
         // Drop all requests to start the election.
-        world.take_messages(|flight| matches!(flight.envelope.message, Message::TimeoutNow(_)));
+        world.take_messages(|flight| {
+            matches!(flight.envelope.message, Message::Raft(RaftMessage::TimeoutNow(_)))
+        });
         world.run_for(MS / 2);
     }
     assert!(world.now - start >= 150 * MS, "the transfer ended before the failure timeout");

@@ -11,8 +11,10 @@ use super::plan::{name, neighbor};
 use super::world::{MS, Plan, World};
 use crate::encoding::snapshot;
 use crate::liveness::LivenessTable;
+use crate::membership::message::*;
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::Protocol;
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
 use crate::raft::message::*;
 use crate::raft::role_state::RoleState;
@@ -137,22 +139,24 @@ impl Attack {
     fn order(&mut self, term: Term) -> Message {
         self.seq += 1;
         let (seq, index, leader_commit) = (self.near(self.seq), self.index(), self.index());
-        match self.below(40) {
-            0 => Message::Removed(RemovedNotice { index }),
-            1 => Message::LogLost(LogLost { term, index }),
-            2 => Message::MembershipHint(MembershipHint { index, members: self.members() }),
-            3 => Message::NewerLog(LogSummary {
-                last_term: term,
-                last_index: index,
-                members_index: leader_commit,
-                members: self.members(),
-            }),
-            4..=7 => Message::TimeoutNow(TimeoutNow { term }),
+        Message::Raft(match self.below(40) {
+            0 => RaftMessage::Removed(RemovedNotice { index }),
+            1 => RaftMessage::LogLost(LogLost { term, index }),
+            2 => return Message::MembershipHint(MembershipHint { index, members: self.members() }),
+            3 => {
+                return Message::NewerLog(LogSummary {
+                    last_term: term,
+                    last_index: index,
+                    members_index: leader_commit,
+                    members: self.members(),
+                });
+            }
+            4..=7 => RaftMessage::TimeoutNow(TimeoutNow { term }),
             8..=11 => {
                 let Snapshot { id, data, .. } = self.snapshot(term);
-                Message::InstallSnapshot(InstallSnapshot { term, seq, id, offset: 0, data })
+                RaftMessage::InstallSnapshot(InstallSnapshot { term, seq, id, offset: 0, data })
             }
-            12..=15 => Message::Heartbeat(Heartbeat {
+            12..=15 => RaftMessage::Heartbeat(Heartbeat {
                 term,
                 seq,
                 leader_commit,
@@ -162,12 +166,12 @@ impl Attack {
             18 => {
                 let FetchChunkReply { follower, chunk } = self.fetched_chunk(term, seq);
                 let (id, offset, length) = (chunk.id, chunk.offset, chunk.data.length());
-                Message::FetchChunk(FetchChunk { term, seq, follower, id, offset, length })
+                RaftMessage::FetchChunk(FetchChunk { term, seq, follower, id, offset, length })
             }
-            16 | 17 => Message::CommitNotice(CommitNotice { term, leader_commit }),
+            16 | 17 => RaftMessage::CommitNotice(CommitNotice { term, leader_commit }),
             _ => {
                 let prev_log_term = self.node.log().term_at(index).unwrap_or(term);
-                Message::AppendEntries(AppendEntries {
+                RaftMessage::AppendEntries(AppendEntries {
                     term,
                     seq,
                     prev_log_index: index,
@@ -176,7 +180,7 @@ impl Attack {
                     entries: (0..self.below(4)).map(|_| self.entry(term)).collect(),
                 })
             }
-        }
+        })
     }
 
     /// Returns a message in the role of a follower.
@@ -193,43 +197,46 @@ impl Attack {
             6..=8 => {
                 let (matched, verified, full) = (other, index, self.below(8) == 0);
                 let reply = HeartbeatReply { term, seq, matched, verified, full };
-                return Message::HeartbeatReply(reply);
+                return RaftMessage::HeartbeatReply(reply).into();
             }
-            16 | 17 => return Message::FetchChunkReply(self.fetched_chunk(term, seq)),
+            16 | 17 => {
+                return RaftMessage::FetchChunkReply(self.fetched_chunk(term, seq)).into();
+            }
             9 | 10 | 18 | 19 => {
                 let id = self.snapshot_id();
                 let received = self.below(id.length + 2);
                 let reply = InstallSnapshotReply { term, seq, id, received };
-                return Message::InstallSnapshotReply(reply);
+                return RaftMessage::InstallSnapshotReply(reply).into();
             }
-            11 => return Message::ReadIndex(ReadIndex { id: seq }),
+            11 => return RaftMessage::ReadIndex(ReadIndex { id: seq }).into(),
             12 => return Message::Stopping,
             13 => {
                 let operations = vec![Bytes::from_static(b"command"); 3];
-                return Message::Propose(Propose { retry: self.below(2) == 0, operations });
+                return RaftMessage::Propose(Propose { retry: self.below(2) == 0, operations })
+                    .into();
             }
             _ => return Message::ConfChange(self.request()),
         };
-        Message::AppendEntriesReply(AppendEntriesReply { term, seq, outcome })
+        RaftMessage::AppendEntriesReply(AppendEntriesReply { term, seq, outcome }).into()
     }
 
     /// Returns a message of an election.
-    fn ballot(&mut self, term: Term) -> Message {
+    fn ballot(&mut self, term: Term) -> RaftMessage {
         let (last_log_index, last_log_term) = (self.index(), self.node.log().last_term());
         let round = match &self.node.role {
             RoleState::PreCandidate(candidate) => candidate.round,
             _ => 0,
         };
         match self.below(8) {
-            0 => Message::PreVote(PreVote { round, term, last_log_index, last_log_term }),
-            1 => Message::RequestVote(RequestVote {
+            0 => RaftMessage::PreVote(PreVote { round, term, last_log_index, last_log_term }),
+            1 => RaftMessage::RequestVote(RequestVote {
                 term,
                 last_log_index,
                 last_log_term,
                 leadership_transfer: self.below(2) == 0,
             }),
-            2..=4 => Message::PreVoteReply(PreVoteReply { round, term, granted: true }),
-            _ => Message::RequestVoteReply(RequestVoteReply { term, granted: true }),
+            2..=4 => RaftMessage::PreVoteReply(PreVoteReply { round, term, granted: true }),
+            _ => RaftMessage::RequestVoteReply(RequestVoteReply { term, granted: true }),
         }
     }
 
@@ -248,7 +255,7 @@ impl Attack {
         let term = if self.below(8) == 0 { Term(self.near(term.0 + 1)) } else { term };
         let message = match (self.below(32), self.node.leads(), self.node.role.is_follower()) {
             (0, ..) => self.order(term),
-            (1, ..) | (2.., false, false) => self.ballot(term),
+            (1, ..) | (2.., false, false) => self.ballot(term).into(),
             (2, ..) | (_, true, _) => self.reply(term),
             _ => self.order(term),
         };

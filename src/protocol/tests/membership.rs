@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use super::world::{Flight, MS, Plan, World};
+use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
-use crate::raft::message::{AppendEntriesReply, AppendOutcome, Envelope, Message, PreVoteReply};
+use crate::raft::message::{AppendEntriesReply, AppendOutcome, PreVoteReply, RaftMessage};
 use crate::raft::role::Role;
 use crate::raft::types::{BootId, Index, NodeInstance};
 
@@ -36,7 +37,8 @@ fn acknowledgements_of_a_replaced_instance_do_not_count() {
     world.propose(leader, "precious");
     world.run_for(MS);
     let acknowledgement = world.take_messages(|f| {
-        f.from == lost && matches!(f.envelope.message, Message::AppendEntriesReply(_))
+        f.from == lost
+            && matches!(f.envelope.message, Message::Raft(RaftMessage::AppendEntriesReply(_)))
     });
     assert_eq!(acknowledgement.len(), 1);
     world.events.clear();
@@ -50,7 +52,7 @@ fn acknowledgements_of_a_replaced_instance_do_not_count() {
     let index = world.protocol(leader).log().last_index();
     let (term, seq) = (world.protocol(leader).term(), world.leader_state(leader).seq);
     let outcome = AppendOutcome::Matched { index };
-    let m = Message::AppendEntriesReply(AppendEntriesReply { term, seq, outcome });
+    let m = RaftMessage::AppendEntriesReply(AppendEntriesReply { term, seq, outcome });
     let _ = world.forge(lost, leader, m);
     assert_eq!(world.protocol(leader).commit_index(), before);
 }
@@ -110,7 +112,7 @@ fn messages_to_an_earlier_instance_are_dropped() {
     world.restart(1);
     world.run_for(10 * MS);
     let term = world.protocol(0).term().next();
-    let message = Message::PreVoteReply(PreVoteReply { term, ..Default::default() });
+    let message = RaftMessage::PreVoteReply(PreVoteReply { term, ..Default::default() });
     let envelope = Envelope { to: old, ..world.envelope(0, 1, message) };
     let before = world.protocol(1).term();
     let taken = world.step(1, |protocol, now| protocol.receive(envelope.clone(), now)).unwrap();
@@ -155,7 +157,9 @@ fn an_older_instance_does_not_replace_the_one_in_the_configuration() {
     world.start(0);
     world.run_until(500 * MS, "a record", |world| world.protocol(0).log().last_index() > Index(0));
     world.deliver(|flight| matches!(flight.envelope.message, Message::Bootstrapped(_)));
-    world.take_messages(|flight| matches!(flight.envelope.message, Message::PreVote(_)));
+    world.take_messages(|flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::PreVote(_)))
+    });
     world.expire_election_timer(1);
     world.run_until(20 * MS, "b to lead", |world| world.leaders() == [1]);
     world.run_for(400 * MS);

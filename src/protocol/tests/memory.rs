@@ -3,8 +3,9 @@
 
 use super::world::{Plan, World};
 use crate::protocol::Protocol;
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::{OutboundMessage, Ready};
-use crate::raft::message::{AppendEntries, AppendOutcome, Envelope, Message, RequestVote};
+use crate::raft::message::{AppendEntries, AppendOutcome, RaftMessage, RequestVote};
 use crate::raft::types::{Index, LogEntry, Payload, Time};
 use crate::rng::Seed;
 
@@ -38,10 +39,12 @@ fn entries_are_acknowledged_by_the_flush_that_writes_them() {
         leader_commit: protocol.commit_index(),
         entries: vec![entry(), entry()],
     };
-    deliver(&world, leader, Message::AppendEntries(append), &mut protocol, now);
+    deliver(&world, leader, Message::Raft(RaftMessage::AppendEntries(append)), &mut protocol, now);
     let end = last.next().next();
     let (sends, first) = flushed(&mut protocol, now);
-    let [Message::AppendEntriesReply(reply)] = &sends[..] else { panic!("{sends:?}") };
+    let [Message::Raft(RaftMessage::AppendEntriesReply(reply))] = &sends[..] else {
+        panic!("{sends:?}")
+    };
     assert_eq!(
         (&reply.outcome, first),
         (&AppendOutcome::Matched { index: end }, Some(last.next()))
@@ -62,9 +65,11 @@ fn a_vote_is_sent_by_the_flush_that_writes_it() {
         last_log_term: log.last_term(),
         leadership_transfer: true,
     };
-    deliver(&world, candidate, Message::RequestVote(ask), &mut protocol, now);
+    deliver(&world, candidate, Message::Raft(RaftMessage::RequestVote(ask)), &mut protocol, now);
     let (sends, first) = flushed(&mut protocol, now);
-    let [Message::RequestVoteReply(reply)] = &sends[..] else { panic!("{sends:?}") };
+    let [Message::Raft(RaftMessage::RequestVoteReply(reply))] = &sends[..] else {
+        panic!("{sends:?}")
+    };
     assert!(reply.granted && first.is_none());
 }
 

@@ -1,8 +1,8 @@
 //! The network between the nodes of a test: broken links, and the messages in transit.
 
 use super::world::{Flight, World};
+use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
-use crate::raft::message::{Envelope, Message};
 
 impl World {
     /// Drops all messages between a node and `others`.
@@ -45,14 +45,19 @@ impl World {
     }
 
     /// Returns a message from one node to another.
-    pub fn envelope(&self, from: usize, to: usize, message: Message) -> Envelope {
+    pub fn envelope(&self, from: usize, to: usize, message: impl Into<Message>) -> Envelope {
         let sender = self.protocol(from);
         let cluster = sender.hard_state().cluster.unwrap_or_default();
-        Envelope { cluster, from: sender.me(), to: self.protocol(to).me(), message }
+        Envelope { cluster, from: sender.me(), to: self.protocol(to).me(), message: message.into() }
     }
 
     /// Delivers a forged message from one node to another. The nodes have verified each other.
-    pub fn forge(&mut self, from: usize, to: usize, message: Message) -> Result<(), StepError> {
+    pub fn forge(
+        &mut self,
+        from: usize,
+        to: usize,
+        message: impl Into<Message>,
+    ) -> Result<(), StepError> {
         let envelope = self.envelope(from, to, message);
         self.step(to, |protocol, now| protocol.receive(envelope, now)).expect("the node runs")
     }

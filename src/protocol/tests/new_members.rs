@@ -8,10 +8,11 @@ use super::world::{Flight, MS, Plan, World};
 use crate::checker::DiskImage;
 use crate::membership::address::NodeAddress;
 use crate::membership::message::LogSummary;
+use crate::membership::message::{ConfChange, ConfChangeError, ConfChangeOutcome};
 use crate::membership::{MAX_VOTERS, Member, MemberRole, Membership};
-use crate::protocol::ready::{BootstrapWait, TraceEvent};
+use crate::protocol::message::Message;
+use crate::protocol::trace::{BootstrapWait, TraceEvent};
 use crate::raft::HardState;
-use crate::raft::message::{ConfChange, ConfChangeError, ConfChangeOutcome, Message};
 use crate::raft::types::{Index, NodeId, Term};
 
 fn role_of(world: &World, name: &str) -> Option<MemberRole> {
@@ -29,9 +30,7 @@ fn a_slow_new_member_is_not_promoted() {
     world.request_add(0, 3, true);
     let joins = |world: &World| role_of(world, "d") == Some(MemberRole::PromotingLearner);
     world.run_until(1_000 * MS, "d to join", joins);
-    let late = |flight: &Flight| {
-        flight.to == 3 && matches!(flight.envelope.message, Message::AppendEntries(_))
-    };
+    let late = |flight: &Flight| flight.to == 3 && flight.envelope.message.append().is_some();
     // Heartbeats arrive without delay, but appends arrive half a second late.
     let mut held = VecDeque::new();
     for round in 0..400 {

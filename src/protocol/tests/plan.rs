@@ -6,11 +6,12 @@ use super::world::World;
 use crate::checker::DiskImage;
 use crate::membership::peers::PeerConfig;
 use crate::membership::{Member, MemberRole, Membership};
+use crate::protocol::message::{Envelope, Message};
 use crate::raft::HardState;
 use crate::raft::backlog::BacklogLimit;
 use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Envelope, Heartbeat,
-    HeartbeatReply, InstallSnapshot, InstallSnapshotReply, Message, PreVoteReply, RequestVoteReply,
+    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
+    InstallSnapshot, InstallSnapshotReply, PreVoteReply, RaftMessage, RequestVoteReply,
 };
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::{ClusterId, Index, InternalEntry, LogEntry, NodeId, Payload, Term};
@@ -89,32 +90,35 @@ pub struct Flight {
 
 impl Flight {
     pub fn asks_for_vote(&self) -> bool {
-        matches!(self.envelope.message, Message::PreVote(_) | Message::RequestVote(_))
+        matches!(
+            self.envelope.message,
+            Message::Raft(RaftMessage::PreVote(_) | RaftMessage::RequestVote(_))
+        )
     }
 }
 
 /// Returns messages of several types whose receiver adopts a newer term.
-pub fn messages_in(term: Term) -> Vec<Message> {
+pub fn messages_in(term: Term) -> Vec<RaftMessage> {
     vec![
-        Message::PreVoteReply(PreVoteReply { term, ..Default::default() }),
-        Message::RequestVoteReply(RequestVoteReply { term, ..Default::default() }),
-        Message::AppendEntries(AppendEntries { term, seq: 1, ..Default::default() }),
-        Message::AppendEntriesReply(AppendEntriesReply {
+        RaftMessage::PreVoteReply(PreVoteReply { term, ..Default::default() }),
+        RaftMessage::RequestVoteReply(RequestVoteReply { term, ..Default::default() }),
+        RaftMessage::AppendEntries(AppendEntries { term, seq: 1, ..Default::default() }),
+        RaftMessage::AppendEntriesReply(AppendEntriesReply {
             term,
             seq: 0,
             outcome: AppendOutcome::Stale,
         }),
-        Message::Heartbeat(Heartbeat { term, seq: 1, ..Default::default() }),
-        Message::HeartbeatReply(HeartbeatReply { term, ..Default::default() }),
-        Message::CommitNotice(CommitNotice { term, leader_commit: Index(0) }),
-        Message::InstallSnapshot(InstallSnapshot {
+        RaftMessage::Heartbeat(Heartbeat { term, seq: 1, ..Default::default() }),
+        RaftMessage::HeartbeatReply(HeartbeatReply { term, ..Default::default() }),
+        RaftMessage::CommitNotice(CommitNotice { term, leader_commit: Index(0) }),
+        RaftMessage::InstallSnapshot(InstallSnapshot {
             term,
             seq: 1,
             id: SnapshotMeta { index: Index(9), term: Term(1), length: 9, checksum: 0 },
             offset: 0,
             data: Bytes::from_static(b"part").into(),
         }),
-        Message::InstallSnapshotReply(InstallSnapshotReply {
+        RaftMessage::InstallSnapshotReply(InstallSnapshotReply {
             term,
             seq: 0,
             id: SnapshotMeta::default(),

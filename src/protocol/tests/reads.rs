@@ -1,8 +1,9 @@
 //! Linearizable reads (thesis §6.4), and clocks that jump.
 
 use super::world::{Flight, MS, Plan, World};
+use crate::protocol::message::Message;
 use crate::raft::StepError;
-use crate::raft::message::{HeartbeatReply, Message, ReadIndex};
+use crate::raft::message::{HeartbeatReply, RaftMessage, ReadIndex};
 use crate::raft::types::Index;
 
 fn ready(world: &World, node_index: usize, id: u64) -> Option<Index> {
@@ -10,7 +11,7 @@ fn ready(world: &World, node_index: usize, id: u64) -> Option<Index> {
 }
 
 fn is_heartbeat_reply(flight: &Flight) -> bool {
-    matches!(flight.envelope.message, Message::HeartbeatReply(_))
+    matches!(flight.envelope.message, Message::Raft(RaftMessage::HeartbeatReply(_)))
 }
 
 /// Pitfall stale-read: a late duplicate of a reply to an older round does not confirm a read.
@@ -40,7 +41,9 @@ fn a_read_contacts_only_voters() {
     world.sent = Some(Vec::new());
     world.read(leader).unwrap();
     let sent = world.sent.take().unwrap_or_default();
-    let is_heartbeat = |flight: &&Flight| matches!(flight.envelope.message, Message::Heartbeat(_));
+    let is_heartbeat = |flight: &&Flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::Heartbeat(_)))
+    };
     assert_eq!(sent.iter().filter(is_heartbeat).count(), 2);
 }
 
@@ -55,7 +58,7 @@ fn a_minority_confirms_no_read() {
     world.events.clear();
     let verified = world.protocol(leader).log().last_index();
     let reply = HeartbeatReply { term, verified, ..Default::default() };
-    let answer = |seq| Message::HeartbeatReply(HeartbeatReply { seq, ..reply.clone() });
+    let answer = |seq| RaftMessage::HeartbeatReply(HeartbeatReply { seq, ..reply.clone() });
     let other = (leader + 1) % 4;
     for from in [4, 5, other, other] {
         world.forge(from, leader, answer(seq)).unwrap();
@@ -76,7 +79,9 @@ fn a_read_of_an_earlier_instance_is_not_answered() {
     world.run_for(100 * MS);
     world.events.clear();
     world.step(reader, |protocol, _| protocol.read(1));
-    world.deliver(|flight| matches!(flight.envelope.message, Message::ReadIndex(ReadIndex { .. })));
+    world.deliver(|flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::ReadIndex(ReadIndex { .. })))
+    });
     // The round is in progress. Hold its replies until the node has restarted.
     world.deliver(|flight| flight.to == other && flight.from == leader);
     let answers = world.take_messages(|flight| is_heartbeat_reply(flight) && flight.from == other);
@@ -94,7 +99,7 @@ fn a_read_of_an_earlier_instance_is_not_answered() {
     answers.into_iter().for_each(|answer| world.arrive(answer));
     let answered = world.events.values().any(|flight| {
         flight.envelope.to.node_id == node_id
-            && matches!(flight.envelope.message, Message::ReadIndexReply(_))
+            && matches!(flight.envelope.message, Message::Raft(RaftMessage::ReadIndexReply(_)))
     });
     assert!(!answered, "the reader has restarted since then");
 }
@@ -152,7 +157,8 @@ fn a_repeated_heartbeat_proves_no_contact_with_a_majority() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
     let follower = (leader + 1) % 3;
     let is_heartbeat = |flight: &Flight| {
-        flight.to == follower && matches!(flight.envelope.message, Message::Heartbeat(_))
+        flight.to == follower
+            && matches!(flight.envelope.message, Message::Raft(RaftMessage::Heartbeat(_)))
     };
     while !world.events.values().any(is_heartbeat) {
         world.run_for(MS);

@@ -3,9 +3,10 @@
 
 use super::plan::messages_in;
 use super::world::{Flight, MS, Plan, World};
-use crate::protocol::ready::TraceEvent;
+use crate::protocol::message::Message;
+use crate::protocol::trace::TraceEvent;
 use crate::raft::StepError;
-use crate::raft::message::{Message, PreVote, RequestVote, TimeoutNow};
+use crate::raft::message::{PreVote, RaftMessage, RequestVote, TimeoutNow};
 use crate::raft::role::Role;
 use crate::raft::types::{Index, Term};
 
@@ -222,7 +223,8 @@ fn a_node_with_an_old_data_directory_is_notified_although_notices_are_lost() {
     world.crash(2);
     world.restore_lost_disk(2);
     world.start(2);
-    let removed = |flight: &Flight| matches!(flight.envelope.message, Message::Removed(_));
+    let removed =
+        |flight: &Flight| matches!(flight.envelope.message, Message::Raft(RaftMessage::Removed(_)));
     world.run_until(1_000 * MS, "the notices", |world| {
         world.events.values().filter(|flight| removed(flight)).count() == 2
     });
@@ -246,8 +248,8 @@ fn a_leader_drops_the_messages_of_a_removed_member() {
     let (last_log_index, last_log_term) = (Index(99), Term(8));
     let ask = RequestVote { term, last_log_index, last_log_term, leadership_transfer: true };
     let mut messages = messages_in(term);
-    messages.push(Message::PreVote(PreVote { round: 1, term, last_log_index, last_log_term }));
-    messages.extend([Message::RequestVote(ask), Message::TimeoutNow(TimeoutNow { term })]);
+    messages.push(RaftMessage::PreVote(PreVote { round: 1, term, last_log_index, last_log_term }));
+    messages.extend([RaftMessage::RequestVote(ask), RaftMessage::TimeoutNow(TimeoutNow { term })]);
     for message in messages {
         let what = format!("{message:?}");
         assert_eq!(world.forge(2, 0, message), Err(StepError::NoMember), "{what}");
@@ -266,7 +268,7 @@ fn followers_ignore_a_removed_transfer_target() {
     let (last_log_index, last_log_term) = (Index(99), Term(1));
     let ask =
         RequestVote { term: Term(2), last_log_index, last_log_term, leadership_transfer: true };
-    let _ = world.forge(2, 1, Message::RequestVote(ask));
+    let _ = world.forge(2, 1, RaftMessage::RequestVote(ask));
     assert_eq!((world.leaders(), world.protocol(1).term()), (vec![0], Term(1)));
 }
 

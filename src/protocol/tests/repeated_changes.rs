@@ -3,7 +3,8 @@
 
 use super::world::{Flight, MS, World};
 use crate::membership::MAX_HISTORY;
-use crate::raft::message::{ConfChange, ConfChangeError, ConfChangeOutcome, Message};
+use crate::membership::message::{ConfChange, ConfChangeError, ConfChangeOutcome};
+use crate::protocol::message::Message;
 
 /// Returns whether a message contains the outcome of a request.
 fn is_outcome(flight: &Flight) -> bool {

@@ -3,11 +3,12 @@
 use super::world::{Flight, MS, Plan, World};
 use crate::checker::DiskImage;
 use crate::protocol::Protocol;
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
 use crate::raft::StepError;
 use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Envelope, Heartbeat,
-    HeartbeatReply, Message,
+    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
+    RaftMessage,
 };
 use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
@@ -19,11 +20,11 @@ fn settled(logs: &[&[u64]], term: u64) -> World {
 }
 
 fn is_append(flight: &Flight) -> bool {
-    matches!(flight.envelope.message, Message::AppendEntries(_))
+    flight.envelope.message.append().is_some()
 }
 
 fn is_append_reply(flight: &Flight) -> bool {
-    matches!(flight.envelope.message, Message::AppendEntriesReply(_))
+    matches!(flight.envelope.message, Message::Raft(RaftMessage::AppendEntriesReply(_)))
 }
 
 /// The system holds datagrams to a host that is switched off. Too many of them would fill the send
@@ -39,7 +40,8 @@ fn a_learner_that_is_silent_for_long_gets_few_heartbeats() {
     let sent = world.sent.take().unwrap_or_default();
     let heartbeats_to = |node| {
         let is_heartbeat = |flight: &&Flight| {
-            flight.to == node && matches!(flight.envelope.message, Message::Heartbeat(_))
+            flight.to == node
+                && matches!(flight.envelope.message, Message::Raft(RaftMessage::Heartbeat(_)))
         };
         sent.iter().filter(is_heartbeat).count()
     };
@@ -60,12 +62,12 @@ fn a_commit_index_is_bounded_by_what_was_verified() {
     world.step(0, |protocol, now| protocol.test_become_follower(Term(3), now));
     let term = world.protocol(0).term();
     let heartbeat = |leader_commit| {
-        Message::Heartbeat(Heartbeat { term, seq: 1, leader_commit, ..Heartbeat::default() })
+        RaftMessage::Heartbeat(Heartbeat { term, seq: 1, leader_commit, ..Heartbeat::default() })
     };
     world.forge(0, 1, heartbeat(Index(4))).unwrap();
     assert_eq!(world.protocol(1).commit_index(), Index(0), "no entry is verified");
     world
-        .forge(0, 1, Message::CommitNotice(CommitNotice { term, leader_commit: Index(9) }))
+        .forge(0, 1, RaftMessage::CommitNotice(CommitNotice { term, leader_commit: Index(9) }))
         .unwrap();
     assert_eq!(world.protocol(1).commit_index(), Index(0), "no entry is verified");
     let verified = |protocol: &Protocol| match &protocol.role {
@@ -78,7 +80,7 @@ fn a_commit_index_is_bounded_by_what_was_verified() {
         .step(1, |protocol, now| {
             let (prev_log_index, prev_log_term) = (Index(2), Term(1));
             let m = AppendEntries { term, prev_log_index, prev_log_term, ..Default::default() };
-            protocol.step(leader, Message::AppendEntries(m), now)
+            protocol.step(leader, RaftMessage::AppendEntries(m), now)
         })
         .unwrap()
         .unwrap();
@@ -111,14 +113,16 @@ fn a_reply_to_an_old_term_has_no_sequence_number() {
     let (term, seq) = (Term(world.protocol(1).term().0 - 1), 1_000);
     world.events.clear();
     let heartbeat = Heartbeat { term, seq, ..Default::default() };
-    world.forge(0, 1, Message::Heartbeat(heartbeat)).unwrap();
+    world.forge(0, 1, RaftMessage::Heartbeat(heartbeat)).unwrap();
     let append = AppendEntries { term, seq, ..Default::default() };
-    world.forge(0, 1, Message::AppendEntries(append)).unwrap();
+    world.forge(0, 1, RaftMessage::AppendEntries(append)).unwrap();
     let answers: Vec<_> = world.events.values().map(|f| f.envelope.message.clone()).collect();
     assert_eq!(answers.len(), 2);
     for answer in answers {
-        let (Message::HeartbeatReply(HeartbeatReply { seq, .. })
-        | Message::AppendEntriesReply(AppendEntriesReply { seq, .. })) = answer
+        let Message::Raft(
+            RaftMessage::HeartbeatReply(HeartbeatReply { seq, .. })
+            | RaftMessage::AppendEntriesReply(AppendEntriesReply { seq, .. }),
+        ) = answer
         else {
             panic!("{answer:?}")
         };
@@ -138,13 +142,13 @@ fn no_append_removes_the_bootstrap_record() {
     let append = AppendEntries { term, seq: 1, entries, ..Default::default() };
     let protocol = world.nodes[1].protocol.as_mut().expect("it runs");
     assert_eq!(
-        protocol.step(leader, Message::AppendEntries(append), now),
+        protocol.step(leader, RaftMessage::AppendEntries(append), now),
         Err(StepError::Malformed)
     );
     // Nor does an append at the highest index cause an overflow.
     let append =
         AppendEntries { term, seq: 2, prev_log_index: Index(u64::MAX), ..Default::default() };
-    assert_eq!(protocol.step(leader, Message::AppendEntries(append), now), Ok(()));
+    assert_eq!(protocol.step(leader, RaftMessage::AppendEntries(append), now), Ok(()));
 }
 
 /// A faulty leader sends different entries for the same index in one term. The follower keeps the
@@ -167,7 +171,7 @@ fn contradicting_appends_of_one_term_do_not_stop_a_follower() {
             entries,
             ..Default::default()
         };
-        let envelope = world.envelope(0, 1, Message::AppendEntries(append));
+        let envelope = world.envelope(0, 1, RaftMessage::AppendEntries(append));
         let protocol = world.nodes[1].protocol.as_mut().expect("it runs");
         protocol.receive(envelope, now).expect("a valid append");
     }
@@ -192,9 +196,9 @@ fn rejections_do_not_commit_an_entry() {
             hint_term: Term(1),
         };
         let refusal = AppendEntriesReply { term, seq, outcome };
-        world.forge(from, 0, Message::AppendEntriesReply(refusal)).unwrap();
+        world.forge(from, 0, RaftMessage::AppendEntriesReply(refusal)).unwrap();
         let stale = AppendEntriesReply { term, seq: 0, outcome: AppendOutcome::Stale };
-        world.forge(from, 0, Message::AppendEntriesReply(stale)).unwrap();
+        world.forge(from, 0, RaftMessage::AppendEntriesReply(stale)).unwrap();
     }
     assert_eq!(world.protocol(0).commit_index(), committed);
 }
@@ -216,7 +220,8 @@ fn a_long_divergence_is_repaired_in_a_few_round_trips() {
     let refused = world.sent.take().unwrap().into_iter().filter(|flight| {
         matches!(
             &flight.envelope.message,
-            Message::AppendEntriesReply(reply) if matches!(reply.outcome, AppendOutcome::Mismatch { .. })
+            Message::Raft(RaftMessage::AppendEntriesReply(reply))
+                if matches!(reply.outcome, AppendOutcome::Mismatch { .. })
         )
     });
     let refused = refused.count();
@@ -229,8 +234,9 @@ fn a_long_divergence_is_repaired_in_a_few_round_trips() {
 fn a_follower_that_returns_to_its_leader_commits_without_a_new_entry() {
     let mut world = settled(&[&[1], &[1], &[1]], 1);
     world.propose(0, "one");
-    let is_commit_notice =
-        |flight: &Flight| matches!(flight.envelope.message, Message::CommitNotice(_));
+    let is_commit_notice = |flight: &Flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::CommitNotice(_)))
+    };
     world.deliver(is_append);
     world.deliver(is_append_reply);
     world.run_for(MS);
@@ -271,7 +277,7 @@ fn the_check_accepts_correct_acknowledgements_of_an_earlier_term() {
     assert!(disk.last_index() < matched);
     let mut check_acknowledgement = |term: Term| {
         let reply = HeartbeatReply { term, seq: 1, matched, verified: matched, full: false };
-        let message = Message::HeartbeatReply(reply);
+        let message = RaftMessage::HeartbeatReply(reply).into();
         let cluster = protocol.hard_state().cluster.expect("it belongs to a cluster");
         let envelope = Envelope { cluster, from: protocol.me(), to: protocol.me(), message };
         world.history.check_outgoing(&protocol, &disk, &envelope)

@@ -3,10 +3,11 @@
 use bytes::Bytes;
 
 use super::world::{MS, World};
-use crate::protocol::ready::TraceEvent;
-use crate::raft::message::{
-    ConfChange, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Propose,
+use crate::membership::message::{
+    ConfChange, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
+use crate::protocol::trace::TraceEvent;
+use crate::raft::message::Propose;
 use crate::raft::types::{InternalEntry, Payload};
 
 impl World {

@@ -1,12 +1,13 @@
 //! A leader transfers its leadership before its node stops.
 
 use super::world::{Flight, MS, Plan, World};
-use crate::raft::message::Message;
+use crate::protocol::message::Message;
+use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 use crate::raft::types::{Index, Time};
 
 fn is_timeout_now(flight: &Flight) -> bool {
-    matches!(flight.envelope.message, Message::TimeoutNow(_))
+    matches!(flight.envelope.message, Message::Raft(RaftMessage::TimeoutNow(_)))
 }
 
 /// Stops a node as its engine does. Returns the time that this took, in microseconds.

@@ -50,8 +50,10 @@ use goldenscript::{Command, Context, Runner};
 use super::plan::neighbor;
 use super::world::{Flight, MS, Plan, World};
 use crate::membership::MemberRole;
-use crate::protocol::ready::TraceEvent;
-use crate::raft::message::{AppendOutcome, ConfChange, ConfChangeOutcome, Message};
+use crate::membership::message::{ConfChange, ConfChangeOutcome};
+use crate::protocol::message::Message;
+use crate::protocol::trace::TraceEvent;
+use crate::raft::message::{AppendOutcome, RaftMessage};
 use crate::raft::snapshot::SnapshotMeta;
 
 struct Script {
@@ -98,7 +100,7 @@ fn letter(node_index: usize) -> char {
 }
 
 fn kind(message: &Message) -> String {
-    let text = format!("{message:?}");
+    let text = message.raft().map_or_else(|| format!("{message:?}"), |raft| format!("{raft:?}"));
     text.split('(').next().unwrap_or_default().to_string()
 }
 
@@ -367,18 +369,23 @@ fn arrive(world: &mut World, flight: Flight) -> String {
 fn show(flight: &Flight, word: &str) -> Option<String> {
     let (from, to) = (letter(flight.from), letter(flight.to));
     let what = match &flight.envelope.message {
-        Message::Hello(_) | Message::Heartbeat(_) | Message::HeartbeatReply(_) => return None,
+        Message::Hello(_)
+        | Message::Raft(RaftMessage::Heartbeat(_) | RaftMessage::HeartbeatReply(_)) => return None,
         Message::Bootstrapped(m) if m.first => format!("members {}", m.members.members.len()),
         Message::Bootstrapped(m) => format!("without record, members {}", m.members.members.len()),
-        Message::PreVote(m) => {
+        Message::Raft(RaftMessage::PreVote(m)) => {
             format!("term {} last {}@{}", m.term, m.last_log_index, m.last_log_term)
         }
-        Message::RequestVote(m) => {
+        Message::Raft(RaftMessage::RequestVote(m)) => {
             format!("term {} last {}@{}", m.term, m.last_log_index, m.last_log_term)
         }
-        Message::PreVoteReply(m) => format!("term {} {}", m.term, vote_result(m.granted)),
-        Message::RequestVoteReply(m) => format!("term {} {}", m.term, vote_result(m.granted)),
-        Message::AppendEntries(m) => {
+        Message::Raft(RaftMessage::PreVoteReply(m)) => {
+            format!("term {} {}", m.term, vote_result(m.granted))
+        }
+        Message::Raft(RaftMessage::RequestVoteReply(m)) => {
+            format!("term {} {}", m.term, vote_result(m.granted))
+        }
+        Message::Raft(RaftMessage::AppendEntries(m)) => {
             let terms: Vec<String> = m.entries.iter().map(|entry| entry.term.to_string()).collect();
             format!(
                 "term {} after {}@{} [{}] commit {}",
@@ -389,7 +396,7 @@ fn show(flight: &Flight, word: &str) -> Option<String> {
                 m.leader_commit
             )
         }
-        Message::AppendEntriesReply(m) => match &m.outcome {
+        Message::Raft(RaftMessage::AppendEntriesReply(m)) => match &m.outcome {
             AppendOutcome::Matched { index } => format!("term {} matched {index}", m.term),
             AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term } => {
                 format!(
@@ -399,11 +406,13 @@ fn show(flight: &Flight, word: &str) -> Option<String> {
             }
             AppendOutcome::Stale => format!("term {} stale", m.term),
         },
-        Message::CommitNotice(m) => format!("term {} commit {}", m.term, m.leader_commit),
-        Message::ReadIndex(m) => format!("read {}", m.id),
-        Message::ReadIndexReply(m) => format!("read {} at {}", m.id, m.index),
-        Message::Propose(m) => format!("operations {}", m.operations.len()),
-        Message::InstallSnapshot(m) => {
+        Message::Raft(RaftMessage::CommitNotice(m)) => {
+            format!("term {} commit {}", m.term, m.leader_commit)
+        }
+        Message::Raft(RaftMessage::ReadIndex(m)) => format!("read {}", m.id),
+        Message::Raft(RaftMessage::ReadIndexReply(m)) => format!("read {} at {}", m.id, m.index),
+        Message::Raft(RaftMessage::Propose(m)) => format!("operations {}", m.operations.len()),
+        Message::Raft(RaftMessage::InstallSnapshot(m)) => {
             let end = m.offset + m.data.length();
             let SnapshotMeta { index, term, length, .. } = m.id;
             format!(
@@ -411,16 +420,20 @@ fn show(flight: &Flight, word: &str) -> Option<String> {
                 m.term, m.offset
             )
         }
-        Message::InstallSnapshotReply(m) => {
+        Message::Raft(RaftMessage::InstallSnapshotReply(m)) => {
             format!("term {} snapshot {}@{} has {}", m.term, m.id.index, m.id.term, m.received)
         }
-        Message::FetchChunk(m) => format!("term {} bytes from {}", m.term, m.offset),
-        Message::FetchChunkReply(m) => format!("{} bytes", m.chunk.data.length()),
-        Message::TimeoutNow(m) => format!("term {}", m.term),
+        Message::Raft(RaftMessage::FetchChunk(m)) => {
+            format!("term {} bytes from {}", m.term, m.offset)
+        }
+        Message::Raft(RaftMessage::FetchChunkReply(m)) => {
+            format!("{} bytes", m.chunk.data.length())
+        }
+        Message::Raft(RaftMessage::TimeoutNow(m)) => format!("term {}", m.term),
         Message::MembershipHint(_) | Message::NewerLog(_) => return None,
-        Message::Removed(m) => format!("at {}", m.index),
+        Message::Raft(RaftMessage::Removed(m)) => format!("at {}", m.index),
         Message::Stopping => "stopping".to_string(),
-        Message::LogLost(m) => format!("term {} up to {}", m.term, m.index),
+        Message::Raft(RaftMessage::LogLost(m)) => format!("term {} up to {}", m.term, m.index),
         Message::ConfChange(m) => {
             let suffix = if m.permit.is_some() { ", permitted" } else { "" };
             match &m.change {

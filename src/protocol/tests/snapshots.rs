@@ -16,9 +16,11 @@ mod transfers;
 use super::world::{Flight, MS, Plan, World};
 use crate::protocol::Failure;
 use crate::protocol::Protocol;
+use crate::protocol::message::Message;
 use crate::raft::StepError;
 use crate::raft::message::{
-    AppendEntries, AppendOutcome, InstallSnapshot, Message, PreVote, RequestVote, RequestVoteReply,
+    AppendEntries, AppendOutcome, InstallSnapshot, PreVote, RaftMessage, RequestVote,
+    RequestVoteReply,
 };
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::types::{Index, LogEntry, Term};
@@ -46,9 +48,9 @@ fn received(world: &World, node_index: usize) -> u64 {
 }
 
 /// Returns a snapshot as a single chunk.
-fn whole(term: Term, seq: u64, snapshot: &Snapshot) -> Message {
+fn whole(term: Term, seq: u64, snapshot: &Snapshot) -> RaftMessage {
     let (id, data) = (snapshot.id, snapshot.data.clone());
-    Message::InstallSnapshot(InstallSnapshot { term, seq, id, offset: 0, data })
+    RaftMessage::InstallSnapshot(InstallSnapshot { term, seq, id, offset: 0, data })
 }
 
 /// A number that is higher than those of all previous messages of the leader.
@@ -105,17 +107,19 @@ fn votes_depend_on_the_last_entry_of_the_snapshot() {
         let term = Term(20 + number as u64);
         world.sent = Some(Vec::new());
         let ask = RequestVote { term, last_log_index, last_log_term, leadership_transfer: false };
-        world.forge(2, 1, Message::RequestVote(ask)).unwrap();
+        world.forge(2, 1, RaftMessage::RequestVote(ask)).unwrap();
         let round = 1 + number as u64;
         let ask = PreVote { round, term: term.next(), last_log_index, last_log_term };
-        world.forge(2, 1, Message::PreVote(ask)).unwrap();
+        world.forge(2, 1, RaftMessage::PreVote(ask)).unwrap();
         let answers: Vec<bool> = world
             .sent
             .iter()
             .flatten()
             .filter_map(|flight| match &flight.envelope.message {
-                Message::RequestVoteReply(RequestVoteReply { granted, .. }) => Some(*granted),
-                Message::PreVoteReply(reply) => Some(reply.granted),
+                Message::Raft(RaftMessage::RequestVoteReply(RequestVoteReply {
+                    granted, ..
+                })) => Some(*granted),
+                Message::Raft(RaftMessage::PreVoteReply(reply)) => Some(reply.granted),
                 _ => None,
             })
             .collect();
@@ -143,8 +147,9 @@ fn a_snapshot_of_committed_entries_is_not_installed() {
             && world.protocol(1).snapshots.incoming.is_none()
     );
     assert_eq!(world.installs, 0);
-    let acknowledged =
-        |flight: &Flight| matches!(flight.envelope.message, Message::AppendEntriesReply(_));
+    let acknowledged = |flight: &Flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::AppendEntriesReply(_)))
+    };
     assert!(world.sent.iter().flatten().any(acknowledged));
 }
 
@@ -178,7 +183,13 @@ fn a_snapshot_of_another_term_at_the_same_index_is_refused() {
     };
     let chunk = |id, term| {
         let data = bytes::Bytes::from_static(b"some").into();
-        Message::InstallSnapshot(InstallSnapshot { term, seq: 9, id, offset: 0, data })
+        Message::Raft(RaftMessage::InstallSnapshot(InstallSnapshot {
+            term,
+            seq: 9,
+            id,
+            offset: 0,
+            data,
+        }))
     };
     // Node b has its whole log, and c has only a snapshot at index 9.
     let mut world = left_behind(Plan::voters(3), 9);
@@ -220,11 +231,13 @@ fn appends_that_overlap_a_snapshot_are_answered() {
     {
         world.sent = Some(Vec::new());
         let append = entries(world.protocol(1), from, to, term);
-        world.forge(0, 2, Message::AppendEntries(append)).unwrap();
+        world.forge(0, 2, RaftMessage::AppendEntries(append)).unwrap();
         assert_eq!(bounds(&world, 2), (9, last), "entries {from} to {to}");
         let matched =
             world.sent.iter().flatten().find_map(|flight| match &flight.envelope.message {
-                Message::AppendEntriesReply(reply) => Some(reply.outcome.clone()),
+                Message::Raft(RaftMessage::AppendEntriesReply(reply)) => {
+                    Some(reply.outcome.clone())
+                }
                 _ => None,
             });
         let expected = AppendOutcome::Matched { index: Index(last) };
@@ -247,7 +260,7 @@ fn an_append_that_contradicts_the_base_violates_safety() {
     (behind.prev_log_index, behind.prev_log_term) = (Index(9), Term(1));
     for append in [across, behind] {
         let mut protocol = world.protocol(2).clone();
-        let m = world.envelope(0, 2, Message::AppendEntries(append));
+        let m = world.envelope(0, 2, RaftMessage::AppendEntries(append));
         assert_eq!(protocol.receive(m, world.clock(2)), Err(StepError::Disputed));
         let contradicted =
             Failure::CommittedContradicted { leader: "a".to_string(), index: Index(9) };

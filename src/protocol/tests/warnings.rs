@@ -1,7 +1,9 @@
-//! Warnings of nodes that have no contact with a majority, or wait for a voter at the first start.
+//! Warnings of nodes that have no contact with a majority, or wait for a voter at the first start,
+//! and the names in trace events.
 
 use super::world::{MS, Plan, World};
-use crate::protocol::ready::TraceEvent;
+use crate::protocol::trace::TraceEvent;
+use crate::raft::message::{RaftMessage, RequestVoteReply};
 
 fn warnings(world: &World, node_index: usize) -> Vec<String> {
     let events = world.nodes[node_index].trace_events.iter();
@@ -95,4 +97,14 @@ fn a_node_that_warned_at_its_first_start_also_warns_of_a_lost_majority() {
     world.crash(2);
     world.run_for(20_000 * MS);
     assert_eq!(warnings(&world, 0).len(), 2, "{:?}", warnings(&world, 0));
+}
+
+/// The Raft algorithm knows only node ids, which would mean nothing to a reader of the log.
+#[test]
+fn trace_events_of_the_algorithm_contain_names() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3));
+    let reply = RequestVoteReply { term: world.protocol(0).term().next(), granted: false };
+    world.forge(2, 0, RaftMessage::RequestVoteReply(reply)).expect("it is accepted");
+    let reason = TraceEvent::Role("c has a newer term".to_string());
+    assert!(world.nodes[0].trace_events.contains(&reason), "{:?}", world.nodes[0].trace_events);
 }

@@ -14,7 +14,7 @@ use crate::entry::Entry;
 use crate::error::BoxError;
 use crate::operation::{self, Operation};
 use crate::protocol::Protocol;
-use crate::raft::message::Message;
+use crate::protocol::message::Message;
 use crate::raft::types::{Index, Payload};
 use crate::replicated::{Fatal, Replicated};
 use crate::state_machine::StateMachine;

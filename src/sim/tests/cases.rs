@@ -17,7 +17,8 @@ use crate::client::Reply;
 use crate::engine::EngineOutput;
 use crate::error::RequestError;
 use crate::liveness::detector::FailureDetector;
-use crate::raft::message::{AppendOutcome, Message, PreVote, RequestVote};
+use crate::protocol::message::Message;
+use crate::raft::message::{AppendOutcome, PreVote, RaftMessage, RequestVote};
 use crate::raft::types::{Index, Term, Time};
 
 /// A bug, the scenario in which it has an effect, and the property that must detect it.
@@ -224,11 +225,15 @@ fn raft_cases() -> Vec<Case> {
 fn claims_newest_log(message: Message) -> Option<Message> {
     let (last_log_term, last_log_index) = (Term(1 << 40), Index(1 << 40));
     Some(match message {
-        Message::RequestVote(vote) => {
-            Message::RequestVote(RequestVote { last_log_term, last_log_index, ..vote })
+        Message::Raft(RaftMessage::RequestVote(vote)) => {
+            Message::Raft(RaftMessage::RequestVote(RequestVote {
+                last_log_term,
+                last_log_index,
+                ..vote
+            }))
         }
-        Message::PreVote(vote) => {
-            Message::PreVote(PreVote { last_log_term, last_log_index, ..vote })
+        Message::Raft(RaftMessage::PreVote(vote)) => {
+            Message::Raft(RaftMessage::PreVote(PreVote { last_log_term, last_log_index, ..vote }))
         }
         other => other,
     })
@@ -237,9 +242,9 @@ fn claims_newest_log(message: Message) -> Option<Message> {
 /// Voters grant every vote request.
 fn grants_all_votes(message: Message) -> Option<Message> {
     Some(match message {
-        Message::RequestVoteReply(mut reply) => {
+        Message::Raft(RaftMessage::RequestVoteReply(mut reply)) => {
             reply.granted = true;
-            Message::RequestVoteReply(reply)
+            Message::Raft(RaftMessage::RequestVoteReply(reply))
         }
         other => other,
     })
@@ -248,11 +253,11 @@ fn grants_all_votes(message: Message) -> Option<Message> {
 /// A follower acknowledges one more entry than it has.
 fn acknowledges_one_more(message: Message) -> Option<Message> {
     Some(match message {
-        Message::AppendEntriesReply(mut reply) => {
+        Message::Raft(RaftMessage::AppendEntriesReply(mut reply)) => {
             if let AppendOutcome::Matched { index } = &mut reply.outcome {
                 *index = index.next();
             }
-            Message::AppendEntriesReply(reply)
+            Message::Raft(RaftMessage::AppendEntriesReply(reply))
         }
         other => other,
     })
@@ -260,7 +265,8 @@ fn acknowledges_one_more(message: Message) -> Option<Message> {
 
 /// All replies to `AppendEntries` are lost.
 fn drops_acknowledgements(message: Message) -> Option<Message> {
-    Some(message).filter(|message| !matches!(message, Message::AppendEntriesReply(_)))
+    Some(message)
+        .filter(|message| !matches!(message, Message::Raft(RaftMessage::AppendEntriesReply(_))))
 }
 
 fn message_cases() -> Vec<Case> {

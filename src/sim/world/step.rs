@@ -3,8 +3,9 @@
 
 use crate::engine::{EngineOutput, read_chunk};
 use crate::program_log::Fields;
-use crate::protocol::ready::TraceEvent;
-use crate::raft::message::{Envelope, Message};
+use crate::protocol::message::{Envelope, Message};
+use crate::protocol::trace::TraceEvent;
+use crate::raft::message::RaftMessage;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::{DatagramBatch, datagrams};
 use crate::transport::{DatagramPart, decode_part, frame};
@@ -147,7 +148,7 @@ impl SimWorld {
         }
         for message in output.unread_chunks.drain(..) {
             let Some(running) = &mut self.nodes[node_index].running else { break };
-            if let Message::FetchChunkReply(reply) = &message.envelope.message {
+            if let Message::Raft(RaftMessage::FetchChunkReply(reply)) = &message.envelope.message {
                 self.env.fetched_chunks += u64::from(reply.chunk.offset > 0);
             }
             let result = Box::new(read_chunk(message));
@@ -203,7 +204,7 @@ impl SimWorld {
         let sealer =
             sealer.or_insert_with(|| DatagramSealer::new(scenario.secrets(0).as_ref(), to));
         let mut bytes = bytes.to_vec();
-        let Ok(frame) = sealer.open(&mut bytes, |_| false) else {
+        let Ok(frame) = sealer.open(&mut bytes, []) else {
             panic!("{} sent a datagram that cannot be opened", self.nodes[node_index].name);
         };
         for part in frame.parts {

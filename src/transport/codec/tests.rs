@@ -44,11 +44,11 @@ proptest! {
         prop_assert_eq!(decode_message(&bytes), Ok(message.clone()));
         prop_assert_eq!(decode_shared(&Bytes::from(bytes)), Ok(message.clone()));
         match message {
-            Message::AppendEntries(append) => {
+            Message::Raft(RaftMessage::AppendEntries(append)) => {
                 let entries: usize = append.entries.iter().map(entry_len).sum();
                 prop_assert!(length <= MAX_APPEND_BYTES + entries);
             }
-            Message::Propose(propose) => {
+            Message::Raft(RaftMessage::Propose(propose)) => {
                 let operation_len = |operation: &Bytes| {
                     varint_len(operation.len() as u64) + operation.len()
                 };
@@ -71,24 +71,32 @@ fn each_reason_for_a_refusal_survives_a_round_trip() {
 
 #[test]
 fn entries_of_the_leaders_term_have_two_bytes_of_overhead() {
-    let bare = encoded(&Message::AppendEntries(append_of(vec![]))).len();
+    let bare = encoded(&Message::Raft(RaftMessage::AppendEntries(append_of(vec![])))).len();
     let entries = vec![client_entry(7, b"abc"); 100];
-    assert_eq!(encoded(&Message::AppendEntries(append_of(entries))).len(), bare + 100 * (2 + 3));
+    assert_eq!(
+        encoded(&Message::Raft(RaftMessage::AppendEntries(append_of(entries)))).len(),
+        bare + 100 * (2 + 3)
+    );
     // Each change of term adds one byte: here before the first and before the 51st entry.
     let entries = [vec![client_entry(6, b"abc"); 50], vec![client_entry(7, b"abc"); 50]].concat();
     assert_eq!(
-        encoded(&Message::AppendEntries(append_of(entries))).len(),
+        encoded(&Message::Raft(RaftMessage::AppendEntries(append_of(entries)))).len(),
         bare + 100 * (2 + 3) + 2
     );
 }
 
 #[test]
 fn entries_share_the_bytes_of_their_message() {
-    let append = Message::AppendEntries(append_of(vec![client_entry(7, b"abcd"); 500]));
+    let append =
+        Message::Raft(RaftMessage::AppendEntries(append_of(vec![client_entry(7, b"abcd"); 500])));
     let whole = Bytes::from(encoded(&append));
     let range = whole.as_ptr_range();
-    let Ok(Message::AppendEntries(shared)) = decode_shared(&whole) else { panic!() };
-    let Ok(Message::AppendEntries(copied)) = decode_message(&whole) else { panic!() };
+    let Ok(Message::Raft(RaftMessage::AppendEntries(shared))) = decode_shared(&whole) else {
+        panic!()
+    };
+    let Ok(Message::Raft(RaftMessage::AppendEntries(copied))) = decode_message(&whole) else {
+        panic!()
+    };
     let starts = |append: &AppendEntries| -> Vec<usize> {
         let start = |entry: &LogEntry| match &entry.payload {
             Payload::Client(bytes) => bytes.as_ptr() as usize,
@@ -104,13 +112,13 @@ fn entries_share_the_bytes_of_their_message() {
 
 #[test]
 fn heartbeats_are_short() {
-    let beat = Message::Heartbeat(Heartbeat {
+    let beat = Message::Raft(RaftMessage::Heartbeat(Heartbeat {
         term: Term(3),
         seq: 10_000,
         leader_commit: Index(1_000_000),
         quorum_age_us: 30_000,
         keep_from: Index(0),
-    });
+    }));
     assert_eq!(encoded(&beat).len(), 1 + 1 + 2 + 3 + 3 + 1);
 }
 

@@ -43,7 +43,7 @@ fn sealed_with(seal: &mut DatagramSealer, header: Header, part: &[u8]) -> Vec<u8
 /// Opens a copy of the datagram and returns its only part.
 fn opened(seal: &mut DatagramSealer, datagram: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut bytes = datagram.to_vec();
-    let frame = seal.open(&mut bytes, |_| false)?;
+    let frame = seal.open(&mut bytes, [])?;
     Ok(frame.parts.flatten().copied().collect())
 }
 
@@ -59,7 +59,7 @@ fn a_sealed_datagram_can_be_opened_once() {
     let (mut a, mut b) = (seal_of(instance(1), &[FIRST]), seal_of(instance(2), &[FIRST]));
     let datagram = sealed(&mut a, instance(1), instance(2), b"some words");
     let mut bytes = datagram.clone();
-    let frame = b.open(&mut bytes, |_| false).expect("it opens");
+    let frame = b.open(&mut bytes, []).expect("it opens");
     assert_eq!(frame.header, header(instance(1), instance(2)));
     assert_eq!(frame.parts.collect::<Vec<_>>(), [b"some words"]);
     assert_eq!(opened(&mut b, &datagram), Err(DecodeError::Replayed));
@@ -74,7 +74,7 @@ fn every_flipped_bit_is_detected() {
     for bit in 0..datagram.len() * 8 {
         let mut flipped = datagram.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
-        assert!(b.open(&mut flipped, |_| false).is_err(), "bit {bit}");
+        assert!(b.open(&mut flipped, []).is_err(), "bit {bit}");
     }
     assert!(inner(&mut b).senders.is_empty(), "an unauthenticated sender was stored");
     assert_eq!(opened(&mut b, &datagram), Ok(b"some words".to_vec()));
@@ -179,14 +179,13 @@ fn windows_of_verified_senders_are_kept() {
     let (member, mut node) = (instance(1), seal_of(instance(9), &[FIRST]));
     let mut of_member = seal_of(member, &[FIRST]);
     let words = sealed(&mut of_member, member, instance(9), b"vote");
-    let is_verified = |instance: NodeInstance| instance == member;
-    assert!(node.open(&mut words.clone(), is_verified).is_ok());
+    assert!(node.open(&mut words.clone(), [member]).is_ok());
     for number in 100..1_000 {
         let unverified = instance(number);
         let hello = sealed(&mut seal_of(unverified, &[FIRST]), unverified, instance(9), b"hello");
-        assert!(node.open(&mut hello.clone(), is_verified).is_ok());
+        assert!(node.open(&mut hello.clone(), [member]).is_ok());
     }
-    assert_eq!(node.open(&mut words.clone(), is_verified).err(), Some(DecodeError::Replayed));
+    assert_eq!(node.open(&mut words.clone(), [member]).err(), Some(DecodeError::Replayed));
     assert_eq!(inner(&mut node).senders.len(), 64 + 1);
     // If there are too many unverified senders, the window of the sender that has been silent for
     // the longest time is removed. Sender 936 sends again, so sender 937 loses its window.
@@ -194,15 +193,15 @@ fn windows_of_verified_senders_are_kept() {
         |id: u64, seal: &mut DatagramSealer| sealed(seal, instance(id), instance(9), b"hello");
     let mut oldest = seal_of(instance(936), &[FIRST]);
     let first = hello(936, &mut oldest);
-    assert_eq!(node.open(&mut first.clone(), is_verified).err(), Some(DecodeError::Replayed));
-    assert!(node.open(&mut hello(936, &mut oldest), is_verified).is_ok());
+    assert_eq!(node.open(&mut first.clone(), [member]).err(), Some(DecodeError::Replayed));
+    assert!(node.open(&mut hello(936, &mut oldest), [member]).is_ok());
     assert!(
-        node.open(&mut hello(2_000, &mut seal_of(instance(2_000), &[FIRST])), is_verified).is_ok()
+        node.open(&mut hello(2_000, &mut seal_of(instance(2_000), &[FIRST])), [member]).is_ok()
     );
-    assert_eq!(node.open(&mut first.clone(), is_verified).err(), Some(DecodeError::Replayed));
+    assert_eq!(node.open(&mut first.clone(), [member]).err(), Some(DecodeError::Replayed));
     let second = hello(937, &mut seal_of(instance(937), &[FIRST]));
     assert!(
-        node.open(&mut second.clone(), is_verified).is_ok(),
+        node.open(&mut second.clone(), [member]).is_ok(),
         "the window of the longest silent sender was kept"
     );
 }

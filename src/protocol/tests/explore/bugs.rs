@@ -5,10 +5,11 @@ use super::node::{NOW, challenge, node_index_of};
 use crate::checker::DiskImage;
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::Protocol;
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
 use crate::protocol::tests::plan::name;
 use crate::raft::log::Log;
-use crate::raft::message::{AppendOutcome, Envelope, Message};
+use crate::raft::message::{AppendOutcome, RaftMessage};
 use crate::raft::role_state::RoleState;
 use crate::raft::types::{Index, InternalEntry, LogEntry, NodeInstance, Payload, Term};
 
@@ -88,16 +89,18 @@ impl Bug {
         let sender = name(node_index_of(envelope.from.node_id));
         let me = protocol.me();
         match (self, &mut envelope.message) {
-            (Bug::CountsRefusals, Message::RequestVoteReply(m)) => m.granted = true,
-            (Bug::IgnoresOlderLog, Message::RequestVote(m)) => {
+            (Bug::CountsRefusals, Message::Raft(RaftMessage::RequestVoteReply(m))) => {
+                m.granted = true
+            }
+            (Bug::IgnoresOlderLog, Message::Raft(RaftMessage::RequestVote(m))) => {
                 (m.last_log_term, m.last_log_index) = (Term(99), Index(99));
             }
-            (Bug::ForgetsSnapshotInVote, Message::RequestVote(m))
+            (Bug::ForgetsSnapshotInVote, Message::Raft(RaftMessage::RequestVote(m)))
                 if protocol.log.base_index() == protocol.log.last_index() =>
             {
                 (m.last_log_term, m.last_log_index) = (Term(99), Index(99));
             }
-            (Bug::InstallsOlder, Message::InstallSnapshot(m)) => {
+            (Bug::InstallsOlder, Message::Raft(RaftMessage::InstallSnapshot(m))) => {
                 let follows =
                     m.term == protocol.term() && protocol.leader().is_some() && !protocol.leads();
                 if follows
@@ -111,7 +114,7 @@ impl Bug {
                     protocol.writes.truncated(Index(1));
                 }
             }
-            (Bug::CutsWithoutConflict, Message::AppendEntries(m)) => {
+            (Bug::CutsWithoutConflict, Message::Raft(RaftMessage::AppendEntries(m))) => {
                 let end = Index(m.prev_log_index.0 + m.entries.len() as u64);
                 let follows = m.term == protocol.term() && protocol.leader().is_some();
                 if follows && protocol.log.last_index() > end && end > protocol.commit_index {
@@ -120,7 +123,7 @@ impl Bug {
                     forget_verified(protocol, end);
                 }
             }
-            (Bug::SkipsConsistencyCheck, Message::AppendEntries(m)) => {
+            (Bug::SkipsConsistencyCheck, Message::Raft(RaftMessage::AppendEntries(m))) => {
                 let last = protocol.log.last_index();
                 if m.prev_log_index <= last && last > protocol.commit_index {
                     (m.prev_log_index, m.prev_log_term) = (last, protocol.log.last_term());
@@ -128,7 +131,7 @@ impl Bug {
                     m.entries.retain(|_| rises);
                 }
             }
-            (Bug::LeaderRewrites, Message::AppendEntriesReply(_)) => {
+            (Bug::LeaderRewrites, Message::Raft(RaftMessage::AppendEntriesReply(_))) => {
                 let last = protocol.log.last_index();
                 if protocol.leads() && last > protocol.commit_index {
                     protocol.log.truncate_from(last);
@@ -147,12 +150,14 @@ impl Bug {
             (Bug::AdmitsOldInstances, _) if protocol.hard_state.cluster.is_some() => {
                 protocol.peers.bug_accepts_outdated_answers();
             }
-            (Bug::CountsVotesByName, Message::RequestVote(_)) => envelope.to = me,
-            (Bug::CountsVotesByName, Message::RequestVoteReply(reply)) => {
+            (Bug::CountsVotesByName, Message::Raft(RaftMessage::RequestVote(_))) => {
+                envelope.to = me
+            }
+            (Bug::CountsVotesByName, Message::Raft(RaftMessage::RequestVoteReply(reply))) => {
                 let named = protocol.members().and_then(|members| members.named(&sender)?.node_id);
                 if let Some(named) = named.filter(|_| envelope.to == me) {
                     let from = NodeInstance { node_id: named, ..envelope.from };
-                    let reply = Message::RequestVoteReply(reply.clone());
+                    let reply = RaftMessage::RequestVoteReply(reply.clone());
                     protocol.step(from, reply, NOW).expect("votes are never rejected");
                 }
             }
@@ -164,11 +169,13 @@ impl Bug {
     pub fn after_arrival(self, protocol: &mut Protocol, message: &Message) {
         match self {
             Bug::CommitsUnverified => match message {
-                Message::Heartbeat(m) => protocol.bug_commits_unverified_entries(m.leader_commit),
-                Message::AppendEntries(m) => {
+                Message::Raft(RaftMessage::Heartbeat(m)) => {
+                    protocol.bug_commits_unverified_entries(m.leader_commit)
+                }
+                Message::Raft(RaftMessage::AppendEntries(m)) => {
                     protocol.bug_commits_unverified_entries(m.leader_commit);
                 }
-                Message::CommitNotice(m) => {
+                Message::Raft(RaftMessage::CommitNotice(m)) => {
                     protocol.bug_commits_unverified_entries(m.leader_commit);
                 }
                 _ => {}
@@ -198,7 +205,10 @@ impl Bug {
             Bug::VerifiesWithoutReply => packet.challenge().is_some(),
             Bug::CountsVotesByName => {
                 let message = &packet.envelope.message;
-                matches!(message, Message::RequestVote(_) | Message::RequestVoteReply(_))
+                matches!(
+                    message,
+                    Message::Raft(RaftMessage::RequestVote(_) | RaftMessage::RequestVoteReply(_))
+                )
             }
             _ => false,
         }
@@ -237,12 +247,14 @@ impl Bug {
                 let last = protocol.log.last_index();
                 for outgoing in &mut ready.messages {
                     match &mut outgoing.envelope.message {
-                        Message::AppendEntriesReply(m) => {
+                        Message::Raft(RaftMessage::AppendEntriesReply(m)) => {
                             if let AppendOutcome::Matched { index } = &mut m.outcome {
                                 *index = last;
                             }
                         }
-                        Message::HeartbeatReply(m) => (m.matched, m.verified) = (last, last),
+                        Message::Raft(RaftMessage::HeartbeatReply(m)) => {
+                            (m.matched, m.verified) = (last, last)
+                        }
                         _ => {}
                     }
                 }

@@ -14,7 +14,8 @@ use super::network::Packet;
 use super::node::{ModelNode, digest};
 use super::sometimes::{SAW_TRUNCATION, SOMETIMES};
 use super::step::{Input, Outcome, reply_to_challenge, step};
-use crate::raft::message::{Envelope, Message};
+use crate::protocol::message::{Envelope, Message};
+use crate::raft::message::RaftMessage;
 use crate::raft::role_state::RoleState;
 use crate::raft::types::{ClusterId, Index, NodeInstance};
 
@@ -113,7 +114,7 @@ impl Cluster {
         let outcome = step(node, input, &self.bounds);
         self.steps.fetch_add(1, Ordering::Relaxed);
         let delivers = |packet: &&Packet| match &packet.envelope.message {
-            Message::PreVote(_) if !self.bounds.pre_votes => false,
+            Message::Raft(RaftMessage::PreVote(_)) if !self.bounds.pre_votes => false,
             _ => (self.bounds.delivers)(packet),
         };
         let packets = outcome.sends.iter().map(|(to, envelope)| self.packet(*to, envelope));
@@ -206,11 +207,17 @@ impl Cluster {
         let term = node.protocol.term();
         let of_term = self.bounds.explores_verification();
         let is_late = match &packet.envelope.message {
-            Message::RequestVoteReply(m) => m.term < term || m.term == term && !m.granted,
-            Message::AppendEntries(m) => of_term && m.term == term,
-            Message::AppendEntriesReply(m) => m.term < term || of_term && m.term == term,
-            Message::HeartbeatReply(m) => m.term < term,
-            Message::CommitNotice(m) => m.term < term || of_term && m.term == term,
+            Message::Raft(RaftMessage::RequestVoteReply(m)) => {
+                m.term < term || m.term == term && !m.granted
+            }
+            Message::Raft(RaftMessage::AppendEntries(m)) => of_term && m.term == term,
+            Message::Raft(RaftMessage::AppendEntriesReply(m)) => {
+                m.term < term || of_term && m.term == term
+            }
+            Message::Raft(RaftMessage::HeartbeatReply(m)) => m.term < term,
+            Message::Raft(RaftMessage::CommitNotice(m)) => {
+                m.term < term || of_term && m.term == term
+            }
             _ => false,
         };
         if !is_late || !state.may_arrive(packet) {
@@ -220,8 +227,10 @@ impl Cluster {
         let is_known = |packet: &&'static Packet| {
             state.position(packet).is_ok()
                 || !state.is_useful(packet, &self.bounds)
-                || matches!(packet.envelope.message, Message::AppendEntriesReply(_))
-                    && self.has_no_effect(state, packet)
+                || matches!(
+                    packet.envelope.message,
+                    Message::Raft(RaftMessage::AppendEntriesReply(_))
+                ) && self.has_no_effect(state, packet)
         };
         sent.outcome.node.facts.digest == node.facts.digest
             && sent.outcome.violations.is_clean()

@@ -6,8 +6,10 @@ use std::hash::{Hash, Hasher};
 use super::bounds::Bounds;
 use super::model::ModelState;
 use super::node::{ModelNode, digest, log_name, node_index_of};
+use crate::membership::message::Hello;
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::tests::plan::name;
-use crate::raft::message::{AppendOutcome, Envelope, Hello, Message};
+use crate::raft::message::{AppendOutcome, RaftMessage};
 use crate::raft::role_state::RoleState;
 use crate::raft::types::NodeInstance;
 
@@ -41,7 +43,10 @@ impl Packet {
 
     /// Returns whether this is a request for a vote or a pre-vote.
     pub fn requests_vote(&self) -> bool {
-        matches!(self.envelope.message, Message::RequestVote(_) | Message::PreVote(_))
+        matches!(
+            self.envelope.message,
+            Message::Raft(RaftMessage::RequestVote(_) | RaftMessage::PreVote(_))
+        )
     }
 }
 
@@ -77,28 +82,33 @@ pub fn bootstrap(packet: &Packet) -> bool {
 
 /// Selects the messages of `bootstrap`, and votes, pre-votes and the requests for them.
 pub fn votes(packet: &Packet) -> bool {
-    use Message::{PreVote, PreVoteReply, RequestVote, RequestVoteReply};
-    let message = &packet.envelope.message;
+    use RaftMessage::{PreVote, PreVoteReply, RequestVote, RequestVoteReply};
+    let message = packet.envelope.message.raft();
     bootstrap(packet)
-        || matches!(message, PreVote(_) | PreVoteReply(_) | RequestVote(_) | RequestVoteReply(_))
+        || matches!(
+            message,
+            Some(PreVote(_) | PreVoteReply(_) | RequestVote(_) | RequestVoteReply(_))
+        )
 }
 
 /// Selects the messages of `votes`, and appends with their replies. Followers learn of a commit
 /// with the next append.
 pub fn entries(packet: &Packet) -> bool {
-    use Message::{AppendEntries, AppendEntriesReply};
-    votes(packet) || matches!(packet.envelope.message, AppendEntries(_) | AppendEntriesReply(_))
+    use RaftMessage::{AppendEntries, AppendEntriesReply};
+    votes(packet)
+        || matches!(packet.envelope.message.raft(), Some(AppendEntries(_) | AppendEntriesReply(_)))
 }
 
 /// Selects the messages of `entries`, and commit notices.
 pub fn commits(packet: &Packet) -> bool {
-    entries(packet) || matches!(packet.envelope.message, Message::CommitNotice(_))
+    entries(packet)
+        || matches!(packet.envelope.message, Message::Raft(RaftMessage::CommitNotice(_)))
 }
 
 /// Selects all messages except for heartbeats. To a voter, an append without entries is equivalent
 /// to a heartbeat.
 pub fn all_but_heartbeats(packet: &Packet) -> bool {
-    !matches!(packet.envelope.message, Message::Heartbeat(_))
+    !matches!(packet.envelope.message, Message::Raft(RaftMessage::Heartbeat(_)))
 }
 
 pub fn all(_: &Packet) -> bool {
@@ -193,25 +203,27 @@ fn is_outdated(node: &ModelNode, packet: &Packet, is_sender_running: bool) -> bo
         // The node already has the record.
         Message::Bootstrapped(_) => !node.facts.log.is_empty(),
         // The packet could only inform its sender of a newer term, but the sender has ended.
-        Message::RequestVote(m) => m.term < term && !is_sender_running,
-        Message::AppendEntries(m) => m.term < term && !is_sender_running,
+        Message::Raft(RaftMessage::RequestVote(m)) => m.term < term && !is_sender_running,
+        Message::Raft(RaftMessage::AppendEntries(m)) => m.term < term && !is_sender_running,
         // A node that is no longer a candidate does not become one again in the same term.
-        Message::RequestVoteReply(m) => {
+        Message::Raft(RaftMessage::RequestVoteReply(m)) => {
             let is_candidate = matches!(node.protocol.role, RoleState::Candidate(_));
             m.term < term || m.term == term && !(m.granted && is_candidate)
         }
         // A leader that has stepped down does not lead again in the same term. An instance that has
         // ended and is not a member never becomes a member.
-        Message::AppendEntriesReply(m) if m.term == term => match (&m.outcome, of_leader) {
-            (AppendOutcome::Stale, _) | (_, None) => true,
-            (_, Some(None)) => !is_sender_running,
-            (AppendOutcome::Mismatch { prev_log_index, .. }, Some(Some(progress))) => {
-                *prev_log_index <= progress.match_index()
+        Message::Raft(RaftMessage::AppendEntriesReply(m)) if m.term == term => {
+            match (&m.outcome, of_leader) {
+                (AppendOutcome::Stale, _) | (_, None) => true,
+                (_, Some(None)) => !is_sender_running,
+                (AppendOutcome::Mismatch { prev_log_index, .. }, Some(Some(progress))) => {
+                    *prev_log_index <= progress.match_index()
+                }
+                (AppendOutcome::Matched { .. }, Some(Some(_))) => false,
             }
-            (AppendOutcome::Matched { .. }, Some(Some(_))) => false,
-        },
-        Message::AppendEntriesReply(m) => m.term < term,
-        Message::CommitNotice(m) => m.term < term,
+        }
+        Message::Raft(RaftMessage::AppendEntriesReply(m)) => m.term < term,
+        Message::Raft(RaftMessage::CommitNotice(m)) => m.term < term,
         _ => false,
     }
 }

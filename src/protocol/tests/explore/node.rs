@@ -10,12 +10,14 @@ use super::bounds::Bounds;
 use super::bugs::Bug;
 use crate::checker::DiskImage;
 use crate::encoding;
+use crate::membership::message::Hello;
 use crate::membership::{Member, MemberRole};
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::tests::plan::{CLUSTER, MS, initial_disk, name, neighbor};
 use crate::protocol::{LeaderDuties, Protocol, ProtocolConfig};
 use crate::raft::leader::Leader;
 use crate::raft::leader_contact::LeaderContact;
-use crate::raft::message::{Envelope, Hello, Message};
+use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 use crate::raft::role_state::{Candidate, Follower, PreCandidate, RoleState};
 use crate::raft::snapshot::Snapshot;
@@ -328,7 +330,7 @@ impl ModelNode {
         }
         let mut numbers: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
         for envelope in sends {
-            if let Message::AppendEntries(append) = &mut envelope.message {
+            if let Message::Raft(RaftMessage::AppendEntries(append)) = &mut envelope.message {
                 let to = envelope.to.node_id;
                 let number = self.appends_sent.entry(to).or_default();
                 *number += 1;

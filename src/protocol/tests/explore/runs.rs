@@ -9,7 +9,6 @@ use super::search::explore;
 use super::sometimes::{
     COMMITTED, CRASHED, ELECTED, INSTALLED, REFUSED, SURVIVED, TRUNCATED, TWO_LEADERS,
 };
-use crate::raft::message::Message;
 
 const TWO_IN_ONE_TERM: &[(usize, u64)] = &[(0, 1), (1, 1)];
 const ALL_IN_ONE_TERM: &[(usize, u64)] = &[(0, 1), (1, 1), (2, 1)];
@@ -190,7 +189,7 @@ fn large_figure_8() {
 #[ignore = "takes minutes in a release build"]
 fn large_figure_8_among_three() {
     let delivers = |packet: &Packet| {
-        let append = matches!(packet.envelope.message, Message::AppendEntries(_));
+        let append = packet.envelope.message.append().is_some();
         all_but_heartbeats(packet) && !(append && (packet.from, packet.to) == (0, 2))
     };
     let bounds = Bounds { delivers, removes_late_replies: true, ..FIGURE_8 };

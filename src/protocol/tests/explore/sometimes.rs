@@ -7,7 +7,8 @@ use super::model::{Cluster, ModelState};
 use super::network::Packet;
 use super::node::{ModelNode, log_number};
 use crate::membership::MemberRole;
-use crate::raft::message::Message;
+use crate::protocol::message::Message;
+use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
 use crate::raft::types::{ClusterId, Index, NodeId};
@@ -78,7 +79,7 @@ pub const SOMETIMES: [(&str, Condition); 19] = [
     (REFUSED, |_, state| {
         let candidate = |node: &Arc<ModelNode>| node.protocol.role() == Role::Candidate;
         let refusal = |packet: &&Packet| match &packet.envelope.message {
-            Message::RequestVoteReply(m) => !m.granted,
+            Message::Raft(RaftMessage::RequestVoteReply(m)) => !m.granted,
             _ => false,
         };
         state.nodes.iter().any(candidate) && state.network.iter().any(refusal)

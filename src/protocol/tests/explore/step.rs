@@ -13,9 +13,11 @@ use super::network::Packet;
 use super::node::{ModelNode, NOW, digest};
 use crate::checker::durability::{DURABLE_FIRST, acknowledged_by, term_of, vote_in};
 use crate::encoding;
+use crate::membership::message::Hello;
 use crate::protocol::Protocol;
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
-use crate::raft::message::{Envelope, Hello, Message, PreVoteReply};
+use crate::raft::message::{PreVoteReply, RaftMessage};
 use crate::raft::role_state::RoleState;
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::{Index, NodeInstance, Term, Time};
@@ -287,7 +289,7 @@ fn start_election(protocol: &mut Protocol) {
     for voter in voters.filter(|voter| *voter != me) {
         if let RoleState::PreCandidate(candidacy) = &protocol.role {
             let (round, term) = (candidacy.round, protocol.term());
-            let reply = Message::PreVoteReply(PreVoteReply { round, term, granted: true });
+            let reply = RaftMessage::PreVoteReply(PreVoteReply { round, term, granted: true });
             // The boot id does not matter for votes.
             let from = NodeInstance { node_id: voter, ..protocol.me() };
             protocol.step(from, reply, NOW).expect("votes are never rejected");

@@ -5,8 +5,9 @@ use super::super::world::{MS, Plan};
 use super::{bounds, entries, left_behind, whole};
 use crate::encoding::snapshot;
 use crate::membership::MemberRole;
+use crate::protocol::message::Envelope;
 use crate::protocol::ready::Ready;
-use crate::raft::message::{Envelope, Message};
+use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 use crate::raft::types::{Index, Time};
 
@@ -22,7 +23,7 @@ fn entries_that_arrive_before_the_installation_are_kept() {
     let snapshot = world.protocol(0).snapshots().latest().expect("a has one").clone();
     let chunk = world.envelope(0, 2, whole(term, 50, &snapshot));
     let append = entries(world.protocol(1), 4, 11, term.next());
-    let append = world.envelope(1, 2, Message::AppendEntries(append));
+    let append = world.envelope(1, 2, RaftMessage::AppendEntries(append));
     world.step(2, |protocol, now| {
         protocol.receive(chunk, now).expect("it is of the leader");
         protocol.receive(append, now).expect("it is of the next leader");
@@ -41,7 +42,7 @@ fn a_snapshot_to_install_never_comes_with_a_write() {
     let snapshot = world.protocol(0).snapshots().latest().expect("a has one").clone();
     let term = world.protocol(0).term();
     let append = entries(world.protocol(1), 4, 4, term);
-    let append = world.envelope(0, 2, Message::AppendEntries(append));
+    let append = world.envelope(0, 2, RaftMessage::AppendEntries(append));
     let chunk = world.envelope(0, 2, whole(term, 50, &snapshot));
     let mut protocol = world.protocol(2).clone();
     let (now, mut ready) = (Time(world.now), Ready::default());

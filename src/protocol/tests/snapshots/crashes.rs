@@ -7,7 +7,7 @@ use crate::encoding::snapshot;
 use crate::protocol::Protocol;
 use crate::protocol::ready::Ready;
 use crate::raft::PersistedState;
-use crate::raft::message::Message;
+use crate::raft::message::RaftMessage;
 use crate::raft::types::{Index, Time};
 
 /// Creates a cluster in which c has three incomplete writes: an entry, the snapshot, and the
@@ -22,9 +22,9 @@ fn three_writes() -> World {
     let snapshot = world.protocol(0).snapshots().latest().expect("a has one").clone();
     let before = entries(world.protocol(1), 4, 4, term);
     let behind = entries(world.protocol(1), 10, 11, term);
-    world.forge(0, 2, Message::AppendEntries(before)).unwrap();
+    world.forge(0, 2, RaftMessage::AppendEntries(before)).unwrap();
     world.forge(0, 2, whole(term, 20, &snapshot)).unwrap();
-    world.forge(0, 2, Message::AppendEntries(behind)).unwrap();
+    world.forge(0, 2, RaftMessage::AppendEntries(behind)).unwrap();
     assert_eq!(world.nodes[2].writes.len(), 3);
     assert_eq!(bounds(&world, 2), (9, 11));
     assert_eq!(world.protocol(2).writes.durable(), Index(3));
@@ -68,7 +68,7 @@ fn a_snapshot_and_later_entries_in_one_write() {
     let snapshot = world.protocol(0).snapshots().latest().expect("a has one").clone();
     let chunk = world.envelope(0, 2, whole(term, 50, &snapshot));
     let append = entries(world.protocol(1), 10, 10, term);
-    let append = world.envelope(0, 2, Message::AppendEntries(append));
+    let append = world.envelope(0, 2, RaftMessage::AppendEntries(append));
     let mut protocol = world.protocol(2).clone();
     let (now, mut ready) = (Time(world.now), Ready::default());
     protocol.receive(chunk, now).unwrap();

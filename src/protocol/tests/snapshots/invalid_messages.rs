@@ -5,11 +5,12 @@ use bytes::Bytes;
 use super::super::world::{Plan, World};
 use super::{LATER_SEQ, left_behind};
 use crate::checker::check_bounds;
+use crate::protocol::message::Message;
 use crate::protocol::ready::Ready;
 use crate::raft::StepError;
 use crate::raft::message::{
     AppendEntriesReply, AppendOutcome, HeartbeatReply, InstallSnapshot, InstallSnapshotReply,
-    Message,
+    RaftMessage,
 };
 use crate::raft::snapshot::{MAX_SNAPSHOT_BYTES, SnapshotMeta};
 use crate::raft::types::{Index, Term, Time};
@@ -43,24 +44,32 @@ fn outcome(rng: &mut Rng) -> AppendOutcome {
 }
 
 /// Returns a random reply to a leader in this term. It is usually invalid.
-fn answer(rng: &mut Rng, term: Term) -> Message {
+fn answer(rng: &mut Rng, term: Term) -> RaftMessage {
     let seq = number(rng);
     match rng.between(0, 2) {
-        0 => Message::AppendEntriesReply(AppendEntriesReply { term, seq, outcome: outcome(rng) }),
+        0 => {
+            RaftMessage::AppendEntriesReply(AppendEntriesReply { term, seq, outcome: outcome(rng) })
+        }
         1 => {
             let (matched, verified) = (Index(number(rng)), Index(number(rng)));
-            Message::HeartbeatReply(HeartbeatReply { term, seq, matched, verified, full: false })
+            RaftMessage::HeartbeatReply(HeartbeatReply {
+                term,
+                seq,
+                matched,
+                verified,
+                full: false,
+            })
         }
         _ => {
             let (id, received) = (id(rng), number(rng));
-            Message::InstallSnapshotReply(InstallSnapshotReply { term, seq, id, received })
+            RaftMessage::InstallSnapshotReply(InstallSnapshotReply { term, seq, id, received })
         }
     }
 }
 
 fn sends_snapshots(ready: &Ready) -> bool {
     let mut messages = ready.messages.iter().map(|outgoing| &outgoing.envelope.message);
-    messages.any(|message| matches!(message, Message::InstallSnapshot(_)))
+    messages.any(|message| matches!(message, Message::Raft(RaftMessage::InstallSnapshot(_))))
 }
 
 /// Pitfall leader-without-snapshot: a leader that never compacted its log sends no snapshot,
@@ -116,7 +125,7 @@ fn an_invalid_chunk_is_rejected() {
     ];
     for chunk in bad {
         let mut protocol = world.protocol(2).clone();
-        let m = world.envelope(0, 2, Message::InstallSnapshot(chunk.clone()));
+        let m = world.envelope(0, 2, RaftMessage::InstallSnapshot(chunk.clone()));
         assert_eq!(protocol.receive(m, Time(world.now)), Err(StepError::Malformed), "{chunk:?}");
         assert!(protocol.snapshots.incoming.is_none() && protocol.leader().is_none());
     }
@@ -143,7 +152,7 @@ fn chunks_of_many_snapshots_stay_within_the_limits() {
         let offset = rng.between(1, most - 1);
         let data = data.slice(..(most - offset).min(60_000) as usize).into();
         let chunk = InstallSnapshot { term: protocol.term(), seq, id, offset, data };
-        let m = world.envelope(0, 2, Message::InstallSnapshot(chunk));
+        let m = world.envelope(0, 2, RaftMessage::InstallSnapshot(chunk));
         let taken = protocol.receive(m, Time(now));
         assert!(matches!(taken, Ok(()) | Err(StepError::Full)), "{taken:?}");
         check_bounds(&protocol).unwrap();

@@ -7,8 +7,9 @@ use bytes::Bytes;
 
 use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, received};
+use crate::protocol::message::Message;
 use crate::raft::message::{
-    FetchChunk, FetchChunkReply, InstallSnapshot, InstallSnapshotReply, Message,
+    FetchChunk, FetchChunkReply, InstallSnapshot, InstallSnapshotReply, RaftMessage,
 };
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::SnapshotSource;
@@ -64,7 +65,7 @@ fn change_leader(world: &mut World) {
 /// Returns the recorded chunks for the receiver.
 fn chunks(world: &World) -> Vec<&InstallSnapshot> {
     let sent = world.sent.iter().flatten().filter(|flight| flight.to == RECEIVER);
-    sent.filter_map(|flight: &Flight| flight.envelope.message.chunk()).collect()
+    sent.filter_map(|flight: &Flight| flight.envelope.message.raft()?.chunk()).collect()
 }
 
 /// Returns the time until the second leader sends its own snapshot, in milliseconds.
@@ -240,7 +241,7 @@ fn a_transfer_without_progress_is_given_up_after_three_attempts() {
     change_leader(&mut world);
     world.start(FIRST);
     let is_fetched = |flight: &Flight| match &flight.envelope.message {
-        Message::FetchChunkReply(reply) => reply.chunk.data.length() > 1,
+        Message::Raft(RaftMessage::FetchChunkReply(reply)) => reply.chunk.data.length() > 1,
         _ => false,
     };
     for (seconds, is_given_up) in [(12, false), (5, true)] {
@@ -262,16 +263,17 @@ fn an_unsuitable_snapshot_is_not_fetched() {
         world.crash(RECEIVER);
         change_leader(&mut world);
         world.start(RECEIVER);
-        let is_probe = |flight: &Flight| {
-            flight.to == RECEIVER && matches!(flight.envelope.message, Message::AppendEntries(_))
-        };
+        let is_probe =
+            |flight: &Flight| flight.to == RECEIVER && flight.envelope.message.append().is_some();
         world.run_until(1_000 * MS, "a probe", |world| world.events.values().any(is_probe));
         let index = Index(id.index.0.saturating_add_signed(index));
         let length = id.length * size_factor;
         let forged = SnapshotMeta { index, term: Term(id.term.0 + term), length, ..id };
         let term = world.protocol(SECOND).term();
         let reply = InstallSnapshotReply { term, seq: 0, id: forged, received: id.length / 2 };
-        world.forge(RECEIVER, SECOND, Message::InstallSnapshotReply(reply)).expect("it is valid");
+        world
+            .forge(RECEIVER, SECOND, RaftMessage::InstallSnapshotReply(reply))
+            .expect("it is valid");
         let waited_ms = wait_for_own_snapshot(&mut world, id);
         assert!(waited_ms < 50, "{waited_ms} ms");
     }
@@ -288,7 +290,7 @@ fn invalid_requests_and_replies_are_dropped() {
     let (term, follower) = (world.protocol(SECOND).term(), world.nodes[RECEIVER].node_id);
     for (offset, length) in [(0, 0), (0, 100_000), (id.length, 1), (u64::MAX, 2)] {
         let request =
-            Message::FetchChunk(FetchChunk { term, seq: 1, follower, id, offset, length });
+            RaftMessage::FetchChunk(FetchChunk { term, seq: 1, follower, id, offset, length });
         assert_eq!(world.forge(SECOND, FIRST, request), Err(StepError::Malformed));
     }
     let forged = Bytes::from_static(b"forged");
@@ -299,7 +301,7 @@ fn invalid_requests_and_replies_are_dropped() {
         (3, 1, 0, Ok(())),
     ] {
         let chunk = InstallSnapshot { term, seq, id, offset, data: forged.clone().into() };
-        let reply = Message::FetchChunkReply(FetchChunkReply { follower, chunk });
+        let reply = RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk });
         assert_eq!(world.forge(from, SECOND, reply), result);
     }
     world.run_until(8_000 * MS, "the snapshot", World::is_settled);

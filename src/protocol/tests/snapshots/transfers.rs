@@ -2,12 +2,14 @@
 
 use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, left_behind, received};
-use crate::raft::message::Message;
+use crate::protocol::message::Message;
+use crate::raft::message::RaftMessage;
 
 /// Waits until the first chunk was acknowledged and several other chunks are in transit.
 fn wait_for_more_chunks(world: &mut World) {
-    let is_chunk =
-        |flight: &&Flight| matches!(flight.envelope.message, Message::InstallSnapshot(_));
+    let is_chunk = |flight: &&Flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::InstallSnapshot(_)))
+    };
     world.run_until(1_000 * MS, "the second chunk", |world| {
         world.events.values().filter(is_chunk).count() > 1
     });
@@ -54,7 +56,9 @@ fn a_transfer_continues_after_a_restart_of_the_leader() {
     wait_for_more_chunks(&mut world);
     world.isolate(&[1]);
     let first = received(&world, 2);
-    let is_chunk = |flight: &Flight| matches!(flight.envelope.message, Message::InstallSnapshot(_));
+    let is_chunk = |flight: &Flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::InstallSnapshot(_)))
+    };
     let second = world.take_first_messages(1, is_chunk).remove(0);
     world.arrive(second);
     let before_restart = received(&world, 2);
@@ -64,7 +68,7 @@ fn a_transfer_continues_after_a_restart_of_the_leader() {
     world.sent = Some(Vec::new());
     world.run_until(5_000 * MS, "the snapshot", |world| bounds(world, 2).0 == 9);
     for flight in world.sent.take().expect("messages were recorded") {
-        if let Message::InstallSnapshot(chunk) = flight.envelope.message {
+        if let Message::Raft(RaftMessage::InstallSnapshot(chunk)) = flight.envelope.message {
             assert!(chunk.offset == 0 || chunk.offset >= before_restart, "{}", chunk.offset);
         }
     }

@@ -1,0 +1,87 @@
+//! The messages between nodes: those of the Raft algorithm, and those about members.
+
+use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::membership::message::{
+    Bootstrapped, ConfChangeReply, ConfChangeRequest, Hello, LogSummary, MembershipHint,
+};
+use crate::raft::message::{AppendEntries, RaftMessage};
+
+/// A message with its sender and recipient.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Envelope {
+    /// The sender's cluster; 0 while the sender is uninitialized.
+    pub cluster: ClusterId,
+    pub from: NodeInstance,
+    /// The node instance that the message is meant for. Only a `Hello` may have zeros here.
+    pub to: NodeInstance,
+    pub message: Message,
+}
+
+impl Envelope {
+    /// The recipient if the node instance is not known yet.
+    pub const ANYONE: NodeInstance = NodeInstance { node_id: NodeId(0), boot_id: BootId(0) };
+}
+
+/// A message for one recipient.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Message {
+    /// A message for `Raft::step`. The protocol handles all others.
+    Raft(RaftMessage),
+    /// Introduces the sender and verifies the recipient (`membership::peers`).
+    Hello(Hello),
+    /// The bootstrap record or a later membership, for an uninitialized node in it.
+    Bootstrapped(Bootstrapped),
+    /// The latest membership, so that a node that lags behind can find the leader.
+    MembershipHint(MembershipHint),
+    /// The reason why a pre-vote was refused: the log of the sender is newer.
+    NewerLog(LogSummary),
+    /// A configuration change or a leadership transfer, forwarded to the leader.
+    ConfChange(ConfChangeRequest),
+    ConfChangeReply(ConfChangeReply),
+    /// Announces to the leader that the sender stops now.
+    Stopping,
+}
+
+impl Message {
+    /// Returns the message of the Raft algorithm, if this is one.
+    pub fn raft(&self) -> Option<&RaftMessage> {
+        match self {
+            Message::Raft(message) => Some(message),
+            _ => None,
+        }
+    }
+
+    /// Returns the append, if this is one.
+    pub fn append(&self) -> Option<&AppendEntries> {
+        match self {
+            Message::Raft(RaftMessage::AppendEntries(append)) => Some(append),
+            _ => None,
+        }
+    }
+
+    /// Returns whether only the members of one cluster exchange this message. The others also reach
+    /// nodes that have not joined it yet.
+    pub fn is_between_members(&self) -> bool {
+        match self {
+            Message::Raft(_)
+            | Message::ConfChange(_)
+            | Message::ConfChangeReply(_)
+            | Message::Stopping => true,
+            Message::Hello(_)
+            | Message::Bootstrapped(_)
+            | Message::MembershipHint(_)
+            | Message::NewerLog(_) => false,
+        }
+    }
+
+    /// Returns the approximate length of the entries, commands or snapshot data, in bytes.
+    pub fn client_bytes(&self) -> usize {
+        self.raft().map_or(0, RaftMessage::client_bytes)
+    }
+}
+
+impl From<RaftMessage> for Message {
+    fn from(message: RaftMessage) -> Message {
+        Message::Raft(message)
+    }
+}
