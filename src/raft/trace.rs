@@ -1,4 +1,4 @@
-//! What the algorithm reports for the log of the program and for subscribers.
+//! Trace events of the algorithm, for the log of the program and for subscribers.
 
 use crate::ids::{Index, NodeId};
 

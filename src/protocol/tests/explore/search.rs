@@ -17,10 +17,12 @@ use crate::checker::Property;
 
 /// Maximum number of states to explore before a bug counts as not found.
 const MAX_STATES: usize = 3_000_000;
+/// The number of unique states of each run, except for the large ones.
+const STATES: &str = include_str!("states.txt");
 
 /// Explores all states within `bounds`, and prints their number. Panics if a property is violated
 /// or if an expected event does not occur. Only runs with a limit for sequence numbers may skip
-/// states, and they must skip some.
+/// states, and they must skip some. The number of unique states must equal that in `states.txt`.
 ///
 /// If the environment variable `EXPLORE_STATES` is set, stops after this number of states. An
 /// incomplete run only checks the properties.
@@ -67,6 +69,11 @@ pub fn explore(bounds: Bounds, expected: &[&str]) {
         newest_seq != u64::MAX,
         "{name}: {skipped_states} states were skipped"
     );
+    if !name.contains("::large_") {
+        let (_, run) = name.split_once("explore::").expect("the name of an exploration");
+        let line = format!("{run} {}", checker.unique_state_count());
+        assert!(STATES.lines().any(|known| known == line), "states.txt lacks the line {line}");
+    }
 }
 
 /// Checks that the exploration finds a planted bug, because it violates this property. Returns the
