@@ -24,7 +24,8 @@
 //!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
 //!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006).
 //! - As long as datagrams arrive, a loss does not reduce the window below 128 KiB, or below three
-//!   times the capacity if that is less.
+//!   times the capacity if that is less. This limit does not apply to rare losses on a path with a
+//!   long queue. They show congestion, and the other senders on the path slow down, too.
 //!
 //! A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
@@ -95,6 +96,11 @@ pub(super) fn memory_bytes(content_bytes: usize) -> usize {
         bytes @ ..=MAX_BLOCK_BYTES => bytes.next_power_of_two() + DESCRIPTOR_BYTES,
         bytes => bytes + HEADER_BYTES + DESCRIPTOR_BYTES,
     }
+}
+
+/// Returns the longest round trip that still counts as one with a short queue.
+fn with_short_queue_us(shortest_us: f64) -> f64 {
+    shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US
 }
 
 /// The congestion window of one path. All sizes are in bytes.
@@ -388,7 +394,18 @@ impl CongestionWindow {
             return 0.0;
         }
         let shortest_us = self.shortest_round_trip.all_time_us.unwrap_or(0) as f64;
-        self.arrivals.bytes_per_us * (shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US)
+        self.arrivals.bytes_per_us * with_short_queue_us(shortest_us)
+    }
+
+    /// Returns the minimum window after a loss, unless a queue explains the loss. `MAX_OVERLOAD`
+    /// alone would not detect this if the queue was never empty while the path was measured.
+    fn min_bytes(&self, now: Time) -> f64 {
+        let shortest_us = self.shortest_round_trip.us as f64;
+        let has_queue = self.round_trip_us as f64 > with_short_queue_us(shortest_us);
+        if has_queue && now >= self.losses.congested_until {
+            return 0.0;
+        }
+        MIN_BYTES.min(MAX_OVERLOAD * self.arrivals.bytes_per_us * shortest_us)
     }
 
     /// Records that this number of datagrams was lost. `on_lost` reduces the window.
@@ -413,8 +430,7 @@ impl CongestionWindow {
         // path. Release it earlier.
         let is_shrinking = self.bytes < self.previous_max;
         self.previous_max = if is_shrinking { self.bytes * (1.0 + BETA) / 2.0 } else { self.bytes };
-        let capacity = self.arrivals.bytes_per_us * self.shortest_round_trip.us as f64;
-        let min_bytes = MIN_BYTES.min(MAX_OVERLOAD * capacity).max(self.short_queue_bytes(now));
+        let min_bytes = self.min_bytes(now).max(self.short_queue_bytes(now));
         self.bytes = (self.bytes * BETA).max(min_bytes.min(self.bytes));
         self.slow_start_below = self.bytes;
         self.epoch = None;

@@ -282,3 +282,17 @@ fn rare_losses_of_short_messages_do_not_count_as_frequent_losses() {
     }
     assert_eq!(window.losses.congested_until, Time(0));
 }
+
+/// Found by the benchmark: TCP streams had filled half of the queue before the first datagram was
+/// sent. The window stayed at its minimum size, which was three times that of the streams.
+#[test]
+fn rare_losses_in_a_long_queue_reduce_the_window_below_its_minimum() {
+    let (mut window, mut now) = (window(), Time(0));
+    grow(&mut window, &mut now, 4);
+    window.set_round_trip(ROUND_TRIP_US * 3 / 2);
+    for _ in 0..10 {
+        window.on_lost(now);
+        grow(&mut window, &mut now, 10);
+    }
+    assert!(window.datagrams() < 60, "{}", window.datagrams());
+}
