@@ -119,7 +119,9 @@ fn protocol_is_deterministic() {
         "log::log",
     ];
     for (module, _) in PROTOCOL_MODULES {
-        let found = lines_with(&format!("src/{module}"), &impure);
+        let mut found = lines_with(&format!("src/{module}"), &impure);
+        // Without locks and atomics, an `Arc` only shares immutable data, like `Bytes`.
+        found.retain(|line| !line.ends_with("use std::sync::Arc;"));
         assert!(found.is_empty(), "{module} is not deterministic:\n{}", found.join("\n"));
     }
 }
@@ -129,7 +131,7 @@ fn protocol_is_deterministic() {
 #[test]
 fn protocol_modules_use_only_lower_modules() {
     let outside = ["super", "self", "std::collections", "std::fmt", "std::ops", "::core::net"];
-    let crates = ["bytes", "ring::digest", "crate"];
+    let crates = ["bytes", "ring::digest", "std::sync::Arc;", "crate"];
     for (module, lower) in PROTOCOL_MODULES {
         for (path, text) in sources(&format!("src/{module}")) {
             if is_test(&path) {

@@ -160,7 +160,8 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
         prev_log_index: last,
         prev_log_term: follower.log().last_term(),
         leader_commit: Index(0),
-        entries: vec![raft.log().entry(last.next()).expect("the follower lacks entries").clone()],
+        entries: vec![raft.log().entry(last.next()).expect("the follower lacks entries").clone()]
+            .into(),
     };
     let chunk = InstallSnapshot { term, seq: 1, id, offset: 0, data };
     let messages = [

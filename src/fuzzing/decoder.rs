@@ -9,6 +9,7 @@ use crate::membership::versions::PROTOCOL_VERSION;
 use crate::membership::{Member, Membership};
 use crate::operation;
 use crate::protocol::message::{Envelope, Message};
+use crate::raft::entries::Entries;
 use crate::raft::message::RaftMessage;
 use crate::raft::types::{
     BootId, ClusterId, InternalEntry, LogEntry, NodeId, NodeInstance, Payload,
@@ -202,7 +203,8 @@ fn memory_of(message: &Message) -> usize {
                 | Payload::Internal(InternalEntry::Liveness(_))
                 | Payload::Internal(InternalEntry::Tick(_)) => 0,
             });
-            append.entries.capacity() * size_of::<LogEntry>() + members.sum::<usize>()
+            let Entries::Owned(entries) = &append.entries else { panic!("shared entries") };
+            entries.capacity() * size_of::<LogEntry>() + members.sum::<usize>()
         }
         Message::Raft(RaftMessage::Propose(propose)) => {
             propose.operations.capacity() * size_of::<Bytes>()

@@ -7,11 +7,10 @@ use std::ops::Bound;
 use crate::ids::{Index, NodeId, Term, Time};
 use crate::membership::Membership;
 
+use super::entries::{SelectedEntries, Selection};
 use super::log::Log;
 use super::membership_history::MembershipHistory;
-use super::message::{
-    AppendEntries, FetchChunk, InstallSnapshot, LONG_MESSAGE_BYTES, RaftMessage, message_bytes,
-};
+use super::message::{AppendEntries, FetchChunk, InstallSnapshot, RaftMessage};
 use super::progress::Progress;
 use super::proposals::DuplicateFilter;
 use super::quorum;
@@ -21,7 +20,6 @@ use super::resign::Resignation;
 use super::snapshot::SnapshotMeta;
 use super::snapshot_transfer::SnapshotSource;
 use super::step_error::StepError;
-use super::types::LogEntry;
 
 /// Number of heartbeat rounds whose start times are kept.
 const MAX_ROUNDS: usize = 256;
@@ -33,8 +31,6 @@ const SILENT_AFTER_US: u64 = 5_000_000;
 const SILENT_HEARTBEAT_US: u64 = 1_000_000;
 /// Number of heartbeats that reduce a needlessly long `max_silence_us` to about a third.
 const SILENCE_DECAY: u64 = 64;
-/// Maximum number of entries in one append.
-const MAX_APPEND_ENTRIES: usize = 4096;
 
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
@@ -72,6 +68,8 @@ pub struct Leader {
     pub snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
     pub needs_complete_snapshot: bool,
+    /// The entries that were sent in the current flush.
+    pub selected: SelectedEntries,
 }
 
 impl Leader {
@@ -350,8 +348,8 @@ impl Leader {
         started.filter(|member| *member != self.me).all(|member| self.is_in_contact(member, now))
     }
 
-    /// Returns the next append for a follower, and records that it is sent now. `count_for_append`
-    /// decides how many entries it contains. `max_bytes` fit into a datagram.
+    /// Returns the next append for a follower, and records that it is sent now. `max_bytes` fit into
+    /// a datagram.
     pub fn next_append(
         &mut self,
         member: NodeId,
@@ -365,11 +363,11 @@ impl Leader {
         let (next_index, last_lost) = progress.next_append();
         let prev_log_index = next_index.previous();
         let prev_log_term = log.term_at(prev_log_index)?;
-        let (count, size_bytes) = count_for_append(log, next_index, last_lost, max_bytes);
-        let entries = log.from(next_index).take(count);
-        let entries: Vec<LogEntry> = entries.map(|(_, entry)| entry.clone()).collect();
+        let (entries, size_bytes) =
+            self.selected.select(log, Selection { next_index, last_lost, max_bytes });
         let last = Index(prev_log_index.0 + entries.len() as u64);
-        assert!(count > 0 || last == log.last_index(), "an empty append, but {next_index} waits");
+        let is_complete = last == log.last_index();
+        assert!(!entries.is_empty() || is_complete, "an empty append, but {next_index} waits");
         assert!(next_index > progress.match_index(), "sends {next_index}, which already matches");
         self.seq += 1;
         let seq = self.seq;
@@ -460,41 +458,10 @@ impl Leader {
     }
 }
 
-/// Returns the number of entries from `next_index` on for one append, and their size in bytes.
-/// Takes the entries up to `last_lost`, which are sent again, or as many as fit into `max_bytes`,
-/// but at least one. If many entries wait, takes more of them (`message_bytes`).
-fn count_for_append(
-    log: &Log,
-    next_index: Index,
-    last_lost: Option<Index>,
-    max_bytes: usize,
-) -> (usize, usize) {
-    let (mut count, mut size_bytes) = (0, 0);
-    // The entries that fit into `max_bytes`.
-    let mut short = None;
-    for (index, entry) in log.from(next_index).take(MAX_APPEND_ENTRIES) {
-        let new_size_bytes = size_bytes + entry.size_bytes();
-        if last_lost.is_some_and(|last| index > last) {
-            break;
-        }
-        if last_lost.is_none() && count > 0 && new_size_bytes > max_bytes {
-            short.get_or_insert((count, size_bytes));
-            if new_size_bytes > max_bytes.max(LONG_MESSAGE_BYTES) {
-                break;
-            }
-        }
-        (count, size_bytes) = (count + 1, new_size_bytes);
-    }
-    match short {
-        Some(short) if message_bytes(max_bytes, size_bytes) == max_bytes => short,
-        _ => (count, size_bytes),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{InternalEntry, Payload};
+    use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
     /// The transport drops the repeated append if the first one is only late.
     #[test]

@@ -8,7 +8,7 @@
 //! compaction does not reach beyond the end. The caller decides which entries may be removed: it
 //! never truncates committed entries, and compacts only entries that a durable snapshot covers.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, vec_deque};
 
 use super::types::{Index, LogEntry, Term};
 
@@ -89,6 +89,12 @@ impl Log {
         let from = from.0.max(self.base_index.0 + 1);
         let skipped = (from - self.base_index.0 - 1).min(self.len() as u64) as usize;
         (from..).map(Index).zip(self.entries.range(self.unfreed + skipped..))
+    }
+
+    /// Returns `count` entries from this index on. Panics unless the log contains all of them.
+    pub fn range(&self, from: Index, count: usize) -> vec_deque::Iter<'_, LogEntry> {
+        let start = self.unfreed + (from.0 - self.base_index.0 - 1) as usize;
+        self.entries.range(start..start + count)
     }
 
     /// Appends an entry and returns its index.

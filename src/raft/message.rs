@@ -6,15 +6,10 @@
 
 use bytes::Bytes;
 
+use super::entries::Entries;
 use super::snapshot::SnapshotMeta;
 use super::types::{Index, LogEntry, NodeId, Term};
 use crate::snapshot_data::SnapshotData;
-
-/// Size of a long message with entries, commands or snapshot data, in bytes. Its fragments fit into
-/// one system call.
-pub(super) const LONG_MESSAGE_BYTES: usize = 59_000;
-/// A long message is used only if at least this number of bytes wait to be sent.
-pub const MIN_LONG_MESSAGE_BYTES: usize = 16_000;
 
 /// A message. If the Raft paper has a name for a message, this name is used.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -162,7 +157,7 @@ pub struct AppendEntries {
     pub prev_log_term: Term,
     pub leader_commit: Index,
     /// The new entries. Empty if the leader only checks whether the logs agree.
-    pub entries: Vec<LogEntry>,
+    pub entries: Entries,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -329,15 +324,4 @@ pub struct LogLost {
     pub term: Term,
     /// The last entry that the recipient had acknowledged.
     pub index: Index,
-}
-
-/// Returns the size of the next message with entries, commands or snapshot data, if `waiting_bytes`
-/// wait to be sent and `max_bytes` fit into a datagram. If many datagrams would be needed, one long
-/// message is cheaper: it is confirmed as a whole, and only its lost fragments are sent again.
-pub fn message_bytes(max_bytes: usize, waiting_bytes: usize) -> usize {
-    if waiting_bytes < MIN_LONG_MESSAGE_BYTES {
-        max_bytes
-    } else {
-        max_bytes.max(LONG_MESSAGE_BYTES)
-    }
 }

@@ -24,6 +24,7 @@
 //! - Replication: `replication` sends and receives entries. `progress` and `inflights` track what
 //!   each follower has, `write_tracker` tracks what this node has on disk, and `quorum` decides
 //!   what is committed. `commit_notifier` decides when to send the commit index separately.
+//!   `entries` selects the entries of an append, and `message_size` limits their size.
 //! - Log: `log` stores the entries in memory, `install_snapshot` compacts it and installs
 //!   snapshots, and `snapshot_transfer` sends and receives a snapshot in chunks. `fetch_snapshot`
 //!   continues a transfer after a change of the leader. `backlog` limits how far the state machine
@@ -49,12 +50,14 @@
 //! - When the logs of leader and follower differ, each round trip skips a whole term of both logs.
 
 pub mod backlog;
+pub mod entries;
 pub mod event;
 pub mod inflights;
 pub mod leader;
 pub mod leader_contact;
 pub mod log;
 pub mod message;
+pub mod message_size;
 #[cfg(test)]
 pub mod mutations;
 pub mod progress;

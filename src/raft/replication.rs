@@ -153,6 +153,9 @@ impl Raft {
             self.send_commit_notice(member, now);
             last = Some(member);
         }
+        if let Some(leader) = self.role.as_leader_mut() {
+            leader.selected.clear();
+        }
     }
 
     /// Sends one append if the member's window allows it. Returns whether it did. If the next entry
@@ -219,7 +222,7 @@ impl Raft {
             return self.reject_append(from, &m);
         }
         let (prev_log_index, mut entries) =
-            self.skip_compacted(from, m.prev_log_index, m.entries)?;
+            self.skip_compacted(from, m.prev_log_index, m.entries.into_vec())?;
         if self.refuses_entries() && !self.has_entries(prev_log_index, &entries) {
             // The entries count as lost. The next heartbeat reply contains the reason.
             entries.clear();
@@ -545,7 +548,7 @@ fn check_append(m: &AppendEntries, cluster: Option<ClusterId>) -> Result<(), Ste
 /// Returns whether the log starts with a membership, and whether each membership belongs to
 /// `cluster` and names no change after its own entry.
 fn has_valid_members(m: &AppendEntries, cluster: Option<ClusterId>) -> bool {
-    (1..).zip(&m.entries).all(|(position, entry)| {
+    (1..).zip(m.entries.iter()).all(|(position, entry)| {
         let index = Index(m.prev_log_index.0 + position);
         match &entry.payload {
             Payload::Internal(InternalEntry::Members(members)) => {

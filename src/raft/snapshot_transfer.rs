@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::message::message_bytes;
+use super::message_size::message_bytes;
 use super::snapshot::{Snapshot, SnapshotMeta};
 use super::types::{NodeId, Term, Time};
 use crate::snapshot_data::SnapshotData;

@@ -445,7 +445,7 @@ fn take_append_entries(from: &mut Reader<'_>) -> Result<AppendEntries, DecodeErr
         prev_log_index: take_index(from)?,
         prev_log_term: take_term(from)?,
         leader_commit: take_index(from)?,
-        entries: take_entries(from, MAX_ENTRIES, term)?,
+        entries: take_entries(from, MAX_ENTRIES, term)?.into(),
     })
 }
 

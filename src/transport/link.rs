@@ -573,7 +573,7 @@ mod tests {
             prev_log_index: Index(index),
             prev_log_term: Term(1),
             leader_commit: Index(1),
-            entries: vec![LogEntry { term: Term(1), payload }],
+            entries: vec![LogEntry { term: Term(1), payload }].into(),
         }))
     }
 
@@ -668,7 +668,7 @@ mod tests {
         let mut transport = transport("10.0.0.1:1");
         let mut longer = append(1, 3_000);
         if let Message::Raft(RaftMessage::AppendEntries(append)) = &mut longer {
-            append.entries.extend_from_within(..);
+            append.entries.to_mut().extend_from_within(..);
         }
         for message in [append(1, 3_000), append(1, 3_000), longer] {
             transport.send(to_node_2(there, message), Time(0));

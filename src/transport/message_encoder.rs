@@ -63,7 +63,7 @@ impl MessageEncoder {
             return Arc::clone(body);
         }
         let (mut copied_bytes, mut shared_count) = (0, 0);
-        for entry in &append.entries {
+        for entry in append.entries.iter() {
             let is_shared = matches!(&entry.payload, Payload::Client(value) if is_shared(value));
             copied_bytes += if is_shared { MAX_ENTRY_HEAD_BYTES } else { entry.size_bytes() };
             shared_count += usize::from(is_shared);
@@ -71,12 +71,14 @@ impl MessageEncoder {
         let mut shared = Vec::with_capacity(shared_count);
         let copied = self.buffers.fill(copied_bytes, now, |out| {
             let mut term_before = append.term;
-            for entry in append.entries {
-                put_entry_head(&entry, term_before, out);
+            for entry in append.entries.iter() {
+                put_entry_head(entry, term_before, out);
                 term_before = entry.term;
-                match entry.payload {
-                    Payload::Client(value) if is_shared(&value) => shared.push((out.len(), value)),
-                    Payload::Client(value) => out.extend_from_slice(&value),
+                match &entry.payload {
+                    Payload::Client(value) if is_shared(value) => {
+                        shared.push((out.len(), value.clone()))
+                    }
+                    Payload::Client(value) => out.extend_from_slice(value),
                     Payload::Internal(_) => {}
                 }
             }
@@ -118,7 +120,10 @@ mod tests {
             prev_log_index: Index(prev_log_index),
             prev_log_term: Term(1),
             leader_commit: Index(1),
-            entries: entries.map(|(term, payload)| LogEntry { term: Term(term), payload }).into(),
+            entries: entries
+                .into_iter()
+                .map(|(term, payload)| LogEntry { term: Term(term), payload })
+                .collect(),
         }))
     }
 

@@ -95,7 +95,7 @@ mod tests {
             prev_log_index: Index(prev),
             prev_log_term: TERM,
             leader_commit: Index(0),
-            entries: vec![LogEntry { term: TERM, payload }],
+            entries: vec![LogEntry { term: TERM, payload }].into(),
         }
     }
 

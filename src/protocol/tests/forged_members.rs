@@ -38,7 +38,7 @@ fn append(world: &World, members: Membership) -> Result<Protocol, StepError> {
         prev_log_index,
         prev_log_term: term,
         leader_commit: prev_log_index.next(),
-        entries: vec![LogEntry { term, payload }],
+        entries: vec![LogEntry { term, payload }].into(),
     };
     protocol.receive(world.envelope(0, 1, RaftMessage::AppendEntries(append)), Time(world.now))?;
     Ok(protocol)

@@ -37,7 +37,7 @@ fn entries_are_acknowledged_by_the_flush_that_writes_them() {
         prev_log_index: last,
         prev_log_term: protocol.log().last_term(),
         leader_commit: protocol.commit_index(),
-        entries: vec![entry(), entry()],
+        entries: vec![entry(), entry()].into(),
     };
     deliver(&world, leader, Message::Raft(RaftMessage::AppendEntries(append)), &mut protocol, now);
     let end = last.next().next();

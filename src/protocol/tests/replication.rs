@@ -138,7 +138,7 @@ fn no_append_removes_the_bootstrap_record() {
     world.restart(1);
     let now = Time(world.now);
     let (leader, term) = (world.protocol(0).me(), world.protocol(1).term().next());
-    let entries = vec![LogEntry { term, payload: Payload::Client("x".into()) }];
+    let entries = vec![LogEntry { term, payload: Payload::Client("x".into()) }].into();
     let append = AppendEntries { term, seq: 1, entries, ..Default::default() };
     let protocol = world.nodes[1].protocol.as_mut().expect("it runs");
     assert_eq!(

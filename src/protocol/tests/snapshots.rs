@@ -72,7 +72,7 @@ fn entries(protocol: &Protocol, from: u64, to: u64, term: Term) -> AppendEntries
         prev_log_index,
         prev_log_term: protocol.log().term_at(prev_log_index).expect("it is there"),
         leader_commit: Index(0),
-        entries,
+        entries: entries.into(),
     }
 }
 
@@ -254,7 +254,7 @@ fn an_append_that_contradicts_the_base_violates_safety() {
     world.run_until(1_000 * MS, "a snapshot", World::is_settled);
     let term = world.protocol(0).term();
     let mut across = entries(world.protocol(1), 8, 9, term);
-    across.entries[1].term = term.next();
+    across.entries.to_mut()[1].term = term.next();
     across.term = term.next();
     let mut behind = entries(world.protocol(1), 9, 9, term);
     (behind.prev_log_index, behind.prev_log_term) = (Index(9), Term(1));

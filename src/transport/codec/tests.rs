@@ -22,7 +22,7 @@ fn append_of(entries: Vec<LogEntry>) -> AppendEntries {
         prev_log_index: Index(1),
         prev_log_term: Term(1),
         leader_commit: Index(1),
-        entries,
+        entries: entries.into(),
     }
 }
 

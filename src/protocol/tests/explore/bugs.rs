@@ -128,7 +128,7 @@ impl Bug {
                 if m.prev_log_index <= last && last > protocol.commit_index {
                     (m.prev_log_index, m.prev_log_term) = (last, protocol.log.last_term());
                     let rises = m.entries.first().is_none_or(|e| e.term >= m.prev_log_term);
-                    m.entries.retain(|_| rises);
+                    m.entries.to_mut().retain(|_| rises);
                 }
             }
             (Bug::LeaderRewrites, Message::Raft(RaftMessage::AppendEntriesReply(_))) => {

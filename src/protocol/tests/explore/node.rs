@@ -510,6 +510,7 @@ fn hash_role(role: &RoleState, hasher: &mut DefaultHasher) {
                 transfer_target: _,
                 snapshot_rate: _,
                 needs_complete_snapshot: _,
+                selected: _,
             } = &**leader;
             (term_start, seq, heartbeat_at, rounds, progress).hash(hasher);
         }
