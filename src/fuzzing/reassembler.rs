@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use crate::raft::types::Time;
+use crate::transport::fragment::parity::{self, Parity};
 use crate::transport::fragment::{
     self, Fragment, FragmentAck, FragmentReceiver, FragmentSender, KIND_FRAGMENT,
     MIN_FRAGMENT_BYTES,
@@ -40,7 +41,7 @@ const NO_REPETITION_WITHIN: usize = 64;
 /// - Sender and receiver respect their limits for memory and number of messages, drop messages
 ///   without progress, and never ask to be polled in a busy loop.
 /// - Each message that the receiver returns consists of fragments that arrived for it, at their
-///   correct positions. It is not returned again soon.
+///   correct positions, unless a parity arrived. It is not returned again soon.
 /// - The messages of the sender arrive unchanged and completely, unless they expire or the attacker
 ///   has used their ids.
 pub fn reassembler(input: &[u8]) {
@@ -70,6 +71,8 @@ struct TransferTest {
     sent: BTreeMap<u64, Bytes>,
     /// The content of all fragments that the receiver accepted.
     accepted: BTreeMap<FragmentKey, Vec<Vec<u8>>>,
+    /// The ids of the messages of which the receiver accepted a parity.
+    has_parity: BTreeSet<u64>,
     /// The ids of the last messages that the receiver returned.
     returned: VecDeque<u64>,
     delivered: BTreeSet<u64>,
@@ -87,6 +90,7 @@ impl TransferTest {
             in_transit: Vec::new(),
             sent: BTreeMap::new(),
             accepted: BTreeMap::new(),
+            has_parity: BTreeSet::new(),
             returned: VecDeque::new(),
             delivered: BTreeSet::new(),
             forged: false,
@@ -104,6 +108,7 @@ impl TransferTest {
                 self.now = self.now.plus(1 << (feed.byte() % 18));
                 self.expire();
             }
+            7 if feed.below(4) == 0 => self.forge_parity(feed),
             6 | 7 => self.forge_fragment(feed),
             8 => self.flood(feed),
             9 => self.random_part(feed),
@@ -191,6 +196,13 @@ impl TransferTest {
         self.on_fragment(&part);
     }
 
+    /// Sends a forged parity for a message of the attacker or the sender.
+    fn forge_parity(&mut self, feed: &mut Feed<'_>) {
+        let (id, group) = (self.random_id(feed), feed.number(&[0]));
+        let bytes = vec![feed.byte(); MIN_FRAGMENT_BYTES + 8 * feed.below(64)];
+        self.on_parity(&Parity { id, group, bytes: &bytes });
+    }
+
     /// Sends the first fragments of many messages. Either none of the messages is ever completed,
     /// or each consists of only one fragment.
     fn flood(&mut self, feed: &mut Feed<'_>) {
@@ -244,27 +256,45 @@ impl TransferTest {
 
     /// Gives the receiver a part, and checks the message that it returns.
     fn on_fragment(&mut self, part: &[u8]) {
+        if let Ok(parity) = parity::decode_parity(part) {
+            return self.on_parity(&parity);
+        }
         let Ok(fragment) = fragment::decode_fragment(part) else { return };
         let Fragment { id, total_bytes, fragment_bytes, index, bytes, .. } = fragment;
         let Ok(message) = self.incoming.on_fragment(self.now, &fragment) else { return };
         let key = (id, total_bytes, fragment_bytes, index);
         self.accepted.entry(key).or_default().push(bytes.to_vec());
         let Some(message) = message else { return };
-        assert!(!self.returned.contains(&id), "message {id} was returned twice");
-        if self.returned.len() == NO_REPETITION_WITHIN {
-            self.returned.pop_front();
-        }
-        self.returned.push_back(id);
-        self.delivered.insert(id);
+        self.on_returned(id, &message);
         assert_eq!(message.len() as u64, total_bytes);
+        if self.has_parity.contains(&id) {
+            return;
+        }
         for (index, chunk) in (0..).zip(message.chunks(fragment_bytes as usize)) {
             let accepted = self.accepted.get(&(id, total_bytes, fragment_bytes, index));
             let has_arrived =
                 accepted.is_some_and(|accepted| accepted.iter().any(|bytes| bytes == chunk));
             assert!(has_arrived, "fragment {index} of message {id} never had this content");
         }
+    }
+
+    fn on_parity(&mut self, parity: &Parity<'_>) {
+        let Ok(message) = self.incoming.on_parity(self.now, parity) else { return };
+        self.has_parity.insert(parity.id);
+        if let Some(message) = message {
+            self.on_returned(parity.id, &message);
+        }
+    }
+
+    fn on_returned(&mut self, id: u64, message: &Bytes) {
+        assert!(!self.returned.contains(&id), "message {id} was returned twice");
+        if self.returned.len() == NO_REPETITION_WITHIN {
+            self.returned.pop_front();
+        }
+        self.returned.push_back(id);
+        self.delivered.insert(id);
         if !self.forged && id < FIRST_ATTACKER_ID {
-            assert_eq!(self.sent.get(&id), Some(&message), "message {id} was changed");
+            assert_eq!(self.sent.get(&id), Some(message), "message {id} was changed");
         }
     }
 

@@ -145,8 +145,8 @@ impl WanRun {
 
     /// Sends a command, and returns its ticket.
     fn send_command(&self, cluster: &mut WanCluster, node: usize) -> u64 {
-        let number = format!("{:010}", cluster.sent_requests());
-        let value = json!(format!("{number:x<width$}", width = self.value_bytes - 2));
+        let padding = "x".repeat(self.value_bytes - 12);
+        let value = json!(format!("{:010}{padding}", cluster.sent_requests()));
         cluster.add_request(node, Request::from(&value))
     }
 
@@ -279,6 +279,15 @@ mod tests {
                 "{lost} of 1,000 lost: {percent} % of the throughput without loss"
             );
         }
+    }
+
+    /// Without parities, the median is two round trips.
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+    fn most_long_values_do_not_wait_for_lost_fragments() {
+        let run = WanRun { value_bytes: 150_000, ..WanRun::new(1).loss_permille(10) };
+        let latency = run.run(Duration::from_secs(10)).latency(50);
+        assert!(latency < WanRun::ROUND_TRIP * 11 / 10, "{latency:?}");
     }
 
     /// Returns the share of the leader's link that committed values use.

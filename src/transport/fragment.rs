@@ -3,7 +3,7 @@
 //! Raft repeats a lost message as a whole. That does not work for a message of a thousand
 //! datagrams: if the network loses 1% of the datagrams, almost no transmission arrives complete.
 //! Long messages are therefore sent in fragments. The receiver acknowledges them, and only lost
-//! fragments are sent again.
+//! fragments are sent again. On a path that loses datagrams, `parity` often saves this round trip.
 //!
 //! ```text
 //!   fragment          1 kind 0x40, n message id, n order, n total bytes, n fragment bytes,
@@ -33,6 +33,7 @@
 //! `FragmentSender` sends and `FragmentReceiver` receives. Each pair serves one instance of a peer.
 //! Both limit the number, total length and age of their messages, whatever the peer sends.
 
+pub mod parity;
 mod queued_message;
 mod receiver;
 mod sender;

@@ -25,9 +25,9 @@
 //!
 //!  parts, one or more:
 //!       varint  length of the part, at least 1
-//!       ..      a kind byte and a body: a message (`codec`), a fragment or an
-//!               acknowledgement of fragments (`fragment`), a probe of the path or its
-//!               answer (`path`)
+//!       ..      a kind byte and a body: a message (`codec`), a fragment, an
+//!               acknowledgement or a parity of fragments (`fragment`), a probe of the path
+//!               or its answer (`path`)
 //! ```
 //!
 //! A checksum detects transmission errors, but no forgery. A seal detects both.

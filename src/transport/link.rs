@@ -423,12 +423,16 @@ impl Link {
         part: DatagramPart<'_>,
         now: Time,
     ) -> Result<Option<Message>, DecodeError> {
+        let mut complete = None;
         match part {
             DatagramPart::Message(message) => return Ok(Some(message)),
             DatagramPart::Fragment(fragment) => {
                 self.must_acknowledge = true;
-                let complete = self.fragment_receiver.on_fragment(now, &fragment)?;
-                return complete.map(|bytes| codec::decode_shared(&bytes)).transpose();
+                complete = self.fragment_receiver.on_fragment(now, &fragment)?;
+            }
+            DatagramPart::Parity(parity) => {
+                self.must_acknowledge = true;
+                complete = self.fragment_receiver.on_parity(now, &parity)?;
             }
             DatagramPart::FragmentAck(ack) => self.fragment_sender.on_ack(now, &ack),
             DatagramPart::Probe(number) if self.probes.len() < MAX_PROBE_ANSWERS => {
@@ -441,7 +445,7 @@ impl Link {
                 self.fragment_sender.set_first_round_trip(self.writer.path.round_trip_us());
             }
         }
-        Ok(None)
+        complete.map(|bytes| codec::decode_shared(&bytes)).transpose()
     }
 
     /// Writes the fragments and acknowledgements that are due.

@@ -1,12 +1,17 @@
-//! Tests networks that drop long datagrams, systems that refuse to send them, and long values with
-//! a secret.
+//! Tests networks that drop long datagrams, systems that refuse to send them, long values with a
+//! secret, and datagrams with several messages.
 
 use serde_json::json;
 
 use super::cluster::Cluster;
+use crate::engine::{Engine, EngineOutput};
 use crate::keyring::Keyring;
+use crate::raft::message::{Heartbeat, RaftMessage};
 use crate::sim::engine_cluster::Network;
 use crate::sim::harness::SECOND;
+use crate::transport::codec;
+use crate::transport::datagram_batch::datagrams;
+use crate::transport::frame::{self, FrameWriter, Integrity};
 
 /// Commits short, medium and long values, at the leader and at a follower.
 fn commit_all_sizes(cluster: &mut Cluster, leader: usize, within: u64) {
@@ -84,4 +89,29 @@ fn long_values_are_committed_with_a_secret() {
         }
         assert!(cluster.raft(leader).leads());
     }
+}
+
+#[test]
+fn a_hello_verifies_the_sender_of_the_next_message_in_its_datagram() {
+    let (mut cluster, leader) = Cluster::with_leader(2, true, 1);
+    cluster.run_for(SECOND);
+    let (follower, term, now) = (1 - leader, cluster.raft(leader).term(), cluster.now());
+    cluster.restart(follower, true);
+    let first_datagram = |engine: &mut Engine<u64>, now| {
+        let mut output = EngineOutput::default();
+        engine.tick(now);
+        engine.flush(&mut output, now);
+        datagrams(&output.datagrams).next().expect("a hello").1.to_vec()
+    };
+    let mut challenge = first_datagram(&mut cluster.nodes[follower], now.plus(SECOND / 10));
+    cluster.nodes[leader].datagram(&mut challenge, now);
+    let reply = first_datagram(&mut cluster.nodes[leader], now);
+    let mut reply = frame::open(&reply).expect("a frame");
+    let (heartbeat, mut encoded) = (Heartbeat { term, seq: 1, ..Default::default() }, Vec::new());
+    codec::encode_message(&RaftMessage::Heartbeat(heartbeat).into(), &mut encoded);
+    let mut writer = FrameWriter::new();
+    writer.begin(&reply.header, 1_200, Integrity::Checksum);
+    assert!(writer.push(reply.parts.next().expect("a hello")) && writer.push(&encoded));
+    cluster.nodes[follower].datagram(&mut writer.finish().to_vec(), now.plus(SECOND / 10));
+    assert_eq!(cluster.raft(follower).leader(), Some(cluster.raft(leader).me().node_id));
 }

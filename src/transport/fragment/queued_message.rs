@@ -7,6 +7,7 @@ use crate::encoding::reader::varint_len;
 use crate::raft::types::Time;
 
 use super::super::message_bytes::{MessageBytes, MessageSlice};
+use super::parity::{self, GROUP_FRAGMENTS, Parity, put_parity};
 use super::{Fragment, FragmentAck, MAX_AHEAD, put_fragment};
 
 /// Upper limit of `Fragment::order`, to calculate the length of a header. At a million
@@ -15,6 +16,9 @@ const MAX_ORDER: u64 = 1 << 49;
 
 /// Approximate length of the headers of a fragment and its packet, in bytes.
 const HEADER_BYTES: usize = 96;
+
+/// Shorter messages get no parity: they are rarely incomplete, and it would be a large overhead.
+const MIN_FRAGMENTS_FOR_PARITY: u64 = 8;
 
 /// State of a fragment that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +86,8 @@ pub(super) struct QueuedMessage {
     ack_number: u64,
     /// The highest number of fragments that had arrived at any time.
     arrived: u64,
+    /// The group after the last one whose parity was sent, or 0.
+    parity_end: u64,
     /// When `arrived` last increased, or when the first fragment was sent.
     pub(super) progress_at: Option<Time>,
 }
@@ -109,6 +115,7 @@ impl QueuedMessage {
             sent_end: 0,
             ack_number: 0,
             arrived: 0,
+            parity_end: 0,
             progress_at: None,
         }
     }
@@ -202,8 +209,6 @@ impl QueuedMessage {
     /// header to `part`, and returns its data.
     pub(super) fn put(&self, at: usize, order: u64, part: &mut Vec<u8>) -> MessageSlice<'_> {
         let index = self.prefix + at as u64;
-        let start = index as usize * self.fragment_bytes;
-        let end = self.len().min(start + self.fragment_bytes);
         let fragment = Fragment {
             id: self.id,
             order,
@@ -213,7 +218,38 @@ impl QueuedMessage {
             bytes: &[],
         };
         put_fragment(&fragment, part);
-        self.bytes.slice(start..end)
+        self.data_of(index)
+    }
+
+    fn data_of(&self, index: u64) -> MessageSlice<'_> {
+        let start = index as usize * self.fragment_bytes;
+        self.bytes.slice(start..self.len().min(start + self.fragment_bytes))
+    }
+
+    /// Returns whether the receiver may have restored fragments from a parity.
+    pub(super) fn has_parity(&self) -> bool {
+        self.parity_end > 0
+    }
+
+    /// Encodes the next parity into `part`, if all fragments were sent. Skips the groups that have
+    /// arrived. Returns `false` if no parity is left.
+    pub(super) fn put_next_parity(&mut self, part: &mut Vec<u8>) -> bool {
+        let group = self.parity_end.max(self.prefix / GROUP_FRAGMENTS);
+        let indexes = parity::fragments_of(group, self.count);
+        let is_sent = self.prefix + self.sent.len() as u64 == self.count;
+        if self.count < MIN_FRAGMENTS_FOR_PARITY || !is_sent || indexes.is_empty() {
+            return false;
+        }
+        self.parity_end = group + 1;
+        let mut bytes = vec![0; self.fragment_bytes];
+        for index in indexes {
+            part.clear();
+            self.data_of(index).append_to(part);
+            parity::combine(&mut bytes, part);
+        }
+        part.clear();
+        put_parity(&Parity { id: self.id, group, bytes: &bytes }, part);
+        true
     }
 
     /// Processes an acknowledgement and returns the fragments that it acknowledges for the first

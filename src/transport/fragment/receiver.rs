@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::raft::types::Time;
 
+use super::parity::{self, Parity};
 use super::{DecodeError, Fragment, FragmentAck, MAX_AHEAD, put_ack};
 
 /// Maximum number of incomplete messages. It is greater than the number that a sender transmits at
@@ -68,6 +69,28 @@ impl Reassembly {
 
     fn has(&self, index: u64) -> bool {
         index < self.prefix_count || self.ahead.contains_key(&index)
+    }
+
+    /// Returns the data of a fragment that has arrived.
+    fn data_of(&self, index: u64) -> Option<&[u8]> {
+        match index < self.prefix_count {
+            true => self.prefix.chunks(self.fragment_bytes as usize).nth(index as usize),
+            false => self.ahead.get(&index).map(|bytes| &**bytes),
+        }
+    }
+
+    /// Returns the index and the data of the missing fragment of a group, if exactly one is missing.
+    fn restore(&self, parity: &Parity<'_>) -> Option<(u64, Vec<u8>)> {
+        let count = self.total_bytes.div_ceil(self.fragment_bytes);
+        let indexes = parity::fragments_of(parity.group, count);
+        let mut missing = indexes.clone().filter(|index| !self.has(*index));
+        let (Some(index), None) = (missing.next(), missing.next()) else { return None };
+        let mut bytes = parity.bytes.to_vec();
+        for other in indexes.filter_map(|other| self.data_of(other)) {
+            parity::combine(&mut bytes, other);
+        }
+        bytes.truncate((self.total_bytes - index * self.fragment_bytes) as usize);
+        Some((index, bytes))
     }
 
     fn store(&mut self, index: u64, bytes: &[u8]) {
@@ -196,6 +219,23 @@ impl FragmentReceiver {
             return Ok(None);
         }
         Ok(self.complete(id))
+    }
+
+    /// Restores and stores a fragment if it is the only missing one of its group. Returns the same
+    /// as `on_fragment`.
+    pub fn on_parity(
+        &mut self,
+        now: Time,
+        parity: &Parity<'_>,
+    ) -> Result<Option<Bytes>, DecodeError> {
+        let Some(assembly) = self.messages.get(&parity.id) else { return Ok(None) };
+        let Reassembly { total_bytes, fragment_bytes, .. } = *assembly;
+        if parity.bytes.len() as u64 != fragment_bytes {
+            return Err(DecodeError::Malformed);
+        }
+        let Some((index, bytes)) = assembly.restore(parity) else { return Ok(None) };
+        let (id, bytes) = (parity.id, &bytes[..]);
+        self.on_fragment(now, &Fragment { id, order: 0, total_bytes, fragment_bytes, index, bytes })
     }
 
     /// Calls `emit` with an acknowledgement, encoded as a part of a frame, for each message that

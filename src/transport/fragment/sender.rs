@@ -38,6 +38,8 @@ const MAX_PROBES: u32 = 3;
 const REORDER_THRESHOLD: u64 = 3;
 /// A path keeps the order if this many fragments in a row have arrived in order.
 const IN_ORDER_FRAGMENTS: u64 = 1_000;
+/// Number of fragments after a loss whose messages get parities.
+const PARITY_FRAGMENTS: u64 = 1_000;
 /// Time after the arrival of a message during which the same message need not be sent again.
 const RECENTLY_ARRIVED_US: u64 = 200_000;
 /// A part must have room for a fragment of minimum length and its header.
@@ -82,6 +84,8 @@ pub struct FragmentSender {
     newest_arrived_at_poll: u64,
     /// Until this transmission has arrived, a missing fragment may only be late.
     expects_reordering_until: u64,
+    /// Messages get parities until this transmission.
+    sends_parities_until: u64,
     last_sent_at: Time,
     /// Number of probes since the last acknowledgement.
     probes: u32,
@@ -126,6 +130,7 @@ impl FragmentSender {
             newest_arrived: 0,
             newest_arrived_at_poll: 0,
             expects_reordering_until: IN_ORDER_FRAGMENTS,
+            sends_parities_until: 0,
             last_sent_at: Time(0),
             probes: 0,
             transmissions: VecDeque::new(),
@@ -312,7 +317,7 @@ impl FragmentSender {
         });
     }
 
-    /// Calls `emit` with each fragment that is due, as the header and the data of a part.
+    /// Calls `emit` with each fragment and parity that is due, as the header and the data of a part.
     /// Gives up messages without progress.
     pub fn poll_joined(&mut self, now: Time, emit: &mut impl FnMut(&[u8], MessageSlice<'_>)) {
         self.paused_until.take_if(|until| *until <= now);
@@ -343,6 +348,20 @@ impl FragmentSender {
             }
         }
         self.is_window_full = false;
+        self.send_parities(now, emit);
+    }
+
+    /// Uses the rest of the window for the parities of the last message, if there was a recent loss.
+    fn send_parities(&mut self, now: Time, emit: &mut impl FnMut(&[u8], MessageSlice<'_>)) {
+        let has_losses = self.next_order < self.sends_parities_until;
+        let Some(message) = self.queue.back_mut().filter(|_| has_losses) else { return };
+        let mut used_bytes = self.bytes_in_flight;
+        while self.window.may_send(used_bytes, now) && message.put_next_parity(&mut self.part) {
+            assert!(self.part.len() <= self.part_bytes, "a parity of {} bytes", self.part.len());
+            emit(&self.part, MessageSlice::default());
+            used_bytes += message.window_bytes();
+            self.window.on_sent(message.window_bytes());
+        }
     }
 
     /// Processes an acknowledgement. Ignores it if it is outdated, the message is not in flight, or
@@ -361,6 +380,7 @@ impl FragmentSender {
         let Some(arrived) = message.on_ack(ack) else { return };
         let arrived_bytes = arrived.len() * message.window_bytes();
         self.bytes_in_flight = self.bytes_in_flight + message.bytes_in_flight() - in_flight_before;
+        let has_parity = message.has_parity();
         if message.record_progress(ack, now) {
             self.progress_at = now;
         }
@@ -375,7 +395,13 @@ impl FragmentSender {
         self.newest_arrived = self.newest_arrived.max(newest_order);
         // A repeated acknowledgement has no order, and does not show when the fragments arrived.
         if newest_order > 0 {
-            arrived.iter().for_each(|fragment| self.measure_path(fragment, newest_order, now));
+            // Except for the newest one, the fragments may have been restored from a parity. That is
+            // no sign that the path has reordered them.
+            let has_arrived =
+                |fragment: &&SentFragment| !has_parity || fragment.order == newest_order;
+            for fragment in arrived.iter().filter(has_arrived) {
+                self.measure_path(fragment, newest_order, now);
+            }
         }
         self.window.on_acked(arrived_bytes, self.is_window_full, now);
         self.drop_finished_transmissions();
@@ -472,6 +498,9 @@ impl FragmentSender {
             (lost, newest_lost) = (lost + 1, first.order);
         }
         self.window.count_losses(lost, now);
+        if lost > 0 {
+            self.sends_parities_until = self.next_order + PARITY_FRAGMENTS;
+        }
         // Reduce the window at most once for each round trip.
         if newest_lost > self.reduced_up_to {
             self.reduced_up_to = self.next_order - 1;

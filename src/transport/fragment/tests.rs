@@ -1,5 +1,6 @@
 mod limits;
 mod losses;
+mod parities;
 mod random;
 mod world;
 

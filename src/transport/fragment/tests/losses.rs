@@ -77,7 +77,7 @@ fn repeated_at_once(delay_us: (u64, u64), arrivals: &[&[usize]]) -> usize {
             link.incoming.on_fragment(now, &decode_fragment(&parts[*index]).unwrap()).unwrap();
         }
         link.incoming.poll_acks(&mut |part| link.outgoing.on_ack(now, &decode_ack(part).unwrap()));
-        link.outgoing.poll(now, &mut |_| repeated += 1);
+        link.outgoing.poll(now, &mut |part| repeated += usize::from(part[0] == KIND_FRAGMENT));
     }
     repeated
 }

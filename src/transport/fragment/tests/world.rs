@@ -106,6 +106,8 @@ impl FragmentLink {
             if part[0] == KIND_FRAGMENT {
                 let fragment = decode_fragment(&part).unwrap();
                 self.delivered.extend(self.incoming.on_fragment(self.now, &fragment).unwrap());
+            } else if let Ok(parity) = parity::decode_parity(&part) {
+                self.delivered.extend(self.incoming.on_parity(self.now, &parity).unwrap());
             } else {
                 self.outgoing.on_ack(self.now, &decode_ack(&part).unwrap());
             }
