@@ -139,6 +139,9 @@ fn check_part(bytes: &[u8]) {
             fragment::put_fragment(&fragment, &mut reencoded);
         }
         Ok(DatagramPart::Parity(parity)) => fragment::parity::put_parity(&parity, &mut reencoded),
+        Ok(DatagramPart::Restored(restored)) => {
+            fragment::parity::put_restored(restored, &mut reencoded)
+        }
         Ok(DatagramPart::FragmentAck(ack)) => fragment::put_ack(&ack, &mut reencoded),
         Ok(DatagramPart::Probe(number)) => path::put_probe(number, bytes.len(), &mut reencoded),
         Ok(DatagramPart::ProbeAnswer(answer)) => path::put_answer(answer, &mut reencoded),

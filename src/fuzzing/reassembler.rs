@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use crate::raft::types::Time;
-use crate::transport::fragment::parity::{self, Parity};
+use crate::transport::fragment::parity::{self, Parity, Restored};
 use crate::transport::fragment::{
     self, Fragment, FragmentAck, FragmentReceiver, FragmentSender, KIND_FRAGMENT,
     MIN_FRAGMENT_BYTES,
@@ -160,6 +160,9 @@ impl TransferTest {
         let Self { incoming, outgoing, now, .. } = self;
         let mut last = 0;
         incoming.poll_acks(&mut |part| {
+            if let Ok(restored) = parity::decode_restored(part) {
+                return outgoing.on_restored(*now, restored);
+            }
             let ack =
                 fragment::decode_ack(part).expect("the acknowledgement of the receiver is valid");
             assert!(ack.number > last, "the acknowledgements are not in order");
@@ -233,7 +236,7 @@ impl TransferTest {
         self.on_fragment(&part);
     }
 
-    /// Sends a forged acknowledgement.
+    /// Sends a forged report of a restored fragment, and a forged acknowledgement.
     fn forge_ack(&mut self, feed: &mut Feed<'_>) {
         let sent = self.sent.len() as u64;
         let id = feed.number(&[sent]);
@@ -241,6 +244,7 @@ impl TransferTest {
         let length = feed.below(20);
         let following = feed.take(length);
         self.forged |= self.sent.contains_key(&id);
+        self.outgoing.on_restored(self.now, Restored { id, index: prefix });
         self.outgoing
             .on_ack(self.now, &FragmentAck { id, number, newest_order, prefix, following });
     }

@@ -348,8 +348,8 @@ impl Leader {
         started.filter(|member| *member != self.me).all(|member| self.is_in_contact(member, now))
     }
 
-    /// Returns the next append for a follower, and records that it is sent now. `max_bytes` fit into
-    /// a datagram.
+    /// Returns the next append for a follower, and records that it is sent now. `max_bytes` fit
+    /// into a datagram.
     pub fn next_append(
         &mut self,
         member: NodeId,

@@ -281,11 +281,11 @@ mod tests {
         }
     }
 
-    /// Without parities, the median is two round trips.
+    /// With 10 % loss and without parities, the median is two round trips.
     #[test]
     #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
     fn most_long_values_do_not_wait_for_lost_fragments() {
-        let run = WanRun { value_bytes: 150_000, ..WanRun::new(1).loss_permille(10) };
+        let run = WanRun { value_bytes: 100_000, ..WanRun::new(1).loss_permille(100) };
         let latency = run.run(Duration::from_secs(10)).latency(50);
         assert!(latency < WanRun::ROUND_TRIP * 11 / 10, "{latency:?}");
     }

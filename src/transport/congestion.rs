@@ -50,7 +50,7 @@ const RENO_INCREASE: f64 = 3.0 * (1.0 - BETA) / (1.0 + BETA);
 const INITIAL_DATAGRAMS: usize = 10;
 /// The minimum window, which applies if the node does not answer, in datagrams.
 const MIN_DATAGRAMS: usize = 2;
-/// The minimum window after a loss if the node answers, in bytes.
+/// The minimum window after a loss that no queue explains, in bytes.
 const MIN_BYTES: f64 = 131_072.0;
 /// The minimum window after a loss is at most this many times the capacity of the path.
 const MAX_OVERLOAD: f64 = 3.0;

@@ -434,6 +434,7 @@ impl Link {
                 self.must_acknowledge = true;
                 complete = self.fragment_receiver.on_parity(now, &parity)?;
             }
+            DatagramPart::Restored(restored) => self.fragment_sender.on_restored(now, restored),
             DatagramPart::FragmentAck(ack) => self.fragment_sender.on_ack(now, &ack),
             DatagramPart::Probe(number) if self.probes.len() < MAX_PROBE_ANSWERS => {
                 self.probes.push(number);

@@ -54,7 +54,7 @@ pub mod udp;
 use crate::membership::versions::PROTOCOL_VERSION;
 use crate::protocol::message::Message;
 
-use self::fragment::parity::{self, Parity};
+use self::fragment::parity::{self, Parity, Restored};
 use self::fragment::{Fragment, FragmentAck};
 use self::path::ProbeAnswer;
 
@@ -73,6 +73,8 @@ pub enum DatagramPart<'a> {
     FragmentAck(FragmentAck<'a>),
     /// The parity of several fragments, which restores a lost one.
     Parity(Parity<'a>),
+    /// A fragment that the peer has restored from a parity.
+    Restored(Restored),
     /// A probe of the path, with its number. The receiver answers it.
     Probe(u64),
     /// The answer to a probe.
@@ -90,6 +92,7 @@ pub fn decode_part(part: &[u8], version: u8) -> Result<DatagramPart<'_>, DecodeE
         fragment::KIND_FRAGMENT => fragment::decode_fragment(part).map(DatagramPart::Fragment),
         fragment::KIND_FRAGMENT_ACK => fragment::decode_ack(part).map(DatagramPart::FragmentAck),
         parity::KIND_PARITY => parity::decode_parity(part).map(DatagramPart::Parity),
+        parity::KIND_RESTORED => parity::decode_restored(part).map(DatagramPart::Restored),
         path::KIND_PROBE => path::decode_probe(part).map(DatagramPart::Probe),
         path::KIND_PROBE_ANSWER => path::decode_answer(part).map(DatagramPart::ProbeAnswer),
         _ => codec::decode_message(part).map(DatagramPart::Message),
@@ -154,12 +157,13 @@ mod tests {
         let fragment = Fragment { id: 3, order: 9, total_bytes, fragment_bytes, index: 2, bytes };
         let following = &[0b101][..];
         let ack = FragmentAck { id: 3, number: 2, newest_order: 9, prefix: 1, following };
-        let mut others = [const { Vec::new() }; 5];
+        let mut others = [const { Vec::new() }; 6];
         fragment::put_fragment(&fragment, &mut others[0]);
         fragment::put_ack(&ack, &mut others[1]);
         path::put_probe(300, 8, &mut others[2]);
         path::put_answer(ProbeAnswer { number: 300, buffer_kib: 416 }, &mut others[3]);
         parity::put_parity(&Parity { id: 3, group: 1, bytes }, &mut others[4]);
+        parity::put_restored(Restored { id: 3, index: 40 }, &mut others[5]);
         parts.extend(others);
         parts
     }

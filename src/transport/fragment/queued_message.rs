@@ -43,12 +43,21 @@ pub(super) struct SentFragment {
     pub(super) order: u64,
     /// How often it counted as lost because later fragments had arrived before it.
     pub(super) overtaken_count: u32,
+    /// Whether the receiver has computed it from a parity.
+    pub(super) is_restored: bool,
 }
 
 impl SentFragment {
     fn new(now: Time, order: u64) -> SentFragment {
         let state = FragmentState::Sent;
-        SentFragment { state, first_sent_at: now, sent_at: now, order, overtaken_count: 0 }
+        SentFragment {
+            state,
+            first_sent_at: now,
+            sent_at: now,
+            order,
+            overtaken_count: 0,
+            is_restored: false,
+        }
     }
 }
 
@@ -88,6 +97,8 @@ pub(super) struct QueuedMessage {
     arrived: u64,
     /// The group after the last one whose parity was sent, or 0.
     parity_end: u64,
+    /// Number of parities that were sent.
+    parity_count: usize,
     /// When `arrived` last increased, or when the first fragment was sent.
     pub(super) progress_at: Option<Time>,
 }
@@ -116,6 +127,7 @@ impl QueuedMessage {
             ack_number: 0,
             arrived: 0,
             parity_end: 0,
+            parity_count: 0,
             progress_at: None,
         }
     }
@@ -226,30 +238,39 @@ impl QueuedMessage {
         self.bytes.slice(start..self.len().min(start + self.fragment_bytes))
     }
 
-    /// Returns whether the receiver may have restored fragments from a parity.
-    pub(super) fn has_parity(&self) -> bool {
-        self.parity_end > 0
+    /// Returns the number of bytes that the sent parities take in the congestion window.
+    pub(super) fn parity_bytes(&self) -> usize {
+        self.parity_count * self.window_bytes()
     }
 
-    /// Encodes the next parity into `part`, if all fragments were sent. Skips the groups that have
-    /// arrived. Returns `false` if no parity is left.
-    pub(super) fn put_next_parity(&mut self, part: &mut Vec<u8>) -> bool {
+    /// Returns the next group that needs a parity, if all fragments were sent. Skips the groups
+    /// before the first missing fragment.
+    pub(super) fn next_parity(&self) -> Option<u64> {
         let group = self.parity_end.max(self.prefix / GROUP_FRAGMENTS);
-        let indexes = parity::fragments_of(group, self.count);
         let is_sent = self.prefix + self.sent.len() as u64 == self.count;
-        if self.count < MIN_FRAGMENTS_FOR_PARITY || !is_sent || indexes.is_empty() {
-            return false;
-        }
-        self.parity_end = group + 1;
+        let is_left = group * GROUP_FRAGMENTS < self.count;
+        (self.count >= MIN_FRAGMENTS_FOR_PARITY && is_sent && is_left).then_some(group)
+    }
+
+    /// Encodes the parity of a group into `part`, and counts it as sent.
+    pub(super) fn put_parity(&mut self, group: u64, part: &mut Vec<u8>) {
+        (self.parity_end, self.parity_count) = (group + 1, self.parity_count + 1);
         let mut bytes = vec![0; self.fragment_bytes];
-        for index in indexes {
+        for index in parity::fragments_of(group, self.count) {
             part.clear();
             self.data_of(index).append_to(part);
             parity::combine(&mut bytes, part);
         }
         part.clear();
         put_parity(&Parity { id: self.id, group, bytes: &bytes }, part);
-        true
+    }
+
+    /// Records that the receiver has restored a fragment. Returns whether this loss was unknown.
+    pub(super) fn on_restored(&mut self, index: u64) -> bool {
+        let at = index.checked_sub(self.prefix).and_then(|at| usize::try_from(at).ok());
+        let Some(fragment) = at.and_then(|at| self.sent.get_mut(at)) else { return false };
+        let was_restored = std::mem::replace(&mut fragment.is_restored, true);
+        !was_restored && fragment.overtaken_count == 0
     }
 
     /// Processes an acknowledgement and returns the fragments that it acknowledges for the first

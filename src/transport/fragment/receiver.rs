@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::raft::types::Time;
 
-use super::parity::{self, Parity};
+use super::parity::{self, Parity, Restored};
 use super::{DecodeError, Fragment, FragmentAck, MAX_AHEAD, put_ack};
 
 /// Maximum number of incomplete messages. It is greater than the number that a sender transmits at
@@ -79,7 +79,7 @@ impl Reassembly {
         }
     }
 
-    /// Returns the index and the data of the missing fragment of a group, if exactly one is missing.
+    /// Returns the index and the data of the only missing fragment of a group, if there is one.
     fn restore(&self, parity: &Parity<'_>) -> Option<(u64, Vec<u8>)> {
         let count = self.total_bytes.div_ceil(self.fragment_bytes);
         let indexes = parity::fragments_of(parity.group, count);
@@ -150,6 +150,8 @@ pub struct FragmentReceiver {
     /// Messages that were acknowledged last. Their acknowledgements are repeated with the next
     /// ones.
     to_repeat: Vec<u64>,
+    /// Restored fragments that have not been reported yet.
+    restored: Vec<Restored>,
     ack_number: u64,
     evicted: u64,
     bitmap: Vec<u8>,
@@ -169,6 +171,7 @@ impl FragmentReceiver {
             completed: VecDeque::new(),
             to_acknowledge: BTreeSet::new(),
             to_repeat: Vec::new(),
+            restored: Vec::new(),
             ack_number: 0,
             evicted: 0,
             bitmap: Vec::new(),
@@ -235,17 +238,25 @@ impl FragmentReceiver {
         }
         let Some((index, bytes)) = assembly.restore(parity) else { return Ok(None) };
         let (id, bytes) = (parity.id, &bytes[..]);
+        if self.restored.len() < MAX_TO_ACKNOWLEDGE {
+            self.restored.push(Restored { id, index });
+        }
         self.on_fragment(now, &Fragment { id, order: 0, total_bytes, fragment_bytes, index, bytes })
     }
 
     /// Calls `emit` with an acknowledgement, encoded as a part of a frame, for each message that
-    /// received a fragment since the last call.
+    /// received a fragment since the last call. The reports of restored fragments come first.
     ///
     /// The previous acknowledgements are repeated before them. If they were lost, the new ones
     /// alone would make the sender repeat all fragments of the earlier messages.
     pub fn poll_acks(&mut self, emit: &mut dyn FnMut(&[u8])) {
         if self.to_acknowledge.is_empty() {
             return;
+        }
+        for restored in self.restored.drain(..) {
+            self.part.clear();
+            parity::put_restored(restored, &mut self.part);
+            emit(&self.part);
         }
         let mut ids = std::mem::take(&mut self.to_repeat);
         for id in ids.drain(..) {
@@ -300,6 +311,7 @@ impl FragmentReceiver {
         self.completed.clear();
         self.to_acknowledge.clear();
         self.to_repeat.clear();
+        self.restored.clear();
     }
 
     /// Returns the number of the next acknowledgement.
@@ -397,6 +409,7 @@ impl FragmentReceiver {
             "{reserved_bytes} bytes allocated for {stored_bytes}"
         );
         assert!(self.messages.len() <= MAX_MESSAGES, "{} messages", self.messages.len());
+        assert!(self.restored.len() <= MAX_TO_ACKNOWLEDGE, "{} restored", self.restored.len());
         assert!(self.completed.len() <= MAX_COMPLETED, "{} completed", self.completed.len());
         assert!(
             self.to_acknowledge.len() <= MAX_TO_ACKNOWLEDGE,

@@ -21,6 +21,7 @@ use super::super::congestion::CongestionWindow;
 use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::super::round_trip::RoundTrip;
 use super::MAX_LONG_BYTES;
+use super::parity::Restored;
 use super::queued_message::{QueuedMessage, SentFragment, Transmission};
 use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 
@@ -317,8 +318,8 @@ impl FragmentSender {
         });
     }
 
-    /// Calls `emit` with each fragment and parity that is due, as the header and the data of a part.
-    /// Gives up messages without progress.
+    /// Calls `emit` with each fragment and parity that is due, as the header and the data of a
+    /// part. Gives up messages without progress.
     pub fn poll_joined(&mut self, now: Time, emit: &mut impl FnMut(&[u8], MessageSlice<'_>)) {
         self.paused_until.take_if(|until| *until <= now);
         let Some(first) = self.queue.front() else { return };
@@ -347,20 +348,42 @@ impl FragmentSender {
                 is_probe = false;
             }
         }
-        self.is_window_full = false;
         self.send_parities(now, emit);
+        self.is_window_full = self.next_parity().is_some();
     }
 
-    /// Uses the rest of the window for the parities of the last message, if there was a recent loss.
+    /// Returns the group of the last message whose parity is due, and the number of bytes in flight
+    /// together with the earlier parities of this message.
+    fn next_parity(&self) -> Option<(u64, usize)> {
+        let message = self.queue.back().filter(|_| self.next_order < self.sends_parities_until)?;
+        Some((message.next_parity()?, self.bytes_in_flight + message.parity_bytes()))
+    }
+
+    /// Uses the rest of the window for parities.
     fn send_parities(&mut self, now: Time, emit: &mut impl FnMut(&[u8], MessageSlice<'_>)) {
-        let has_losses = self.next_order < self.sends_parities_until;
-        let Some(message) = self.queue.back_mut().filter(|_| has_losses) else { return };
-        let mut used_bytes = self.bytes_in_flight;
-        while self.window.may_send(used_bytes, now) && message.put_next_parity(&mut self.part) {
+        while let Some((group, used_bytes)) = self.next_parity()
+            && self.window.may_send(used_bytes, now)
+            && let Some(message) = self.queue.back_mut()
+        {
+            message.put_parity(group, &mut self.part);
             assert!(self.part.len() <= self.part_bytes, "a parity of {} bytes", self.part.len());
             emit(&self.part, MessageSlice::default());
-            used_bytes += message.window_bytes();
             self.window.on_sent(message.window_bytes());
+        }
+    }
+
+    /// Processes the report of a restored fragment, which precedes its acknowledgement. The loss
+    /// counts for the loss rate, but does not reduce the window: the fragment may only be late.
+    pub fn on_restored(&mut self, now: Time, Restored { id, index }: Restored) {
+        if self.position(id).is_some_and(|position| self.queue[position].on_restored(index)) {
+            self.count_losses(1, now);
+        }
+    }
+
+    fn count_losses(&mut self, lost: usize, now: Time) {
+        self.window.count_losses(lost, now);
+        if lost > 0 {
+            self.sends_parities_until = self.next_order + PARITY_FRAGMENTS;
         }
     }
 
@@ -380,7 +403,6 @@ impl FragmentSender {
         let Some(arrived) = message.on_ack(ack) else { return };
         let arrived_bytes = arrived.len() * message.window_bytes();
         self.bytes_in_flight = self.bytes_in_flight + message.bytes_in_flight() - in_flight_before;
-        let has_parity = message.has_parity();
         if message.record_progress(ack, now) {
             self.progress_at = now;
         }
@@ -395,11 +417,7 @@ impl FragmentSender {
         self.newest_arrived = self.newest_arrived.max(newest_order);
         // A repeated acknowledgement has no order, and does not show when the fragments arrived.
         if newest_order > 0 {
-            // Except for the newest one, the fragments may have been restored from a parity. That is
-            // no sign that the path has reordered them.
-            let has_arrived =
-                |fragment: &&SentFragment| !has_parity || fragment.order == newest_order;
-            for fragment in arrived.iter().filter(has_arrived) {
+            for fragment in arrived.iter().filter(|fragment| !fragment.is_restored) {
                 self.measure_path(fragment, newest_order, now);
             }
         }
@@ -433,10 +451,15 @@ impl FragmentSender {
         let messages = || self.queue.iter().take(MAX_IN_FLIGHT_MESSAGES);
         let has_due = messages().any(QueuedMessage::has_due);
         let send = self.window.ready_at(self.bytes_in_flight).filter(|_| has_due);
+        let parity = self.next_parity().and_then(|(_, bytes)| self.window.ready_at(bytes));
         let loss = self.first_in_flight().and_then(|(_, fragment)| self.lost_at(&fragment));
         let ends =
             messages().filter_map(|message| Some(message.progress_at?.plus(self.timeout_us)));
-        [send, loss, self.probe_at(), self.paused_until].into_iter().flatten().chain(ends).min()
+        [send, parity, loss, self.probe_at(), self.paused_until]
+            .into_iter()
+            .flatten()
+            .chain(ends)
+            .min()
     }
 
     /// Returns the position of a message in the queue.
@@ -497,10 +520,7 @@ impl FragmentSender {
             self.on_lost(first, true);
             (lost, newest_lost) = (lost + 1, first.order);
         }
-        self.window.count_losses(lost, now);
-        if lost > 0 {
-            self.sends_parities_until = self.next_order + PARITY_FRAGMENTS;
-        }
+        self.count_losses(lost, now);
         // Reduce the window at most once for each round trip.
         if newest_lost > self.reduced_up_to {
             self.reduced_up_to = self.next_order - 1;

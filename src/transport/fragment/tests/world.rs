@@ -109,7 +109,7 @@ impl FragmentLink {
             } else if let Ok(parity) = parity::decode_parity(&part) {
                 self.delivered.extend(self.incoming.on_parity(self.now, &parity).unwrap());
             } else {
-                self.outgoing.on_ack(self.now, &decode_ack(&part).unwrap());
+                on_reply(&mut self.outgoing, self.now, &part);
             }
         }
         true
@@ -125,6 +125,14 @@ impl FragmentLink {
             );
         }
         self.now.since(start)
+    }
+}
+
+/// Passes a part from a receiver to its sender.
+pub(super) fn on_reply(outgoing: &mut FragmentSender, now: Time, part: &[u8]) {
+    match parity::decode_restored(part) {
+        Ok(restored) => outgoing.on_restored(now, restored),
+        Err(_) => outgoing.on_ack(now, &decode_ack(part).unwrap()),
     }
 }
 
