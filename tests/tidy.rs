@@ -157,7 +157,7 @@ fn protocol_modules_use_only_lower_modules() {
 }
 
 /// The Raft algorithm identifies other nodes only by their node ids. Of `membership` and
-/// `liveness`, it uses only the data in log entries and snapshots.
+/// `liveness`, it uses only the data in log entries, snapshots and messages.
 #[test]
 fn raft_uses_only_node_ids() {
     let names = ["SocketAddr", ".address", ".name.", ".name)", ".name,", "named(", "name_of"];
@@ -303,7 +303,7 @@ fn library_imports() -> imports::Imports {
 /// call the protocol.
 #[test]
 fn engine_and_simulator_do_no_io() {
-    let found = lines_with("src/transport", &["raft::Raft;", "Raft::", "protocol::Protocol"]);
+    let found = lines_with("src/transport", &["raft::Raft", "Raft::", "protocol::Protocol"]);
     assert!(found.is_empty(), "the transport calls the protocol:\n{}", found.join("\n"));
     let io =
         ["std::time", "std::fs", "std::thread", "mio::", "socket2", "getrandom", "program_log"];
