@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use crate::raft::types::Time;
-use crate::transport::fragment::parity::{self, Parity, Restored};
+use crate::transport::fragment::parity::{self, GROUP_FRAGMENTS, Parity, Restored};
 use crate::transport::fragment::{
     self, Fragment, FragmentAck, FragmentReceiver, FragmentSender, KIND_FRAGMENT,
     MIN_FRAGMENT_BYTES,
@@ -41,7 +41,8 @@ const NO_REPETITION_WITHIN: usize = 64;
 /// - Sender and receiver respect their limits for memory and number of messages, drop messages
 ///   without progress, and never ask to be polled in a busy loop.
 /// - Each message that the receiver returns consists of fragments that arrived for it, at their
-///   correct positions, unless a parity arrived. It is not returned again soon.
+///   correct positions. In a group, a parity may have restored one of them. The message is not
+///   returned again soon.
 /// - The messages of the sender arrive unchanged and completely, unless they expire or the attacker
 ///   has used their ids.
 pub fn reassembler(input: &[u8]) {
@@ -71,8 +72,8 @@ struct TransferTest {
     sent: BTreeMap<u64, Bytes>,
     /// The content of all fragments that the receiver accepted.
     accepted: BTreeMap<FragmentKey, Vec<Vec<u8>>>,
-    /// The ids of the messages of which the receiver accepted a parity.
-    has_parity: BTreeSet<u64>,
+    /// The message ids and groups in which a parity has restored a fragment.
+    restored: BTreeSet<(u64, u64)>,
     /// The ids of the last messages that the receiver returned.
     returned: VecDeque<u64>,
     delivered: BTreeSet<u64>,
@@ -90,7 +91,7 @@ impl TransferTest {
             in_transit: Vec::new(),
             sent: BTreeMap::new(),
             accepted: BTreeMap::new(),
-            has_parity: BTreeSet::new(),
+            restored: BTreeSet::new(),
             returned: VecDeque::new(),
             delivered: BTreeSet::new(),
             forged: false,
@@ -151,7 +152,7 @@ impl TransferTest {
             if !keeps_copy {
                 self.in_transit.swap_remove(position);
             }
-            self.on_fragment(&part);
+            self.on_part(&part);
         }
     }
 
@@ -196,7 +197,7 @@ impl TransferTest {
         if self.in_transit.len() < MAX_IN_TRANSIT && feed.flag() {
             self.in_transit.push(part.clone());
         }
-        self.on_fragment(&part);
+        self.on_part(&part);
     }
 
     /// Sends a forged parity for a message of the attacker or the sender.
@@ -218,7 +219,7 @@ impl TransferTest {
                 Fragment { id, order: 1, total_bytes, fragment_bytes, index: 0, bytes: &bytes };
             let mut part = Vec::new();
             fragment::put_fragment(&forged, &mut part);
-            self.on_fragment(&part);
+            self.on_part(&part);
             self.incoming.check_bounds();
         }
     }
@@ -233,7 +234,7 @@ impl TransferTest {
         if fragment::decode_fragment(&part).is_ok_and(|fragment| fragment.id < FIRST_ATTACKER_ID) {
             self.forged = true;
         }
-        self.on_fragment(&part);
+        self.on_part(&part);
     }
 
     /// Sends a forged report of a restored fragment, and a forged acknowledgement.
@@ -259,7 +260,7 @@ impl TransferTest {
     }
 
     /// Gives the receiver a part, and checks the message that it returns.
-    fn on_fragment(&mut self, part: &[u8]) {
+    fn on_part(&mut self, part: &[u8]) {
         if let Ok(parity) = parity::decode_parity(part) {
             return self.on_parity(&parity);
         }
@@ -269,28 +270,31 @@ impl TransferTest {
         let key = (id, total_bytes, fragment_bytes, index);
         self.accepted.entry(key).or_default().push(bytes.to_vec());
         let Some(message) = message else { return };
-        self.on_returned(id, &message);
         assert_eq!(message.len() as u64, total_bytes);
-        if self.has_parity.contains(&id) {
-            return;
-        }
-        for (index, chunk) in (0..).zip(message.chunks(fragment_bytes as usize)) {
-            let accepted = self.accepted.get(&(id, total_bytes, fragment_bytes, index));
-            let has_arrived =
-                accepted.is_some_and(|accepted| accepted.iter().any(|bytes| bytes == chunk));
-            assert!(has_arrived, "fragment {index} of message {id} never had this content");
-        }
+        self.check_message(id, &message, fragment_bytes);
     }
 
     fn on_parity(&mut self, parity: &Parity<'_>) {
+        let stored_bytes = self.incoming.stored_bytes();
         let Ok(message) = self.incoming.on_parity(self.now, parity) else { return };
-        self.has_parity.insert(parity.id);
+        if message.is_some() || self.incoming.stored_bytes() != stored_bytes {
+            self.restored.insert((parity.id, parity.group));
+        }
         if let Some(message) = message {
-            self.on_returned(parity.id, &message);
+            self.check_message(parity.id, &message, parity.bytes.len() as u64);
         }
     }
 
-    fn on_returned(&mut self, id: u64, message: &Bytes) {
+    /// Checks a message that the receiver has returned.
+    fn check_message(&mut self, id: u64, message: &Bytes, fragment_bytes: u64) {
+        let mut restored = self.restored.clone();
+        for (index, chunk) in (0..).zip(message.chunks(fragment_bytes as usize)) {
+            let accepted = self.accepted.get(&(id, message.len() as u64, fragment_bytes, index));
+            let has_arrived =
+                accepted.is_some_and(|accepted| accepted.iter().any(|bytes| bytes == chunk));
+            let is_explained = has_arrived || restored.remove(&(id, index / GROUP_FRAGMENTS));
+            assert!(is_explained, "fragment {index} of message {id} never had this content");
+        }
         assert!(!self.returned.contains(&id), "message {id} was returned twice");
         if self.returned.len() == NO_REPETITION_WITHIN {
             self.returned.pop_front();
@@ -315,7 +319,7 @@ impl TransferTest {
                 given_up = self.outgoing.given_up();
             }
             for part in std::mem::take(&mut self.in_transit) {
-                self.on_fragment(&part);
+                self.on_part(&part);
             }
             self.acknowledge();
             self.outgoing.check_bounds();

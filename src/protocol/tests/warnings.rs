@@ -2,8 +2,8 @@
 //! and the names in trace events.
 
 use super::world::{MS, Plan, World};
-use crate::protocol::trace::TraceEvent;
-use crate::raft::message::{RaftMessage, RequestVoteReply};
+use crate::protocol::trace::{TraceEvent, TraceLevel};
+use crate::raft::message::{PreVote, RaftMessage, RequestVoteReply};
 
 fn warnings(world: &World, node_index: usize) -> Vec<String> {
     let events = world.nodes[node_index].trace_events.iter();
@@ -103,8 +103,13 @@ fn a_node_that_warned_at_its_first_start_also_warns_of_a_lost_majority() {
 #[test]
 fn trace_events_of_the_algorithm_contain_names() {
     let (mut world, _) = World::bootstrapped(Plan::voters(3));
-    let reply = RequestVoteReply { term: world.protocol(0).term().next(), granted: false };
+    world.step(0, |protocol, _| protocol.environment_mut().trace_level = TraceLevel::Steps);
+    let term = world.protocol(0).term().next();
+    let reply = RequestVoteReply { term, granted: false };
     world.forge(2, 0, RaftMessage::RequestVoteReply(reply)).expect("it is accepted");
-    let reason = TraceEvent::Role("c has a newer term".to_string());
-    assert!(world.nodes[0].trace_events.contains(&reason), "{:?}", world.nodes[0].trace_events);
+    world.forge(1, 0, RaftMessage::PreVote(PreVote::default())).expect("it is accepted");
+    let events = &world.nodes[0].trace_events;
+    assert!(events.contains(&TraceEvent::Role("c has a newer term".into())), "{events:?}");
+    let step = TraceEvent::Step("refuses a pre-vote to b for term 0".into());
+    assert!(events.contains(&step), "{events:?}");
 }

@@ -296,3 +296,16 @@ fn rare_losses_in_a_long_queue_reduce_the_window_below_its_minimum() {
     }
     assert!(window.datagrams() < 60, "{}", window.datagrams());
 }
+
+/// Senders that ignore losses, such as BBR, would otherwise take the whole path.
+#[test]
+fn frequent_losses_in_a_long_queue_leave_the_minimum_window() {
+    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    grow(&mut window, &mut now, 4);
+    window.set_round_trip(ROUND_TRIP_US * 3 / 2);
+    for _ in 0..10 {
+        grow(&mut window, &mut now, 1);
+        window.on_lost(now);
+    }
+    assert_eq!(window.datagrams(), 131);
+}

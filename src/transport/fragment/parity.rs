@@ -24,7 +24,7 @@ pub const KIND_PARITY: u8 = 0x44;
 /// Kind byte of the report of a restored fragment.
 pub const KIND_RESTORED: u8 = 0x45;
 /// Number of fragments in a group. Part of the format.
-pub(super) const GROUP_FRAGMENTS: u64 = 32;
+pub const GROUP_FRAGMENTS: u64 = 32;
 
 /// The parity of a group of fragments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

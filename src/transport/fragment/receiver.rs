@@ -332,7 +332,7 @@ impl FragmentReceiver {
     }
 
     /// Returns the total length of all stored fragments.
-    #[cfg(any(test, feature = "sim"))]
+    #[cfg(any(test, fuzzing, feature = "sim"))]
     pub fn stored_bytes(&self) -> usize {
         self.stored_bytes
     }
