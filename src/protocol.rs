@@ -165,9 +165,9 @@ pub struct Protocol {
 pub struct Sender {
     /// The position of the peer whose verified instance has the sender's node id.
     position: Option<usize>,
-    /// The address of the sender, if it is that instance, belongs to this node's cluster, and has
-    /// addressed this instance. An uninitialized node sends the cluster id 0, and accepts any
-    /// cluster id. Fragments from other senders must not be stored.
+    /// The address of the sender. `None` unless the sender is verified, belongs to this node's
+    /// cluster, and has addressed this node instance. Fragments are stored only if there is an
+    /// address. An uninitialized node sends the cluster id 0, and accepts any cluster id.
     pub address: Option<SocketAddr>,
 }
 

@@ -397,8 +397,8 @@ impl CongestionWindow {
         self.arrivals.bytes_per_us * with_short_queue_us(shortest_us)
     }
 
-    /// Returns the minimum window after a loss, unless a queue explains the loss. `MAX_OVERLOAD`
-    /// alone would not detect this if the queue was never empty while the path was measured.
+    /// Returns the minimum window after a loss, or 0 for rare losses on a path with a long queue.
+    /// The limit of `MAX_OVERLOAD` is too high there if the shortest round trip includes a queue.
     fn min_bytes(&self, now: Time) -> f64 {
         let shortest_us = self.shortest_round_trip.us as f64;
         let has_queue = self.round_trip_us as f64 > with_short_queue_us(shortest_us);

@@ -34,14 +34,16 @@
 //! Both limit the number, total length and age of their messages, whatever the peer sends.
 
 pub mod parity;
+mod queue_room;
 mod queued_message;
 mod receiver;
 mod sender;
 #[cfg(test)]
 mod tests;
 
+pub use queue_room::QueueRoom;
 pub use receiver::FragmentReceiver;
-pub use sender::{FragmentSender, QueueRoom};
+pub use sender::FragmentSender;
 
 use super::DecodeError;
 use crate::encoding::reader::{Reader, put_varint};

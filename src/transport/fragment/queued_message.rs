@@ -265,7 +265,8 @@ impl QueuedMessage {
         put_parity(&Parity { id: self.id, group, bytes: &bytes }, part);
     }
 
-    /// Records that the receiver has restored a fragment. Returns whether this loss was unknown.
+    /// Records that the receiver has restored a fragment. Returns `false` if its loss has
+    /// already been counted, or if it is not among the sent fragments.
     pub(super) fn on_restored(&mut self, index: u64) -> bool {
         let at = index.checked_sub(self.prefix).and_then(|at| usize::try_from(at).ok());
         let Some(fragment) = at.and_then(|at| self.sent.get_mut(at)) else { return false };

@@ -20,14 +20,11 @@ use super::super::bypass::{Bypass, BypassPath};
 use super::super::congestion::CongestionWindow;
 use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::super::round_trip::RoundTrip;
-use super::MAX_LONG_BYTES;
 use super::parity::Restored;
+use super::queue_room::{MAX_QUEUE, QueueRoom};
 use super::queued_message::{QueuedMessage, SentFragment, Transmission};
 use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 
-/// Maximum number of queued messages, including those in flight. While the send window is open,
-/// there is room for a whole window of appends, even if they have half of the usual length.
-pub(super) const MAX_QUEUE: usize = 512;
 /// Maximum number of messages in flight. This many appends of the maximum length fill the largest
 /// window. A receiver accepts more messages than this.
 const MAX_IN_FLIGHT_MESSAGES: usize = 144;
@@ -39,34 +36,12 @@ const MAX_PROBES: u32 = 3;
 const REORDER_THRESHOLD: u64 = 3;
 /// A path keeps the order if this many fragments in a row have arrived in order.
 const IN_ORDER_FRAGMENTS: u64 = 1_000;
-/// Number of fragments after a loss whose messages get parities.
+/// After a loss, messages get parities until this many further fragments have been sent.
 const PARITY_FRAGMENTS: u64 = 1_000;
 /// Time after the arrival of a message during which the same message need not be sent again.
 const RECENTLY_ARRIVED_US: u64 = 200_000;
 /// A part must have room for a fragment of minimum length and its header.
 const MIN_PART_BYTES: usize = MIN_FRAGMENT_BYTES + 64;
-
-/// The room in the queue of long messages to a peer.
-#[derive(Clone, Copy, Debug)]
-pub struct QueueRoom {
-    pub messages: usize,
-    pub bytes: usize,
-}
-
-impl QueueRoom {
-    /// The room in the empty queue of a link.
-    pub const MAX: QueueRoom = QueueRoom { messages: MAX_QUEUE, bytes: MAX_LONG_BYTES };
-
-    /// Takes the room for a message of this length. Returns false if there is not enough.
-    pub fn take(&mut self, length: usize) -> bool {
-        let has_room = self.messages > 0 && self.bytes >= length;
-        if has_room {
-            self.messages -= 1;
-            self.bytes -= length;
-        }
-        has_room
-    }
-}
 
 /// Sends long messages to one instance of a peer.
 #[derive(Debug)]
@@ -352,8 +327,8 @@ impl FragmentSender {
         self.is_window_full = self.next_parity().is_some();
     }
 
-    /// Returns the group of the last message whose parity is due, and the number of bytes in flight
-    /// together with the earlier parities of this message.
+    /// Returns the next group of the last message that needs a parity. Also returns the number of
+    /// bytes in flight, including the earlier parities of this message.
     fn next_parity(&self) -> Option<(u64, usize)> {
         let message = self.queue.back().filter(|_| self.next_order < self.sends_parities_until)?;
         Some((message.next_parity()?, self.bytes_in_flight + message.parity_bytes()))

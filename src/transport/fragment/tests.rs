@@ -6,8 +6,8 @@ mod world;
 
 use bytes::Bytes;
 
+use super::queue_room::MAX_QUEUE;
 use super::receiver::{MAX_MESSAGES, MAX_TO_ACKNOWLEDGE, MIN_BUFFER_BYTES};
-use super::sender::MAX_QUEUE;
 use super::*;
 use crate::raft::types::Time;
 use crate::transport::frame::{LOOPBACK_DATAGRAM, part_limit};

@@ -1,0 +1,29 @@
+//! The limits of the queue of long messages to a peer.
+
+use super::MAX_LONG_BYTES;
+
+/// Maximum number of queued messages, including those in flight. While the send window is open,
+/// there is room for a whole window of appends, even if they have half of the usual length.
+pub(super) const MAX_QUEUE: usize = 512;
+
+/// The room in the queue of long messages to a peer.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueRoom {
+    pub messages: usize,
+    pub bytes: usize,
+}
+
+impl QueueRoom {
+    /// The room in the empty queue of a link.
+    pub const MAX: QueueRoom = QueueRoom { messages: MAX_QUEUE, bytes: MAX_LONG_BYTES };
+
+    /// Takes the room for a message of this length. Returns false if there is not enough.
+    pub fn take(&mut self, length: usize) -> bool {
+        let has_room = self.messages > 0 && self.bytes >= length;
+        if has_room {
+            self.messages -= 1;
+            self.bytes -= length;
+        }
+        has_room
+    }
+}
