@@ -11,25 +11,25 @@
 //! request has a new id, and the reply to any of these ids is valid: a read index that was
 //! confirmed after the first attempt is new enough for all queries of the request.
 //!
-//! A condition is a local query that may have no answer yet. It is passed to the state machine again
-//! with each job that changes the state.
+//! A condition is a local query that may have no answer yet (`conditions`).
 
-use std::collections::{BTreeMap, BTreeSet};
+mod conditions;
+
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::client::{StateQuery, StateReader};
+use crate::client::StateQuery;
 use crate::protocol::Protocol;
 use crate::protocol::ready::ReadState;
 use crate::raft::types::{Index, Time};
 
+use self::conditions::Conditions;
 use super::{Deadline, Delivery, PendingRequest};
 
 /// Maximum number of requests in flight. Later queries share the next request.
 const MAX_IN_FLIGHT: usize = 64;
 /// Maximum number of attempts of one request whose ids are remembered.
 const MAX_IDS: usize = 16;
-/// Interval for the removal of conditions for which no client waits any more, in microseconds.
-const CLEANUP_INTERVAL_US: u64 = 1_000_000;
 
 type PendingQuery<T> = PendingRequest<T, StateQuery>;
 
@@ -40,14 +40,11 @@ pub(super) struct ApplyingQuery<T> {
     deadline: Deadline,
     /// For a local query, the state contains everything that was committed before this time.
     pub(super) fresh_at: Option<Time>,
-    /// The function of a condition, which the client shares.
-    condition: Option<Arc<dyn StateReader>>,
 }
 
 impl<T> ApplyingQuery<T> {
-    /// Returns `false` for a condition for which the client does not wait any more.
-    fn is_needed(&self) -> bool {
-        self.condition.as_ref().is_none_or(|function| Arc::strong_count(function) > 1)
+    fn expire(self, waits_for: WaitsFor) -> ExpiredQuery<T> {
+        ExpiredQuery { ticket: self.ticket, deadline: self.deadline, waits_for }
     }
 }
 
@@ -80,8 +77,8 @@ struct ReadIndexRequest<T> {
 #[derive(Debug)]
 pub(in crate::engine) struct Queries<T> {
     retry_interval_us: u64,
-    /// No query has an earlier deadline, except for the conditions in `condition_deadlines`. The
-    /// field is recalculated only after this time has passed.
+    /// No query has an earlier deadline, except for those in `conditions`. The field is
+    /// recalculated only after this time has passed.
     first_deadline: Time,
     queued: Vec<PendingQuery<T>>,
     in_flight: Vec<ReadIndexRequest<T>>,
@@ -90,15 +87,11 @@ pub(in crate::engine) struct Queries<T> {
     confirmed: Vec<(Index, Vec<PendingQuery<T>>)>,
     /// Queries that need no read index.
     local: Vec<PendingQuery<T>>,
-    /// Queries that were passed to the state machine, by number. Between two jobs, these are the
-    /// conditions without an answer.
-    applying: BTreeMap<u64, ApplyingQuery<T>>,
-    /// Deadlines and numbers of the conditions in `applying`.
-    condition_deadlines: BTreeSet<(Time, u64)>,
-    /// When to remove the conditions for which no client waits any more.
-    cleanup_at: Time,
-    /// The last applied entry when these conditions were passed to the state machine.
-    conditions_checked_at: Index,
+    /// Queries that were passed to the state machine, in the order of their numbers. It answers
+    /// them in this order.
+    applying: VecDeque<(u64, ApplyingQuery<T>)>,
+    /// Conditions that were passed to the state machine.
+    conditions: Conditions<T>,
     last_number: u64,
 }
 
@@ -112,10 +105,8 @@ impl<T> Queries<T> {
             last_read_id: 0,
             confirmed: Vec::new(),
             local: Vec::new(),
-            applying: BTreeMap::new(),
-            condition_deadlines: BTreeSet::new(),
-            cleanup_at: Time(0),
-            conditions_checked_at: Index(0),
+            applying: VecDeque::new(),
+            conditions: Conditions::new(),
             last_number: 0,
         }
     }
@@ -184,65 +175,45 @@ impl<T> Queries<T> {
         applied: Index,
         fresh_at: Option<Time>,
     ) -> Vec<(u64, StateQuery)> {
-        let mut ready = Vec::new();
-        if std::mem::replace(&mut self.conditions_checked_at, applied) != applied {
-            self.remove_abandoned();
-            ready.extend(self.applying.iter().filter_map(|(number, query)| {
-                Some((*number, StateQuery::Condition(query.condition.clone()?)))
-            }));
-        }
+        let mut ready = self.conditions.due_after(applied);
         let confirmed = self.confirmed.extract_if(.., |(index, _)| *index <= applied);
-        let confirmed = confirmed.flat_map(|(_, queries)| queries).map(|query| (query, None));
-        let local = self.local.drain(..).map(|query| (query, fresh_at));
-        ready.extend(confirmed.chain(local).map(|(query, fresh_at)| {
-            self.last_number += 1;
-            let PendingRequest { ticket, deadline, content, .. } = query;
-            let condition = match &content {
-                StateQuery::Condition(function) => {
-                    self.condition_deadlines.insert((deadline.at, self.last_number));
-                    Some(Arc::clone(function))
+        let confirmed = confirmed.map(|(_, queries)| (queries, None));
+        let local = std::mem::take(&mut self.local);
+        for (queries, fresh_at) in confirmed.chain([(local, fresh_at)]) {
+            ready.reserve(queries.len());
+            for PendingRequest { ticket, deadline, content, .. } in queries {
+                self.last_number += 1;
+                let query = ApplyingQuery { ticket, deadline, fresh_at };
+                match &content {
+                    StateQuery::Condition(function) => {
+                        self.conditions.insert(self.last_number, query, Arc::clone(function));
+                    }
+                    _ => self.applying.push_back((self.last_number, query)),
                 }
-                _ => None,
-            };
-            let applying = ApplyingQuery { ticket, deadline, fresh_at, condition };
-            self.applying.insert(self.last_number, applying);
-            (self.last_number, content)
-        }));
+                ready.push((self.last_number, content));
+            }
+        }
         ready
     }
 
     /// Removes a query that the state machine has answered. Returns `None` if the query has already
     /// ended, for example at its deadline.
     pub(super) fn take_applying(&mut self, number: u64) -> Option<ApplyingQuery<T>> {
-        let query = self.applying.remove(&number)?;
-        if query.condition.is_some() {
-            self.condition_deadlines.remove(&(query.deadline.at, number));
+        let position = match self.applying.front() {
+            Some((first, _)) if *first == number => Ok(0),
+            _ => self.applying.binary_search_by_key(&number, |(number, _)| *number),
+        };
+        match position {
+            Ok(position) => self.applying.remove(position).map(|(_, query)| query),
+            Err(_) => self.conditions.remove(number),
         }
-        Some(query)
-    }
-
-    /// Removes the conditions for which no client waits any more.
-    fn remove_abandoned(&mut self) {
-        let abandoned = self.applying.iter().filter(|(_, query)| !query.is_needed());
-        let abandoned: Vec<u64> = abandoned.map(|(number, _)| *number).collect();
-        abandoned.into_iter().for_each(|number| drop(self.take_applying(number)));
     }
 
     /// Removes and returns the queries whose deadlines have passed.
     pub(super) fn take_expired(&mut self, now: Time) -> Vec<ExpiredQuery<T>> {
-        if self.cleanup_at <= now {
-            self.remove_abandoned();
-            self.cleanup_at = now.plus(CLEANUP_INTERVAL_US);
-        }
         let mut expired = Vec::new();
-        while let Some((at, number)) = self.condition_deadlines.first().copied()
-            && at <= now
-        {
-            expired.extend(self.take_applying(number).map(|query| ExpiredQuery {
-                ticket: query.ticket,
-                deadline: query.deadline,
-                waits_for: WaitsFor::Condition,
-            }));
+        while let Some(condition) = self.conditions.take_expired(now) {
+            expired.push(condition.expire(WaitsFor::Condition));
         }
         if self.first_deadline > now {
             return expired;
@@ -263,37 +234,31 @@ impl<T> Queries<T> {
         remove_expired(&mut self.local, WaitsFor::StateMachine);
         self.in_flight.retain_mut(|request| remove_expired(&mut request.queries, WaitsFor::Leader));
         self.confirmed.retain_mut(|(_, queries)| remove_expired(queries, WaitsFor::StateMachine));
-        let mut late = Vec::new();
-        for (number, query) in self.applying.iter().filter(|(_, query)| query.condition.is_none()) {
-            match query.deadline.at <= now {
-                true => late.push(*number),
-                false => first_deadline = first_deadline.min(query.deadline.at),
+        for (number, query) in std::mem::take(&mut self.applying) {
+            if query.deadline.at <= now {
+                expired.push(query.expire(WaitsFor::StateMachine));
+            } else {
+                first_deadline = first_deadline.min(query.deadline.at);
+                self.applying.push_back((number, query));
             }
         }
-        let late = late.into_iter().filter_map(|number| self.applying.remove(&number));
-        expired.extend(late.map(|ApplyingQuery { ticket, deadline, .. }| ExpiredQuery {
-            ticket,
-            deadline,
-            waits_for: WaitsFor::StateMachine,
-        }));
         self.first_deadline = first_deadline;
         expired
     }
 
     pub(super) fn deadline(&self) -> Time {
         let retries = self.in_flight.iter().filter_map(|request| request.delivery.due_at());
-        let condition = self.condition_deadlines.first().map(|(at, _)| self.cleanup_at.min(*at));
-        retries.chain(condition).fold(self.first_deadline, Time::min)
+        retries.chain(self.conditions.deadline()).fold(self.first_deadline, Time::min)
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = T> {
         self.first_deadline = Time(u64::MAX);
-        self.condition_deadlines.clear();
         let in_flight = self.in_flight.drain(..).flat_map(|request| request.queries);
         let confirmed = self.confirmed.drain(..).flat_map(|(_, queries)| queries);
         let waiting = self.queued.drain(..).chain(in_flight).chain(confirmed);
         let waiting = waiting.chain(self.local.drain(..));
-        let applying = std::mem::take(&mut self.applying).into_values();
+        let applying = self.applying.drain(..).map(|(_, query)| query);
+        let applying = applying.chain(self.conditions.take_all());
         waiting.map(|query| query.ticket).chain(applying.map(|query| query.ticket))
     }
 }

@@ -1,0 +1,101 @@
+//! Conditions that have no answer yet. They are passed to the state machine again with each job
+//! that changes the state, until they are met, expire, or no client waits for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::client::{StateQuery, StateReader};
+use crate::raft::types::{Index, Time};
+
+use super::ApplyingQuery;
+
+/// Interval for the removal of conditions for which no client waits any more, in microseconds.
+const CLEANUP_INTERVAL_US: u64 = 1_000_000;
+
+#[derive(Debug)]
+struct Condition<T> {
+    query: ApplyingQuery<T>,
+    /// The client shares this function while it waits.
+    function: Arc<dyn StateReader>,
+}
+
+/// The conditions that were passed to the state machine and have no answer yet.
+#[derive(Debug)]
+pub(super) struct Conditions<T> {
+    by_number: BTreeMap<u64, Condition<T>>,
+    /// The deadline and the number of each condition.
+    deadlines: BTreeSet<(Time, u64)>,
+    /// When to remove the conditions for which no client waits any more.
+    cleanup_at: Time,
+    /// The last applied entry when the conditions were last passed to the state machine.
+    checked_at: Index,
+}
+
+impl<T> Conditions<T> {
+    pub(super) fn new() -> Conditions<T> {
+        Conditions {
+            by_number: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            cleanup_at: Time(0),
+            checked_at: Index(0),
+        }
+    }
+
+    pub(super) fn insert(
+        &mut self,
+        number: u64,
+        query: ApplyingQuery<T>,
+        function: Arc<dyn StateReader>,
+    ) {
+        self.deadlines.insert((query.deadline.at, number));
+        self.by_number.insert(number, Condition { query, function });
+    }
+
+    pub(super) fn remove(&mut self, number: u64) -> Option<ApplyingQuery<T>> {
+        let Condition { query, .. } = self.by_number.remove(&number)?;
+        self.deadlines.remove(&(query.deadline.at, number));
+        Some(query)
+    }
+
+    /// Returns the conditions to check after the entry `applied`, with their numbers. Returns none
+    /// if they were already checked after this entry.
+    pub(super) fn due_after(&mut self, applied: Index) -> Vec<(u64, StateQuery)> {
+        if std::mem::replace(&mut self.checked_at, applied) == applied {
+            return Vec::new();
+        }
+        self.remove_abandoned();
+        let query = |condition: &Condition<T>| StateQuery::Condition(condition.function.clone());
+        self.by_number.iter().map(|(number, condition)| (*number, query(condition))).collect()
+    }
+
+    /// Removes the conditions for which no client waits any more.
+    fn remove_abandoned(&mut self) {
+        self.by_number.retain(|number, Condition { query, function }| {
+            let is_needed = Arc::strong_count(function) > 1;
+            if !is_needed {
+                self.deadlines.remove(&(query.deadline.at, *number));
+            }
+            is_needed
+        });
+    }
+
+    /// Removes and returns a condition whose deadline has passed.
+    pub(super) fn take_expired(&mut self, now: Time) -> Option<ApplyingQuery<T>> {
+        if self.cleanup_at <= now {
+            self.remove_abandoned();
+            self.cleanup_at = now.plus(CLEANUP_INTERVAL_US);
+        }
+        let (_, number) = *self.deadlines.first().filter(|(at, _)| *at <= now)?;
+        self.remove(number)
+    }
+
+    /// Returns when to call `take_expired` next.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.deadlines.first().map(|(at, _)| self.cleanup_at.min(*at))
+    }
+
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = ApplyingQuery<T>> {
+        self.deadlines.clear();
+        std::mem::take(&mut self.by_number).into_values().map(|condition| condition.query)
+    }
+}
