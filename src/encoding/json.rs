@@ -1,12 +1,16 @@
 //! Encodes requests as JSON, and verifies that the result can be decoded.
 
-use std::cell::RefCell;
+mod plain_strings;
+
+use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::io::{self, Write};
 
 use serde_core::Serialize;
 use serde_core::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_json::ser::Formatter;
+use serde_json::ser::{CompactFormatter, Formatter};
+
+use self::plain_strings::PlainStrings;
 
 /// Maximum length of the buffer that a thread keeps for its next request, in bytes.
 const MAX_SCRATCH_BYTES: usize = 64 * 1024;
@@ -33,9 +37,10 @@ pub(crate) fn encode<T: Serialize + ?Sized, K>(
     // create another request. A thread that is ending has no buffer.
     let mut scratch = SCRATCH.try_with(RefCell::take).unwrap_or_default();
     scratch.clear();
-    let mut formatter = CheckedFormatter::default();
+    let is_plain_string = Cell::new(false);
+    let mut formatter = CheckedFormatter::new(&is_plain_string);
     let mut serializer = serde_json::Serializer::with_formatter(&mut scratch, &mut formatter);
-    let written = value.serialize(&mut serializer);
+    let written = value.serialize(PlainStrings::new(&mut serializer, &is_plain_string));
     let result = match written {
         Err(error) => Err(format!("the value cannot be encoded as JSON: {error}")),
         Ok(()) if !formatter.is_suspicious => Ok(use_json(&scratch)),
@@ -52,8 +57,9 @@ pub(crate) fn encode<T: Serialize + ?Sized, K>(
 
 /// Writes compact JSON, and detects values that `serde_json` may be unable to decode. Decoding each
 /// value to find them would take longer than encoding it.
-#[derive(Default)]
-struct CheckedFormatter {
+struct CheckedFormatter<'a> {
+    /// Whether the next byte array is a string that needs no escapes (`plain_strings`).
+    is_plain_string: &'a Cell<bool>,
     /// Number of open arrays and objects.
     depth: usize,
     /// Whether the next fragment is the first one of a string.
@@ -62,7 +68,11 @@ struct CheckedFormatter {
     is_suspicious: bool,
 }
 
-impl CheckedFormatter {
+impl CheckedFormatter<'_> {
+    fn new(is_plain_string: &Cell<bool>) -> CheckedFormatter<'_> {
+        CheckedFormatter { is_plain_string, depth: 0, is_string_start: false, is_suspicious: false }
+    }
+
     /// Counts an array or object that begins. Returns an error if it is nested too deeply, which
     /// also ends the recursion of the serializer before the stack overflows.
     fn open(&mut self) -> io::Result<()> {
@@ -76,7 +86,7 @@ impl CheckedFormatter {
     }
 }
 
-impl Formatter for &mut CheckedFormatter {
+impl Formatter for &mut CheckedFormatter<'_> {
     fn begin_array<W: Write + ?Sized>(&mut self, writer: &mut W) -> io::Result<()> {
         self.open()?;
         writer.write_all(b"[")
@@ -109,12 +119,25 @@ impl Formatter for &mut CheckedFormatter {
         writer: &mut W,
         fragment: &str,
     ) -> io::Result<()> {
-        let is_string_start = std::mem::take(&mut self.is_string_start);
-        if is_string_start && fragment.starts_with(RESERVED_PREFIX) {
-            let reason = format!("strings that start with {RESERVED_PREFIX} are reserved");
-            return Err(io::Error::other(reason));
+        if std::mem::take(&mut self.is_string_start) {
+            check_not_reserved(fragment.as_bytes())?;
         }
         writer.write_all(fragment.as_bytes())
+    }
+
+    /// Writes a plain string, or the bytes of the program as an array of numbers.
+    fn write_byte_array<W: Write + ?Sized>(
+        &mut self,
+        writer: &mut W,
+        bytes: &[u8],
+    ) -> io::Result<()> {
+        if self.is_plain_string.take() {
+            check_not_reserved(bytes)?;
+            return [b"\"", bytes, b"\""].into_iter().try_for_each(|part| writer.write_all(part));
+        }
+        self.open()?;
+        self.depth -= 1;
+        CompactFormatter.write_byte_array(writer, bytes)
     }
 
     /// Writes unparsed JSON, which can contain anything.
@@ -135,6 +158,16 @@ impl Formatter for &mut CheckedFormatter {
     ) -> io::Result<()> {
         self.is_suspicious = true;
         writer.write_all(number.as_bytes())
+    }
+}
+
+/// Returns an error if a string with this beginning is reserved.
+fn check_not_reserved(start: &[u8]) -> io::Result<()> {
+    match start.starts_with(RESERVED_PREFIX.as_bytes()) {
+        true => {
+            Err(io::Error::other(format!("strings that start with {RESERVED_PREFIX} are reserved")))
+        }
+        false => Ok(()),
     }
 }
 
@@ -197,6 +230,8 @@ impl<'de> Visitor<'de> for JsonChecker {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
     use serde_json::Value;
 
@@ -209,6 +244,7 @@ mod tests {
             any::<i64>().prop_map(Value::from),
             any::<f64>().prop_map(Value::from),
             any::<String>().prop_map(Value::from),
+            "[a-zä ]{0,100}".prop_map(Value::from),
         ];
         leaf.prop_recursive(4, 40, 6, |inner| {
             let items = prop::collection::vec(inner.clone(), 0..6).prop_map(Value::from);
@@ -220,7 +256,8 @@ mod tests {
     /// A program can send unparsed JSON with the feature `raw_value` of `serde_json`.
     #[test]
     fn unparsed_json_is_checked() {
-        let mut formatter = CheckedFormatter::default();
+        let is_plain_string = Cell::new(false);
+        let mut formatter = CheckedFormatter::new(&is_plain_string);
         (&mut formatter).write_raw_fragment(&mut Vec::new(), "1e999").unwrap();
         assert!(formatter.is_suspicious);
         for text in ["1e999", "[1e999]", r#""\ud800""#, r#"{"\udc00": 1}"#, r#"{"a": ["\ud800x"]}"#]
@@ -228,6 +265,95 @@ mod tests {
             assert!(check_json(text.as_bytes()).is_err(), "{text}");
         }
         check_json(b"  [1,\n 2]").unwrap();
+    }
+
+    fn assert_encoded_as_by_serde_json(value: &impl Serialize) {
+        let json = encode(value, |json| String::from_utf8(json.to_vec()).unwrap()).unwrap();
+        assert_eq!(json, serde_json::to_string(value).unwrap());
+    }
+
+    #[test]
+    fn characters_are_escaped_at_any_position_of_a_long_string() {
+        for character in ['"', '\\', '\0', '\x1f', ' ', '\x7f', 'ä'] {
+            for before in 0..100 {
+                for after in [0, 1, 31, 32, 33] {
+                    let text = format!("{}{character}{}", "x".repeat(before), "y".repeat(after));
+                    assert_encoded_as_by_serde_json(&text);
+                }
+            }
+        }
+    }
+
+    struct ByteArray;
+
+    impl Serialize for ByteArray {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            serializer.serialize_bytes(b"abc")
+        }
+    }
+
+    #[test]
+    fn long_strings_and_byte_arrays_can_be_in_any_type() {
+        #[derive(serde::Serialize)]
+        enum Shape<'a> {
+            Unit,
+            Newtype(&'a str),
+            Tuple(&'a str, ByteArray),
+            Struct { text: Option<&'a str>, map: BTreeMap<&'a str, &'a str> },
+        }
+        #[derive(serde::Serialize)]
+        struct Pair<'a>(&'a str, i128);
+
+        let text = &*"x".repeat(100);
+        let map = BTreeMap::from([(text, text)]);
+        let shapes = [Shape::Unit, Shape::Newtype(text), Shape::Tuple(text, ByteArray)];
+        let last = Shape::Struct { text: Some(text), map };
+        assert_encoded_as_by_serde_json(&(shapes, last, Pair(text, -1), format_args!("{text}")));
+    }
+
+    /// This is how `RawValue` and large numbers serialize themselves. If the features for them are
+    /// enabled, `serde_json` returns an error for anything else than a string.
+    #[test]
+    fn fields_of_serde_json_are_passed_on_as_strings() {
+        #[derive(serde::Serialize)]
+        struct Unparsed {
+            #[serde(rename = "$serde_json::private::Other")]
+            json: String,
+        }
+        let (value, flag) = (Unparsed { json: "1".repeat(100) }, Cell::new(false));
+        let wrapped = serde_json::to_value(PlainStrings::new(&value, &flag)).unwrap();
+        assert_eq!(wrapped, serde_json::to_value(&value).unwrap());
+    }
+
+    #[test]
+    fn long_strings_reach_the_formatter_as_a_whole() {
+        let flag = Cell::new(false);
+        let value = serde_json::json!({"list": ["x".repeat(32), "x".repeat(31)]});
+        let wrapped = serde_json::to_value(PlainStrings::new(&value, &flag)).unwrap();
+        assert!(wrapped["list"][0].is_array() && wrapped["list"][1].is_string(), "{wrapped}");
+    }
+
+    #[test]
+    fn reserved_strings_of_any_length_are_refused() {
+        for length in [0, 100] {
+            let text = format!("{RESERVED_PREFIX}{}", "x".repeat(length));
+            assert!(encode(&text, |_| ()).unwrap_err().contains("reserved"));
+        }
+    }
+
+    #[test]
+    fn a_byte_array_counts_as_a_level() {
+        struct Nested(usize);
+        impl Serialize for Nested {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                match self.0 {
+                    1 => ByteArray.serialize(serializer),
+                    depth => [Nested(depth - 1), Nested(1)].serialize(serializer),
+                }
+            }
+        }
+        assert_encoded_as_by_serde_json(&Nested(MAX_DEPTH));
+        assert!(encode(&Nested(MAX_DEPTH + 1), |_| ()).unwrap_err().contains("too deeply"));
     }
 
     proptest! {
