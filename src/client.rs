@@ -79,11 +79,11 @@ pub struct Request {
 #[derive(Clone)]
 pub(crate) enum RequestKind {
     /// An encoded value to commit, and the request id.
-    Command { buf: CommandBuf, id: Option<String> },
+    Command { buf: CommandBuf, id: Option<Box<str>> },
     /// Reads the state. If `is_local`, this node answers without contact with the leader.
     Read { query: StateQuery, is_local: bool },
     /// A membership change or a leadership transfer.
-    Change(ConfChange),
+    Change(Box<ConfChange>),
     /// An invalid request, and why it is invalid.
     Invalid { reason: String },
 }
@@ -305,7 +305,7 @@ impl Request {
     pub fn remove_member(name: impl Into<String>) -> Request {
         let name = name.into();
         Request::from_kind(
-            check_name(&name).map(|()| RequestKind::Change(ConfChange::Remove { name })),
+            check_name(&name).map(|()| RequestKind::Change(Box::new(ConfChange::Remove { name }))),
         )
     }
 
@@ -321,14 +321,15 @@ impl Request {
     pub fn transfer_leadership(to: impl Into<String>) -> Request {
         let to = to.into();
         Request::from_kind(
-            check_name(&to).map(|()| RequestKind::Change(ConfChange::Transfer { to })),
+            check_name(&to).map(|()| RequestKind::Change(Box::new(ConfChange::Transfer { to }))),
         )
     }
 
     fn add(name: String, address: NodeAddress, voter: bool) -> Request {
         let checked = check_name(&name).and_then(|()| check_address(&address));
         Request::from_kind(
-            checked.map(|()| RequestKind::Change(ConfChange::Add { name, address, voter })),
+            checked
+                .map(|()| RequestKind::Change(Box::new(ConfChange::Add { name, address, voter }))),
         )
     }
 
@@ -362,7 +363,7 @@ impl Request {
         let id = id.into();
         let reason = match (&mut self.kind, check_id(&id)) {
             (RequestKind::Command { id: slot, .. }, Ok(())) => {
-                *slot = Some(id);
+                *slot = Some(id.into());
                 return self;
             }
             (RequestKind::Command { .. }, Err(reason)) => reason,
@@ -443,18 +444,16 @@ impl fmt::Debug for Request {
             RequestKind::Read { query: StateQuery::Condition(_), .. } => {
                 f.write_str("a condition of a client")
             }
-            RequestKind::Change(ConfChange::Add { name, address, voter: true }) => {
-                write!(f, "Request::add_member({name:?}, {address})")
-            }
-            RequestKind::Change(ConfChange::Add { name, address, voter: false }) => {
-                write!(f, "Request::add_learner({name:?}, {address})")
-            }
-            RequestKind::Change(ConfChange::Remove { name }) => {
-                write!(f, "Request::remove_member({name:?})")
-            }
-            RequestKind::Change(ConfChange::Transfer { to }) => {
-                write!(f, "Request::transfer_leadership({to:?})")
-            }
+            RequestKind::Change(change) => match &**change {
+                ConfChange::Add { name, address, voter: true } => {
+                    write!(f, "Request::add_member({name:?}, {address})")
+                }
+                ConfChange::Add { name, address, voter: false } => {
+                    write!(f, "Request::add_learner({name:?}, {address})")
+                }
+                ConfChange::Remove { name } => write!(f, "Request::remove_member({name:?})"),
+                ConfChange::Transfer { to } => write!(f, "Request::transfer_leadership({to:?})"),
+            },
             RequestKind::Invalid { reason } => write!(f, "Request::invalid({reason:?})"),
         }
     }
@@ -511,7 +510,8 @@ pub struct Reply {
     /// On a follower, the age does not include the time that the leader's last heartbeat spent in
     /// the network. The state can be older by this time.
     pub age: Option<Duration>,
-    pub(crate) bytes: Bytes,
+    /// Boxed, because few replies have bytes, and a reply is moved several times.
+    bytes: Option<Box<Bytes>>,
     /// Whether a typed state machine has no reply to the command. `value` contains the reason.
     pub(crate) is_error: bool,
 }
@@ -522,10 +522,12 @@ impl Reply {
         let value_kept = output.is_some();
         let is_error = matches!(output, Some(Output::Error(_)));
         let (value, bytes) = match output {
-            Some(Output::Json(value)) => (value, Bytes::new()),
-            Some(Output::Bytes(bytes)) => (Value::Null, bytes),
-            Some(Output::Error(reason)) => (json!({ "error": reason }), Bytes::new()),
-            None => (Value::Null, Bytes::new()),
+            Some(Output::Json(value)) => (value, None),
+            Some(Output::Bytes(bytes)) => {
+                (Value::Null, (!bytes.is_empty()).then(|| Box::new(bytes)))
+            }
+            Some(Output::Error(reason)) => (json!({ "error": reason }), None),
+            None => (Value::Null, None),
         };
         Reply { index, term, value, value_kept, age: None, bytes, is_error }
     }
@@ -544,7 +546,7 @@ impl Reply {
     /// - The result of a query without a state machine, if the newest command was created with
     ///   [`Request::bytes`].
     pub fn bytes(&self) -> &[u8] {
-        &self.bytes
+        self.bytes.as_deref().map_or(&[], |bytes| bytes)
     }
 
     /// Parses the value as `T`, which can borrow from the reply.

@@ -111,8 +111,8 @@ impl RequestLimiter {
     }
 
     /// Returns the amount that a request of this size adds to the counter.
-    fn weight(bytes: usize) -> u64 {
-        (1 << BYTES_BITS) + bytes as u64
+    fn weight(bytes: u32) -> u64 {
+        (1 << BYTES_BITS) + u64::from(bytes)
     }
 
     /// Returns the number of pending requests.
@@ -125,9 +125,11 @@ impl RequestLimiter {
 #[derive(Debug)]
 pub(crate) struct Responder {
     sender: Option<oneshot::Sender<RequestResult>>,
-    /// The kind of the request, and when the node's thread received it.
-    pub(crate) received: (Option<RequestLabel>, Time),
-    bytes: usize,
+    /// The kind of the request, for the metrics.
+    pub(crate) label: Option<RequestLabel>,
+    /// When the node's thread received the request.
+    pub(crate) received_at: Time,
+    bytes: u32,
     limiter: Arc<RequestLimiter>,
 }
 
@@ -138,13 +140,15 @@ impl Responder {
         bytes: usize,
         sender: oneshot::Sender<RequestResult>,
     ) -> Result<Responder, RequestError> {
+        let size = u32::try_from(bytes).or(Err(RequestError::Busy { limit: MAX_PENDING_BYTES }))?;
         // `Mailbox::reject_queued` depends on the sequentially consistent order.
-        let pending = limiter.0.fetch_add(RequestLimiter::weight(bytes), Ordering::SeqCst);
+        let pending = limiter.0.fetch_add(RequestLimiter::weight(size), Ordering::SeqCst);
         let (requests, pending_bytes) = RequestLimiter::decode(pending);
         let responder = Responder {
             sender: Some(sender),
-            received: (None, Time(0)),
-            bytes,
+            label: None,
+            received_at: Time(0),
+            bytes: size,
             limiter: Arc::clone(limiter),
         };
         if requests >= MAX_PENDING_REQUESTS {
@@ -406,7 +410,8 @@ impl Mailbox {
     pub(crate) fn enqueue(&self, input: NodeInput) {
         // The queue is never closed, because the receiver is in the same struct.
         let _ = self.queue.send(input);
-        if self.asleep.swap(false, Ordering::SeqCst) {
+        // Reading is much cheaper than swapping, and a busy node seldom sleeps.
+        if self.is_asleep() && self.asleep.swap(false, Ordering::SeqCst) {
             // If this fails, the node's thread wakes up at its next deadline.
             let _ = self.waker.wake();
         }

@@ -109,7 +109,7 @@ fn a_failing_serializer_makes_the_request_invalid() {
 #[test]
 fn only_commands_accept_ids_and_ids_have_1_to_256_bytes() {
     let id_of = |request: Request| match request.kind {
-        RequestKind::Command { id, .. } => id,
+        RequestKind::Command { id, .. } => id.map(String::from),
         _ => panic!("not a command"),
     };
     let longest = "ä".repeat(128);

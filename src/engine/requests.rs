@@ -156,7 +156,7 @@ impl<T> PendingRequests<T> {
             RequestKind::Read { query, is_local } => {
                 self.queries.add(ticket, deadline, query, is_local);
             }
-            RequestKind::Change(change) => self.conf_changes.add(ticket, deadline, change),
+            RequestKind::Change(change) => self.conf_changes.add(ticket, deadline, *change),
             RequestKind::Invalid { reason } => {
                 self.results.push((ticket, Err(RequestError::Invalid { reason })));
             }

@@ -292,7 +292,7 @@ impl<'a> EventLoop<'a> {
             match self.mailbox.inputs().try_recv() {
                 Ok(NodeInput::Request(mut responder, request)) => {
                     requests += 1;
-                    responder.received = (request.label(), now);
+                    (responder.label, responder.received_at) = (request.label(), now);
                     self.engine.request(responder, request, now);
                 }
                 Ok(NodeInput::Done(result)) => {
@@ -487,9 +487,8 @@ fn reply_to_clients(
     now: Time,
 ) -> Vec<RequestResult> {
     let reply = |(responder, answer): (Responder, RequestResult)| {
-        let (label, received_at) = responder.received;
-        if let Some(label) = label {
-            recorder.record_request(label, now.since(received_at), answer.is_ok());
+        if let Some(label) = responder.label {
+            recorder.record_request(label, now.since(responder.received_at), answer.is_ok());
         }
         responder.answer(answer).err()
     };

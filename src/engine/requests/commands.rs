@@ -42,7 +42,7 @@ const OPEN_SESSION: Delivery = Delivery { attempts: 1, ..Delivery::NEW };
 #[derive(Debug)]
 enum CommandBody {
     /// Not encoded yet, because the command was never sent.
-    Draft { buf: CommandBuf, id: Option<String> },
+    Draft { buf: CommandBuf, id: Option<Box<str>> },
     /// Encoded. Repetitions use the same bytes, by which the leader recognizes them.
     Encoded(Bytes),
 }
@@ -116,7 +116,7 @@ impl<T> Commands<T> {
         ticket: T,
         deadline: Deadline,
         buf: CommandBuf,
-        id: Option<String>,
+        id: Option<Box<str>>,
     ) {
         let body = CommandBody::Draft { buf, id };
         let content = CommandProgress { body, delivery: Delivery::NEW };
