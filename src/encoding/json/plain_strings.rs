@@ -21,11 +21,11 @@ const BLOCK_BYTES: usize = 32;
 
 /// Returns whether the text has at least one block, and needs no escapes (RFC 8259 §7).
 fn is_long_and_plain(text: &str) -> bool {
-    // The compiler uses vector instructions, because there is no branch inside a block.
+    // The compiler uses vector instructions for this form: it has no branch, and combines bytes.
+    let needs_escape =
+        |byte| u8::from(byte < b' ') | u8::from(byte == b'"') | u8::from(byte == b'\\');
     let is_plain = |block: &[u8; BLOCK_BYTES]| {
-        block.iter().fold(true, |is_plain, &byte| {
-            is_plain & (byte >= b' ') & (byte != b'"') & (byte != b'\\')
-        })
+        block.iter().fold(0, |found, &byte| found | needs_escape(byte)) == 0
     };
     let (blocks, _) = text.as_bytes().as_chunks();
     text.as_bytes().last_chunk().is_some_and(is_plain) && blocks.iter().all(is_plain)
