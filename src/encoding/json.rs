@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn characters_are_escaped_at_any_position_of_a_long_string() {
         for character in ['"', '\\', '\0', '\x1f', ' ', '\x7f', 'ä'] {
-            for before in 0..100 {
+            for before in (0..40).chain(500..530) {
                 for after in [0, 1, 31, 32, 33] {
                     let text = format!("{}{character}{}", "x".repeat(before), "y".repeat(after));
                     assert_encoded_as_by_serde_json(&text);

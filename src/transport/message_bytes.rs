@@ -13,6 +13,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::raft::entries::Entries;
+use crate::raft::types::{LogEntry, Payload};
+
 /// The bytes of a message.
 #[derive(Clone, Debug, Default)]
 pub struct MessageBytes {
@@ -26,6 +29,8 @@ pub struct MessageBody {
     /// All bytes except for the shared values.
     copied: Bytes,
     values: Vec<SharedValue>,
+    /// The entries that contain the shared values.
+    entries: Entries,
 }
 
 #[derive(Debug)]
@@ -34,7 +39,9 @@ struct SharedValue {
     start: usize,
     /// Number of copied bytes before the value.
     copied_before: usize,
-    bytes: Bytes,
+    len: usize,
+    /// Position of the entry in `MessageBody::entries`.
+    entry: usize,
 }
 
 /// A range of a message. By default, it is empty.
@@ -69,16 +76,16 @@ impl From<Bytes> for MessageBytes {
 }
 
 impl MessageBody {
-    /// Creates a body of the `copied` bytes and of shared values. Each value is paired with the
-    /// number of copied bytes before it.
-    pub fn new(copied: Bytes, values: Vec<(usize, Bytes)>) -> MessageBody {
+    /// Creates a body of the `copied` bytes and of the values of some `entries`. Each item of
+    /// `shared` is the number of copied bytes before a value, and the position of its entry.
+    pub fn new(copied: Bytes, shared: Vec<(usize, usize)>, entries: Entries) -> MessageBody {
         let mut shared_bytes = 0;
-        let values = values.into_iter().map(|(copied_before, bytes)| {
-            let start = copied_before + shared_bytes;
-            shared_bytes += bytes.len();
-            SharedValue { start, copied_before, bytes }
+        let values = shared.into_iter().map(|(copied_before, entry)| {
+            let (start, len) = (copied_before + shared_bytes, value_of(&entries[entry]).len());
+            shared_bytes += len;
+            SharedValue { start, copied_before, len, entry }
         });
-        MessageBody { copied, values: values.collect() }
+        MessageBody { copied, values: values.collect(), entries }
     }
 
     fn len(&self) -> usize {
@@ -100,9 +107,10 @@ impl MessageBody {
                 at = value.start;
             }
             let value_end = value.end().min(end);
-            out.extend_from_slice(&value.bytes[at - value.start..value_end - value.start]);
+            let bytes = value_of(&self.entries[value.entry]);
+            out.extend_from_slice(&bytes[at - value.start..value_end - value.start]);
             at = value_end;
-            shared_bytes += value.bytes.len();
+            shared_bytes += value.len;
         }
         if at < end {
             out.extend_from_slice(&self.copied[at - shared_bytes..end - shared_bytes]);
@@ -110,9 +118,23 @@ impl MessageBody {
     }
 }
 
+impl From<Bytes> for MessageBody {
+    fn from(copied: Bytes) -> MessageBody {
+        MessageBody { copied, ..MessageBody::default() }
+    }
+}
+
+/// Returns the value of a client entry. An internal entry has none.
+pub fn value_of(entry: &LogEntry) -> &[u8] {
+    match &entry.payload {
+        Payload::Client(value) => value,
+        Payload::Internal(_) => &[],
+    }
+}
+
 impl SharedValue {
     fn end(&self) -> usize {
-        self.start + self.bytes.len()
+        self.start + self.len
     }
 }
 
@@ -138,14 +160,17 @@ impl MessageSlice<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::types::Term;
 
     #[test]
     fn every_range_has_the_right_bytes() {
         let whole = b"abCDefGHIjkLM";
         for (copied, length) in [("efjk", 13), ("efjkz", 14)] {
-            let values = [(0, "CD"), (2, "G"), (2, "HI"), (4, "LM")];
-            let values = values.map(|(at, value)| (at, Bytes::from(value)));
-            let body = MessageBody::new(copied.into(), values.into());
+            let entry =
+                |value| LogEntry { term: Term(1), payload: Payload::Client(Bytes::from(value)) };
+            let entries = ["CD", "G", "copied", "HI", "LM"].map(entry).into_iter().collect();
+            let shared = vec![(0, 0), (2, 1), (2, 3), (4, 4)];
+            let body = MessageBody::new(copied.into(), shared, entries);
             let bytes = MessageBytes::new(b"ab", Arc::new(body));
             assert_eq!(bytes.len(), length);
             let whole = [whole, &b"z"[..]].concat();

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use crate::encoding::entry::put_entry_head;
 use crate::protocol::message::Message;
 use crate::raft::message::{AppendEntries, RaftMessage};
-use crate::raft::types::{Index, Payload, Term, Time};
+use crate::raft::types::{Index, Term, Time};
 
 use super::codec;
 use super::entry_buffers::EntryBuffers;
-use super::message_bytes::{MessageBody, MessageBytes};
+use super::message_bytes::{MessageBody, MessageBytes, value_of};
 
 /// Minimum length of a value that a message shares with the log. Shorter ones are copied.
 const MIN_SHARED_BYTES: usize = 512;
@@ -45,7 +45,7 @@ impl MessageEncoder {
             }
             Message::Raft(message) if message.chunk().is_some() => {
                 let data = codec::put_chunk_head(&message, &mut self.head);
-                Arc::new(MessageBody::new(data.clone(), Vec::new()))
+                Arc::new(MessageBody::from(data.clone()))
             }
             message => {
                 let mut bytes = Vec::with_capacity(message.client_bytes() * 9 / 8 + 64);
@@ -64,26 +64,26 @@ impl MessageEncoder {
         }
         let (mut copied_bytes, mut shared_count) = (0, 0);
         for entry in append.entries.iter() {
-            let is_shared = matches!(&entry.payload, Payload::Client(value) if is_shared(value));
+            let is_shared = is_shared(value_of(entry));
             copied_bytes += if is_shared { MAX_ENTRY_HEAD_BYTES } else { entry.size_bytes() };
             shared_count += usize::from(is_shared);
         }
         let mut shared = Vec::with_capacity(shared_count);
         let copied = self.buffers.fill(copied_bytes, now, |out| {
             let mut term_before = append.term;
-            for entry in append.entries.iter() {
+            for (position, entry) in append.entries.iter().enumerate() {
                 put_entry_head(entry, term_before, out);
                 term_before = entry.term;
-                match &entry.payload {
-                    Payload::Client(value) if is_shared(value) => {
-                        shared.push((out.len(), value.clone()))
-                    }
-                    Payload::Client(value) => out.extend_from_slice(value),
-                    Payload::Internal(_) => {}
+                match value_of(entry) {
+                    value if is_shared(value) => shared.push((out.len(), position)),
+                    value => out.extend_from_slice(value),
                 }
             }
         });
-        let body = Arc::new(MessageBody::new(copied, shared));
+        let body = Arc::new(match shared.is_empty() {
+            true => MessageBody::from(copied),
+            false => MessageBody::new(copied, shared, append.entries),
+        });
         if self.encoded.len() < MAX_KEPT {
             self.encoded.push((key, Arc::clone(&body)));
         }
@@ -101,14 +101,14 @@ impl MessageEncoder {
     }
 }
 
-fn is_shared(value: &Bytes) -> bool {
+fn is_shared(value: &[u8]) -> bool {
     value.len() >= MIN_SHARED_BYTES
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{InternalEntry, LogEntry};
+    use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
     fn append(seq: u64, prev_log_index: u64) -> Message {
         let client = |length| Payload::Client(vec![prev_log_index as u8; length].into());

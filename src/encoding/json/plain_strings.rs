@@ -16,19 +16,17 @@ use serde_core::ser::{
 
 use super::RESERVED_PREFIX;
 
-/// Number of bytes that are checked at once. Shorter strings are left to `serde_json`.
-const BLOCK_BYTES: usize = 32;
+/// Shorter strings are left to `serde_json`.
+const MIN_BYTES: usize = 32;
+/// Number of bytes that are checked without a branch. This lets the compiler vectorize the loop.
+const BLOCK_BYTES: usize = 512;
 
-/// Returns whether the text has at least one block, and needs no escapes (RFC 8259 §7).
+/// Returns whether the text has at least `MIN_BYTES` and needs no escapes (RFC 8259 §7).
 fn is_long_and_plain(text: &str) -> bool {
-    // The compiler uses vector instructions for this form: it has no branch, and combines bytes.
-    let needs_escape =
-        |byte| u8::from(byte < b' ') | u8::from(byte == b'"') | u8::from(byte == b'\\');
-    let is_plain = |block: &[u8; BLOCK_BYTES]| {
-        block.iter().fold(0, |found, &byte| found | needs_escape(byte)) == 0
-    };
-    let (blocks, _) = text.as_bytes().as_chunks();
-    text.as_bytes().last_chunk().is_some_and(is_plain) && blocks.iter().all(is_plain)
+    let needs_escape = |byte| (byte < b' ') | (byte == b'"') | (byte == b'\\');
+    let is_plain =
+        |block: &[u8]| !block.iter().fold(false, |found, &byte| found | needs_escape(byte));
+    text.len() >= MIN_BYTES && text.as_bytes().chunks(BLOCK_BYTES).all(is_plain)
 }
 
 /// Wraps a serializer, the serializer of a collection, or a value in a collection.
