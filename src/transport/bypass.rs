@@ -4,18 +4,21 @@
 //! which the transport does not acknowledge. The congestion window cannot see whether they arrive.
 //! They may therefore bypass it only under two conditions:
 //!
-//! - There are few of them: 128 KiB per round trip, or ten datagrams if these are longer. They
-//!   must also fit into a quarter of the receiver's buffer.
+//! - There are few of them: 128 KiB per round trip, or 2 MiB on loopback. They must also fit into
+//!   a quarter of the receiver's buffer.
 //! - The receiver has not recently reported a missing append.
 //!
 //! All other client data is sent in fragments, which the window limits.
 
 use crate::raft::types::Time;
 
+use super::frame::LOOPBACK_DATAGRAM;
+
 /// Number of bytes per round trip that may bypass the window.
 const MAX_BYTES: usize = 128 * 1024;
-/// The same limit in datagrams. The higher limit applies.
-const MAX_DATAGRAMS: usize = 10;
+/// The same limit for a path with datagrams of the loopback size. There, only the receiver's buffer
+/// can overflow.
+const MAX_LOOPBACK_BYTES: usize = 2 << 20;
 /// The round trip time that is assumed before the first measurement, in microseconds.
 const FIRST_ROUND_TRIP_US: u64 = 50_000;
 /// Time in which a receiver usually reads its buffer, in microseconds.
@@ -54,7 +57,8 @@ impl Bypass {
     /// Returns whether this many bytes may bypass the window. If so, counts them as sent.
     pub(super) fn try_send(&mut self, bytes: usize, path: BypassPath, now: Time) -> bool {
         self.restart_count_after(path.assumed_round_trip_us().max(READ_TIME_US), now);
-        let max_bytes = MAX_BYTES.max(MAX_DATAGRAMS * path.datagram_bytes);
+        let is_loopback = path.datagram_bytes >= LOOPBACK_DATAGRAM;
+        let max_bytes = if is_loopback { MAX_LOOPBACK_BYTES } else { MAX_BYTES };
         let fits = self.bytes + bytes <= max_bytes.min(path.buffer_bytes / 4);
         let closed_us = CLOSED_ROUND_TRIPS * path.assumed_round_trip_us();
         let may_send = fits && self.lost_at.is_none_or(|at| now.since(at) >= closed_us);
@@ -114,9 +118,13 @@ mod tests {
     }
 
     #[test]
-    fn a_path_with_long_datagrams_has_a_higher_limit() {
-        let path = BypassPath { datagram_bytes: 50 << 10, ..PATH };
-        assert_eq!(burst(&mut Bypass::default(), path, 0), 500);
+    fn only_loopback_has_a_higher_limit() {
+        let burst = |datagram_bytes, buffer_bytes| {
+            burst(&mut Bypass::default(), BypassPath { datagram_bytes, buffer_bytes, ..PATH }, 0)
+        };
+        assert_eq!(burst(8_900, 16 << 20), 128);
+        assert_eq!(burst(LOOPBACK_DATAGRAM, 16 << 20), 2_048);
+        assert_eq!(burst(LOOPBACK_DATAGRAM, 400 << 10), 100);
     }
 
     #[test]
