@@ -518,6 +518,7 @@ pub struct Reply {
 
 impl Reply {
     /// Creates a reply. `output` is `None` if the node does not have the result.
+    #[inline(always)]
     pub(crate) fn new(index: u64, term: u64, output: Option<Output>) -> Reply {
         let value_kept = output.is_some();
         let is_error = matches!(output, Some(Output::Error(_)));
@@ -530,11 +531,6 @@ impl Reply {
             None => (Value::Null, None),
         };
         Reply { index, term, value, value_kept, age: None, bytes, is_error }
-    }
-
-    /// Sets the age, in microseconds.
-    pub(crate) fn with_age_us(self, age_us: Option<u64>) -> Reply {
-        Reply { age: age_us.map(Duration::from_micros), ..self }
     }
 
     /// Returns the result if it consists of bytes. Otherwise, the result is in `value`, and this

@@ -354,6 +354,7 @@ fn perform_with<'a>(
     if !continues(replica, &mut results, has_more_work && replica.applied() > first_applied) {
         return None;
     }
+    results.query_results.reserve(job.queries.len());
     for (number, query) in &job.queries {
         let result = match query {
             StateQuery::Json(json) => Some(replica.query(json)),
@@ -363,7 +364,9 @@ fn perform_with<'a>(
             }
         };
         // A condition without a result is checked again after the next entries.
-        results.query_results.extend(result.map(|result| (*number, result)));
+        if let Some(result) = result {
+            results.query_results.push((*number, result));
+        }
         if !continues(replica, &mut results, false) {
             return None;
         }

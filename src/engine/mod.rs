@@ -453,7 +453,9 @@ impl<T> Engine<T> {
             outcomes.filter_map(|outcome| self.requests.on_outcome(outcome)).map(Ok).collect();
         self.applier.recycle(result.outcomes);
         for (number, result) in result.query_results {
-            unwanted.extend(self.requests.on_query_result(number, result, now));
+            if let Some(result) = self.requests.on_query_result(number, result, now) {
+                unwanted.push(result);
+            }
         }
         unwanted
     }

@@ -23,6 +23,8 @@ mod commands;
 mod conf_changes;
 mod queries;
 
+use std::time::Duration;
+
 use crate::client::{Reply, Request, RequestKind, RequestResult};
 use crate::error::RequestError;
 use crate::protocol::Protocol;
@@ -223,12 +225,14 @@ impl<T> PendingRequests<T> {
     pub(super) fn on_query_result(
         &mut self,
         number: u64,
-        result: RequestResult,
+        mut result: RequestResult,
         now: Time,
     ) -> Option<RequestResult> {
         let Some(query) = self.queries.take_applying(number) else { return Some(result) };
-        let age_us = query.fresh_at.map(|at| now.since(at));
-        self.results.push((query.ticket, result.map(|reply| reply.with_age_us(age_us))));
+        if let (Some(fresh_at), Ok(reply)) = (query.fresh_at, &mut result) {
+            reply.age = Some(Duration::from_micros(now.since(fresh_at)));
+        }
+        self.results.push((query.ticket, result));
         None
     }
 

@@ -16,7 +16,6 @@
 mod conditions;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use crate::client::StateQuery;
 use crate::protocol::Protocol;
@@ -43,6 +42,10 @@ pub(super) struct ApplyingQuery<T> {
 }
 
 impl<T> ApplyingQuery<T> {
+    fn new(query: PendingQuery<T>, fresh_at: Option<Time>) -> ApplyingQuery<T> {
+        ApplyingQuery { ticket: query.ticket, deadline: query.deadline, fresh_at }
+    }
+
     fn expire(self, waits_for: WaitsFor) -> ExpiredQuery<T> {
         ExpiredQuery { ticket: self.ticket, deadline: self.deadline, waits_for }
     }
@@ -87,8 +90,8 @@ pub(in crate::engine) struct Queries<T> {
     confirmed: Vec<(Index, Vec<PendingQuery<T>>)>,
     /// Queries that need no read index.
     local: Vec<PendingQuery<T>>,
-    /// Queries that were passed to the state machine, in the order of their numbers. It answers
-    /// them in this order.
+    /// Queries that were passed to the state machine, with their numbers. It answers them in this
+    /// order.
     applying: VecDeque<(u64, ApplyingQuery<T>)>,
     /// Conditions that were passed to the state machine.
     conditions: Conditions<T>,
@@ -176,34 +179,43 @@ impl<T> Queries<T> {
         fresh_at: Option<Time>,
     ) -> Vec<(u64, StateQuery)> {
         let mut ready = self.conditions.due_after(applied);
-        let confirmed = self.confirmed.extract_if(.., |(index, _)| *index <= applied);
-        let confirmed = confirmed.map(|(_, queries)| (queries, None));
-        let local = std::mem::take(&mut self.local);
-        for (queries, fresh_at) in confirmed.chain([(local, fresh_at)]) {
-            ready.reserve(queries.len());
-            for PendingRequest { ticket, deadline, content, .. } in queries {
-                self.last_number += 1;
-                let query = ApplyingQuery { ticket, deadline, fresh_at };
-                match &content {
-                    StateQuery::Condition(function) => {
-                        self.conditions.insert(self.last_number, query, Arc::clone(function));
-                    }
-                    _ => self.applying.push_back((self.last_number, query)),
-                }
-                ready.push((self.last_number, content));
-            }
+        let is_condition =
+            |query: &mut PendingQuery<T>| matches!(query.content, StateQuery::Condition(_));
+        for query in self.local.extract_if(.., is_condition) {
+            let StateQuery::Condition(function) = query.content.clone() else {
+                unreachable!("only conditions were selected")
+            };
+            self.last_number += 1;
+            ready.push((self.last_number, query.content.clone()));
+            self.conditions.insert(self.last_number, ApplyingQuery::new(query, fresh_at), function);
         }
+        let mut start = |queries: &mut Vec<PendingQuery<T>>, fresh_at| {
+            let numbers = self.last_number + 1..self.last_number + 1 + queries.len() as u64;
+            self.last_number = numbers.end - 1;
+            // Two loops are faster than one here, because they write directly into the lists.
+            let take_content = |query: &mut PendingQuery<T>| {
+                std::mem::replace(&mut query.content, StateQuery::Json(Vec::new()))
+            };
+            ready.extend(numbers.clone().zip(queries.iter_mut().map(take_content)));
+            let applying = queries.drain(..).map(|query| ApplyingQuery::new(query, fresh_at));
+            self.applying.extend(numbers.zip(applying));
+        };
+        for (_, mut queries) in self.confirmed.extract_if(.., |(index, _)| *index <= applied) {
+            start(&mut queries, None);
+        }
+        start(&mut self.local, fresh_at);
         ready
     }
 
     /// Removes a query that the state machine has answered. Returns `None` if the query has already
     /// ended, for example at its deadline.
+    #[inline]
     pub(super) fn take_applying(&mut self, number: u64) -> Option<ApplyingQuery<T>> {
-        let position = match self.applying.front() {
-            Some((first, _)) if *first == number => Ok(0),
-            _ => self.applying.binary_search_by_key(&number, |(number, _)| *number),
-        };
-        match position {
+        if self.applying.front().is_some_and(|(first, _)| *first == number) {
+            return self.applying.pop_front().map(|(_, query)| query);
+        }
+        // The search keeps a query without an answer from blocking all later ones.
+        match self.applying.binary_search_by_key(&number, |(number, _)| *number) {
             Ok(position) => self.applying.remove(position).map(|(_, query)| query),
             Err(_) => self.conditions.remove(number),
         }
