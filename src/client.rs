@@ -20,6 +20,7 @@ use oneshot::AsyncReceiver;
 use parking_lot::Mutex;
 use serde_core::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use smallvec::SmallVec;
 
 use crate::callback_guard::{self, Process};
 use crate::config;
@@ -91,8 +92,9 @@ pub(crate) enum RequestKind {
 /// A question that a node answers from its own state.
 #[derive(Clone, Debug)]
 pub(crate) enum StateQuery {
-    /// A query for the state machine, as JSON.
-    Json(Vec<u8>),
+    /// A query for the state machine, as JSON. A short one needs no allocation, which the node's
+    /// thread would have to free.
+    Json(SmallVec<[u8; 32]>),
     /// The request id of a command whose reply is wanted.
     Id(String),
     /// A function that reads the state machine.
@@ -227,7 +229,7 @@ impl Request {
 
     fn read<T: Serialize + ?Sized>(query: &T, is_local: bool) -> Request {
         Request::from_kind(encode(query, |json| {
-            let query = StateQuery::Json(json.to_vec());
+            let query = StateQuery::Json(SmallVec::from_slice(json));
             RequestKind::Read { query, is_local }
         }))
     }

@@ -18,7 +18,9 @@ fn deep_value(levels: usize) -> Value {
 fn json_of(request: Request) -> String {
     match request.kind {
         RequestKind::Command { buf, .. } => String::from_utf8(buf.value().to_vec()).unwrap(),
-        RequestKind::Read { query: StateQuery::Json(json), .. } => String::from_utf8(json).unwrap(),
+        RequestKind::Read { query: StateQuery::Json(json), .. } => {
+            String::from_utf8(json.to_vec()).unwrap()
+        }
         RequestKind::Read { query, .. } => panic!("{query:?}"),
         RequestKind::Change(conf_change) => panic!("{conf_change:?}"),
         RequestKind::Invalid { reason } => panic!("{reason}"),

@@ -194,7 +194,7 @@ impl<T> Queries<T> {
             self.last_number = numbers.end - 1;
             // Two loops are faster than one here, because they write directly into the lists.
             let take_content = |query: &mut PendingQuery<T>| {
-                std::mem::replace(&mut query.content, StateQuery::Json(Vec::new()))
+                std::mem::replace(&mut query.content, StateQuery::Id(String::new()))
             };
             ready.extend(numbers.clone().zip(queries.iter_mut().map(take_content)));
             let applying = queries.drain(..).map(|query| ApplyingQuery::new(query, fresh_at));
