@@ -507,6 +507,15 @@ mod tests {
         assert_eq!(mailbox.run_state(), RunState::Running);
     }
 
+    /// The compiler moves larger values with a call of `memmove`. A `Value` counts as 32 bytes,
+    /// although a feature of `serde_json` can make it larger.
+    #[test]
+    fn requests_and_results_are_cheap_to_move() {
+        assert!(size_of::<NodeInput>() <= 128, "{}", size_of::<NodeInput>());
+        let result_bytes = size_of::<(Responder, RequestResult)>() - size_of::<serde_json::Value>();
+        assert!(result_bytes + 32 <= 128, "{result_bytes}");
+    }
+
     #[test]
     fn pending_requests_are_limited_by_number_and_size() {
         let limiter = Arc::<RequestLimiter>::default();

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::super::*;
 use super::cluster::Cluster;
-use crate::client::{Request, StateReader};
+use crate::client::{Reply, Request, StateReader};
 use crate::raft::types::NodeInstance;
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::state_machine::StateMachine;
@@ -129,6 +129,37 @@ fn with_conditions(count: u64, now: Time) -> (PendingRequests<u64>, Vec<Arc<Neve
     let conditions = (0..count).map(add).collect();
     assert_eq!(requests.queries.take_ready(Index(0), None).len() as u64, count);
     (requests, conditions)
+}
+
+#[test]
+fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
+    let mut cluster = Cluster::start(1, false, 1);
+    cluster.run_for(SECOND);
+    let now = cluster.now();
+    let (mut requests, _conditions) = with_conditions(1, now);
+    for (ticket, timeout_s) in [(1, 5), (2, 1), (3, 5), (4, 5)] {
+        requests.add(ticket, Request::local(&ticket).within(Duration::from_secs(timeout_s)), now);
+    }
+    let job = requests.queries.take_ready(Index(1), None);
+    assert_eq!(Vec::from_iter(job.iter().map(|(number, _)| *number)), [1, 2, 3, 4, 5]);
+    assert!(matches!(&job[3].1, StateQuery::Json(json) if **json == *b"3"), "{job:?}");
+
+    let later = now.plus(2 * SECOND);
+    requests.drive(cluster.raft_mut(0), None, true, QueueRoom::MAX, later);
+    assert_eq!(requests.deadline(), later.plus(SECOND), "conditions are cleaned up each second");
+    // The index of each reply is the ticket of its query.
+    let reply = |ticket| Ok(Reply::new(ticket, 1, None));
+    for ticket in [1, 2, 4, 0] {
+        let unwanted = requests.on_query_result(ticket + 1, reply(ticket), later);
+        assert_eq!(unwanted, (ticket == 2).then(|| reply(ticket)));
+    }
+    assert_eq!(requests.deadline(), now.plus(5 * SECOND));
+    requests.end_all(&RequestError::Stopped);
+    let mut results = Vec::new();
+    requests.take_results(&mut results);
+    assert!(matches!(results[0], (2, Err(RequestError::Unavailable { .. }))), "{results:?}");
+    let stopped = Err(RequestError::Stopped);
+    assert_eq!(results[1..], [(1, reply(1)), (4, reply(4)), (0, reply(0)), (3, stopped)]);
 }
 
 /// Otherwise, clients that disconnect use up all requests of an idle node.
