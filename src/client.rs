@@ -92,8 +92,7 @@ pub(crate) enum RequestKind {
 /// A question that a node answers from its own state.
 #[derive(Clone, Debug)]
 pub(crate) enum StateQuery {
-    /// A query for the state machine, as JSON. A short one needs no allocation, which the node's
-    /// thread would have to free.
+    /// A query for the state machine, as JSON. Up to 32 bytes need no allocation.
     Json(SmallVec<[u8; 32]>),
     /// The request id of a command whose reply is wanted.
     Id(String),

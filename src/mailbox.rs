@@ -410,7 +410,8 @@ impl Mailbox {
     pub(crate) fn enqueue(&self, input: NodeInput) {
         // The queue is never closed, because the receiver is in the same struct.
         let _ = self.queue.send(input);
-        // Reading is much cheaper than swapping, and a busy node seldom sleeps.
+        // Reading the flag is much cheaper than swapping it. The queue is sequentially consistent,
+        // so either this thread sees the flag, or `may_sleep` sees the input.
         if self.is_asleep() && self.asleep.swap(false, Ordering::SeqCst) {
             // If this fails, the node's thread wakes up at its next deadline.
             let _ = self.waker.wake();

@@ -125,7 +125,7 @@ impl Formatter for &mut CheckedFormatter<'_> {
         writer.write_all(fragment.as_bytes())
     }
 
-    /// Writes a plain string, or the bytes of the program as an array of numbers.
+    /// Writes a plain string, or a real byte array as an array of numbers.
     fn write_byte_array<W: Write + ?Sized>(
         &mut self,
         writer: &mut W,

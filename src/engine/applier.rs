@@ -354,7 +354,6 @@ fn perform_with<'a>(
     if !continues(replica, &mut results, has_more_work && replica.applied() > first_applied) {
         return None;
     }
-    results.query_results.reserve(job.queries.len());
     for (number, query) in &job.queries {
         let result = match query {
             StateQuery::Json(json) => Some(replica.query(json)),

@@ -76,8 +76,9 @@ impl From<Bytes> for MessageBytes {
 }
 
 impl MessageBody {
-    /// Creates a body of the `copied` bytes and of the values of some `entries`. Each item of
-    /// `shared` is the number of copied bytes before a value, and the position of its entry.
+    /// Creates a body that consists of the `copied` bytes, with shared values between them.
+    /// `shared` has a pair for each value: the number of copied bytes before it, and its position
+    /// in `entries`.
     pub fn new(copied: Bytes, shared: Vec<(usize, usize)>, entries: Entries) -> MessageBody {
         let mut shared_bytes = 0;
         let values = shared.into_iter().map(|(copied_before, entry)| {

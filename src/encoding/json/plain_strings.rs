@@ -1,10 +1,10 @@
-//! Lets `serde_json` copy long strings that need no escapes.
+//! Speeds up the encoding of long strings that need no escapes.
 //!
-//! `serde_json` looks for characters to escape one byte at a time. For a string of 1 KB, this was
-//! a fifth of all work for a command. `PlainStrings` wraps the serializer and checks many bytes at
-//! once. It passes a plain string on as a byte array, because the formatter receives byte arrays
-//! unchanged. A flag lets the formatter distinguish such a string from the bytes of the program.
-//! All other values are passed on as they are.
+//! `serde_json` looks for characters to escape one byte at a time. For a string of 1 KB, this would
+//! be a fifth of all work for a command. `PlainStrings` wraps the serializer and checks many bytes
+//! at once. It passes a plain string on as a byte array, because the formatter receives byte arrays
+//! unchanged and can copy them. A flag distinguishes such a string from a real byte array. All
+//! other values are passed on as they are.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -48,7 +48,7 @@ impl<T: Serialize + ?Sized> Serialize for PlainStrings<'_, &T> {
     }
 }
 
-/// Implements methods for values without parts.
+/// Implements methods for primitive values.
 macro_rules! forward {
     ($($method:ident($($arg:ident: $type:ty),*);)*) => {$(
         fn $method(self, $($arg: $type),*) -> Result<S::Ok, S::Error> {
@@ -152,7 +152,7 @@ macro_rules! collection {
                 $($key: Name,)?
                 value: &T,
             ) -> Result<(), S::Error> {
-                // In such a field, `serde_json` expects unparsed JSON as a string.
+                // `RawValue` and `Number` have such a key. Their text must remain a string.
                 $(if $key.starts_with(RESERVED_PREFIX) {
                     return self.inner.$method($key, value);
                 })?

@@ -90,8 +90,8 @@ pub(in crate::engine) struct Queries<T> {
     confirmed: Vec<(Index, Vec<PendingQuery<T>>)>,
     /// Queries that need no read index.
     local: Vec<PendingQuery<T>>,
-    /// Queries that were passed to the state machine, with their numbers. It answers them in this
-    /// order.
+    /// Queries that were passed to the state machine, sorted by number. Their replies arrive in
+    /// this order. Contains no conditions.
     applying: VecDeque<(u64, ApplyingQuery<T>)>,
     /// Conditions that were passed to the state machine.
     conditions: Conditions<T>,
@@ -192,7 +192,8 @@ impl<T> Queries<T> {
         let mut start = |queries: &mut Vec<PendingQuery<T>>, fresh_at| {
             let numbers = self.last_number + 1..self.last_number + 1 + queries.len() as u64;
             self.last_number = numbers.end - 1;
-            // Two loops are faster than one here, because they write directly into the lists.
+            // An empty id replaces the content until `drain` drops it. Two calls of `extend` are
+            // faster than a loop with two calls of `push`.
             let take_content = |query: &mut PendingQuery<T>| {
                 std::mem::replace(&mut query.content, StateQuery::Id(String::new()))
             };
@@ -214,7 +215,7 @@ impl<T> Queries<T> {
         if self.applying.front().is_some_and(|(first, _)| *first == number) {
             return self.applying.pop_front().map(|(_, query)| query);
         }
-        // The search keeps a query without an answer from blocking all later ones.
+        // Usually, this is a condition, or a query that has expired.
         match self.applying.binary_search_by_key(&number, |(number, _)| *number) {
             Ok(position) => self.applying.remove(position).map(|(_, query)| query),
             Err(_) => self.conditions.remove(number),

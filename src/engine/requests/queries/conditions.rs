@@ -15,7 +15,7 @@ const CLEANUP_INTERVAL_US: u64 = 1_000_000;
 #[derive(Debug)]
 struct Condition<T> {
     query: ApplyingQuery<T>,
-    /// The client shares this function while it waits.
+    /// The client has a reference while it waits. If this is the only one, no client waits.
     function: Arc<dyn StateReader>,
 }
 
@@ -58,7 +58,7 @@ impl<T> Conditions<T> {
     }
 
     /// Returns the conditions to check after the entry `applied`, with their numbers. Returns none
-    /// if they were already checked after this entry.
+    /// if they were already checked after this entry. Otherwise, first removes abandoned ones.
     pub(super) fn due_after(&mut self, applied: Index) -> Vec<(u64, StateQuery)> {
         if std::mem::replace(&mut self.checked_at, applied) == applied {
             return Vec::new();
@@ -79,7 +79,8 @@ impl<T> Conditions<T> {
         });
     }
 
-    /// Removes and returns a condition whose deadline has passed.
+    /// Removes and returns a condition whose deadline has passed. Once per interval, also removes
+    /// abandoned conditions.
     pub(super) fn take_expired(&mut self, now: Time) -> Option<ApplyingQuery<T>> {
         if self.cleanup_at <= now {
             self.remove_abandoned();
