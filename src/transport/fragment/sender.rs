@@ -245,7 +245,7 @@ impl FragmentSender {
 
     fn bypass_path(&self) -> BypassPath {
         BypassPath {
-            datagram_bytes: self.part_bytes,
+            part_bytes: self.part_bytes,
             buffer_bytes: self.window.buffer_bytes(),
             round_trip_us: self.round_trip.smoothed_us(),
         }
