@@ -448,9 +448,12 @@ impl<T> Engine<T> {
         if let Some(failure) = result.failure {
             self.fatal_error.get_or_insert(failure);
         }
-        let outcomes = result.outcomes.drain(..);
-        let mut unwanted: Vec<RequestResult> =
-            outcomes.filter_map(|outcome| self.requests.on_outcome(outcome)).map(Ok).collect();
+        let mut unwanted = Vec::new();
+        for outcome in result.outcomes.drain(..) {
+            if let Some(reply) = self.requests.on_outcome(outcome) {
+                unwanted.push(Ok(reply));
+            }
+        }
         self.applier.recycle(result.outcomes);
         for (number, result) in result.query_results {
             if let Some(result) = self.requests.on_query_result(number, result, now) {

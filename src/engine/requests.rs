@@ -247,7 +247,10 @@ impl<T> PendingRequests<T> {
 
     /// Moves the results of all requests that have ended into `results`.
     pub(super) fn take_results(&mut self, results: &mut Vec<(T, RequestResult)>) {
-        results.append(&mut self.results);
+        match results.is_empty() {
+            true => std::mem::swap(results, &mut self.results),
+            false => results.append(&mut self.results),
+        }
     }
 }
 

@@ -253,6 +253,7 @@ impl AgreedState {
     }
 }
 
+#[inline(always)]
 fn reply(index: u64, term: Term, output: Option<Output>) -> Reply {
     Reply::new(index, term.0, output)
 }

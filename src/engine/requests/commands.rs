@@ -136,6 +136,7 @@ impl<T> Commands<T> {
     }
 
     /// Removes a command that has ended.
+    #[inline(always)]
     fn take(&mut self, seq: u64) -> Option<PendingCommand<T>> {
         let command = self.slot(seq)?.take()?;
         if !self.has_default_timeout(&command) {
@@ -211,10 +212,9 @@ impl<T> Commands<T> {
                 self.queued_from = self.first_seq;
             }
             SessionOutcome::Replied { session, seq, reply } if self.session == Some(session) => {
-                let command = self.take(seq);
-                self.remove_ended();
-                let Some(command) = command else { return Some(reply) };
+                let Some(command) = self.take(seq) else { return Some(reply) };
                 results.push((command.ticket, Ok(reply)));
+                self.remove_ended();
             }
             SessionOutcome::Replied { reply, .. } => return Some(reply),
             // The sequence number is too far above the floor of the session. The command was not
