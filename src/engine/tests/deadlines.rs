@@ -179,6 +179,16 @@ fn abandoned_conditions_end_although_the_state_does_not_change() {
     assert_eq!(results, [(0, Err(RequestError::Stopped))], "only one client still waits");
 }
 
+#[test]
+fn an_abandoned_condition_leaves_no_deadline_behind() {
+    let mut cluster = Cluster::start(1, false, 1);
+    cluster.run_for(SECOND);
+    let now = cluster.now();
+    let (mut requests, _) = with_conditions(1, now);
+    requests.drive(cluster.raft_mut(0), None, false, QueueRoom::MAX, now.plus(7200 * SECOND));
+    assert_eq!(requests.deadline(), Time(u64::MAX));
+}
+
 /// This test takes minutes if each expired condition needs time for all others.
 #[test]
 fn many_conditions_end_at_their_own_deadlines() {
