@@ -154,8 +154,9 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
         assert_eq!(unwanted, (ticket == 2).then(|| reply(ticket)));
     }
     assert_eq!(requests.deadline(), now.plus(5 * SECOND));
-    requests.end_all(&RequestError::Stopped);
     let mut results = Vec::new();
+    requests.take_results(&mut results);
+    requests.end_all(&RequestError::Stopped);
     requests.take_results(&mut results);
     assert!(matches!(results[0], (2, Err(RequestError::Unavailable { .. }))), "{results:?}");
     let stopped = Err(RequestError::Stopped);
