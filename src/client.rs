@@ -534,6 +534,11 @@ impl Reply {
         Reply { index, term, value, value_kept, age: None, bytes, is_error }
     }
 
+    /// Sets the age of the state that has answered a local query, in microseconds.
+    pub(crate) fn set_age_us(&mut self, age_us: u64) {
+        self.age = Some(Duration::from_micros(age_us));
+    }
+
     /// Returns the result if it consists of bytes. Otherwise, the result is in `value`, and this
     /// function returns an empty slice. The following results consist of bytes:
     ///

@@ -23,8 +23,6 @@ mod commands;
 mod conf_changes;
 mod queries;
 
-use std::time::Duration;
-
 use crate::client::{Reply, Request, RequestKind, RequestResult};
 use crate::error::RequestError;
 use crate::protocol::Protocol;
@@ -230,7 +228,7 @@ impl<T> PendingRequests<T> {
     ) -> Option<RequestResult> {
         let Some(query) = self.queries.take_applying(number) else { return Some(result) };
         if let (Some(fresh_at), Ok(reply)) = (query.fresh_at, &mut result) {
-            reply.age = Some(Duration::from_micros(now.since(fresh_at)));
+            reply.set_age_us(now.since(fresh_at));
         }
         self.results.push((query.ticket, result));
         None
