@@ -305,9 +305,7 @@ impl Request {
     /// [`add_member`](Request::add_member).
     pub fn remove_member(name: impl Into<String>) -> Request {
         let name = name.into();
-        Request::from_kind(
-            check_name(&name).map(|()| RequestKind::Change(Box::new(ConfChange::Remove { name }))),
-        )
+        Request::from_change(check_name(&name).map(|()| ConfChange::Remove { name }))
     }
 
     /// Creates a request to transfer the leadership to the voter `to` (Raft thesis §3.10). The
@@ -321,17 +319,12 @@ impl Request {
     /// [`add_member`](Request::add_member).
     pub fn transfer_leadership(to: impl Into<String>) -> Request {
         let to = to.into();
-        Request::from_kind(
-            check_name(&to).map(|()| RequestKind::Change(Box::new(ConfChange::Transfer { to }))),
-        )
+        Request::from_change(check_name(&to).map(|()| ConfChange::Transfer { to }))
     }
 
     fn add(name: String, address: NodeAddress, voter: bool) -> Request {
         let checked = check_name(&name).and_then(|()| check_address(&address));
-        Request::from_kind(
-            checked
-                .map(|()| RequestKind::Change(Box::new(ConfChange::Add { name, address, voter }))),
-        )
+        Request::from_change(checked.map(|()| ConfChange::Add { name, address, voter }))
     }
 
     /// Sets the request id of a command, which has 1 to 256 bytes. As long as the cluster remembers
@@ -405,6 +398,10 @@ impl Request {
     pub fn within(mut self, timeout: Duration) -> Request {
         self.timeout_us = Some(u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX));
         self
+    }
+
+    fn from_change(change: Result<ConfChange, String>) -> Request {
+        Request::from_kind(change.map(Box::new).map(RequestKind::Change))
     }
 
     fn from_kind(kind: Result<RequestKind, String>) -> Request {
@@ -511,7 +508,8 @@ pub struct Reply {
     /// On a follower, the age does not include the time that the leader's last heartbeat spent in
     /// the network. The state can be older by this time.
     pub age: Option<Duration>,
-    /// Boxed, because few replies have bytes, and a reply is moved several times.
+    /// Boxed, because few replies have bytes, and a reply is moved several times. Empty bytes are
+    /// `None`, so that they need no allocation and equal replies compare as equal.
     bytes: Option<Box<Bytes>>,
     /// Whether a typed state machine has no reply to the command. `value` contains the reason.
     pub(crate) is_error: bool,
@@ -519,7 +517,7 @@ pub struct Reply {
 
 impl Reply {
     /// Creates a reply. `output` is `None` if the node does not have the result.
-    #[inline(always)]
+    #[inline(always)] // builds the reply in its final place instead of copying it
     pub(crate) fn new(index: u64, term: u64, output: Option<Output>) -> Reply {
         let value_kept = output.is_some();
         let is_error = matches!(output, Some(Output::Error(_)));

@@ -245,6 +245,7 @@ impl<T> PendingRequests<T> {
 
     /// Moves the results of all requests that have ended into `results`.
     pub(super) fn take_results(&mut self, results: &mut Vec<(T, RequestResult)>) {
+        // Usually, `results` is empty, and a swap avoids copying each result.
         match results.is_empty() {
             true => std::mem::swap(results, &mut self.results),
             false => results.append(&mut self.results),

@@ -253,7 +253,7 @@ impl AgreedState {
     }
 }
 
-#[inline(always)]
+#[inline(always)] // for the same reason as `Reply::new`
 fn reply(index: u64, term: Term, output: Option<Output>) -> Reply {
     Reply::new(index, term.0, output)
 }

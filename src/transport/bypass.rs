@@ -12,9 +12,6 @@
 
 use crate::raft::types::Time;
 
-use super::frame::LOOPBACK_DATAGRAM;
-use super::path::part_limit;
-
 /// Number of bytes per round trip that may bypass the window.
 const MAX_BYTES: usize = 128 * 1024;
 /// The limit on loopback, where only the receiver's buffer can overflow.
@@ -29,6 +26,7 @@ const CLOSED_ROUND_TRIPS: u64 = 100;
 /// Counts the client data that bypasses the congestion window of one path.
 #[derive(Debug, Default)]
 pub(super) struct Bypass {
+    is_loopback: bool,
     /// Number of bytes that have bypassed the window since `counted_since`.
     bytes: usize,
     counted_since: Time,
@@ -39,8 +37,6 @@ pub(super) struct Bypass {
 /// The properties of a path on which the limit depends.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BypassPath {
-    /// Maximum length of a part of a datagram.
-    pub(super) part_bytes: usize,
     /// Size of the receiver's socket buffer.
     pub(super) buffer_bytes: usize,
     /// The round trip time in microseconds, or 0 if it was never measured.
@@ -54,11 +50,15 @@ impl BypassPath {
 }
 
 impl Bypass {
+    /// Sets whether the path connects two loopback addresses, which allows more bytes.
+    pub(super) fn set_loopback(&mut self, is_loopback: bool) {
+        self.is_loopback = is_loopback;
+    }
+
     /// Returns whether this many bytes may bypass the window. If so, counts them as sent.
     pub(super) fn try_send(&mut self, bytes: usize, path: BypassPath, now: Time) -> bool {
         self.restart_count_after(path.assumed_round_trip_us().max(READ_TIME_US), now);
-        let is_loopback = path.part_bytes >= part_limit(LOOPBACK_DATAGRAM);
-        let max_bytes = if is_loopback { MAX_LOOPBACK_BYTES } else { MAX_BYTES };
+        let max_bytes = if self.is_loopback { MAX_LOOPBACK_BYTES } else { MAX_BYTES };
         let fits = self.bytes + bytes <= max_bytes.min(path.buffer_bytes / 4);
         let closed_us = CLOSED_ROUND_TRIPS * path.assumed_round_trip_us();
         let may_send = fits && self.lost_at.is_none_or(|at| now.since(at) >= closed_us);
@@ -89,8 +89,7 @@ impl Bypass {
 mod tests {
     use super::*;
 
-    const PATH: BypassPath =
-        BypassPath { part_bytes: 1_400, buffer_bytes: 8 << 20, round_trip_us: 20_000 };
+    const PATH: BypassPath = BypassPath { buffer_bytes: 8 << 20, round_trip_us: 20_000 };
 
     /// Returns how many messages of 1 KiB may be sent now.
     fn burst(bypass: &mut Bypass, path: BypassPath, now: u64) -> usize {

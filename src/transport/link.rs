@@ -28,7 +28,7 @@ use super::fragment::{FragmentReceiver, FragmentSender, MAX_LONG_BYTES, QueueRoo
 use super::frame::{DatagramFrame, Header};
 use super::message_bytes::MessageSlice;
 use super::message_encoder::MessageEncoder;
-use super::path::DatagramLimits;
+use super::path::{DatagramLimits, is_loopback};
 use super::{DatagramPart, DecodeError, codec, decode_part};
 
 /// A long message is dropped if none of its fragments arrives within this time.
@@ -377,11 +377,13 @@ impl Transport {
 impl Link {
     fn new(own: SocketAddr, address: SocketAddr, limits: DatagramLimits) -> Link {
         let writer = DatagramWriter::new(own, address, limits);
-        let part_bytes = writer.part_limit();
+        let mut fragment_sender =
+            FragmentSender::new(writer.part_limit(), MAX_LONG_BYTES, FRAGMENT_TIMEOUT_US);
+        fragment_sender.set_loopback(is_loopback(own, address));
         Link {
             writer,
             peer: Envelope::ANYONE,
-            fragment_sender: FragmentSender::new(part_bytes, MAX_LONG_BYTES, FRAGMENT_TIMEOUT_US),
+            fragment_sender,
             fragment_receiver: FragmentReceiver::new(MAX_LONG_BYTES, FRAGMENT_TIMEOUT_US),
             must_acknowledge: false,
             probes: Vec::new(),
@@ -626,6 +628,22 @@ mod tests {
             transport.send(to_node_2(there, append(index, 10)), Time(0));
         }
         assert!(!transport.links[0].has_fragments_due());
+    }
+
+    #[test]
+    fn the_limit_of_the_bypass_depends_on_the_addresses_and_not_on_the_datagrams() {
+        let bypassed_kib = |own, there, datagram_bytes, buffer_bytes| {
+            let limits = DatagramLimits::all(datagram_bytes);
+            let mut sender = Link::new(address(own), address(there), limits).fragment_sender;
+            sender.set_peer_buffer(buffer_bytes);
+            (0..).take_while(|_| sender.try_bypass(1_024, Time(0))).count()
+        };
+        for bytes in [1_400, 60_000] {
+            assert_eq!(bypassed_kib("10.0.0.1:1", "10.0.0.2:1", bytes, 16 << 20), 128);
+            assert_eq!(bypassed_kib("127.0.0.1:1", "10.0.0.2:1", bytes, 16 << 20), 128);
+            assert_eq!(bypassed_kib("127.0.0.1:1", "127.0.0.1:2", bytes, 16 << 20), 2_048);
+            assert_eq!(bypassed_kib("127.0.0.1:1", "127.0.0.1:2", bytes, 1 << 20), 256);
+        }
     }
 
     /// Fragments would need acknowledgements, and could delay the appends.

@@ -93,6 +93,11 @@ impl DatagramLimits {
     }
 }
 
+/// Returns whether a path connects two loopback addresses.
+pub fn is_loopback(from: SocketAddr, to: SocketAddr) -> bool {
+    [from, to].iter().all(|address| address.ip().to_canonical().is_loopback())
+}
+
 /// Returns the length of the longest part in a datagram of the given size.
 pub const fn part_limit(datagram_bytes: usize) -> usize {
     frame::part_limit(frame_limit(datagram_bytes))
@@ -160,8 +165,7 @@ pub struct Path {
 impl Path {
     /// Creates the state of a path on which nothing has been sent yet.
     pub fn new(from: SocketAddr, to: SocketAddr, limits: DatagramLimits) -> Path {
-        let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-        let (first, limit) = match is_loopback(from) && is_loopback(to) {
+        let (first, limit) = match is_loopback(from, to) {
             true => (limits.loopback, limits.loopback),
             false => (BASE_BYTES, limits.network),
         };

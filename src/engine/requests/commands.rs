@@ -136,7 +136,7 @@ impl<T> Commands<T> {
     }
 
     /// Removes a command that has ended.
-    #[inline(always)]
+    #[inline(always)] // callers then copy only the fields that they need
     fn take(&mut self, seq: u64) -> Option<PendingCommand<T>> {
         let command = self.slot(seq)?.take()?;
         if !self.has_default_timeout(&command) {

@@ -179,16 +179,7 @@ impl<T> Queries<T> {
         fresh_at: Option<Time>,
     ) -> Vec<(u64, StateQuery)> {
         let mut ready = self.conditions.due_after(applied);
-        let is_condition =
-            |query: &mut PendingQuery<T>| matches!(query.content, StateQuery::Condition(_));
-        for query in self.local.extract_if(.., is_condition) {
-            let StateQuery::Condition(function) = query.content.clone() else {
-                unreachable!("only conditions were selected")
-            };
-            self.last_number += 1;
-            ready.push((self.last_number, query.content.clone()));
-            self.conditions.insert(self.last_number, ApplyingQuery::new(query, fresh_at), function);
-        }
+        self.start_conditions(fresh_at, &mut ready);
         let mut start = |queries: &mut Vec<PendingQuery<T>>, fresh_at| {
             let numbers = self.last_number + 1..self.last_number + 1 + queries.len() as u64;
             self.last_number = numbers.end - 1;
@@ -206,6 +197,19 @@ impl<T> Queries<T> {
         }
         start(&mut self.local, fresh_at);
         ready
+    }
+
+    /// Moves the new conditions from `local` to `conditions`, and adds them to `ready`.
+    fn start_conditions(&mut self, fresh_at: Option<Time>, ready: &mut Vec<(u64, StateQuery)>) {
+        let is_condition =
+            |query: &mut PendingQuery<T>| matches!(query.content, StateQuery::Condition(_));
+        for new in self.local.extract_if(.., is_condition) {
+            let StateQuery::Condition(function) = &new.content else { unreachable!() };
+            let query = ApplyingQuery { ticket: new.ticket, deadline: new.deadline, fresh_at };
+            self.last_number += 1;
+            self.conditions.insert(self.last_number, query, function.clone());
+            ready.push((self.last_number, new.content));
+        }
     }
 
     /// Removes a query that the state machine has answered. Returns `None` if the query has already

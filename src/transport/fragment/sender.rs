@@ -150,6 +150,11 @@ impl FragmentSender {
         }
     }
 
+    /// Sets whether the path connects two loopback addresses. The default is `false`.
+    pub fn set_loopback(&mut self, is_loopback: bool) {
+        self.bypass.set_loopback(is_loopback);
+    }
+
     /// Sets the size of the peer's socket buffer in bytes.
     pub fn set_peer_buffer(&mut self, bytes: usize) {
         self.window.set_buffer_bytes(bytes);
@@ -245,7 +250,6 @@ impl FragmentSender {
 
     fn bypass_path(&self) -> BypassPath {
         BypassPath {
-            part_bytes: self.part_bytes,
             buffer_bytes: self.window.buffer_bytes(),
             round_trip_us: self.round_trip.smoothed_us(),
         }

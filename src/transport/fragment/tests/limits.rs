@@ -3,19 +3,6 @@
 use super::*;
 
 #[test]
-fn only_loopback_has_a_higher_limit_for_the_bypass() {
-    let bypassed_kib = |datagram_bytes, buffer_bytes| {
-        let part_bytes = crate::transport::path::part_limit(datagram_bytes);
-        let mut sender = FragmentSender::new(part_bytes, MIB, TIMEOUT_US);
-        sender.set_peer_buffer(buffer_bytes);
-        (0..).take_while(|_| sender.try_bypass(1_024, Time(0))).count()
-    };
-    assert_eq!(bypassed_kib(8_900, 16 * MIB), 128);
-    assert_eq!(bypassed_kib(LOOPBACK_DATAGRAM, 16 * MIB), 2_048);
-    assert_eq!(bypassed_kib(LOOPBACK_DATAGRAM, MIB), 256);
-}
-
-#[test]
 fn the_queue_is_bounded_in_messages_and_bytes() {
     let mut outgoing = FragmentSender::new(1_348, 1_000_000, TIMEOUT_US);
     assert!(!outgoing.push(1, message(1, 1_000_001)));
