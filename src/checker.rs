@@ -20,13 +20,12 @@ pub mod read_safety;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
 use crate::protocol::outbox::MAX_AWAITING_WRITE;
 use crate::protocol::{Failure, Protocol};
 use crate::raft::HardState;
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{
-    BootId, ClusterId, Index, InternalEntry, LogEntry, NodeId, NodeInstance, Payload, Term,
-};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 use crate::status::Role;
 
 pub use self::disk_image::DiskImage;

@@ -19,10 +19,11 @@ use std::slice;
 use crate::config;
 use crate::encoding::snapshot::{self, SnapshotDraft};
 use crate::error::Error;
+use crate::ids::{ClusterId, NodeId};
 use crate::membership::{MAX_VOTERS, Member, MemberRole, Membership};
 use crate::raft::log::Log;
 use crate::raft::snapshot::Snapshot;
-use crate::raft::types::{ClusterId, InternalEntry, LogEntry, NodeId, Payload};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 use crate::raft::{HardState, PersistedState, WriteBatch};
 use crate::runtime;
 use crate::storage::{self, FileSystem, OsFiles, SnapshotWriter, Wal};
@@ -296,8 +297,9 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::ids::{BootId, Index, NodeInstance, Term};
+    use crate::liveness::LivenessEntry;
     use crate::membership::versions::ClusterVersions;
-    use crate::raft::types::{BootId, Index, LivenessEntry, NodeInstance, Term};
     use crate::rng::Rng;
     use crate::storage::sim_fs::SimFiles;
 

@@ -22,11 +22,11 @@ use crate::clock::Moment;
 use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
 use crate::entry::Entry;
 use crate::error::{Error, RequestError};
+use crate::ids::{NodeId, Time, WriteNumber};
 use crate::membership::address::NodeAddress;
 use crate::raft::PersistedState;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::StoredPart;
-use crate::raft::types::{NodeId, Time, WriteNumber};
 use crate::recorder::{Recorder, RequestLabel};
 use crate::status::{MemberStatus, Role};
 

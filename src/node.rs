@@ -14,12 +14,12 @@ use crate::client::{Pending, Request, RequestKind, StateQuery};
 use crate::clock::Moment;
 use crate::config::Config;
 use crate::error::{Error, RequestError};
+use crate::ids::NodeId;
 use crate::mailbox::{
     LastContact, Mailbox, NodeInput, PublishedMember, PublishedStatus, Responder, RunState,
 };
 use crate::program_log::{self, Fields};
 use crate::raft::PersistedState;
-use crate::raft::types::NodeId;
 use crate::runtime::{self, NodeThread, StoppedNode};
 use crate::state_machine::StateMachine;
 use crate::status::{MemberStatus, Role, Status};
@@ -516,8 +516,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::ids::WriteNumber;
     use crate::mailbox::RunInput;
-    use crate::raft::types::WriteNumber;
 
     /// A delayed notification of an earlier run's disk must be ignored: write numbers start again
     /// in each run, so the notification would acknowledge data that is not yet durable.

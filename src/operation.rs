@@ -25,7 +25,7 @@ use bytes::Bytes;
 use crate::encoding::command_buf::CommandBuf;
 use crate::encoding::content;
 use crate::encoding::reader::{MAX_VARINT_BYTES, each_varint_byte, put_varint, take_varint};
-use crate::raft::types::{BootId, Index, NodeId, NodeInstance};
+use crate::ids::{BootId, Index, NodeId, NodeInstance};
 
 /// Maximum length of a request id in bytes. The minimum is 1.
 pub(crate) const MAX_ID_BYTES: usize = 256;

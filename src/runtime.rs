@@ -24,10 +24,10 @@ use mio::{Poll, Token};
 use crate::callback_guard;
 use crate::config::Config;
 use crate::error::{Error, RequestError};
+use crate::ids::NodeId;
 use crate::keyring::Keyring;
 use crate::mailbox::{Mailbox, NodeInput};
 use crate::raft::PersistedState;
-use crate::raft::types::NodeId;
 use crate::storage::Contradiction;
 
 #[cfg(any(test, fuzzing))]

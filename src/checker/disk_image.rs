@@ -1,14 +1,15 @@
 //! Models the disk of a node: the data that is left after a crash.
 
+#[cfg(test)]
+use crate::ids::NodeId;
+use crate::ids::{Index, Term};
 use crate::protocol::Protocol;
 #[cfg(test)]
 use crate::raft::PersistedState;
 #[cfg(test)]
 use crate::raft::log::Log;
 use crate::raft::snapshot::Snapshot;
-#[cfg(test)]
-use crate::raft::types::NodeId;
-use crate::raft::types::{Index, LogEntry, Term};
+use crate::raft::types::LogEntry;
 use crate::raft::{HardState, WriteBatch};
 
 /// The data of one log after its completed writes. The disk of a wiped node is kept, because the

@@ -2,10 +2,10 @@
 //! most once per term.
 
 use super::{ClusterHistory, DiskImage, Property, PropertyResult, ensure};
+use crate::ids::{Index, NodeId, Term};
 use crate::protocol::Protocol;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::message::{AppendOutcome, RaftMessage};
-use crate::raft::types::{Index, NodeId, Term};
 
 /// The term, vote and cluster id in a message, and the entries that it acknowledges, are durable
 /// before it is sent.

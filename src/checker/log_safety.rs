@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::{ClusterHistory, DiskImage, ELECTION_SAFETY, Property, PropertyResult, broken, ensure};
+#[cfg(test)]
+use crate::ids::ClusterId;
+use crate::ids::{Index, NodeId, Term};
 use crate::protocol::Protocol;
 use crate::raft::log::Log;
 use crate::raft::quorum;
 use crate::raft::role_state::RoleState;
-#[cfg(test)]
-use crate::raft::types::ClusterId;
-use crate::raft::types::{Index, LogEntry, NodeId, Term};
+use crate::raft::types::LogEntry;
 use crate::status::Role;
 
 /// A leader never overwrites or deletes entries in its log.

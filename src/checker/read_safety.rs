@@ -1,7 +1,7 @@
 //! Checks that linearizable reads are not stale.
 
 use super::{ClusterHistory, Property, PropertyResult, broken, ensure};
-use crate::raft::types::{BootId, Index};
+use crate::ids::{BootId, Index};
 
 /// A read observes all entries that any node had committed when the read was requested.
 pub const READS_NOT_STALE: Property =

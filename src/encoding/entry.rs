@@ -35,17 +35,15 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
 use bytes::Bytes;
 
-use crate::liveness::MAX_RELAPSES;
+use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
+use crate::liveness::{LivenessEntry, MAX_RELAPSES};
 use crate::membership::address::NodeAddress;
 use crate::membership::versions::ClusterVersions;
 use crate::membership::{
     ConfChangeHistory, MAX_FORMER, MAX_HISTORY, MAX_MEMBERS, Member, MemberRole, Membership,
     RecordedConfChange, RemovedMember,
 };
-use crate::raft::types::{
-    BootId, ClusterId, Index, InternalEntry, LivenessEntry, LogEntry, NodeId, NodeInstance,
-    Payload, Term,
-};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 use super::DecodeError;
 use super::reader::{Reader, put_varint};

@@ -26,10 +26,10 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::liveness::{LivenessTable, MemberLiveness};
+use crate::ids::{Index, Term};
+use crate::liveness::{LivenessEntry, LivenessTable, MemberLiveness};
 use crate::membership::{MAX_MEMBERS, Membership};
 use crate::raft::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
-use crate::raft::types::{Index, LivenessEntry, Term};
 use crate::snapshot_data::{SnapshotData, SnapshotReader};
 
 use super::DecodeError;
@@ -369,8 +369,8 @@ fn take_liveness(
 
 #[cfg(test)]
 mod tests {
+    use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
     use crate::membership::Member;
-    use crate::raft::types::{BootId, ClusterId, NodeId, NodeInstance};
 
     use super::*;
     use crate::membership::MemberRole;

@@ -11,10 +11,11 @@ use crate::client::{RequestResult, StateQuery};
 use crate::encoding::snapshot::{self, SnapshotDraft, SnapshotSink};
 use crate::entry::Entry;
 use crate::error::BoxError;
+use crate::ids::{Index, Term};
 use crate::liveness::{LivenessChange, LivenessTable};
 use crate::membership::Membership;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::types::{Index, InternalEntry, LogEntry, Payload, Term};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 use crate::rsm::{ReplicatedState, SessionOutcome};
 use crate::snapshot_data::SnapshotData;
 use crate::snapshot_data::SnapshotReader;
@@ -439,8 +440,8 @@ mod tests {
     use super::*;
     use crate::encoding::command_buf::CommandBuf;
     use crate::error::BoxError;
+    use crate::ids::{BootId, NodeId, NodeInstance};
     use crate::operation;
-    use crate::raft::types::{BootId, NodeId, NodeInstance};
     use crate::state_machine::StateMachine;
     use crate::status::Liveness;
 

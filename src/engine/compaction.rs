@@ -21,12 +21,12 @@ use std::io;
 use bytes::Bytes;
 
 use crate::encoding::snapshot;
+use crate::ids::{Index, NodeId, Time};
 use crate::protocol::message::Message;
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::message::RaftMessage;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotReceiver, StoredPart};
-use crate::raft::types::{Index, NodeId, Time};
 
 use super::{Engine, EngineOutput, Persistence, SnapshotFailure, SnapshotRequest};
 

@@ -8,8 +8,8 @@
 
 use std::collections::VecDeque;
 
+use crate::ids::{Index, Term, Time};
 use crate::raft::log::Log;
-use crate::raft::types::{Index, Term, Time};
 
 /// The commit index of a leader.
 #[derive(Clone, Copy, Debug)]

@@ -25,9 +25,9 @@ mod queries;
 
 use crate::client::{Reply, Request, RequestKind, RequestResult};
 use crate::error::RequestError;
+use crate::ids::{Index, NodeInstance, Time};
 use crate::protocol::Protocol;
 use crate::protocol::trace::BootstrapWait;
-use crate::raft::types::{Index, NodeInstance, Time};
 use crate::rsm::SessionOutcome;
 use crate::transport::fragment::QueueRoom;
 

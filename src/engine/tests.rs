@@ -14,10 +14,10 @@ use super::requests::PendingRequests;
 use super::*;
 use crate::client::{Request, RequestResult};
 use crate::encoding::snapshot;
+use crate::ids::{Index, NodeInstance};
 use crate::membership::message::{ConfChangeOutcome, ConfChangeReply};
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
-use crate::raft::types::{Index, NodeInstance};
 use crate::rng::seed_from;
 use crate::rsm::ReplicatedState;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::client::Request;
 use crate::engine::EngineConfig;
+use crate::ids::{Index, NodeInstance, Time};
 use crate::keyring::Keyring;
-use crate::raft::types::{Index, NodeInstance, Time};
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::SECOND;
 use crate::sim::network::Arrival;

@@ -2,12 +2,12 @@
 
 use std::sync::OnceLock;
 
+use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance};
 use crate::membership::Membership;
 use crate::membership::versions::PROTOCOL_VERSION;
 use crate::protocol::Failure;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::HardState;
-use crate::raft::types::{BootId, ClusterId, Index, NodeId, NodeInstance};
 use crate::status::Role;
 use crate::transport::fragment::{self, Fragment};
 use crate::transport::frame::{

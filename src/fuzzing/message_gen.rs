@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::encoding::command_buf::CommandBuf;
+use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
+use crate::liveness::LivenessEntry;
 #[cfg(test)]
 use crate::membership::address::NodeAddress;
 use crate::membership::message::{
@@ -22,10 +24,7 @@ use crate::raft::message::{
     RequestVoteReply, TimeoutNow,
 };
 use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::types::{
-    BootId, ClusterId, Index, InternalEntry, LivenessEntry, LogEntry, NodeId, NodeInstance,
-    Payload, Term,
-};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 use crate::transport::codec;
 
 use super::Feed;

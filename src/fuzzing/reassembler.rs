@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::raft::types::Time;
+use crate::ids::Time;
 use crate::transport::fragment::parity::{self, GROUP_FRAGMENTS, Parity, Restored};
 use crate::transport::fragment::{
     self, Fragment, FragmentAck, FragmentReceiver, FragmentSender, KIND_FRAGMENT,

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use super::*;
+use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::membership::versions::PROTOCOL_VERSION;
-use crate::raft::types::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::rng::Rng;
 use crate::transport::DecodeError;
 use crate::transport::fragment::{KIND_FRAGMENT, KIND_FRAGMENT_ACK};

@@ -490,7 +490,7 @@ fn begin_transfer(to: &str, leader: &LeaderView<'_>) -> ConfChangeStep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::BootId;
+    use crate::ids::BootId;
 
     /// Found by the simulator: the next leader had lost entries since it was asked to take over, so
     /// it could not be asked again. The deadline for this had passed but was kept, so the leader

@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 
-use super::types::{NodeId, Time};
+use crate::ids::{NodeId, Time};
 use crate::rng::Rng;
 
 /// Number of failed elections after which each further one doubles the longest election timeout,

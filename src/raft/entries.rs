@@ -4,9 +4,11 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use crate::ids::Index;
+
 use super::log::Log;
 use super::message_size::{LONG_MESSAGE_BYTES, message_bytes};
-use super::types::{Index, LogEntry};
+use super::types::LogEntry;
 
 /// Maximum number of entries in one append.
 const MAX_APPEND_ENTRIES: usize = 4096;
@@ -151,7 +153,8 @@ fn count_for_append(log: &Log, selection: Selection) -> (usize, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{Payload, Term};
+    use crate::ids::Term;
+    use crate::raft::types::Payload;
 
     #[test]
     fn followers_share_entries_only_if_they_need_the_same_ones() {

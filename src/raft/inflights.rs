@@ -17,7 +17,7 @@
 
 use std::collections::VecDeque;
 
-use super::types::{Index, Time};
+use crate::ids::{Index, Time};
 
 /// Maximum number of appends in flight to one follower.
 const MAX_APPENDS: usize = 1024;

@@ -10,7 +10,9 @@
 
 use std::collections::{VecDeque, vec_deque};
 
-use super::types::{Index, LogEntry, Term};
+use crate::ids::{Index, Term};
+
+use super::types::LogEntry;
 
 #[derive(Clone, Debug, Default)]
 pub struct Log {

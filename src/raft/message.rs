@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::entries::Entries;
 use super::snapshot::SnapshotMeta;
-use super::types::{Index, LogEntry, NodeId, Term};
+use super::types::LogEntry;
+use crate::ids::{Index, NodeId, Term};
 use crate::snapshot_data::SnapshotData;
 
 /// A message. If the Raft paper has a name for a message, this name is used.

@@ -41,11 +41,12 @@
 #[cfg(test)]
 mod tests;
 
+use crate::ids::{Index, Time};
+
 use super::commit_notifier::CommitNotifier;
 use super::inflights::{InflightAppend, Inflights};
 use super::snapshot::SnapshotMeta;
 use super::snapshot_transfer::{PartialSnapshot, PartialSnapshotReports, SnapshotSender};
-use super::types::{Index, Time};
 
 /// The window of a path whose capacity is low or unknown, in bytes.
 pub const MIN_WINDOW: usize = 256 * 1024;

@@ -95,8 +95,9 @@ impl Raft {
 
 #[cfg(test)]
 mod tests {
-    use super::super::types::{LogEntry, Term};
+    use super::super::types::LogEntry;
     use super::*;
+    use crate::ids::Term;
 
     /// Under continuous load, the leader must forget old commands, or the filter would grow without
     /// limit.

@@ -1,6 +1,6 @@
 //! Majorities and the commit rule.
 
-use super::types::{Index, NodeId, Term};
+use crate::ids::{Index, NodeId, Term};
 use crate::membership::Membership;
 
 /// Returns whether `agreed` returns true for a majority of the voters. Nodes that are not voters do
@@ -43,8 +43,8 @@ pub fn commit_index(
 
 #[cfg(test)]
 mod tests {
-    use super::super::types::ClusterId;
     use super::*;
+    use crate::ids::ClusterId;
     use crate::membership::{Member, MemberRole};
 
     fn members(voters: u64, learners: u64) -> Membership {

@@ -27,7 +27,7 @@ use bytes::Bytes;
 
 use super::message_size::message_bytes;
 use super::snapshot::{Snapshot, SnapshotMeta};
-use super::types::{NodeId, Term, Time};
+use crate::ids::{NodeId, Term, Time};
 use crate::snapshot_data::SnapshotData;
 
 /// A chunk is lost when a chunk that was sent this many chunks later has been answered.
@@ -490,8 +490,8 @@ impl SnapshotReceiver {
 #[cfg(test)]
 mod tests {
     use super::super::snapshot_state::SnapshotState;
-    use super::super::types::{ClusterId, Index};
     use super::*;
+    use crate::ids::{ClusterId, Index};
     use crate::membership::Membership;
     use crate::rng::Rng;
 

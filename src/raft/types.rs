@@ -1,11 +1,10 @@
-//! The entries of the log, and the numbers in them.
+//! The entries of the log.
 
 use bytes::Bytes;
 
+use crate::ids::Term;
+use crate::liveness::LivenessEntry;
 use crate::membership::Membership;
-
-pub use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term, Time, WriteNumber};
-pub use crate::liveness::LivenessEntry;
 
 /// A log entry. Its position in the log determines its index.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -11,7 +11,7 @@ use super::value_cache::VALUE_COST_BYTES;
 use super::{ReplyLimits, SessionOutcome};
 use crate::client::Reply;
 use crate::entry::Output;
-use crate::raft::types::{Index, NodeInstance};
+use crate::ids::{Index, NodeInstance};
 
 #[derive(Clone)]
 struct ModelReply {

@@ -17,7 +17,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::encoding::reader::{Reader, put_varint};
-use crate::raft::types::{BootId, Index, NodeId, NodeInstance};
+use crate::ids::{BootId, Index, NodeId, NodeInstance};
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::value_cache::ValueCache;

@@ -48,8 +48,8 @@ use crate::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::encoding::{DecodeError, content};
 use crate::entry::Entry;
 use crate::error::BoxError;
+use crate::ids::{Index, Term};
 use crate::operation::MAX_ID_BYTES;
-use crate::raft::types::{Index, Term};
 use crate::state_machine::StateView;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};

@@ -17,8 +17,8 @@ use crate::encoding::command_buf::CommandBuf;
 use crate::entry::Entry;
 use crate::entry::Output;
 use crate::error::{BoxError, RequestError};
+use crate::ids::{BootId, Index, NodeId, NodeInstance, Term};
 use crate::operation;
-use crate::raft::types::{BootId, Index, NodeId, NodeInstance, Term};
 use crate::state_machine::StateMachine;
 
 /// A log entry.

@@ -16,10 +16,11 @@ use crate::client::RequestResult;
 use crate::encoding::content::Content;
 use crate::engine::{self, ApplyJob, ApplyResult, PendingSnapshot, UnreportedResults};
 use crate::error::Error;
+use crate::ids::Time;
 use crate::mailbox::{Mailbox, NodeInput};
 use crate::operation::Operation;
 use crate::program_log::MACHINE_THREAD;
-use crate::raft::types::{Payload, Time};
+use crate::raft::types::Payload;
 use crate::rsm::ReplicatedState;
 use crate::storage::{OsFiles, SnapshotWriter};
 

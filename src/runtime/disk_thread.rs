@@ -31,12 +31,12 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use crate::callback_guard;
 use crate::engine;
 use crate::error::Error;
+use crate::ids::{Index, WriteNumber};
 use crate::mailbox::{DelayedWork, Mailbox, NodeInput, RunInput};
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::WriteBatch;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
-use crate::raft::types::{Index, WriteNumber};
 use crate::recorder::DurationRecorder;
 use crate::storage::{Contradiction, FileSystem, OsFiles, SnapshotStore, StorageError, Wal};
 
@@ -440,9 +440,9 @@ mod tests {
 
     use super::*;
     use crate::encoding::snapshot;
+    use crate::ids::{ClusterId, NodeId, Term};
     use crate::membership::Membership;
     use crate::raft::HardState;
-    use crate::raft::types::{ClusterId, NodeId, Term};
     use crate::runtime::WAKER;
     use crate::storage::inspect;
     use crate::storage::sim_fs::{FileOperation, SimFiles};

@@ -26,6 +26,7 @@ use crate::callback_guard::CallbackInProgress;
 use crate::config::Config;
 use crate::engine::{DatagramCounters, Engine};
 use crate::event::Event;
+use crate::ids::{Index, Time};
 use crate::keyring::Keyring;
 use crate::liveness::LivenessChange;
 use crate::mailbox::{DelayedWork, Mailbox, Responder};
@@ -33,7 +34,6 @@ use crate::membership::Member;
 use crate::program_log::{self, Fields};
 use crate::protocol::Protocol;
 use crate::protocol::trace::{TraceEvent, TraceLevel, TraceRecord};
-use crate::raft::types::{Index, Time};
 use crate::status::Role;
 use crate::transport::DecodeError;
 use crate::transport::crypto;
@@ -362,7 +362,7 @@ impl<'a> EventLogger<'a> {
         &mut self,
         engine: &Engine<Responder>,
         record: &TraceRecord,
-        leader: Option<crate::raft::types::NodeId>,
+        leader: Option<crate::ids::NodeId>,
     ) {
         let leader = leader.map(|leader| engine.raft().name_of(leader));
         let term = record.term.0;
@@ -463,8 +463,8 @@ fn write_line(node: &str, level: Level, text: &str, index: Option<u64>, term: u6
 mod tests {
     use super::*;
     use crate::engine::Applier;
+    use crate::ids::{BootId, NodeId, NodeInstance, Term};
     use crate::raft::PersistedState;
-    use crate::raft::types::{BootId, NodeId, NodeInstance, Term};
     use crate::rng::Seed;
     use crate::rsm::ReplicatedState;
     use crate::runtime::{WAKER, engine_config};

@@ -7,10 +7,10 @@ use log::Level;
 
 use crate::config::{Config, ValidatedConfig};
 use crate::error::Error;
+use crate::ids::NodeId;
 use crate::membership::message::LogSummary;
 use crate::program_log::{self, Fields};
 use crate::raft::PersistedState;
-use crate::raft::types::NodeId;
 use crate::storage::{self, OsFiles, StorageError, Wal};
 
 use super::os_random::random_nonzero;

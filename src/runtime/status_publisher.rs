@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::clock::Moment;
 use crate::engine::{DatagramCounters, Engine};
+use crate::ids::{NodeId, Time};
 use crate::mailbox::{LastContact, Mailbox, PublishedMember, PublishedStatus, Responder};
 use crate::protocol;
-use crate::raft::types::{NodeId, Time};
 use crate::recorder::DatagramLabel;
 use crate::status::{Liveness, MemberStatus, Role};
 

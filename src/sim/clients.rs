@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 use crate::checker::{Property, PropertyResult, PropertyViolation, broken, ensure};
 use crate::client::{Reply, Request, RequestKind, RequestResult};
 use crate::error::RequestError;
+use crate::ids::Term;
 use crate::operation::Operation;
-use crate::raft::types::{InternalEntry, LogEntry, Payload, Term};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 use super::SimRng;
 use super::linearizability::{self, Call, CellAnswer, CellOperation};

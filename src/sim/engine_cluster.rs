@@ -15,11 +15,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use crate::client::{Request, RequestResult};
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput};
+use crate::ids::{NodeInstance, Time};
 use crate::membership::peers::PeerConfig;
 use crate::protocol::Protocol;
 use crate::protocol::trace::TraceRecord;
 use crate::raft::PersistedState;
-use crate::raft::types::{NodeInstance, Time};
 use crate::rsm::ReplicatedState;
 use crate::transport::datagram_batch::datagrams;
 

@@ -21,8 +21,8 @@ use std::convert::Infallible;
 use std::ops::{Deref, DerefMut};
 
 use crate::checker::{ClusterHistory, DiskImage, PropertyResult};
+use crate::ids::{BootId, NodeId};
 use crate::protocol::Protocol;
-use crate::raft::types::{BootId, NodeId};
 use crate::rng::{Seed, seed_from};
 
 use super::rng::SimRng;

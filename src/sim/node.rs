@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use crate::checker::{Property, PropertyResult, ensure};
 use crate::client::Request;
 use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure, perform};
+use crate::ids::{NodeId, Time, WriteNumber};
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::StoredPart;
-use crate::raft::types::{NodeId, Time, WriteNumber};
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::ReplicatedState;
 

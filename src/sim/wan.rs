@@ -22,7 +22,7 @@ use serde_json::json;
 
 use crate::client::Request;
 use crate::engine::EngineConfig;
-use crate::raft::types::Time;
+use crate::ids::Time;
 
 use super::SimRng;
 use super::engine_cluster::{EngineCluster, Network};

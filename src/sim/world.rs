@@ -27,8 +27,8 @@ use parking_lot::Mutex;
 
 use crate::checker::{DiskImage, PropertyResult, PropertyViolation};
 use crate::engine::EngineOutput;
+use crate::ids::{Index, NodeId, NodeInstance};
 use crate::protocol::Protocol;
-use crate::raft::types::{Index, NodeId, NodeInstance};
 use crate::transport::crypto::DatagramSealer;
 
 use self::members::{ClusterState, cluster_state};

@@ -9,10 +9,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::encoding::content::Content;
+use crate::ids::{Index, NodeId, Term};
+use crate::liveness::LivenessEntry;
 use crate::membership::{MemberRole, Membership};
 use crate::operation::Operation;
 use crate::raft::HardState;
-use crate::raft::types::{Index, InternalEntry, LivenessEntry, LogEntry, NodeId, Payload, Term};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 use super::error::StorageError;
 use super::file_names::{self, NODE_FILE};

@@ -5,9 +5,9 @@ use std::io;
 use std::thread;
 use std::time::Duration;
 
+use crate::ids::Index;
 use crate::raft::PersistedState;
 use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::types::Index;
 use crate::snapshot_data::ReadAt;
 
 use super::error::{IoContext, StorageError};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use crate::encoding::DecodeError;
 use crate::encoding::snapshot::{self, SnapshotSink};
+use crate::ids::NodeId;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::types::NodeId;
 use crate::snapshot_data::{ReadAt, SnapshotData};
 
 use super::checked_file::Checksums;

@@ -13,10 +13,10 @@ use std::sync::Arc;
 
 use crate::encoding::snapshot::SnapshotSink;
 use crate::encoding::{self, DecodeError};
+use crate::ids::{Index, NodeId, Term};
 use crate::raft::log::Log;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotPart, StoredPart};
-use crate::raft::types::{Index, NodeId, Term};
 use crate::snapshot_data::SnapshotData;
 
 use super::checked_file::Checksums;

@@ -2,8 +2,8 @@
 
 use std::io;
 
+use crate::ids::{Index, NodeId, Term};
 use crate::raft::snapshot::Snapshot;
-use crate::raft::types::{Index, NodeId, Term};
 use crate::raft::{HardState, PersistedState, WriteBatch};
 
 use super::error::{IoContext, StorageError};

@@ -10,7 +10,7 @@
 //!
 //! All other client data is sent in fragments, which the window limits.
 
-use crate::raft::types::Time;
+use crate::ids::Time;
 
 /// Number of bytes per round trip that may bypass the window.
 const MAX_BYTES: usize = 128 * 1024;

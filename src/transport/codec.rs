@@ -65,6 +65,7 @@ use crate::encoding::entry::{
 };
 use crate::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
+use crate::ids::{Index, NodeId};
 use crate::membership::message::{
     Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
     ConfChangeRequest, LogSummary, MembershipHint, Permit,
@@ -76,7 +77,6 @@ use crate::raft::message::{
     PreVoteReply, Propose, RaftMessage, ReadIndex, ReadIndexReply, RemovedNotice, RequestVote,
     RequestVoteReply, TimeoutNow,
 };
-use crate::raft::types::{Index, NodeId};
 
 use super::DecodeError;
 #[cfg(test)]

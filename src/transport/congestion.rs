@@ -37,8 +37,8 @@
 #[cfg(test)]
 mod tests;
 
+use crate::ids::Time;
 use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
-use crate::raft::types::Time;
 
 /// The factor by which a loss reduces the window.
 const BETA: f64 = 0.7;

@@ -63,9 +63,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 
+use crate::ids::NodeInstance;
 use crate::keyring::{Keyring, Secret};
 use crate::protocol::message::Envelope;
-use crate::raft::types::NodeInstance;
 
 use super::DecodeError;
 use super::frame::{

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::raft::types::Time;
+use crate::ids::Time;
 
 /// Maximum size of all buffers that are kept, in bytes.
 const MAX_BYTES_KEPT: usize = 4 << 20;

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
+use crate::ids::{NodeInstance, Time};
 use crate::protocol::message::Envelope;
-use crate::raft::types::{NodeInstance, Time};
 
 use super::crypto::DatagramSealer;
 use super::datagram_batch::{BatchBuffers, BufferPool, DatagramBatch};

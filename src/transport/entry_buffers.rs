@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use crate::raft::types::Time;
+use crate::ids::Time;
 
 /// The capacity of each buffer, in bytes. It is enough for a long message.
 const CAPACITY: usize = 64 * 1024;

@@ -35,7 +35,7 @@
 //! The lengths of all parts are checked before the first part is returned, so a frame is accepted
 //! as a whole or not at all.
 
-use crate::raft::types::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
 
 use super::DecodeError;
 use super::message_bytes::MessageSlice;

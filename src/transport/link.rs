@@ -13,13 +13,13 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
+use crate::ids::{ClusterId, NodeId, NodeInstance, Time};
 use crate::membership::versions::PROTOCOL_VERSION;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, FetchChunkReply, InstallSnapshot, RaftMessage,
 };
-use crate::raft::types::{ClusterId, NodeId, NodeInstance, Time};
 
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
@@ -545,9 +545,10 @@ fn is_mismatch(message: &Message) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::{BootId, Index, Term};
     use crate::membership::message::MembershipHint;
     use crate::membership::{Member, MemberRole, Membership};
-    use crate::raft::types::{BootId, Index, LogEntry, Payload, Term};
+    use crate::raft::types::{LogEntry, Payload};
     use crate::transport::datagram_batch::datagrams;
 
     const CLUSTER: ClusterId = ClusterId(1);

@@ -161,7 +161,7 @@ impl MessageSlice<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::Term;
+    use crate::ids::Term;
 
     #[test]
     fn every_range_has_the_right_bytes() {

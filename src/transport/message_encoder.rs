@@ -7,9 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::encoding::entry::put_entry_head;
+use crate::ids::{Index, Term, Time};
 use crate::protocol::message::Message;
 use crate::raft::message::{AppendEntries, RaftMessage};
-use crate::raft::types::{Index, Term, Time};
 
 use super::codec;
 use super::entry_buffers::EntryBuffers;

@@ -34,7 +34,7 @@ use super::DecodeError;
 use super::frame::{self, LOOPBACK_DATAGRAM};
 use super::round_trip::RoundTrip;
 use crate::encoding::reader::{Reader, put_varint, take_varint};
-use crate::raft::types::Time;
+use crate::ids::Time;
 
 /// The kind byte of a probe.
 pub const KIND_PROBE: u8 = 0x42;

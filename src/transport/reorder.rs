@@ -12,10 +12,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::ids::{Index, Term};
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::message::AppendEntries;
 use crate::raft::progress::MAX_WINDOW;
-use crate::raft::types::{Index, LogEntry, Term};
+use crate::raft::types::LogEntry;
 
 /// Maximum number of buffered bytes and appends. Except for very long entries, a leader does not
 /// have more of them in flight to one node (`raft::progress`, `raft::inflights`).
@@ -82,8 +83,9 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::ids::ClusterId;
     use crate::raft::message::RaftMessage;
-    use crate::raft::types::{ClusterId, Payload};
+    use crate::raft::types::Payload;
 
     const TERM: Term = Term(3);
 

@@ -4,7 +4,7 @@
 //! A node that was suspended finds old answers in its socket. How long they took says nothing about
 //! the path. Such a node notices that it is late: its next transmission was due long ago.
 
-use crate::raft::types::Time;
+use crate::ids::Time;
 
 /// Timeout before the first measurement.
 const TIMEOUT_FIRST_US: u64 = 50_000;

@@ -13,11 +13,12 @@ use bytes::Bytes;
 use crate::client::{Reply, RequestResult};
 use crate::encoding::command_buf::CommandBuf;
 use crate::error::RequestError;
+use crate::ids::{Index, NodeInstance, Time};
 use crate::operation;
 use crate::protocol::Protocol;
 use crate::raft::message::Propose;
 use crate::raft::message_size::MIN_LONG_MESSAGE_BYTES;
-use crate::raft::types::{Index, NodeInstance, Payload, Time};
+use crate::raft::types::Payload;
 use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
 use crate::transport::fragment::QueueRoom;
 

@@ -10,13 +10,13 @@ use serde_json::{Map, Value, json};
 use crate::client::{Reply, RequestResult};
 use crate::entry::Output;
 use crate::error::RequestError;
+use crate::ids::{Index, Term, Time};
 use crate::membership::address::NodeAddress;
 use crate::membership::message::{
     ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
 use crate::membership::{MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership};
 use crate::protocol::Protocol;
-use crate::raft::types::{Index, Term, Time};
 
 use super::{Deadline, Delivery, PendingRequest, RequestState};
 

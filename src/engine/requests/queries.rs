@@ -18,9 +18,9 @@ mod conditions;
 use std::collections::VecDeque;
 
 use crate::client::StateQuery;
+use crate::ids::{Index, Time};
 use crate::protocol::Protocol;
 use crate::protocol::ready::ReadState;
-use crate::raft::types::{Index, Time};
 
 use self::conditions::Conditions;
 use super::{Deadline, Delivery, PendingRequest};

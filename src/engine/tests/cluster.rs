@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use crate::client::Request;
 use crate::engine::EngineConfig;
+use crate::ids::{Index, Time};
 use crate::keyring::Keyring;
 use crate::membership::peers::PeerConfig;
 use crate::operation::Operation;
 use crate::protocol::Protocol;
 use crate::protocol::trace::{TraceEvent, TraceRecord};
-use crate::raft::types::{Index, LogEntry, Payload, Time};
+use crate::raft::types::{LogEntry, Payload};
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::SECOND;
 use crate::sim::network::{Arrival, SimNetwork};

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::super::*;
 use super::cluster::Cluster;
 use crate::client::{Reply, Request, StateReader};
-use crate::raft::types::NodeInstance;
+use crate::ids::NodeInstance;
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::state_machine::StateMachine;
 use crate::transport::fragment::QueueRoom;

@@ -2,10 +2,10 @@
 //! for them is limited, on the leader and on followers.
 
 use super::world::{MS, Plan, World};
+use crate::ids::Index;
 use crate::raft::StepError;
 use crate::raft::backlog::BacklogLimit;
 use crate::raft::message::{Propose, RaftMessage};
-use crate::raft::types::Index;
 
 const LIMIT: BacklogLimit = BacklogLimit { entries: 20, bytes: 1_000_000 };
 

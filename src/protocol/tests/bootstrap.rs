@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use super::world::{Flight, MS, Plan, World};
 use crate::checker::ClusterHistory;
+use crate::ids::Index;
 use crate::protocol::message::Message;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
-use crate::raft::types::Index;
 
 /// Starts all nodes and stops when the bootstrap node has written its record. All messages that it
 /// has sent since then are still in transit.

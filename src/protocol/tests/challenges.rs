@@ -3,11 +3,11 @@
 //! challenged.
 
 use super::world::{Flight, MS, Plan, World};
+use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::membership::message::Hello;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
-use crate::raft::types::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::rng::Rng;
 
 /// Returns the state of SplitMix64 that produced this output.

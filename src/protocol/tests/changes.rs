@@ -1,10 +1,10 @@
 //! Configuration changes that clients request: cases that are hard to express in scripts.
 
 use super::world::{Flight, MS, Plan, World};
+use crate::ids::{Index, Time};
 use crate::membership::message::{ConfChangeError, ConfChangeOutcome};
 use crate::protocol::message::Message;
 use crate::raft::message::RaftMessage;
-use crate::raft::types::{Index, Time};
 
 /// A node that belongs to another cluster cannot be added.
 #[test]

@@ -1,8 +1,8 @@
 //! Describes the state of the nodes as text, for failure messages and for scripts.
 
 use super::world::{Node, World};
+use crate::ids::{Index, NodeId};
 use crate::protocol::Protocol;
-use crate::raft::types::{Index, NodeId};
 
 /// Maximum number of log entries to show.
 const TERMS_SHOWN: usize = 50;

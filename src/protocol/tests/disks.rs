@@ -1,12 +1,12 @@
 //! Disks that are slow or hang, and disks that were set back to an older state.
 
 use super::world::{MS, Plan, World};
+use crate::ids::{Index, Time, WriteNumber};
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
 use crate::protocol::trace::TraceEvent;
 use crate::raft::message::{Heartbeat, RaftMessage};
 use crate::raft::role::Role;
-use crate::raft::types::{Index, Time, WriteNumber};
 
 /// A disk hangs if a write takes longer than this: five of the longest election timeouts.
 const DISK_STALL_TIMEOUT_US: u64 = 5 * 300 * MS;

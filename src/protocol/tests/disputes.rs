@@ -2,13 +2,13 @@
 //! it.
 
 use super::world::{MS, Plan, World};
+use crate::ids::{Index, Term};
 use crate::membership::message::MembershipHint;
 use crate::protocol::Protocol;
 use crate::protocol::message::Message;
 use crate::raft::StepError;
 use crate::raft::message::{AppendEntries, Heartbeat, RaftMessage};
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{Index, Term};
 
 /// A cluster of three nodes, one of which receives forged messages.
 struct Trio {

@@ -2,12 +2,12 @@
 
 use super::plan::messages_in;
 use super::world::{Flight, MS, Plan, World};
+use crate::ids::{Index, Term, Time};
 use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
 use crate::raft::message::{Heartbeat, PreVote, RaftMessage, RequestVote, RequestVoteReply};
 use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{Index, Term, Time};
 
 fn cluster_with_logs(logs: &[&[u64]], term: u64) -> World {
     World::with_logs(Plan::voters(logs.len()), logs, term)

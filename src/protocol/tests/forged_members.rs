@@ -3,6 +3,7 @@
 use super::plan::neighbor;
 use super::world::{MS, Plan, World};
 use crate::encoding::{DecodeError, snapshot};
+use crate::ids::{BootId, Index, NodeInstance, Term, Time};
 use crate::liveness::LivenessTable;
 use crate::membership::Membership;
 use crate::membership::message::{
@@ -14,9 +15,7 @@ use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
 use crate::raft::StepError;
 use crate::raft::message::{AppendEntries, Heartbeat, RaftMessage};
-use crate::raft::types::{
-    BootId, Index, InternalEntry, LogEntry, NodeInstance, Payload, Term, Time,
-};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 /// Returns a cluster in which a is the leader, and its membership.
 fn cluster() -> (World, Membership) {

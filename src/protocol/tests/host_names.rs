@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::world::{MS, Plan, World};
+use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::membership::address::NodeAddress;
 use crate::membership::message::Hello;
 use crate::membership::message::{ConfChange, ConfChangeError, ConfChangeOutcome};
 use crate::membership::versions::VersionRange;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::trace::TraceEvent;
-use crate::raft::types::{BootId, ClusterId, NodeId, NodeInstance};
 
 /// Creates nodes whose host names cannot be resolved yet.
 fn world(plan: Plan) -> World {

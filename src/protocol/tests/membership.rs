@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::world::{Flight, MS, Plan, World};
+use crate::ids::{BootId, Index, NodeInstance};
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
 use crate::raft::message::{AppendEntriesReply, AppendOutcome, PreVoteReply, RaftMessage};
 use crate::raft::role::Role;
-use crate::raft::types::{BootId, Index, NodeInstance};
 
 /// Pitfalls removed-node-campaigns and non-voter-counted: a learner without a leader starts no
 /// election, and no node requests its vote.

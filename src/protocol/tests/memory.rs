@@ -2,11 +2,12 @@
 //! that wait for it.
 
 use super::world::{Plan, World};
+use crate::ids::{Index, Time};
 use crate::protocol::Protocol;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::{OutboundMessage, Ready};
 use crate::raft::message::{AppendEntries, AppendOutcome, RaftMessage, RequestVote};
-use crate::raft::types::{Index, LogEntry, Payload, Time};
+use crate::raft::types::{LogEntry, Payload};
 use crate::rng::Seed;
 
 /// Returns the messages that a flush releases, and the first index of the log that has changed.

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use super::world::{Flight, MS, Plan, World};
 use crate::checker::DiskImage;
+use crate::ids::{Index, NodeId, Term};
 use crate::membership::address::NodeAddress;
 use crate::membership::message::LogSummary;
 use crate::membership::message::{ConfChange, ConfChangeError, ConfChangeOutcome};
@@ -13,7 +14,6 @@ use crate::membership::{MAX_VOTERS, Member, MemberRole, Membership};
 use crate::protocol::message::Message;
 use crate::protocol::trace::{BootstrapWait, TraceEvent};
 use crate::raft::HardState;
-use crate::raft::types::{Index, NodeId, Term};
 
 fn role_of(world: &World, name: &str) -> Option<MemberRole> {
     let members = world.protocol(world.leader()?).members()?;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::world::World;
 use crate::checker::DiskImage;
+use crate::ids::{ClusterId, Index, NodeId, Term};
 use crate::membership::peers::PeerConfig;
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::message::{Envelope, Message};
@@ -14,7 +15,7 @@ use crate::raft::message::{
     InstallSnapshot, InstallSnapshotReply, PreVoteReply, RaftMessage, RequestVoteReply,
 };
 use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::types::{ClusterId, Index, InternalEntry, LogEntry, NodeId, Payload, Term};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 pub(crate) use crate::sim::harness::MILLISECOND as MS;
 
 /// Nodes and settings of a simulated cluster.

@@ -4,11 +4,12 @@
 use bytes::Bytes;
 
 use super::world::{MS, Plan, World};
+use crate::ids::{Index, NodeId, Time};
 use crate::protocol::Protocol;
 use crate::raft::backlog::BacklogLimit;
 use crate::raft::leader::Leader;
 use crate::raft::message::Propose;
-use crate::raft::types::{Index, NodeId, Payload, Time};
+use crate::raft::types::Payload;
 
 fn propose_again(world: &mut World, node_index: usize, operations: &[&'static str]) {
     let operations = operations.iter().map(|operation| Bytes::from_static(operation.as_bytes()));

@@ -1,10 +1,10 @@
 //! Linearizable reads (thesis §6.4), and clocks that jump.
 
 use super::world::{Flight, MS, Plan, World};
+use crate::ids::Index;
 use crate::protocol::message::Message;
 use crate::raft::StepError;
 use crate::raft::message::{HeartbeatReply, RaftMessage, ReadIndex};
-use crate::raft::types::Index;
 
 fn ready(world: &World, node_index: usize, id: u64) -> Option<Index> {
     world.nodes[node_index].reads.iter().find(|ready| ready.id == id).map(|ready| ready.index)

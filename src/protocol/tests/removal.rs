@@ -3,12 +3,12 @@
 
 use super::plan::messages_in;
 use super::world::{Flight, MS, Plan, World};
+use crate::ids::{Index, Term};
 use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
 use crate::raft::StepError;
 use crate::raft::message::{PreVote, RaftMessage, RequestVote, TimeoutNow};
 use crate::raft::role::Role;
-use crate::raft::types::{Index, Term};
 
 fn was_notified(world: &World, node_index: usize) -> bool {
     let mut events = world.nodes[node_index].trace_events.iter();

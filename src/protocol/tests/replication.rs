@@ -2,6 +2,7 @@
 
 use super::world::{Flight, MS, Plan, World};
 use crate::checker::DiskImage;
+use crate::ids::{Index, Term, Time};
 use crate::protocol::Protocol;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
@@ -12,7 +13,7 @@ use crate::raft::message::{
 };
 use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{Index, InternalEntry, LogEntry, Payload, Term, Time};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 /// Returns a cluster in which a is the leader.
 fn settled(logs: &[&[u64]], term: u64) -> World {

@@ -1,10 +1,10 @@
 //! A leader transfers its leadership before its node stops.
 
 use super::world::{Flight, MS, Plan, World};
+use crate::ids::{Index, Time};
 use crate::protocol::message::Message;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
-use crate::raft::types::{Index, Time};
 
 fn is_timeout_now(flight: &Flight) -> bool {
     matches!(flight.envelope.message, Message::Raft(RaftMessage::TimeoutNow(_)))

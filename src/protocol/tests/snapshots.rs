@@ -14,6 +14,7 @@ mod other_leaders;
 mod transfers;
 
 use super::world::{Flight, MS, Plan, World};
+use crate::ids::{Index, Term};
 use crate::protocol::Failure;
 use crate::protocol::Protocol;
 use crate::protocol::message::Message;
@@ -23,7 +24,7 @@ use crate::raft::message::{
     RequestVoteReply,
 };
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::types::{Index, LogEntry, Term};
+use crate::raft::types::LogEntry;
 
 /// Creates a cluster of three nodes with leader a. Node c has been isolated since entry 3. Nodes a
 /// and b have the entries up to `last`, and a has compacted its log.

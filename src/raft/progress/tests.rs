@@ -1,7 +1,7 @@
 //! Tests of the progress of a single follower.
 
-use super::super::types::ClusterId;
 use super::*;
+use crate::ids::ClusterId;
 use crate::membership::Membership;
 use crate::raft::snapshot::Snapshot;
 

@@ -19,7 +19,7 @@ use crate::callback_guard;
 use crate::client::Reply;
 use crate::entry::Entry;
 use crate::error::BoxError;
-use crate::raft::types::{Index, NodeInstance, Term};
+use crate::ids::{Index, NodeInstance, Term};
 use crate::state_machine::StateMachine;
 
 /// A state machine whose state depends on all its entries and on their order.

@@ -4,7 +4,7 @@ use super::super::ReplyLimits;
 use super::snapshot::{refusal, snapshot, with_hash_machine};
 use super::{TestEntry, command, instance, open, plain, step, with_floor, with_id};
 use crate::encoding::reader::put_varint;
-use crate::raft::types::{Index, Term};
+use crate::ids::{Index, Term};
 
 /// Encoded index, term and value of a reply. The index is 0 if the slot is free.
 type ReplyFields = (u64, u64, u64);

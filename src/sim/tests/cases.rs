@@ -16,10 +16,10 @@ use crate::checker::{self, Property, durability, log_safety, read_safety};
 use crate::client::Reply;
 use crate::engine::EngineOutput;
 use crate::error::RequestError;
+use crate::ids::{Index, Term, Time};
 use crate::liveness::detector::FailureDetector;
 use crate::protocol::message::Message;
 use crate::raft::message::{AppendOutcome, PreVote, RaftMessage, RequestVote};
-use crate::raft::types::{Index, Term, Time};
 
 /// A bug, the scenario in which it has an effect, and the property that must detect it.
 struct Case {

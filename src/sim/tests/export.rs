@@ -21,9 +21,10 @@ use super::super::*;
 use crate::checker::DiskImage;
 use crate::client::Request;
 use crate::export;
+use crate::ids::{Index, NodeId, WriteNumber};
 use crate::operation::Operation;
 use crate::raft::log::Log;
-use crate::raft::types::{Index, LogEntry, NodeId, Payload, WriteNumber};
+use crate::raft::types::{LogEntry, Payload};
 use crate::raft::{PersistedState, WriteBatch};
 
 const VOTERS: usize = 5;

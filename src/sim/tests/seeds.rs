@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::super::*;
 use super::bugs::MemberCounter;
+use crate::ids::Index;
 use crate::protocol::Protocol;
-use crate::raft::types::Index;
 use crate::{Entry, Fatal, Replicated};
 
 /// Runs these seeds on all cores.

@@ -3,7 +3,7 @@
 
 use crate::checker::DiskImage;
 use crate::error::RequestError;
-use crate::raft::types::Index;
+use crate::ids::Index;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::storage::StorageError;
 

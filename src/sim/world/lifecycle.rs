@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, Persistence};
 use crate::error::RequestError;
+use crate::ids::NodeInstance;
 use crate::protocol::ProtocolConfig;
 use crate::raft::backlog::BacklogLimit;
-use crate::raft::types::NodeInstance;
 use crate::raft::{PersistedState, RaftConfig};
 use crate::rsm::ReplicatedState;
 use crate::state_machine::StateMachine;

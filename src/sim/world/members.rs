@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 
 use crate::checker::DiskImage;
 use crate::client::Request;
+use crate::ids::{Index, NodeId, Term};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::Protocol;
-use crate::raft::types::{Index, InternalEntry, LogEntry, NodeId, Payload, Term};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 use crate::status::Role;
 
 use super::SimWorld;

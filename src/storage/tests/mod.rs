@@ -17,12 +17,11 @@ use bytes::Bytes;
 
 use crate::checker::DiskImage;
 use crate::encoding;
+use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term, WriteNumber};
+use crate::liveness::LivenessEntry;
 use crate::membership::{Member, MemberRole, Membership};
 use crate::raft::snapshot::Snapshot;
-use crate::raft::types::{
-    BootId, ClusterId, Index, InternalEntry, LivenessEntry, LogEntry, NodeId, NodeInstance,
-    Payload, Term, WriteNumber,
-};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 use crate::raft::{HardState, PersistedState, WriteBatch};
 use crate::rng::Rng;
 

@@ -5,9 +5,10 @@ use super::*;
 use crate::encoding::entry::{ENTRY_HAS_TERM, entry_len, put_member};
 use crate::encoding::reader::varint_len;
 use crate::fuzzing::message_of;
+use crate::ids::{NodeId, Term};
 use crate::membership::message::Hello;
 use crate::membership::{MAX_MEMBERS, Member, MemberRole};
-use crate::raft::types::{LogEntry, NodeId, Payload, Term};
+use crate::raft::types::{LogEntry, Payload};
 
 fn encoded(message: &Message) -> Vec<u8> {
     let mut out = Vec::new();

@@ -1,8 +1,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use crate::ids::{BootId, ClusterId, NodeId};
 use crate::membership::versions::PROTOCOL_VERSION;
-use crate::raft::types::{BootId, ClusterId, NodeId};
 use crate::transport::frame::{FrameWriter, Header};
 
 use super::*;

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use crate::encoding::reader::varint_len;
-use crate::raft::types::Time;
+use crate::ids::Time;
 
 use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::parity::{self, GROUP_FRAGMENTS, Parity, put_parity};

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::raft::types::Time;
+use crate::ids::Time;
 
 use super::parity::{self, Parity, Restored};
 use super::{DecodeError, Fragment, FragmentAck, MAX_AHEAD, put_ack};

@@ -14,7 +14,7 @@
 
 use std::collections::VecDeque;
 
-use crate::raft::types::Time;
+use crate::ids::Time;
 
 use super::super::bypass::{Bypass, BypassPath};
 use super::super::congestion::CongestionWindow;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::queue_room::MAX_QUEUE;
 use super::receiver::{MAX_MESSAGES, MAX_TO_ACKNOWLEDGE, MIN_BUFFER_BYTES};
 use super::*;
-use crate::raft::types::Time;
+use crate::ids::Time;
 use crate::transport::frame::{LOOPBACK_DATAGRAM, part_limit};
 
 use self::world::{FragmentLink, clean, faults, message, parts_of};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::client::{StateQuery, StateReader};
-use crate::raft::types::{Index, Time};
+use crate::ids::{Index, Time};
 
 use super::ApplyingQuery;
 

@@ -3,6 +3,7 @@
 use super::network::Packet;
 use super::node::{NOW, challenge, node_index_of};
 use crate::checker::DiskImage;
+use crate::ids::{Index, NodeInstance, Term};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::Protocol;
 use crate::protocol::message::{Envelope, Message};
@@ -11,7 +12,7 @@ use crate::protocol::tests::plan::name;
 use crate::raft::log::Log;
 use crate::raft::message::{AppendOutcome, RaftMessage};
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{Index, InternalEntry, LogEntry, NodeInstance, Payload, Term};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 /// A bug that is planted from outside: the code of the protocol is unchanged, but its messages, its
 /// state or its disk are manipulated.

@@ -19,9 +19,10 @@ use crate::checker::{
     APPLY_DURABLE, ELECTION_SAFETY, NEVER_BACK, NO_FAILURE, ONE_CHANGE, PROGRESS, Property,
     SNAPSHOT_COMMITTED,
 };
+use crate::ids::{ClusterId, Index, NodeId, NodeInstance, Term};
 use crate::membership::Membership;
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{ClusterId, Index, InternalEntry, NodeId, NodeInstance, Payload, Term};
+use crate::raft::types::{InternalEntry, Payload};
 
 /// Entries that a node acknowledges to a leader are on its disk, and are equal to those of the
 /// leader.

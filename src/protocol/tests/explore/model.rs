@@ -14,10 +14,10 @@ use super::network::Packet;
 use super::node::{ModelNode, digest};
 use super::sometimes::{SAW_TRUNCATION, SOMETIMES};
 use super::step::{Input, Outcome, reply_to_challenge, step};
+use crate::ids::{ClusterId, Index, NodeInstance};
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::message::RaftMessage;
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{ClusterId, Index, NodeInstance};
 
 /// The used part of each limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -6,12 +6,12 @@ use std::hash::{Hash, Hasher};
 use super::bounds::Bounds;
 use super::model::ModelState;
 use super::node::{ModelNode, digest, log_name, node_index_of};
+use crate::ids::NodeInstance;
 use crate::membership::message::Hello;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::tests::plan::name;
 use crate::raft::message::{AppendOutcome, RaftMessage};
 use crate::raft::role_state::RoleState;
-use crate::raft::types::NodeInstance;
 
 /// A message in the network. Packets with equal receivers and envelopes are equal.
 pub struct Packet {

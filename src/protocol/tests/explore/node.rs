@@ -10,6 +10,7 @@ use super::bounds::Bounds;
 use super::bugs::Bug;
 use crate::checker::DiskImage;
 use crate::encoding;
+use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::membership::message::Hello;
 use crate::membership::{Member, MemberRole};
 use crate::protocol::message::{Envelope, Message};
@@ -21,9 +22,7 @@ use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 use crate::raft::role_state::{Candidate, Follower, PreCandidate, RoleState};
 use crate::raft::snapshot::Snapshot;
-use crate::raft::types::{
-    BootId, ClusterId, Index, LogEntry, NodeId, NodeInstance, Payload, Time, WriteNumber,
-};
+use crate::raft::types::{LogEntry, Payload};
 use crate::raft::write_tracker::WriteTracker;
 use crate::raft::{Raft, RaftConfig, WriteBatch};
 use crate::rng::Seed;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::model::{Cluster, ModelAction, ModelState};
 use super::node::{ModelNode, digest};
 use crate::checker::{ClusterHistory, DiskImage, PropertyViolation};
-use crate::raft::types::NodeId;
+use crate::ids::NodeId;
 
 /// Returns the first violation that `ClusterHistory` finds on this path.
 pub fn check(

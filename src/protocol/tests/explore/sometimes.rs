@@ -6,12 +6,12 @@ use std::sync::Arc;
 use super::model::{Cluster, ModelState};
 use super::network::Packet;
 use super::node::{ModelNode, log_number};
+use crate::ids::{ClusterId, Index, NodeId};
 use crate::membership::MemberRole;
 use crate::protocol::message::Message;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{ClusterId, Index, NodeId};
 
 /// Flag for [`Cluster::saw`]: entries were removed from a log. States do not show this.
 pub const SAW_TRUNCATION: u32 = 1;

@@ -13,6 +13,7 @@ use super::network::Packet;
 use super::node::{ModelNode, NOW, digest};
 use crate::checker::durability::{DURABLE_FIRST, acknowledged_by, term_of, vote_in};
 use crate::encoding;
+use crate::ids::{Index, NodeInstance, Term, Time};
 use crate::membership::message::Hello;
 use crate::protocol::Protocol;
 use crate::protocol::message::{Envelope, Message};
@@ -20,7 +21,6 @@ use crate::protocol::ready::Ready;
 use crate::raft::message::{PreVoteReply, RaftMessage};
 use crate::raft::role_state::RoleState;
 use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::types::{Index, NodeInstance, Term, Time};
 use crate::rng::{SecureRng, seed_from};
 
 /// Inputs for a node.

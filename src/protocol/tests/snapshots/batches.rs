@@ -4,12 +4,12 @@
 use super::super::world::{MS, Plan};
 use super::{bounds, entries, left_behind, whole};
 use crate::encoding::snapshot;
+use crate::ids::{Index, Time};
 use crate::membership::MemberRole;
 use crate::protocol::message::Envelope;
 use crate::protocol::ready::Ready;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
-use crate::raft::types::{Index, Time};
 
 /// Pitfall append-during-install: a snapshot is complete, but before it is installed, the next
 /// leader sends the entries that it covers. These entries and the ones after them stay in the log.

@@ -4,11 +4,11 @@
 use super::super::world::{MS, Plan, World};
 use super::{bounds, entries, left_behind, whole};
 use crate::encoding::snapshot;
+use crate::ids::{Index, Time};
 use crate::protocol::Protocol;
 use crate::protocol::ready::Ready;
 use crate::raft::PersistedState;
 use crate::raft::message::RaftMessage;
-use crate::raft::types::{Index, Time};
 
 /// Creates a cluster in which c has three incomplete writes: an entry, the snapshot, and the
 /// entries after it.

@@ -4,7 +4,7 @@
 use super::super::world::{MS, Plan, World};
 use super::{bounds, left_behind};
 use crate::encoding::snapshot;
-use crate::raft::types::{Index, Term, Time};
+use crate::ids::{Index, Term, Time};
 
 /// A follower restarts under a leader that has not heard from it yet. The leader's log still
 /// contains the follower's last entry, so the leader sends entries and no snapshot.

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::super::world::{Plan, World};
 use super::{LATER_SEQ, left_behind};
 use crate::checker::check_bounds;
+use crate::ids::{Index, Term, Time};
 use crate::protocol::message::Message;
 use crate::protocol::ready::Ready;
 use crate::raft::StepError;
@@ -13,7 +14,6 @@ use crate::raft::message::{
     RaftMessage,
 };
 use crate::raft::snapshot::{MAX_SNAPSHOT_BYTES, SnapshotMeta};
-use crate::raft::types::{Index, Term, Time};
 use crate::rng::Rng;
 
 /// Returns a random number that is small, close to 5,000, or close to the maximum.

@@ -7,13 +7,13 @@ use bytes::Bytes;
 
 use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, received};
+use crate::ids::{Index, Term, Time};
 use crate::protocol::message::Message;
 use crate::raft::message::{
     FetchChunk, FetchChunkReply, InstallSnapshot, InstallSnapshotReply, RaftMessage,
 };
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::SnapshotSource;
-use crate::raft::types::{Index, Term, Time};
 use crate::raft::{Raft, StepError};
 use crate::snapshot_data::{ReadAt, SnapshotData};
 

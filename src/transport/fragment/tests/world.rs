@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::super::*;
 use super::{SECOND_US, TIMEOUT_US};
-use crate::raft::types::Time;
+use crate::ids::Time;
 use crate::sim::network::SimNetwork;
 use crate::sim::{Faults, SimRng};
 
