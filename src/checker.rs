@@ -359,7 +359,7 @@ impl ClusterHistory {
         else {
             return Ok(());
         };
-        for (member, progress) in &leader.progress {
+        for (member, progress) in leader.progress() {
             ensure(&PROGRESS, progress.next_index() > progress.match_index(), || {
                 format!("{member}: next {} match {}", progress.next_index(), progress.match_index())
             })?;

@@ -54,7 +54,7 @@ mod tests;
 mod versions;
 mod warnings;
 
-use std::ops::{Deref, DerefMut};
+use std::ops::Deref;
 
 use ::core::net::SocketAddr;
 
@@ -71,10 +71,12 @@ use crate::membership::message::LogSummary;
 use crate::membership::peers::{BootstrapStatus, Peer, PeerConfig, PeerTable};
 use crate::membership::versions::{ClusterVersions, SupportedVersions};
 use crate::protocol::message::{Envelope, Message};
+use crate::raft::environment::Environment;
 use crate::raft::event::{RaftEvent, Recipient};
-use crate::raft::message::RaftMessage;
+use crate::raft::message::{Propose, RaftMessage};
 use crate::raft::message_size::message_bytes;
-use crate::raft::snapshot::Snapshot;
+use crate::raft::snapshot::{Snapshot, SnapshotMeta};
+use crate::raft::snapshot_transfer::SnapshotReceiver;
 use crate::raft::types::InternalEntry;
 use crate::raft::write_tracker::WriteRequest;
 use crate::raft::{PersistedState, Raft, RaftConfig, RaftReady, StepError, WriteBatch};
@@ -143,8 +145,8 @@ impl ProtocolConfig {
 
 /// The protocol state of one node.
 ///
-/// Dereferences to its [`Raft`] state, for read access and for the inputs to which no other module
-/// has to react, such as `read` and `applied`. `tests/tidy.rs` lists these inputs.
+/// Dereferences to its [`Raft`] state, for read access only. So no input can reach the algorithm
+/// without this module.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Protocol {
@@ -158,6 +160,8 @@ pub struct Protocol {
     failure: Option<Failure>,
     reported: ReportedProblems,
     outbox: Outbox,
+    /// Only for the assertion that `process_events` is not called recursively.
+    is_processing_events: bool,
 }
 
 /// The sender of a message, according to the peer table.
@@ -193,7 +197,9 @@ impl Deref for Protocol {
     }
 }
 
-impl DerefMut for Protocol {
+/// Tests may change the state of the algorithm directly.
+#[cfg(test)]
+impl std::ops::DerefMut for Protocol {
     fn deref_mut(&mut self) -> &mut Raft {
         &mut self.raft
     }
@@ -228,6 +234,7 @@ impl Protocol {
             failure: None,
             reported: ReportedProblems::new(now),
             outbox: Outbox::default(),
+            is_processing_events: false,
         };
         if let Some(members) = protocol.raft.members() {
             protocol.peers.members_changed(None, members);
@@ -359,6 +366,8 @@ impl Protocol {
 
     /// Lets all modules react to what has happened in the Raft algorithm.
     fn process_events(&mut self, now: Time) {
+        assert!(!self.is_processing_events, "a reaction to an event processes further events");
+        self.is_processing_events = true;
         loop {
             while let Some(event) = self.raft.next_event() {
                 self.on_event(event, now);
@@ -368,11 +377,12 @@ impl Protocol {
             // would propose the same change again.
             match &mut self.duties {
                 Some(duties) if duties.is_tick_due => duties.is_tick_due = false,
-                _ => return,
+                _ => break,
             }
             self.drive_leadership_transfer(now);
             self.tick_detector(now);
         }
+        self.is_processing_events = false;
     }
 
     fn on_event(&mut self, event: RaftEvent, now: Time) {
@@ -603,6 +613,36 @@ impl Protocol {
         self.raft.propose(command)
     }
 
+    /// See [`Raft::propose_all`].
+    pub fn propose_all(&mut self, propose: Propose) -> bool {
+        self.raft.propose_all(propose)
+    }
+
+    /// See [`Raft::read`].
+    pub fn read(&mut self, id: u64) -> bool {
+        self.raft.read(id)
+    }
+
+    /// See [`Raft::applied`].
+    pub fn applied(&mut self, index: Index) {
+        self.raft.applied(index);
+    }
+
+    /// See [`Raft::incoming_snapshot`].
+    pub fn incoming_snapshot(&mut self) -> &mut Option<SnapshotReceiver> {
+        self.raft.incoming_snapshot()
+    }
+
+    /// See [`Raft::on_unreadable_snapshot`].
+    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
+        self.raft.on_unreadable_snapshot(id)
+    }
+
+    /// See [`Raft::environment_mut`].
+    pub fn environment_mut(&mut self) -> &mut Environment {
+        self.raft.environment_mut()
+    }
+
     /// Returns how many bytes of commands to send in one message to the leader, if `waiting_bytes`
     /// of them wait. There is no limit if this node knows no leader.
     pub fn proposal_bytes(&self, waiting_bytes: usize) -> usize {
@@ -671,7 +711,8 @@ impl Protocol {
     /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
     /// it.
     pub fn needs_complete_snapshot(&self) -> bool {
-        let is_requested = self.leader_state().is_some_and(|leader| leader.needs_complete_snapshot);
+        let is_requested =
+            self.leader_state().is_some_and(|leader| leader.needs_complete_snapshot());
         is_requested || self.snapshots().is_unreadable()
     }
 

@@ -14,9 +14,16 @@ use serde_json::Value;
 #[path = "tidy/imports.rs"]
 mod imports;
 
-/// Returns all Rust files below a folder with their content.
+/// Returns all Rust files below a folder with their content. Includes the root of the module if it
+/// is next to the folder, like `src/protocol.rs`.
 fn sources(folder: &str) -> BTreeMap<PathBuf, String> {
-    files_below(folder, "rs")
+    let mut found = files_below(folder, "rs");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder).with_extension("rs");
+    if root.is_file() {
+        let text = fs::read_to_string(&root).expect("UTF-8");
+        found.insert(root, text);
+    }
+    found
 }
 
 /// Returns all files with this extension below a folder, with their content.
@@ -207,27 +214,24 @@ fn raft_has_a_small_interface() {
     }
 }
 
-/// `Protocol` dereferences to `Raft`. Higher layers use this only for inputs that need no verified
-/// sender, and to which neither the membership nor the liveness has to react.
+/// Before you add a field to `Raft`, consider adding it to a role or to another component.
+#[test]
+fn raft_has_at_most_20_fields() {
+    let code = code(include_str!("../src/raft/mod.rs"));
+    let (_, rest) = code.split_once("pub struct Raft {").expect("the definition");
+    let fields = rest.lines().take_while(|line| *line != "}").filter(|line| line.contains(": "));
+    assert!((1..=20).contains(&fields.count()), "Raft has too many fields");
+}
+
+/// The compiler prevents higher layers from changing `Raft` directly, as long as the protocol gives
+/// them no mutable reference to it.
 #[test]
 fn higher_layers_do_not_bypass_the_protocol() {
-    let direct = [
-        "propose_all",
-        "read",
-        "applied",
-        "incoming_snapshot",
-        "on_unreadable_snapshot",
-        "environment_mut",
-    ];
-    let of_protocol = public_functions(include_str!("../src/protocol.rs"), "Protocol");
-    let mut inputs = public_functions(include_str!("../src/raft/inputs.rs"), "Raft");
-    inputs.retain(|name| !direct.contains(&name.as_str()) && !of_protocol.contains(name));
-    assert!(inputs.iter().any(|name| name == "step"), "found only these inputs: {inputs:?}");
-    for (folder, raft) in [("src/engine", "raft"), ("src/runtime", "raft_mut()")] {
-        let calls: Vec<String> = inputs.iter().map(|name| format!("{raft}.{name}(")).collect();
-        let found = lines_with(folder, &calls.iter().map(String::as_str).collect::<Vec<_>>());
-        assert!(found.is_empty(), "{folder} bypasses the protocol:\n{}", found.join("\n"));
-    }
+    let found = lines_with("src/protocol", &["&mut Raft", "AsMut", "BorrowMut"]);
+    let only_for_tests = "#[cfg(test)]\nimpl std::ops::DerefMut for Protocol {
+    fn deref_mut(&mut self) -> &mut Raft {";
+    let root = include_str!("../src/protocol.rs");
+    assert!(found.len() == 1 && root.contains(only_for_tests), "{}", found.join("\n"));
 }
 
 /// The logger of the program can panic. Only `program_log` calls it, and catches the panic.
@@ -303,7 +307,9 @@ fn library_imports() -> imports::Imports {
 /// call the protocol.
 #[test]
 fn engine_and_simulator_do_no_io() {
-    let found = lines_with("src/transport", &["raft::Raft", "Raft::", "protocol::Protocol"]);
+    let mut found =
+        lines_with("src/transport", &["raft::Raft", "Raft::", "raft::{Raft", "Protocol"]);
+    found.retain(|line| !line.contains("socket2::") && !line.contains("Protocol::UDP"));
     assert!(found.is_empty(), "the transport calls the protocol:\n{}", found.join("\n"));
     let io =
         ["std::time", "std::fs", "std::thread", "mio::", "socket2", "getrandom", "program_log"];

@@ -140,7 +140,7 @@ pub fn count_commit_index(protocol: &Protocol) -> Index {
     let (RoleState::Leader(leader), Some(members)) = (&protocol.role, protocol.members()) else {
         return protocol.commit_index();
     };
-    let has_entry = |voter: NodeId, index: Index| match leader.progress.get(&voter) {
+    let has_entry = |voter: NodeId, index: Index| match leader.progress().get(&voter) {
         _ if voter == protocol.me().node_id => protocol.writes.durable() >= index,
         Some(progress) => progress.match_index() >= index,
         None => false,

@@ -540,7 +540,7 @@ impl<T> Engine<T> {
     fn append_tick(&mut self, now: Time) {
         let leader = || {
             let leader = self.raft.leader_state()?;
-            let has_applied = self.applier.applied() >= leader.term_start;
+            let has_applied = self.applier.applied() >= leader.term_start();
             has_applied.then(|| LeaderView {
                 term: self.raft.term(),
                 applied_us: self.applier.state().time_us,

@@ -29,7 +29,7 @@ impl Protocol {
             self.config.raft.heartbeat_us,
             now,
         );
-        let followers = self.leader_state().into_iter().flat_map(|leader| leader.progress.keys());
+        let followers = self.leader_state().into_iter().flat_map(|leader| leader.progress().keys());
         for node_id in followers {
             let led_until = previous_leader.filter(|(leader, _)| leader == node_id);
             let silent_since =
@@ -49,7 +49,7 @@ impl Protocol {
             return;
         }
         let followers = members.members.iter().filter_map(|member| {
-            let node_id = member.node_id.filter(|id| leader.progress.contains_key(id))?;
+            let node_id = member.node_id.filter(|id| leader.progress().contains_key(id))?;
             let verified = self.peers.by_node_id(node_id).and_then(|peer| peer.verified);
             Some(MemberView {
                 node_id,
@@ -65,15 +65,16 @@ impl Protocol {
             members: followers.collect(),
             acked: voters.map(|voter| (voter, leader.acked_seq(voter))).collect(),
             majority: members.majority(),
-            last_seq: leader.seq,
+            last_seq: leader.seq(),
             commit_index,
-            may_propose: commit_index >= leader.term_start && !leader.is_transferring_leadership(),
-            heartbeat_at: leader.heartbeat_at,
+            may_propose: commit_index >= leader.term_start()
+                && !leader.is_transferring_leadership(),
+            heartbeat_at: leader.heartbeat_at(),
         };
-        assert!(view.members.len() == leader.progress.len(), "a follower is not a member");
+        assert!(view.members.len() == leader.progress().len(), "a follower is not a member");
         let assessment = duties.detector.assess(&view, now);
         if !assessment.suspected.is_empty() {
-            let followers: Vec<NodeId> = leader.progress.keys().copied().collect();
+            let followers: Vec<NodeId> = leader.progress().keys().copied().collect();
             let seq = self.raft.send_heartbeats(&followers, now);
             duties.detector.on_confirming_round(&assessment.suspected, seq, now);
         } else if !assessment.probes.is_empty() {
@@ -159,7 +160,7 @@ impl Protocol {
 
 /// Returns the last reply of a follower.
 fn contact(leader: &Leader, member: NodeId) -> Contact {
-    let progress = leader.progress.get(&member);
+    let progress = leader.progress().get(&member);
     progress.map_or(Contact::default(), |progress| Contact {
         seq: progress.acked_seq,
         at: progress.contact_at,

@@ -51,7 +51,7 @@ impl Protocol {
     fn promotion(&mut self, now: Time) -> Option<Membership> {
         let leader = self.raft.leader_state()?;
         let follower = |node_id: NodeId| {
-            let progress = leader.progress.get(&node_id)?;
+            let progress = leader.progress().get(&node_id)?;
             // Skip a member that is not verified. It may have returned with another node id.
             self.peers.by_node_id(node_id)?;
             Some(FollowerLog {
@@ -235,8 +235,7 @@ impl Protocol {
                 ConfChangeStep::Transfer(to) => {
                     duties.conf_changes.enter(Stage::Transferring { to, asked_at: None });
                     if let Some(leader) = self.raft.leader_state_mut() {
-                        assert!(leader.progress.contains_key(&to), "{to} is no follower");
-                        leader.transfer_target = Some(to);
+                        leader.start_transfer(to);
                     }
                 }
                 ConfChangeStep::AskToLead(to) => {
@@ -285,7 +284,7 @@ impl Protocol {
         let Some(leader) = self.leader_state() else { return false };
         quorum::is_majority(members, |voter| {
             let is_reachable = self.peers.by_node_id(voter).is_some();
-            voter == leader.me || is_reachable && leader.has_confirmed(voter, index, since)
+            voter == self.me().node_id || is_reachable && leader.has_confirmed(voter, index, since)
         })
     }
 
@@ -322,7 +321,7 @@ impl Protocol {
             return;
         };
         if let Some(leader) = self.raft.leader_state_mut() {
-            leader.transfer_target = None;
+            leader.end_transfer();
         }
         if let Some(name) = pending.added_name() {
             self.drop_pending_join(name);

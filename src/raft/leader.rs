@@ -35,41 +35,41 @@ const SILENCE_DECAY: u64 = 64;
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Leader {
-    pub me: NodeId,
+    pub(super) me: NodeId,
     /// The silence of voters counts from this time at the earliest: the election, or the last
     /// addition of a member.
-    pub silence_counts_from: Time,
+    pub(super) silence_counts_from: Time,
     /// The leader steps down after this time without contact with a majority, in microseconds. It
     /// is the longest election timeout plus the time that the votes took to arrive. It decreases if
     /// a majority answers faster now: one of the nodes may have been suspended during the election.
-    pub max_silence_us: u64,
+    pub(super) max_silence_us: u64,
     /// The index of the first entry in its term.
-    pub term_start: Index,
+    pub(super) term_start: Index,
     /// The number of the last message that it sent.
-    pub seq: u64,
+    pub(super) seq: u64,
     /// The progress of each member except itself.
-    pub progress: BTreeMap<NodeId, Progress>,
+    pub(super) progress: BTreeMap<NodeId, Progress>,
     /// When the next heartbeats are due.
-    pub heartbeat_at: Time,
+    pub(super) heartbeat_at: Time,
     /// When silent learners get the next heartbeat.
-    pub silent_heartbeat_at: Time,
+    pub(super) silent_heartbeat_at: Time,
     /// The last heartbeat rounds: the `seq` before each one, and when it started.
-    pub rounds: VecDeque<(u64, Time)>,
+    pub(super) rounds: VecDeque<(u64, Time)>,
     /// Reads that wait for a heartbeat round.
-    pub reads: ReadIndexQueue,
+    pub(super) reads: ReadIndexQueue,
     /// Finds duplicate proposals.
-    pub duplicate_filter: DuplicateFilter,
+    pub(super) duplicate_filter: DuplicateFilter,
     /// Set if this node is about to stop.
-    pub resignation: Option<Resignation>,
+    pub(super) resignation: Option<Resignation>,
     /// The next leader, if a client has requested a leadership transfer. The leader accepts no
     /// proposals while it is set.
-    pub transfer_target: Option<NodeId>,
+    pub(super) transfer_target: Option<NodeId>,
     /// Limits the rate of snapshots to all followers together.
-    pub snapshot_rate: RateLimit,
+    pub(super) snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
-    pub needs_complete_snapshot: bool,
+    pub(super) needs_complete_snapshot: bool,
     /// The entries that were sent in the current flush.
-    pub selected: SelectedEntries,
+    pub(super) selected: SelectedEntries,
 }
 
 impl Leader {
@@ -84,6 +84,43 @@ impl Leader {
             heartbeat_at: now,
             ..Leader::default()
         }
+    }
+
+    /// Returns the progress of each member except the leader.
+    pub fn progress(&self) -> &BTreeMap<NodeId, Progress> {
+        &self.progress
+    }
+
+    /// Returns the index of the first entry in its term.
+    pub fn term_start(&self) -> Index {
+        self.term_start
+    }
+
+    /// Returns the number of the last message that it sent.
+    pub fn seq(&self) -> u64 {
+        self.seq
+    }
+
+    /// Returns when the next heartbeats are due.
+    pub fn heartbeat_at(&self) -> Time {
+        self.heartbeat_at
+    }
+
+    /// Returns whether a member needs a snapshot, but the latest one is incomplete or unreadable.
+    pub fn needs_complete_snapshot(&self) -> bool {
+        self.needs_complete_snapshot
+    }
+
+    /// Starts to transfer the leadership to a follower (thesis §3.10). The leader accepts no
+    /// proposals until `end_transfer`.
+    pub fn start_transfer(&mut self, to: NodeId) {
+        assert!(self.progress.contains_key(&to), "{to} is no follower");
+        self.transfer_target = Some(to);
+    }
+
+    /// Ends the transfer of the leadership, if there is one.
+    pub fn end_transfer(&mut self) {
+        self.transfer_target = None;
     }
 
     /// Check-quorum (thesis §6.2): returns false if this leader has to step down, because it had no

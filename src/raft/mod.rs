@@ -51,6 +51,7 @@
 
 pub mod backlog;
 pub mod entries;
+pub mod environment;
 pub mod event;
 pub mod inflights;
 pub mod leader;
@@ -74,7 +75,6 @@ mod commit_notifier;
 mod disk_stall;
 mod election;
 mod election_timer;
-mod environment;
 mod fetch_snapshot;
 mod hard_state;
 mod inputs;

@@ -1,7 +1,11 @@
 //! Single steps and private values of the algorithm, for the tests of the protocol.
 
+use std::collections::BTreeMap;
+
 use crate::ids::{NodeId, Term, Time};
 
+use super::leader::Leader;
+use super::progress::Progress;
 use super::{Raft, StepError};
 
 impl Raft {
@@ -44,5 +48,50 @@ impl Raft {
 
     pub fn test_is_voter(&self) -> bool {
         self.is_voter()
+    }
+}
+
+impl Leader {
+    /// Hashes the fields by which the exploration distinguishes states.
+    pub fn test_hash(&self, hasher: &mut impl std::hash::Hasher) {
+        let Leader {
+            me: _,
+            silence_counts_from: _,
+            silent_heartbeat_at: _,
+            max_silence_us: _,
+            term_start,
+            seq,
+            progress,
+            heartbeat_at,
+            rounds,
+            reads: _,
+            duplicate_filter: _,
+            resignation: _,
+            transfer_target: _,
+            snapshot_rate: _,
+            needs_complete_snapshot: _,
+            selected: _,
+        } = self;
+        std::hash::Hash::hash(&(term_start, seq, heartbeat_at, rounds, progress), hasher);
+    }
+
+    pub fn test_progress_mut(&mut self) -> &mut BTreeMap<NodeId, Progress> {
+        &mut self.progress
+    }
+
+    pub fn test_set_heartbeat_at(&mut self, at: Time) {
+        self.heartbeat_at = at;
+    }
+
+    /// Forgets all heartbeat rounds, and continues with this message number.
+    pub fn test_restart_numbers(&mut self, seq: u64) {
+        self.seq = seq;
+        self.rounds.clear();
+    }
+
+    /// Pretends that no follower has answered since the time 0.
+    pub fn test_lose_contact(&mut self) {
+        self.progress.values_mut().for_each(|progress| progress.contact_at = Time(0));
+        self.silence_counts_from = Time(0);
     }
 }

@@ -175,7 +175,7 @@ fn publish_contacts(
         };
         member.suspicion =
             suspicions(node_id).map(|period| moment(period.start)..moment(period.end));
-        let progress = raft.leader_state().and_then(|leader| leader.progress.get(&node_id));
+        let progress = raft.leader_state().and_then(|leader| leader.progress().get(&node_id));
         let last_index = raft.log().last_index().0;
         // After an election, the log of a follower is unknown until it answers.
         let known_progress = progress.filter(|progress| progress.needed_after().is_some());

@@ -416,7 +416,7 @@ fn a_reply_that_waits_in_the_buffer_counts() {
     world.network.restore_all_links();
     world.run_for(2 * MS);
     let heard = world.take_messages(|flight| flight.to == leader);
-    let seq = world.leader_state(leader).seq;
+    let seq = world.leader_state(leader).seq();
     let answer = |from: usize| {
         let matched = world.protocol(from).log().last_index();
         let term = world.protocol(leader).term();

@@ -433,7 +433,7 @@ fn a_candidate_counts_its_own_vote_when_it_is_durable() {
     assert!(world.complete(0));
     assert_eq!(world.role(0), Some(Role::Leader));
     assert!(
-        matches!(&world.protocol(0).role, RoleState::Leader(leader) if leader.term_start == Index(3))
+        matches!(&world.protocol(0).role, RoleState::Leader(leader) if leader.term_start() == Index(3))
     );
 }
 

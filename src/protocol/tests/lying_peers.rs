@@ -186,7 +186,7 @@ impl Attack {
 
     /// Returns a message in the role of a follower.
     fn reply(&mut self, term: Term) -> Message {
-        let seq = self.node.leader_state().map_or(0, |leader| leader.seq);
+        let seq = self.node.leader_state().map_or(0, |leader| leader.seq());
         let (seq, index, other) = (self.near(seq), self.index(), self.index());
         let outcome = match self.below(20) {
             0..=3 => AppendOutcome::Matched { index },

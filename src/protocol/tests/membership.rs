@@ -50,7 +50,7 @@ fn acknowledgements_of_a_replaced_instance_do_not_count() {
     assert_eq!(taken, Err(StepError::NotVerified));
     // The new instance claims to have all entries, but it is not a voter.
     let index = world.protocol(leader).log().last_index();
-    let (term, seq) = (world.protocol(leader).term(), world.leader_state(leader).seq);
+    let (term, seq) = (world.protocol(leader).term(), world.leader_state(leader).seq());
     let outcome = AppendOutcome::Matched { index };
     let m = RaftMessage::AppendEntriesReply(AppendEntriesReply { term, seq, outcome });
     let _ = world.forge(lost, leader, m);

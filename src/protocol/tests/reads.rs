@@ -53,7 +53,7 @@ fn a_read_contacts_only_voters() {
 fn a_minority_confirms_no_read() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(4).learners(2));
     let id = world.read(leader).unwrap();
-    let seq = world.leader_state(leader).seq;
+    let seq = world.leader_state(leader).seq();
     let term = world.protocol(leader).term();
     world.events.clear();
     let verified = world.protocol(leader).log().last_index();

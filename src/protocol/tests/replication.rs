@@ -189,7 +189,7 @@ fn rejections_do_not_commit_an_entry() {
     world.propose(0, "alone");
     let committed = world.protocol(0).commit_index();
     let last = world.protocol(0).log().last_index();
-    let (term, seq) = (world.protocol(0).term(), world.leader_state(0).seq);
+    let (term, seq) = (world.protocol(0).term(), world.leader_state(0).seq());
     for from in [1, 2] {
         let outcome = AppendOutcome::Mismatch {
             prev_log_index: last.previous(),

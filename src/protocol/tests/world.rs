@@ -309,7 +309,7 @@ impl World {
 
     /// Returns what a leader knows about another node.
     pub fn progress(&self, leader: usize, other: usize) -> &Progress {
-        &self.leader_state(leader).progress[&self.nodes[other].node_id]
+        &self.leader_state(leader).progress()[&self.nodes[other].node_id]
     }
 
     pub fn role(&self, node_index: usize) -> Option<Role> {

@@ -176,7 +176,7 @@ pub fn check_node(before: &ModelNode, after: &ModelNode) -> Violations {
     let durable = is.stored.get(..reached) == is.log.get(..reached);
     violations.ensure(&APPLY_DURABLE, durable && applicable <= protocol.commit_index());
     if let (RoleState::Leader(leader), Some(members)) = (&protocol.role, protocol.members()) {
-        for (member, progress) in &leader.progress {
+        for (member, progress) in leader.progress() {
             let ordered = progress.next_index() > progress.match_index();
             violations.ensure(&PROGRESS, ordered && members.names(*member));
         }
@@ -219,7 +219,7 @@ fn check_configurations(before: &ModelNode, after: &ModelNode) -> Violations {
         for at in 0..all.len() {
             if all[at].0 > old && all[at].1 == after.protocol.term() {
                 let settled = at == 0 || all[at - 1].0 <= commit;
-                violations.ensure(&ONE_CHANGE_AT_A_TIME, settled && commit >= leader.term_start);
+                violations.ensure(&ONE_CHANGE_AT_A_TIME, settled && commit >= leader.term_start());
             }
         }
     }

@@ -469,7 +469,7 @@ impl Model for Cluster {
 pub const ALL_HOLD: &str = "all properties hold";
 
 fn is_beyond(node: &ModelNode, newest_seq: u64) -> bool {
-    matches!(&node.protocol.role, RoleState::Leader(leader) if leader.seq > newest_seq)
+    matches!(&node.protocol.role, RoleState::Leader(leader) if leader.seq() > newest_seq)
 }
 
 impl PartialEq for ModelState {

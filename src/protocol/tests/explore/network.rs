@@ -196,7 +196,7 @@ impl ModelState {
 fn is_outdated(node: &ModelNode, packet: &Packet, is_sender_running: bool) -> bool {
     let term = node.protocol.term();
     let of_leader = match &node.protocol.role {
-        RoleState::Leader(leader) => Some(leader.progress.get(&packet.envelope.from.node_id)),
+        RoleState::Leader(leader) => Some(leader.progress().get(&packet.envelope.from.node_id)),
         _ => None,
     };
     match &packet.envelope.message {

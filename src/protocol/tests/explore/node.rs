@@ -16,7 +16,6 @@ use crate::membership::{Member, MemberRole};
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::tests::plan::{CLUSTER, MS, initial_disk, name, neighbor};
 use crate::protocol::{LeaderDuties, Protocol, ProtocolConfig};
-use crate::raft::leader::Leader;
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
@@ -341,14 +340,13 @@ impl ModelNode {
             duties.autopilot.drop_removed_notices();
         }
         let RoleState::Leader(leader) = &mut self.protocol.role else { return };
-        for (member, progress) in &mut leader.progress {
+        for (member, progress) in leader.test_progress_mut() {
             progress.settle(|seq| numbers.get(&(*member, seq)).copied().unwrap_or(seq));
         }
-        let progress = &leader.progress;
+        let progress = leader.progress();
         self.appends_sent.retain(|member, _| progress.contains_key(member));
-        leader.seq = UNNORMALIZED;
-        leader.rounds.clear();
-        leader.heartbeat_at = NOW.plus(30 * MS);
+        leader.test_restart_numbers(UNNORMALIZED);
+        leader.test_set_heartbeat_at(NOW.plus(30 * MS));
     }
 
     /// Sorts the messages that wait for the same write, and removes duplicates. They are released
@@ -425,6 +423,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         failure,
         reported: _,
         outbox,
+        is_processing_events: _,
     } = protocol;
     let Raft {
         config: _,
@@ -492,27 +491,7 @@ fn hash_role(role: &RoleState, hasher: &mut DefaultHasher) {
         }) => {
             (granted, own_vote).hash(hasher);
         }
-        RoleState::Leader(leader) => {
-            let Leader {
-                me: _,
-                silence_counts_from: _,
-                silent_heartbeat_at: _,
-                max_silence_us: _,
-                term_start,
-                seq,
-                progress,
-                heartbeat_at,
-                rounds,
-                reads: _,
-                duplicate_filter: _,
-                resignation: _,
-                transfer_target: _,
-                snapshot_rate: _,
-                needs_complete_snapshot: _,
-                selected: _,
-            } = &**leader;
-            (term_start, seq, heartbeat_at, rounds, progress).hash(hasher);
-        }
+        RoleState::Leader(leader) => leader.test_hash(hasher),
     }
 }
 

@@ -131,7 +131,7 @@ pub const SOMETIMES: [(&str, Condition); 19] = [
                 return false;
             };
             let RoleState::Leader(leader) = &node.protocol.role else { return false };
-            let mut known = leader.progress.iter();
+            let mut known = leader.progress().iter();
             replacements(state).any(|node_id| members.is_voter(node_id))
                 && members.voters().count() == 3
                 && known.all(|(node_id, known)| {

@@ -258,17 +258,16 @@ fn advance_leader(protocol: &mut Protocol, input: Input) {
     let RoleState::Leader(leader) = &mut protocol.role else { unreachable!("a leader") };
     match input {
         Input::Heartbeat => {
-            leader.heartbeat_at = NOW;
+            leader.test_set_heartbeat_at(NOW);
             protocol.test_tick_leader(NOW);
         }
         Input::GiveUp => {
-            for progress in leader.progress.values_mut() {
+            for progress in leader.test_progress_mut().values_mut() {
                 progress.on_tick(Time(u64::MAX));
             }
         }
         _ => {
-            leader.progress.values_mut().for_each(|progress| progress.contact_at = Time(0));
-            leader.silence_counts_from = Time(0);
+            leader.test_lose_contact();
             protocol.test_check_quorum(NOW);
         }
     }

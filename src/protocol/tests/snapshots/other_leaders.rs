@@ -171,9 +171,11 @@ fn voters_that_receive_a_snapshot_do_not_count_for_a_commit() {
     change_leader(&mut world);
     let mut leader = world.leader_state(SECOND).clone();
     let (members, now) = (world.protocol(SECOND).members().expect("members"), world.clock(SECOND));
-    leader.progress.remove(&world.nodes[FIRST].node_id);
+    leader.test_progress_mut().remove(&world.nodes[FIRST].node_id);
     assert!(leader.can_commit(members, now));
-    leader.progress.insert(world.nodes[3].node_id, world.progress(SECOND, RECEIVER).clone());
+    leader
+        .test_progress_mut()
+        .insert(world.nodes[3].node_id, world.progress(SECOND, RECEIVER).clone());
     assert!(!leader.can_commit(members, now));
 }
 
