@@ -19,7 +19,8 @@
 //!
 //! # Modules
 //!
-//! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster.
+//! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
+//!   describes a log for them.
 //! - `membership_changes` and `removal` carry out what `membership` decides. `membership_changes`
 //!   also transfers the leadership.
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
@@ -44,6 +45,7 @@ mod failure;
 mod failure_detection;
 mod hello;
 mod invariants;
+mod log_summary;
 mod lost_entries;
 mod membership_changes;
 #[cfg(test)]
@@ -90,6 +92,7 @@ use self::trace::{TraceEvent, TraceLevel};
 use self::warnings::ReportedProblems;
 
 pub use self::failure::{Failure, ObsoleteLog};
+pub use self::log_summary::summarize_lost_log;
 
 /// Time without contact after which a peer may have moved to another address, as a multiple of the
 /// longest election timeout.

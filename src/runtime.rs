@@ -27,6 +27,7 @@ use crate::error::{Error, RequestError};
 use crate::ids::NodeId;
 use crate::keyring::Keyring;
 use crate::mailbox::{Mailbox, NodeInput};
+use crate::protocol::summarize_lost_log;
 use crate::raft::PersistedState;
 use crate::storage::Contradiction;
 
@@ -155,7 +156,7 @@ fn restart_with_empty_log<'a>(
         return Ok(None);
     }
     // Without a disk, the log is in `saved`.
-    let lost_log = saved.as_ref().and_then(PersistedState::lost_log);
+    let lost_log = saved.as_ref().and_then(summarize_lost_log);
     let empty = PersistedState::empty(NodeId(random_nonzero()?));
     mailbox.published.lock().reset_to(&empty);
     *saved = Some(empty);

@@ -169,7 +169,15 @@ fn protocol_modules_use_only_lower_modules() {
 fn raft_uses_only_node_ids() {
     let names = ["SocketAddr", ".address", ".name.", ".name)", ".name,", "named(", "name_of"];
     let logic = ["peers::", "conf_change::", "autopilot::", "permits::", "detector::"];
-    let types = ["Envelope", "Hello", "ConfChangeRequest", "LivenessChange", "LivenessUpdate"];
+    let types = [
+        "Envelope",
+        "membership::message",
+        "LivenessChange",
+        "LivenessUpdate",
+        "Hello",
+        "ConfChangeRequest",
+        ".versions",
+    ];
     let found = lines_with("src/raft", &[&names[..], &logic, &types].concat());
     assert!(found.is_empty(), "the Raft algorithm uses more than node ids:\n{}", found.join("\n"));
 }

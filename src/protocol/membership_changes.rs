@@ -72,7 +72,20 @@ impl Protocol {
         let changed = next.members.iter().find(|member| is_changed(&member.name));
         let name = changed.map_or(String::new(), |member| member.name.clone());
         self.trace_step(|| format!("{what} {name}"));
-        self.raft.append_members(next, now);
+        self.append_members(next, now);
+    }
+
+    /// Appends a membership. `Raft` checks its voters, and this function checks the other content.
+    pub(super) fn append_members(&mut self, next: Membership, now: Time) -> Index {
+        if let Some(current) = self.members() {
+            let (old, new) = (current.versions, next.versions);
+            let is_kept = new.features >= old.features && new.program >= old.program;
+            assert!(is_kept, "the versions decrease from {old:?} to {new:?}");
+            // Otherwise a request could be carried out twice.
+            let is_kept = next.history.last_index() >= current.history.last_index();
+            assert!(is_kept, "the history loses its latest request");
+        }
+        self.raft.append_members(next, now)
     }
 
     /// Handles another membership in the log: updates the peers and what the leader knows about the
@@ -296,8 +309,10 @@ impl Protocol {
         if let Some(record) = duties.conf_changes.record(self.raft.log().last_index().next()) {
             members.history.add(record);
         }
-        let index = self.raft.append_members(members, now);
-        duties.conf_changes.enter(Stage::Appended(index));
+        let index = self.append_members(members, now);
+        if let Some(duties) = &mut self.duties {
+            duties.conf_changes.enter(Stage::Appended(index));
+        }
     }
 
     /// Replies to the requests whose new voters have caught up or were removed.

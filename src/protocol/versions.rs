@@ -52,7 +52,7 @@ impl Protocol {
                     "all members support feature level {features} and program version {program}"
                 )
             });
-            self.raft.append_members(next, now);
+            self.append_members(next, now);
         }
     }
 

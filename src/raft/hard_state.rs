@@ -2,7 +2,6 @@
 
 use crate::ids::{ClusterId, Index, NodeId, Term, WriteNumber};
 use crate::membership::Membership;
-use crate::membership::message::LogSummary;
 
 use super::log::Log;
 use super::membership_history::MembershipHistory;
@@ -84,14 +83,12 @@ impl PersistedState {
 
     /// Returns the membership in the latest entry that contains one.
     pub fn members(&self) -> Option<Membership> {
-        MembershipHistory::of(self.snapshot.as_ref(), &self.log).current().cloned()
+        self.memberships().current().cloned()
     }
 
-    /// Describes the log, for a node that has lost it. Returns `None` if it contains no entry of a
-    /// leader: its cluster may not exist any more.
-    pub fn lost_log(&self) -> Option<LogSummary> {
-        let memberships = MembershipHistory::of(self.snapshot.as_ref(), &self.log);
-        memberships.summary(&self.log).filter(|summary| summary.last_term > Term(0))
+    /// Returns the memberships in the snapshot and the log.
+    pub fn memberships(&self) -> MembershipHistory {
+        MembershipHistory::of(self.snapshot.as_ref(), &self.log)
     }
 
     /// Drops the log and the snapshot, because the next start reads them from disk.

@@ -285,12 +285,6 @@ impl Raft {
             let changed = next.voters_changed(current);
             assert!(changed <= 1, "{changed} voters change in one entry");
             assert!(next.cluster == current.cluster, "a membership of another cluster");
-            let (old, new) = (current.versions, next.versions);
-            let is_kept = new.features >= old.features && new.program >= old.program;
-            assert!(is_kept, "the versions decrease from {old:?} to {new:?}");
-            // Otherwise a request could be carried out twice.
-            let is_kept = next.history.last_index() >= current.history.last_index();
-            assert!(is_kept, "the history loses its latest request");
         }
         let index = self.append_any_members(next, now);
         // If the new membership has fewer voters, more entries may be committed.

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use crate::ids::{Index, NodeId};
 use crate::membership::Membership;
-use crate::membership::message::LogSummary;
 
 use super::log::Log;
 use super::snapshot::Snapshot;
@@ -83,13 +82,6 @@ impl MembershipHistory {
     /// Returns the index of the latest membership.
     pub fn current_index(&self) -> Index {
         self.history.back().map_or(Index(0), |(index, _)| *index)
-    }
-
-    /// Describes the log for another node. Returns `None` if the log is empty.
-    pub fn summary(&self, log: &Log) -> Option<LogSummary> {
-        let (last_term, last_index) = (log.last_term(), log.last_index());
-        let (members_index, members) = (self.current_index(), self.current()?.current_only());
-        Some(LogSummary { last_term, last_index, members_index, members })
     }
 
     /// Adds a membership that was appended to the log.

@@ -14,6 +14,20 @@
 //! random order. All random numbers come from one seed. So the same inputs always give the same
 //! output, and the simulator can repeat any run.
 //!
+//! # Duties of the caller
+//!
+//! Some steps need the identity of a node, or depend on a request for a change of the members. The
+//! caller performs them:
+//!
+//! - It passes only messages of verified nodes to `step`. A leader does not get those of former
+//!   members (`protocol/removal.rs`).
+//! - It sends a message only after the write that the message names (`protocol/outbox.rs`).
+//! - After `FollowerReplied`, it continues a leadership transfer and calls `confirm_reads`.
+//! - After `Committed`, it lets a leader without a vote step down (thesis §4.2.2).
+//!
+//! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm uses the
+//! node ids and the roles of the members, and only stores and replicates the rest.
+//!
 //! # Modules
 //!
 //! - Interface: `inputs` contains all public functions that change the state, and `view` all that
@@ -57,6 +71,7 @@ pub mod inflights;
 pub mod leader;
 pub mod leader_contact;
 pub mod log;
+pub mod membership_history;
 pub mod message;
 pub mod message_size;
 #[cfg(test)]
@@ -80,7 +95,6 @@ mod hard_state;
 mod inputs;
 mod install_snapshot;
 mod invariants;
-mod membership_history;
 mod proposals;
 mod rate_limit;
 mod read_index;

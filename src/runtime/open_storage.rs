@@ -10,6 +10,7 @@ use crate::error::Error;
 use crate::ids::NodeId;
 use crate::membership::message::LogSummary;
 use crate::program_log::{self, Fields};
+use crate::protocol::summarize_lost_log;
 use crate::raft::PersistedState;
 use crate::storage::{self, OsFiles, StorageError, Wal};
 
@@ -78,7 +79,7 @@ pub(super) fn lost_log(
         return Ok(None);
     };
     let obsolete_log = storage::read_obsolete_log(&data_dir.join(name))?;
-    Ok(obsolete_log.as_ref().and_then(PersistedState::lost_log))
+    Ok(obsolete_log.as_ref().and_then(summarize_lost_log))
 }
 
 /// Rejects the log of another cluster: the config names other nodes, and none of them is among the

@@ -141,7 +141,8 @@ impl<T> Commands<T> {
     fn take(&mut self, seq: u64) -> Option<PendingCommand<T>> {
         let command = self.slot(seq)?.take()?;
         if !self.has_default_timeout(&command) {
-            self.own_deadlines.remove(&(command.deadline.at, seq));
+            let had_deadline = self.own_deadlines.remove(&(command.deadline.at, seq));
+            assert!(had_deadline, "command {seq} would never have expired");
         }
         Some(command)
     }
@@ -251,7 +252,10 @@ impl<T> Commands<T> {
                 CommandBody::Encoded(_) => {
                     results.push((command.ticket, Err(RequestError::Unknown)));
                 }
-                CommandBody::Draft { .. } => self.push(command),
+                CommandBody::Draft { .. } => {
+                    assert!(!command.may_have_taken_effect, "a command could be applied twice");
+                    self.push(command);
+                }
             }
         }
     }
@@ -283,6 +287,7 @@ impl<T> Commands<T> {
             self.renew(raft, session, session_age, now);
         }
         if self.commands.is_empty() {
+            assert!(self.own_deadlines.is_empty(), "a deadline belongs to no command");
             self.check_at = Time(u64::MAX);
             return;
         }

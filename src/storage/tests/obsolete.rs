@@ -46,7 +46,8 @@ fn obsolete_log_is_ignored_only_if_it_is_damaged() {
     let files = log_with_members();
     rename_obsolete_log(&files).expect("the disk works");
     let read = || read_renamed(files.clone());
-    assert!(read().expect("a readable log").expect("an obsolete log").lost_log().is_some());
+    let lost = read().expect("a readable log").expect("an obsolete log");
+    assert!(crate::protocol::summarize_lost_log(&lost).is_some());
     let error = read_renamed(WithoutDescriptors(files.clone())).expect_err("no file can be opened");
     assert!(error.to_string().contains("cannot read disk/obsolete-node: "), "{error}");
 
