@@ -208,6 +208,7 @@ mod recorder;
 mod replicated;
 mod rng;
 mod rsm;
+mod rtt;
 mod runtime;
 #[cfg(any(test, feature = "sim"))]
 #[cfg_attr(docsrs, doc(cfg(feature = "sim")))]

@@ -82,7 +82,7 @@ fn lines_with(folder: &str, words: &[&str]) -> Vec<String> {
 const PROTOCOL_MODULES: [(&str, &[&str]); 4] = [
     ("membership", &["ids", "rng"]),
     ("liveness", &["ids", "membership"]),
-    ("raft", &["ids", "rng", "membership", "liveness", "snapshot"]),
+    ("raft", &["ids", "rng", "rtt", "membership", "liveness", "snapshot"]),
     ("protocol", &["ids", "rng", "membership", "liveness", "raft"]),
 ];
 
@@ -256,7 +256,17 @@ fn only_one_module_calls_the_logger() {
 
 /// All modules of the library. A module uses only modules in lines above its own.
 const LAYERS: [&[&str]; 16] = [
-    &["clock", "error", "ids", "program_log", "recorder", "rng", "snapshot_data", "spin_wait"],
+    &[
+        "clock",
+        "error",
+        "ids",
+        "program_log",
+        "recorder",
+        "rng",
+        "rtt",
+        "snapshot_data",
+        "spin_wait",
+    ],
     &["callback_guard", "keyring", "membership"],
     &["liveness"],
     &["raft"],

@@ -42,6 +42,7 @@
 mod tests;
 
 use crate::ids::{Index, Time};
+use crate::rtt::RttEstimate;
 
 use super::commit_notifier::CommitNotifier;
 use super::inflights::{InflightAppend, Inflights};
@@ -103,8 +104,8 @@ pub struct Progress {
     unanswered: u32,
     /// Whether the follower currently rejects entries.
     full: bool,
-    /// The smoothed round trip time and its mean deviation (RFC 6298), in microseconds.
-    round_trip: Option<(u64, u64)>,
+    /// `None` before the first measurement.
+    round_trip: Option<RttEstimate>,
     /// The highest `seq` of the leader that the follower has answered.
     pub acked_seq: u64,
     /// When the leader started the latest round of messages that the follower has answered.
@@ -143,7 +144,7 @@ impl Progress {
 
     /// Returns the smoothed round-trip time in microseconds, if it was measured.
     pub fn round_trip_us(&self) -> Option<u64> {
-        self.round_trip.map(|(smoothed, _)| smoothed)
+        self.round_trip.map(|estimate| estimate.smoothed_us)
     }
 
     /// Returns the index of the next new entry to send.
@@ -552,7 +553,7 @@ impl Progress {
     /// Returns how long to wait for a reply, in microseconds.
     fn reply_timeout_us(&self) -> u64 {
         let reply_timeout = match self.round_trip {
-            Some((smoothed, deviation)) => 2 * smoothed + 4 * deviation,
+            Some(estimate) => 2 * estimate.smoothed_us + 4 * estimate.variation_us,
             // A heartbeat usually detects a loss earlier.
             None => MAX_REPLY_TIMEOUT_US,
         };
@@ -567,15 +568,9 @@ impl Progress {
     }
 
     fn on_round_trip(&mut self, sample: u64) {
-        if sample > MAX_ROUND_TRIP_US {
-            return;
+        if sample <= MAX_ROUND_TRIP_US {
+            self.round_trip = Some(RttEstimate::after(self.round_trip, sample));
         }
-        self.round_trip = Some(match self.round_trip {
-            None => (sample, sample / 2),
-            Some((smoothed, deviation)) => {
-                ((smoothed * 7 + sample) / 8, (deviation * 3 + smoothed.abs_diff(sample)) / 4)
-            }
-        });
     }
 
     fn become_probe(&mut self, next_index: Index) {

@@ -5,6 +5,7 @@
 //! the path. Such a node notices that it is late: its next transmission was due long ago.
 
 use crate::ids::Time;
+use crate::rtt::RttEstimate;
 
 /// Timeout before the first measurement.
 const TIMEOUT_FIRST_US: u64 = 50_000;
@@ -27,9 +28,8 @@ const LATE_DECAY: u64 = 1_024;
 /// The measured round trip time to one peer.
 #[derive(Debug, Default)]
 pub(super) struct RoundTrip {
-    measured: bool,
-    smoothed_us: u64,
-    variation_us: u64,
+    /// `None` before the first measurement.
+    estimate: Option<RttEstimate>,
     /// The time of the slowest answer that arrived after its datagram counted as lost. It decreases
     /// with each measurement.
     late_us: u64,
@@ -61,20 +61,11 @@ impl RoundTrip {
 
     /// Adds a measurement.
     pub(super) fn add(&mut self, sample_us: u64) {
-        if self.measured {
-            let error_us = self.smoothed_us.abs_diff(sample_us);
-            self.variation_us = (self.variation_us * 3 + error_us) / 4;
-            self.smoothed_us = (self.smoothed_us * 7 + sample_us) / 8;
-            self.late_us -= self.late_us.div_ceil(LATE_DECAY);
-        } else {
-            *self = RoundTrip {
-                measured: true,
-                smoothed_us: sample_us,
-                variation_us: sample_us / 2,
-                late_us: 0,
-                resumed_at: self.resumed_at,
-            };
-        }
+        self.late_us = match self.estimate {
+            Some(_) => self.late_us - self.late_us.div_ceil(LATE_DECAY),
+            None => 0,
+        };
+        self.estimate = Some(RttEstimate::after(self.estimate, sample_us));
     }
 
     /// Records an answer that arrived after its datagram counted as lost.
@@ -87,10 +78,10 @@ impl RoundTrip {
     /// Returns the time to wait for an answer after the given number of transmissions, in
     /// microseconds. It doubles with each transmission.
     pub(super) fn timeout_us(&self, attempts: u32) -> u64 {
-        let base_us = if self.measured {
+        let base_us = if let Some(RttEstimate { smoothed_us, variation_us }) = self.estimate {
             // Without this margin a stable path would count each slightly late answer as lost.
-            let room_us = (4 * self.variation_us).max(self.smoothed_us / 4).max(MIN_ROOM_US);
-            let base_us = (self.smoothed_us + room_us).max(self.late_us);
+            let room_us = (4 * variation_us).max(smoothed_us / 4).max(MIN_ROOM_US);
+            let base_us = (smoothed_us + room_us).max(self.late_us);
             base_us.max(MIN_TIMEOUT_US)
         } else {
             TIMEOUT_FIRST_US
@@ -100,7 +91,7 @@ impl RoundTrip {
 
     /// Returns the average round trip time in microseconds, or 0 before the first measurement.
     pub(super) fn smoothed_us(&self) -> u64 {
-        self.smoothed_us
+        self.estimate.map_or(0, |estimate| estimate.smoothed_us)
     }
 
     /// Returns the time to wait for an answer once later transmissions have been answered, in
@@ -108,14 +99,15 @@ impl RoundTrip {
     /// the fourth loss on, the time doubles with each one: the peer probably receives the datagram,
     /// but cannot use it.
     pub(super) fn overtaken_us(&self, losses: u32) -> u64 {
-        let room_us = (2 * self.variation_us).max(self.smoothed_us / 8).max(MIN_OVERTAKEN_US);
-        let base_us = (self.smoothed_us + room_us).max(self.late_us);
+        let variation_us = self.estimate.map_or(0, |estimate| estimate.variation_us);
+        let room_us = (2 * variation_us).max(self.smoothed_us() / 8).max(MIN_OVERTAKEN_US);
+        let base_us = (self.smoothed_us() + room_us).max(self.late_us);
         self.doubled(base_us, losses.saturating_sub(MAX_QUICK_REPEATS))
     }
 
     /// Doubles a timeout this number of times. The result is limited, but never shorter than a long
     /// round trip.
     fn doubled(&self, base_us: u64, times: u32) -> u64 {
-        (base_us << times.min(8)).min(MAX_TIMEOUT_US.max(2 * self.smoothed_us))
+        (base_us << times.min(8)).min(MAX_TIMEOUT_US.max(2 * self.smoothed_us()))
     }
 }

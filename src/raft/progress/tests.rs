@@ -458,7 +458,7 @@ fn buffered_appends_do_not_measure_the_round_trip() {
     progress.on_mismatch(4, Index(2), Index(1), Time(4_000));
     resend_lost(&mut progress, 5, Time(4_000));
     let measured = progress.round_trip;
-    assert_eq!(measured.expect("the rejection measures it").0, (7 * 1_000 + 2_000) / 8);
+    assert_eq!(measured.expect("the rejection measures it").smoothed_us, (7 * 1_000 + 2_000) / 8);
     progress.on_matched(4, Index(3), Time(90_000));
     assert_eq!(progress.round_trip, measured);
 }
