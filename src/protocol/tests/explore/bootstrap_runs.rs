@@ -177,7 +177,7 @@ fn two_voters_from_the_start_to_a_replacement() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_bootstrap() {
     let bounds =
         Bounds { losses: 0, challenges: Some([[0, 3, 3], [2, 0, 1], [2, 1, 0]]), ..BOOTSTRAP };
@@ -185,7 +185,7 @@ fn large_bootstrap() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_bootstrap_with_one_lost_log() {
     let challenges = Some([[0, 3, 3], [1, 0, 1], [1, 1, 0]]);
     let bounds = Bounds { may_lose_log: &[0, 1, 2], challenges, ..BOOTSTRAP };
@@ -193,7 +193,7 @@ fn large_bootstrap_with_one_lost_log() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_first_election() {
     let challenges = Some([[0, 2, 2], [1, 0, 0], [1, 1, 0]]);
     let bounds = Bounds { candidates: &[(0, 1), (2, 1)], challenges, ..ELECTION };
@@ -204,20 +204,20 @@ fn large_first_election() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_from_the_start_to_the_replacement_of_a_node() {
     let bounds = Bounds { removes_late_replies: false, ..FROM_START_TO_REPLACEMENT };
     explore(bounds, &[BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, ELECTED, ADMITTED, NEEDED, VOTES_AGAIN]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_second_election() {
     explore(SECOND_ELECTION, &[TWO_LEADERS, ADMITTED, NEEDED, VOTES_AGAIN, SURVIVES]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_elections_of_a_replaced_node_and_another() {
     let candidates = &[(1, 3), (2, 3)];
     let bounds = Bounds { candidates, removes_late_replies: true, ..SECOND_ELECTION };
@@ -225,14 +225,14 @@ fn large_elections_of_a_replaced_node_and_another() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_second_election_with_an_entry() {
     let bounds = Bounds { entries: 1, removes_late_replies: true, ..SECOND_ELECTION };
     explore(bounds, &[COMMITTED, TWO_LEADERS, ADMITTED, NEEDED, VOTES_AGAIN, SURVIVES]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_replacement_with_an_entry_and_commits() {
     let bounds =
         Bounds { entries: 1, removes_late_replies: true, delivers: commits, ..REPLACEMENT };
@@ -240,7 +240,7 @@ fn large_replacement_with_an_entry_and_commits() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_two_losses_of_one() {
     let challenges = Some([[0, 0, 3], [0, 0, 0], [1, 0, 0]]);
     let bounds = Bounds { losses: 2, challenges, removes_late_replies: true, ..REPLACEMENT };
@@ -248,14 +248,14 @@ fn large_two_losses_of_one() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_succession_with_an_entry() {
     let bounds = Bounds { entries: 1, removes_late_replies: true, ..SUCCESSION };
     explore(bounds, &[COMMITTED, TWO_LEADERS, ADMITTED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_two_voters() {
     explore(
         TWO_VOTERS,

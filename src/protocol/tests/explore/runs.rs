@@ -107,7 +107,7 @@ fn a_snapshot_and_a_second_election() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_votes_of_two_terms() {
     let bounds = Bounds { candidates: ALL_IN_TWO_TERMS, slow_writes: true, ..VOTES };
     explore(
@@ -117,13 +117,13 @@ fn large_votes_of_two_terms() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_votes_of_two_terms_with_late_replies() {
     explore(Bounds { slow_writes: true, ..VOTES }, &[ELECTED, TWO_LEADERS, CRASHED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_votes_and_two_crashes() {
     let bounds =
         Bounds { candidates: ALL_IN_TWO_TERMS, crashes: 2, removes_late_replies: true, ..VOTES };
@@ -131,7 +131,7 @@ fn large_votes_and_two_crashes() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_pre_votes_under_a_leader() {
     let bounds =
         Bounds { pre_votes: true, leader_stickiness: true, steps_down: true, ..SUCCESSION };
@@ -143,21 +143,21 @@ fn large_pre_votes_under_a_leader() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_two_elections() {
     let bounds = Bounds { removes_late_replies: true, ..Bounds::NARROW };
     explore(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_succession_with_a_crash() {
     let bounds = Bounds { crashes: 1, ..SUCCESSION };
     explore(bounds, &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED, CRASHED, SURVIVED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_succession_with_a_crash_and_slow_disks() {
     let bounds = Bounds { crashes: 1, slow_writes: true, removes_late_replies: true, ..SUCCESSION };
     let bounds = Bounds { candidates: &[(1, 2)], ..bounds };
@@ -165,28 +165,28 @@ fn large_succession_with_a_crash_and_slow_disks() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_succession_with_two_entries() {
     let bounds = Bounds { entries: 2, removes_late_replies: true, ..SUCCESSION };
     explore(bounds, &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_heartbeats_and_appends_that_are_given_up() {
     let bounds = Bounds { candidates: &[], heartbeats: 1, given_up: 1, ..SUCCESSION };
     explore(Bounds { newest_seq: 9, delivers: all, ..bounds }, &[ELECTED, COMMITTED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_figure_8() {
     let bounds = Bounds { crashes: 1, ..FIGURE_8 };
     explore(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, CRASHED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_figure_8_among_three() {
     let delivers = |packet: &Packet| {
         let append = packet.envelope.message.append().is_some();
@@ -197,28 +197,28 @@ fn large_figure_8_among_three() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_figure_8_with_an_entry_and_slow_disks() {
     let bounds = Bounds { entries: 1, slow_writes: true, removes_late_replies: true, ..FIGURE_8 };
     explore(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, COMMITTED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_snapshots_and_a_second_election() {
     let bounds = Bounds { candidates: &[(0, 3), (1, 4)], ..LAGGARD };
     explore(bounds, &[ELECTED, TWO_LEADERS, INSTALLED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_snapshots_of_two_leaders() {
     let bounds = Bounds { candidates: &[(0, 3), (1, 4)], compactions: 2, ..LAGGARD };
     explore(Bounds { removes_late_replies: true, ..bounds }, &[ELECTED, TWO_LEADERS, INSTALLED]);
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_snapshots_and_an_election_of_the_laggard() {
     let bounds = Bounds { candidates: &[(0, 3), (2, 4)], crashes: 1, ..LAGGARD };
     explore(
@@ -228,7 +228,7 @@ fn large_snapshots_and_an_election_of_the_laggard() {
 }
 
 #[test]
-#[ignore = "takes minutes in a release build"]
+#[ignore = "takes up to a minute in a release build"]
 fn large_snapshots_with_an_entry_a_crash_and_slow_disks() {
     let bounds = Bounds { entries: 1, compactions: 2, crashes: 1, ..LAGGARD };
     let bounds = Bounds { slow_writes: true, removes_late_replies: true, ..bounds };

@@ -17,7 +17,7 @@ use crate::checker::Property;
 
 /// Maximum number of states to explore before a bug counts as not found.
 const MAX_STATES: usize = 3_000_000;
-/// The number of unique states of each run, except for the large ones.
+/// The number of unique states of each run.
 const STATES: &str = include_str!("states.txt");
 
 /// Explores all states within `bounds`, and prints their number. Panics if a property is violated
@@ -69,11 +69,9 @@ pub fn explore(bounds: Bounds, expected: &[&str]) {
         newest_seq != u64::MAX,
         "{name}: {skipped_states} states were skipped"
     );
-    if !name.contains("::large_") {
-        let (_, run) = name.split_once("explore::").expect("the name of an exploration");
-        let line = format!("{run} {}", checker.unique_state_count());
-        assert!(STATES.lines().any(|known| known == line), "states.txt lacks the line {line}");
-    }
+    let (_, run) = name.split_once("explore::").expect("the name of an exploration");
+    let line = format!("{run} {}", checker.unique_state_count());
+    assert!(STATES.lines().any(|known| known == line), "states.txt lacks the line {line}");
 }
 
 /// Checks that the exploration finds a planted bug, because it violates this property. Returns the
