@@ -369,7 +369,7 @@ impl Protocol {
 
     /// Lets all modules react to what has happened in the Raft algorithm.
     fn process_events(&mut self, now: Time) {
-        assert!(!self.is_processing_events, "a reaction to an event processes further events");
+        assert!(!self.is_processing_events, "process_events was called recursively");
         self.is_processing_events = true;
         loop {
             while let Some(event) = self.raft.next_event() {

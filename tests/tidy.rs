@@ -14,15 +14,17 @@ use serde_json::Value;
 #[path = "tidy/imports.rs"]
 mod imports;
 
-/// Returns all Rust files below a folder with their content. Includes the root of the module if it
-/// is next to the folder, like `src/protocol.rs`.
+/// Returns the Rust files of a module with their content: those below its folder, and its root if
+/// this is next to the folder, like `src/protocol.rs`.
 fn sources(folder: &str) -> BTreeMap<PathBuf, String> {
-    let mut found = files_below(folder, "rs");
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder).with_extension("rs");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
+    let mut found = if path.is_dir() { files_below(folder, "rs") } else { BTreeMap::new() };
+    let root = path.with_extension("rs");
     if root.is_file() {
         let text = fs::read_to_string(&root).expect("UTF-8");
         found.insert(root, text);
     }
+    assert!(!found.is_empty(), "{folder} does not exist");
     found
 }
 
@@ -125,7 +127,8 @@ fn protocol_is_deterministic() {
         "log::error",
         "log::log",
     ];
-    for (module, _) in PROTOCOL_MODULES {
+    let modules = PROTOCOL_MODULES.map(|(module, _)| module);
+    for module in modules.into_iter().chain(["ids", "rng", "rtt"]) {
         let mut found = lines_with(&format!("src/{module}"), &impure);
         // Without locks and atomics, an `Arc` only shares immutable data, like `Bytes`.
         found.retain(|line| !line.ends_with("use std::sync::Arc;"));
@@ -222,24 +225,37 @@ fn raft_has_a_small_interface() {
     }
 }
 
+/// Returns the lines that declare the fields of a struct.
+fn fields(text: &str, of_struct: &str) -> Vec<String> {
+    let code = code(text);
+    let (_, rest) = code.split_once(&format!("struct {of_struct} {{")).expect("the definition");
+    let lines = rest.lines().take_while(|line| *line != "}").filter(|line| line.contains(": "));
+    let found: Vec<String> = lines.map(|line| line.trim().to_string()).collect();
+    assert!(!found.is_empty(), "found no fields of {of_struct}");
+    found
+}
+
 /// Before you add a field to `Raft`, consider adding it to a role or to another component.
 #[test]
 fn raft_has_at_most_20_fields() {
-    let code = code(include_str!("../src/raft/mod.rs"));
-    let (_, rest) = code.split_once("pub struct Raft {").expect("the definition");
-    let fields = rest.lines().take_while(|line| *line != "}").filter(|line| line.contains(": "));
-    assert!((1..=20).contains(&fields.count()), "Raft has too many fields");
+    let count = fields(include_str!("../src/raft/mod.rs"), "Raft").len();
+    assert!(count <= 20, "Raft has {count} fields");
 }
 
 /// The compiler prevents higher layers from changing `Raft` directly, as long as the protocol gives
-/// them no mutable reference to it.
+/// them no mutable reference to it or to its leader.
 #[test]
 fn higher_layers_do_not_bypass_the_protocol() {
-    let found = lines_with("src/protocol", &["&mut Raft", "AsMut", "BorrowMut"]);
+    let root = include_str!("../src/protocol.rs");
+    for field in fields(root, "Protocol") {
+        assert!(!field.starts_with("pub"), "Protocol has the field {field}");
+    }
+    let words = ["mut Raft", "mut Leader ", "mut Leader>", "AsMut", "BorrowMut"];
+    let found = lines_with("src/protocol", &words);
     let only_for_tests = "#[cfg(test)]\nimpl std::ops::DerefMut for Protocol {
     fn deref_mut(&mut self) -> &mut Raft {";
-    let root = include_str!("../src/protocol.rs");
-    assert!(found.len() == 1 && root.contains(only_for_tests), "{}", found.join("\n"));
+    let is_closed = found.len() == 1 && root.contains(only_for_tests);
+    assert!(is_closed, "only tests may get mutable access, but found: {found:#?}");
 }
 
 /// The logger of the program can panic. Only `program_log` calls it, and catches the panic.

@@ -56,9 +56,6 @@ impl Protocol {
         self.update_links();
         let (position, is_verified_now) = match outcome {
             HelloOutcome::Verified { peer, is_new } => {
-                assert!(hello.answer != 0, "{} is verified without an answer", hello.name);
-                let verified = self.peers()[peer].verified;
-                assert!(verified == Some(from), "{from:?} has answered, not {verified:?}");
                 self.on_verified(peer, is_new);
                 self.report_different_settings(peer, &hello.settings);
                 self.on_elected_in(from.node_id, hello.led, now);
@@ -218,7 +215,6 @@ impl Protocol {
                 continue;
             }
             let challenge = self.peers.challenge(position, address, &mut self.raft.random().secure);
-            assert!(challenge != 0, "the challenge 0 needs no answer");
             self.send_hello(address, Envelope::ANYONE, challenge, 0);
         }
     }

@@ -75,7 +75,7 @@ impl Protocol {
         self.append_members(next, now);
     }
 
-    /// Appends a membership. `Raft` checks its voters, and this function checks the other content.
+    /// Appends a membership. Asserts that it keeps the versions and the latest request.
     pub(super) fn append_members(&mut self, next: Membership, now: Time) -> Index {
         if let Some(current) = self.members() {
             let (old, new) = (current.versions, next.versions);

@@ -16,17 +16,19 @@
 //!
 //! # Duties of the caller
 //!
-//! Some steps need the identity of a node, or depend on a request for a change of the members. The
-//! caller performs them:
+//! Some rules depend on the identity of a node, or on a request for a change of the members. The
+//! caller follows these rules:
 //!
-//! - It passes only messages of verified nodes to `step`. A leader does not get those of former
-//!   members (`protocol/removal.rs`).
-//! - It sends a message only after the write that the message names (`protocol/outbox.rs`).
+//! - It passes a message to `step` only if the sender is another verified node of this cluster, and
+//!   if the term is plausible. A leader gets no messages of former members, except for notices of
+//!   its own removal (`protocol/removal.rs`).
+//! - It keeps the `Environment` up to date, above all the nodes that can be reached.
+//! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
 //! - After `FollowerReplied`, it continues a leadership transfer and calls `confirm_reads`.
 //! - After `Committed`, it lets a leader without a vote step down (thesis §4.2.2).
 //!
-//! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm uses the
-//! node ids and the roles of the members, and only stores and replicates the rest.
+//! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm stores and
+//! replicates them, but never reads names, addresses or the liveness of a member.
 //!
 //! # Modules
 //!

@@ -2,8 +2,9 @@
 //!
 //! A node is *removed* if the committed membership lists it as a former member, or if another node
 //! notifies it. It then starts no elections and sends no client requests to the leader. A leader
-//! ignores all messages of a former member, including newer terms, and followers ignore its
-//! candidacy while they hear from a leader (thesis §4.2.3). So it cannot disturb the cluster.
+//! ignores the messages of a former member, including newer terms, unless they report its own
+//! removal. Followers ignore its candidacy while they hear from a leader (thesis §4.2.3). So it
+//! cannot disturb the cluster.
 //!
 //! # Elections without a vote
 //!
