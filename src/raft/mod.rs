@@ -27,8 +27,8 @@
 //! - After `FollowerReplied`, it continues a leadership transfer and calls `confirm_reads`.
 //! - After `Committed`, it lets a leader without a vote step down (thesis §4.2.2).
 //!
-//! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm stores and
-//! replicates them, but never reads names, addresses or the liveness of a member.
+//! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm stores
+//! and replicates them, but never reads names, addresses or the liveness of a member.
 //!
 //! # Modules
 //!

@@ -7,7 +7,6 @@ use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
 use crate::raft::message::{Heartbeat, PreVote, RaftMessage, RequestVote, RequestVoteReply};
 use crate::raft::role::Role;
-use crate::raft::role_state::RoleState;
 
 fn cluster_with_logs(logs: &[&[u64]], term: u64) -> World {
     World::with_logs(Plan::voters(logs.len()), logs, term)
@@ -432,9 +431,7 @@ fn a_candidate_counts_its_own_vote_when_it_is_durable() {
     assert!(!world.events.values().any(is_vote));
     assert!(world.complete(0));
     assert_eq!(world.role(0), Some(Role::Leader));
-    assert!(
-        matches!(&world.protocol(0).role, RoleState::Leader(leader) if leader.term_start() == Index(3))
-    );
+    assert_eq!(world.leader_state(0).term_start(), Index(3));
 }
 
 /// The number of messages that wait for a hanging disk is limited. Further messages are dropped, as
