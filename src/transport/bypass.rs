@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_receiver_with_a_small_buffer_gets_time_to_read_it() {
-        let path = BypassPath { buffer_bytes: 400 << 10, round_trip_us: 100, ..PATH };
+        let path = BypassPath { buffer_bytes: 400 << 10, round_trip_us: 100 };
         let mut bypass = Bypass::default();
         assert_eq!(burst(&mut bypass, path, 0), 100);
         assert_eq!(burst(&mut bypass, path, 500), 0);
