@@ -183,6 +183,18 @@ fn restarted_state_machine_gets_its_snapshot_and_the_entries_after_it() {
             ask(cluster.node(0), json!({"n": [round, n]}));
             entries += 1;
         }
+        // One snapshot can take longer than all these commands, and only a new entry starts the
+        // next one.
+        until("a recent snapshot", || {
+            entries += 1;
+            let last = ask(cluster.node(0), json!({ "n": entries })).index;
+            let (names, _) = disk_usage(&cluster.folder(0));
+            let mut parts =
+                names.iter().filter_map(|n| n.strip_prefix("snapshot-")?.split_once('-'));
+            parts.any(|(index, term)| {
+                term.parse::<u64>().is_ok() && index.parse().is_ok_and(|at: u64| at + 37 >= last)
+            })
+        });
         cluster.drop_node(0);
         cluster.restart(0);
         assert_eq!(state(cluster.node(0)), expected_state(entries));
