@@ -20,7 +20,7 @@
 //! # Modules
 //!
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
-//!   describes a log for them.
+//!   describes the end and the members of a log.
 //! - `membership_changes` and `removal` carry out what `membership` decides. `membership_changes`
 //!   also transfers the leadership.
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
@@ -148,8 +148,8 @@ impl ProtocolConfig {
 
 /// The protocol state of one node.
 ///
-/// Dereferences to its [`Raft`] state, for read access only. So no input can reach the algorithm
-/// without this module.
+/// Dereferences to its [`Raft`] state, for read access only. So all inputs of the algorithm pass
+/// through this module.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Protocol {

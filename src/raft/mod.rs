@@ -20,8 +20,8 @@
 //! caller follows these rules:
 //!
 //! - It passes a message to `step` only if the sender is another verified node of this cluster, and
-//!   if the term is plausible. A leader gets no messages of former members, except for notices of
-//!   its own removal (`protocol/removal.rs`).
+//!   if the term is plausible. A leader gets no messages of former members, except for a notice
+//!   that the leader was removed (`protocol/removal.rs`).
 //! - It keeps the `Environment` up to date, above all the nodes that can be reached.
 //! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
 //! - After `FollowerReplied`, it continues a leadership transfer and calls `confirm_reads`.

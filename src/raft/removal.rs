@@ -2,9 +2,10 @@
 //!
 //! A node is *removed* if the committed membership lists it as a former member, or if another node
 //! notifies it. It then starts no elections and sends no client requests to the leader. A leader
-//! ignores the messages of a former member, including newer terms, unless they report its own
-//! removal. Followers ignore its candidacy while they hear from a leader (thesis §4.2.3). So it
-//! cannot disturb the cluster.
+//! ignores the messages of a former member, including newer terms. The only exception is a notice
+//! that the leader was removed. Followers ignore the candidacy of a former member while they hear
+//! from a leader (thesis §4.2.3). So a former member that follows the protocol cannot disturb the
+//! cluster.
 //!
 //! # Elections without a vote
 //!
