@@ -5,9 +5,12 @@
 //!   were applied      the snapshot   └─ with a disk: saved ──┘
 //! ```
 //!
-//! A node creates one snapshot at a time. Large states are saved less often, so that the bytes
-//! written for snapshots stay within a small multiple of the bytes written for the log. The log is
-//! in memory, so `snapshot_every_bytes` lets the user choose less memory and more writes instead.
+//! A node creates one snapshot at a time. If the next one becomes due in the meantime, it starts
+//! afterwards, even if there are no new entries.
+//!
+//! Large states are saved less often, so that the bytes written for snapshots stay within a small
+//! multiple of the bytes written for the log. The log is in memory, so `snapshot_every_bytes` lets
+//! the user choose less memory and more writes instead.
 //!
 //! A node postpones the next snapshot while it sends a large one. The receiver still needs the log,
 //! so no entries could be removed. The next snapshot would also replace the file that is needed to

@@ -666,15 +666,13 @@ impl<T> Engine<T> {
         // contain entries that are not known to be committed. A removed node refuses all requests.
         let may_answer = last >= self.applier.machine_applied_index() && !self.raft.is_removed();
         let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
-        let snapshot_at = self.snapshotter.due_at(self.raft.needs_complete_snapshot());
-        let is_snapshot_due = snapshot_at.is_some_and(|at| now >= at);
-        if last == before && queries.is_empty() && restore.is_none() && !is_snapshot_due {
-            return false;
-        }
-        self.applying_index = last;
         let bytes = entries(self.raft.log(), before, last).map(|(_, entry)| entry.memory_bytes());
         self.snapshotter.on_applying(bytes.sum());
         let snapshot = self.request_snapshot(last, now).map(Box::new);
+        if last == before && queries.is_empty() && restore.is_none() && snapshot.is_none() {
+            return false;
+        }
+        self.applying_index = last;
         let liveness_changes = self.take_liveness_changes(last);
         self.pace.begin(restore.is_some());
         let job = ApplyJob { restore, entries: Vec::new(), liveness_changes, queries, snapshot };

@@ -383,22 +383,54 @@ fn a_change_is_answered_after_its_local_commit() {
     assert!(matches!(&results[..], [(7, Ok(reply))] if reply.index == index.0), "{results:?}");
 }
 
+/// Starts the only node of a cluster. It takes a snapshot after every 40 entries at the latest.
+fn start_alone(saved: PersistedState, persistence: Persistence, tail_entries: u64) -> Engine<u64> {
+    let address = (Ipv4Addr::LOCALHOST, 7000).into();
+    let own = PeerConfig { name: "node0".to_string(), address, voter: true };
+    let mut config = EngineConfig::in_memory(own, Vec::new());
+    (config.snapshot_every, config.persistence) = (40, persistence);
+    config.protocol.raft.tail_entries = tail_entries;
+    let instance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
+    let applier = Applier::here(ReplicatedState::new("node0", instance, None, Vec::new()));
+    Engine::new(config, saved, instance.boot_id, seed_from(1), applier, Time(1))
+}
+
+/// Otherwise, a node that gets no more requests would keep a long log, and apply all of it again
+/// after each restart.
+#[test]
+fn a_snapshot_that_is_due_starts_when_the_previous_one_is_saved() {
+    let mut engine = start_alone(PersistedState::empty(NodeId(1)), Persistence::Disk, 10);
+    let (mut output, mut now) = (EngineOutput::default(), Time(1));
+    let mut run_until = |engine: &mut Engine<u64>, results: usize| {
+        for _ in 0..1_000 {
+            now = now.plus(MILLISECOND);
+            engine.tick(now);
+            engine.flush(&mut output, now);
+            output.writes.drain(..).for_each(|write| engine.raft.written(write.number, now));
+        }
+        assert_eq!(output.results.len(), results);
+        (output.save.take().map(|snapshot| snapshot.id.index), now)
+    };
+    let request = |engine: &mut Engine<u64>, now| {
+        (0..50).for_each(|ticket| engine.request(ticket, Request::from(json!(ticket)), now));
+    };
+    request(&mut engine, Time(1));
+    let (first, now) = run_until(&mut engine, 50);
+    assert_eq!(first, Some(engine.applied()));
+    request(&mut engine, now);
+    let (second, now) = run_until(&mut engine, 100);
+    assert_eq!(second, None, "the first snapshot is not saved yet");
+
+    engine.saved(now);
+    let (second, _) = run_until(&mut engine, 100);
+    assert_eq!(second, Some(engine.applied()));
+}
+
 /// A crash can come after a snapshot was saved, and before the log up to the snapshot was deleted.
 #[test]
 fn next_start_deletes_the_log_before_the_snapshot() {
-    let start = |saved, persistence, tail_entries| {
-        let address = (Ipv4Addr::LOCALHOST, 7000).into();
-        let own = PeerConfig { name: "node0".to_string(), address, voter: true };
-        let mut config = EngineConfig::in_memory(own, Vec::new());
-        (config.snapshot_every, config.persistence) = (40, persistence);
-        config.protocol.raft.tail_entries = tail_entries;
-        let instance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
-        let rsm = ReplicatedState::new("node0", instance, None, Vec::new());
-        let applier = Applier::here(rsm);
-        Engine::<u64>::new(config, saved, instance.boot_id, seed_from(1), applier, Time(1))
-    };
     let mut output = EngineOutput::default();
-    let mut engine = start(PersistedState::empty(NodeId(1)), Persistence::Memory, 10_000);
+    let mut engine = start_alone(PersistedState::empty(NodeId(1)), Persistence::Memory, 10_000);
     let mut now = Time(1);
     for number in 0..60 {
         engine.request(number, Request::from(json!(number)), now);
@@ -412,7 +444,7 @@ fn next_start_deletes_the_log_before_the_snapshot() {
     let snapshot = saved.snapshot.as_ref().expect("a snapshot").id.index;
     assert!(snapshot.0 >= 40 && saved.log.base_index() == Index(0));
 
-    let mut engine = start(saved, Persistence::Disk, 10);
+    let mut engine = start_alone(saved, Persistence::Disk, 10);
     let mut output = EngineOutput::default();
     engine.flush(&mut output, Time(2));
     assert_eq!(output.trim, Some(Index(snapshot.0 - 10)));

@@ -179,20 +179,18 @@ fn restarted_state_machine_gets_its_snapshot_and_the_entries_after_it() {
     let mut cluster = call_log.configure(ClusterBuilder::voters(1).durable().keys(keys)).start();
     let mut entries = 0;
     for round in 0..6 {
+        let mut last = 0;
         for n in 0..37 {
-            ask(cluster.node(0), json!({"n": [round, n]}));
+            last = ask(cluster.node(0), json!({"n": [round, n]})).index;
             entries += 1;
         }
-        // One snapshot can take longer than all these commands, and only a new entry starts the
-        // next one.
+        // One snapshot can take longer than all these commands. The next one needs no new entry.
         until("a recent snapshot", || {
-            entries += 1;
-            let last = ask(cluster.node(0), json!({ "n": entries })).index;
             let (names, _) = disk_usage(&cluster.folder(0));
             let mut parts =
                 names.iter().filter_map(|n| n.strip_prefix("snapshot-")?.split_once('-'));
             parts.any(|(index, term)| {
-                term.parse::<u64>().is_ok() && index.parse().is_ok_and(|at: u64| at + 37 >= last)
+                term.parse::<u64>().is_ok() && index.parse().is_ok_and(|at: u64| at + 10 > last)
             })
         });
         cluster.drop_node(0);
@@ -208,8 +206,7 @@ fn restarted_state_machine_gets_its_snapshot_and_the_entries_after_it() {
             serde_json::from_slice(&restored[0]).expect("a snapshot of a Tally");
         assert_eq!(before + applied.len() as u64, entries, "{applied:?}");
         assert!(applied.is_sorted_by(|one, next| one < next), "{applied:?}");
-        // The snapshot covers at least the entries of all earlier rounds.
-        assert!(applied.len() <= 37, "{} entries after the snapshot", applied.len());
+        assert!(applied.len() < 10, "{} entries after the snapshot", applied.len());
     }
     // Old files are deleted while the node runs.
     let count = |names: &[String], kind| names.iter().filter(|n| n.starts_with(kind)).count();
