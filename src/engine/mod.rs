@@ -691,6 +691,9 @@ impl<T> Engine<T> {
 
     /// Returns the queries that can be answered when all entries up to `last` are applied.
     fn take_ready_queries(&mut self, last: Index, now: Time) -> Vec<(u64, StateQuery)> {
+        if !self.requests.queries.waits_for_state() {
+            return Vec::new();
+        }
         if self.raft.leads() && self.requests.queries.has_local() {
             self.record_leader_commit(self.raft.term(), self.raft.commit_index(), now);
         }

@@ -645,18 +645,14 @@ impl PeerTable {
         own: (NodeId, SupportedVersions),
         now: Time,
     ) -> Option<ClusterVersions> {
-        let highest = |versions: SupportedVersions| ClusterVersions {
-            features: versions.features.newest,
-            program: versions.program,
-        };
-        let mut lowest = highest(own.1);
+        let mut lowest = own.1.highest();
         let others = members.members.iter().filter_map(|member| member.node_id);
         for node_id in others.filter(|node_id| *node_id != own.0) {
             let peer = self.by_node_id(node_id)?;
             if !self.is_heard(&peer.node.name, now) || peer.is_claimed() {
                 return None;
             }
-            let versions = highest(peer.versions);
+            let versions = peer.versions.highest();
             lowest.features = lowest.features.min(versions.features);
             lowest.program = lowest.program.min(versions.program);
         }

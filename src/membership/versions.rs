@@ -66,6 +66,11 @@ impl Default for SupportedVersions {
 }
 
 impl SupportedVersions {
+    /// Returns the highest versions that a cluster with this node can use.
+    pub fn highest(self) -> ClusterVersions {
+        ClusterVersions { features: self.features.newest, program: self.program }
+    }
+
     /// Returns whether a node with these versions can be a member of the cluster.
     pub fn support(&self, cluster: ClusterVersions) -> bool {
         (self.features.oldest..=self.features.newest).contains(&cluster.features)

@@ -208,6 +208,9 @@ impl Protocol {
 
     /// Continues the requested change as far as possible.
     fn drive_conf_change(&mut self, now: Time) {
+        if self.duties.as_ref().is_none_or(|duties| duties.conf_changes.is_empty()) {
+            return;
+        }
         self.end_promotions();
         for _ in 0..MAX_STEPS {
             let step = self.next_conf_change_step(now);

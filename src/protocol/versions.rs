@@ -21,6 +21,10 @@ impl Protocol {
         let Some(members) = self.raft.members().filter(|_| self.raft.may_change_members()) else {
             return;
         };
+        // Usually, the cluster already uses the highest versions of this node.
+        if members.versions.raised(self.config.versions.highest()) == members.versions {
+            return;
+        }
         // Another instance uses the name of a member. Decide when it is known which one is running.
         let node_ids = members.members.iter().filter_map(|member| member.node_id);
         let mut peers = node_ids.filter_map(|node_id| self.peers.by_node_id(node_id));

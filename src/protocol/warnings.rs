@@ -80,9 +80,12 @@ impl Protocol {
 
     /// Warns once each time that this node has lost contact with a majority.
     pub(super) fn report_missing_majority(&mut self, now: Time) {
+        if self.leader().is_some() || self.is_removed() {
+            return;
+        }
         let since = self.quorum_at(now).unwrap_or(Time(0)).max(self.timers().resumed_at);
-        let has_majority = self.leader().is_some() || now.since(since) < NO_MAJORITY_WARNING_US;
-        if has_majority || self.is_removed() || self.reported.contact_lost_at == Some(since) {
+        let is_recent = now.since(since) < NO_MAJORITY_WARNING_US;
+        if is_recent || self.reported.contact_lost_at == Some(since) {
             return;
         }
         let Some(members) = self.members() else { return };

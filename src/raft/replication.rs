@@ -516,6 +516,9 @@ impl Raft {
     pub(super) fn advance_commit(&mut self) {
         let Some(leader) = self.role.as_leader() else { return };
         let Some(members) = self.membership.current() else { return };
+        if self.commit_index == self.log.last_index() {
+            return;
+        }
         let match_index = |voter: NodeId| match leader.progress.get(&voter) {
             _ if voter == self.me.node_id => self.writes.durable(),
             Some(progress) => progress.match_index(),

@@ -157,6 +157,11 @@ impl<T> Queries<T> {
         !self.queued.is_empty()
     }
 
+    /// Returns whether any query needs only the state of this node, now or after more entries.
+    pub(in crate::engine) fn waits_for_state(&self) -> bool {
+        self.has_local() || !self.confirmed.is_empty() || !self.conditions.is_empty()
+    }
+
     /// Returns whether there are local queries.
     pub(in crate::engine) fn has_local(&self) -> bool {
         !self.local.is_empty()

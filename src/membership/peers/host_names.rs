@@ -72,6 +72,9 @@ impl PeerTable {
     /// Returns the host names to resolve now. Voters come first, because lookups can take long, and
     /// only a few run at the same time.
     pub fn lookups_due(&mut self, now: Time) -> Vec<NodeAddress> {
+        if now < self.lookup_deadline() {
+            return Vec::new();
+        }
         let mut peers: Vec<&Peer> = self.peers.iter().collect();
         peers.sort_by_key(|peer| !peer.becomes_voter);
         let mut due: Vec<NodeAddress> = Vec::new();

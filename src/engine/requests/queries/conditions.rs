@@ -41,6 +41,10 @@ impl<T> Conditions<T> {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_number.is_empty()
+    }
+
     pub(super) fn insert(
         &mut self,
         number: u64,
