@@ -13,6 +13,7 @@ mod resolver;
 mod resources;
 mod shortage_retry;
 mod slow_callbacks;
+mod spin_limit;
 mod status_publisher;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

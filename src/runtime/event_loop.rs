@@ -42,6 +42,7 @@ use super::logging::{self, EventLogger};
 use super::os_random::{random_nonzero, random_seed};
 use super::resolver::Resolver;
 use super::resources::{NodeResources, SOCKET};
+use super::spin_limit::SpinLimit;
 use super::status_publisher::StatusPublisher;
 
 /// Maximum number of datagrams per iteration. It ensures that a node still replies when it receives
@@ -72,8 +73,7 @@ pub(super) struct EventLoop<'a> {
     resolver: Resolver,
     logger: EventLogger<'a>,
     started_at: Moment,
-    /// Maximum time for which the loop checks for input before it sleeps.
-    max_spin_time: Duration,
+    spin_limit: SpinLimit,
     /// The socket may contain more datagrams.
     socket_ready: bool,
     /// Receiving failed. The next iteration tries again, because `mio` reports only new datagrams.
@@ -149,7 +149,7 @@ impl<'a> EventLoop<'a> {
             disk,
             logger,
             started_at,
-            max_spin_time: Duration::from_micros(config.settings().busy_poll_us),
+            spin_limit: SpinLimit::new(config.settings().busy_poll_us),
             socket_ready: true,
             retry_receive: false,
             publisher: StatusPublisher::new(mailbox, started_at),
@@ -211,7 +211,8 @@ impl<'a> EventLoop<'a> {
         if self.has_work(deadline) {
             return self.sleep(poll, events, deadline);
         }
-        let mut spin = SpinWait::start(self.max_spin_time);
+        let is_writing = self.engine.raft().writes().waiting_since().is_some();
+        let mut spin = SpinWait::start(self.spin_limit.max_time(is_writing));
         while spin.spin(None) {
             self.poll_socket(poll, events, Some(Duration::ZERO))?;
             if self.has_work(deadline) {
@@ -329,7 +330,12 @@ impl<'a> EventLoop<'a> {
 
     fn take_run_input(&mut self, input: RunInput, now: Time) -> Result<(), StopReason> {
         match input {
-            RunInput::Written(number) => self.engine.raft_mut().written(number, now),
+            RunInput::Written(number) => {
+                if let Some(since) = self.engine.raft().writes().waiting_since() {
+                    self.spin_limit.on_written(now.since(since));
+                }
+                self.engine.raft_mut().written(number, now);
+            }
             RunInput::Saved => {
                 self.logger.log_snapshot_saved(DelayedWork::Snapshot);
                 self.logger.log_snapshot_saved(DelayedWork::Transfer);
