@@ -177,11 +177,6 @@ impl AcceptedConfChange {
 }
 
 impl LeaderConfChanges {
-    /// Returns whether no request waits for its reply.
-    pub fn is_empty(&self) -> bool {
-        self.pending.is_none() && self.promotion_waiters.is_empty()
-    }
-
     /// Receives a request. `last_index` is the end of the leader's log.
     pub fn receive(
         &mut self,
@@ -220,7 +215,6 @@ impl LeaderConfChanges {
     }
 
     /// Returns whether no request waits for anything.
-    #[cfg(test)]
     pub fn is_idle(&self) -> bool {
         self.pending.is_none() && self.promotion_waiters.is_empty()
     }

@@ -208,7 +208,7 @@ impl Protocol {
 
     /// Continues the requested change as far as possible.
     fn drive_conf_change(&mut self, now: Time) {
-        if self.duties.as_ref().is_none_or(|duties| duties.conf_changes.is_empty()) {
+        if self.duties.as_ref().is_none_or(|duties| duties.conf_changes.is_idle()) {
             return;
         }
         self.end_promotions();
