@@ -1,8 +1,8 @@
 //! Decides for how long the event loop checks for input before it sleeps (`spin_wait`).
 //!
-//! A sync on a fast disk takes a little longer than `busy_poll_us`. If the node slept during each
-//! one, waking it would add about a third to the time of a commit. So the limit is higher while the
-//! node waits for a write, unless its previous write has taken even longer than this.
+//! A write to a fast disk takes a little longer than `busy_poll_us`. If the node slept during each
+//! write, waking it would take a large part of the time of a commit. The limit is therefore higher
+//! while the node waits for a write, if the previous write was complete within this higher limit.
 
 use std::time::Duration;
 
