@@ -171,15 +171,15 @@ impl Snapshotter {
         self.retry_at.is_none() && self.log_bytes < MAX_LOG_BYTES.max(self.snapshot_bytes)
     }
 
-    /// Returns when to request a snapshot even if there are no new entries. `is_needed` is true if
-    /// another member waits for one.
+    /// Returns when to repeat a failed snapshot, or to create one for another member. `is_needed`
+    /// is true if another member waits for one.
     pub(super) fn due_at(&self, is_needed: bool) -> Option<Time> {
         let due_at = self.retry_at.or(is_needed.then_some(self.complete_at));
         due_at.filter(|_| matches!(self.stage, SnapshotStage::Idle))
     }
 
-    /// Returns whether a snapshot is being created or saved, or will be created even without new
-    /// entries. `is_needed` is true if another member waits for one.
+    /// Returns whether a snapshot is being created or saved, or is scheduled (`due_at`).
+    /// `is_needed` is true if another member waits for one.
     fn is_pending(&self, is_needed: bool) -> bool {
         !matches!(self.stage, SnapshotStage::Idle) || self.due_at(is_needed).is_some()
     }

@@ -211,8 +211,9 @@ impl<'a> EventLoop<'a> {
         if self.has_work(deadline) {
             return self.sleep(poll, events, deadline);
         }
-        let is_writing = self.engine.raft().writes().waiting_since().is_some();
-        let mut spin = SpinWait::start(self.spin_limit.max_time(is_writing));
+        let writing_since = self.engine.raft().writes().waiting_since();
+        let waited_us = writing_since.map(|since| self.now().since(since));
+        let mut spin = SpinWait::start(self.spin_limit.max_time(waited_us));
         while spin.spin(None) {
             self.poll_socket(poll, events, Some(Duration::ZERO))?;
             if self.has_work(deadline) {
