@@ -47,7 +47,7 @@ pub(crate) struct ValidatedConfig {
     pub(crate) snapshot_bytes_per_second: Option<u64>,
     /// Requested size of the receive buffer and of the send buffer of the socket, in bytes.
     pub(crate) socket_buffer_bytes: usize,
-    /// Time for which a busy node checks for input before it sleeps (`runtime::spin_limit`).
+    /// Time for which a busy node checks for input before it sleeps, in microseconds.
     pub(crate) busy_poll_us: u64,
     /// Maximum size of an encoded request, in bytes.
     pub(crate) max_value_bytes: usize,

@@ -23,8 +23,8 @@ impl SpinLimit {
         SpinLimit { busy_poll_us, previous_write_us: u64::MAX }
     }
 
-    /// Records that the node has waited this long for a write. The time is 0 if the node learns of
-    /// this write together with the previous one, and then says nothing about the disk.
+    /// Records that the node has waited this long for a write. A time of 0 is ignored: it only
+    /// means that two writes were reported together.
     pub(super) fn on_written(&mut self, waited_us: u64) {
         if waited_us > 0 {
             self.previous_write_us = waited_us;
