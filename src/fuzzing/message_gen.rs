@@ -139,7 +139,10 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             }))
         }
         15 => Message::Raft(RaftMessage::TimeoutNow(TimeoutNow { term: Term(number()) })),
-        16 => Message::Raft(RaftMessage::Removed(RemovedNotice { index: Index(number()) })),
+        16 => Message::Raft(RaftMessage::Removed(RemovedNotice {
+            index: Index(number()),
+            commit_term: Term(number()),
+        })),
         19 => {
             let index = Index(number());
             Message::MembershipHint(MembershipHint { index, members: membership(feed, known) })

@@ -8,12 +8,11 @@ use crate::membership::Membership;
 use crate::membership::message::{Hello, LogSummary, MembershipHint};
 use crate::membership::peers::{ChallengePolicy, HelloOutcome};
 use crate::membership::settings::Settings;
-use crate::raft::message::RemovedNotice;
 
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::trace::{TraceEvent, TraceLevel};
 use crate::raft::StepError;
-use crate::raft::message::{PreVote, RaftMessage};
+use crate::raft::message::PreVote;
 
 use super::Protocol;
 use super::log_summary::summarize;
@@ -143,8 +142,7 @@ impl Protocol {
             if (hello.challenge != 0 || hello.answer != 0)
                 && let Some(index) = self.removal_index(from.node_id)
             {
-                let notice = Message::Raft(RaftMessage::Removed(RemovedNotice { index }));
-                self.send_to_address(address, from, notice);
+                self.send_to_address(address, from, self.removed_notice(index));
             }
         }
     }

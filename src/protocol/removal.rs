@@ -11,10 +11,17 @@ use crate::raft::message::RemovedNotice;
 use super::Protocol;
 
 impl Protocol {
+    /// Returns the notice for a node that the committed membership at `index` does not contain.
+    pub(super) fn removed_notice(&self, index: Index) -> Message {
+        let commit_term = self.log().term_at(self.commit_index());
+        let commit_term = commit_term.expect("the commit index is within the log");
+        Message::Raft(RaftMessage::Removed(RemovedNotice { index, commit_term }))
+    }
+
     /// Notifies a node of its removal, and sends it the membership. If the node has contact only
     /// with other removed nodes, it can then notify them.
     pub(super) fn notify_of_removal(&mut self, to: NodeInstance, index: Index) {
-        if self.send_to_instance(to, Message::Raft(RaftMessage::Removed(RemovedNotice { index }))) {
+        if self.send_to_instance(to, self.removed_notice(index)) {
             self.send_membership_hint(to.node_id, Index(0));
         }
     }

@@ -313,10 +313,13 @@ pub struct TimeoutNow {
 }
 
 /// Notifies the recipient that it is no longer a member.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RemovedNotice {
     /// The index of a committed entry whose membership does not contain the recipient.
     pub index: Index,
+    /// The term of the last entry that the sender knows to be committed. No entry of an earlier
+    /// term can add the recipient again.
+    pub commit_term: Term,
 }
 
 /// Notifies the recipient that it has lost acknowledged entries.

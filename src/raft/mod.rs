@@ -172,8 +172,8 @@ pub struct Raft {
     /// When this node was started, or last continued after a long suspension. The timeouts for a
     /// stalled disk and for the loss of the majority start at this time at the earliest.
     pub(crate) resumed_at: Time,
-    /// The index at which this node was removed, according to another node.
-    pub(crate) removal_notice: Option<Index>,
+    /// The latest notice from another node that this node was removed.
+    pub(crate) removal_notice: Option<message::RemovedNotice>,
     pub(crate) environment: Environment,
     pub(crate) random: Generators,
     pub(crate) reporting: Reporting,

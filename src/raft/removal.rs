@@ -23,6 +23,7 @@ use crate::ids::{Index, Time};
 use crate::membership::Membership;
 
 use super::Raft;
+use super::message::RemovedNotice;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::{InternalEntry, Payload};
 
@@ -47,13 +48,23 @@ impl Raft {
     /// valid. `members` is the latest membership.
     pub(super) fn is_removed_by_notice(&self, members: &Membership) -> bool {
         let members_index = self.membership.current_index();
-        // The notice is outdated if a later membership contains this node again. But if this node's
-        // log has another entry at the index of the notice, its later entries will be removed.
-        self.removal_notice.is_some_and(|index| {
-            let is_newest =
-                index > members_index || index == members_index && !members.names(self.me.node_id);
-            is_newest || index > self.commit_index && !self.entry_removes_self(index)
+        self.removal_notice.is_some_and(|notice| {
+            let is_newest = notice.index > members_index
+                || notice.index == members_index && !members.names(self.me.node_id);
+            is_newest || self.contradicts_latest_membership(notice)
         })
+    }
+
+    /// Returns whether a notice proves that the latest membership in the log will never be
+    /// committed. That membership is later than the notice, and may contain this node again.
+    fn contradicts_latest_membership(&self, notice: RemovedNotice) -> bool {
+        let members_index = self.membership.current_index();
+        let has_other_entry =
+            notice.index > self.commit_index && !self.entry_removes_self(notice.index);
+        // The terms of committed entries never decrease.
+        let has_older_term = members_index > self.commit_index
+            && self.log.term_at(members_index).is_some_and(|term| term < notice.commit_term);
+        has_other_entry || has_older_term
     }
 
     /// Returns whether the entry at `index` contains a membership without this node.
@@ -66,10 +77,10 @@ impl Raft {
         }
     }
 
-    /// Handles a notice that this node was removed at `index`.
-    pub(super) fn on_removed(&mut self, index: Index, now: Time) {
+    /// Handles a notice that this node was removed.
+    pub(super) fn on_removed(&mut self, notice: RemovedNotice, now: Time) {
         let was_removed = self.is_removed();
-        self.removal_notice = self.removal_notice.max(Some(index));
+        self.removal_notice = self.removal_notice.max(Some(notice));
         if !was_removed && self.is_removed() {
             if !self.role.is_follower() || self.leader().is_some() {
                 self.step_down("was removed", now);
@@ -84,8 +95,8 @@ impl Raft {
         if is_removed != self.reporting.removal {
             self.reporting.removal = is_removed;
             if is_removed {
-                let members_index = self.membership.current_index();
-                let index = self.removal_notice.map_or(members_index, |at| at.max(members_index));
+                let notice_index = self.removal_notice.map_or(Index(0), |notice| notice.index);
+                let index = notice_index.max(self.membership.current_index());
                 self.trace(TraceLevel::Changes, || RaftTrace::Removed(index));
             }
         }

@@ -27,7 +27,7 @@
 //!   15  InstallSnapshot     n term, n seq, snapshot, n offset, n length, bytes
 //!   16  InstallSnapshotReply  n term, n seq, snapshot, n received
 //!   17  TimeoutNow          n term
-//!   18  Removed             n index
+//!   18  Removed             n index, n commit term
 //!   19  ConfChange          n id, 1 has permit, permit if there is one, 1 kind:
 //!                             0  Add        1 voter, name, address
 //!                             1  Remove     name
@@ -241,7 +241,9 @@ fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
             put_varint(out, reply.received);
         }
         RaftMessage::TimeoutNow(request) => put_numbers(KIND_TIMEOUT_NOW, [request.term.0], out),
-        RaftMessage::Removed(notice) => put_numbers(KIND_REMOVED, [notice.index.0], out),
+        RaftMessage::Removed(notice) => {
+            put_numbers(KIND_REMOVED, [notice.index.0, notice.commit_term.0], out)
+        }
         RaftMessage::LogLost(notice) => {
             put_numbers(KIND_LOG_LOST, [notice.term.0, notice.index.0], out)
         }
@@ -371,7 +373,10 @@ fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, Dec
         KIND_LOG_LOST => {
             RaftMessage::LogLost(LogLost { term: take_term(from)?, index: take_index(from)? })
         }
-        KIND_REMOVED => RaftMessage::Removed(RemovedNotice { index: take_index(from)? }),
+        KIND_REMOVED => RaftMessage::Removed(RemovedNotice {
+            index: take_index(from)?,
+            commit_term: take_term(from)?,
+        }),
         _ => return Err(DecodeError::Kind),
     })
 }

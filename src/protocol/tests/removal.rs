@@ -212,6 +212,29 @@ fn a_later_uncommitted_configuration_does_not_hide_a_removal() {
     assert_eq!(world.role(0), Some(Role::Removed));
 }
 
+/// Pitfall removed-node-campaigns: a former member receives the entry that adds it again, but the
+/// next leader does not have this entry. The earlier removal is then still in force.
+#[test]
+fn a_member_stays_removed_if_the_entry_that_adds_it_again_is_lost() {
+    let mut world = World::with_spares(1);
+    world.start(3);
+    world.add(0, 3, true);
+    world.remove(0, 3);
+    world.run_until(1_000 * MS, "d to be notified", |world| was_notified(world, 3));
+    world.isolate(&[0, 3]);
+    world.propose(0, "lost");
+    world.propose(0, "lost as well");
+    world.request_add(0, 3, false);
+    world.run_until(1_000 * MS, "d to be a learner", |world| world.role(3) == Some(Role::Learner));
+    world.run_until(2_000 * MS, "another leader", |world| world.leader().is_some_and(|at| at != 0));
+    world.network.restore_all_links();
+    world.run_until(5_000 * MS, "d to be removed", |world| world.role(3) == Some(Role::Removed));
+
+    let leader = world.leader().unwrap();
+    world.add(leader, 3, true);
+    world.run_until(3_000 * MS, "d to follow", |world| world.role(3) == Some(Role::Follower));
+}
+
 /// A node that is started with an old data directory is notified that it was replaced, even if the
 /// first notices are lost.
 #[test]
