@@ -23,9 +23,9 @@
 //! - While at most 2 % of the datagrams are lost, the window grows to the capacity plus a short
 //!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
 //!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006).
-//! - As long as datagrams arrive, a loss does not reduce the window below 128 KiB, or below three
-//!   times the capacity if that is less. This limit does not apply to rare losses on a path with a
-//!   long queue. They show congestion, and the other senders on the path slow down, too.
+//! - After more frequent losses, the limit is 128 KiB, or three times the capacity if that is less.
+//!   On a path with a long queue, they usually show congestion. There, this limit applies only if
+//!   the losses continue although the window is tiny (`starvation`).
 //!
 //! A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
@@ -34,11 +34,14 @@
 //! This is the only congestion control of a node. Raft sends a member as many entries or chunks of
 //! a snapshot as `send_window` allows. Small amounts need no acknowledgements (`bypass`).
 
+mod starvation;
 #[cfg(test)]
 mod tests;
 
 use crate::ids::Time;
 use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
+
+use starvation::Starvation;
 
 /// The factor by which a loss reduces the window.
 const BETA: f64 = 0.7;
@@ -50,9 +53,9 @@ const RENO_INCREASE: f64 = 3.0 * (1.0 - BETA) / (1.0 + BETA);
 const INITIAL_DATAGRAMS: usize = 10;
 /// The minimum window, which applies if the node does not answer, in datagrams.
 const MIN_DATAGRAMS: usize = 2;
-/// The minimum window after a loss that no queue explains, in bytes.
+/// The minimum window on a path whose losses are not caused by this sender, in bytes.
 const MIN_BYTES: f64 = 131_072.0;
-/// The minimum window after a loss is at most this many times the capacity of the path.
+/// The minimum window is at most this many times the capacity of the path.
 const MAX_OVERLOAD: f64 = 3.0;
 /// A queue on the path is short if it delays datagrams by at most this share of the shortest round
 /// trip time, plus `SHORT_QUEUE_US`.
@@ -98,11 +101,6 @@ pub(super) fn memory_bytes(content_bytes: usize) -> usize {
     }
 }
 
-/// Returns the longest round trip that still counts as one with a short queue.
-fn with_short_queue_us(shortest_us: f64) -> f64 {
-    shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US
-}
-
 /// The congestion window of one path. All sizes are in bytes.
 #[derive(Debug)]
 pub(super) struct CongestionWindow {
@@ -113,6 +111,7 @@ pub(super) struct CongestionWindow {
     shortest_round_trip: ShortestRoundTrip,
     arrivals: ArrivalRate,
     losses: LossRate,
+    starvation: Starvation,
     bytes: f64,
     /// Up to this size, the window grows by each acknowledged byte.
     slow_start_below: f64,
@@ -172,6 +171,10 @@ struct LossRate {
 }
 
 impl LossRate {
+    fn are_frequent(&self, now: Time) -> bool {
+        now < self.congested_until
+    }
+
     fn add(&mut self, arrived: usize, lost: usize, round_trip_us: u64, now: Time) {
         self.datagrams += arrived + lost;
         self.lost += lost;
@@ -247,6 +250,7 @@ impl CongestionWindow {
             shortest_round_trip: ShortestRoundTrip::default(),
             arrivals: ArrivalRate::default(),
             losses: LossRate::default(),
+            starvation: Starvation::default(),
             bytes: (INITIAL_DATAGRAMS * datagram_bytes) as f64,
             slow_start_below: f64::MAX,
             epoch: None,
@@ -383,29 +387,36 @@ impl CongestionWindow {
         let increase = if epoch.reno < previous_max { RENO_INCREASE } else { 1.0 };
         epoch.reno += increase * datagram * acked / bytes;
         self.bytes = (bytes + (target - bytes) * acked / bytes).max(epoch.reno);
-        self.bytes = self.bytes.max(self.short_queue_bytes(now).min(bytes + acked));
+        // Up to these sizes, the window grows as in slow start.
+        let if_starved = if self.starvation.is_active(now) { self.min_bytes(now) } else { 0.0 };
+        self.bytes = self.bytes.max(self.short_queue_bytes(now).max(if_starved).min(bytes + acked));
         self.limit();
+    }
+
+    /// Returns the longest round trip that still counts as one with a short queue.
+    fn with_short_queue_us(&self) -> f64 {
+        let shortest_us = self.shortest_round_trip.all_time_us.unwrap_or(0) as f64;
+        shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US
     }
 
     /// Returns the largest window that keeps the queue on the path short at the current rate.
     /// Returns 0 after frequent losses, because the path may have no room for such a queue.
     fn short_queue_bytes(&self, now: Time) -> f64 {
-        if now < self.losses.congested_until {
+        if self.losses.are_frequent(now) {
             return 0.0;
         }
-        let shortest_us = self.shortest_round_trip.all_time_us.unwrap_or(0) as f64;
-        self.arrivals.bytes_per_us * with_short_queue_us(shortest_us)
+        self.arrivals.bytes_per_us * self.with_short_queue_us()
     }
 
-    /// Returns the minimum window after a loss, or 0 for rare losses on a path with a long queue.
-    /// The limit of `MAX_OVERLOAD` is too high there if the shortest round trip includes a queue.
+    /// Returns the minimum window after a loss, or 0 if this sender probably causes its losses.
     fn min_bytes(&self, now: Time) -> f64 {
-        let shortest_us = self.shortest_round_trip.us as f64;
-        let has_queue = self.round_trip_us as f64 > with_short_queue_us(shortest_us);
-        if has_queue && now >= self.losses.congested_until {
+        let has_queue = self.round_trip_us as f64 > self.with_short_queue_us();
+        let are_losses_random = self.losses.are_frequent(now) && !has_queue;
+        if !are_losses_random && !self.starvation.is_active(now) {
             return 0.0;
         }
-        MIN_BYTES.min(MAX_OVERLOAD * self.arrivals.bytes_per_us * shortest_us)
+        let capacity = self.arrivals.bytes_per_us * self.shortest_round_trip.us as f64;
+        MIN_BYTES.min(MAX_OVERLOAD * capacity)
     }
 
     /// Records that this number of datagrams was lost. `on_lost` reduces the window.
@@ -432,6 +443,8 @@ impl CongestionWindow {
         self.previous_max = if is_shrinking { self.bytes * (1.0 + BETA) / 2.0 } else { self.bytes };
         let min_bytes = self.min_bytes(now).max(self.short_queue_bytes(now));
         self.bytes = (self.bytes * BETA).max(min_bytes.min(self.bytes));
+        let datagrams = self.bytes / self.datagram_bytes as f64;
+        self.starvation.on_reduced(datagrams, self.round_trip_us, now);
         self.slow_start_below = self.bytes;
         self.epoch = None;
         self.limit();

@@ -36,6 +36,10 @@ fn grow(window: &mut CongestionWindow, now: &mut Time, round_trips: usize) -> Ve
     (0..round_trips).map(grow_once).collect()
 }
 
+fn mean(sizes: &[usize]) -> usize {
+    sizes.iter().sum::<usize>() / sizes.len()
+}
+
 #[test]
 fn the_window_doubles_until_the_first_loss() {
     let mut window = window();
@@ -114,6 +118,7 @@ fn only_long_paths_get_the_largest_send_window() {
 fn the_minimum_window_depends_on_the_capacity_of_the_path() {
     let (mut window, mut now) = (window(), Time(0));
     grow(&mut window, &mut now, 5);
+    window.losses.congested_until = Time(u64::MAX);
     for _ in 0..40 {
         now = now.plus(ROUND_TRIP_US);
         window.on_acked(10 * DATAGRAM, true, now);
@@ -299,13 +304,26 @@ fn rare_losses_in_a_long_queue_reduce_the_window_below_its_minimum() {
 
 /// Senders that ignore losses, such as BBR, would otherwise take the whole path.
 #[test]
-fn frequent_losses_in_a_long_queue_leave_the_minimum_window() {
+fn losses_that_do_not_end_leave_the_minimum_window_most_of_the_time() {
     let (mut window, mut now) = (pure_cubic_window(), Time(0));
     grow(&mut window, &mut now, 4);
     window.set_round_trip(ROUND_TRIP_US * 3 / 2);
-    for _ in 0..10 {
+    let grow_and_lose = |_| {
         grow(&mut window, &mut now, 1);
         window.on_lost(now);
-    }
-    assert_eq!(window.datagrams(), 131);
+        window.datagrams()
+    };
+    let sizes: Vec<usize> = (0..1_000).map(grow_and_lose).collect();
+    assert!((120..=131).contains(&mean(&sizes)), "{sizes:?}");
+}
+
+/// Found by the benchmark: on a slow path, the minimum window caused frequent losses, which kept
+/// it in force. TCP streams on this path got a seventeenth of the cluster's bytes.
+#[test]
+fn the_minimum_window_does_not_keep_a_slow_path_overloaded() {
+    let (mut window, mut now) = (window(), Time(0));
+    Bottleneck { capacity: 50, queue: 20, loss_percent: 10 }.run(&mut window, &mut now, 400);
+    let path = Bottleneck { capacity: 50, queue: 20, loss_percent: 0 };
+    let sizes = path.run(&mut window, &mut now, 1_000);
+    assert!(sizes[300..].iter().all(|size| (40..80).contains(size)), "{sizes:?}");
 }
