@@ -235,6 +235,16 @@ impl AgreedState {
         self.term = term;
     }
 
+    /// Makes the command in the current entry the newest one.
+    fn set_newest(&mut self, payload: &Bytes, command: &Command<'_>) {
+        let payload = payload.clone();
+        // Dropping the previous entry first lets the compiler build the new one in its place.
+        self.newest = None;
+        let (id, value) = (command.id_range.clone(), command.value_range.clone());
+        let entry = Entry::from_parts(self.applied.0, self.term.0, payload, id, value);
+        self.newest = Some(entry.with_program_version(self.program_version));
+    }
+
     /// Keeps the output of the command that was just applied, and remembers its request id.
     fn cache_reply(&mut self, id: Option<&str>, output: Option<&Output>) -> CachedReply {
         let cached = CachedReply {
@@ -530,21 +540,25 @@ impl ReplicatedState {
             }
         }
         let mut report = |reply| outcomes.push(SessionOutcome::Replied { session, seq, reply });
-        let cached = if let Some(cached) = command.id.and_then(|id| self.state.ids.find(id)) {
+        if let Some(cached) = command.id.and_then(|id| self.state.ids.find(id)) {
             self.state.values.hold(cached.value);
+            self.state.sessions.store_reply(slot, seq, cached);
             if is_own {
                 report(self.state.reply(cached));
             }
-            cached
-        } else {
-            let Some(output) = self.execute(payload, command) else { return };
-            let cached = self.state.cache_reply(command.id, output.as_ref());
-            if is_own {
-                report(reply(cached.index.get(), cached.term, output));
-            }
-            cached
-        };
+            return;
+        }
+        self.state.set_newest(payload, command);
+        let output = self.call_state_machine();
+        if self.failure.is_some() {
+            return;
+        }
+        self.call_commit_hooks();
+        let cached = self.state.cache_reply(command.id, output.as_ref());
         self.state.sessions.store_reply(slot, seq, cached);
+        if is_own {
+            report(reply(cached.index.get(), cached.term, output));
+        }
     }
 
     /// Notifies the state machine that a member went up or down.
@@ -560,36 +574,34 @@ impl ReplicatedState {
         }
     }
 
-    /// Applies a new command: calls the state machine and the commit hooks. Returns `None` if the
-    /// state machine has failed, and `Some(None)` if it had applied the command before this start.
-    fn execute(&mut self, payload: &Bytes, command: &Command<'_>) -> Option<Option<Output>> {
-        let (index, term) = (self.state.applied.0, self.state.term);
-        let (id_range, value_range) = (command.id_range.clone(), command.value_range.clone());
-        let entry = Entry::from_parts(index, term.0, payload.clone(), id_range, value_range)
-            .with_program_version(self.state.program_version);
-        let output = match &mut self.state_machine {
-            Some(state_machine) if index > self.machine_applied_index => {
-                let _call = self.callback_monitor.enter(Callback::Apply, index);
-                match state_machine.apply_entry(&entry, Internal(())) {
-                    Ok(output) => Some(output),
-                    Err(error) => {
-                        let excerpt = entry.content().excerpt();
-                        self.failure = Some(format!(
-                            "{} failed at entry {index}, {excerpt}: {error:#}",
-                            Callback::Apply
-                        ));
-                        return None;
-                    }
-                }
-            }
-            Some(_) => None, // the state machine has already applied it
-            None => Some(Output::Json(Value::Null)),
+    /// Passes the newest command to the state machine. Returns `None` if the state machine fails,
+    /// or had applied the command before this start.
+    fn call_state_machine(&mut self) -> Option<Output> {
+        let Some(state_machine) = &mut self.state_machine else {
+            return Some(Output::Json(Value::Null));
         };
-        if !self.commit_hooks.is_empty() {
-            let _call = self.callback_monitor.enter(Callback::OnCommit, index);
-            self.commit_hooks.iter().for_each(|hook| hook(&self.node_name, &entry));
+        let entry = self.state.newest.as_ref().expect("a command is being applied");
+        if entry.index <= self.machine_applied_index {
+            return None;
         }
-        self.state.newest = Some(entry);
-        Some(output)
+        let _call = self.callback_monitor.enter(Callback::Apply, entry.index);
+        match state_machine.apply_entry(entry, Internal(())) {
+            Ok(output) => Some(output),
+            Err(error) => {
+                let (index, excerpt) = (entry.index, entry.content().excerpt());
+                let callback = Callback::Apply;
+                self.failure =
+                    Some(format!("{callback} failed at entry {index}, {excerpt}: {error:#}"));
+                None
+            }
+        }
+    }
+
+    /// Passes the newest command to the commit hooks.
+    fn call_commit_hooks(&self) {
+        if let Some(entry) = self.state.newest.as_ref().filter(|_| !self.commit_hooks.is_empty()) {
+            let _call = self.callback_monitor.enter(Callback::OnCommit, entry.index);
+            self.commit_hooks.iter().for_each(|hook| hook(&self.node_name, entry));
+        }
     }
 }

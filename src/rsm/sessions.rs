@@ -168,6 +168,7 @@ impl Sessions {
 
     /// Stores the reply to a new command. The caller must have added a holder to its value
     /// (`ValueCache`).
+    #[inline(always)] // keeps the reply in registers
     pub fn store_reply(&mut self, slot: SessionSlot, seq: u64, reply: CachedReply) {
         let session = &mut self.live[slot.0];
         let offset = (seq - session.floor) as usize;
