@@ -200,7 +200,7 @@ struct AgreedState {
     client_entries: u64,
     /// Number of client entries that could not be decoded.
     undecodable: u64,
-    /// The last applied command.
+    /// The last command that was applied, or on which the state machine has failed.
     newest: Option<Entry>,
     sessions: Sessions,
     ids: RequestIds,
@@ -413,7 +413,7 @@ impl ReplicatedState {
         &self.callback_monitor
     }
 
-    /// Returns the last applied command.
+    /// Returns the last command that was applied, or on which the state machine has failed.
     pub fn newest(&self) -> Option<&Entry> {
         self.state.newest.as_ref()
     }

@@ -24,8 +24,8 @@
 //!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
 //!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006).
 //! - After more frequent losses, the limit is 128 KiB, or three times the capacity if that is less.
-//!   On a path with a long queue, they usually show congestion. There, this limit applies only if
-//!   the losses continue although the window is tiny (`starvation`).
+//!   On a path with a long queue, they usually show congestion. There, this limit applies only
+//!   after losses have made the window tiny (`starvation`).
 //!
 //! A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
@@ -53,7 +53,7 @@ const RENO_INCREASE: f64 = 3.0 * (1.0 - BETA) / (1.0 + BETA);
 const INITIAL_DATAGRAMS: usize = 10;
 /// The minimum window, which applies if the node does not answer, in datagrams.
 const MIN_DATAGRAMS: usize = 2;
-/// The minimum window on a path whose losses are not caused by this sender, in bytes.
+/// The minimum window after frequent losses, in bytes.
 const MIN_BYTES: f64 = 131_072.0;
 /// The minimum window is at most this many times the capacity of the path.
 const MAX_OVERLOAD: f64 = 3.0;
@@ -85,6 +85,8 @@ const UNDO_ROUND_TRIPS: u64 = 16;
 const MIN_MEASUREMENT_US: u64 = 1_000;
 /// Maximum age of the shortest round trip time in microseconds, as in BBR.
 const SHORTEST_ROUND_TRIP_AGE_US: u64 = 10_000_000;
+/// Minimum time for which a round trip counts as the shortest one in the long term, in microseconds.
+const LONG_TERM_US: u64 = 120_000_000;
 /// Time between two bursts in microseconds. Timers are not more precise.
 const BURST_INTERVAL_US: u64 = 1_000;
 
@@ -197,9 +199,12 @@ impl LossRate {
 struct ShortestRoundTrip {
     us: u64,
     measured_at: Time,
-    /// The shortest round trip since the link was created. Unlike `us`, it never grows because of
-    /// a queue that this sender has created.
-    all_time_us: Option<u64>,
+    /// The shortest round trip of the last minutes. Unlike `us`, it is never a single measurement,
+    /// which may include a queue.
+    long_term_us: Option<u64>,
+    /// The shortest round trip since `long_term_us` was last replaced, and when that was.
+    next_long_term_us: Option<u64>,
+    replaced_at: Time,
 }
 
 impl ShortestRoundTrip {
@@ -208,9 +213,14 @@ impl ShortestRoundTrip {
         if self.us == 0 || round_trip_us <= self.us || is_old && !was_full {
             (self.us, self.measured_at) = (round_trip_us, now);
         }
-        if round_trip_us > 0 {
-            self.all_time_us =
-                Some(self.all_time_us.map_or(round_trip_us, |us| us.min(round_trip_us)));
+        if round_trip_us == 0 {
+            return;
+        }
+        if now.since(self.replaced_at) > LONG_TERM_US && !was_full {
+            (self.long_term_us, self.replaced_at) = (self.next_long_term_us.take(), now);
+        }
+        for shortest_us in [&mut self.long_term_us, &mut self.next_long_term_us] {
+            *shortest_us = Some(shortest_us.map_or(round_trip_us, |us| us.min(round_trip_us)));
         }
     }
 }
@@ -238,6 +248,7 @@ struct BeforeLosses {
     bytes: f64,
     slow_start_below: f64,
     previous_max: f64,
+    starvation: Starvation,
 }
 
 impl CongestionWindow {
@@ -298,7 +309,7 @@ impl CongestionWindow {
     /// Returns how many bytes Raft may have in flight. It is twice the window, because Raft also
     /// counts data that waits for a lost datagram or for the disk of the receiver.
     pub(super) fn send_window(&self) -> usize {
-        let shortest_ms = self.shortest_round_trip.all_time_us.unwrap_or(0) as usize / 1_000;
+        let shortest_ms = self.shortest_round_trip.long_term_us.unwrap_or(0) as usize / 1_000;
         let max_bytes = SEND_WINDOW_PER_MS.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
         (2 * self.bytes as usize).clamp(MIN_WINDOW, max_bytes)
     }
@@ -395,7 +406,7 @@ impl CongestionWindow {
 
     /// Returns the longest round trip that still counts as one with a short queue.
     fn with_short_queue_us(&self) -> f64 {
-        let shortest_us = self.shortest_round_trip.all_time_us.unwrap_or(0) as f64;
+        let shortest_us = self.shortest_round_trip.long_term_us.unwrap_or(0) as f64;
         shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US
     }
 
@@ -408,7 +419,8 @@ impl CongestionWindow {
         self.arrivals.bytes_per_us * self.with_short_queue_us()
     }
 
-    /// Returns the minimum window after a loss, or 0 if this sender probably causes its losses.
+    /// Returns the minimum window after a loss, or 0 if none applies. Frequent losses without a
+    /// queue count as random, although a router without room for a queue causes them, too.
     fn min_bytes(&self, now: Time) -> f64 {
         let has_queue = self.round_trip_us as f64 > self.with_short_queue_us();
         let are_losses_random = self.losses.are_frequent(now) && !has_queue;
@@ -435,6 +447,7 @@ impl CongestionWindow {
                 bytes: self.bytes,
                 slow_start_below: self.slow_start_below,
                 previous_max: self.previous_max,
+                starvation: self.starvation,
             });
         }
         // If the window did not reach its previous maximum, another sender needs a part of the
@@ -455,6 +468,7 @@ impl CongestionWindow {
         let Some(before) = self.before_losses.take() else { return };
         self.bytes = self.bytes.max(before.bytes);
         (self.slow_start_below, self.previous_max) = (before.slow_start_below, before.previous_max);
+        self.starvation = before.starvation;
         self.epoch = None;
         self.limit();
     }

@@ -1,8 +1,8 @@
 //! Decides when the congestion window has a minimum size although the path has a long queue.
 //!
-//! If a sender causes its losses itself, they end when its window shrinks. If they continue until
-//! the window is tiny, the sender is *starved*: another sender ignores losses, or the
-//! path loses datagrams at random. A minimum window then keeps the cluster usable.
+//! If losses make its window tiny, a sender is *starved*. Usually, another sender ignores losses,
+//! or the path loses datagrams at random. A minimum window then keeps the cluster usable. But a
+//! sender also counts as starved on a path so slow that its fair share is tiny, and overloads it.
 //!
 //! With this window, the sender may cause losses itself, so it cannot see whether the cause is
 //! gone. The minimum therefore applies only for a limited period. If the sender is starved again
@@ -26,7 +26,7 @@ const PERIOD_FACTOR: u64 = 4;
 const MIN_ROUND_TRIP_US: u64 = 10_000;
 
 /// The current or last period in which the minimum window applies.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Starvation {
     ends_at: Time,
     /// The length of the period, or 0 if there has been none.

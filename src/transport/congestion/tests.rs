@@ -327,3 +327,27 @@ fn the_minimum_window_does_not_keep_a_slow_path_overloaded() {
     let sizes = path.run(&mut window, &mut now, 1_000);
     assert!(sizes[300..].iter().all(|size| (40..80).contains(size)), "{sizes:?}");
 }
+
+/// Found by a review: after a change of the route, the longer round trip counted as a queue forever.
+#[test]
+fn rare_losses_are_ignored_again_after_the_path_has_become_longer() {
+    let (mut window, mut now) = (window(), Time(0));
+    window.set_round_trip(1_000);
+    grow(&mut window, &mut now, 5);
+    let path = Bottleneck { capacity: 1_000, queue: 1_000, loss_percent: 1 };
+    let mut size_after_pause = || {
+        window.on_acked(DATAGRAM, false, now);
+        path.run(&mut window, &mut now, 2_500)[2_499]
+    };
+    let sizes = [(); 3].map(|()| size_after_pause());
+    assert!(sizes[0] < 200 && sizes[2] >= 1_000, "{sizes:?}");
+}
+
+#[test]
+fn a_late_datagram_does_not_starve_the_sender() {
+    let mut window = window();
+    window.on_lost(Time(0));
+    assert!(window.starvation.is_active(Time(0)));
+    window.undo_losses();
+    assert!(!window.starvation.is_active(Time(0)));
+}
