@@ -285,6 +285,7 @@ impl Nemesis {
             );
         }
         let recovery_us = world.now - started_at;
+        let members_index = members::leader_members_index(world);
         // Delayed datagrams that arrive after the recovery can depose the leader or cause another
         // election.
         world.run_to(started_at + max_delay_us)?;
@@ -292,6 +293,11 @@ impl Nemesis {
             return Ok(Recovery { recovery_us, stopped: true });
         }
         for attempt in 1.. {
+            // A change whose outcome was unknown can take effect after the recovery. A new member
+            // has to catch up before it answers, and the limit for the recovery applies to this.
+            if members::leader_members_index(world).is_some_and(|at| Some(at) != members_index) {
+                world.run_until_true(end, SimWorld::is_settled)?;
+            }
             let failed = world.clients.refused + world.clients.unknown;
             for node_index in 0..world.nodes.len() {
                 if !members::is_member(world, node_index) {

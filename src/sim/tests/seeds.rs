@@ -59,6 +59,14 @@ fn all_properties_hold_despite_faults() {
     assert!(sum(|r| r.torn_snapshots) > 0, "no snapshot file was torn");
 }
 
+/// This seed gave a false alarm. A request to add a former member timed out, and took effect after
+/// the cluster had recovered. The member refused requests until it had received a slow snapshot.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_member_that_is_added_after_the_recovery_may_catch_up() {
+    run_all(34_101_481..34_101_482, Simulation::of_members);
+}
+
 /// Only one of about 200 seeds interrupts a transfer, so this test selects the promising ones.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]

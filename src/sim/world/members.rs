@@ -266,6 +266,11 @@ fn is_settled(world: &SimWorld, leader: &Protocol) -> bool {
         })
 }
 
+/// Returns the index of the leader's latest membership, if there is a leader.
+pub(in crate::sim) fn leader_members_index(world: &SimWorld) -> Option<Index> {
+    Some(world.raft(world.leader()?)?.memberships().current_index())
+}
+
 /// Returns whether a node can neither lead nor campaign. This is required of nodes that are not
 /// members: they wait to be added, were notified of their removal, or are learners.
 fn is_passive(raft: &Protocol) -> bool {
