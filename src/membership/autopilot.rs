@@ -122,9 +122,6 @@ impl Autopilot {
 
     /// Returns the former members to notify at this heartbeat.
     pub fn next_removed_notices(&mut self) -> Vec<NodeId> {
-        if self.removed_notices.is_empty() {
-            return Vec::new();
-        }
         let former_members = self.removed_notices.keys().copied().collect();
         self.removed_notices.retain(|_, left| {
             *left -= 1;
