@@ -235,6 +235,27 @@ fn a_member_stays_removed_if_the_entry_that_adds_it_again_is_lost() {
     world.run_until(3_000 * MS, "d to follow", |world| world.role(3) == Some(Role::Follower));
 }
 
+/// A new node receives the entry that adds it, but the next leader does not have this entry. No
+/// member knows the node, so nobody notifies it. It must wait passively until it is added again.
+#[test]
+fn a_new_node_waits_if_the_entry_that_adds_it_is_lost() {
+    let mut world = World::with_spares(1);
+    world.start(3);
+    world.isolate(&[0, 3]);
+    world.propose(0, "lost");
+    world.propose(0, "lost as well");
+    world.request_add(0, 3, true);
+    world.run_until(1_000 * MS, "d to be a learner", |world| world.role(3) == Some(Role::Learner));
+    world.run_until(2_000 * MS, "another leader", |world| world.leader().is_some_and(|at| at != 0));
+    world.network.restore_all_links();
+    let leader = world.leader().unwrap();
+    world.run_for(5_000 * MS);
+    assert_eq!((world.leader(), world.role(3)), (Some(leader), Some(Role::Learner)));
+
+    world.add(leader, 3, true);
+    world.run_until(3_000 * MS, "d to follow", |world| world.role(3) == Some(Role::Follower));
+}
+
 /// A node that is started with an old data directory is notified that it was replaced, even if the
 /// first notices are lost.
 #[test]
