@@ -83,6 +83,8 @@ const DEFAULT_BUFFER_BYTES: usize = 425_984;
 const UNDO_ROUND_TRIPS: u64 = 16;
 /// Minimum time of a measurement of the arrival rate in microseconds.
 const MIN_MEASUREMENT_US: u64 = 1_000;
+/// Number of measurements for which the highest arrival rate counts as the rate of the path.
+const RATE_MEASUREMENTS: usize = 8;
 /// Maximum age of the shortest round trip time in microseconds, as in BBR.
 const SHORTEST_ROUND_TRIP_AGE_US: u64 = 10_000_000;
 /// Minimum time for which a round trip counts as the shortest one in the long term, in microseconds.
@@ -132,8 +134,9 @@ pub(super) struct CongestionWindow {
 /// Measures how many bytes arrive per microsecond.
 #[derive(Debug, Default)]
 struct ArrivalRate {
-    /// The average of the last measurements, each of which takes a round trip.
-    bytes_per_us: f64,
+    /// The moving average after each of the last measurements, newest first. A measurement takes a
+    /// round trip.
+    averages: [f64; RATE_MEASUREMENTS],
     /// When the current measurement started.
     started_at: Time,
     /// Number of bytes that have arrived since then.
@@ -144,6 +147,12 @@ struct ArrivalRate {
 }
 
 impl ArrivalRate {
+    /// Returns the highest recent average, as in BBR. A lower one may only show that a host has
+    /// stalled. If the window followed it, the next measurements would be lower, too.
+    fn bytes_per_us(&self) -> f64 {
+        self.averages.into_iter().fold(0.0, f64::max)
+    }
+
     /// Records that bytes have arrived. If the window was not always full, the measurement can only
     /// raise the average, as in BBR.
     fn on_arrived(&mut self, bytes: f64, was_full: bool, round_trip_us: u64, now: Time) {
@@ -152,8 +161,10 @@ impl ArrivalRate {
         let elapsed_us = now.since(self.started_at);
         if elapsed_us >= round_trip_us.max(MIN_MEASUREMENT_US) {
             let measured = self.bytes / elapsed_us as f64;
-            if self.was_full || measured > self.bytes_per_us {
-                self.bytes_per_us += (measured - self.bytes_per_us) / 4.0;
+            let average = self.averages[0];
+            if self.was_full || measured > average {
+                self.averages.rotate_right(1);
+                self.averages[0] = average + (measured - average) / 4.0;
             }
             *self = ArrivalRate { started_at: now, bytes: 0.0, was_full, ..*self };
         }
@@ -416,7 +427,7 @@ impl CongestionWindow {
         if self.losses.are_frequent(now) {
             return 0.0;
         }
-        self.arrivals.bytes_per_us * self.with_short_queue_us()
+        self.arrivals.bytes_per_us() * self.with_short_queue_us()
     }
 
     /// Returns the minimum window after a loss, or 0 if none applies. Frequent losses without a
@@ -427,7 +438,7 @@ impl CongestionWindow {
         if !are_losses_random && !self.starvation.is_active(now) {
             return 0.0;
         }
-        let capacity = self.arrivals.bytes_per_us * self.shortest_round_trip.us as f64;
+        let capacity = self.arrivals.bytes_per_us() * self.shortest_round_trip.us as f64;
         MIN_BYTES.min(MAX_OVERLOAD * capacity)
     }
 

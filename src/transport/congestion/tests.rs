@@ -228,6 +228,31 @@ fn rare_losses_do_not_reduce_the_window_below_the_capacity() {
     assert!(sizes[300..].iter().all(|size| (1_000..1_200).contains(size)), "{sizes:?}");
 }
 
+/// Found by the benchmark on an overloaded host: each stall reduced the measured rate, and thus the
+/// window and the next measurements.
+#[test]
+fn stalls_of_a_host_do_not_reduce_the_capacity() {
+    let (mut window, mut now) = (window(), Time(0));
+    let path = Bottleneck { capacity: 1_000, queue: 1_000, loss_percent: 1 };
+    path.run(&mut window, &mut now, 400);
+    let stall_and_run = |_| {
+        now = now.plus(3 * ROUND_TRIP_US);
+        path.run(&mut window, &mut now, 5)
+    };
+    let sizes: Vec<usize> = (0..100).flat_map(stall_and_run).collect();
+    assert!(sizes.iter().all(|size| (1_000..1_200).contains(size)), "{sizes:?}");
+}
+
+/// A rate that the path no longer reaches must not keep its queue full.
+#[test]
+fn the_window_shrinks_when_the_path_becomes_slower() {
+    let (mut window, mut now) = (window(), Time(0));
+    Bottleneck { capacity: 1_000, queue: 1_000, loss_percent: 1 }.run(&mut window, &mut now, 400);
+    let path = Bottleneck { capacity: 500, queue: 1_000, loss_percent: 1 };
+    let sizes = path.run(&mut window, &mut now, 100);
+    assert!(sizes[20..].iter().all(|size| (500..600).contains(size)), "{sizes:?}");
+}
+
 /// Frequent losses count as congestion. When they become rare, the window grows again.
 #[test]
 fn frequent_losses_reduce_the_window() {
