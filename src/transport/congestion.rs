@@ -66,6 +66,10 @@ const SHORT_QUEUE_US: f64 = 2_000.0;
 /// sample is not enough: if several acknowledgements are lost, many datagrams seem to be lost.
 const MAX_RANDOM_LOSS_PERCENT: usize = 2;
 const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
+/// Losses are heavy if the latest sample has a higher loss rate than this. The sample may be
+/// incomplete if it has this many losses, because a sender with little data needs long to fill it.
+const HEAVY_LOSS_PERCENT: usize = 5;
+const MIN_HEAVY_LOSSES: usize = 20;
 /// After frequent losses, each loss counts as congestion for this number of round trips, and at
 /// least for `MIN_CONGESTED_US` microseconds.
 const CONGESTED_ROUND_TRIPS: u64 = 200;
@@ -179,6 +183,8 @@ struct LossRate {
     lost: usize,
     /// Whether the loss rate of the previous sample was too high.
     was_high: bool,
+    /// See `HEAVY_LOSS_PERCENT`.
+    are_heavy: bool,
     /// Until this time, losses count as congestion even if the queue on the path is short.
     congested_until: Time,
 }
@@ -191,7 +197,11 @@ impl LossRate {
     fn add(&mut self, arrived: usize, lost: usize, round_trip_us: u64, now: Time) {
         self.datagrams += arrived + lost;
         self.lost += lost;
-        if self.datagrams < LOSS_SAMPLE_DATAGRAMS {
+        let is_complete = self.datagrams >= LOSS_SAMPLE_DATAGRAMS;
+        if is_complete || self.lost >= MIN_HEAVY_LOSSES {
+            self.are_heavy = 100 * self.lost > HEAVY_LOSS_PERCENT * self.datagrams;
+        }
+        if !is_complete {
             return;
         }
         let is_high = 100 * self.lost > MAX_RANDOM_LOSS_PERCENT * self.datagrams;
@@ -434,7 +444,8 @@ impl CongestionWindow {
     /// queue count as random, although a router without room for a queue causes them, too.
     fn min_bytes(&self, now: Time) -> f64 {
         let has_queue = self.round_trip_us as f64 > self.with_short_queue_us();
-        let are_losses_random = self.losses.are_frequent(now) && !has_queue;
+        let are_losses_random =
+            (self.losses.are_heavy || self.losses.are_frequent(now)) && !has_queue;
         if !are_losses_random && !self.starvation.is_active(now) {
             return 0.0;
         }

@@ -127,6 +127,28 @@ fn the_minimum_window_depends_on_the_capacity_of_the_path() {
     assert_eq!(window.datagrams(), 30);
 }
 
+/// Found by the simulation of a long path: with 10 % loss, values of 100 KB did not fit into the
+/// window until two samples of the loss rate were complete.
+#[test]
+fn heavy_losses_do_not_need_a_complete_sample() {
+    let size_after_losses = |samples: &[(usize, usize)]| {
+        let (mut window, mut now) = (window(), Time(0));
+        grow(&mut window, &mut now, 6);
+        window.losses = LossRate::default();
+        for (arrived, lost) in samples {
+            window.losses.add(*arrived, *lost, ROUND_TRIP_US, now);
+        }
+        (0..5).for_each(|_| window.on_lost(now));
+        window.datagrams()
+    };
+    assert_eq!(size_after_losses(&[(200, 20)]), 131);
+    assert_eq!(size_after_losses(&[(1_000, 100), (10, 0)]), 131);
+    // Too few losses, a rate that is too low, and losses that have ended.
+    assert_eq!(size_after_losses(&[(100, 19)]), 107);
+    assert_eq!(size_after_losses(&[(400, 20)]), 107);
+    assert_eq!(size_after_losses(&[(1_000, 100), (1_024, 0)]), 107);
+}
+
 /// While there is little to send, few datagrams arrive. This does not show that the path has
 /// become slower.
 #[test]
