@@ -281,7 +281,8 @@ mod tests {
         }
     }
 
-    /// With 10 % loss and without parities, the median is two round trips.
+    /// With 10 % loss and without parities, the median is two round trips. It varies with the seed,
+    /// so this test checks both the typical run and the slowest one.
     #[test]
     #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
     fn most_long_values_do_not_wait_for_lost_fragments() {

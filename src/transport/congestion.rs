@@ -66,9 +66,11 @@ const SHORT_QUEUE_US: f64 = 2_000.0;
 /// sample is not enough: if several acknowledgements are lost, many datagrams seem to be lost.
 const MAX_RANDOM_LOSS_PERCENT: usize = 2;
 const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
-/// Losses are heavy if the latest sample has a higher loss rate than this. The sample may be
-/// incomplete if it has this many losses, because a sender with little data needs long to fill it.
+/// Losses are heavy if one sample has a higher loss rate than this. The minimum window then applies
+/// without a second sample.
 const HEAVY_LOSS_PERCENT: usize = 5;
+/// With this number of losses, an incomplete sample can show heavy losses. A sender with little
+/// data needs many seconds to complete one.
 const MIN_HEAVY_LOSSES: usize = 20;
 /// After frequent losses, each loss counts as congestion for this number of round trips, and at
 /// least for `MIN_CONGESTED_US` microseconds.
@@ -87,7 +89,7 @@ const DEFAULT_BUFFER_BYTES: usize = 425_984;
 const UNDO_ROUND_TRIPS: u64 = 16;
 /// Minimum time of a measurement of the arrival rate in microseconds.
 const MIN_MEASUREMENT_US: u64 = 1_000;
-/// Number of measurements for which the highest arrival rate counts as the rate of the path.
+/// The rate of a path is the highest arrival rate within this number of measurements.
 const RATE_MEASUREMENTS: usize = 8;
 /// Maximum age of the shortest round trip time in microseconds, as in BBR.
 const SHORTEST_ROUND_TRIP_AGE_US: u64 = 10_000_000;
@@ -183,7 +185,7 @@ struct LossRate {
     lost: usize,
     /// Whether the loss rate of the previous sample was too high.
     was_high: bool,
-    /// See `HEAVY_LOSS_PERCENT`.
+    /// Whether the latest loss rate exceeded `HEAVY_LOSS_PERCENT`.
     are_heavy: bool,
     /// Until this time, losses count as congestion even if the queue on the path is short.
     congested_until: Time,
@@ -440,8 +442,8 @@ impl CongestionWindow {
         self.arrivals.bytes_per_us() * self.with_short_queue_us()
     }
 
-    /// Returns the minimum window after a loss, or 0 if none applies. Frequent losses without a
-    /// queue count as random, although a router without room for a queue causes them, too.
+    /// Returns the minimum window after a loss, or 0 if none applies. Frequent or heavy losses
+    /// without a queue count as random, although a router without room for one causes them, too.
     fn min_bytes(&self, now: Time) -> f64 {
         let has_queue = self.round_trip_us as f64 > self.with_short_queue_us();
         let are_losses_random =
