@@ -143,6 +143,9 @@ pub struct LeaderView<'a> {
     pub heartbeat_us: u64,
     /// The shortest and longest election timeout in microseconds.
     pub election_timeout_us: (u64, u64),
+    /// The time within which a running member answers, in microseconds. It adapts to long round
+    /// trips.
+    pub max_silence_us: u64,
 }
 
 impl AcceptedConfChange {
@@ -368,12 +371,14 @@ impl AcceptedConfChange {
         }
         // The new membership is in force immediately. If its voters cannot commit the entry, they
         // can neither commit anything else nor elect a leader. Voters that are missing may reply
-        // soon, or be replaced by new node ids. Voters that are catching up may take long. They
-        // count, because otherwise fewer copies than intended would be enough for a commit.
+        // soon, or be replaced by new node ids.
         let last_index = self.request.permit.map_or(Index(0), |permit| permit.last_index);
+        let has_majority = |members| (leader.reaches_majority)(members, last_index, self.since);
+        // A majority is also needed with the voters that are catching up. Otherwise fewer copies
+        // than intended would be enough for a commit.
         let later = next.with_joining_voters();
-        if member.is_voter() && !(leader.reaches_majority)(&later, last_index, self.since) {
-            return match now.since(self.since) > leader.election_timeout_us.1 {
+        if member.is_voter() && !(has_majority(&next) && has_majority(&later)) {
+            return match now.since(self.since) > leader.max_silence_us {
                 true => ConfChangeStep::End(Err(ConfChangeError::NoMajorityLeft)),
                 false => ConfChangeStep::Wait,
             };

@@ -289,6 +289,7 @@ impl Protocol {
             },
             heartbeat_us: self.config.raft.heartbeat_us,
             election_timeout_us: self.config.raft.election_timeout_us,
+            max_silence_us: leader.max_silence_us(),
         };
         duties.conf_changes.next_step(&view, &self.peers, now)
     }

@@ -102,8 +102,20 @@ impl Raft {
         reached
     }
 
+    /// Sends all chunks that the windows and the rate limit allow. Voters get the rate first,
+    /// because commits may wait for them.
+    pub(super) fn send_chunks(&mut self, now: Time) {
+        let Some((leader, members)) = self.role.as_leader().zip(self.members()) else { return };
+        let has_room = leader.progress.iter().filter(|(_, progress)| progress.may_send_chunk());
+        let mut receivers: Vec<NodeId> = has_room.map(|(member, _)| *member).collect();
+        receivers.sort_by_key(|member| !members.is_voter(*member));
+        for member in receivers {
+            while self.send_chunk(member, now) {}
+        }
+    }
+
     /// Sends one chunk of the snapshot if the member's window allows it. Returns whether it did.
-    pub(super) fn send_chunk(&mut self, member: NodeId, now: Time) -> bool {
+    fn send_chunk(&mut self, member: NodeId, now: Time) -> bool {
         let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
         let Some(leader) = self.role.as_leader_mut() else { return false };
         let next = leader.next_chunk(member, self.hard_state.term, max_bytes, now);

@@ -363,6 +363,11 @@ impl Leader {
         self.progress.get(&member).is_some_and(|progress| progress.match_index() == last_index)
     }
 
+    /// Returns for how long a member may be silent and still be in contact, in microseconds.
+    pub fn max_silence_us(&self) -> u64 {
+        self.max_silence_us
+    }
+
     /// Returns whether this member has recently answered the leader.
     pub fn is_in_contact(&self, member: NodeId, now: Time) -> bool {
         let progress = self.progress.get(&member);

@@ -149,10 +149,10 @@ impl Raft {
                 progress.set_window(window);
             }
             while self.send_append(member, now) {}
-            while self.send_chunk(member, now) {}
             self.send_commit_notice(member, now);
             last = Some(member);
         }
+        self.send_chunks(now);
         if let Some(leader) = self.role.as_leader_mut() {
             leader.selected.clear();
         }

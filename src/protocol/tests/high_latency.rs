@@ -57,3 +57,15 @@ fn slow_syncs_delay_an_election_by_little_more_than_their_time() {
         assert!(took < 2 * SECOND, "seed {seed}: {took} us");
     }
 }
+
+/// Found by a review: the leader gave up before the answers of the remaining voters could arrive.
+#[test]
+fn a_voter_can_be_removed_where_round_trips_exceed_the_election_timeout() {
+    let mut world = World::new(Plan::voters(3));
+    world.faults.set_delay(200 * MS, 200 * MS);
+    world.start_nodes(0..3);
+    world.run_until(20 * SECOND, "a leader", World::is_settled);
+    world.run_for(20 * SECOND);
+    let leader = world.leaders()[0];
+    world.remove(leader, (leader + 1) % 3);
+}

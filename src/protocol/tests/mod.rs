@@ -11,6 +11,7 @@ mod backlog;
 mod bootstrap;
 mod challenges;
 mod changes;
+mod dead_voters;
 mod debug_output;
 mod detector;
 mod disks;

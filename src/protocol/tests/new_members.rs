@@ -16,8 +16,7 @@ use crate::protocol::trace::{BootstrapWait, TraceEvent};
 use crate::raft::HardState;
 
 fn role_of(world: &World, name: &str) -> Option<MemberRole> {
-    let members = world.protocol(world.leader()?).members()?;
-    members.named(name).map(|member| member.role)
+    world.role_in_log(world.leader()?, name)
 }
 
 /// Thesis §4.2.1: a new member that receives the log late is not promoted, because a slow voter

@@ -12,6 +12,7 @@ pub(crate) use super::plan::{Flight, MS, Plan};
 use super::plan::{name, neighbor};
 use crate::checker::{NO_FAILURE, PropertyResult, check_bounds};
 use crate::ids::{NodeId, Time};
+use crate::membership::MemberRole;
 use crate::membership::address::NodeAddress;
 use crate::membership::message::{ConfChangeReply, ConfChangeRequest};
 use crate::membership::peers::PeerConfig;
@@ -333,6 +334,17 @@ impl World {
                     && protocol.applicable() == leader.commit_index()
                     && members.names(protocol.me().node_id)
             })
+    }
+
+    /// Returns whether there is a leader, and it has committed its whole log.
+    pub fn has_committed_all(&self) -> bool {
+        let leader = self.leader().map(|leader| self.protocol(leader));
+        leader.is_some_and(|leader| leader.commit_index() == leader.log().last_index())
+    }
+
+    /// Returns the role of a member according to the log of a node.
+    pub fn role_in_log(&self, node_index: usize, name: &str) -> Option<MemberRole> {
+        self.protocol(node_index).members()?.named(name).map(|member| member.role)
     }
 
     /// Runs until `done` returns true. Returns the elapsed time, and panics after `micros`.
