@@ -816,7 +816,11 @@ impl Protocol {
 
     /// Updates the set of peers after a change of the memberships that this node knows.
     fn update_peers(&mut self) {
-        self.peers.update(self.raft.members(), self.raft.memberships().current_index());
+        let hint = self.peers.membership_hint();
+        if hint.is_some_and(|(index, members)| self.has_membership(*index, members)) {
+            self.peers.forget_membership_hint();
+        }
+        self.peers.update(self.raft.members());
         self.update_links();
     }
 

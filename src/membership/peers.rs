@@ -35,6 +35,9 @@
 //! replaced node ids of a peer until it restarts. The membership in the log contains the last 64
 //! former members, and a former member that sends a `Hello` is notified of its removal.
 //!
+//! A node without a leader also verifies a replaced node id if the replacement may be uncommitted,
+//! or if a newer membership contains this node id again. It may belong to the leader.
+//!
 //! # Peers
 //!
 //! The peers of a node are the nodes in the config file, the current and former members in the log,
@@ -52,7 +55,12 @@
 //! majority has lost its logs, there will be no leader. So a node that refuses a pre-vote because
 //! its own log is newer sends the latest membership in its log (`NewerLog`), even if this may be
 //! uncommitted. The recipient then finds out that too few voters are left. It forgets this
-//! membership when its own log has caught up, or if the sender loses its log.
+//! membership when its own log has caught up, or if the sender loses its log. After several failed
+//! elections, a node also sends it to each peer that it verifies. This peer may not know that it is
+//! a voter, nor the candidate that needs its vote.
+//!
+//! A node can verify only nodes that its config file, its log or a reachable peer names. It does
+//! not trust an unknown sender, even if this sender needs its vote.
 //!
 //! # Bootstrap
 //!
@@ -498,7 +506,7 @@ impl PeerTable {
 
     /// Handles a `Hello` from `from`, which belongs to `cluster`. Returns `None` if no peer has its
     /// name. `is_foreign` is true if this node belongs to another cluster, and `is_superseded` if
-    /// the membership names a newer node id for the name.
+    /// a newer node id has replaced that of the sender.
     pub fn on_hello(
         &mut self,
         hello: &Hello,
@@ -514,7 +522,7 @@ impl PeerTable {
         };
         let peer = &mut self.peers[position];
         peer.is_challenge_needed = false;
-        if is_superseded || peer.is_superseded(from.node_id, hello.is_uninitialized) {
+        if is_superseded {
             return Some(HelloOutcome::Superseded(position));
         }
         peer.name_used_at = Some(now);
@@ -838,7 +846,7 @@ impl Peer {
     /// replaced, because the newer one may come from a start with an empty directory by mistake. A
     /// node that is being added may also return with an older log. Before a node id is a member, all
     /// node ids with empty logs are valid.
-    fn is_superseded(&self, node_id: NodeId, is_uninitialized: bool) -> bool {
+    pub fn is_superseded(&self, node_id: NodeId, is_uninitialized: bool) -> bool {
         let is_valid = self.member_id == Some(node_id)
             || self.member_id.is_none() && is_uninitialized
             || self.pending_join;

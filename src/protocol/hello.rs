@@ -47,7 +47,7 @@ impl Protocol {
             return Err(StepError::UnknownSender);
         }
         let is_foreign = self.is_foreign(cluster);
-        let is_superseded = self.is_superseded(&hello.name, from.node_id);
+        let is_superseded = self.is_superseded(&hello, from.node_id);
         let outcome = self
             .peers
             .on_hello(&hello, cluster, from, is_foreign, is_superseded, now)
@@ -92,6 +92,9 @@ impl Protocol {
             self.notify_of_removal(from, index);
         } else if !is_foreign && is_verified_now {
             self.send_membership_hint(from.node_id, hello.members);
+            if self.are_elections_failing() && !hello.is_uninitialized {
+                self.send_log_summary(from.node_id);
+            }
         }
         self.try_bootstrap(now);
         // This comes last, because it may change the peers and their positions.
@@ -232,10 +235,14 @@ impl Protocol {
     /// not start elections, or has lost several. It then sends `Hello` messages to all peers, to be
     /// added to the cluster or to be notified of its removal. Returns false after this notice.
     fn is_outside(&self) -> bool {
-        let lacks_voters = || self.timers().pre_vote_attempts >= FAILED_ELECTIONS;
         let lacks_leader = || self.leader().is_none() && !self.is_removed();
         self.hard_state().cluster.is_none()
-            || lacks_leader() && (!self.may_campaign() || lacks_voters())
+            || lacks_leader() && (!self.may_campaign() || self.are_elections_failing())
+    }
+
+    /// Returns whether this node has lost several elections since it last knew a leader.
+    pub(super) fn are_elections_failing(&self) -> bool {
+        self.timers().pre_vote_attempts >= FAILED_ELECTIONS
     }
 
     /// Returns the latest membership that is known to be committed, and its index: from the own log
@@ -274,22 +281,25 @@ impl Protocol {
         }
     }
 
-    /// Sends the latest membership to a node that requests a pre-vote but has an older log. Does so
-    /// only if there is no leader and the membership may be uncommitted: `send_membership_hint`
-    /// sends committed ones.
+    /// Sends the latest membership to a node that requests a pre-vote but has an older log.
     pub(super) fn explain_refusal(&mut self, to: NodeId, request: &PreVote) {
-        let log = self.log();
-        if self.leader().is_some()
-            || log.is_up_to_date(request.last_log_term, request.last_log_index)
-            || self.memberships().current_index() <= self.commit_index()
-        {
-            return;
+        if !self.log().is_up_to_date(request.last_log_term, request.last_log_index) {
+            self.send_log_summary(to);
         }
-        let Some(log) = summarize(log, self.memberships()) else { return };
-        self.send(to, Message::NewerLog(log));
     }
 
-    /// Handles the reason for a refused pre-vote.
+    /// Sends the latest membership and the end of the log. Does so only if there is no leader and
+    /// the membership may be uncommitted: `send_membership_hint` sends committed ones.
+    fn send_log_summary(&mut self, to: NodeId) {
+        if self.leader().is_none()
+            && self.memberships().current_index() > self.commit_index()
+            && let Some(log) = summarize(self.log(), self.memberships())
+        {
+            self.send(to, Message::NewerLog(log));
+        }
+    }
+
+    /// Handles the summary of another node's log. Its members become peers if that log is newer.
     pub(super) fn on_newer_log(
         &mut self,
         cluster: ClusterId,
@@ -349,12 +359,20 @@ impl Protocol {
         if self.hard_state().cluster.is_none() || hint.members.names(self.me().node_id) {
             self.check_versions(versions);
         }
-        if hint.index > self.memberships().current_index()
+        if !self.has_membership(hint.index, &hint.members)
             && self.peers.set_membership_hint(hint.index, hint.members)
         {
             self.update_peers();
         }
         Ok(())
+    }
+
+    /// Returns whether the own log contains the committed membership at `index`. A membership at a
+    /// higher index does not prove this: it may come from a leader that was isolated.
+    pub(super) fn has_membership(&self, index: Index, committed: &Membership) -> bool {
+        let own = self.memberships().at(index);
+        index <= self.commit_index()
+            || own.is_some_and(|(since, own)| *since == index && own.members == committed.members)
     }
 
     /// Returns the settings of this node that have to fit those of the other nodes.

@@ -3,6 +3,7 @@
 
 use crate::ids::{Index, NodeId, NodeInstance};
 use crate::membership::Membership;
+use crate::membership::message::Hello;
 use crate::protocol::message::Message;
 use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
@@ -70,10 +71,26 @@ impl Protocol {
         self.memberships().removal_index(node_id, self.commit_index())
     }
 
-    /// Returns whether another node id has replaced this one under its name.
-    pub(super) fn is_superseded(&self, name: &str, node_id: NodeId) -> bool {
-        let Some(members) = self.members() else { return false };
-        let member = members.named(name);
-        member.is_some_and(|member| member.node_id != Some(node_id)) && members.was_removed(node_id)
+    /// Returns whether another node id has replaced that of the sender of a `Hello`.
+    pub(super) fn is_superseded(&self, hello: &Hello, node_id: NodeId) -> bool {
+        let is_replaced_in = |members: &Membership| {
+            let member = members.named(&hello.name);
+            member.is_some_and(|it| it.node_id != Some(node_id)) && members.was_removed(node_id)
+        };
+        let peer = self.peers.by_name(&hello.name);
+        let is_replaced = self.members().is_some_and(is_replaced_in)
+            || peer.is_some_and(|peer| peer.is_superseded(node_id, hello.is_uninitialized));
+        is_replaced && !self.may_lead_after_replacement(node_id)
+    }
+
+    /// Returns whether a node id may be the leader, although it was replaced according to this node.
+    /// The entry with the replacement may be lost, or the node id may have been added again. Only
+    /// the leader can correct the own log, so it must not be ignored.
+    fn may_lead_after_replacement(&self, node_id: NodeId) -> bool {
+        let memberships = self.memberships();
+        let may_be_lost = memberships.current_index() > self.commit_index();
+        let earlier = memberships.before_current().filter(|_| may_be_lost);
+        let later = self.peers.newest_hint(self.last_entry());
+        self.leader().is_none() && earlier.into_iter().chain(later).any(|it| it.names(node_id))
     }
 }

@@ -135,7 +135,7 @@ impl Protocol {
     /// has lost a few elections. It is also `None` if the node may not start elections.
     pub fn majority_lost(&self) -> Option<Vec<String>> {
         let newest = self.peers.newest_hint(self.last_entry()).or(self.members());
-        let members = newest.filter(|_| self.timers().pre_vote_attempts >= FAILED_ELECTIONS)?;
+        let members = newest.filter(|_| self.are_elections_failing())?;
         let gone = |member: &&Member| {
             let ours = |peer: &&Peer| peer.is_uninitialized || peer.cluster == members.cluster;
             let peer = self.peers.by_name(&member.name).filter(ours);

@@ -44,8 +44,14 @@ impl PeerTable {
         self.membership_hint.take_if(|(_, members)| members.cluster != cluster);
     }
 
-    /// Returns the committed membership that another node has sent, and its index, if it is newer
-    /// than the one in the own log.
+    /// Forgets the committed membership that another node has sent, because the own log contains it
+    /// now. The caller must then call `update`.
+    pub fn forget_membership_hint(&mut self) {
+        self.membership_hint = None;
+    }
+
+    /// Returns the committed membership that another node has sent, and its index, if the own log
+    /// lacks it.
     pub fn membership_hint(&self) -> Option<&(Index, Membership)> {
         self.membership_hint.as_ref()
     }
@@ -86,9 +92,8 @@ impl PeerTable {
         newest.map(|(_, members)| members)
     }
 
-    /// Updates the set of peers. `members` is the latest membership in the own log, which the entry
-    /// at `members_index` contains.
-    pub fn update(&mut self, members: Option<&Membership>, members_index: Index) {
+    /// Updates the set of peers. `members` is the latest membership in the own log.
+    pub fn update(&mut self, members: Option<&Membership>) {
         let empty = Membership::new(ClusterId(0), Vec::new());
         let members = members.unwrap_or(&empty);
         let own_name = self.own_name.clone();
@@ -113,7 +118,6 @@ impl PeerTable {
             peer.member_id = member.node_id;
             peer.member_address = Some(member.address.clone());
         }
-        self.membership_hint.take_if(|(index, _)| *index <= members_index);
         let in_newer_log = self.newer_log.iter().map(|(_, log)| &log.members);
         let hints = in_newer_log.chain(self.membership_hint.iter().map(|(_, members)| members));
         let introduced: Vec<Member> = hints.flat_map(|hint| hint.members.clone()).collect();

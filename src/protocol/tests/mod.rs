@@ -27,6 +27,7 @@ mod membership;
 mod memory;
 mod network;
 mod new_members;
+mod outdated_members;
 mod plan;
 mod proposals;
 mod reads;

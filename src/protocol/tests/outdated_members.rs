@@ -1,0 +1,141 @@
+//! Voters whose logs contain an outdated membership, or one that is never committed. They must
+//! still find the leader, or a candidate that needs their vote. A review found these cases.
+
+use super::world::{MS, Plan, World};
+use crate::membership::MemberRole;
+use crate::sim::harness::SECOND;
+
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+const D: usize = 3;
+const E: usize = 4;
+
+fn wait_until_it_follows(world: &mut World, node: usize, leader: usize) {
+    let leader = Some(world.nodes[leader].node_id);
+    let follows = |world: &World| world.protocol(node).leader() == leader;
+    world.run_until(5 * SECOND, "the node to follow the leader", follows);
+}
+
+fn make_leader(world: &mut World, node: usize) {
+    world.run_until(5 * SECOND, "a leader that commits", World::has_committed_all);
+    world.run_for(100 * MS);
+    if let Some(leader) = world.leader().filter(|leader| *leader != node) {
+        world.request_transfer(leader, node);
+        world.run_until(SECOND, "the transfer", |world| world.leader() == Some(node));
+        world.run_for(100 * MS);
+    }
+}
+
+/// The isolated leader appends a membership. The others add d at a lower index, and d takes over.
+#[test]
+fn an_uncommitted_membership_does_not_hide_a_committed_one() {
+    let mut world = World::with_spares(2);
+    world.start_nodes([D, E]);
+    world.isolate(&[A, E]);
+    for _ in 0..10 {
+        world.propose(A, "lost");
+    }
+    world.request_add(A, E, false);
+    world.run_until(200 * MS, "a to add e", |world| world.role_in_log(A, "e").is_some());
+    world.crash(E);
+    world.run_for(SECOND);
+    make_leader(&mut world, B);
+    world.add(B, D, true);
+    make_leader(&mut world, D);
+    world.network.restore_all_links();
+    wait_until_it_follows(&mut world, A, D);
+}
+
+/// Somebody starts c with an empty directory by mistake. Only the leader a gets the entry that
+/// replaces c. Then c is started with its own directory, and takes over.
+#[test]
+fn an_uncommitted_replacement_does_not_hide_the_leader() {
+    for restarts in [false, true] {
+        let mut world = World::with_spares(0);
+        world.run_for(SECOND);
+        let node_id = world.nodes[C].node_id;
+        world.isolate(&[B]);
+        world.restart_with_empty_log(C);
+        let is_replaced = |world: &World| world.protocol(A).members().unwrap().was_removed(node_id);
+        world.run_until(200 * MS, "the replacement", is_replaced);
+        world.network.restore_all_links();
+        world.isolate(&[A]);
+        world.crash(C);
+        world.restore_lost_disk(C);
+        world.start(C);
+        world.run_for(SECOND);
+        make_leader(&mut world, C);
+        if restarts {
+            world.restart(A);
+        }
+        world.network.restore_all_links();
+        wait_until_it_follows(&mut world, A, C);
+    }
+}
+
+/// While b is isolated, c is removed, added again with the log that was replaced, and takes over.
+#[test]
+fn a_voter_follows_a_replaced_node_id_that_was_added_again() {
+    for restarts in [false, true] {
+        let (mut world, _) = World::bootstrapped(Plan::voters(4));
+        world.restart_with_empty_log(C);
+        world.run_for(2 * SECOND);
+        world.isolate(&[B]);
+        world.remove(A, C);
+        world.crash(C);
+        world.restore_lost_disk(C);
+        world.start(C);
+        world.add(A, C, true);
+        make_leader(&mut world, C);
+        if restarts {
+            world.restart(B);
+        }
+        world.network.restore_all_links();
+        wait_until_it_follows(&mut world, B, C);
+    }
+}
+
+/// c misses its promotion and the addition of d. Then the leader a dies. Only d can be elected, and
+/// it needs the vote of c. After a restart, b does not know that its membership is committed.
+#[test]
+fn a_voter_that_missed_its_promotion_finds_the_candidate() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(2).learners(1).spares(1));
+    world.run_for(SECOND);
+    world.request_add(A, C, true);
+    let is_promoted = |world: &World| world.role_in_log(A, "c") == Some(MemberRole::Voter);
+    world.run_until(SECOND, "the promotion", is_promoted);
+    world.isolate(&[C]);
+    world.wait_until_done(A);
+    world.add(A, D, true);
+    world.run_for(100 * MS);
+    world.isolate(&[A, D]);
+    world.disconnect(C, &[B]);
+    world.propose(A, "only d gets this");
+    world.run_for(5 * MS);
+    world.crash(A);
+    world.restart(B);
+    world.network.restore_all_links();
+    wait_until_it_follows(&mut world, C, D);
+}
+
+/// c is isolated while d and e are added. Then a and b die, so no peer can tell c about the new
+/// voters. The guide describes this case.
+#[test]
+fn a_voter_that_knows_no_running_member_needs_a_current_config_file() {
+    let mut world = World::with_spares(2);
+    world.start_nodes([D, E]);
+    world.isolate(&[C]);
+    world.add(A, D, true);
+    world.add(A, E, true);
+    world.run_for(SECOND);
+    world.crash(A);
+    world.crash(B);
+    world.run_for(5 * MS);
+    world.network.restore_all_links();
+    assert!(!world.runs_until(5 * SECOND, &World::has_committed_all));
+
+    world.plan = Plan::voters(5);
+    world.restart(C);
+    world.run_until(5 * SECOND, "a leader that commits", World::has_committed_all);
+}
