@@ -3,6 +3,9 @@
 //!
 //! A node that was suspended finds old answers in its socket. How long they took says nothing about
 //! the path. Such a node notices that it is late: its next transmission was due long ago.
+//!
+//! If the peer was suspended, all its answers are suddenly very slow. Such answers count only if the
+//! answer to a later transmission is very slow, too.
 
 use crate::ids::Time;
 use crate::rtt::RttEstimate;
@@ -33,9 +36,11 @@ pub(super) struct RoundTrip {
     /// The time of the slowest answer that arrived after its datagram counted as lost. It decreases
     /// with each measurement.
     late_us: u64,
-    /// When this node last noticed that it had been suspended. Earlier transmissions are not
-    /// measured.
+    /// When this node last noticed that it or the peer may have been suspended. Earlier
+    /// transmissions are not measured.
     resumed_at: Time,
+    /// Whether the last measurement exceeded `max_timeout_us`.
+    was_very_slow: bool,
 }
 
 impl RoundTrip {
@@ -49,9 +54,14 @@ impl RoundTrip {
 
     /// Measures the time between a transmission and its answer.
     pub(super) fn measure(&mut self, sent_at: Time, now: Time) {
-        if let Some(sample_us) = self.sample_us(sent_at, now) {
+        let Some(sample_us) = self.sample_us(sent_at, now) else { return };
+        let is_very_slow = self.estimate.is_some() && sample_us > self.max_timeout_us();
+        if is_very_slow && !self.was_very_slow {
+            self.resumed_at = now;
+        } else {
             self.add(sample_us);
         }
+        self.was_very_slow = is_very_slow;
     }
 
     fn sample_us(&self, sent_at: Time, now: Time) -> Option<u64> {
@@ -105,9 +115,13 @@ impl RoundTrip {
         self.doubled(base_us, losses.saturating_sub(MAX_QUICK_REPEATS))
     }
 
-    /// Doubles a timeout this number of times. The result is limited, but never shorter than a long
-    /// round trip.
+    /// Doubles a timeout this number of times, up to `max_timeout_us`.
     fn doubled(&self, base_us: u64, times: u32) -> u64 {
-        (base_us << times.min(8)).min(MAX_TIMEOUT_US.max(2 * self.smoothed_us()))
+        (base_us << times.min(8)).min(self.max_timeout_us())
+    }
+
+    /// Returns the limit of all timeouts. It is never shorter than a long round trip.
+    fn max_timeout_us(&self) -> u64 {
+        MAX_TIMEOUT_US.max(2 * self.smoothed_us())
     }
 }

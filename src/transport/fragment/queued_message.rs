@@ -41,6 +41,8 @@ pub(super) struct SentFragment {
     pub(super) sent_at: Time,
     /// Position of its last transmission among the transmissions of all fragments.
     pub(super) order: u64,
+    /// The same for its first transmission.
+    pub(super) first_order: u64,
     /// How often it counted as lost because later fragments had arrived before it.
     pub(super) overtaken_count: u32,
     /// Whether the receiver has computed it from a parity.
@@ -55,6 +57,7 @@ impl SentFragment {
             first_sent_at: now,
             sent_at: now,
             order,
+            first_order: order,
             overtaken_count: 0,
             is_restored: false,
         }

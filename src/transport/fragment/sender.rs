@@ -141,8 +141,7 @@ impl FragmentSender {
     }
 
     /// Sets the round trip time of the path, unless fragments have already measured it. On a long
-    /// path, they cannot: each one is sent again before its acknowledgement arrives, and only the
-    /// last transmission of a fragment is measured.
+    /// path, the first ones would otherwise be repeated before their acknowledgement arrives.
     pub fn set_first_round_trip(&mut self, round_trip_us: u64) {
         if self.round_trip.smoothed_us() == 0 && round_trip_us > 0 {
             self.round_trip.add(round_trip_us);
@@ -412,10 +411,13 @@ impl FragmentSender {
         if was_overtaken || was_repeated_needlessly {
             self.expects_reordering_until = self.next_order + IN_ORDER_FRAGMENTS;
         }
-        if fragment.order == newest_order {
-            self.round_trip.measure(fragment.sent_at, now);
+        let transmissions =
+            [(fragment.first_order, fragment.first_sent_at), (fragment.order, fragment.sent_at)];
+        if let Some((_, sent_at)) = transmissions.iter().find(|(order, _)| *order == newest_order) {
+            self.round_trip.measure(*sent_at, now);
             self.window.set_round_trip(self.round_trip.smoothed_us());
-        } else if was_repeated_needlessly && fragment.overtaken_count > 0 {
+        }
+        if was_repeated_needlessly && fragment.overtaken_count > 0 {
             // It was not lost, because an earlier transmission has arrived (RFC 3522).
             self.round_trip.on_late(fragment.first_sent_at, now);
             self.window.undo_losses();

@@ -2,6 +2,7 @@ mod limits;
 mod losses;
 mod parities;
 mod random;
+mod round_trips;
 mod world;
 
 use bytes::Bytes;
