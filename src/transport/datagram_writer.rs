@@ -166,16 +166,24 @@ impl DatagramWriter {
         Some(DatagramBatch::new(self.address, BatchBuffers { bytes, ends }))
     }
 
-    /// Sends a padded probe and a short one, each in its own datagram.
-    pub(super) fn probe(&mut self, header: &Header, probe: Probe, context: &mut SendContext) {
-        self.complete(context);
-        self.prepare_buffers(context);
+    /// Appends a padded probe and a short one to `batches`. Each needs a batch of its own: Linux
+    /// treats datagrams that are sent together as one packet, and forwards or drops all of them.
+    pub(super) fn probe(
+        &mut self,
+        header: &Header,
+        probe: Probe,
+        context: &mut SendContext,
+        batches: &mut Vec<DatagramBatch>,
+    ) {
+        assert!(self.header.is_none() && self.ends.is_empty(), "other datagrams are waiting");
         for (number, bytes) in [(probe.number, probe.bytes), (probe.number + 1, 0)] {
+            self.prepare_buffers(context);
             self.frame.begin(header, probe.bytes, context.sealer.integrity());
             context.part.clear();
             path::put_probe(number, self.frame.room().min(bytes), &mut context.part);
             self.frame.push(&context.part);
             self.seal(context);
+            batches.extend(self.take_batch());
         }
     }
 

@@ -92,7 +92,7 @@ pub enum PartError {
 #[derive(Debug)]
 struct Link {
     writer: DatagramWriter,
-    /// The node instance that sends and receives the fragments.
+    /// The node instance that sends and receives the fragments. No other link has its node id.
     peer: NodeInstance,
     fragment_sender: FragmentSender,
     fragment_receiver: FragmentReceiver,
@@ -162,14 +162,17 @@ impl Transport {
 
     /// Returns the position of the link to a node instance at this address.
     ///
-    /// If the instance has moved here from another address, it ignores messages with numbers that
-    /// it has already received there. The link therefore continues with numbers that no other link
-    /// has used.
+    /// The instance may have moved here from another address. It must never get two messages with
+    /// the same id, because it would mix their fragments. The link therefore continues with numbers
+    /// that no other link has used. The previous link is released, in case the instance returns.
     fn link_to_instance(&mut self, address: SocketAddr, peer: NodeInstance) -> usize {
         let position = self.link_to(address);
         if self.links[position].peer != peer {
             let numbers = self.links.iter().map(Link::next_number);
             let first = numbers.max().unwrap_or(0).max(self.next_number);
+            for link in self.links.iter_mut().filter(|link| link.peer.node_id == peer.node_id) {
+                link.set_peer(Envelope::ANYONE, first);
+            }
             self.links[position].set_peer(peer, first);
         }
         position
@@ -303,14 +306,14 @@ impl Transport {
                 let header = header(instance);
                 link.writer.answer_probes(&header, &mut link.probes, &mut self.context);
             }
+            batches.extend(link.writer.take_batch());
             if let Some(probe) = link.writer.path.poll(now) {
                 let to = link.writer.probed;
                 match peers.clone().any(|peer| peer == (address, Some(to))) {
-                    true => link.writer.probe(&header(to), probe, &mut self.context),
+                    true => link.writer.probe(&header(to), probe, &mut self.context, batches),
                     false => link.writer.path.cancel(),
                 }
             }
-            batches.extend(link.writer.take_batch());
             link.follow_path(now, &mut self.path_events);
         }
         if self.links.len() > peers.clone().count() {
@@ -444,7 +447,8 @@ impl Link {
             DatagramPart::Probe(_) => {}
             DatagramPart::ProbeAnswer(answer) => {
                 self.writer.path.on_answer(answer.number, now);
-                self.fragment_sender.set_peer_buffer(answer.buffer_kib as usize * 1_024);
+                self.fragment_sender
+                    .set_peer_buffer((answer.buffer_kib as usize).saturating_mul(1_024));
                 self.fragment_sender.set_first_round_trip(self.writer.path.round_trip_us());
             }
         }
@@ -550,6 +554,7 @@ mod tests {
     use crate::membership::{Member, MemberRole, Membership};
     use crate::raft::types::{LogEntry, Payload};
     use crate::transport::datagram_batch::datagrams;
+    use crate::transport::frame;
 
     const CLUSTER: ClusterId = ClusterId(1);
 
@@ -798,5 +803,69 @@ mod tests {
             sent += finish(&mut transport, there).len();
         }
         assert!((1..100).contains(&sent), "{sent}");
+    }
+
+    /// Sends a value of 3,000 equal bytes to node 2, and returns the datagrams. There is a second
+    /// peer without a link, such as a former member, so the transport keeps one unused link.
+    fn send_value(transport: &mut Transport, node_2: SocketAddr, byte: u8) -> Vec<Vec<u8>> {
+        let mut message = append(byte.into(), 0);
+        if let Message::Raft(RaftMessage::AppendEntries(append)) = &mut message {
+            append.entries.to_mut()[0].payload = Payload::Client(vec![byte; 3_000].into());
+        }
+        transport.send(to_node_2(node_2, message), Time(0));
+        let peers = [(node_2, Some(instance(2))), (address("10.0.0.9:1"), None)];
+        let mut batches = Vec::new();
+        transport.finish(CLUSTER, peers.into_iter(), Time(0), &mut batches);
+        datagrams(&batches).map(|(_, datagram)| datagram.to_vec()).collect()
+    }
+
+    /// Returns the values in the appends that these datagrams complete.
+    fn reassemble(receiver: &mut FragmentReceiver, datagrams: &[Vec<u8>]) -> Vec<Payload> {
+        let parts = datagrams.iter().flat_map(|datagram| frame::open(datagram).unwrap().parts);
+        let complete = |part| match decode_part(part, PROTOCOL_VERSION).unwrap() {
+            DatagramPart::Fragment(fragment) => receiver.on_fragment(Time(0), &fragment).unwrap(),
+            _ => None,
+        };
+        let messages = parts.filter_map(complete).map(|it| codec::decode_shared(&it).unwrap());
+        messages.map(|message| message.append().unwrap().entries[0].payload.clone()).collect()
+    }
+
+    /// Found by a review: the old link used a message id again, and the follower stored an entry
+    /// that consisted of two values.
+    #[test]
+    fn messages_are_not_mixed_if_a_peer_returns_to_an_earlier_address() {
+        let (first, second) = (address("10.0.0.2:1"), address("10.0.0.3:1"));
+        let mut transport = transport("10.0.0.1:1");
+        let mut receiver = FragmentReceiver::new(MAX_LONG_BYTES, FRAGMENT_TIMEOUT_US);
+        let is_only = |values: Vec<_>, byte| values == [Payload::Client(vec![byte; 3_000].into())];
+        assert!(is_only(reassemble(&mut receiver, &send_value(&mut transport, first, 1)), 1));
+        // The second path fails after one datagram.
+        assert!(reassemble(&mut receiver, &send_value(&mut transport, second, 2)[..1]).is_empty());
+        assert!(is_only(reassemble(&mut receiver, &send_value(&mut transport, first, 3)), 3));
+    }
+
+    #[test]
+    fn only_the_current_address_of_a_peer_has_a_send_window() {
+        let mut transport = transport("10.0.0.1:1");
+        send_value(&mut transport, address("10.0.0.2:1"), 0);
+        for byte in 1..200 {
+            send_value(&mut transport, address("10.0.0.3:1"), byte);
+        }
+        let windows = transport.send_windows(Time(0)).filter(|(node, _)| *node == NodeId(2));
+        assert_eq!(windows.collect::<Vec<_>>(), [(NodeId(2), 0)]);
+    }
+
+    /// The system forwards or drops the datagrams of a batch together.
+    #[test]
+    fn each_probe_is_sent_in_a_batch_of_its_own() {
+        let there = address("127.0.0.1:2");
+        let mut transport = transport("127.0.0.1:1");
+        transport.send(to_node_2(there, append(1, 1_000)), Time(0));
+        finish(&mut transport, there);
+        // The mark was not answered.
+        transport.send(to_node_2(there, append(2, 1_000)), Time(60_000));
+        let (peers, mut batches) = ([(there, Some(instance(2)))], Vec::new());
+        transport.finish(CLUSTER, peers.into_iter(), Time(60_000), &mut batches);
+        assert_eq!(batches.iter().map(DatagramBatch::len).collect::<Vec<_>>(), [1, 1, 1]);
     }
 }

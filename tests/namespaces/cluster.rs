@@ -41,6 +41,8 @@ pub struct Cluster {
     network: Network,
     /// Lines that are printed at the end.
     log_lines: Vec<String>,
+    /// Whether the bridge has a lower MTU than the nodes.
+    has_low_mtu: bool,
     _lock: MutexGuard<'static, ()>,
 }
 
@@ -91,6 +93,7 @@ impl Cluster {
             history: Arc::new(History::new()),
             network,
             log_lines: Vec::new(),
+            has_low_mtu: false,
             _lock: lock,
         };
         for number in ALL {
@@ -129,6 +132,12 @@ impl Cluster {
 
     pub fn network(&self) -> &Network {
         &self.network
+    }
+
+    /// Calls `Network::reduce_mtu_of_bridge`. From then on, the nodes may have send errors.
+    pub fn reduce_mtu_of_bridge(&mut self, mtu: usize) {
+        self.network.reduce_mtu_of_bridge(mtu);
+        self.has_low_mtu = true;
     }
 
     /// Applies network faults and returns the time at which they are in effect.
@@ -340,9 +349,12 @@ impl Cluster {
     /// length.
     fn check_datagram_lengths(&self, number: usize) {
         let counts = self.network.counts(number);
-        for name in ["Ip FragCreates", "Ip FragFails", "Ip ReasmReqds", "Udp SndbufErrors"] {
+        for name in ["Ip FragCreates", "Ip FragFails", "Ip ReasmReqds"] {
             assert_eq!(counts[name], 0, "{name} of node{number}, at an MTU of {MTU}");
         }
+        // If the bridge does not accept a probe, this counts as an error of its sender.
+        let errors = counts["Udp SndbufErrors"];
+        assert!(errors == 0 || self.has_low_mtu, "{errors} send errors of node{number}");
         assert!(counts["Udp OutDatagrams"] > 0, "node{number} sent no datagrams");
     }
 

@@ -368,6 +368,20 @@ fn long_values_are_sent_in_datagrams_that_fit_the_mtu() {
     cluster.finish("values of 200 KB");
 }
 
+/// Found by a review: a padded probe and its short one were sent as one packet, which the bridge
+/// did not drop. The nodes then kept sending single datagrams that were too long.
+#[test]
+fn values_pass_a_bridge_that_drops_only_single_long_datagrams() {
+    let Some(mut cluster) = Cluster::new(json!({})) else { return };
+    let (leader, _) = cluster.roles();
+    cluster.reduce_mtu_of_bridge(1_280);
+    for bytes in [20_000, 1_250, 2_600, 20_000, 1_250] {
+        let took = cluster.write_long(leader, bytes, 2 * MAX_RECOVERY_TIME);
+        cluster.log(&format!("{bytes} bytes took {took:?}"));
+    }
+    cluster.finish("a bridge with a lower MTU");
+}
+
 /// All paths drop packets above 1,280 bytes without an ICMP message, as many tunnels do.
 /// Pitfall: long-datagrams-dropped.
 #[test]

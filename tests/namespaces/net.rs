@@ -128,6 +128,16 @@ impl Network {
         }
     }
 
+    /// Reduces the MTU of the bridge, but not that of the nodes, and enables segmentation offload.
+    /// The bridge then drops longer datagrams, unless they are sent together with others.
+    pub fn reduce_mtu_of_bridge(&self, mtu: usize) {
+        for number in 0..NODES {
+            let (node, port) = (&self.namespace(number), &format!("to-node{number}"));
+            ip(&["-n", &self.bridge(), "link", "set", port, "mtu", &mtu.to_string()]);
+            ip(&["-n", node, "link", "set", "eth0", "gso_max_segs", "64"]);
+        }
+    }
+
     /// Gives a node another IP address. `set_host_names` publishes it.
     pub fn move_node(&self, number: usize, address: &str) {
         let node = &self.namespace(number);
