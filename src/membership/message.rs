@@ -55,9 +55,9 @@ pub struct MembershipHint {
 
 /// The end of a log, and its members.
 ///
-/// As a message, it explains why a pre-vote was refused: the log of the sender is newer. The
-/// recipient learns with which nodes to communicate, and whether enough voters are left to elect a
-/// leader.
+/// It is sent as a message while there is no leader. If the log is newer than that of the
+/// recipient, the recipient learns with which nodes to communicate, and whether enough voters are
+/// left to elect a leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LogSummary {
     /// The last entry.

@@ -29,14 +29,17 @@
 //! with the same number, and each number is accepted once.
 //!
 //! A verified instance replaces the previous one of the same name. Delayed messages from the
-//! previous instance are dropped. If the node id has changed, the old node id is not verified
-//! again, with two exceptions: the new instance belongs to another cluster, or this node knows no
-//! member of this name and the log of the old node id is empty. Each node remembers the last 64
-//! replaced node ids of a peer until it restarts. The membership in the log contains the last 64
-//! former members, and a former member that sends a `Hello` is notified of its removal.
+//! previous instance are dropped. If the node id has changed, the old node id is verified again
+//! only in these cases:
 //!
-//! A node without a leader also verifies a replaced node id if the replacement may be uncommitted,
-//! or if a newer membership contains this node id again. It may belong to the leader.
+//! - The new instance belongs to another cluster.
+//! - This node knows no member of this name, and the log of the old node id is empty.
+//! - This node knows no leader, and the old node id may be the leader: its replacement may be
+//!   uncommitted, or a newer membership contains it again.
+//!
+//! Each node remembers the last 64 replaced node ids of a peer until it restarts. The membership in
+//! the log contains the last 64 former members, and a former member that sends a `Hello` is
+//! notified of its removal.
 //!
 //! # Peers
 //!
@@ -55,9 +58,10 @@
 //! majority has lost its logs, there will be no leader. So a node that refuses a pre-vote because
 //! its own log is newer sends the latest membership in its log (`NewerLog`), even if this may be
 //! uncommitted. The recipient then finds out that too few voters are left. It forgets this
-//! membership when its own log has caught up, or if the sender loses its log. After several failed
-//! elections, a node also sends it to each peer that it verifies. This peer may not know that it is
-//! a voter, nor the candidate that needs its vote.
+//! membership when its own log has caught up, or if the sender loses its log.
+//!
+//! After several election timeouts without a leader, a node also sends `NewerLog` to each voter
+//! that it verifies. This voter may not know that it has a vote, or which candidate needs it.
 //!
 //! A node can verify only nodes that its config file, its log or a reachable peer names. It does
 //! not trust an unknown sender, even if this sender needs its vote.

@@ -11,8 +11,8 @@ use crate::membership::settings::Settings;
 
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::trace::{TraceEvent, TraceLevel};
-use crate::raft::StepError;
 use crate::raft::message::PreVote;
+use crate::raft::{StepError, Timers};
 
 use super::Protocol;
 use super::log_summary::summarize;
@@ -92,7 +92,7 @@ impl Protocol {
             self.notify_of_removal(from, index);
         } else if !is_foreign && is_verified_now {
             self.send_membership_hint(from.node_id, hello.members);
-            if self.are_elections_failing() && !hello.is_uninitialized {
+            if self.may_block_election(from.node_id, now) {
                 self.send_log_summary(from.node_id);
             }
         }
@@ -286,6 +286,15 @@ impl Protocol {
         if !self.log().is_up_to_date(request.last_log_term, request.last_log_index) {
             self.send_log_summary(to);
         }
+    }
+
+    /// Returns whether a node is a voter, and this node has not heard from a leader for several
+    /// election timeouts. The voter may then lack the membership that it needs for the election.
+    fn may_block_election(&self, node_id: NodeId, now: Time) -> bool {
+        let Timers { leader_heard_at, resumed_at, .. } = self.timers();
+        let silence_us = now.since(resumed_at.max(leader_heard_at.unwrap_or_default()));
+        silence_us > FAILED_ELECTIONS * self.config.raft.election_timeout_us.1
+            && self.members().is_some_and(|members| members.is_voter(node_id))
     }
 
     /// Sends the latest membership and the end of the log. Does so only if there is no leader and

@@ -33,7 +33,7 @@ pub enum Message {
     Bootstrapped(Bootstrapped),
     /// The latest membership, so that a node that lags behind can find the leader.
     MembershipHint(MembershipHint),
-    /// The reason why a pre-vote was refused: the log of the sender is newer.
+    /// The log of the sender, after it has refused a pre-vote or while no leader is elected.
     NewerLog(LogSummary),
     /// A configuration change or a leadership transfer, forwarded to the leader.
     ConfChange(ConfChangeRequest),

@@ -90,7 +90,7 @@ impl Protocol {
         let memberships = self.memberships();
         let may_be_lost = memberships.current_index() > self.commit_index();
         let earlier = memberships.before_current().filter(|_| may_be_lost);
-        let later = self.peers.newest_hint(self.last_entry());
-        self.leader().is_none() && earlier.into_iter().chain(later).any(|it| it.names(node_id))
+        let mut others = earlier.into_iter().chain(self.peers.hints());
+        self.leader().is_none() && others.any(|members| members.names(node_id))
     }
 }

@@ -22,7 +22,7 @@ const FIRST_START_WARNING_US: u64 = 3_000_000;
 /// Time without a majority after which a member warns, in microseconds.
 const NO_MAJORITY_WARNING_US: u64 = 10_000_000;
 /// Number of failed elections after which this node checks whether a majority has lost its logs,
-/// and whether it was removed.
+/// and whether it was removed. After as many election timeouts, it tells the voters about its log.
 pub(super) const FAILED_ELECTIONS: u64 = 4;
 /// Interval at which a node tries to compare the config file with the membership, in microseconds.
 /// This is possible after the node has joined the cluster, and is done once.

@@ -131,6 +131,7 @@ use self::write_tracker::WriteTracker;
 pub use self::hard_state::{HardState, PersistedState, WriteBatch};
 pub use self::inputs::RaftReady;
 pub use self::step_error::StepError;
+pub use self::view::Timers;
 
 /// The settings of the algorithm.
 #[derive(Clone, Debug)]

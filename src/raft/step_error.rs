@@ -18,7 +18,7 @@ pub enum StepError {
     OtherVersion,
     /// Contains invalid or contradictory values.
     Malformed,
-    /// Older than another message from the same leader.
+    /// Older than another message from the same leader, or than the own log.
     Outdated,
     /// This node is not the leader.
     NotLeader,

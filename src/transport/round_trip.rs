@@ -4,8 +4,8 @@
 //! A node that was suspended finds old answers in its socket. How long they took says nothing about
 //! the path. Such a node notices that it is late: its next transmission was due long ago.
 //!
-//! If the peer was suspended, all its answers are suddenly very slow. Such answers count only if the
-//! answer to a later transmission is very slow, too.
+//! If the peer was suspended, all its answers are suddenly very slow. They are ignored. If the
+//! answer to a later transmission is very slow, too, the path has changed, and this answer counts.
 
 use crate::ids::Time;
 use crate::rtt::RttEstimate;

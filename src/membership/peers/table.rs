@@ -92,6 +92,12 @@ impl PeerTable {
         newest.map(|(_, members)| members)
     }
 
+    /// Returns the memberships that other nodes have sent: that of a newer log, and a committed one.
+    pub fn hints(&self) -> impl Iterator<Item = &Membership> {
+        let in_newer_log = self.newer_log.iter().map(|(_, log)| &log.members);
+        in_newer_log.chain(self.membership_hint.iter().map(|(_, members)| members))
+    }
+
     /// Updates the set of peers. `members` is the latest membership in the own log.
     pub fn update(&mut self, members: Option<&Membership>) {
         let empty = Membership::new(ClusterId(0), Vec::new());
@@ -118,9 +124,7 @@ impl PeerTable {
             peer.member_id = member.node_id;
             peer.member_address = Some(member.address.clone());
         }
-        let in_newer_log = self.newer_log.iter().map(|(_, log)| &log.members);
-        let hints = in_newer_log.chain(self.membership_hint.iter().map(|(_, members)| members));
-        let introduced: Vec<Member> = hints.flat_map(|hint| hint.members.clone()).collect();
+        let introduced: Vec<Member> = self.hints().flat_map(|hint| hint.members.clone()).collect();
         for member in introduced.iter().filter(|member| member.name != own_name) {
             let peer = self.peer(&member.name, &member.address);
             peer.becomes_voter = member.role != MemberRole::Learner;

@@ -1,8 +1,9 @@
 //! Voters whose logs contain an outdated membership, or one that is never committed. They must
 //! still find the leader, or a candidate that needs their vote. A review found these cases.
 
-use super::world::{MS, Plan, World};
+use super::world::{Flight, MS, Plan, World};
 use crate::membership::MemberRole;
+use crate::protocol::message::Message;
 use crate::sim::harness::SECOND;
 
 const A: usize = 0;
@@ -10,6 +11,7 @@ const B: usize = 1;
 const C: usize = 2;
 const D: usize = 3;
 const E: usize = 4;
+const F: usize = 5;
 
 fn wait_until_it_follows(world: &mut World, node: usize, leader: usize) {
     let leader = Some(world.nodes[leader].node_id);
@@ -25,6 +27,16 @@ fn make_leader(world: &mut World, node: usize) {
         world.run_until(SECOND, "the transfer", |world| world.leader() == Some(node));
         world.run_for(100 * MS);
     }
+}
+
+/// Removes c, adds it again with the log that was replaced, and makes it the leader.
+fn add_replaced_log_again(world: &mut World, leader: usize) {
+    world.remove(leader, C);
+    world.crash(C);
+    world.restore_lost_disk(C);
+    world.start(C);
+    world.add(leader, C, true);
+    make_leader(world, C);
 }
 
 /// The isolated leader appends a membership. The others add d at a lower index, and d takes over.
@@ -82,12 +94,7 @@ fn a_voter_follows_a_replaced_node_id_that_was_added_again() {
         world.restart_with_empty_log(C);
         world.run_for(2 * SECOND);
         world.isolate(&[B]);
-        world.remove(A, C);
-        world.crash(C);
-        world.restore_lost_disk(C);
-        world.start(C);
-        world.add(A, C, true);
-        make_leader(&mut world, C);
+        add_replaced_log_again(&mut world, A);
         if restarts {
             world.restart(B);
         }
@@ -138,4 +145,62 @@ fn a_voter_that_knows_no_running_member_needs_a_current_config_file() {
     world.plan = Plan::voters(5);
     world.restart(C);
     world.run_until(5 * SECOND, "a leader that commits", World::has_committed_all);
+}
+
+/// c is isolated while e and f are added. Then a and b die, and the learner d restarts. Only d can
+/// tell c about the new voters, but it does not know that its membership is committed.
+#[test]
+fn a_restarted_learner_tells_a_voter_about_new_members() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(1).spares(2));
+    world.run_for(SECOND);
+    world.isolate(&[C]);
+    world.add(A, E, true);
+    world.add(A, F, true);
+    world.run_for(SECOND);
+    world.crash(A);
+    world.crash(B);
+    world.restart(D);
+    world.run_for(5 * MS);
+    world.network.restore_all_links();
+    world.run_until(5 * SECOND, "a leader that commits", World::has_committed_all);
+}
+
+/// The isolated leader a appends a membership at a high index, sends it to b as a newer log, and
+/// dies. The others add a replaced node id of c again at a lower index, and c takes over.
+#[test]
+fn the_newer_log_of_a_dead_node_does_not_hide_a_committed_membership() {
+    const SPARE: usize = 7;
+    let (mut world, _) = World::bootstrapped(Plan::voters(7).spares(1));
+    world.restart_with_empty_log(C);
+    world.run_for(2 * SECOND);
+    world.isolate(&[A, SPARE]);
+    world.isolate(&[B]);
+    for _ in 0..20 {
+        world.propose(A, "lost");
+    }
+    world.request_add(A, SPARE, false);
+    world.run_until(200 * MS, "a to add h", |world| world.role_in_log(A, "h").is_some());
+    world.crash(SPARE);
+    world.run_for(SECOND);
+    world.network.restore_all_links();
+    world.isolate(&[A, B]);
+    world.run_for(2 * SECOND);
+    world.crash(A);
+    make_leader(&mut world, D);
+    add_replaced_log_again(&mut world, D);
+    world.network.restore_all_links();
+    wait_until_it_follows(&mut world, B, C);
+}
+
+/// A summary of the log is only useful if no leader can be elected.
+#[test]
+fn a_learner_sends_no_summary_of_its_log_when_it_starts() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(1));
+    world.run_for(10 * SECOND);
+    world.restart(D);
+    let end = world.now + SECOND;
+    while world.advance(end) {
+        let is_summary = |flight: &Flight| matches!(flight.envelope.message, Message::NewerLog(_));
+        assert!(world.take_messages(is_summary).is_empty());
+    }
 }
