@@ -376,8 +376,8 @@ impl Protocol {
         Ok(())
     }
 
-    /// Returns whether the own log contains the committed membership at `index`. A membership at a
-    /// higher index does not prove this: it may come from a leader that was isolated.
+    /// Returns whether the own log contains the committed membership at `index`. It is not enough
+    /// to compare indexes: the own membership may be an uncommitted one of an isolated leader.
     pub(super) fn has_membership(&self, index: Index, committed: &Membership) -> bool {
         let own = self.memberships().at(index);
         index <= self.commit_index()

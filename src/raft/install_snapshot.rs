@@ -102,8 +102,8 @@ impl Raft {
         reached
     }
 
-    /// Sends all chunks that the windows and the rate limit allow. Voters get the rate first,
-    /// because commits may wait for them.
+    /// Sends all chunks that the windows and the rate limit allow. All members share this limit.
+    /// Voters come first, because commits may wait for them.
     pub(super) fn send_chunks(&mut self, now: Time) {
         let Some((leader, members)) = self.role.as_leader().zip(self.members()) else { return };
         let has_room = leader.progress.iter().filter(|(_, progress)| progress.may_send_chunk());

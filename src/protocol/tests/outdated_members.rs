@@ -192,15 +192,61 @@ fn the_newer_log_of_a_dead_node_does_not_hide_a_committed_membership() {
     wait_until_it_follows(&mut world, B, C);
 }
 
+fn expect_no_log_summary(world: &mut World, duration_us: u64) {
+    let end = world.now + duration_us;
+    while world.advance(end) {
+        let is_summary = |flight: &Flight| matches!(flight.envelope.message, Message::NewerLog(_));
+        assert!(world.take_messages(is_summary).is_empty());
+    }
+}
+
 /// A summary of the log is only useful if no leader can be elected.
 #[test]
 fn a_learner_sends_no_summary_of_its_log_when_it_starts() {
     let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(1));
     world.run_for(10 * SECOND);
     world.restart(D);
-    let end = world.now + SECOND;
-    while world.advance(end) {
-        let is_summary = |flight: &Flight| matches!(flight.envelope.message, Message::NewerLog(_));
-        assert!(world.take_messages(is_summary).is_empty());
+    expect_no_log_summary(&mut world, SECOND);
+}
+
+/// Learners have no vote, and a cluster may have hundreds of them.
+#[test]
+fn learners_send_each_other_no_summaries_of_their_logs() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(2));
+    [A, B, C].into_iter().for_each(|voter| world.crash(voter));
+    world.run_for(10 * MS);
+    world.restart(D);
+    world.restart(E);
+    expect_no_log_summary(&mut world, 20 * SECOND);
+    assert!(world.protocol(D).heard_at(world.nodes[E].node_id).is_some());
+}
+
+/// Starts the learner d with its replaced log. Returns whether a verifies it within 100 ms.
+fn verifies_replaced_learner(world: &mut World) -> bool {
+    world.crash(D);
+    world.restore_lost_disk(D);
+    world.start(D);
+    world.run_for(100 * MS);
+    world.protocol(A).heard_at(world.nodes[D].node_id).is_some()
+}
+
+#[test]
+fn a_replaced_node_id_is_verified_only_without_a_leader_and_a_commit() {
+    for (is_committed, has_leader) in [(false, false), (false, true), (true, false)] {
+        let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(1));
+        world.run_for(SECOND);
+        let node_id = world.nodes[D].node_id;
+        if !is_committed {
+            world.isolate(&[A, D]);
+        }
+        world.restart_with_empty_log(D);
+        world.run_for(50 * MS);
+        assert!(world.protocol(A).members().unwrap().was_removed(node_id));
+        world.isolate(&[A, D]);
+        if !has_leader {
+            world.run_for(SECOND);
+        }
+        assert_eq!(verifies_replaced_learner(&mut world), !is_committed && !has_leader);
+        assert_eq!(world.protocol(A).leads(), has_leader);
     }
 }
