@@ -50,6 +50,9 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// for some time, and may receive a snapshot instead. If a state machine is behind, or a function
 /// other than `snapshot` and `restore` takes longer than one second, the node logs a warning.
 ///
+/// A leader whose state machine hangs remains the leader, so the cluster soon accepts no commands.
+/// Use [`Request::transfer_leadership`](crate::Request::transfer_leadership), or end its process.
+///
 /// # Waiting for requests
 ///
 /// In these functions, [`Pending::wait`](crate::Pending::wait) returns an error instead of

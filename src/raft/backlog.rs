@@ -10,6 +10,7 @@
 //!   The leader continues without it. If the leader compacts its log in the meantime, the follower
 //!   gets a snapshot. If the follower is needed for a majority, the cluster slows down to its
 //!   speed.
+//! - A leader at twice the limit appends no ticks.
 //!
 //! The log that a node has recovered at its start does not count for the second limit, because it is
 //! in memory anyway. It can be long if the state is large.
@@ -157,12 +158,17 @@ impl Raft {
     /// Returns whether this node currently rejects entries from the leader, because its state
     /// machine is too far behind.
     pub(super) fn refuses_entries(&self) -> bool {
+        self.has_max_backlog() && !self.leads()
+    }
+
+    /// Returns whether the backlog has reached twice the limit, and the state machine can reduce it.
+    pub(super) fn has_max_backlog(&self) -> bool {
         let (BacklogLimit { entries, bytes }, recovered) =
             (self.config.unapplied, self.backlog.recovered);
         let limit = BacklogLimit {
             entries: 2 * entries + recovered.entries,
             bytes: 2 * bytes + recovered.bytes,
         };
-        self.is_beyond(limit) && self.unapplied_commits() > 0 && !self.leads()
+        self.is_beyond(limit) && self.unapplied_commits() > 0
     }
 }

@@ -200,3 +200,19 @@ fn a_follower_whose_disk_hangs_keeps_a_limited_backlog_in_memory() {
     world.nodes[2].holds_writes = false;
     world.run_until(3_000 * MS, "c to catch up", World::is_settled);
 }
+
+/// Found by a review: the leader accepted no commands, but its log grew by one entry per tick.
+#[test]
+fn ticks_end_if_the_state_machine_of_the_leader_hangs() {
+    let mut world = world();
+    world.nodes[0].hangs_in_apply = true;
+    let tick = |world: &mut World| {
+        world.run_for(MS);
+        world.step(0, |protocol, now| protocol.tick_cluster_time(now.0)).flatten().is_some()
+    };
+    let appended = (0..5 * LIMIT.entries).filter(|_| tick(&mut world)).count() as u64;
+    assert_eq!(appended, 2 * LIMIT.entries, "ticks continue while commands have to wait");
+    world.nodes[0].hangs_in_apply = false;
+    world.run_for(100 * MS);
+    assert!(tick(&mut world));
+}
