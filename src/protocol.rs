@@ -541,10 +541,9 @@ impl Protocol {
             None => Some(self.reported.next_wait_log_at),
             Some(_) => self.reported.config_check_at,
         };
-        let RaftConfig { heartbeat_us, election_timeout_us: timeout_us, .. } = self.config.raft;
+        let heartbeat_us = self.config.raft.heartbeat_us;
         let duties = self.duties.as_ref();
-        let conf_change_at =
-            duties.and_then(|duties| duties.conf_changes.deadline(heartbeat_us, timeout_us));
+        let conf_change_at = duties.and_then(|duties| duties.conf_changes.deadline(heartbeat_us));
         let assess_at = duties.map(|duties| duties.detector.deadline());
         let challenge_at = self.peers.deadline(self.challenge_policy());
         [self.raft.deadline(), report_at, conf_change_at, assess_at, challenge_at]
@@ -662,7 +661,7 @@ impl Protocol {
     }
 
     /// Appends the cluster time in microseconds to the log. Returns the index of the entry, or `None`
-    /// if this node is not the leader.
+    /// if this node is not the leader, or if its state machine is too far behind.
     pub fn tick_cluster_time(&mut self, time_us: u64) -> Option<Index> {
         if self.failure.is_some() {
             return None;

@@ -43,6 +43,9 @@ const VERIFICATION_TIMEOUT_US: u64 = 2_000_000;
 /// microseconds. If a name server does not answer, the system usually asks the next one after five
 /// seconds. Clients wait for ten seconds by default.
 const LOOKUP_TIMEOUT_US: u64 = 7_000_000;
+/// Number of round trips that a leadership transfer may take in addition to an election timeout: one
+/// for the last entries, one until the request for a vote arrives, and one in reserve.
+const TRANSFER_ROUND_TRIPS: u64 = 3;
 /// Maximum number of requests that wait until a new voter has caught up.
 const MAX_PROMOTION_WAITERS: usize = 64;
 
@@ -81,8 +84,18 @@ pub enum Stage {
     /// The entry at this index contains the new membership, and has to be committed.
     Appended(Index),
     /// The next leader receives the rest of the log, and is then asked to start an election.
-    /// `asked_at` is when it was last asked.
-    Transferring { to: NodeId, asked_at: Option<Time> },
+    Transferring(Transfer),
+}
+
+/// A leadership transfer in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transfer {
+    /// The next leader.
+    pub to: NodeId,
+    /// When it was last asked to start an election.
+    asked_at: Option<Time>,
+    /// When the leader gives up.
+    ends_at: Time,
 }
 
 /// The result of receiving a request.
@@ -116,10 +129,10 @@ pub enum ConfChangeStep {
     Append(Membership),
     /// Start to verify the new node later, when its host name was looked up.
     AwaitLookup,
-    /// Start to transfer the leadership to this node. Accept no proposals in the meantime.
-    Transfer(NodeId),
-    /// Ask this node to start an election.
-    AskToLead(NodeId),
+    /// Start to transfer the leadership. Accept no proposals in the meantime.
+    Transfer(Transfer),
+    /// Ask the next leader to start an election.
+    AskToLead(Transfer),
     /// Wait until the new voter has caught up, without blocking other requests.
     AwaitPromotion,
 }
@@ -139,10 +152,12 @@ pub struct LeaderView<'a> {
     pub is_in_contact: &'a dyn Fn(NodeId) -> bool,
     /// Returns whether this node has the leader's whole log, and has recently answered the leader.
     pub can_take_over: &'a dyn Fn(NodeId) -> bool,
+    /// Returns the round trip time to this node in microseconds, if it is known.
+    pub round_trip_us: &'a dyn Fn(NodeId) -> Option<u64>,
     /// The interval between heartbeats in microseconds.
     pub heartbeat_us: u64,
-    /// The shortest and longest election timeout in microseconds.
-    pub election_timeout_us: (u64, u64),
+    /// The shortest election timeout in microseconds.
+    pub election_timeout_us: u64,
     /// The time within which a running member answers, in microseconds. It adapts to long round
     /// trips.
     pub max_silence_us: u64,
@@ -161,7 +176,7 @@ impl AcceptedConfChange {
     pub fn reply(&self, outcome: ConfChangeOutcome) -> (NodeInstance, ConfChangeReply) {
         let may_have_effect = matches!(
             self.stage,
-            Stage::Appended(_) | Stage::Transferring { asked_at: Some(_), .. }
+            Stage::Appended(_) | Stage::Transferring(Transfer { asked_at: Some(_), .. })
         );
         let is_reviewed = matches!(self.stage, Stage::Reviewing(_));
         match outcome {
@@ -223,13 +238,12 @@ impl LeaderConfChanges {
     }
 
     /// Returns when to continue the pending request, if there is no other event.
-    pub fn deadline(&self, heartbeat_us: u64, election_timeout_us: (u64, u64)) -> Option<Time> {
+    pub fn deadline(&self, heartbeat_us: u64) -> Option<Time> {
         let pending = self.pending.as_ref()?;
         let times = match pending.stage {
             Stage::Verifying { since } => [Some(since.plus(VERIFICATION_TIMEOUT_US)), None],
-            Stage::Transferring { asked_at, .. } => {
-                let end = pending.since.plus(election_timeout_us.0);
-                [asked_at.map(|at| at.plus(heartbeat_us)), Some(end)]
+            Stage::Transferring(Transfer { asked_at, ends_at, .. }) => {
+                [asked_at.map(|at| at.plus(heartbeat_us)), Some(ends_at)]
             }
             Stage::Reviewing(_) | Stage::Waiting | Stage::Appended(_) => [None, None],
         };
@@ -250,9 +264,9 @@ impl LeaderConfChanges {
         match (&pending.request.change, pending.stage) {
             (_, Stage::Reviewing(_)) if !may_change_members => ConfChangeStep::Wait,
             (_, Stage::Reviewing(permit)) => pending.review(permit, leader),
-            (ConfChange::Transfer { to }, Stage::Waiting) => begin_transfer(to, leader),
-            (ConfChange::Transfer { .. }, Stage::Transferring { to, asked_at }) => {
-                pending.continue_transfer(to, asked_at, leader, now)
+            (ConfChange::Transfer { to }, Stage::Waiting) => begin_transfer(to, leader, now),
+            (ConfChange::Transfer { .. }, Stage::Transferring(transfer)) => {
+                continue_transfer(transfer, leader, now)
             }
             (_, Stage::Waiting) if !may_change_members => ConfChangeStep::Wait,
             // A forged membership can contain the leader under another name.
@@ -301,7 +315,7 @@ impl LeaderConfChanges {
     pub fn enter(&mut self, stage: Stage) {
         if let Some(pending) = &mut self.pending {
             let may_follow = match (pending.stage, stage) {
-                (Stage::Transferring { to: one, .. }, Stage::Transferring { to, .. }) => one == to,
+                (Stage::Transferring(before), Stage::Transferring(next)) => before.to == next.to,
                 (Stage::Verifying { .. }, Stage::Verifying { .. } | Stage::Appended(_)) => true,
                 (before, _) => before == Stage::Waiting,
             };
@@ -385,30 +399,6 @@ impl AcceptedConfChange {
         }
         ConfChangeStep::Append(next)
     }
-
-    /// Continues a leadership transfer (thesis §3.10), during which the leader accepts no
-    /// proposals. When the next leader can be reached and has the whole log, the leader asks it to
-    /// start an election, and repeats this at each heartbeat interval. The transfer ends after the
-    /// shortest election timeout. A node that was asked may still take over later.
-    fn continue_transfer(
-        &self,
-        to: NodeId,
-        asked_at: Option<Time>,
-        leader: &LeaderView<'_>,
-        now: Time,
-    ) -> ConfChangeStep {
-        if now.since(self.since) >= leader.election_timeout_us.0 {
-            return match asked_at {
-                Some(_) => ConfChangeStep::Unknown,
-                None => ConfChangeStep::End(Err(ConfChangeError::NotTakenOver)),
-            };
-        }
-        let was_asked = asked_at.is_some_and(|at| now.since(at) < leader.heartbeat_us);
-        match (leader.can_take_over)(to) && !was_asked {
-            true => ConfChangeStep::AskToLead(to),
-            false => ConfChangeStep::Wait,
-        }
-    }
 }
 
 fn begin_adding(
@@ -474,7 +464,7 @@ fn append_or_refuse(members: &Membership, member: Member) -> ConfChangeStep {
     }
 }
 
-fn begin_transfer(to: &str, leader: &LeaderView<'_>) -> ConfChangeStep {
+fn begin_transfer(to: &str, leader: &LeaderView<'_>, now: Time) -> ConfChangeStep {
     if to == leader.name {
         return ConfChangeStep::End(Err(ConfChangeError::LeadsAlready));
     }
@@ -486,8 +476,30 @@ fn begin_transfer(to: &str, leader: &LeaderView<'_>) -> ConfChangeStep {
         Some(node_id) if !(leader.is_in_contact)(node_id) => {
             ConfChangeStep::End(Err(ConfChangeError::NotTakenOver))
         }
-        Some(node_id) => ConfChangeStep::Transfer(node_id),
+        Some(to) => {
+            let round_trips_us = TRANSFER_ROUND_TRIPS * (leader.round_trip_us)(to).unwrap_or(0);
+            let ends_at = now.plus(leader.election_timeout_us + round_trips_us);
+            ConfChangeStep::Transfer(Transfer { to, asked_at: None, ends_at })
+        }
         None => ConfChangeStep::End(Err(ConfChangeError::NotAVoter)),
+    }
+}
+
+/// Continues a leadership transfer (thesis §3.10), during which the leader accepts no proposals.
+/// When the next leader can be reached and has the whole log, the leader asks it to start an
+/// election, and repeats this at each heartbeat interval. A node that was asked may still take over
+/// after the transfer has ended.
+fn continue_transfer(transfer: Transfer, leader: &LeaderView<'_>, now: Time) -> ConfChangeStep {
+    if now >= transfer.ends_at {
+        return match transfer.asked_at {
+            Some(_) => ConfChangeStep::Unknown,
+            None => ConfChangeStep::End(Err(ConfChangeError::NotTakenOver)),
+        };
+    }
+    let was_asked = transfer.asked_at.is_some_and(|at| now.since(at) < leader.heartbeat_us);
+    match (leader.can_take_over)(transfer.to) && !was_asked {
+        true => ConfChangeStep::AskToLead(Transfer { asked_at: Some(now), ..transfer }),
+        false => ConfChangeStep::Wait,
     }
 }
 
@@ -504,12 +516,12 @@ mod tests {
         let from = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
         let change = ConfChange::Transfer { to: "b".to_string() };
         let request = ConfChangeRequest { id: 1, permit: None, change };
-        let stage = Stage::Transferring { to: NodeId(2), asked_at: Some(Time(10_000)) };
+        let (asked_at, ends_at) = (Some(Time(10_000)), Time(150_000));
+        let stage = Stage::Transferring(Transfer { to: NodeId(2), asked_at, ends_at });
         let pending = Some(AcceptedConfChange { from, request, stage, since: Time(0) });
         let mut conf_changes = LeaderConfChanges { pending, ..LeaderConfChanges::default() };
-        let deadline = |conf_changes: &LeaderConfChanges| {
-            conf_changes.deadline(50_000, (150_000, 300_000)).map(|at| at.0)
-        };
+        let deadline =
+            |conf_changes: &LeaderConfChanges| conf_changes.deadline(50_000).map(|at| at.0);
         assert_eq!(deadline(&conf_changes), Some(60_000));
         conf_changes.waited_at = Time(60_000);
         assert_eq!(deadline(&conf_changes), Some(150_000));

@@ -248,15 +248,15 @@ impl Protocol {
                     return;
                 }
                 ConfChangeStep::Append(members) => self.append_requested_members(members, now),
-                ConfChangeStep::Transfer(to) => {
-                    duties.conf_changes.enter(Stage::Transferring { to, asked_at: None });
+                ConfChangeStep::Transfer(transfer) => {
+                    duties.conf_changes.enter(Stage::Transferring(transfer));
                     if let Some(leader) = self.raft.leader_state_mut() {
-                        leader.start_transfer(to);
+                        leader.start_transfer(transfer.to);
                     }
                 }
-                ConfChangeStep::AskToLead(to) => {
-                    duties.conf_changes.enter(Stage::Transferring { to, asked_at: Some(now) });
-                    self.raft.ask_to_lead(to);
+                ConfChangeStep::AskToLead(transfer) => {
+                    duties.conf_changes.enter(Stage::Transferring(transfer));
+                    self.raft.ask_to_lead(transfer.to);
                 }
                 ConfChangeStep::AwaitPromotion => {
                     if let Some(name) = duties.conf_changes.await_promotion() {
@@ -287,8 +287,9 @@ impl Protocol {
             can_take_over: &|node_id| {
                 leader.has_whole_log(node_id, last_index) && leader.is_in_contact(node_id, now)
             },
+            round_trip_us: &|node_id| leader.progress().get(&node_id)?.round_trip_us(),
             heartbeat_us: self.config.raft.heartbeat_us,
-            election_timeout_us: self.config.raft.election_timeout_us,
+            election_timeout_us: self.config.raft.election_timeout_us.0,
             max_silence_us: leader.max_silence_us(),
         };
         duties.conf_changes.next_step(&view, &self.peers, now)

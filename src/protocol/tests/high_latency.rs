@@ -2,6 +2,7 @@
 //! Pitfall: slow-disk-or-network.
 
 use super::world::{MS, Plan, World};
+use crate::membership::message::ConfChange;
 use crate::sim::harness::SECOND;
 
 fn has_leader(world: &World) -> bool {
@@ -68,4 +69,23 @@ fn a_voter_can_be_removed_where_round_trips_exceed_the_election_timeout() {
     world.run_for(20 * SECOND);
     let leader = world.leaders()[0];
     world.remove(leader, (leader + 1) % 3);
+}
+
+/// Found by a review: with a fixed time limit, the leader reported an unknown outcome, or gave up
+/// before the next leader could acknowledge the last entry.
+#[test]
+fn the_leadership_can_be_transferred_where_round_trips_are_long() {
+    for delay_ms in [50, 200] {
+        let mut world = World::new(Plan::voters(3));
+        world.faults.set_delay(delay_ms * MS, delay_ms * MS);
+        world.start_nodes(0..3);
+        world.run_until(20 * SECOND, "a leader", World::is_settled);
+        world.run_for(20 * SECOND);
+        let leader = world.leaders()[0];
+        let next = (leader + 1) % 3;
+        world.propose(leader, "x");
+        world.request_change(leader, ConfChange::Transfer { to: world.nodes[next].name.clone() });
+        world.run_until(5 * SECOND, "the next leader", |world| world.leaders() == [next]);
+        assert_eq!(world.conf_change_reply(leader), None, "the transfer has timed out");
+    }
 }

@@ -305,3 +305,14 @@ proptest! {
         path.on_answer(u64::MAX, now);
     }
 }
+
+/// A test takes at most 950 ms until the round trip is measured. The guide states this limit.
+#[test]
+fn the_size_adapts_if_round_trips_take_up_to_900_ms() {
+    for (carries, found) in [(1_000, 512), (1_472, 1_452)] {
+        let mut world = SimulatedPath::remote(carries);
+        world.round_trip_us = 900 * MS;
+        world.run(60 * SECOND, 60_000);
+        assert_eq!(world.path.bytes(), found, "{carries} bytes arrive");
+    }
+}
