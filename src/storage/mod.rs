@@ -23,7 +23,7 @@
 //! | `snapshot-<index>-<term>` | the snapshot that ends with this entry |
 //! | `*.new` | one of these files, not completely written; removed at the next start, unless it is a snapshot that the leader was sending |
 //! | `obsolete-*` | the files of an obsolete log (module `obsolete`) |
-//! | `obsolete` | exists while these files are being renamed |
+//! | `obsolete.renaming` | exists while these files are being renamed |
 //!
 //! The WAL contains the changes of the log and of the hard state, in order. Each `WriteBatch` of
 //! the protocol is one record. It is written as a frame with a checksum, and is recovered

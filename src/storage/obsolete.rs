@@ -20,8 +20,9 @@ use super::fs::{FileSystem, ReadFiles};
 use super::os_fs::ReadOnlyDir;
 use super::recovery;
 
-/// This file exists while files are being renamed.
-const MARKER: &str = "obsolete";
+/// This file exists while files are being renamed. An operator must be unlikely to use this name,
+/// because the next start would set the current log aside.
+const MARKER: &str = "obsolete.renaming";
 /// Prefix of the new names.
 const PREFIX: &str = "obsolete-";
 

@@ -119,10 +119,10 @@ impl<F: FileSystem> SnapshotWriter<F> {
             file.finish(snapshot.id).map(drop)
         };
         let save = || -> io::Result<()> {
-            // A temporary file also replaces an equal snapshot, whose file may be damaged.
+            // A new snapshot also replaces an equal one, whose file may be damaged.
             if !is_complete(&temporary)? {
-                // The caller repeats the call if a later step failed.
-                if is_complete(&name)? {
+                // The log repeats the call if it had no space for the record.
+                if origin == Origin::Received && is_complete(&name)? {
                     return Ok(());
                 }
                 write()?;

@@ -60,6 +60,8 @@ pub(crate) struct Wal<F: FileSystem> {
     segment_bytes: u64,
     /// A snapshot that a leader had sent partially before the node started.
     incoming: Option<IncomingSnapshot<F>>,
+    /// Index of a snapshot of the leader whose file may exist, but whose record is not written yet.
+    installing: Option<Index>,
     failure: Option<String>,
 }
 
@@ -203,6 +205,7 @@ impl<F: FileSystem> Wal<F> {
             batch,
             segment_bytes,
             incoming: None,
+            installing: None,
             failure,
         };
         Ok((wal, saved))
@@ -303,6 +306,7 @@ impl<F: FileSystem> Wal<F> {
             return Ok(());
         }
         for snapshot in records.iter().filter_map(|record| record.install.as_ref()) {
+            self.installing.get_or_insert(snapshot.id.index);
             self.snapshot_writer().save_as(Origin::Received, snapshot)?;
         }
         let checkpoint = self.checkpoint();
@@ -317,6 +321,7 @@ impl<F: FileSystem> Wal<F> {
             (self.hard, self.terms) = state_before;
         } else if records.iter().any(|record| record.install.is_some()) {
             self.segments.last_mut().expect("there is an active segment").installs_snapshot = true;
+            self.installing = None;
         }
         written
     }
@@ -441,9 +446,11 @@ impl<F: FileSystem> Wal<F> {
     fn trim_to(&mut self, base: Index) -> Result<(), StorageError> {
         let listing = recovery::list(&self.files)?;
         // A snapshot of the leader may be there before the record that installs it. Until this
-        // record is written, the previous snapshot is needed.
+        // record is written, the previous snapshot is needed: an earlier record may truncate the log.
         let covers = |name: &String| match file_names::kind(name)? {
-            FileKind::Snapshot(index, term) => {
+            FileKind::Snapshot(index, term)
+                if self.installing.is_none_or(|first| index < first) =>
+            {
                 Some(index).filter(|_| self.terms.term_at(index) == Some(term))
             }
             _ => None,
@@ -545,7 +552,14 @@ fn create_segment<F: FileSystem>(
     let file = write_new(files, &name, len, &bytes).retryable(doing)?;
     files.sync_dir().doing(doing)?;
     let new_manifest = Manifest { newest_segment: number, synced: 0, ..manifest.clone() };
-    node_file::write(files, &new_manifest)?;
+    if let Err(error) = node_file::write(files, &new_manifest) {
+        if error.is_shortage() {
+            // The file `node` is unchanged. Space for it is needed to remove the old segments.
+            drop(file);
+            let _ = files.remove(&name);
+        }
+        return Err(error);
+    }
     *manifest = new_manifest;
     let end = SegmentEnd { at: FRAMES_AT, chain: initial_chain(&bytes) };
     Ok(ActiveSegment::new(file, head.salt(), len, end))

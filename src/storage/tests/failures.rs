@@ -258,3 +258,57 @@ fn the_log_recovers_from_an_error_in_any_operation() {
         run_with_error(operation, ErrorKind::Other, true);
     }
 }
+
+fn long_record(index: u64) -> [WriteBatch; 1] {
+    [append(index, vec![entry(1, &[7; 600])])]
+}
+
+/// Creates a log with ten entries in several segments, and a snapshot at `index`.
+fn log_with_snapshot(index: Index) -> (SimFiles, Wal<SimFiles>) {
+    let (files, mut wal) = new_log();
+    for index in 1..=10 {
+        wal.append(&long_record(index)).unwrap();
+        wal.sync().unwrap();
+    }
+    wal.snapshot_writer().save(&snapshot(index, Term(1))).unwrap();
+    (files, wal)
+}
+
+fn used_bytes(files: &SimFiles) -> u64 {
+    files.list().unwrap().iter().map(|name| files.content(name).unwrap().len() as u64).sum()
+}
+
+/// The next segment fits on the disk, but the file `node` does not. The unused segment must not
+/// keep the space that is needed to remove the old ones.
+#[test]
+fn an_unused_segment_does_not_prevent_trimming() {
+    let (files, mut wal) = log_with_snapshot(Index(10));
+    files.set_size_limit(Some(used_bytes(&files) + SMALL_SEGMENT_BYTES + 100));
+    // The order of `PendingWork::finish`.
+    let attempt = |_| (wal.append(&long_record(11)).is_ok(), wal.trim(Index(10)).is_ok());
+    let attempts: Vec<_> = (0..5).map(attempt).collect();
+    assert!(attempts.iter().any(|(written, _)| *written), "{attempts:?}");
+}
+
+/// The log on disk contains the last entry of the leader's snapshot, but a pending record truncates
+/// it. The previous snapshot is needed until the record that installs the new one is durable.
+#[test]
+fn trimming_ignores_a_snapshot_whose_installation_is_pending() {
+    let (files, mut wal) = log_with_snapshot(Index(5));
+    let records = [
+        WriteBatch { hard: Some(hard(2, 0)), ..append(8, vec![entry(2, &[8; 960])]) },
+        WriteBatch { install: Some(snapshot(Index(10), Term(1))), ..vote(3, 0) },
+    ];
+    // `append` saves the snapshot, and then has no space for the records.
+    files.set_size_limit(Some(used_bytes(&files) + 2_000));
+    assert!(wal.append(&records).is_err_and(|error| error.is_shortage()));
+    wal.trim(Index(5)).unwrap();
+    files.set_size_limit(None);
+    wal.append(&records).unwrap();
+    // The power fails before the sync. Each crash keeps other sectors.
+    for seed in 0..200 {
+        let (files, mut rng) = (files.copy(), Rng::new(seed));
+        files.crash(&mut |n| rng.between(0, n - 1));
+        open(&files).map(drop).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+}

@@ -68,7 +68,7 @@ fn all_contents_are_described() {
 #[test]
 fn interrupted_renames_of_an_obsolete_log_are_described() {
     let files = example_files();
-    files.write_durably("obsolete", b"");
+    files.write_durably("obsolete.renaming", b"");
     files.rename("node", "obsolete-node").unwrap();
     let mut out = Vec::new();
     assert!(describe_files(&files, &mut out).unwrap());

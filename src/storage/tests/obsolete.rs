@@ -135,3 +135,12 @@ fn crash_during_rename(operation: u64, image: u64) -> bool {
     assert_eq!((kept.hard, kept.log.last_index()), (written.hard, written.log.last_index()));
     is_done
 }
+
+/// Found by a review: an operator keeps old files in a directory or an archive with this name.
+#[test]
+fn a_file_named_obsolete_does_not_affect_the_log() {
+    let files = log_with_members();
+    files.write_durably("obsolete", b"an archive");
+    let (_, recovered) = open(&files).expect("the disk works");
+    assert_eq!(recovered.saved.log.last_index(), Index(1));
+}

@@ -148,6 +148,21 @@ fn an_equal_snapshot_replaces_a_damaged_file() {
     assert!(files.content(&name) == intact);
 }
 
+/// Like `an_equal_snapshot_replaces_a_damaged_file`, for a node without a state machine, which
+/// creates its snapshots in memory.
+#[test]
+fn an_equal_snapshot_in_memory_replaces_a_damaged_file() {
+    let (files, mut wal) = new_log();
+    wal.append(&[append(1, vec![entry(1, b"a")])]).unwrap();
+    wal.sync().unwrap();
+    let snapshot = snapshot(Index(1), Term(1));
+    wal.snapshot_writer().save(&snapshot).unwrap();
+    files.damage(&file_names::snapshot(Index(1), Term(1)), |bytes| bytes[100] ^= 1);
+    wal.snapshot_writer().save(&snapshot).unwrap();
+    files.restart();
+    open(&files).map(drop).unwrap_or_else(|error| panic!("{error}"));
+}
+
 /// The node has replaced a damaged snapshot, and stops before it removes the file.
 #[test]
 fn a_damaged_snapshot_does_not_matter_if_there_is_a_newer_one() {
