@@ -320,7 +320,7 @@ fn perform_with<'a>(
         return Some(ApplyResult { is_finished: true, failure: Some(failure), ..so_far });
     }
     // If this fails, the snapshot is restored again at the next start.
-    let is_persistent = job.restore.is_some() && replica.persist().unwrap_or(false);
+    let mut is_persistent = job.restore.is_some() && replica.persist().unwrap_or(false);
     let mut liveness_changes = job.liveness_changes.iter().peekable();
     let first_applied = replica.applied();
     for (index, LogEntry { term, payload }) in entries {
@@ -350,6 +350,10 @@ fn perform_with<'a>(
         if !continues(replica, &mut results, false) {
             return None;
         }
+    }
+    // A state machine that was ahead of the log at the start cannot be asked earlier.
+    if (first_applied.0 + 1..=replica.applied().0).contains(&replica.machine_applied_index()) {
+        is_persistent = replica.persist().unwrap_or(false);
     }
     let has_more_work = !job.queries.is_empty() || job.snapshot.is_some();
     if !continues(replica, &mut results, has_more_work && replica.applied() > first_applied) {
@@ -480,6 +484,10 @@ mod tests {
             Ok(())
         }
 
+        fn persist(&mut self, _: u64) -> Result<bool, BoxError> {
+            Ok(true)
+        }
+
         fn applied(&self) -> u64 {
             self.applied
         }
@@ -489,6 +497,11 @@ mod tests {
     /// Node b goes down at entry 3, restarts at entry 5, and goes down at entry 7, which is the
     /// last one.
     fn calls(applied: u64) -> Vec<String> {
+        perform_job(applied).0
+    }
+
+    /// Like `calls`, but also returns the result of the job.
+    fn perform_job(applied: u64) -> (Vec<String>, ApplyResult) {
         let own = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
         let lines = Arc::new(Mutex::new(Vec::new()));
         let recorder = Recorder { applied, lines: Arc::clone(&lines) };
@@ -518,7 +531,16 @@ mod tests {
         let result = perform(&mut replica, &job, |_, _, _| true).expect("the job is not cancelled");
         assert_eq!(result.state.index, Index(7));
         drop(replica);
-        Arc::into_inner(lines).expect("the machine was dropped").into_inner().expect("not poisoned")
+        let lines = Arc::into_inner(lines).expect("the machine was dropped");
+        (lines.into_inner().expect("not poisoned"), result)
+    }
+
+    /// Found by a review: after a restart, the node waited with the next snapshot as if it had to
+    /// write the whole state.
+    #[test]
+    fn a_state_machine_that_was_ahead_of_the_log_is_recognized_as_persistent() {
+        let is_persistent = [0, 4, 7, 8].map(|applied| perform_job(applied).1.is_persistent);
+        assert_eq!(is_persistent, [false, true, true, false]);
     }
 
     #[test]

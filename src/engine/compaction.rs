@@ -39,7 +39,7 @@ const MAX_LOG_BYTES: u64 = 64 * 1024 * 1024;
 /// After a snapshot of at least this length, the next one is taken only when the log has grown by up
 /// to half of the snapshot's length.
 const LARGE_BYTES: u64 = 1024 * 1024;
-/// Time after which a warning is logged if a snapshot has not been saved.
+/// Time after which a warning is logged if a snapshot has not been created and saved.
 const SLOW_SAVE_US: u64 = 30_000_000;
 /// Time until the second attempt if a snapshot failed. It doubles with each attempt, because each
 /// one may fill the disk for a moment.
@@ -90,6 +90,8 @@ pub(super) struct Snapshotter {
     /// Whether the state machine stores its state itself, so that a snapshot costs little.
     is_persistent: bool,
     stage: SnapshotStage,
+    /// When the snapshot in progress was requested. `None` after the warning that it is slow.
+    requested_at: Option<Time>,
     /// The last index that was reported in `EngineOutput::trim`. `None` after the start and after a
     /// new snapshot.
     trimmed: Option<Index>,
@@ -106,8 +108,8 @@ enum SnapshotStage {
     Requested,
     /// The snapshot was created, or this has failed.
     Created(Result<Snapshot, SnapshotFailure>),
-    /// Saving the snapshot started at this time. The flag is true if a warning was logged.
-    Saving(Box<Snapshot>, Time, bool),
+    /// The snapshot is being made durable.
+    Saving(Box<Snapshot>),
 }
 
 impl Snapshotter {
@@ -135,6 +137,7 @@ impl Snapshotter {
             failures: 0,
             is_persistent: false,
             stage: SnapshotStage::Idle,
+            requested_at: None,
             // The disk may still contain the log before the latest snapshot.
             trimmed: None,
             undecodable: None,
@@ -185,11 +188,18 @@ impl Snapshotter {
     }
 
     /// Records that a snapshot at `index` was requested.
-    pub(super) fn on_requested(&mut self, index: Index) {
-        self.retry_at = None;
+    pub(super) fn on_requested(&mut self, index: Index, now: Time) {
+        (self.retry_at, self.requested_at) = (None, Some(now));
         (self.stage, self.requested) = (SnapshotStage::Requested, index);
         self.before_request = (self.covered, self.log_bytes);
         (self.covered, self.log_bytes) = (index, 0);
+    }
+
+    /// Returns the index of the snapshot in progress if it has become slow, once per snapshot.
+    fn take_slow(&mut self, now: Time) -> Option<Index> {
+        let is_running = !matches!(self.stage, SnapshotStage::Idle);
+        self.requested_at.take_if(|at| is_running && now.since(*at) > SLOW_SAVE_US)?;
+        Some(self.requested)
     }
 
     /// Records that the last requested snapshot does not exist. Its entries still count for the next
@@ -252,8 +262,7 @@ impl<T> Engine<T> {
                     Persistence::Memory => self.raft.compact(snapshot, now),
                     Persistence::Disk => {
                         output.save = Some(snapshot.clone());
-                        self.snapshotter.stage =
-                            SnapshotStage::Saving(Box::new(snapshot), now, false);
+                        self.snapshotter.stage = SnapshotStage::Saving(Box::new(snapshot));
                     }
                 }
             }
@@ -284,15 +293,13 @@ impl<T> Engine<T> {
                 let retry_us = self.snapshotter.next_retry_us();
                 self.snapshotter.retry_at = Some(now.plus(retry_us));
             }
-            SnapshotStage::Saving(snapshot, since, false) if now.since(since) > SLOW_SAVE_US => {
-                self.raft.warn(format!(
-                    "saving the snapshot at {} takes more than {} s, and the log keeps growing",
-                    snapshot.id.index,
-                    now.since(since) / 1_000_000
-                ));
-                self.snapshotter.stage = SnapshotStage::Saving(snapshot, since, true);
-            }
             other => self.snapshotter.stage = other,
+        }
+        if let Some(index) = self.snapshotter.take_slow(now) {
+            self.raft.warn(format!(
+                "saving the snapshot at {index} takes more than {} s, and the log keeps growing",
+                SLOW_SAVE_US / 1_000_000
+            ));
         }
         let base = self.raft.log().base_index();
         let is_durable = base <= self.raft.applicable();
@@ -312,7 +319,7 @@ impl<T> Engine<T> {
     /// Records that the snapshot is durable.
     pub(crate) fn saved(&mut self, now: Time) {
         let stage = std::mem::replace(&mut self.snapshotter.stage, SnapshotStage::Idle);
-        if let SnapshotStage::Saving(snapshot, ..) = stage {
+        if let SnapshotStage::Saving(snapshot) = stage {
             self.raft.compact(*snapshot, now);
             // The disk can delete older snapshots now, even if the log still starts at the same
             // index.
@@ -337,7 +344,7 @@ impl<T> Engine<T> {
         }
         let members = self.raft.memberships().at(last)?.clone();
         let term = self.raft.log().term_at(last)?;
-        self.snapshotter.on_requested(last);
+        self.snapshotter.on_requested(last, now);
         let liveness = self.raft.liveness_at(last);
         Some(SnapshotRequest { at: (last, term), members, liveness, is_complete })
     }
@@ -487,7 +494,7 @@ mod tests {
         let mut small = snapshotter(100, 1_000, 500);
         assert!(!small.is_due(Index(1_099), false, Time(0)));
         assert!(small.is_due(Index(1_100), false, Time(0)));
-        small.on_requested(Index(1_100));
+        small.on_requested(Index(1_100), Time(0));
         assert!(!small.is_due(Index(5_000), false, Time(0)), "a snapshot is already being created");
     }
 
@@ -498,7 +505,7 @@ mod tests {
         assert!(!small.is_due(Index(2_000), false, Time(4_999)));
         assert!(small.is_due(Index(1_000), false, Time(5_000)), "no entries are necessary");
         assert!(small.is_pending(false));
-        small.on_requested(Index(1_001));
+        small.on_requested(Index(1_001), Time(0));
         small.stage = SnapshotStage::Idle;
         assert!(!small.is_due(Index(1_100), false, Time(9_000)));
     }
@@ -521,11 +528,24 @@ mod tests {
         let mut small = snapshotter(100, 1_000, 500);
         for index in [1_050, 1_099] {
             assert!(!small.is_due(Index(index), false, Time(0)));
-            small.on_requested(Index(index));
+            small.on_requested(Index(index), Time(0));
             small.forget_request();
             small.stage = SnapshotStage::Idle;
         }
         assert!(small.is_due(Index(1_100), false, Time(0)));
+    }
+
+    /// Found by a review: only the last stage was watched, but the state machine writes the file.
+    #[test]
+    fn a_state_machine_that_does_not_finish_its_snapshot_is_reported_once() {
+        let mut small = snapshotter(100, 1_000, 500);
+        small.on_requested(Index(1_100), Time(5));
+        assert_eq!(small.take_slow(Time(SLOW_SAVE_US)), None);
+        assert_eq!(small.take_slow(Time(2 * SLOW_SAVE_US)), Some(Index(1_100)));
+        assert_eq!(small.take_slow(Time(9 * SLOW_SAVE_US)), None);
+        small.on_requested(Index(1_200), Time(9 * SLOW_SAVE_US));
+        small.stage = SnapshotStage::Idle;
+        assert_eq!(small.take_slow(Time(20 * SLOW_SAVE_US)), None, "the snapshot was saved");
     }
 
     #[test]

@@ -72,9 +72,20 @@ impl Raft {
         self.log.compact_to(tail.min(needed).min(index));
         let base = self.log.base_index();
         assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
-        if let Some(leader) = self.role.as_leader_mut() {
-            // A follower that receives a snapshot before the start of the log needs a newer one.
-            leader.abort_snapshots_if(|sent| sent.index < base);
+        let Some(leader) = self.role.as_leader_mut() else { return };
+        let is_too_slow = leader.progress.iter().any(|(member, progress)| {
+            let is_outdated = progress.sender().is_some_and(|sender| sender.id().index < base);
+            is_outdated && leader.is_in_contact(*member, now)
+        });
+        // A follower that receives a snapshot before the start of the log needs a newer one.
+        leader.abort_snapshots_if(|sent| sent.index < base);
+        if is_too_slow {
+            self.warn(
+                "the transfer of a snapshot starts over, because the log grows faster than the \
+                 member receives it; check snapshot_bytes_per_second, and the member's network and \
+                 disk"
+                    .to_string(),
+            );
         }
     }
 

@@ -92,6 +92,9 @@ pub struct Progress {
     interrupted: Option<Box<SnapshotSender>>,
     /// The parts of large snapshots that the follower has reported during probes.
     partial: PartialSnapshotReports,
+    /// Index of a snapshot that the follower has received completely, but has not installed in time.
+    /// Its disk may only be slow, so the log after this index is still needed.
+    storing: Option<Index>,
     /// Number of bytes that may be in flight. The last message may exceed it.
     window: usize,
     /// Appends of up to this many bytes fit into a datagram.
@@ -124,6 +127,7 @@ impl Progress {
             state: ProgressState::Probe { in_flight: None },
             interrupted: None,
             partial: PartialSnapshotReports::default(),
+            storing: None,
             window: MIN_WINDOW,
             datagram_bytes: usize::MAX,
             timed_out: None,
@@ -285,7 +289,7 @@ impl Progress {
             _ => self.interrupted.as_ref(),
         };
         let matched = || Some(self.match_index).filter(|matched| *matched > Index(0));
-        sender.map(|sender| sender.id().index).or_else(matched)
+        self.storing.or(sender.map(|sender| sender.id().index)).or_else(matched)
     }
 
     /// Returns whether the follower is receiving a snapshot, or was interrupted.
@@ -464,6 +468,9 @@ impl Progress {
                 // Either the follower received the whole snapshot but did not install it, or it
                 // answers heartbeats but no chunks.
                 let unused = verified < sender.id().index && sender.is_forgotten(now);
+                if unused {
+                    self.storing.get_or_insert(sender.id().index);
+                }
                 if unused || sender.is_unheard(now) {
                     // The probe finds out where the follower's log ends. It may have the snapshot
                     // by now.
@@ -585,6 +592,7 @@ impl Progress {
     fn become_replicate(&mut self) {
         self.state = ProgressState::Replicate(Inflights::default());
         (self.interrupted, self.partial) = (None, PartialSnapshotReports::default());
+        self.storing = None;
         self.next_index = self.match_index.next();
         self.check();
     }

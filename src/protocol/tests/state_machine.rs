@@ -84,6 +84,9 @@ impl World {
     /// Opens and installs a snapshot that a node has received. Drops it if it is damaged.
     pub(super) fn open_and_install(&mut self, node_index: usize, id: SnapshotMeta, data: Bytes) {
         let node = &mut self.nodes[node_index];
+        if let Some(held) = &mut node.held_snapshots {
+            return held.push((id, data));
+        }
         let mut data = data;
         if node.snapshots_to_corrupt > 0 {
             node.snapshots_to_corrupt -= 1;

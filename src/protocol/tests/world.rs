@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 
+use bytes::Bytes;
+
 pub(crate) use super::plan::{Flight, MS, Plan};
 use super::plan::{name, neighbor};
 use crate::checker::{NO_FAILURE, PropertyResult, check_bounds};
@@ -23,6 +25,7 @@ use crate::protocol::{ObsoleteLog, Protocol, ProtocolConfig};
 use crate::raft::leader::Leader;
 use crate::raft::progress::Progress;
 use crate::raft::role::Role;
+use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::{RaftConfig, StepError, WriteBatch};
 use crate::sim::harness::{Environment, Harness};
 use crate::sim::network::SimNetwork;
@@ -58,6 +61,8 @@ pub struct Node {
     pub hangs_in_apply: bool,
     /// Number of received snapshots to corrupt before they are opened.
     pub snapshots_to_corrupt: usize,
+    /// If set, received snapshots are collected here instead of being installed.
+    pub held_snapshots: Option<Vec<(SnapshotMeta, Bytes)>>,
     /// Host names to resolve.
     lookups: Vec<NodeAddress>,
     pub reads: Vec<ReadState>,

@@ -162,7 +162,51 @@ fn the_log_is_not_kept_for_a_silent_member() {
     world.run_for(5 * MS);
     assert!(world.compact(0));
     assert_eq!(bounds(&world, 0), (11, 11));
+    assert!(!world.warnings(0).iter().any(|text| text.contains("starts over")), "c is only silent");
     // Node c receives the rest of the first snapshot, and then the current one.
     world.network.restore_all_links();
     world.run_until(2_000 * MS, "snapshots", World::is_settled);
+}
+
+/// Found by a review: the leader sent a newer snapshot and compacted its log, so the follower needed
+/// one snapshot after the other.
+#[test]
+fn the_log_is_kept_while_a_follower_stores_a_snapshot() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    world.nodes[2].held_snapshots = Some(Vec::new());
+    world.network.restore_all_links();
+    for _ in 0..8 {
+        world.run_for(1_000 * MS);
+        world.propose(0, "y");
+        world.run_for(5 * MS);
+        assert!(world.compact(0));
+    }
+    assert_eq!(bounds(&world, 0), (9, 17));
+    let (id, data) = world.nodes[2].held_snapshots.take().expect("it was set").remove(0);
+    world.open_and_install(2, id, data);
+    world.run_until(3_000 * MS, "the log", World::is_settled);
+    world.propose(0, "z");
+    world.run_for(5 * MS);
+    assert!(world.compact(0));
+    assert_eq!(bounds(&world, 0), (18, 18));
+}
+
+/// Found by a review: the follower never caught up, and no node reported this.
+#[test]
+fn the_leader_warns_if_the_log_grows_faster_than_a_snapshot_is_sent() {
+    let plan = Plan { state_bytes: 1_000_000, snapshot_rate: Some(100_000), ..Plan::voters(3) };
+    let mut world = left_behind(plan, 9);
+    world.history.thorough_every = 1_000;
+    world.network.restore_all_links();
+    world.run_until(1_000 * MS, "a chunk", |world| received(world, 2) > 0);
+    let value = "x".repeat(1 << 20);
+    for expected in [0, 1] {
+        for _ in 0..40 {
+            world.propose(0, &value);
+            world.run_for(5 * MS);
+        }
+        assert!(world.compact(0));
+        let warnings = world.warnings(0).into_iter().filter(|text| text.contains("starts over"));
+        assert_eq!(warnings.count(), expected);
+    }
 }
