@@ -242,7 +242,8 @@ pub enum RequestError {
         reason: String,
     },
     /// There is no answer. The request may have been committed, or may still be committed later.
-    /// The node does not send it again.
+    /// The node does not send it again. This can happen before the timeout, for example at a node
+    /// that has missed about a million commands of other nodes.
     ///
     /// If the request has an [`id`](crate::Request::id), look it up, or send it again with the same
     /// id. It is then committed only once. Without an id, sending it again can commit it twice.

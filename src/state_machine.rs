@@ -46,9 +46,14 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 ///
 /// A slow state machine does not let the memory or disk usage grow without limit. The leader
 /// accepts about as many commands as its state machine applies in two seconds. All other commands
-/// wait, and are refused if they time out. A follower that is far behind stops accepting entries
-/// for some time, and may receive a snapshot instead. If a state machine is behind, or a function
-/// other than `snapshot` and `restore` takes longer than one second, the node logs a warning.
+/// wait. If they time out, the leader refuses its own ones, but those that another node has sent to
+/// it end with [`Unknown`](crate::RequestError::Unknown). A follower that is far behind stops
+/// accepting entries for some time, and may receive a snapshot instead. If a state machine is
+/// behind, or a function other than `snapshot` and `restore` takes longer than one second, the node
+/// logs a warning.
+///
+/// Snapshots are the exception: the log grows until the next one is complete. If this takes more
+/// than 30 seconds, the node logs a warning.
 ///
 /// A leader whose state machine hangs remains the leader, so the cluster soon accepts no commands.
 /// Use [`Request::transfer_leadership`](crate::Request::transfer_leadership), or end its process.

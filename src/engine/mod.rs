@@ -222,6 +222,9 @@ pub(crate) const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 const MAX_FLUSH_ROUNDS: usize = 8;
 /// Maximum number of entries in a job. More of them would delay heartbeats.
 const MAX_JOB_ENTRIES: u64 = 4096;
+/// Without a state machine, the event loop decodes the newest value for each query. This limits the
+/// bytes that it decodes in a job, for the same reason.
+const MAX_JOB_QUERY_BYTES: usize = 1 << 20;
 
 impl<T> Engine<T> {
     /// Creates a node that continues with the persisted `state`.
@@ -476,13 +479,14 @@ impl<T> Engine<T> {
             Some(stops_at) => stops_at,
             None => self.requests.deadline(),
         };
-        // Entries that did not fit into the last flush are applied immediately after its datagrams
-        // have been sent.
+        // Entries and queries that did not fit into the last flush follow immediately after its
+        // datagrams have been sent.
         let can_apply = !self.applier.is_busy()
             && self.fatal_error.is_none()
             && self.raft.failure().is_none()
             && !self.waits_for_snapshot();
-        if can_apply && self.applying_index < self.raft.applicable() {
+        let has_entries = self.applying_index < self.raft.applicable();
+        if can_apply && (has_entries || self.requests.queries.has_more_ready()) {
             return Time(0);
         }
         let snapshot_at = self.snapshotter.due_at(self.raft.needs_complete_snapshot());
@@ -698,7 +702,20 @@ impl<T> Engine<T> {
             self.record_leader_commit(self.raft.term(), self.raft.commit_index(), now);
         }
         let fresh_at = self.freshness.fresh_at(last, self.raft.log());
-        self.requests.queries.take_ready(last, fresh_at)
+        self.requests.queries.take_ready(last, fresh_at, self.max_job_queries(last))
+    }
+
+    /// Returns the maximum number of queries in the job that applies the entries up to `last`.
+    fn max_job_queries(&self, last: Index) -> usize {
+        if self.applier.is_elsewhere() {
+            return usize::MAX;
+        }
+        let snapshot = self.raft.snapshots().latest().filter(|it| it.id.index > self.applied());
+        let entries = entries(self.raft.log(), self.applying_index, last);
+        let sizes = entries.map(|(_, entry)| entry.size_bytes());
+        let sizes = sizes.chain(snapshot.map(|snapshot| snapshot.id.length as usize));
+        let largest = sizes.chain(self.newest().map(|entry| entry.encoded_value().len())).max();
+        (MAX_JOB_QUERY_BYTES / largest.unwrap_or(0).max(1)).max(1)
     }
 
     /// Logs a warning when the state machine falls behind, and another one when it has caught up.

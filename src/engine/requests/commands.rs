@@ -35,6 +35,9 @@ const MAX_RETRY_DELAY_US: u64 = 2_000_000;
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// The session is renewed after this number of client entries without a command of its own.
 const RENEW_AFTER: u64 = SESSION_SPAN / 2;
+/// Number of slots at which the empty ones beyond the window of the session are removed. It is much
+/// higher than the window and the number of pending requests together, so that this is rare.
+const MAX_SLOTS: usize = 4 * SESSION_WINDOW as usize;
 /// The request for a session is repeated later than other requests, because the delay may be caused
 /// by this node's own disk or state machine.
 const OPEN_SESSION: Delivery = Delivery { attempts: 1, ..Delivery::NEW };
@@ -237,8 +240,8 @@ impl<T> Commands<T> {
         None
     }
 
-    /// Ends the commands that were encoded for an expired session with `Unknown`. They may have
-    /// been sent and applied, so they must not be sent again. The other commands move to a new
+    /// Ends the commands that were encoded for an expired session. Those that were sent may have
+    /// been applied, so they must not be sent again. The other commands move to a new
     /// session.
     fn on_expired_session(&mut self, results: &mut Vec<(T, RequestResult)>) {
         self.session = None;
@@ -250,7 +253,8 @@ impl<T> Commands<T> {
         for command in std::mem::take(&mut self.commands).into_iter().flatten() {
             match command.content.body {
                 CommandBody::Encoded(_) => {
-                    results.push((command.ticket, Err(RequestError::Unknown)));
+                    let reason = "the session of this node has expired".to_string();
+                    results.push(command.fail(|| RequestError::Unavailable { reason }));
                 }
                 CommandBody::Draft { .. } => {
                     assert!(!command.may_have_taken_effect, "a command could be applied twice");
@@ -338,7 +342,9 @@ impl<T> Commands<T> {
     /// appends new commands to its own log. Other commands are sent in batches.
     fn send_queued(&mut self, raft: &mut Protocol, session: Index, mut room: QueueRoom, now: Time) {
         let leads = raft.leads();
-        let max_bytes = if leads { usize::MAX } else { raft.proposal_bytes(self.queued_bytes()) };
+        let forwards = !leads && raft.leader().is_some();
+        let max_bytes =
+            if forwards { raft.proposal_bytes(self.queued_bytes()) } else { usize::MAX };
         let floor = self.first_seq;
         // The session accepts a limited number of sequence numbers above its floor.
         let end = self.next_seq().min(floor + SESSION_WINDOW);
@@ -436,7 +442,31 @@ impl<T> Commands<T> {
         }
         let expired = self.take(seq);
         self.remove_ended();
+        if self.commands.len() >= MAX_SLOTS {
+            self.renumber_beyond_window();
+        }
         expired
+    }
+
+    /// Removes the slots of commands that have timed out behind one with a long timeout. Only
+    /// sequence numbers beyond the window can be used again, because they were never sent.
+    fn renumber_beyond_window(&mut self) {
+        let waiting = self.commands.split_off(SESSION_WINDOW as usize);
+        let end = self.next_seq();
+        self.own_deadlines.retain(|(_, seq)| *seq < end);
+        self.default_from = self.default_from.min(end);
+        for command in waiting.into_iter().flatten() {
+            assert!(
+                matches!(command.content.body, CommandBody::Draft { .. }),
+                "renumbers a sent one"
+            );
+            self.push(command);
+        }
+    }
+
+    #[cfg(test)]
+    pub(in crate::engine) fn slots(&self) -> usize {
+        self.commands.len()
     }
 
     /// Returns the deadline and the sequence number of the first command with the default timeout.

@@ -22,7 +22,7 @@ use crate::ids::{Index, Time};
 use crate::protocol::Protocol;
 use crate::protocol::ready::ReadState;
 
-use self::conditions::Conditions;
+use self::conditions::{Conditions, has_client};
 use super::{Deadline, Delivery, PendingRequest};
 
 /// Maximum number of requests in flight. Later queries share the next request.
@@ -31,6 +31,11 @@ const MAX_IN_FLIGHT: usize = 64;
 const MAX_IDS: usize = 16;
 
 type PendingQuery<T> = PendingRequest<T, StateQuery>;
+
+/// Returns whether this is a condition for which no client waits any more.
+fn is_abandoned<T>(query: &PendingQuery<T>) -> bool {
+    matches!(&query.content, StateQuery::Condition(function) if !has_client(function))
+}
 
 /// A query that was passed to the state machine.
 #[derive(Debug)]
@@ -96,6 +101,8 @@ pub(in crate::engine) struct Queries<T> {
     /// Conditions that were passed to the state machine.
     conditions: Conditions<T>,
     last_number: u64,
+    /// Whether the last call of `take_ready` has reached its limit.
+    is_limited: bool,
 }
 
 impl<T> Queries<T> {
@@ -111,6 +118,7 @@ impl<T> Queries<T> {
             applying: VecDeque::new(),
             conditions: Conditions::new(),
             last_number: 0,
+            is_limited: false,
         }
     }
 
@@ -162,6 +170,11 @@ impl<T> Queries<T> {
         self.has_local() || !self.confirmed.is_empty() || !self.conditions.is_empty()
     }
 
+    /// Returns whether `take_ready` may have left queries that can be answered now.
+    pub(in crate::engine) fn has_more_ready(&self) -> bool {
+        self.is_limited && self.waits_for_state()
+    }
+
     /// Returns whether there are local queries.
     pub(in crate::engine) fn has_local(&self) -> bool {
         !self.local.is_empty()
@@ -178,29 +191,37 @@ impl<T> Queries<T> {
 
     /// Returns the queries that the state machine can answer once `applied` has been applied, with
     /// their numbers. The state then contains everything that was committed before `fresh_at`.
+    /// Returns at most `max_queries` queries, not counting conditions.
     pub(in crate::engine) fn take_ready(
         &mut self,
         applied: Index,
         fresh_at: Option<Time>,
+        mut max_queries: usize,
     ) -> Vec<(u64, StateQuery)> {
         let mut ready = self.conditions.due_after(applied);
         self.start_conditions(fresh_at, &mut ready);
         let mut start = |queries: &mut Vec<PendingQuery<T>>, fresh_at| {
-            let numbers = self.last_number + 1..self.last_number + 1 + queries.len() as u64;
+            let count = queries.len().min(max_queries);
+            max_queries -= count;
+            let numbers = self.last_number + 1..self.last_number + 1 + count as u64;
             self.last_number = numbers.end - 1;
             // An empty id replaces the content until `drain` drops it. Two calls of `extend` are
             // faster than a loop with two calls of `push`.
             let take_content = |query: &mut PendingQuery<T>| {
                 std::mem::replace(&mut query.content, StateQuery::Id(String::new()))
             };
-            ready.extend(numbers.clone().zip(queries.iter_mut().map(take_content)));
-            let applying = queries.drain(..).map(|query| ApplyingQuery::new(query, fresh_at));
+            ready.extend(numbers.clone().zip(queries[..count].iter_mut().map(take_content)));
+            let applying = queries.drain(..count).map(|query| ApplyingQuery::new(query, fresh_at));
             self.applying.extend(numbers.zip(applying));
         };
-        for (_, mut queries) in self.confirmed.extract_if(.., |(index, _)| *index <= applied) {
-            start(&mut queries, None);
-        }
+        self.confirmed.retain_mut(|(index, queries)| {
+            if *index <= applied {
+                start(queries, None);
+            }
+            !queries.is_empty()
+        });
         start(&mut self.local, fresh_at);
+        self.is_limited = max_queries == 0;
         ready
     }
 
@@ -208,7 +229,7 @@ impl<T> Queries<T> {
     fn start_conditions(&mut self, fresh_at: Option<Time>, ready: &mut Vec<(u64, StateQuery)>) {
         let is_condition =
             |query: &mut PendingQuery<T>| matches!(query.content, StateQuery::Condition(_));
-        for new in self.local.extract_if(.., is_condition) {
+        for new in self.local.extract_if(.., is_condition).filter(|new| !is_abandoned(new)) {
             let StateQuery::Condition(function) = &new.content else { unreachable!() };
             let query = ApplyingQuery { ticket: new.ticket, deadline: new.deadline, fresh_at };
             self.last_number += 1;
@@ -234,6 +255,9 @@ impl<T> Queries<T> {
     /// Removes and returns the queries whose deadlines have passed.
     pub(super) fn take_expired(&mut self, now: Time) -> Vec<ExpiredQuery<T>> {
         let mut expired = Vec::new();
+        if self.conditions.clean_up(now) {
+            self.local.retain(|query| !is_abandoned(query));
+        }
         while let Some(condition) = self.conditions.take_expired(now) {
             expired.push(condition.expire(WaitsFor::Condition));
         }

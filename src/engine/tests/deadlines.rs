@@ -127,7 +127,7 @@ fn with_conditions(count: u64, now: Time) -> (PendingRequests<u64>, Vec<Arc<Neve
         condition
     };
     let conditions = (0..count).map(add).collect();
-    assert_eq!(requests.queries.take_ready(Index(0), None).len() as u64, count);
+    assert_eq!(requests.queries.take_ready(Index(0), None, usize::MAX).len() as u64, count);
     (requests, conditions)
 }
 
@@ -140,7 +140,7 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
     for (ticket, timeout_s) in [(1, 5), (2, 1), (3, 5), (4, 5)] {
         requests.add(ticket, Request::local(&ticket).within(Duration::from_secs(timeout_s)), now);
     }
-    let job = requests.queries.take_ready(Index(1), None);
+    let job = requests.queries.take_ready(Index(1), None, usize::MAX);
     assert_eq!(Vec::from_iter(job.iter().map(|(number, _)| *number)), [1, 2, 3, 4, 5]);
     assert!(matches!(&job[3].1, StateQuery::Json(json) if **json == *b"3"), "{job:?}");
 
@@ -241,4 +241,81 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
         Some((Index(9), 3)),
         "sequence numbers must not be reused"
     );
+}
+
+/// The command is encoded, but waits for room in the queue to the leader.
+#[test]
+fn an_expired_session_refuses_a_command_that_never_left_the_node() {
+    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    cluster.run_for(SECOND);
+    let now = cluster.now();
+    let raft = cluster.raft_mut((leader + 1) % 3);
+    let mut requests = PendingRequests::new(raft.me(), 10 * SECOND, 60 * MILLISECOND);
+    requests.add(1, json!("not sent").into(), now);
+    requests.on_outcome(crate::rsm::SessionOutcome::Opened { session: Index(4) });
+    requests.drive(raft, Some(0), false, QueueRoom { messages: 0, bytes: 0 }, now);
+    requests.on_outcome(crate::rsm::SessionOutcome::Expired { session: Index(4) });
+    let mut results = Vec::new();
+    requests.take_results(&mut results);
+    assert!(matches!(results[..], [(1, Err(RequestError::Unavailable { .. }))]), "{results:?}");
+}
+
+/// Found by a review: each command that timed out left a slot behind.
+#[test]
+fn commands_that_time_out_behind_one_with_a_long_timeout_are_freed() {
+    let (mut cluster, leader) = Cluster::with_leader(3, false, 9);
+    cluster.command(leader, json!("opens the session"));
+    cluster.wait_for_answers(SECOND);
+    cluster.isolate(leader);
+    cluster.run_for(2 * SECOND);
+    let patient = |value: &str| Request::from(value).within(Duration::from_secs(3600));
+    let hasty = Request::from(1).within(Duration::from_millis(1));
+    cluster.request(leader, patient("first"));
+    for round in 0..30 {
+        (0..10_000).for_each(|_| _ = cluster.add_request(leader, hasty.clone()));
+        match round {
+            20 => _ = cluster.request(leader, patient("renumbered")),
+            21 => _ = cluster.command(leader, json!("with the default timeout")),
+            _ => _ = cluster.flush(leader),
+        }
+        cluster.run_for(2 * MILLISECOND);
+    }
+    let slots = cluster.nodes[leader].requests.commands.slots();
+    assert!(slots < 150_000, "{slots} slots for {} commands", cluster.open_requests());
+    cluster.run_for(11 * SECOND);
+    assert_eq!(cluster.open_requests(), 2, "the default timeout has passed");
+    cluster.heal();
+    cluster.wait_for_answers(5 * SECOND);
+    assert_eq!(cluster.committed(leader)[1..], [r#""first""#, r#""renumbered""#]);
+}
+
+/// Found by a review: these queries kept the event loop so busy that another leader was elected.
+#[test]
+fn queries_for_a_long_value_are_answered_in_several_flushes() {
+    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    cluster.command(leader, json!("x".repeat(300_000)));
+    cluster.wait_for_answers(SECOND);
+    for query in [Request::query(&()), Request::local(&())] {
+        (0..20).for_each(|_| _ = cluster.add_request(leader, query.clone()));
+        cluster.flush(leader);
+        assert_eq!(cluster.open_requests(), 17);
+        cluster.wait_for_answers(100);
+        cluster.run_for(100);
+        assert!(cluster.nodes[leader].deadline() > cluster.now(), "the node does not sleep");
+    }
+}
+
+/// Found by a review: the state machine is busy, so the condition has never been checked.
+#[test]
+fn a_new_condition_ends_if_it_is_abandoned() {
+    let mut cluster = Cluster::start(1, false, 1);
+    cluster.run_for(SECOND);
+    let now = cluster.now();
+    let (mut requests, _) = with_conditions(0, now);
+    let abandoned = || Request::wait_until(Arc::new(Never));
+    requests.add(1, abandoned(), now);
+    requests.drive(cluster.raft_mut(0), None, true, QueueRoom::MAX, now.plus(SECOND));
+    assert!(!requests.queries.waits_for_state());
+    requests.add(2, abandoned(), now);
+    assert!(requests.queries.take_ready(Index(1), None, usize::MAX).is_empty());
 }

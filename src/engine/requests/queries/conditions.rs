@@ -15,8 +15,12 @@ const CLEANUP_INTERVAL_US: u64 = 1_000_000;
 #[derive(Debug)]
 struct Condition<T> {
     query: ApplyingQuery<T>,
-    /// The client has a reference while it waits. If this is the only one, no client waits.
     function: Arc<dyn StateReader>,
+}
+
+/// Returns whether a client waits for this condition. It has another reference while it waits.
+pub(super) fn has_client(function: &Arc<dyn StateReader>) -> bool {
+    Arc::strong_count(function) > 1
 }
 
 /// The conditions that were passed to the state machine and have no answer yet.
@@ -75,7 +79,7 @@ impl<T> Conditions<T> {
     /// Removes the conditions for which no client waits any more.
     fn remove_abandoned(&mut self) {
         self.by_number.retain(|number, Condition { query, function }| {
-            let is_needed = Arc::strong_count(function) > 1;
+            let is_needed = has_client(function);
             if !is_needed {
                 self.deadlines.remove(&(query.deadline.at, *number));
             }
@@ -83,18 +87,23 @@ impl<T> Conditions<T> {
         });
     }
 
-    /// Removes and returns a condition whose deadline has passed. Once per interval, also removes
-    /// abandoned conditions.
-    pub(super) fn take_expired(&mut self, now: Time) -> Option<ApplyingQuery<T>> {
-        if self.cleanup_at <= now {
+    /// Removes the abandoned conditions once per interval. Returns whether this was due.
+    pub(super) fn clean_up(&mut self, now: Time) -> bool {
+        let is_due = self.cleanup_at <= now;
+        if is_due {
             self.remove_abandoned();
             self.cleanup_at = now.plus(CLEANUP_INTERVAL_US);
         }
+        is_due
+    }
+
+    /// Removes and returns a condition whose deadline has passed.
+    pub(super) fn take_expired(&mut self, now: Time) -> Option<ApplyingQuery<T>> {
         let (_, number) = *self.deadlines.first().filter(|(at, _)| *at <= now)?;
         self.remove(number)
     }
 
-    /// Returns when to call `take_expired` next.
+    /// Returns when to call `clean_up` and `take_expired` next.
     pub(super) fn deadline(&self) -> Option<Time> {
         self.deadlines.first().map(|(at, _)| self.cleanup_at.min(*at))
     }
