@@ -23,7 +23,9 @@
 //!
 //! In the second phase, all faults except [`Faults::mtu_changes`] have ended, and the cluster must
 //! recover within a limited time: it has one leader and equal logs, every pending request has
-//! ended, every member answers requests, and the failure detector is correct.
+//! ended, every member answers requests, and the failure detector is correct. In some runs with
+//! faults, a minority of the nodes stays down at first. The others must recover without it, and
+//! survive membership changes.
 //!
 //! # What is checked
 //!
@@ -101,6 +103,7 @@ mod faults;
 pub(crate) mod harness;
 mod kv_machine;
 pub mod linearizability;
+mod minority_down;
 mod nemesis;
 pub(crate) mod network;
 mod node;
@@ -208,6 +211,7 @@ impl Simulation {
             learners: *rng.pick(&[0, 0, 0, 1, 2]),
             spares: 0,
             allows_majority_memory_loss: false,
+            keeps_minority_down: SimRng::new(seed ^ 0xdead).permille(500),
             bootstrap_by_majority: SimRng::new(seed ^ 0xf00d).permille(200),
             disks: rng.permille(700),
             loopback: rng.permille(500),

@@ -10,6 +10,7 @@ use super::detector_checks;
 use super::disk::SimDisk;
 use super::faults::{Fault, Faults};
 use super::harness::{MILLISECOND as MS, SECOND};
+use super::minority_down;
 use super::rng::micros;
 use super::world::members::{self, ClusterState, cluster_state};
 use super::world::{SimWorld, StepResult};
@@ -128,7 +129,7 @@ impl Nemesis {
         // Transfers of snapshots are short, and would rarely be interrupted otherwise.
         let leader = world.leader().filter(|_| world.rng.permille(400));
         let node_index = leader.or_else(|| world.receiver_of_snapshot());
-        let node_index = node_index.unwrap_or_else(|| random_node(world));
+        let node_index = node_index.unwrap_or_else(|| world.random_node());
         if world.running(node_index).is_none() {
             return Ok(());
         }
@@ -243,7 +244,7 @@ impl Nemesis {
 
     /// Ends all faults and checks that the cluster recovers: there is one leader, the logs are
     /// equal, all pending requests end, every member answers requests, and the failure detector is
-    /// correct.
+    /// correct. In some runs, a majority must first recover alone (`minority_down`).
     ///
     /// If more than a minority of the voters have lost their logs, the cluster can stop instead.
     /// Then no node serves requests, and the nodes report the reason.
@@ -252,30 +253,25 @@ impl Nemesis {
         world: &mut SimWorld,
     ) -> Result<Recovery, Box<super::Violation>> {
         let max_delay_us = micros(world.faults.max_extra_delay) + micros(world.faults.delay.1);
+        let may_crash = world.faults.crashes > 0;
         end_faults(world);
-        let started_at = world.now;
-        // Every node needs the newest config file now. Otherwise, it may be unable to find the
-        // nodes whose addresses have changed.
-        let has_moved =
-            world.sites.iter().enumerate().any(|(node_index, site)| node_index != *site as usize);
-        world.newest_config_has_spares = has_moved && members::will_have_grown(world);
-        for node_index in 0..world.nodes.len() {
-            world.nodes[node_index].keeps_config = false;
-            let is_stopping =
-                world.running(node_index).is_some_and(|running| running.engine.is_resigning());
-            if is_stopping || world.has_outdated_config(node_index) {
-                world.stop(node_index)?;
-            }
-            if world.running(node_index).is_none() {
-                world.start(node_index)?;
-            }
-        }
-        let end = started_at + max_delay_us + MAX_RECOVERY_US + world.scenario.request_timeout_us;
         world.stop_clients();
+        let limit_us = MAX_RECOVERY_US + world.scenario.request_timeout_us;
+        let quiet_at = world.now + max_delay_us;
+        if world.scenario.keeps_minority_down && world.injected_faults > 0 {
+            minority_down::stop_minority(world, may_crash)?;
+        }
+        if !world.down.is_empty() {
+            start_with_newest_config(world)?;
+            minority_down::check_majority(world, limit_us, quiet_at)?;
+            world.down.clear();
+        }
+        let started_at = world.now;
+        start_with_newest_config(world)?;
+        let end = started_at.max(quiet_at) + limit_us;
         let is_stopped = |world: &SimWorld| cluster_state(world) == ClusterState::Stopped;
         let has_recovered = world.run_until_true(end, |world| {
-            let has_no_requests = world.clients.open().next().is_none();
-            has_no_requests && (world.is_settled() || is_stopped(world))
+            world.has_no_requests() && (world.is_settled() || is_stopped(world))
         })?;
         if !has_recovered {
             return recovery_violation(
@@ -288,7 +284,7 @@ impl Nemesis {
         let members_index = members::leader_members_index(world);
         // Delayed datagrams that arrive after the recovery can depose the leader or cause another
         // election.
-        world.run_to(started_at + max_delay_us)?;
+        world.run_to(quiet_at)?;
         if is_stopped(world) {
             return Ok(Recovery { recovery_us, stopped: true });
         }
@@ -308,8 +304,7 @@ impl Nemesis {
                 }
             }
             let end = world.now + MAX_ANSWER_US;
-            let has_ended =
-                world.run_until_true(end, |world| world.clients.open().next().is_none())?;
+            let has_ended = world.run_until_true(end, SimWorld::has_no_requests)?;
             if has_ended && world.clients.refused + world.clients.unknown == failed {
                 break;
             }
@@ -328,6 +323,26 @@ impl Nemesis {
         detector_checks::check_detectors(world)?;
         Ok(Recovery { recovery_us, stopped: false })
     }
+}
+
+/// Starts all nodes that need not stay down, and restarts those with an outdated config file.
+/// Without the newest file, a node may be unable to find the nodes whose addresses have changed.
+fn start_with_newest_config(world: &mut SimWorld) -> StepResult {
+    let has_moved =
+        world.sites.iter().enumerate().any(|(node_index, site)| node_index != *site as usize);
+    world.newest_config_has_spares = has_moved && members::will_have_grown(world);
+    for node_index in 0..world.nodes.len() {
+        world.nodes[node_index].keeps_config = false;
+        let is_stopping =
+            world.running(node_index).is_some_and(|running| running.engine.is_resigning());
+        if is_stopping || world.has_outdated_config(node_index) {
+            world.stop(node_index)?;
+        }
+        if world.running(node_index).is_none() && !world.down.contains(&node_index) {
+            world.start(node_index)?;
+        }
+    }
+    Ok(())
 }
 
 /// Result of the recovery.
@@ -369,11 +384,6 @@ pub(super) fn end_faults(world: &mut SimWorld) {
     world.trace_world(|| "all faults have ended".to_string());
 }
 
-fn random_node(world: &mut SimWorld) -> usize {
-    let last = world.nodes.len() as u64 - 1;
-    world.rng.between(0, last) as usize
-}
-
 /// Returns the names of the selected nodes.
 fn names(world: &SimWorld, is_selected: impl Fn(usize) -> bool) -> String {
     let selected =
@@ -412,7 +422,7 @@ fn partition_network(world: &mut SimWorld) {
         }
         // Two sides that are connected by only one node.
         1 => {
-            let bridge = random_node(world);
+            let bridge = world.random_node();
             let side = random_side(world, |node_index| node_index != bridge);
             let is_left = |node_index: usize| side >> node_index & 1 == 0;
             world.network.restore_all_links();
@@ -454,7 +464,7 @@ fn cut_one_direction(world: &mut SimWorld, node_index: usize) {
 }
 
 fn make_link_unstable(world: &mut SimWorld, node_index: usize) {
-    let other = random_node(world);
+    let other = world.random_node();
     let times = world.rng.between(4, 40);
     world.trace_node(node_index, || format!("its link to node{other} is unstable"));
     world.flap_link(node_index, other, false, times);
@@ -462,7 +472,7 @@ fn make_link_unstable(world: &mut SimWorld, node_index: usize) {
 
 /// Changes the maximum datagram length of a link, in one or both directions.
 fn limit_datagrams(world: &mut SimWorld, node_index: usize) {
-    let other = random_node(world);
+    let other = world.random_node();
     let bytes = *world.rng.pick(&[600, 1_252, 1_472, 8_972, 65_507]);
     world.network.limit_datagrams(node_index, other, bytes);
     if world.rng.permille(500) {

@@ -44,6 +44,7 @@ pub struct Report {
     /// Duration of the run, in virtual time.
     pub duration: Duration,
     /// Virtual time from the end of the faults until all nodes agreed and every request had ended.
+    /// If some nodes stay down at first, the time starts when they return.
     pub recovery: Duration,
     /// Digest of all events. Equal runs have equal digests.
     pub digest: u64,

@@ -55,6 +55,8 @@ pub(super) struct Scenario {
     pub(super) spares: usize,
     /// Whether one voter more than a minority can lose its log, once per run.
     pub(super) allows_majority_memory_loss: bool,
+    /// Whether the cluster must first recover while some nodes stay down.
+    pub(super) keeps_minority_down: bool,
     /// Whether a majority of the voters can bootstrap the cluster. If so, some links are missing at
     /// the first start.
     pub(super) bootstrap_by_majority: bool,

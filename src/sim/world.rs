@@ -82,6 +82,8 @@ pub(super) struct Simulator {
     last_site: Site,
     /// Whether the newest config file contains all nodes, whatever the committed membership is.
     pub(super) newest_config_has_spares: bool,
+    /// Nodes that stay down although the faults have ended.
+    pub(super) down: BTreeSet<usize>,
     /// Node ids whose log is lost.
     pub(super) lost_logs: BTreeSet<NodeId>,
     /// The bytes on each disk, if nodes have disks.
@@ -181,6 +183,7 @@ impl SimWorld {
             sites: (0..nodes.len() as Site).collect(),
             last_site: nodes.len() as Site,
             newest_config_has_spares: false,
+            down: BTreeSet::new(),
             lost_logs: BTreeSet::new(),
             disk_copies: BTreeMap::new(),
             restored_disks: BTreeMap::new(),
@@ -223,6 +226,14 @@ impl SimWorld {
 
     pub(super) fn raft(&self, node_index: usize) -> Option<&Protocol> {
         Simulator::protocol(&self.nodes[node_index])
+    }
+
+    pub(super) fn random_node(&mut self) -> usize {
+        self.rng.between(0, self.nodes.len() as u64 - 1) as usize
+    }
+
+    pub(super) fn has_no_requests(&self) -> bool {
+        self.clients.open().next().is_none()
     }
 
     /// Returns a running node that has stored a part of a snapshot of the leader.

@@ -71,6 +71,7 @@ fn each_property_detects_its_bug() {
         &clients::LINEARIZABLE,
         &clients::REAL_TIME_ORDER,
         &nemesis::HEALS,
+        &minority_down::MAJORITY_SUFFICES,
         &detector_checks::ACCURATE,
         &detector_checks::COMPLETE,
         &apply_checker::APPLIED_ONCE,
@@ -269,6 +270,12 @@ fn drops_acknowledgements(message: Message) -> Option<Message> {
         .filter(|message| !matches!(message, Message::Raft(RaftMessage::AppendEntriesReply(_))))
 }
 
+/// The cluster cannot replace its first leader.
+fn drops_later_pre_votes(message: Message) -> Option<Message> {
+    let is_later = |it: &RaftMessage| matches!(it, RaftMessage::PreVote(it) if it.term > Term(1));
+    Some(message).filter(|message| !message.raft().is_some_and(is_later))
+}
+
 fn message_cases() -> Vec<Case> {
     vec![
         case(&log_safety::LEADER_COMPLETENESS, with_elections, || {
@@ -281,6 +288,9 @@ fn message_cases() -> Vec<Case> {
             output_bug(|output| change_sent_messages(output, acknowledges_one_more))
         }),
         case(&nemesis::HEALS, unchanged, || SimBug::IncomingMessage(drops_acknowledgements)),
+        case(&minority_down::MAJORITY_SUFFICES, unchanged, || {
+            SimBug::IncomingMessage(drops_later_pre_votes)
+        }),
     ]
 }
 

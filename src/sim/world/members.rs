@@ -54,6 +54,35 @@ fn count_lost_voters(members: &Membership, lost_logs: &BTreeSet<NodeId>) -> usiz
     members.voters().filter(is_lost).count()
 }
 
+/// Returns the node ids whose logs are lost, or whose nodes stay down. A disk that was restored from
+/// an old copy counts as lost until its log has caught up or has been replaced.
+fn unusable_logs(world: &SimWorld) -> BTreeSet<NodeId> {
+    let restored = world.restored_disks.iter();
+    let behind = restored.filter(|(id, last)| world.disk_images[id].last_index() < **last);
+    let down = world.down.iter().map(|node_index| world.nodes[*node_index].node_id);
+    behind.map(|(id, _)| *id).chain(down).chain(world.lost_logs.iter().copied()).collect()
+}
+
+/// Returns whether a membership is committed, and every possible one has a majority without these
+/// node ids.
+fn has_majority_without(world: &SimWorld, node_ids: &BTreeSet<NodeId>) -> bool {
+    let has_majority =
+        |members: &Membership| 2 * count_lost_voters(members, node_ids) < members.voters().count();
+    committed_membership(world).is_some() && possible_memberships(world).iter().all(has_majority)
+}
+
+/// Returns whether the cluster can continue without the lost logs and the nodes that stay down.
+pub(in crate::sim) fn has_majority(world: &SimWorld) -> bool {
+    has_majority_without(world, &unusable_logs(world))
+}
+
+/// Returns whether the cluster can also continue without this node.
+pub(in crate::sim) fn can_stay_down(world: &SimWorld, node_index: usize) -> bool {
+    let mut node_ids = unusable_logs(world);
+    node_ids.insert(world.nodes[node_index].node_id);
+    has_majority_without(world, &node_ids)
+}
+
 /// Returns whether a node can lose its log now.
 ///
 /// In every possible membership, the lost voters must remain a minority. A voter counts as lost
@@ -65,15 +94,8 @@ fn count_lost_voters(members: &Membership, lost_logs: &BTreeSet<NodeId>) -> usiz
 /// expects the old one to continue. If a majority can bootstrap the cluster, all voters must have
 /// joined it.
 pub(in crate::sim) fn can_lose_log(world: &SimWorld, node_index: usize, extra: usize) -> bool {
-    let mut lost_logs = world.lost_logs.clone();
+    let mut lost_logs = unusable_logs(world);
     lost_logs.insert(world.nodes[node_index].node_id);
-    // A disk that was restored from an old copy counts as lost until its log has caught up or has
-    // been replaced.
-    let behind = world
-        .restored_disks
-        .iter()
-        .filter(|(id, last)| world.disk_images[id].last_index() < **last);
-    lost_logs.extend(behind.map(|(id, _)| *id));
     let survives = |members: &Membership| {
         let minority = members.voters().count().saturating_sub(1) / 2;
         count_lost_voters(members, &lost_logs) <= minority + extra
@@ -232,32 +254,31 @@ pub(in crate::sim) enum ClusterState {
 pub(in crate::sim) fn cluster_state(world: &SimWorld) -> ClusterState {
     let nodes: Vec<&Protocol> =
         (0..world.nodes.len()).filter_map(|node_index| world.raft(node_index)).collect();
-    if nodes.len() < world.nodes.len() {
+    if nodes.len() + world.down.len() < world.nodes.len() {
         return ClusterState::Recovering;
     }
     let leaders: Vec<&&Protocol> =
         nodes.iter().filter(|raft| raft.role() == Role::Leader).collect();
     match leaders[..] {
         [leader] if is_settled(world, leader) => ClusterState::Settled,
-        [] if is_stopped(world, &nodes) => ClusterState::Stopped,
+        [] if world.down.is_empty() && is_stopped(world, &nodes) => ClusterState::Stopped,
         _ => ClusterState::Recovering,
     }
 }
 
-/// Returns whether all nodes agree with this leader.
+/// Returns whether all nodes agree with this leader, except for those that stay down.
 fn is_settled(world: &SimWorld, leader: &Protocol) -> bool {
     let Some(members) = leader.members() else { return false };
-    let is_joining = |member: &Member| member.role == MemberRole::PromotingLearner;
     let last = leader.log().last_index();
     leader.commit_index() == last
-        && !members.members.iter().any(is_joining)
-        && (0..world.nodes.len()).all(|node_index| {
+        && (0..world.nodes.len()).filter(|it| !world.down.contains(it)).all(|node_index| {
             let Some(running) = world.running(node_index) else { return false };
             let raft = running.engine.raft();
-            if members.named(&world.nodes[node_index].name).is_none() {
+            let Some(member) = members.named(&world.nodes[node_index].name) else {
                 return is_passive(raft);
-            }
-            members.names(raft.me().node_id)
+            };
+            member.role != MemberRole::PromotingLearner
+                && members.names(raft.me().node_id)
                 && raft.leader() == Some(leader.me().node_id)
                 && raft.commit_index() == last
                 && raft.log().last_index() == last
