@@ -246,7 +246,7 @@ impl Protocol {
             protocol.peers.set_newer_log(NodeId(0), lost);
         }
         protocol.update_peers();
-        protocol.restore_liveness(now);
+        protocol.restore_liveness();
         protocol.check_committed_versions();
         protocol
     }
@@ -436,7 +436,7 @@ impl Protocol {
                 self.drive_membership(now);
             }
             RaftEvent::SnapshotInstalled => {
-                self.restore_liveness(now);
+                self.restore_liveness();
                 self.check_committed_versions();
             }
             RaftEvent::ViolationReported { violation, leaders } => {

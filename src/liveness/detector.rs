@@ -138,7 +138,7 @@ pub struct MemberView<'a> {
     /// The agreed liveness of the member with this name. If the member was replaced and the
     /// replacement is not committed yet, this is the liveness of the previous node.
     pub agreed: Option<&'a MemberLiveness>,
-    /// When this node learned that the member had come up. `None` if it is not up.
+    /// When this node learned that the member had come up. `None` if this is unknown.
     pub up_since: Option<Time>,
 }
 
@@ -409,7 +409,8 @@ impl Context<'_> {
             health.confirming_round = None;
             let relapses = agreed.map_or(0, |agreed| agreed.relapses);
             let needed_us = agreed.map_or(0, |_| self.timeout_us << relapses.min(MAX_RELAPSES));
-            let is_steady = health.steady_since.is_some_and(|at| self.now.since(at) >= needed_us);
+            // The time since its last reply does not count, because the member may have died.
+            let is_steady = health.steady_since.is_some_and(|at| contact.at.since(at) >= needed_us);
             if may_propose && is_steady {
                 assessment.entries.push((node_id, LivenessEntry { instance, up: true, relapses }));
             }

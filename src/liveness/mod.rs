@@ -60,9 +60,9 @@ pub struct MemberLiveness {
 
 impl MemberLiveness {
     /// Returns the entry that reports this member as down now. `up_since` is when this node learned
-    /// that it had come up. A member that was up for a long time has no relapses.
+    /// that it had come up. A member that was up for a long or unknown time has no relapses.
     pub fn down_entry(&self, up_since: Option<Time>, timeout_us: u64, now: Time) -> LivenessEntry {
-        let was_up_long = up_since.is_some_and(|at| now.since(at) > timeout_us << MAX_RELAPSES);
+        let was_up_long = up_since.is_none_or(|at| now.since(at) > timeout_us << MAX_RELAPSES);
         let relapses = if was_up_long { 0 } else { (self.relapses + 1).min(MAX_RELAPSES) };
         LivenessEntry { instance: self.instance, up: false, relapses }
     }
@@ -198,45 +198,46 @@ pub struct LivenessTracker {
     /// The changes that the caller has not taken yet, in order. Does not contain changes from
     /// snapshots.
     pub changes: Vec<LivenessChange>,
-    /// When this node learned that a member had come up, for each member that is up.
-    up_since: BTreeMap<String, Time>,
+    /// When this node learned that a member had come up, for each member that is up. `None` if the
+    /// change may have been old by then.
+    up_since: BTreeMap<String, Option<Time>>,
+    /// Whether an entry has reported this node instance as up. Earlier entries can have any age.
+    has_caught_up: bool,
 }
 
 impl LivenessTracker {
     /// Replaces the table by the one in a snapshot, whose membership has the index `members_index`.
     /// Returns the changes between the two.
-    pub fn restore(
-        &mut self,
-        table: LivenessTable,
-        members_index: Index,
-        now: Time,
-    ) -> Vec<LivenessChange> {
+    pub fn restore(&mut self, table: LivenessTable, members_index: Index) -> Vec<LivenessChange> {
         let changes = table.since(&self.table, members_index);
         self.table = table;
-        self.on_changes(&changes, now);
+        self.on_changes(&changes, None);
         changes
     }
 
-    /// Applies entries that are now committed. Returns the changes.
+    /// Applies entries that the node instance `me` has now committed. Returns the changes.
     pub fn commit<'a>(
         &mut self,
         updates: impl Iterator<Item = (Index, LivenessUpdate<'a>)>,
+        me: NodeInstance,
         now: Time,
     ) -> Vec<LivenessChange> {
         let mut changes = Vec::new();
         for (index, update) in updates {
-            changes.extend(self.table.apply(index, update));
+            self.has_caught_up |= self.table.iter().any(|(_, member)| member.instance == me);
+            let new = self.table.apply(index, update);
+            self.on_changes(&new, self.has_caught_up.then_some(now));
+            changes.extend(new);
         }
         self.changes.extend_from_slice(&changes);
-        self.on_changes(&changes, now);
         changes
     }
 
-    fn on_changes(&mut self, changes: &[LivenessChange], now: Time) {
+    fn on_changes(&mut self, changes: &[LivenessChange], at: Option<Time>) {
         self.version += changes.len() as u64;
         for change in changes {
             match change.up {
-                true => self.up_since.insert(change.name.clone(), now),
+                true => self.up_since.insert(change.name.clone(), at),
                 false => self.up_since.remove(&change.name),
             };
         }
@@ -246,9 +247,10 @@ impl LivenessTracker {
         }
     }
 
-    /// Returns when this node learned that a member had come up. `None` if the member is not up.
+    /// Returns when this node learned that a member had come up. `None` if the member is not up,
+    /// or if it may have come up long before.
     pub fn up_since(&self, name: &str) -> Option<Time> {
-        self.up_since.get(name).copied()
+        self.up_since.get(name).copied().flatten()
     }
 
     /// Returns the liveness entry with which the node instance `leader` starts its term. It reports

@@ -103,17 +103,18 @@ impl Protocol {
 
     /// Applies the liveness entries after `before` up to `index`, which are now committed.
     pub(super) fn commit_liveness(&mut self, before: Index, index: Index, now: Time) {
-        let changes = self.liveness.commit(liveness_updates(&self.raft, before, index), now);
+        let updates = liveness_updates(&self.raft, before, index);
+        let changes = self.liveness.commit(updates, self.raft.me(), now);
         self.on_liveness_changed(changes);
     }
 
     /// Replaces the liveness of all members by the one in the latest snapshot.
-    pub(super) fn restore_liveness(&mut self, now: Time) {
+    pub(super) fn restore_liveness(&mut self) {
         let snapshot = self.raft.snapshots().latest();
         let (table, members_index) = snapshot
             .map(|snapshot| (snapshot.liveness.clone(), snapshot.members_index))
             .unwrap_or_default();
-        let changes = self.liveness.restore(table, members_index, now);
+        let changes = self.liveness.restore(table, members_index);
         self.on_liveness_changed(changes);
         self.update_first_entry();
     }

@@ -561,3 +561,40 @@ fn wait_for_liveness_except(world: &mut World, excluded: usize, member: usize, u
         running.all(|at| is_up(world, at, member) == Some(up))
     })
 }
+
+/// Found by a review: the silence after its last reply counted as time in which it was reachable.
+#[test]
+fn a_member_that_answered_briefly_and_died_is_not_marked_up() {
+    let (mut world, leader) = all_up(Plan::voters(3).learners(1));
+    world.crash(3);
+    wait_for_liveness(&mut world, 3, false);
+    let before = liveness_changes_of(&world, leader, 3).len();
+    world.start(3);
+    world.run_for(TIMEOUT / 2);
+    world.crash(3);
+    assert_eq!(is_up(&world, leader, 3), Some(false));
+    world.run_for(1_000 * MS);
+    assert_eq!(liveness_changes_of(&world, leader, 3)[before..], [false; 0], "changes while dead");
+}
+
+/// Found by a review: a leader that had just restarted took all entries in its log for new ones. So
+/// the waiting time doubled, although the member had been up for long each time.
+#[test]
+fn rare_rolling_restarts_are_not_relapses() {
+    let (mut world, _) = all_up(Plan::voters(3).learners(1));
+    let mut timeouts_until_up = Vec::new();
+    for _ in 0..3 {
+        for voter in 0..3 {
+            world.restart(voter);
+            world.run_until(20_000 * MS, "its token", |world| {
+                world.protocol(voter).fencing_token().is_some() && world.is_settled()
+            });
+        }
+        world.crash(3);
+        wait_for_liveness(&mut world, 3, false);
+        world.start(3);
+        timeouts_until_up.push(wait_for_liveness(&mut world, 3, true) / TIMEOUT);
+        world.run_for(10_000 * MS);
+    }
+    assert_eq!(timeouts_until_up, [1; 3]);
+}
