@@ -279,8 +279,9 @@ pub trait StateMachine: Any + Send {
     /// state machine that was restored from its storage must return at least this index from
     /// [`applied`](StateMachine::applied). State and index must be saved atomically.
     ///
-    /// Called instead of `snapshot`, after the same number of entries, and after a snapshot was
-    /// restored. The clients of this node wait in the meantime. The node still calls
+    /// Called instead of `snapshot`, after the same number of entries. Also called after a snapshot
+    /// was restored, and once after a start if the state machine was ahead of the last snapshot.
+    /// The clients of this node wait in the meantime. The node still calls
     /// [`state_view`](StateMachine::state_view) or [`snapshot`](StateMachine::snapshot) if another
     /// member needs the whole state, for example a new one. It calls `persist` immediately before, so
     /// the view can be a read transaction of the database.

@@ -173,8 +173,8 @@ pub(crate) struct ApplyResult {
     pub(crate) query_results: Vec<(u64, RequestResult)>,
     /// The requested snapshot, or why it could not be created.
     pub(crate) snapshot: Option<Result<PendingSnapshot, SnapshotFailure>>,
-    /// Whether the job has restored a snapshot, and the state machine has then stored its state
-    /// itself.
+    /// Whether the state machine has stored its state itself, after a restore or after the node has
+    /// caught up with it.
     pub(crate) is_persistent: bool,
     /// Why no further entries can be applied.
     pub(crate) failure: Option<String>,
@@ -351,13 +351,15 @@ fn perform_with<'a>(
             return None;
         }
     }
-    // A state machine that was ahead of the log at the start cannot be asked earlier.
-    if (first_applied.0 + 1..=replica.applied().0).contains(&replica.machine_applied_index()) {
-        is_persistent = replica.persist().unwrap_or(false);
-    }
-    let has_more_work = !job.queries.is_empty() || job.snapshot.is_some();
+    // A state machine that was ahead of the log at the start could not persist its state earlier.
+    let machine_index = Index(replica.machine_applied_index());
+    let has_caught_up = first_applied < machine_index && machine_index <= replica.applied();
+    let has_more_work = has_caught_up || !job.queries.is_empty() || job.snapshot.is_some();
     if !continues(replica, &mut results, has_more_work && replica.applied() > first_applied) {
         return None;
+    }
+    if has_caught_up {
+        is_persistent = replica.persist().unwrap_or(false);
     }
     for (number, query) in &job.queries {
         let result = match query {
@@ -485,6 +487,7 @@ mod tests {
         }
 
         fn persist(&mut self, _: u64) -> Result<bool, BoxError> {
+            self.line("persist".to_string());
             Ok(true)
         }
 
@@ -497,10 +500,12 @@ mod tests {
     /// Node b goes down at entry 3, restarts at entry 5, and goes down at entry 7, which is the
     /// last one.
     fn calls(applied: u64) -> Vec<String> {
-        perform_job(applied).0
+        let mut lines = perform_job(applied).0;
+        lines.retain(|line| line != "report" && line != "persist");
+        lines
     }
 
-    /// Like `calls`, but also returns the result of the job.
+    /// Like `calls`, but includes reports and `persist`, and also returns the result of the job.
     fn perform_job(applied: u64) -> (Vec<String>, ApplyResult) {
         let own = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
         let lines = Arc::new(Mutex::new(Vec::new()));
@@ -528,7 +533,11 @@ mod tests {
             queries: Vec::new(),
             snapshot: None,
         };
-        let result = perform(&mut replica, &job, |_, _, _| true).expect("the job is not cancelled");
+        let continues = |_: &_, _: &mut _, must_report: bool| {
+            lines.lock().expect("not poisoned").extend(must_report.then(|| "report".to_string()));
+            true
+        };
+        let result = perform(&mut replica, &job, continues).expect("the job is not cancelled");
         assert_eq!(result.state.index, Index(7));
         drop(replica);
         let lines = Arc::into_inner(lines).expect("the machine was dropped");
@@ -541,6 +550,8 @@ mod tests {
     fn a_state_machine_that_was_ahead_of_the_log_is_recognized_as_persistent() {
         let is_persistent = [0, 4, 7, 8].map(|applied| perform_job(applied).1.is_persistent);
         assert_eq!(is_persistent, [false, true, true, false]);
+        let lines = perform_job(6).0;
+        assert_eq!(lines, ["b down 7", "report", "persist"], "reports measure only `apply`");
     }
 
     #[test]

@@ -223,7 +223,7 @@ const MAX_FLUSH_ROUNDS: usize = 8;
 /// Maximum number of entries in a job. More of them would delay heartbeats.
 const MAX_JOB_ENTRIES: u64 = 4096;
 /// Without a state machine, the event loop decodes the newest value for each query. This limits the
-/// bytes that it decodes in a job, for the same reason.
+/// bytes that it decodes in a job for each kind of query, for the same reason.
 const MAX_JOB_QUERY_BYTES: usize = 1 << 20;
 
 impl<T> Engine<T> {
@@ -365,13 +365,24 @@ impl<T> Engine<T> {
         }
     }
 
+    /// Returns the highest commit index that this node knows, even if it lacks these entries.
+    fn known_commit_index(&self) -> Index {
+        self.raft.commit_index().max(self.freshness.newest_commit())
+    }
+
+    /// Returns whether the log has entries that the cluster has not committed. If this node is far
+    /// behind, its own commit index says nothing about the cluster.
+    pub(crate) fn waits_for_commit(&self) -> bool {
+        self.known_commit_index() < self.raft.log().last_index()
+    }
+
     /// Returns how up to date the applied state is.
     pub(crate) fn state_freshness(&mut self, now: Time) -> StateFreshness {
         if self.raft.leads() {
             self.record_leader_commit(self.raft.term(), self.raft.commit_index(), now);
         }
         let applied = self.applier.applied();
-        let committed = self.raft.commit_index().max(self.freshness.newest_commit());
+        let committed = self.known_commit_index();
         StateFreshness {
             fresh_at: self.freshness.fresh_at(applied, self.raft.log()),
             unapplied_commits: committed.0.saturating_sub(applied.0),

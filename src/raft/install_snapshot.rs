@@ -69,13 +69,13 @@ impl Raft {
             leader.and_then(|leader| leader.oldest_index_needed(max_silence_us, max_pause_us, now));
         let needed = needed.into_iter().chain(self.snapshots.keep_after).min();
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
+        let old_base = self.log.base_index();
         self.log.compact_to(tail.min(needed).min(index));
         let base = self.log.base_index();
         assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
         let Some(leader) = self.role.as_leader_mut() else { return };
         let is_too_slow = leader.progress.iter().any(|(member, progress)| {
-            let is_outdated = progress.sender().is_some_and(|sender| sender.id().index < base);
-            is_outdated && leader.is_in_contact(*member, now)
+            progress.awaits_snapshot_in(old_base..base) && leader.is_in_contact(*member, now)
         });
         // A follower that receives a snapshot before the start of the log needs a newer one.
         leader.abort_snapshots_if(|sent| sent.index < base);

@@ -41,6 +41,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::ops::Range;
+
 use crate::ids::{Index, Time};
 use crate::rtt::RttEstimate;
 
@@ -290,6 +292,12 @@ impl Progress {
         };
         let matched = || Some(self.match_index).filter(|matched| *matched > Index(0));
         self.storing.or(sender.map(|sender| sender.id().index)).or_else(matched)
+    }
+
+    /// Returns whether the follower is receiving or storing a snapshot that ends in this range.
+    pub fn awaits_snapshot_in(&self, range: Range<Index>) -> bool {
+        let sent = self.sender().map(|sender| sender.id().index);
+        sent.into_iter().chain(self.storing).any(|index| range.contains(&index))
     }
 
     /// Returns whether the follower is receiving a snapshot, or was interrupted.

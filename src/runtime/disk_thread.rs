@@ -207,15 +207,11 @@ impl PendingWork {
         }
     }
 
-    fn has_written_all(&self) -> bool {
-        self.records.is_empty() && self.appended.is_none()
-    }
-
     /// Collects more work until it is time to try again: after an interval, or when a part of the
     /// log can be removed. If no write has failed, new writes do not have to wait. Returns `false`
     /// if the node stops.
     fn collect(&mut self, queue: &Receiver<DiskRequest>) -> bool {
-        let can_write = self.has_written_all();
+        let can_write = self.records.is_empty() && self.appended.is_none();
         let retry_at = Instant::now() + RETRY_INTERVAL;
         loop {
             match queue.recv_deadline(retry_at) {
@@ -353,8 +349,8 @@ fn write_log<F: FileSystem>(
         let written = |number| mailbox.enqueue(NodeInput::OfRun(run, RunInput::Written(number)));
         let write_time = &mailbox.recorder.write_time;
         while !shortage.check(pending.finish(wal, write_time, written))? {
-            if pending.has_written_all() {
-                // Writes were acknowledged, and the shortage can last for a long time.
+            if pending.appended.is_none() {
+                // The last batch was acknowledged, and the shortage can last for a long time.
                 wal.mark()?;
             }
             if !pending.collect(queue) {
@@ -473,51 +469,54 @@ mod tests {
         assert_eq!((pending.records.len(), queue.len()), (2, 0), "both writes share a sync");
     }
 
-    /// Old files cannot be removed, but writes are acknowledged. They need their marks, or damage
-    /// to the last one is mistaken for an unfinished write.
+    /// Found by a review: without its marks, damage to the last acknowledged write is mistaken for
+    /// an unfinished write. Either a trim or the next write has no space.
     #[test]
-    fn writes_are_marked_while_a_trim_waits() {
-        use crate::raft::types::{InternalEntry, LogEntry, Payload};
+    fn the_last_write_is_marked_during_a_shortage() {
+        use crate::raft::types::{LogEntry, Payload};
 
-        let files = SimFiles::new();
-        let open = |files| Wal::open_sized(files, "node0", NodeId(7), 13_312);
-        let (mut wal, _) = open(files.clone()).expect("a new log");
-        let vote = |term| {
-            let hard = Some(HardState { term: Term(term), ..HardState::default() });
-            WriteBatch { hard, ..WriteBatch::default() }
+        let write = |term, index, bytes: usize| WriteBatch {
+            hard: Some(HardState { term: Term(term), ..HardState::default() }),
+            from: Some(Index(index)),
+            entries: vec![LogEntry {
+                term: Term(1),
+                payload: Payload::Client(vec![7; bytes].into()),
+            }],
+            ..WriteBatch::default()
         };
-        let entry = LogEntry { term: Term(1), payload: Payload::Internal(InternalEntry::Empty) };
-        let first = WriteBatch { from: Some(Index(1)), entries: vec![entry], ..vote(1) };
-        wal.append(&[first]).expect("no error");
-        while files.content("log-2").is_none() {
-            wal.append(&[vote(1)]).expect("no error");
-        }
-        wal.sync().expect("no error");
-        let members = Membership::new(ClusterId(9), Vec::new());
-        let at = (Index(1), Term(1));
-        let snapshot = snapshot::make(at, (Index(1), &members), &Default::default(), b"state");
-        wal.snapshot_writer().save(&snapshot).expect("no error");
-        // Nothing fits any more, except into the reserved segment.
-        let names = crate::storage::ReadFiles::list(&files).expect("no error");
-        let used = names.iter().map(|name| files.content(name).expect("a file").len() as u64);
-        files.set_size_limit(Some(used.sum()));
-        let (_poll, mailbox) = mailbox();
-        let (sender, queue) = crossbeam_channel::unbounded();
-        sender.send(DiskRequest::Trim(Index(1))).expect("a queue");
-        sender.send(DiskRequest::Write(vec![vote(2)])).expect("a queue");
-        std::thread::scope(|scope| {
-            scope.spawn(|| run_log_thread(&mailbox, 1, wal, &queue));
-            let input = mailbox.inputs().recv_timeout(Duration::from_secs(20));
+        for request in [DiskRequest::Trim(Index(2)), DiskRequest::Write(vec![write(2, 4, 20_000)])]
+        {
+            let files = SimFiles::new();
+            let open = |files| Wal::open_sized(files, "node0", NodeId(7), 13_312);
+            let (mut wal, _) = open(files.clone()).expect("a new log");
+            let mut append = |record| wal.append(&[record]).and_then(|()| wal.sync());
+            append(write(1, 1, 1)).expect("no error");
+            while files.content("log-2").is_none() {
+                append(write(1, 2, 1)).expect("no error");
+            }
+            append(write(2, 3, 1)).expect("no error");
+            let members = Membership::new(ClusterId(9), Vec::new());
+            let at = (Index(2), Term(1));
+            let snapshot = snapshot::make(at, (Index(1), &members), &Default::default(), b"state");
+            wal.snapshot_writer().save(&snapshot).expect("no error");
+            let names = crate::storage::ReadFiles::list(&files).expect("no error");
+            let used = names.iter().map(|name| files.content(name).expect("a file").len() as u64);
+            files.set_size_limit(Some(used.sum()));
+
+            let (_poll, mailbox) = mailbox();
+            let (sender, queue) = crossbeam_channel::unbounded();
+            sender.send(request).expect("a queue");
             drop(sender);
-            assert!(matches!(input, Ok(NodeInput::OfRun(1, RunInput::Written(_)))));
-        });
-        files.restart();
-        files.damage("log-2", |bytes| {
-            let last = bytes.windows(4).rposition(|magic| magic == b"KREC").expect("a frame");
-            bytes[last + 33] ^= 1;
-        });
-        let term = open(files).map(|(_, recovered)| recovered.saved.hard.term);
-        assert!(matches!(term, Err(StorageError::Damaged { .. })), "{term:?}");
+            assert!(write_log(&mailbox, 1, &mut wal, &queue).is_err_and(|it| it.is_shortage()));
+            files.set_size_limit(None);
+            files.restart();
+            files.damage("log-2", |bytes| {
+                let last = bytes.windows(4).rposition(|magic| magic == b"KREC").expect("a frame");
+                bytes[last + 33] ^= 1;
+            });
+            let term = open(files).map(|(_, recovered)| recovered.saved.hard.term);
+            assert!(matches!(term, Err(StorageError::Damaged { .. })), "{term:?}");
+        }
     }
 
     /// The event loop can detect a contradiction before it learns that the disk has failed.

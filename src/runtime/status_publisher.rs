@@ -50,7 +50,7 @@ impl<'a> StatusPublisher<'a> {
         published.publish_entry(engine.newest());
         published.quorum_at = raft.quorum_at(now).filter(|time| time.0 > 0).map(moment);
         let (commit_index, last_index) = (raft.commit_index().0, raft.log().last_index().0);
-        if commit_index >= last_index {
+        if !engine.waits_for_commit() {
             published.commit_stalled_at = None;
         } else if commit_index > published.commit_index || published.commit_stalled_at.is_none() {
             published.commit_stalled_at = Some(moment(now));

@@ -549,17 +549,18 @@ fn create_segment<F: FileSystem>(
     let head = SegmentHead { node_id: manifest.node_id, number, len, previous_end, checkpoint };
     let bytes = head.encode();
     let doing = || format!("create {} ({len} bytes)", files.describe(&name));
-    let file = write_new(files, &name, len, &bytes).retryable(doing)?;
-    files.sync_dir().doing(doing)?;
     let new_manifest = Manifest { newest_segment: number, synced: 0, ..manifest.clone() };
-    if let Err(error) = node_file::write(files, &new_manifest) {
+    let create = || {
+        let file = write_new(files, &name, len, &bytes).retryable(doing)?;
+        files.sync_dir().doing(doing)?;
+        node_file::write(files, &new_manifest).map(|()| file)
+    };
+    let file = create().inspect_err(|error| {
         if error.is_shortage() {
             // The file `node` is unchanged. Space for it is needed to remove the old segments.
-            drop(file);
             let _ = files.remove(&name);
         }
-        return Err(error);
-    }
+    })?;
     *manifest = new_manifest;
     let end = SegmentEnd { at: FRAMES_AT, chain: initial_chain(&bytes) };
     Ok(ActiveSegment::new(file, head.salt(), len, end))

@@ -191,18 +191,18 @@ impl<T> Queries<T> {
 
     /// Returns the queries that the state machine can answer once `applied` has been applied, with
     /// their numbers. The state then contains everything that was committed before `fresh_at`.
-    /// Returns at most `max_queries` queries, not counting conditions.
+    /// Returns at most `max_queries` local queries and as many others, not counting conditions.
     pub(in crate::engine) fn take_ready(
         &mut self,
         applied: Index,
         fresh_at: Option<Time>,
-        mut max_queries: usize,
+        max_queries: usize,
     ) -> Vec<(u64, StateQuery)> {
         let mut ready = self.conditions.due_after(applied);
         self.start_conditions(fresh_at, &mut ready);
-        let mut start = |queries: &mut Vec<PendingQuery<T>>, fresh_at| {
-            let count = queries.len().min(max_queries);
-            max_queries -= count;
+        let mut start = |queries: &mut Vec<PendingQuery<T>>, room: &mut usize, fresh_at| {
+            let count = queries.len().min(*room);
+            *room -= count;
             let numbers = self.last_number + 1..self.last_number + 1 + count as u64;
             self.last_number = numbers.end - 1;
             // An empty id replaces the content until `drain` drops it. Two calls of `extend` are
@@ -214,14 +214,16 @@ impl<T> Queries<T> {
             let applying = queries.drain(..count).map(|query| ApplyingQuery::new(query, fresh_at));
             self.applying.extend(numbers.zip(applying));
         };
+        // With a shared limit, one kind of queries could delay the other one for ever.
+        let (mut room, mut local_room) = (max_queries, max_queries);
         self.confirmed.retain_mut(|(index, queries)| {
             if *index <= applied {
-                start(queries, None);
+                start(queries, &mut room, None);
             }
             !queries.is_empty()
         });
-        start(&mut self.local, fresh_at);
-        self.is_limited = max_queries == 0;
+        start(&mut self.local, &mut local_room, fresh_at);
+        self.is_limited = room == 0 || local_room == 0;
         ready
     }
 

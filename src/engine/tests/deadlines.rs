@@ -303,6 +303,9 @@ fn queries_for_a_long_value_are_answered_in_several_flushes() {
         cluster.run_for(100);
         assert!(cluster.nodes[leader].deadline() > cluster.now(), "the node does not sleep");
     }
+    (0..20).for_each(|_| _ = cluster.add_request(leader, Request::query(&())));
+    let local = cluster.request(leader, Request::local(&()));
+    assert!(cluster.is_answered(local), "a local query waits for the others");
 }
 
 /// Found by a review: the state machine is busy, so the condition has never been checked.
@@ -318,4 +321,23 @@ fn a_new_condition_ends_if_it_is_abandoned() {
     assert!(!requests.queries.waits_for_state());
     requests.add(2, abandoned(), now);
     assert!(requests.queries.take_ready(Index(1), None, usize::MAX).is_empty());
+}
+
+/// Found by a review: while a restarted node received a snapshot, it reported that the cluster was
+/// stuck.
+#[test]
+fn a_node_that_is_far_behind_does_not_wait_for_a_commit() {
+    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    let behind = (leader + 1) % 3;
+    cluster.run_for(SECOND);
+    cluster.isolate(behind);
+    cluster.command(leader, json!("x".repeat(1_000)));
+    cluster.wait_for_answers(5 * SECOND);
+    cluster.restart(behind, true);
+    assert!(cluster.nodes[behind].waits_for_commit());
+    cluster.network.max_delivered_bytes = 400; // heartbeats arrive, but no entries
+    cluster.heal();
+    cluster.run_until(5 * SECOND, |cluster| !cluster.nodes[behind].waits_for_commit());
+    let raft = cluster.raft(behind);
+    assert!(raft.commit_index() < raft.log().last_index(), "the node has already caught up");
 }

@@ -312,3 +312,19 @@ fn trimming_ignores_a_snapshot_whose_installation_is_pending() {
         open(&files).map(drop).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
+
+/// Like `an_unused_segment_does_not_prevent_trimming`, but already the write of the segment's head
+/// finds no space, as on a copy-on-write file system.
+#[test]
+fn a_segment_without_a_head_does_not_prevent_trimming() {
+    let (files, mut wal) = log_with_snapshot(Index(10));
+    files.set_size_limit(Some(used_bytes(&files) + SMALL_SEGMENT_BYTES + 100));
+    let attempt = |_| {
+        files.fail_next(FileOperation::Write, ErrorKind::StorageFull);
+        let error = wal.append(&long_record(11)).unwrap_err();
+        assert!(error.is_shortage() && error.to_string().contains("create"), "{error}");
+        wal.trim(Index(10)).is_ok()
+    };
+    let trims: Vec<_> = (0..5).map(attempt).collect();
+    assert!(trims.contains(&true), "{trims:?} {:?}", files.list());
+}

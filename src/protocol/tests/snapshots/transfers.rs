@@ -191,22 +191,27 @@ fn the_log_is_kept_while_a_follower_stores_a_snapshot() {
     assert_eq!(bounds(&world, 0), (18, 18));
 }
 
-/// Found by a review: the follower never caught up, and no node reported this.
+/// Found by a review: the follower never caught up, and no node reported this. Either the rate is
+/// low, or the follower does not finish storing the snapshot.
 #[test]
 fn the_leader_warns_if_the_log_grows_faster_than_a_snapshot_is_sent() {
-    let plan = Plan { state_bytes: 1_000_000, snapshot_rate: Some(100_000), ..Plan::voters(3) };
-    let mut world = left_behind(plan, 9);
-    world.history.thorough_every = 1_000;
-    world.network.restore_all_links();
-    world.run_until(1_000 * MS, "a chunk", |world| received(world, 2) > 0);
-    let value = "x".repeat(1 << 20);
-    for expected in [0, 1] {
-        for _ in 0..40 {
-            world.propose(0, &value);
-            world.run_for(5 * MS);
+    for snapshot_rate in [Some(100_000), None] {
+        let state_bytes = snapshot_rate.map_or(0, |_| 1_000_000);
+        let mut world = left_behind(Plan { state_bytes, snapshot_rate, ..Plan::voters(3) }, 9);
+        world.history.thorough_every = 1_000;
+        world.nodes[2].held_snapshots = Some(Vec::new());
+        world.network.restore_all_links();
+        let value = "x".repeat(1 << 20);
+        for expected in [0, 1] {
+            world.run_for(500 * MS);
+            for _ in 0..40 {
+                world.propose(0, &value);
+                world.run_for(5 * MS);
+            }
+            assert!(world.compact(0));
+            world.run_for(2_500 * MS);
+            let warnings = world.warnings(0).into_iter().filter(|it| it.contains("starts over"));
+            assert_eq!(warnings.count(), expected, "{snapshot_rate:?}");
         }
-        assert!(world.compact(0));
-        let warnings = world.warnings(0).into_iter().filter(|text| text.contains("starts over"));
-        assert_eq!(warnings.count(), expected);
     }
 }
