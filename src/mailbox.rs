@@ -244,8 +244,8 @@ impl PublishedStatus {
     /// Publishes the saved state of a node that is about to start. Its event loop publishes the
     /// rest.
     pub(crate) fn reset_to(&mut self, saved: &PersistedState) {
-        // If the log is empty, the published entry belongs to an earlier log.
-        let keeps_log = saved.hard.cluster.is_some();
+        // Otherwise, the published entry belongs to an earlier log.
+        let keeps_log = saved.hard.cluster.is_some() && saved.node_id.0 == self.node_id;
         *self = PublishedStatus {
             role: saved.role(),
             term: saved.hard.term.0,

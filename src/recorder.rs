@@ -89,6 +89,8 @@ pub(crate) struct Recorder {
     /// queries.
     pub(crate) apply_time: DurationRecorder,
     pub(crate) leader_changes: AtomicU64,
+    /// The last term that `leader_changes` includes.
+    leader_term: AtomicU64,
     pub(crate) snapshot_failures: AtomicU64,
     pub(crate) datagrams: [AtomicU64; DATAGRAMS.len()],
     /// The directory with the files of the node.
@@ -136,8 +138,12 @@ impl Recorder {
     }
 
     /// Records that this node follows a new leader, or became the leader.
-    pub(crate) fn record_leader_change(&self) {
-        add(&self.leader_changes, 1);
+    pub(crate) fn record_leader(&self, term: u64) {
+        // A node that loses contact with its leader for a while finds the same one again.
+        add(
+            &self.leader_changes,
+            u64::from(self.leader_term.swap(term, Ordering::Relaxed) != term),
+        );
     }
 
     /// Records that a snapshot of the state could not be created.

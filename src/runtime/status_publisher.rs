@@ -100,7 +100,7 @@ impl<'a> StatusPublisher<'a> {
         if published.leader.as_deref() != leader || is_new_term {
             published.leader = leader.map(str::to_string);
             if leader.is_some() {
-                self.mailbox.recorder.record_leader_change();
+                self.mailbox.recorder.record_leader(published.term);
             }
         }
         published.vote = vote;

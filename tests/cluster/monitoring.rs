@@ -196,3 +196,27 @@ fn health_names_the_missing_nodes() {
     assert_eq!(cluster.status_of(0).health(), Health::Stopped);
     assert_eq!(cluster.status_of(0).failure_tolerance(), None);
 }
+
+#[test]
+fn the_same_leader_in_the_same_term_is_no_leader_change() {
+    let cluster = ClusterBuilder::voters(3).relay(1).start();
+    cluster.commit_everywhere(0, json!(1));
+    let follower = (cluster.wait_leader() + 1) % 3;
+    let changes = || {
+        let status = cluster.status_of(follower);
+        let mut metrics = status.metrics().into_iter();
+        let found = metrics.find(|metric| metric.name == "kontiki_leader_changes_total");
+        let kontiki::MetricValue::Counter(count) = found.unwrap().value else { panic!() };
+        (status.term, count)
+    };
+    let before = changes();
+    for _ in 0..3 {
+        cluster.relay().cut_off(&[follower]);
+        until("no leader", || cluster.status_of(follower).leader.is_none());
+        cluster.relay().heal();
+        until("the leader", || cluster.status_of(follower).leader.is_some());
+    }
+    let after = changes();
+    let new_terms = after.0 - before.0;
+    assert!(after.1 - before.1 <= new_terms, "term and changes: {before:?}, then {after:?}");
+}
