@@ -6,30 +6,16 @@
 //!   a node                                                            of a new cluster
 //! ```
 //!
-//! The state of the clients stays the same: all commands, sessions, request ids and indexes. The
-//! new cluster has a new id, and the node has a new node id and is the only member. So the old
-//! members and the new ones ignore each other.
+//! The module `detach` creates the new state.
 
 use std::fmt;
-use std::io;
-use std::mem;
 use std::path::Path;
-use std::slice;
 
 use crate::config;
-use crate::encoding::snapshot::{self, SnapshotDraft};
+use crate::detach::{detach, write_export};
 use crate::error::Error;
-use crate::ids::{ClusterId, NodeId};
-use crate::membership::{MAX_VOTERS, Member, MemberRole, Membership};
-use crate::raft::log::Log;
-use crate::raft::snapshot::Snapshot;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
-use crate::raft::{HardState, PersistedState, WriteBatch};
 use crate::runtime;
-use crate::storage::{self, FileSystem, OsFiles, SnapshotWriter, Wal};
-
-/// Size of the entries in one write, in bytes. This limits the memory for encoding them.
-const BATCH_BYTES: usize = 16 << 20;
+use crate::storage::{self, OsFiles};
 
 /// The result of [`export`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +50,10 @@ impl fmt::Display for Export {
 /// - **A majority was lost for good:** do the same with the data of a remaining node. If there are
 ///   several, export all of them, and use the one with the greatest `last_term`, and among these
 ///   the greatest `last_index`.
+///
+/// You can copy the new directory with any tool, and restore it several times, as long as no node
+/// has started with it. The first start gives the cluster its own id. For this, the node writes all
+/// data again, and needs twice the disk space for a moment.
 ///
 /// The copy contains all entries of the node. The old cluster may never have committed or
 /// acknowledged the last ones; the new cluster commits them. The copy of a follower may lack the
@@ -135,7 +125,7 @@ pub fn export(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Export, Er
     let files = create_empty(&incomplete)?;
     // The lock ends with the last clone. Windows cannot rename a directory while a file in it is open.
     let lock = cfg!(unix).then(|| files.clone());
-    let result = write_state(files, &name, new_state).and_then(|()| publish(&incomplete, to));
+    let result = write_export(files, &name, new_state).and_then(|()| publish(&incomplete, to));
     if result.is_err() {
         let _ = std::fs::remove_dir_all(&incomplete);
     }
@@ -162,70 +152,6 @@ fn check_destination(to: &Path) -> Result<String, Error> {
     Ok(name.to_string())
 }
 
-/// Turns the state of a member into that of the only member of a new cluster. Returns `None` if the
-/// node never belonged to a cluster. `ids` are random numbers for the new cluster and the node. The
-/// bytes of the snapshot still contain the old members.
-pub(crate) fn detach(state: PersistedState, name: &str, ids: [u64; 2]) -> Option<PersistedState> {
-    let (cluster, node_id) = (ClusterId(ids[0]), NodeId(ids[1]));
-    let old_members = state.members()?;
-    let address =
-        old_members.member(state.node_id).or(old_members.members.first())?.address.clone();
-    let member =
-        Member { name: name.to_string(), address, node_id: Some(node_id), role: MemberRole::Voter };
-    // State machines depend on which members were up. So the old members stay in the log up to its
-    // end, and further entries replace them. They go down there.
-    let replacements = replacements(&old_members, cluster, &member);
-    let in_new_cluster = |old: &Membership| Membership { cluster, ..old.clone() };
-    let mut log = state.log;
-    let snapshot = state.snapshot.map(|old| {
-        log.compact_to(old.id.index);
-        Snapshot { members: in_new_cluster(&old.members), ..old }
-    });
-    let replace = |entry: &LogEntry| {
-        let payload = match &entry.payload {
-            Payload::Internal(InternalEntry::Members(old)) => {
-                Payload::Internal(InternalEntry::Members(Box::new(in_new_cluster(old))))
-            }
-            other => other.clone(),
-        };
-        LogEntry { term: entry.term, payload }
-    };
-    let mut new_log = Log::with_base(log.base_index(), log.base_term());
-    for (_, entry) in log.from(log.base_index().next()) {
-        new_log.append(replace(entry));
-    }
-    for members in replacements {
-        let payload = Payload::Internal(InternalEntry::Members(Box::new(members)));
-        new_log.append(LogEntry { term: new_log.last_term(), payload });
-    }
-    let hard = HardState { cluster: Some(cluster), term: state.hard.term, voted_for: None };
-    Some(PersistedState { node_id, hard, snapshot, log: new_log })
-}
-
-/// Returns the memberships that replace all old members by the new one. As in any cluster, each of
-/// them changes at most one voter (thesis §4.1).
-fn replacements(old: &Membership, cluster: ClusterId, new: &Member) -> Vec<Membership> {
-    let is_other = |voter: &&Member| voter.name != new.name;
-    let mut others: Vec<Member> = old.voters().filter(is_other).cloned().collect();
-    let mut steps = Vec::new();
-    if others.len() == MAX_VOTERS {
-        others.pop();
-        steps.push(others.clone());
-    }
-    // A member without a node id can be any node of its name. So the second step changes no voter,
-    // and neither does the first one if there was a voter of this name.
-    for node_id in [None, new.node_id] {
-        steps.push([&others[..], &[Member { node_id, ..new.clone() }]].concat());
-    }
-    while others.pop().is_some() {
-        steps.push([&others[..], slice::from_ref(new)].concat());
-    }
-    // The versions stay the same, because state machines depend on them.
-    let membership =
-        |members| Membership { versions: old.versions, ..Membership::new(cluster, members) };
-    steps.into_iter().map(membership).collect()
-}
-
 /// Creates and locks an empty directory. Removes the files of an interrupted export. Fails if another
 /// export uses the directory.
 fn create_empty(dir: &Path) -> Result<OsFiles, Error> {
@@ -235,51 +161,6 @@ fn create_empty(dir: &Path) -> Result<OsFiles, Error> {
         Error::Io { doing, source }
     })?;
     Ok(files)
-}
-
-/// Writes the state into an empty directory.
-fn write_state<F: FileSystem>(files: F, name: &str, state: PersistedState) -> Result<(), Error> {
-    let doing = || format!("write the snapshot of {name}");
-    let PersistedState { node_id, hard, snapshot, log } = state;
-    let (mut wal, _) = Wal::open(files, name, node_id, |_| Ok(()))?;
-    let snapshot = snapshot.map(|snapshot| rewrite_snapshot(&wal.snapshot_writer(), &snapshot));
-    let install = snapshot.transpose().map_err(|source| Error::Io { doing: doing(), source })?;
-    let mut batch = WriteBatch { hard: Some(hard), install, ..WriteBatch::default() };
-    let mut bytes = 0;
-    for (index, entry) in log.from(log.base_index().next()) {
-        if bytes >= BATCH_BYTES {
-            wal.append(&[mem::take(&mut batch)])?;
-            bytes = 0;
-        }
-        bytes += entry.size_bytes();
-        batch.from.get_or_insert(index);
-        batch.entries.push(entry.clone());
-    }
-    wal.append(&[batch])?;
-    // `mark` records that the first sync was complete. The second sync makes this record durable.
-    wal.sync()?;
-    wal.mark()?;
-    Ok(wal.sync()?)
-}
-
-/// Writes a copy of a snapshot. Its bytes contain the current `members` instead of the old ones.
-fn rewrite_snapshot<F: FileSystem>(
-    writer: &SnapshotWriter<F>,
-    snapshot: &Snapshot,
-) -> io::Result<Snapshot> {
-    let Snapshot { id, members_index, members, liveness, .. } = snapshot;
-    let at = (id.index, id.term);
-    let mut draft = SnapshotDraft::new(at, (*members_index, members.clone()), liveness.clone());
-    let (state, mut machine_state) = snapshot::state(snapshot)?;
-    draft.head_mut().extend_from_slice(&state);
-    if machine_state.is_none() {
-        draft.set_incomplete();
-    }
-    let mut encoder = draft.write_to(writer.create_received(at)?)?;
-    if let Some(machine_state) = &mut machine_state {
-        io::copy(machine_state, &mut encoder)?;
-    }
-    encoder.finish()
 }
 
 /// Gives the complete directory its name.
@@ -297,100 +178,9 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::ids::{BootId, Index, NodeInstance, Term};
-    use crate::liveness::LivenessEntry;
-    use crate::membership::versions::ClusterVersions;
-    use crate::rng::Rng;
-    use crate::storage::sim_fs::SimFiles;
-
-    /// The new cluster has the same commands at the same indexes, and in the end, the new node is its
-    /// only member.
-    #[test]
-    fn the_new_node_replaces_the_members_and_keeps_the_commands() {
-        let member = |number: u64| Member {
-            name: format!("node{number}"),
-            address: ([10, 0, 0, number as u8], 5565).into(),
-            node_id: Some(NodeId(number)),
-            role: MemberRole::Voter,
-        };
-        let versions = ClusterVersions { features: 1, program: 7 };
-        let old = Membership::new(ClusterId(1), (1..4).map(member).collect());
-        let upgraded = Membership { versions, ..old.clone() };
-        let instance = NodeInstance { node_id: NodeId(2), boot_id: BootId(5) };
-        let payloads = [
-            Payload::Internal(InternalEntry::Members(Box::new(old))),
-            Payload::Client(Bytes::from_static(b"one")),
-            Payload::Internal(InternalEntry::Liveness(LivenessEntry {
-                instance,
-                up: true,
-                relapses: 0,
-            })),
-            Payload::Internal(InternalEntry::Members(Box::new(upgraded))),
-            Payload::Client(Bytes::from_static(b"two")),
-        ];
-        let mut state = PersistedState::empty(NodeId(3));
-        state.hard = HardState { cluster: Some(ClusterId(1)), term: Term(9), voted_for: None };
-        for payload in payloads {
-            state.log.append(LogEntry { term: Term(4), payload });
-        }
-        let commands = |log: &Log| -> Vec<(Index, Bytes)> {
-            let entries = log.from(Index(1)).filter_map(|(index, entry)| match &entry.payload {
-                Payload::Client(bytes) => Some((index, bytes.clone())),
-                Payload::Internal(_) => None,
-            });
-            entries.collect()
-        };
-        let before = commands(&state.log);
-        let new = detach(state, "copy", [77, 88]).expect("the node was a member");
-        assert_eq!(commands(&new.log), before);
-        assert_eq!((new.node_id, new.hard.cluster), (NodeId(88), Some(ClusterId(77))));
-        let members = new.members().expect("the new members");
-        assert_eq!((members.cluster, members.versions), (ClusterId(77), versions));
-        let expected = Member { name: "copy".to_string(), node_id: Some(NodeId(88)), ..member(3) };
-        assert_eq!(members.members, [expected]);
-        let clusters = new.log.from(Index(1)).filter_map(|(_, entry)| match &entry.payload {
-            Payload::Internal(InternalEntry::Members(members)) => Some(members.cluster),
-            _ => None,
-        });
-        assert_eq!(clusters.collect::<Vec<_>>(), [ClusterId(77); 2 + 5]);
-        assert!(detach(PersistedState::empty(NodeId(3)), "copy", [77, 88]).is_none());
-    }
-
-    /// The directory gets its name as soon as the state is written. After that, it must be complete,
-    /// even if the power fails.
-    #[test]
-    fn an_exported_state_is_durable() {
-        let member = |number| Member {
-            name: "copy".to_string(),
-            address: ([10, 0, 0, 1], 5565).into(),
-            node_id: Some(NodeId(number)),
-            role: MemberRole::Voter,
-        };
-        let members = Membership::new(ClusterId(1), vec![member(3)]);
-        let at = (Index(5), Term(1));
-        let taken = snapshot::make(at, (Index(1), &members), &Default::default(), b"the state");
-        let mut state = PersistedState::empty(NodeId(3));
-        state.hard = HardState { cluster: Some(ClusterId(1)), term: Term(1), voted_for: None };
-        state.log = Log::with_base(at.0, at.1);
-        state.snapshot = Some(taken.clone());
-        for number in 0..50 {
-            let payload = Payload::Client(Bytes::from(vec![number; 1_000]));
-            state.log.append(LogEntry { term: Term(1), payload });
-        }
-        let files = SimFiles::new();
-        write_state(files.clone(), "copy", state.clone()).expect("written");
-        for seed in 0..20 {
-            let (files, mut rng) = (files.copy(), Rng::new(seed));
-            files.crash(&mut |choices| rng.between(0, choices - 1));
-            let opened = Wal::open(files, "copy", NodeId(4), |_| Ok(())).expect("a log");
-            let saved = opened.1.saved;
-            assert_eq!((saved.node_id, &saved.hard), (state.node_id, &state.hard), "seed {seed}");
-            let entries = |log: &Log| Vec::from_iter(log.from(Index(6)).map(|(_, e)| e.clone()));
-            assert_eq!(entries(&saved.log), entries(&state.log), "seed {seed}");
-            let data = saved.snapshot.expect("a snapshot").data.load().expect("readable");
-            assert!(data.ends_with(b"the state"), "seed {seed}");
-        }
-    }
+    use crate::ids::{ClusterId, Index, NodeId, Term};
+    use crate::raft::types::{LogEntry, Payload};
+    use crate::raft::{HardState, PersistedState};
 
     /// A write needs memory for all its entries, and a segment contains whole writes.
     #[test]
@@ -402,7 +192,7 @@ mod tests {
         for _ in 0..40 {
             state.log.append(LogEntry { term: Term(1), payload: payload.clone() });
         }
-        write_state(create_empty(&dir).expect("a directory"), "copy", state).expect("written");
+        write_export(create_empty(&dir).expect("a directory"), "copy", state).expect("written");
         let files = std::fs::read_dir(&dir).expect("a directory").flatten();
         let longest = files.map(|file| file.metadata().expect("a file").len()).max();
         assert!(longest.is_some_and(|bytes| bytes < 18 << 20), "{longest:?}");

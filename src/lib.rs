@@ -182,6 +182,7 @@ mod checker;
 mod client;
 mod clock;
 mod config;
+mod detach;
 mod encoding;
 mod engine;
 mod entry;

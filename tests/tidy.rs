@@ -289,7 +289,7 @@ const LAYERS: [&[&str]; 16] = [
     &["encoding", "event", "protocol"],
     &["checker", "entry", "operation"],
     &["status", "storage", "transport"],
-    &["health", "state_machine"],
+    &["detach", "health", "state_machine"],
     &["config", "metrics"],
     &["client"],
     &["replicated", "rsm"],

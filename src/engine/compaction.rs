@@ -107,7 +107,7 @@ enum SnapshotStage {
     /// A snapshot is being created.
     Requested,
     /// The snapshot was created, or this has failed.
-    Created(Result<Snapshot, SnapshotFailure>),
+    Created(Result<Box<Snapshot>, SnapshotFailure>),
     /// The snapshot is being made durable.
     Saving(Box<Snapshot>),
 }
@@ -234,7 +234,7 @@ impl Snapshotter {
 
     /// Records the requested snapshot, or why it could not be created.
     pub(super) fn on_created(&mut self, snapshot: Result<Snapshot, SnapshotFailure>) {
-        self.stage = SnapshotStage::Created(snapshot);
+        self.stage = SnapshotStage::Created(snapshot.map(Box::new));
     }
 
     /// Records that the state is restored from this snapshot.
@@ -259,10 +259,10 @@ impl<T> Engine<T> {
                 self.snapshotter.is_persistent |= !snapshot.is_complete;
                 self.snapshotter.failures = 0;
                 match self.persistence {
-                    Persistence::Memory => self.raft.compact(snapshot, now),
+                    Persistence::Memory => self.raft.compact(*snapshot, now),
                     Persistence::Disk => {
-                        output.save = Some(snapshot.clone());
-                        self.snapshotter.stage = SnapshotStage::Saving(Box::new(snapshot));
+                        output.save = Some((*snapshot).clone());
+                        self.snapshotter.stage = SnapshotStage::Saving(snapshot);
                     }
                 }
             }

@@ -43,8 +43,8 @@ const VERIFICATION_TIMEOUT_US: u64 = 2_000_000;
 /// microseconds. If a name server does not answer, the system usually asks the next one after five
 /// seconds. Clients wait for ten seconds by default.
 const LOOKUP_TIMEOUT_US: u64 = 7_000_000;
-/// Number of round trips that a leadership transfer may take in addition to an election timeout: one
-/// for the last entries, one until the request for a vote arrives, and one in reserve.
+/// Number of round trips that a leadership transfer may take in addition to an election timeout:
+/// one for the last entries, one until the request for a vote arrives, and one in reserve.
 const TRANSFER_ROUND_TRIPS: u64 = 3;
 /// Maximum number of requests that wait until a new voter has caught up.
 const MAX_PROMOTION_WAITERS: usize = 64;

@@ -161,7 +161,8 @@ impl Raft {
         self.has_max_backlog() && !self.leads()
     }
 
-    /// Returns whether the backlog has reached twice the limit, and the state machine can reduce it.
+    /// Returns whether the backlog has reached twice the limit, and the state machine can reduce
+    /// it.
     pub(super) fn has_max_backlog(&self) -> bool {
         let (BacklogLimit { entries, bytes }, recovered) =
             (self.config.unapplied, self.backlog.recovered);

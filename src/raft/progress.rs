@@ -94,8 +94,8 @@ pub struct Progress {
     interrupted: Option<Box<SnapshotSender>>,
     /// The parts of large snapshots that the follower has reported during probes.
     partial: PartialSnapshotReports,
-    /// Index of a snapshot that the follower has received completely, but has not installed in time.
-    /// Its disk may only be slow, so the log after this index is still needed.
+    /// Index of a snapshot that the follower has received completely, but has not installed in
+    /// time. Its disk may only be slow, so the log after this index is still needed.
     storing: Option<Index>,
     /// Number of bytes that may be in flight. The last message may exceed it.
     window: usize,

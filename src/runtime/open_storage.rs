@@ -1,13 +1,15 @@
 //! Opens the directory of a node before each start. Rejects a directory that belongs to another
-//! cluster. Renames the files of an obsolete log.
+//! cluster. Gives an export its own ids. Renames the files of an obsolete log.
 
 use std::path::Path;
 
 use log::Level;
 
 use crate::config::{Config, ValidatedConfig};
+use crate::detach;
 use crate::error::Error;
 use crate::ids::NodeId;
+use crate::membership::Member;
 use crate::membership::message::LogSummary;
 use crate::program_log::{self, Fields};
 use crate::protocol::summarize_lost_log;
@@ -36,6 +38,10 @@ pub(super) fn open(
             ),
             Fields::default(),
         );
+    }
+    if detach::renew_ids(&files, name, [random_nonzero()?, random_nonzero()?])? {
+        let text = format_args!("created a new cluster from the export in {}", dir.display());
+        program_log::write(Level::Info, name, text, Fields::default());
     }
     let new_node_id = NodeId(random_nonzero()?);
     let (wal, recovered) =
@@ -90,7 +96,9 @@ fn check_members(
     name: &str,
     dir: &Path,
 ) -> Result<(), StorageError> {
-    let membership = saved.members();
+    // A new member that has not received the whole log yet may know only former members.
+    let is_own = |member: &Member| member.node_id.is_none_or(|id| id == saved.node_id);
+    let membership = saved.members().filter(|members| members.named(name).is_some_and(is_own));
     let members = membership.iter().flat_map(|membership| &membership.members);
     let members = members.map(|member| member.name.as_str());
     let members: Vec<&str> = members.filter(|member| *member != name).collect();

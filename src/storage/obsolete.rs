@@ -24,7 +24,7 @@ use super::recovery;
 /// because the next start would set the current log aside.
 const MARKER: &str = "obsolete.renaming";
 /// Prefix of the new names.
-const PREFIX: &str = "obsolete-";
+pub(super) const PREFIX: &str = "obsolete-";
 
 /// Renames all files of the log. The log must not be in use. After a shortage, the call can be
 /// repeated.
@@ -35,17 +35,20 @@ pub(crate) fn rename_obsolete_log<F: FileSystem>(files: &F) -> Result<(), Storag
     if !names.iter().any(|name| is_log_file(name)) {
         return Ok(()); // The previous call failed after it had created the marker.
     }
-    for name in names.iter().filter(|name| name.strip_prefix(PREFIX).is_some_and(is_log_file)) {
+    remove_log(files, PREFIX)?;
+    files.create(MARKER, 0).and_then(|marker| files.sync(&marker)).doing(doing)?;
+    finish_renames(files)
+}
+
+/// Removes the files of the log whose names have this prefix.
+pub(super) fn remove_log<F: FileSystem>(files: &F, prefix: &str) -> Result<(), StorageError> {
+    let doing = || format!("remove the files of a log in {}", files.describe(""));
+    let names = files.list().doing(doing)?;
+    for name in names.iter().filter(|name| name.strip_prefix(prefix).is_some_and(is_log_file)) {
         files.remove(name).doing(doing)?;
     }
-    // Otherwise, a crash could undo some of the removals, and the directory would contain files of
-    // both obsolete logs.
-    files
-        .sync_dir()
-        .and_then(|()| files.create(MARKER, 0))
-        .and_then(|marker| files.sync(&marker))
-        .doing(doing)?;
-    finish_renames(files)
+    // Otherwise, a crash could undo some of the removals, and mix these files with the next log.
+    files.sync_dir().doing(doing)
 }
 
 fn is_log_file(name: &str) -> bool {
@@ -59,7 +62,7 @@ pub(crate) fn read_obsolete_log(dir: &Path) -> Result<Option<PersistedState>, St
 }
 
 pub(super) fn read_renamed<F: ReadFiles>(files: F) -> Result<Option<PersistedState>, StorageError> {
-    let files = RenamedFiles(files);
+    let files = RenamedFiles(&files);
     let listing = recovery::list(&files)?;
     match recovery::read(&files, &listing, None) {
         Err(StorageError::Damaged { .. } | StorageError::Unusable { .. }) => Ok(None),
@@ -68,9 +71,9 @@ pub(super) fn read_renamed<F: ReadFiles>(files: F) -> Result<Option<PersistedSta
 }
 
 /// The files of the obsolete log, with their original names.
-struct RenamedFiles<F>(F);
+pub(super) struct RenamedFiles<'a, F>(pub(super) &'a F);
 
-impl<F: ReadFiles> ReadFiles for RenamedFiles<F> {
+impl<F: ReadFiles> ReadFiles for RenamedFiles<'_, F> {
     type File = F::File;
 
     fn list(&self) -> io::Result<Vec<String>> {

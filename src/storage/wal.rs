@@ -446,7 +446,8 @@ impl<F: FileSystem> Wal<F> {
     fn trim_to(&mut self, base: Index) -> Result<(), StorageError> {
         let listing = recovery::list(&self.files)?;
         // A snapshot of the leader may be there before the record that installs it. Until this
-        // record is written, the previous snapshot is needed: an earlier record may truncate the log.
+        // record is written, the previous snapshot is needed: an earlier record may truncate the
+        // log.
         let covers = |name: &String| match file_names::kind(name)? {
             FileKind::Snapshot(index, term)
                 if self.installing.is_none_or(|first| index < first) =>

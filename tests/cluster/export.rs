@@ -5,7 +5,7 @@ use std::path::Path;
 use kontiki::{Config, Error, RaftNode, Request, export};
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, ClusterBuilder, ask, ms, state, until, while_repeating};
+use crate::common::{Cluster, ClusterBuilder, address, ask, ms, state, until, while_repeating};
 use crate::detector::{CallLog, all_up, wait};
 
 /// Starts a node for the new cluster. It stores its data below `data_dir`.
@@ -183,4 +183,92 @@ fn an_export_does_not_touch_the_files_of_another_one() {
     drop(lock);
     export(&folder, &new).expect("the other export was interrupted");
     assert!(!incomplete.exists());
+}
+
+/// Found by a review: both clusters had the same id. A member of the first one became a voter of
+/// the second one, and kept its different entries.
+#[test]
+fn each_copy_of_a_backup_creates_another_cluster() {
+    let mut cluster = ClusterBuilder::voters(2).durable().tally().start();
+    cluster.commit_everywhere(0, json!("in the backup"));
+    let folder = cluster.folder(0);
+    let [backup, first, second] = ["backup", "first", "second"].map(|it| folder.with_file_name(it));
+    export(&folder, backup.join("node0")).expect("exported");
+    (0..2).for_each(|node_index| cluster.drop_node(node_index));
+    for copy in [first.join("node0"), second.join("node0")] {
+        std::fs::create_dir_all(&copy).expect("a new directory");
+        for file in std::fs::read_dir(backup.join("node0")).expect("a directory").flatten() {
+            std::fs::copy(file.path(), copy.join(file.file_name())).expect("a new file");
+        }
+    }
+    let nodes = [0, 1].map(|node_index| start(&cluster, node_index, &first));
+    ask(&nodes[0], cluster.add_request(1));
+    ask(&nodes[1], json!("a mistake"));
+    drop(nodes);
+
+    let (node0, _old_member) = (start(&cluster, 0, &second), start(&cluster, 1, &first));
+    assert_eq!(state(&node0)["values"], json!(1));
+    let added = node0.client_request(cluster.add_request(1)).expect("the node runs").wait();
+    let error = added.expect_err("node1 has the log of the first cluster");
+    assert!(error.to_string().contains("another cluster"), "{error}");
+}
+
+/// After a crash during the first start, the directory contains only a part of the new log.
+#[test]
+fn an_export_that_is_being_replaced_cannot_be_exported() {
+    let cluster = ClusterBuilder::voters(1).durable().start();
+    ask(cluster.node(0), 1);
+    let folder = cluster.folder(0);
+    let backup = folder.with_file_name("backup");
+    export(&folder, &backup).expect("exported");
+    std::fs::copy(backup.join("node"), backup.join("obsolete-node")).expect("a new file");
+    let error = export(&backup, folder.with_file_name("new")).expect_err("it is incomplete");
+    assert!(error.to_string().contains("has not finished"), "{error}");
+}
+
+/// The directory of a stopped node is replaced by a backup.
+#[test]
+fn the_status_after_a_restore_in_place_belongs_to_the_new_cluster() {
+    let cluster = ClusterBuilder::voters(1).durable().tally().start();
+    let (node, folder) = (cluster.node(0), cluster.folder(0));
+    ask(node, json!("in the backup"));
+    let backup = folder.with_file_name("backup").join("node0");
+    export(&folder, &backup).expect("exported");
+    (0..100).for_each(|n| drop(ask(node, json!(format!("lost {n}")))));
+    node.stop();
+    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::rename(&backup, &folder).unwrap();
+    node.start().expect("the node starts");
+    let reply = ask(node, json!("new"));
+    let status = node.check_committed_entry();
+    assert!(
+        status.commit_index <= status.last_index
+            && status.entry.as_ref().map(|entry| entry.index) == Some(reply.index),
+        "{status}; commit_index {}, last_index {}, reply at {}",
+        status.commit_index,
+        status.last_index,
+        reply.index
+    );
+}
+
+/// Found by a review: the node refused its directory, because its part of the log named only
+/// members of the old cluster.
+#[test]
+fn a_new_member_can_restart_while_it_receives_the_log() {
+    let mut cluster = ClusterBuilder::voters(2).durable().tally().start();
+    let pad = "x".repeat(100_000);
+    cluster.commit_all(0, 4, (0..200).map(|n| json!({"n": n, "pad": pad})));
+    let data = cluster.folder(0).with_file_name("new");
+    export(cluster.folder(0), data.join("a")).expect("exported");
+    (0..2).for_each(|node_index| cluster.drop_node(node_index));
+    let addresses = [("a", address()), ("b", address())];
+    let config = Config::new(addresses).and_then(|it| it.data_dir(&data)).expect("a valid config");
+    let config = config.state_machine(|_| crate::common::machine::Tally::default());
+    let [a, b] = ["a", "b"].map(|name| crate::common::single::start_node(&config, name));
+    state(&a);
+    let _added = a.client_request(Request::add_member("b", addresses[1].1));
+    until("a part of the log", || b.check_committed_entry().last_index > 20);
+    b.stop();
+    b.start().expect("b continues");
+    until("b as a voter", || b.check_committed_entry().is_voter());
 }

@@ -240,8 +240,8 @@ impl<T> Commands<T> {
         None
     }
 
-    /// Ends the commands that were encoded for an expired session. Those that were sent may have
-    /// been applied, so they must not be sent again. The other commands move to a new
+    /// Ends the commands that were encoded for an expired session. They may have been sent and
+    /// applied, so they must not be sent again. The other commands move to a new
     /// session.
     fn on_expired_session(&mut self, results: &mut Vec<(T, RequestResult)>) {
         self.session = None;

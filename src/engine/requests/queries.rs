@@ -214,7 +214,7 @@ impl<T> Queries<T> {
             let applying = queries.drain(..count).map(|query| ApplyingQuery::new(query, fresh_at));
             self.applying.extend(numbers.zip(applying));
         };
-        // With a shared limit, one kind of queries could delay the other one for ever.
+        // With a shared limit, one kind of queries could block the other kind.
         let (mut room, mut local_room) = (max_queries, max_queries);
         self.confirmed.retain_mut(|(index, queries)| {
             if *index <= applied {

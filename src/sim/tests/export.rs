@@ -1,7 +1,7 @@
 //! A new cluster starts from the exported state of a member, and old members return.
 //!
 //! ```text
-//!   old cluster ─► crash ─┬─► export::detach ─► first member ─┐
+//!   old cluster ─► crash ─┬─► detach::detach ─► first member ─┐
 //!                         └─► two members with their disks ───┼─► new cluster
 //!                                           two empty nodes ──┘
 //! ```
@@ -20,7 +20,7 @@ use super::super::world::StepResult;
 use super::super::*;
 use crate::checker::DiskImage;
 use crate::client::Request;
-use crate::export;
+use crate::detach::detach;
 use crate::ids::{Index, NodeId, WriteNumber};
 use crate::operation::Operation;
 use crate::raft::log::Log;
@@ -78,7 +78,7 @@ fn run(seed: u64) -> Result<Outcome, Box<Violation>> {
     let (returning, lost) = ([leader, others[0]], &others[1..]);
 
     let ids = [old.rng.nonzero(), old.rng.nonzero()];
-    let exported = export::detach(states[exporting].clone(), &old.nodes[exporting].name, ids);
+    let exported = detach(states[exporting].clone(), &old.nodes[exporting].name, ids);
     let exported = exported.expect("the node was a member");
 
     let mut new = world(seed + 1_000, Faults { additions: 4, ..Faults::of_seed(seed + 1_000) });

@@ -54,8 +54,8 @@ fn count_lost_voters(members: &Membership, lost_logs: &BTreeSet<NodeId>) -> usiz
     members.voters().filter(is_lost).count()
 }
 
-/// Returns the node ids whose logs are lost, or whose nodes stay down. A disk that was restored from
-/// an old copy counts as lost until its log has caught up or has been replaced.
+/// Returns the node ids whose logs are lost, or whose nodes stay down. A disk that was restored
+/// from an old copy counts as lost until its log has caught up or has been replaced.
 fn unusable_logs(world: &SimWorld) -> BTreeSet<NodeId> {
     let restored = world.restored_disks.iter();
     let behind = restored.filter(|(id, last)| world.disk_images[id].last_index() < **last);

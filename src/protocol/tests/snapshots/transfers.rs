@@ -168,8 +168,8 @@ fn the_log_is_not_kept_for_a_silent_member() {
     world.run_until(2_000 * MS, "snapshots", World::is_settled);
 }
 
-/// Found by a review: the leader sent a newer snapshot and compacted its log, so the follower needed
-/// one snapshot after the other.
+/// Found by a review: the leader sent a newer snapshot and compacted its log, so the follower
+/// needed one snapshot after the other.
 #[test]
 fn the_log_is_kept_while_a_follower_stores_a_snapshot() {
     let mut world = left_behind(Plan::voters(3), 9);
