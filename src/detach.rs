@@ -4,7 +4,7 @@
 //! new cluster has a new id, and the node has a new node id and is the only member. So the old
 //! members and the new ones ignore each other.
 //!
-//! This happens twice: when the state is exported, and when a node first starts with the export.
+//! This happens twice: when the state is exported, and when a node first opens the export.
 //! Otherwise, two copies of a backup would become clusters with the same id. They would commit
 //! different entries with the same index and term, and their members could not notice this.
 
@@ -101,17 +101,15 @@ pub(crate) fn write_export<F: FileSystem>(
 }
 
 /// Replaces the ids in a directory that contains an export, before the node `name` first uses it.
-/// Returns whether there was one. After an error or a crash, the next call starts over.
+/// Returns whether there was one. After an error or a crash, call it again.
 pub(crate) fn renew_ids<F: FileSystem>(
     files: &F,
     name: &str,
     ids: [u64; 2],
 ) -> Result<bool, Error> {
-    let Some(state) = storage::set_export_aside(files, name)? else { return Ok(false) };
-    let state = detach(state, name, ids).expect("an export contains a membership");
-    write_state(files.clone(), name, state)?;
-    storage::remove_export(files)?;
-    Ok(true)
+    storage::replace_export(files, name, |copy, state| {
+        write_state(copy, name, detach(state, name, ids).expect("an export contains a membership"))
+    })
 }
 
 /// Writes the state into a directory without a log.
@@ -284,22 +282,60 @@ mod tests {
     fn the_ids_of_an_export_are_replaced_once_despite_a_crash() {
         let export = SimFiles::new();
         write_export(export.clone(), "copy", small_state()).expect("written");
-        for operation in 0.. {
-            let (files, mut rng) = (export.copy(), Rng::new(operation));
+        // Each seed keeps other changes that were not synced.
+        let seeds_per_operation = if cfg!(debug_assertions) { 1 } else { 8 };
+        for seed in 0.. {
+            let operation = seed / seeds_per_operation;
+            let (files, mut rng) = (export.copy(), Rng::new(seed));
             files.crash_at(files.operations() + operation);
             let is_done = renew_ids(&files, "copy", [10, 11]).is_ok();
             files.crash(&mut |choices| rng.between(0, choices - 1));
             let cluster = start(&files, [20, 21]);
             assert!(cluster == ClusterId(10) || cluster == ClusterId(20) && !is_done, "{cluster}");
-            assert_eq!(start(&files, [30, 31]), cluster, "operation {operation}");
+            assert_eq!(start(&files, [30, 31]), cluster, "seed {seed}");
+            let names = files.list().expect("the disk works");
+            assert!(!names.iter().any(|name| name.starts_with("restoring")), "{names:?}");
             if is_done {
-                let names = files.list().expect("the disk works");
-                return assert!(
-                    !names.iter().any(|name| name.starts_with("obsolete")),
-                    "{names:?}"
-                );
+                return;
             }
         }
+    }
+
+    /// The operator can delete other files to make room, and copy or inspect the export.
+    #[test]
+    fn an_export_stays_intact_if_the_disk_is_full() {
+        let files = SimFiles::new();
+        write_export(files.clone(), "copy", small_state()).expect("written");
+        let contents = || {
+            let names = files.list().expect("the disk works");
+            Vec::from_iter(names.into_iter().map(|name| (files.content(&name), name)))
+        };
+        let before = contents();
+        let used: usize = before.iter().flat_map(|(bytes, _)| bytes).map(Vec::len).sum();
+        files.set_size_limit(Some(used as u64 + 10_000));
+        renew_ids(&files, "copy", [10, 11]).expect_err("the disk is full");
+        assert!(contents() == before, "{:?}", files.list());
+        files.set_size_limit(None);
+        assert_eq!(start(&files, [20, 21]), ClusterId(20));
+    }
+
+    /// Exports of other versions of the library may have more segments than their copies.
+    #[test]
+    fn all_segments_of_an_export_are_replaced() {
+        let (files, state) = (SimFiles::new(), small_state());
+        let (mut wal, _) =
+            Wal::open_sized(files.clone(), "copy", NodeId(3), 13_312).expect("a log");
+        let (hard, install) = (Some(state.hard), state.snapshot);
+        wal.append(&[WriteBatch { hard, install, ..WriteBatch::default() }]).expect("written");
+        for (index, entry) in state.log.from(Index(6)) {
+            let (from, entries) = (Some(index), vec![entry.clone()]);
+            wal.append(&[WriteBatch { from, entries, ..WriteBatch::default() }]).expect("written");
+        }
+        wal.sync().expect("written");
+        storage::mark_export(&files, NodeId(3)).expect("written");
+        assert!(files.content("log-3").is_some());
+        assert_eq!(start(&files, [10, 11]), ClusterId(10));
+        assert!(files.content("log-3").is_none());
     }
 
     #[test]
@@ -312,14 +348,13 @@ mod tests {
         assert_eq!(files.list().expect("the disk works"), before);
     }
 
-    /// An operator has copied only some files of an export into the directory of a node.
+    /// A script copies the missing files of the backup before each start.
     #[test]
     fn the_marker_of_another_log_has_no_effect() {
         let files = SimFiles::new();
-        write_state(files.clone(), "copy", small_state()).expect("written");
-        storage::rename_obsolete_log(&files).expect("the disk works");
-        write_state(files.clone(), "copy", small_state()).expect("written");
-        storage::mark_export(&files, NodeId(99)).expect("the disk works");
-        assert_eq!(start(&files, [10, 11]), ClusterId(1));
+        write_export(files.clone(), "copy", small_state()).expect("written");
+        assert_eq!(start(&files, [20, 21]), ClusterId(20));
+        storage::mark_export(&files, NodeId(3)).expect("the disk works");
+        assert_eq!(start(&files, [10, 11]), ClusterId(20));
     }
 }

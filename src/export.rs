@@ -51,9 +51,10 @@ impl fmt::Display for Export {
 ///   several, export all of them, and use the one with the greatest `last_term`, and among these
 ///   the greatest `last_index`.
 ///
-/// You can copy the new directory with any tool, and restore it several times, as long as no node
-/// has started with it. The first start gives the cluster its own id. For this, the node writes all
-/// data again, and needs twice the disk space for a moment.
+/// You can copy the new directory with any tool, and restore it several times, until a node uses
+/// it. [`RaftNode::new`](crate::RaftNode::new) gives the cluster its own id. For this, it writes
+/// all data again, and needs twice the disk space for a moment. To check a backup without changing
+/// it, use [`inspect`](crate::inspect).
 ///
 /// The copy contains all entries of the node. The old cluster may never have committed or
 /// acknowledged the last ones; the new cluster commits them. The copy of a follower may lack the

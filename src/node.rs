@@ -102,7 +102,7 @@ impl RaftNode {
     ///
     /// # Errors
     ///
-    /// After an error, nothing is left running, and the log of the node is unchanged.
+    /// After an error, nothing is left running, and the node has lost no data.
     /// [`guide::troubleshooting`](crate::guide::troubleshooting) describes what to do about each
     /// error.
     ///

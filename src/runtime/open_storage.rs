@@ -9,7 +9,7 @@ use crate::config::{Config, ValidatedConfig};
 use crate::detach;
 use crate::error::Error;
 use crate::ids::NodeId;
-use crate::membership::Member;
+use crate::membership::Membership;
 use crate::membership::message::LogSummary;
 use crate::program_log::{self, Fields};
 use crate::protocol::summarize_lost_log;
@@ -97,8 +97,8 @@ fn check_members(
     dir: &Path,
 ) -> Result<(), StorageError> {
     // A new member that has not received the whole log yet may know only former members.
-    let is_own = |member: &Member| member.node_id.is_none_or(|id| id == saved.node_id);
-    let membership = saved.members().filter(|members| members.named(name).is_some_and(is_own));
+    let has_joined = |it: &Membership| it.names(saved.node_id) || it.was_removed(saved.node_id);
+    let membership = saved.members().filter(has_joined);
     let members = membership.iter().flat_map(|membership| &membership.members);
     let members = members.map(|member| member.name.as_str());
     let members: Vec<&str> = members.filter(|member| *member != name).collect();

@@ -17,6 +17,7 @@ use crate::raft::HardState;
 use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 use super::error::StorageError;
+use super::exported::{self, ExportStage};
 use super::file_names::{self, NODE_FILE};
 use super::format::{
     Contradiction, FormatError, Manifest, Origin, SegmentHead, SnapshotHead, decode_mark,
@@ -77,6 +78,17 @@ pub(super) fn describe_files<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -
     if obsolete::has_marker(files)? {
         let result = "a start would complete the renames of an obsolete log, and create a new one";
         return writeln!(out, "{result}").map(|()| true);
+    }
+    match exported::stage(files) {
+        Ok(Some(ExportStage::Intact(_))) => {
+            writeln!(out, "this is an export; a node replaces its ids before it uses it")?;
+        }
+        Ok(Some(ExportStage::Copied(_))) => {
+            let result = "a start would complete the replacement of this export";
+            return writeln!(out, "{result}").map(|()| true);
+        }
+        // The next line reports an error.
+        Ok(None) | Err(_) => {}
     }
     write_start_result(files, out)
 }

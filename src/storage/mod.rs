@@ -24,7 +24,8 @@
 //! | `*.new` | one of these files, not completely written; removed at the next start, unless it is a snapshot that the leader was sending |
 //! | `obsolete-*` | the files of an obsolete log (module `obsolete`) |
 //! | `obsolete.renaming` | exists while these files are being renamed |
-//! | `exported-<node id>` | the log is an export with which no node has started yet (module `export_marker`) |
+//! | `exported-<node id>` | the log is an export that no node has used yet (module `exported`) |
+//! | `restoring-*`, `restored-<node id>` | exist while a copy with other ids replaces this export |
 //!
 //! The WAL contains the changes of the log and of the hard state, in order. Each `WriteBatch` of
 //! the protocol is one record. It is written as a frame with a checksum, and is recovered
@@ -94,7 +95,7 @@
 
 mod checked_file;
 mod error;
-mod export_marker;
+mod exported;
 mod file_error;
 mod file_names;
 mod format;
@@ -104,6 +105,7 @@ mod node_file;
 mod obsolete;
 mod os_file;
 mod os_fs;
+mod prefixed_fs;
 mod record;
 mod recovery;
 mod replay;
@@ -122,7 +124,7 @@ use std::path::Path;
 use crate::raft::PersistedState;
 
 pub(crate) use self::error::{StorageError, is_shortage};
-pub(crate) use self::export_marker::{mark_export, remove_export, set_export_aside};
+pub(crate) use self::exported::{mark_export, replace_export};
 pub(crate) use self::format::Contradiction;
 pub(crate) use self::fs::FileSystem;
 #[cfg(any(test, feature = "sim"))]
@@ -136,15 +138,7 @@ pub(crate) use self::wal::Wal;
 /// Reads the state in the directory of a node. Changes nothing and does not lock the directory,
 /// so the node may be running.
 pub(crate) fn read_state(dir: &Path) -> Result<PersistedState, StorageError> {
-    let files = os_fs::ReadOnlyDir(dir.to_path_buf());
-    if export_marker::is_being_replaced(&files)? {
-        return Err(StorageError::Unusable {
-            file: dir.display().to_string(),
-            problem: "the first start with this export has not finished".to_string(),
-            remedy: "start its node first".to_string(),
-        });
-    }
-    let recovered = recovery::read_running(&files)?;
+    let recovered = recovery::read_running(&os_fs::ReadOnlyDir(dir.to_path_buf()))?;
     recovered.map(|recovered| recovered.saved).ok_or_else(|| StorageError::Unusable {
         file: dir.display().to_string(),
         problem: "it contains no log".to_string(),

@@ -18,13 +18,14 @@ use super::error::{IoContext, StorageError};
 use super::file_names;
 use super::fs::{FileSystem, ReadFiles};
 use super::os_fs::ReadOnlyDir;
+use super::prefixed_fs::PrefixedFiles;
 use super::recovery;
 
 /// This file exists while files are being renamed. An operator must be unlikely to use this name,
 /// because the next start would set the current log aside.
 const MARKER: &str = "obsolete.renaming";
 /// Prefix of the new names.
-pub(super) const PREFIX: &str = "obsolete-";
+const PREFIX: &str = "obsolete-";
 
 /// Renames all files of the log. The log must not be in use. After a shortage, the call can be
 /// repeated.
@@ -35,20 +36,17 @@ pub(crate) fn rename_obsolete_log<F: FileSystem>(files: &F) -> Result<(), Storag
     if !names.iter().any(|name| is_log_file(name)) {
         return Ok(()); // The previous call failed after it had created the marker.
     }
-    remove_log(files, PREFIX)?;
-    files.create(MARKER, 0).and_then(|marker| files.sync(&marker)).doing(doing)?;
-    finish_renames(files)
-}
-
-/// Removes the files of the log whose names have this prefix.
-pub(super) fn remove_log<F: FileSystem>(files: &F, prefix: &str) -> Result<(), StorageError> {
-    let doing = || format!("remove the files of a log in {}", files.describe(""));
-    let names = files.list().doing(doing)?;
-    for name in names.iter().filter(|name| name.strip_prefix(prefix).is_some_and(is_log_file)) {
+    for name in names.iter().filter(|name| name.strip_prefix(PREFIX).is_some_and(is_log_file)) {
         files.remove(name).doing(doing)?;
     }
-    // Otherwise, a crash could undo some of the removals, and mix these files with the next log.
-    files.sync_dir().doing(doing)
+    // Otherwise, a crash could undo some of the removals, and the directory would contain files of
+    // both obsolete logs.
+    files
+        .sync_dir()
+        .and_then(|()| files.create(MARKER, 0))
+        .and_then(|marker| files.sync(&marker))
+        .doing(doing)?;
+    finish_renames(files)
 }
 
 fn is_log_file(name: &str) -> bool {
@@ -62,38 +60,11 @@ pub(crate) fn read_obsolete_log(dir: &Path) -> Result<Option<PersistedState>, St
 }
 
 pub(super) fn read_renamed<F: ReadFiles>(files: F) -> Result<Option<PersistedState>, StorageError> {
-    let files = RenamedFiles(&files);
+    let files = PrefixedFiles { files, prefix: PREFIX };
     let listing = recovery::list(&files)?;
     match recovery::read(&files, &listing, None) {
         Err(StorageError::Damaged { .. } | StorageError::Unusable { .. }) => Ok(None),
         recovered => Ok(recovered?.map(|recovered| recovered.saved)),
-    }
-}
-
-/// The files of the obsolete log, with their original names.
-pub(super) struct RenamedFiles<'a, F>(pub(super) &'a F);
-
-impl<F: ReadFiles> ReadFiles for RenamedFiles<'_, F> {
-    type File = F::File;
-
-    fn list(&self) -> io::Result<Vec<String>> {
-        let names = self.0.list()?;
-        Ok(names.iter().filter_map(|name| name.strip_prefix(PREFIX)).map(str::to_string).collect())
-    }
-
-    fn open(&self, name: &str) -> io::Result<F::File> {
-        self.0.open(&format!("{PREFIX}{name}"))
-    }
-
-    fn len(&self, file: &F::File) -> io::Result<u64> {
-        self.0.len(file)
-    }
-
-    fn describe(&self, name: &str) -> String {
-        match name {
-            "" => self.0.describe(""),
-            name => self.0.describe(&format!("{PREFIX}{name}")),
-        }
     }
 }
 

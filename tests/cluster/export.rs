@@ -213,17 +213,25 @@ fn each_copy_of_a_backup_creates_another_cluster() {
     assert!(error.to_string().contains("another cluster"), "{error}");
 }
 
-/// After a crash during the first start, the directory contains only a part of the new log.
+/// The second stage is visible only after a crash.
 #[test]
-fn an_export_that_is_being_replaced_cannot_be_exported() {
+fn inspect_describes_the_stages_of_an_export() {
     let cluster = ClusterBuilder::voters(1).durable().start();
     ask(cluster.node(0), 1);
-    let folder = cluster.folder(0);
-    let backup = folder.with_file_name("backup");
-    export(&folder, &backup).expect("exported");
-    std::fs::copy(backup.join("node"), backup.join("obsolete-node")).expect("a new file");
-    let error = export(&backup, folder.with_file_name("new")).expect_err("it is incomplete");
-    assert!(error.to_string().contains("has not finished"), "{error}");
+    let backup = cluster.folder(0).with_file_name("backup");
+    export(cluster.folder(0), &backup).expect("exported");
+    let inspect = || {
+        let mut text = Vec::new();
+        assert!(kontiki::inspect(&backup, &mut text).expect("the files can be read"));
+        String::from_utf8(text).expect("text")
+    };
+    assert!(inspect().contains("this is an export"), "{}", inspect());
+    let files = std::fs::read_dir(&backup).expect("a directory").flatten();
+    let mut names = files.map(|file| file.file_name().to_string_lossy().into_owned());
+    let marker = names.find(|name| name.starts_with("exported-")).expect("a marker");
+    let renamed = backup.join(marker.replace("exported", "restored"));
+    std::fs::rename(backup.join(marker), renamed).expect("the marker exists");
+    assert!(inspect().contains("would complete the replacement"), "{}", inspect());
 }
 
 /// The directory of a stopped node is replaced by a backup.
@@ -271,4 +279,18 @@ fn a_new_member_can_restart_while_it_receives_the_log() {
     b.stop();
     b.start().expect("b continues");
     until("b as a voter", || b.check_committed_entry().is_voter());
+}
+
+/// The latest membership does not name this node, like that of a new member which is catching up.
+#[test]
+fn the_directory_of_a_removed_member_of_another_cluster_is_rejected() {
+    let mut cluster = ClusterBuilder::voters(3).durable().start();
+    let leader = cluster.wait_leader();
+    let name = cluster.names[leader].clone();
+    cluster.commit_everywhere(leader, json!(1));
+    ask(cluster.node(leader), Request::remove_member(&name));
+    let data = cluster.folder(0).parent().unwrap().to_path_buf();
+    (0..3).for_each(|node_index| cluster.drop_node(node_index));
+    let config = Config::new([name.as_str(), "x", "y"].map(|name| (name, address()))).unwrap();
+    RaftNode::new(config.data_dir(data).unwrap(), &name).expect_err("another cluster");
 }
