@@ -103,7 +103,6 @@ mod faults;
 pub(crate) mod harness;
 mod kv_machine;
 pub mod linearizability;
-mod minority_down;
 mod nemesis;
 pub(crate) mod network;
 mod node;

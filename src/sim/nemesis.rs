@@ -1,5 +1,7 @@
 //! Injects faults into a simulated cluster, then ends them and checks that the cluster recovers.
 
+pub(super) mod minority_down;
+
 use std::sync::Arc;
 
 use crate::checker::{Property, broken};
@@ -10,7 +12,6 @@ use super::detector_checks;
 use super::disk::SimDisk;
 use super::faults::{Fault, Faults};
 use super::harness::{MILLISECOND as MS, SECOND};
-use super::minority_down;
 use super::rng::micros;
 use super::world::members::{self, ClusterState, cluster_state};
 use super::world::{SimWorld, StepResult};

@@ -1,5 +1,5 @@
 //! Clusters in which a voter never returns. The others must continue without it. The simulator
-//! tests this only after all other faults have ended (`sim::minority_down`).
+//! tests this only at the end of a run (`sim::nemesis::minority_down`).
 
 use super::world::{MS, Plan, World};
 use crate::membership::MemberRole;

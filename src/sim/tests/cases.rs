@@ -71,7 +71,7 @@ fn each_property_detects_its_bug() {
         &clients::LINEARIZABLE,
         &clients::REAL_TIME_ORDER,
         &nemesis::HEALS,
-        &minority_down::MAJORITY_SUFFICES,
+        &nemesis::minority_down::MAJORITY_SUFFICES,
         &detector_checks::ACCURATE,
         &detector_checks::COMPLETE,
         &apply_checker::APPLIED_ONCE,
@@ -288,7 +288,7 @@ fn message_cases() -> Vec<Case> {
             output_bug(|output| change_sent_messages(output, acknowledges_one_more))
         }),
         case(&nemesis::HEALS, unchanged, || SimBug::IncomingMessage(drops_acknowledgements)),
-        case(&minority_down::MAJORITY_SUFFICES, unchanged, || {
+        case(&nemesis::minority_down::MAJORITY_SUFFICES, unchanged, || {
             SimBug::IncomingMessage(drops_later_pre_votes)
         }),
     ]

@@ -2,23 +2,26 @@
 //!
 //! This phase lies between the faults and the full recovery. The running nodes must elect a leader,
 //! replace lost logs and answer requests, although only a stopped node may have known the newest
-//! membership. Then clients request membership changes, which must never make a stopped voter
-//! necessary.
+//! membership. Then clients request membership changes, while disks are slow and links fail for a
+//! moment. These changes must never make a stopped voter necessary.
+
+use std::time::Duration;
 
 use crate::checker::{Property, broken};
 use crate::client::Request;
 
-use super::harness::{MILLISECOND as MS, SECOND};
-use super::world::{SimWorld, StepResult, members};
+use super::super::harness::{MILLISECOND as MS, SECOND};
+use super::super::world::{SimWorld, StepResult, members};
+use super::{block_disk, disconnect, end_faults};
 
 /// A majority of the voters serves requests without the other nodes.
-pub(super) const MAJORITY_SUFFICES: Property = Property {
+pub(in crate::sim) const MAJORITY_SUFFICES: Property = Property {
     name: "A Majority Suffices",
     source: "Raft §2: a cluster works as long as any majority can communicate",
 };
 
-/// Number of membership changes and leadership transfers that the clients request.
-const CHANGES: usize = 8;
+/// Number of requests and faults while the membership changes.
+const ACTIONS: usize = 40;
 
 /// Stops random nodes that the cluster does not need. They stay down until `world.down` is cleared.
 /// Nodes with disks crash if `may_crash` is true.
@@ -54,18 +57,31 @@ pub(super) fn check_majority(world: &mut SimWorld, limit_us: u64, quiet_at: u64)
     if !members::has_majority(world) {
         return Ok(());
     }
-    for _ in 0..CHANGES {
-        match world.rng.between(0, 4) {
-            0..2 => members::request_addition(world),
-            2..4 => members::request_with_member(world, Request::remove_member),
-            _ => members::request_with_member(world, Request::transfer_leadership),
-        }
-        let pause_us = *world.rng.pick(&[0, MS, 20 * MS, 300 * MS]);
-        world.run_to(world.now + pause_us)?;
-    }
+    change_members(world)?;
     if !world.run_until_true(world.now + limit_us, has_recovered)? {
         return violation(world, "do not recover from membership changes", limit_us);
     }
+    Ok(())
+}
+
+/// Requests random changes. The faults in between only delay the running nodes.
+fn change_members(world: &mut SimWorld) -> StepResult {
+    world.faults.delay.1 = Duration::from_millis(*world.rng.pick(&[1, 5, 20]));
+    world.faults.max_write = Duration::from_millis(*world.rng.pick(&[0, 5, 100]));
+    for _ in 0..ACTIONS {
+        let node_index = world.random_node();
+        match world.rng.between(0, 11) {
+            0..4 => members::request_addition(world),
+            4..8 => members::request_with_member(world, Request::remove_member),
+            8 => members::request_with_member(world, Request::transfer_leadership),
+            9 if world.rng.permille(500) => block_disk(world, node_index),
+            9 => disconnect(world, |node| node == node_index),
+            _ => world.network.restore_all_links(),
+        }
+        let pause_us = *world.rng.pick(&[MS, 10 * MS, 40 * MS, 200 * MS]);
+        world.run_to(world.now + pause_us)?;
+    }
+    end_faults(world);
     Ok(())
 }
 
