@@ -1,5 +1,7 @@
 //! Models the disk of a node: the data that is left after a crash.
 
+use std::collections::BTreeMap;
+
 #[cfg(test)]
 use crate::ids::NodeId;
 use crate::ids::{Index, Term};
@@ -24,17 +26,17 @@ pub struct DiskImage {
     pub base: (Index, Term),
     /// Log entries after the base.
     pub entries: Vec<LogEntry>,
-    /// The last index of the log before the newest write.
-    pub previous_last_index: Index,
+    /// For each term, the highest last index that the log had before a write in this term.
+    pub longest_before: BTreeMap<Term, Index>,
 }
 
 impl DiskImage {
     /// Applies a completed write.
     pub fn write(&mut self, record: &WriteBatch) {
-        self.previous_last_index = self.last_index();
         if let Some(hard) = &record.hard {
             self.hard = hard.clone();
         }
+        self.record_length(self.hard.term);
         if let Some(snapshot) = &record.install {
             self.base = (snapshot.id.index, snapshot.id.term);
             self.entries.clear();
@@ -52,6 +54,18 @@ impl DiskImage {
         }
     }
 
+    /// Records the length of the log before a write in this term.
+    fn record_length(&mut self, term: Term) {
+        let last_index = self.last_index();
+        let longest = self.longest_before.entry(term).or_default();
+        *longest = last_index.max(*longest);
+    }
+
+    /// Returns whether the log reached up to `index` before a write in a later term than `term`.
+    pub fn had_before_later_term(&self, index: Index, term: Term) -> bool {
+        self.longest_before.iter().rev().any(|(later, longest)| *later > term && *longest >= index)
+    }
+
     /// Stores a snapshot that the node took itself, and removes the log entries up to `base`.
     pub fn compacted(&mut self, snapshot: &Snapshot, base: Index) {
         if snapshot.improves_on(self.snapshot.as_ref()) {
@@ -67,7 +81,7 @@ impl DiskImage {
     /// Copies the state of `protocol`. For a node without a disk, its memory takes the place of the
     /// disk.
     pub fn mirror(&mut self, protocol: &Protocol) {
-        self.previous_last_index = self.last_index();
+        self.record_length(protocol.term());
         let log = protocol.log();
         let base = (log.base_index(), log.base_term());
         if self.snapshot.as_ref().map(|s| s.id) != protocol.snapshots().latest().map(|s| s.id) {

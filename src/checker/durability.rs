@@ -67,9 +67,9 @@ impl ClusterHistory {
 
     fn check_acknowledgement(&self, disk: &DiskImage, message: &Message) -> PropertyResult {
         let matched = acknowledged_by(message);
-        // An acknowledgement from an earlier term was correct when it was created. In the same
-        // step, the leader of the current term may have replaced the acknowledged entries.
-        if term_of(message) < disk.hard.term && matched <= disk.previous_last_index {
+        // An acknowledgement from an earlier term was correct when it was created. Before it is
+        // sent, later leaders may have replaced the acknowledged entries.
+        if disk.had_before_later_term(matched, term_of(message)) {
             return Ok(());
         }
         let is_long_enough = disk.last_index() >= matched;
@@ -110,5 +110,40 @@ pub fn vote_in(envelope: &Envelope) -> Option<NodeId> {
         RaftMessage::RequestVote(_) => Some(envelope.from.node_id),
         RaftMessage::RequestVoteReply(m) if m.granted => Some(envelope.to.node_id),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::message::AppendEntriesReply;
+    use crate::raft::types::{InternalEntry, LogEntry, Payload};
+    use crate::raft::{HardState, WriteBatch};
+
+    /// Seed 41110298 with `--members` gave a false alarm: three writes completed at once, and the
+    /// second one replaced entries whose acknowledgement had waited for the first one.
+    #[test]
+    fn an_acknowledgement_may_be_sent_after_later_leaders_have_replaced_its_entries() {
+        let mut disk = DiskImage::default();
+        for (term, from, count) in [(1, 1, 3), (2, 4, 0), (3, 2, 1), (4, 3, 0)] {
+            let (term, payload) = (Term(term), Payload::Internal(InternalEntry::Empty));
+            let hard = Some(HardState { term, ..HardState::default() });
+            let entries = vec![LogEntry { term, payload }; count];
+            disk.write(&WriteBatch {
+                hard,
+                from: Some(Index(from)),
+                entries,
+                ..Default::default()
+            });
+        }
+        let is_valid = |term, index| {
+            let outcome = AppendOutcome::Matched { index: Index(index) };
+            let reply = AppendEntriesReply { term: Term(term), seq: 1, outcome };
+            let message = Message::Raft(RaftMessage::AppendEntriesReply(reply));
+            ClusterHistory::for_long_runs().check_acknowledgement(&disk, &message).is_ok()
+        };
+        assert!(is_valid(2, 3));
+        assert!(!is_valid(2, 4), "the disk never had this entry");
+        assert!(!is_valid(3, 3), "the leader of this term has removed the entry");
     }
 }

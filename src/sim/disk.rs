@@ -286,15 +286,13 @@ fn disk_image(saved: &PersistedState) -> DiskImage {
     let PersistedState { node_id: _, hard, snapshot, log } = saved;
     let base = (log.base_index(), log.base_term());
     let entries = log.from(base.0.next()).map(|(_, entry)| entry.clone()).collect();
-    let mut image = DiskImage {
+    DiskImage {
         hard: hard.clone(),
         snapshot: snapshot.clone(),
         base,
         entries,
         ..DiskImage::default()
-    };
-    image.previous_last_index = image.last_index();
-    image
+    }
 }
 
 /// Returns whether both states are equal. Entries that a snapshot covers may be missing.

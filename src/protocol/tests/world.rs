@@ -282,7 +282,7 @@ impl World {
         assert!(node.protocol.is_none(), "{} runs", node.name);
         let disk = self.disk_images.get_mut(&node.node_id).expect("each log has a disk");
         disk.entries.truncate((last - disk.base.0.0) as usize);
-        disk.previous_last_index = disk.last_index();
+        disk.longest_before.clear();
     }
 
     /// Restores the disk that a stopped node lost most recently.
