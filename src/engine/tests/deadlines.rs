@@ -308,6 +308,18 @@ fn queries_for_a_long_value_are_answered_in_several_flushes() {
     assert!(cluster.is_answered(local), "a local query waits for the others");
 }
 
+/// The long value is not the newest one yet when the job starts.
+#[test]
+fn a_long_value_limits_the_queries_of_the_job_that_applies_it() {
+    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    cluster.command(leader, json!("short"));
+    cluster.wait_for_answers(SECOND);
+    (0..20).for_each(|_| _ = cluster.add_request(leader, Request::local(&())));
+    let command = cluster.command(leader, json!("x".repeat(300_000)));
+    assert!(cluster.is_answered(command));
+    assert_eq!(cluster.open_requests(), 17);
+}
+
 /// Found by a review: the state machine is busy, so the condition has never been checked.
 #[test]
 fn a_new_condition_ends_if_it_is_abandoned() {
