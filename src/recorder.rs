@@ -140,10 +140,9 @@ impl Recorder {
     /// Records that this node follows a new leader, or became the leader.
     pub(crate) fn record_leader(&self, term: u64) {
         // A node that loses contact with its leader for a while finds the same one again.
-        add(
-            &self.leader_changes,
-            u64::from(self.leader_term.swap(term, Ordering::Relaxed) != term),
-        );
+        if self.leader_term.swap(term, Ordering::Relaxed) != term {
+            add(&self.leader_changes, 1);
+        }
     }
 
     /// Records that a snapshot of the state could not be created.

@@ -222,8 +222,8 @@ pub(crate) const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 const MAX_FLUSH_ROUNDS: usize = 8;
 /// Maximum number of entries in a job. More of them would delay heartbeats.
 const MAX_JOB_ENTRIES: u64 = 4096;
-/// Without a state machine, the event loop decodes the newest value for each query. This limits the
-/// bytes that it decodes in a job for each kind of query, for the same reason.
+/// Maximum number of bytes that the event loop decodes in a job for local queries, and again for
+/// all others. Without a state machine, it decodes the newest value for each query.
 const MAX_JOB_QUERY_BYTES: usize = 1 << 20;
 
 impl<T> Engine<T> {
@@ -721,6 +721,7 @@ impl<T> Engine<T> {
         if self.applier.is_elsewhere() {
             return usize::MAX;
         }
+        // The newest value may come from a snapshot to restore, this job, or an earlier job.
         let snapshot = self.raft.snapshots().latest().filter(|it| it.id.index > self.applied());
         let entries = entries(self.raft.log(), self.applying_index, last);
         let sizes = entries.map(|(_, entry)| entry.size_bytes());

@@ -161,8 +161,7 @@ impl Raft {
         self.has_max_backlog() && !self.leads()
     }
 
-    /// Returns whether the backlog has reached twice the limit, and the state machine can reduce
-    /// it.
+    /// Returns whether the backlog has reached twice the limit, and contains committed entries.
     pub(super) fn has_max_backlog(&self) -> bool {
         let (BacklogLimit { entries, bytes }, recovered) =
             (self.config.unapplied, self.backlog.recovered);

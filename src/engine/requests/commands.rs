@@ -35,8 +35,8 @@ const MAX_RETRY_DELAY_US: u64 = 2_000_000;
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// The session is renewed after this number of client entries without a command of its own.
 const RENEW_AFTER: u64 = SESSION_SPAN / 2;
-/// Number of slots at which the empty ones beyond the window of the session are removed. It is much
-/// higher than the window and the number of pending requests together, so that this is rare.
+/// Length of `Commands::commands` at which `renumber_beyond_window` runs. It is twice the window
+/// and the maximum number of pending requests together, so that this is rare.
 const MAX_SLOTS: usize = 4 * SESSION_WINDOW as usize;
 /// The request for a session is repeated later than other requests, because the delay may be caused
 /// by this node's own disk or state machine.
@@ -240,9 +240,9 @@ impl<T> Commands<T> {
         None
     }
 
-    /// Ends the commands that were encoded for an expired session. They may have been sent and
-    /// applied, so they must not be sent again. The other commands move to a new
-    /// session.
+    /// Ends the commands that were encoded for an expired session. A command that was sent ends
+    /// with `Unknown`: it may have been applied, so it must not be sent again. Commands that were
+    /// not encoded move to a new session.
     fn on_expired_session(&mut self, results: &mut Vec<(T, RequestResult)>) {
         self.session = None;
         self.must_renew = false;
@@ -342,6 +342,7 @@ impl<T> Commands<T> {
     /// appends new commands to its own log. Other commands are sent in batches.
     fn send_queued(&mut self, raft: &mut Protocol, session: Index, mut room: QueueRoom, now: Time) {
         let leads = raft.leads();
+        // `queued_bytes` may visit all commands, and many of them wait if there is no leader.
         let forwards = !leads && raft.leader().is_some();
         let max_bytes =
             if forwards { raft.proposal_bytes(self.queued_bytes()) } else { usize::MAX };
@@ -456,10 +457,8 @@ impl<T> Commands<T> {
         self.own_deadlines.retain(|(_, seq)| *seq < end);
         self.default_from = self.default_from.min(end);
         for command in waiting.into_iter().flatten() {
-            assert!(
-                matches!(command.content.body, CommandBody::Draft { .. }),
-                "renumbers a sent one"
-            );
+            let is_draft = matches!(command.content.body, CommandBody::Draft { .. });
+            assert!(is_draft, "a command beyond the window was encoded with its sequence number");
             self.push(command);
         }
     }

@@ -1,9 +1,9 @@
 //! Checks that a cluster recovers while some of its nodes stay down.
 //!
 //! This phase lies between the faults and the full recovery. The running nodes must elect a leader,
-//! replace lost logs and answer requests, although only a stopped node may have known the newest
-//! membership. Then clients request membership changes, while disks are slow and links fail for a
-//! moment. These changes must never make a stopped voter necessary.
+//! replace lost logs, commit all entries and end all pending requests. Then clients request
+//! membership changes, while disks are slow and links fail for a moment. These changes must never
+//! make a stopped voter necessary.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::super::harness::{MILLISECOND as MS, SECOND};
 use super::super::world::{SimWorld, StepResult, members};
 use super::{block_disk, disconnect, end_faults};
 
-/// A majority of the voters serves requests without the other nodes.
+/// A majority of the voters commits entries without the other nodes.
 pub(in crate::sim) const MAJORITY_SUFFICES: Property = Property {
     name: "A Majority Suffices",
     source: "Raft §2: a cluster works as long as any majority can communicate",
