@@ -55,8 +55,10 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// Snapshots are the exception: the log grows until the next one is complete. If this takes more
 /// than 30 seconds, the node logs a warning.
 ///
-/// A leader whose state machine hangs remains the leader, so the cluster soon accepts no commands.
-/// Use [`Request::transfer_leadership`](crate::Request::transfer_leadership), or end its process.
+/// If a function of the leader has not returned for three seconds and this blocks new commands,
+/// another voter takes over. A voter whose own state machine has not returned for two seconds does
+/// not take over, even on request. A leader does not hand over while it creates a snapshot for a
+/// follower.
 ///
 /// # Waiting for requests
 ///

@@ -187,6 +187,13 @@ impl Snapshotter {
         !matches!(self.stage, SnapshotStage::Idle) || self.due_at(is_needed).is_some()
     }
 
+    /// Returns whether a state machine that has applied the log up to `applied` is creating a
+    /// snapshot that another member needs.
+    pub(super) fn is_creating_for_member(&self, applied: Index) -> bool {
+        let is_requested = matches!(self.stage, SnapshotStage::Requested);
+        is_requested && self.is_for_member && applied == self.requested
+    }
+
     /// Records that a snapshot at `index` was requested.
     pub(super) fn on_requested(&mut self, index: Index, now: Time) {
         (self.retry_at, self.requested_at) = (None, Some(now));

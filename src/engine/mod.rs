@@ -560,7 +560,7 @@ impl<T> Engine<T> {
                 term: self.raft.term(),
                 applied_us: self.applier.state().time_us,
                 commit_index: self.raft.commit_index(),
-                may_append: !leader.is_transferring_leadership(),
+                may_append: !leader.pauses_proposals(),
             })
         };
         if let Some(time_us) = self.ticks.next(leader, now)
@@ -730,11 +730,17 @@ impl<T> Engine<T> {
         (MAX_JOB_QUERY_BYTES / largest.unwrap_or(0).max(1)).max(1)
     }
 
-    /// Logs a warning when the state machine falls behind, and another one when it has caught up.
+    /// Reports to the protocol since when the state machine is busy. Logs a warning when it falls
+    /// behind, and another one when it has caught up.
     fn watch_state_machine(&mut self, now: Time) {
         if !self.applier.is_elsewhere() {
             return;
         }
+        // Another leader would have to start the same snapshot again, and might never finish either.
+        let is_exempt =
+            self.raft.leads() && self.snapshotter.is_creating_for_member(self.applied());
+        let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
+        self.raft.environment_mut().machine_busy_since = busy_since;
         let waiting = self.raft.unapplied_commits();
         match self.pace.watch(waiting, now) {
             Some(PaceChange::Behind) => self.raft.warn(format!(

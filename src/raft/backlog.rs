@@ -112,7 +112,7 @@ impl Raft {
 
     /// Returns whether this leader currently rejects proposals of the clients of `proposer`.
     pub(super) fn is_full(&self, leader: &Leader, proposer: NodeId) -> bool {
-        if leader.is_transferring_leadership() {
+        if leader.pauses_proposals() {
             return true;
         }
         let BacklogLimit { mut entries, mut bytes } = self.leader_limit();

@@ -75,9 +75,10 @@ impl Raft {
             let term = self.hard_state.term;
             self.become_follower(term, None, now, "its election timeout has expired");
         }
+        let is_poor_leader = self.would_be_full() || self.is_machine_stalled(now);
         // A node with a stalled disk could not store its own vote.
         if self.disk_stalled_for(now).is_some()
-            || self.would_be_full() && self.election_timer.try_postpone()
+            || is_poor_leader && self.election_timer.try_postpone()
         {
             self.reset_election_timer(now);
         } else if self.may_campaign() && !self.is_writing_vote() {
@@ -227,7 +228,8 @@ impl Raft {
     /// (thesis §3.10).
     pub(super) fn on_timeout_now(&mut self, from: NodeId, m: TimeoutNow, now: Time) {
         let is_from_leader = m.term == self.hard_state.term && self.leader() == Some(from);
-        if is_from_leader && self.may_campaign() && self.disk_stalled_for(now).is_none() {
+        let is_stalled = self.disk_stalled_for(now).is_some() || self.is_machine_stalled(now);
+        if is_from_leader && self.may_campaign() && !is_stalled {
             self.trace_step(|| format!("takes over the leadership from {from}"));
             self.become_candidate(true, now);
         }

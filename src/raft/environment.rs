@@ -26,6 +26,8 @@ pub struct Environment {
     /// The last entry that the user's state machine had applied before this start. This entry is
     /// committed.
     pub machine_index: Index,
+    /// Since when the state machine has been working without a result.
+    pub machine_busy_since: Option<Time>,
     /// The content of the first entry of a term, if this node is elected.
     pub first_entry: InternalEntry,
     /// Which events are traced.
@@ -41,6 +43,7 @@ impl Environment {
             caught_up_at: now,
             pace: u64::MAX,
             machine_index: Index(0),
+            machine_busy_since: None,
             first_entry: InternalEntry::Empty,
             trace_level: TraceLevel::default(),
         }

@@ -99,6 +99,10 @@ impl Raft {
     /// Records that the state machine has applied the log up to `index`. This makes room for new
     /// entries.
     pub fn applied(&mut self, index: Index) {
+        let has_advanced = index > self.backlog.applied;
+        if let Some(leader) = self.role.as_leader_mut().filter(|_| has_advanced) {
+            leader.stall_handover = None;
+        }
         self.backlog.advance(&self.log, index);
     }
 

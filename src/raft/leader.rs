@@ -9,6 +9,7 @@ use crate::membership::Membership;
 
 use super::entries::{SelectedEntries, Selection};
 use super::log::Log;
+use super::machine_stall::StallHandover;
 use super::membership_history::MembershipHistory;
 use super::message::{AppendEntries, FetchChunk, InstallSnapshot, RaftMessage};
 use super::progress::Progress;
@@ -64,6 +65,8 @@ pub struct Leader {
     /// The next leader, if a client has requested a leadership transfer. The leader accepts no
     /// proposals while it is set.
     pub(super) transfer_target: Option<NodeId>,
+    /// Set while the state machine is stalled and another voter should lead.
+    pub(super) stall_handover: Option<StallHandover>,
     /// Limits the rate of snapshots to all followers together.
     pub(super) snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
@@ -157,6 +160,12 @@ impl Leader {
     /// because the next leader might not receive them.
     pub fn is_transferring_leadership(&self) -> bool {
         self.resignation.is_some() || self.transfer_target.is_some()
+    }
+
+    /// Returns whether the leader appends neither commands nor ticks, so that another voter can
+    /// receive its whole log.
+    pub fn pauses_proposals(&self) -> bool {
+        self.is_transferring_leadership() || self.stall_handover.is_some()
     }
 
     /// Starts to transfer the leadership because this node stops. Returns the time at which the

@@ -36,7 +36,7 @@
 //!   read it. `environment` contains the values that the caller keeps up to date.
 //! - Elections: `election`, `election_timer` and `leader_contact`. `resign` transfers the
 //!   leadership before a node stops. A leader whose disk does not complete writes steps down
-//!   (`disk_stall`).
+//!   (`disk_stall`). If its state machine hangs, it looks for a successor (`machine_stall`).
 //! - Replication: `replication` sends and receives entries. `progress` and `inflights` track what
 //!   each follower has, `write_tracker` tracks what this node has on disk, and `quorum` decides
 //!   what is committed. `commit_notifier` decides when to send the commit index separately.
@@ -73,6 +73,7 @@ pub mod inflights;
 pub mod leader;
 pub mod leader_contact;
 pub mod log;
+mod machine_stall;
 pub mod membership_history;
 pub mod message;
 pub mod message_size;

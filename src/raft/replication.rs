@@ -129,6 +129,7 @@ impl Raft {
             self.search_sources(now);
             self.check_quorum(now);
             self.check_disk(now);
+            self.check_machine(now);
         }
         self.emit(RaftEvent::LeaderTicked);
     }

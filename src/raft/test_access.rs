@@ -68,6 +68,7 @@ impl Leader {
             duplicate_filter: _,
             resignation: _,
             transfer_target: _,
+            stall_handover: _,
             snapshot_rate: _,
             needs_complete_snapshot: _,
             selected: _,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
+use crate::common::captured_log::captured_log;
 use crate::common::single::{single_node_config, start_node};
 use crate::common::temp_dir::TempDir;
 use crate::common::{Cluster, ClusterBuilder, ask, ms, until, until_some, wait_reply};
@@ -19,6 +20,8 @@ use serde_json::{Value, json};
 struct Control {
     snapshots: AtomicU64,
     snapshots_fail: AtomicBool,
+    /// Duration of the next snapshot, in milliseconds.
+    next_snapshot_ms: AtomicU64,
     /// Whether the state is saved after each entry, as in many databases.
     saves_each_entry: AtomicBool,
     /// Whether `persist` does nothing, so that the nodes need snapshots.
@@ -69,6 +72,7 @@ impl StateMachine for PersistentList {
             return Err("simulated error".into());
         }
         self.control.snapshots.fetch_add(1, Ordering::SeqCst);
+        thread::sleep(ms(self.control.next_snapshot_ms.swap(0, Ordering::SeqCst)));
         Ok(serde_json::to_vec(&self.values)?)
     }
 
@@ -197,6 +201,25 @@ fn state_machines_that_store_their_state_need_no_snapshots() {
         }
     });
     assert!(reason.contains("now has only the entries up to 0"), "{reason}");
+}
+
+/// The leader blocks commands in the meantime, but the next leader would have to start again.
+#[test]
+fn a_leader_does_not_hand_over_during_a_slow_snapshot_for_a_member() {
+    captured_log();
+    let mut lists = Lists::start(20);
+    lists.commit(0, 600);
+    let (leader, added) = (lists.cluster.wait_leader(), lists.cluster.new_member());
+    let (cluster, snapshot_ms) = (&lists.cluster, &lists.control.next_snapshot_ms);
+    snapshot_ms.store(4_500, Ordering::SeqCst);
+    let _adding = cluster.node(leader).client_request(cluster.add_request(added));
+    until("the snapshot to start", || snapshot_ms.load(Ordering::SeqCst) == 0);
+    // The leader accepts only a part of these before the snapshot ends.
+    cluster.commit_all(leader, 15_000, (0..15_000).map(|n| json!(n)));
+    let is_handover = |line: &str| {
+        line.starts_with(&cluster.names[leader]) && line.contains("asks another voter to lead")
+    };
+    assert!(!captured_log().iter().any(|(_, line)| is_handover(line)));
 }
 
 /// A voter needs a snapshot before it can acknowledge anything, and the leader has just restarted.

@@ -13,6 +13,7 @@ use crate::common::{
     ClusterBuilder, address, ask, ms, request_error, until, until_some, wait_reply,
 };
 use kontiki::{BoxError, Client, Config, Entry, Pending, Request, RequestError, StateMachine};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// A `Tally` with a configurable delay per entry.
@@ -95,6 +96,32 @@ fn commands_that_cannot_be_applied_in_time_are_rejected() {
         !lines("overloaded", "has caught up").is_empty()
     });
     assert_eq!(lines("overloaded", "the state machine is behind").len(), 1);
+}
+
+/// The state machine of the leader hangs in the middle of more commands than it accepts. The clients
+/// of another node get all their replies.
+/// Pitfall: hanging-state-machine.
+#[test]
+fn another_voter_leads_if_the_state_machine_of_the_leader_hangs() {
+    captured_log();
+    let locks: Arc<[Mutex<()>; 3]> = Arc::default();
+    let (shared, created) = (Arc::clone(&locks), Arc::<AtomicU64>::default());
+    let cluster = ClusterBuilder::voters(3)
+        .named("hanging")
+        .keys(json!({"request_timeout_ms": 20_000, "election_timeout_ms": [1_000, 1_500]}))
+        .configure(move |config| {
+            let (locks, created) = (Arc::clone(&shared), Arc::clone(&created));
+            config.state_machine(move |_| {
+                let (locks, own) = (Arc::clone(&locks), created.fetch_add(1, Ordering::SeqCst));
+                FnStateMachine(move |_: &Entry| json!(*locks[own as usize].lock()))
+            })
+        })
+        .start();
+    let leader = cluster.wait_leader();
+    let _hang = locks[leader].lock();
+    cluster.commit_all((leader + 1) % 3, 3_000, (0..3_000).map(|n| json!(n)));
+    assert_ne!(cluster.wait_leader(), leader);
+    assert_eq!(lines(&cluster.names[leader], "asks another voter to lead").len(), 1);
 }
 
 /// `stop` waits for the current call of `apply`, but not for the entries after it. After a restart,
