@@ -161,7 +161,9 @@ fn parse_quoted_word(mut rest: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 /// Encodes a reply.
 pub fn encode(frame: &Frame) -> Vec<u8> {
     let mut answer = vec![0; frame.encode_len(false)];
-    encode::encode(&mut answer, frame, false).expect("the calculated length");
+    let length = encode::encode(&mut answer, frame, false).expect("the calculated length");
+    // `encode_len` counts digits with `f64`, and returns one byte too many for some long integers.
+    answer.truncate(length);
     answer
 }
 

@@ -45,6 +45,11 @@ pub const ANSWERS: &[(&str, &str)] = &[
     ("append a 0", "(integer) 21"),
     ("append d new", "(integer) 3"),
     ("get a", r#""-92233720368547758080""#),
+    // Long integers. As `f64`, the first two are rounded up to 19 digits.
+    ("incrby large 999999999999999999", "(integer) 999999999999999999"),
+    ("incrby large -1999999999999999997", "(integer) -999999999999999998"),
+    ("incrby min -9223372036854775808", "(integer) -9223372036854775808"),
+    ("incrby max 9223372036854775807", "(integer) 9223372036854775807"),
     // Binary keys and values, and empty ones.
     (r#"set "\x00\xff \r\n\"" "\x80\x01\\n""#, "OK"),
     (r#"get "\x00\xff \r\n\"""#, r#""\x80\x01\\n""#),
