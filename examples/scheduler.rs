@@ -69,9 +69,9 @@ fn is_due(last_period: Option<&u64>, period: u64) -> bool {
     last_period.is_none_or(|last| *last < period || *last > period + 1)
 }
 
-/// Returns the number of the current period.
-fn current_period(seconds: u64) -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / seconds
+/// Returns the number of the period that contains this time.
+fn period_at(time: SystemTime, seconds: u64) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() / seconds
 }
 
 /// Returns the fencing token if this node runs the jobs. If no node runs them, this one takes over.
@@ -88,24 +88,31 @@ fn take_over(schedule: &Client<Schedule>) -> Option<u64> {
 }
 
 /// Runs the jobs, which are given with their periods in seconds, until the node stops or fails.
-pub(crate) fn run_jobs(schedule: &Client<Schedule>, jobs: &[(&str, u64)], run: impl Fn(&str, u64)) {
-    let mut last_ids = vec![String::new(); jobs.len()]; // of commands that were answered
+pub(crate) fn run_jobs(
+    schedule: &Client<Schedule>,
+    jobs: &[(&str, u64)],
+    now: impl Fn() -> SystemTime,
+    run: impl Fn(&str, u64),
+) {
+    // For each job: the period and token of the last answered command, and the number of answers.
+    let mut answered = vec![(None, 0_u64); jobs.len()];
     while schedule.node().check_committed_entry().role != Role::Stopped {
         if let Some(token) = take_over(schedule) {
-            for (&(job, seconds), last_id) in jobs.iter().zip(&mut last_ids) {
-                let period = current_period(seconds); // the previous job may have taken long
-                let id = format!("{job} {period} {token}");
-                if *last_id == id {
+            for (&(job, seconds), (last, count)) in jobs.iter().zip(&mut answered) {
+                let period = period_at(now(), seconds); // the previous job may have taken long
+                if *last == Some((period, token)) {
                     continue;
                 }
                 // After an error, the command is repeated. If it was committed although the reply
-                // was lost, the same id returns the reply.
+                // was lost, the same id returns the reply. `count` prevents the reuse of an old
+                // reply if the clock is set back.
+                let id = format!("{job} {period} {token} {count}");
                 let command = Command::Run { job: job.to_string(), period, token };
                 if let Ok(accepted) = schedule.command_once(&*id, command).wait() {
-                    *last_id = id;
+                    (*last, *count) = (Some((period, token)), *count + 1);
                     // In a later period, the job would run again for that period.
                     if let Some(token) = accepted
-                        && current_period(seconds) == period
+                        && period_at(now(), seconds) == period
                     {
                         run(job, token);
                     }
@@ -124,7 +131,8 @@ fn main() -> Result<(), BoxError> {
     let node = RaftNode::new(config, &name)?;
     node.start()?;
     println!("{name} has started. The jobs need a majority of the nodes");
-    run_jobs(&Client::new(&node), &[("clean up", 2), ("send reports", 5)], |job, token| {
+    let jobs = [("clean up", 2), ("send reports", 5)];
+    run_jobs(&Client::new(&node), &jobs, SystemTime::now, |job, token| {
         println!("{name} runs {job:?} with token {token}");
     });
     // Nothing stops the node, so it has failed.

@@ -239,7 +239,7 @@ fn overloaded_nodes_do_not_skip_jobs() {
     let client = a.clone();
     thread::spawn(move || {
         let day = 24 * 60 * 60;
-        run_jobs(&client, &[("overload", day), ("report", day)], |job, _| {
+        run_jobs(&client, &[("overload", day), ("report", day)], SystemTime::now, |job, _| {
             if job == "overload" {
                 overload(&client);
             }
@@ -257,7 +257,7 @@ fn jobs_run_once_per_period_after_a_long_job() {
     let [a, _b, _c] = clients::<Schedule>();
     let (runs, done) = mpsc::channel();
     thread::spawn(move || {
-        run_jobs(&a, &[("long", 24 * 60 * 60), ("short", SECONDS)], |job, _| {
+        run_jobs(&a, &[("long", 24 * 60 * 60), ("short", SECONDS)], SystemTime::now, |job, _| {
             let started = period();
             match job {
                 "long" => until_some("the next period", || (period() > started).then_some(())),
@@ -268,6 +268,22 @@ fn jobs_run_once_per_period_after_a_long_job() {
     let first = until_some("a run", || done.try_recv().ok());
     let second = until_some("another run", || done.try_recv().ok());
     assert!(second > first, "the job ran twice in a period");
+}
+
+/// A small correction of the clock can return to the previous period for a moment.
+#[test]
+fn jobs_run_once_per_period_if_the_clock_is_set_back() {
+    let [a, _b, _c] = clients::<Schedule>();
+    // Each pass ends with the job "step", whose shorter period makes it run at each of these times.
+    let (times, step) = ([990, 1000, 995, 1005], Cell::new(0));
+    let now = || SystemTime::UNIX_EPOCH + Duration::from_secs(times[step.get()]);
+    let periods = Mutex::new(Vec::new());
+    run_jobs(&a, &[("report", 10), ("step", 1)], now, |job, _| match job {
+        "report" => periods.lock().expect("no panic").push(times[step.get()] / 10),
+        _ if step.get() + 1 < times.len() => step.set(step.get() + 1),
+        _ => a.node().stop(),
+    });
+    assert_eq!(periods.into_inner().expect("no panic"), [99, 100]);
 }
 
 /// A run was recorded in a later period, because the clock of a node was wrong.
@@ -298,7 +314,7 @@ fn scheduler_commits_nothing_between_runs() {
     for client in clients.clone() {
         let runs = runs.clone();
         thread::spawn(move || {
-            run_jobs(&client, &[("tick", 1)], |_, _| {
+            run_jobs(&client, &[("tick", 1)], SystemTime::now, |_, _| {
                 _ = runs.send(client.node().check_committed_entry().commit_index);
             });
         });
@@ -317,7 +333,7 @@ fn jobs_run_on_one_node_at_a_time() {
     let threads = clients.clone().map(|client| {
         let (runs, name) = (Arc::clone(&runs), client.node().check_committed_entry().node);
         thread::spawn(move || {
-            run_jobs(&client, &[("tick", 1)], |job, token| {
+            run_jobs(&client, &[("tick", 1)], SystemTime::now, |job, token| {
                 runs.lock().expect("no panic").push((token, name.clone(), job.to_string()));
             });
         })
