@@ -102,6 +102,11 @@ impl Budget {
         Ok(value)
     }
 
+    /// Returns whether a key exists. Its value counts as work, because a database reads it, too.
+    fn contains(&mut self, storage: &dyn Storage, key: &[u8]) -> Result<bool, Frame> {
+        Ok(self.get(storage, key)?.is_some())
+    }
+
     /// Creates a reply from the value of a key.
     fn get_bulk(&mut self, storage: &dyn Storage, key: &[u8]) -> Result<Frame, Frame> {
         let value = self.get(storage, key)?;
@@ -186,18 +191,25 @@ pub fn read(storage: &dyn Storage, words: &Words, budget: &mut Budget) -> Result
             let values = keys.iter().map(|key| budget.get_bulk(storage, key));
             values.collect::<Result<_, _>>().map(Frame::Array)
         }
-        (b"EXISTS", keys) => Ok(count(keys.iter().filter(|key| storage.contains(key)).count())),
+        (b"EXISTS", keys) => {
+            let found = keys.iter().map(|key| budget.contains(storage, key).map(usize::from));
+            found.sum::<Result<_, _>>().map(count)
+        }
         (b"DBSIZE", []) => Ok(count(storage.len())),
         (b"KEYS", [pattern]) => {
             budget.spend(1)?; // before all keys are visited
-            let mut found = Ok(Vec::new());
-            storage.for_each(&mut |key, _| {
+            let (mut found, mut value_bytes) = (Ok(Vec::new()), 0);
+            storage.for_each(&mut |key, value| {
+                value_bytes += value.len() as u64;
                 if let Ok(keys) = &mut found
                     && let Err(error) = budget.add_match(pattern, key, keys)
                 {
                     found = Err(error);
                 }
             });
+            // A database has read the values, too. They limit only the following commands, so that
+            // a single `KEYS` succeeds in a large store.
+            budget.work = budget.work.saturating_sub(value_bytes);
             found.map(Frame::Array)
         }
         _ => Err(wrong_number(name)),
@@ -217,7 +229,8 @@ fn set(
     if !options.iter().all(known) || has(b"NX") && has(b"XX") {
         return Err(error("ERR syntax error"));
     }
-    let refused = if storage.contains(key) { has(b"NX") } else { has(b"XX") };
+    let refused = has(b"NX") && budget.contains(storage, key)?
+        || has(b"XX") && !budget.contains(storage, key)?;
     let reply = match (has(b"GET"), refused) {
         (true, _) => budget.get_bulk(storage, key)?,
         (false, true) => Frame::Null,

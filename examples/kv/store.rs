@@ -30,7 +30,6 @@ pub type Pairs = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), BoxError>> +
 /// Keys and values, sorted by key.
 pub trait Storage: Send {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>>;
-    fn contains(&self, key: &[u8]) -> bool;
     fn set(&mut self, key: &[u8], value: &[u8]);
     /// Returns whether the key existed.
     fn remove(&mut self, key: &[u8]) -> bool;
@@ -175,9 +174,6 @@ impl Storage for Memory {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.0.get(key).cloned()
     }
-    fn contains(&self, key: &[u8]) -> bool {
-        self.0.contains_key(key)
-    }
     fn set(&mut self, key: &[u8], value: &[u8]) {
         self.0.insert(key.to_vec(), value.to_vec());
     }
@@ -258,9 +254,6 @@ impl Disk {
 impl Storage for Disk {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.values().get(key).expect(BROKEN).map(|value| value.value().to_vec())
-    }
-    fn contains(&self, key: &[u8]) -> bool {
-        self.values().get(key).expect(BROKEN).is_some()
     }
     fn set(&mut self, key: &[u8], value: &[u8]) {
         self.values().insert(key, value).expect(BROKEN);

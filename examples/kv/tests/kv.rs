@@ -495,6 +495,27 @@ fn requests_that_need_too_much_work_are_refused() {
     assert_eq!(apply(vec![&["EXISTS", &long]]), [Frame::Integer(1)]);
 }
 
+/// A database reads the value together with its key, even if a command needs only the key.
+#[test]
+fn commands_that_need_only_keys_count_the_values_as_work() {
+    let mut store = Store::new(Box::new(Memory::default()));
+    let mut apply = |commands: String| {
+        let pipeline = Pipeline::parse(commands.as_bytes());
+        let entry = Entry::new(1, 1, &()).unwrap();
+        store.apply(Commands(pipeline.commands), &entry).unwrap().0
+    };
+    for _ in 0..2 {
+        apply(format!("APPEND a {}\r\n", "a".repeat(1_000_000)));
+    }
+    let refused = commands::error("ERR this request needs too much work");
+    let unlimited = ["KEYS b", "EXISTS a", "SET a 1 NX"].into_iter().filter(|command| {
+        let replies = apply(format!("{command}\r\n").repeat(1000));
+        assert_ne!(replies[0], refused, "{command}");
+        replies[999] != refused
+    });
+    assert_eq!(unlimited.collect::<Vec<_>>(), [""; 0]);
+}
+
 /// A full repair reads the whole database.
 #[test]
 fn database_needs_no_full_repair_after_a_kill() {
