@@ -22,7 +22,7 @@ const MAX_PIPELINE_BYTES: usize = 128 << 10;
 /// Maximum length of a command. If more bytes than this contain no complete command, the connection
 /// is closed.
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
-/// Maximum number of words in a command. Each word needs at least six bytes.
+/// Maximum number of words in a command. In a list, each word needs at least six bytes.
 const MAX_WORDS: usize = MAX_COMMAND_BYTES / 6;
 
 /// The next complete commands, to be executed together.
@@ -83,6 +83,9 @@ fn command(input: &[u8]) -> Result<Option<(Words, usize)>, String> {
         let is = |name: &[u8]| words.first().is_some_and(|word| word.eq_ignore_ascii_case(name));
         if is(b"POST") || is(b"Host:") {
             return Err("HTTP is not supported".to_string());
+        }
+        if words.len() > MAX_WORDS {
+            return Err("too big inline request".to_string());
         }
         return Ok(Some((words, at)));
     };

@@ -320,6 +320,14 @@ fn inline_commands_support_quotes() {
     }
 }
 
+/// Otherwise, all nodes would skip the entry with all commands of its pipeline or transaction.
+#[test]
+fn accepted_inline_commands_can_be_decoded_from_the_log() {
+    let pipeline = Pipeline::parse(format!("DEL{}\r\n", " a".repeat(200_000)).as_bytes());
+    let entry = Commands(pipeline.commands).encode().unwrap();
+    Commands::decode(&entry).unwrap();
+}
+
 #[test]
 fn redis_benchmark_runs_through_a_follower() {
     let Some(cluster) = cluster(json!({})) else { return };
