@@ -2,6 +2,8 @@
 //! `cargo run --release --package kontiki-kv -- cluster.json node0 --port 7000`.
 //!
 //! Every node accepts `QUIT` and all commands in `COMMANDS`, and answers them like Redis.
+//! Keys do not expire, and `SET` accepts only the options `NX`, `XX` and `GET`. The arguments of
+//! `CLIENT`, `COMMAND` and `CONFIG` are checked less strictly than in Redis.
 //!
 //! ```text
 //!   client ──► thread per connection ──► request per pipeline ──► RaftNode ──► Store ──► Storage
