@@ -76,6 +76,9 @@ async fn set(
     Path(name): Path<String>,
     Json(percent): Json<u8>,
 ) -> Answer {
+    if percent > 100 {
+        return Err((StatusCode::UNPROCESSABLE_ENTITY, "the percentage must be 0 to 100".into()));
+    }
     answer(flags.command(Command::Set(name, percent)).await)
 }
 

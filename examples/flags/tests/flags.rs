@@ -62,6 +62,8 @@ fn every_node_reads_and_changes_flags() {
     assert_eq!(send(addresses[2], "DELETE /flags/dark", ""), ok("30"));
     assert_eq!(send(addresses[0], "GET /flags/dark", ""), ok("null"));
     assert_eq!(send(addresses[0], "PUT /flags/dark", "\"all\"").0, 422);
+    assert_eq!(send(addresses[0], "PUT /flags/dark", "101").0, 422);
+    assert_eq!(send(addresses[0], "PUT /flags/dark", "100"), ok("null"));
     assert_eq!(send(addresses[0], "GET /readyz", ""), ok("ready"));
     nodes.iter().for_each(RaftNode::stop);
     assert_eq!(send(addresses[0], "GET /flags/dark", "").0, 503);
