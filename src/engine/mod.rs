@@ -736,7 +736,7 @@ impl<T> Engine<T> {
         if !self.applier.is_elsewhere() {
             return;
         }
-        // Another leader would have to start the same snapshot again, and might never finish either.
+        // Another leader would have to start this snapshot again, and would hand over, too.
         let is_exempt =
             self.raft.leads() && self.snapshotter.is_creating_for_member(self.applied());
         let busy_since = self.machine_busy_at().filter(|_| !is_exempt);

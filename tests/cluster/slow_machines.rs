@@ -98,8 +98,8 @@ fn commands_that_cannot_be_applied_in_time_are_rejected() {
     assert_eq!(lines("overloaded", "the state machine is behind").len(), 1);
 }
 
-/// The state machine of the leader hangs in the middle of more commands than it accepts. The clients
-/// of another node get all their replies.
+/// The state machine of the leader hangs, and a client of another node sends more commands than
+/// this leader accepts. The client gets all its replies.
 /// Pitfall: hanging-state-machine.
 #[test]
 fn another_voter_leads_if_the_state_machine_of_the_leader_hangs() {
