@@ -325,7 +325,8 @@ pub trait StateMachine: Any + Send {
     /// up to this index are not restored. Therefore the index must be saved atomically with the
     /// state. The results of skipped entries are not available any more: see
     /// [`Reply::value_kept`](crate::Reply::value_kept). If the state machine is ahead of the node's
-    /// log, it receives no queries until the log has caught up.
+    /// log, it receives no queries until the log has caught up. If this cannot happen, because the
+    /// node is the only member in its log on disk, [`start`](crate::RaftNode::start) fails.
     ///
     /// Use `data_dir`, so that the log survives, too. If all nodes start with an empty log, the
     /// state machines skip the new entries up to this index.

@@ -23,7 +23,7 @@ use crate::clock::Moment;
 use crate::config::Config;
 use crate::engine::{Applier, Engine, EngineOutput, SnapshotFailure};
 use crate::error::{Error, RequestError};
-use crate::ids::{BootId, NodeId, NodeInstance, Time};
+use crate::ids::{BootId, Index, NodeId, NodeInstance, Time};
 use crate::mailbox::{DelayedWork, Mailbox, NodeInput, Responder, RunInput};
 use crate::protocol::Failure;
 use crate::raft::PersistedState;
@@ -41,7 +41,7 @@ use super::engine_config::engine_config;
 use super::logging::{self, EventLogger};
 use super::os_random::{random_nonzero, random_seed};
 use super::resolver::Resolver;
-use super::resources::{NodeResources, SOCKET};
+use super::resources::{NodeResources, SOCKET, check_machine_index};
 use super::spin_limit::SpinLimit;
 use super::status_publisher::StatusPublisher;
 
@@ -109,6 +109,9 @@ impl<'a> EventLoop<'a> {
         let has_callbacks = state_machine.is_some() || !commit_hooks.is_empty();
         let rsm =
             ReplicatedState::new(&mailbox.name, instance, state_machine, commit_hooks.to_vec());
+        if let Some(saved) = saved.as_ref().filter(|_| wal.is_some()) {
+            check_machine_index(Index(rsm.machine_applied_index()), saved)?;
+        }
         let (applier, apply_thread) = if has_callbacks {
             let snapshot_writer = wal.as_ref().map(Wal::snapshot_writer);
             (Applier::elsewhere(&rsm), Some(ApplyThread::spawn(mailbox, rsm, snapshot_writer)?))

@@ -8,7 +8,9 @@ use mio::{Interest, Registry, Token};
 use crate::callback_guard;
 use crate::config::Config;
 use crate::error::Error;
+use crate::ids::Index;
 use crate::keyring::Keyring;
+use crate::membership::Membership;
 use crate::membership::message::LogSummary;
 use crate::raft::PersistedState;
 use crate::state_machine::StateMachine;
@@ -71,6 +73,21 @@ pub(crate) fn open_resources(
     })
     .map_err(|source| Error::Machine { source })?;
     Ok(NodeResources { bound_socket, state_machine, disk, secrets, lost_log })
+}
+
+/// Fails if the state machine has applied entries that this node can never receive, because it is
+/// the only member. The state machine would skip as many new commands.
+pub(super) fn check_machine_index(applied: Index, saved: &PersistedState) -> Result<(), Error> {
+    let is_alone = |it: Membership| it.members.len() == 1 && it.names(saved.node_id);
+    let last_index = saved.log.last_index();
+    if applied <= last_index || !saved.members().is_some_and(is_alone) {
+        return Ok(());
+    }
+    let reason = format!(
+        "it has applied entry {applied}, but the log ends at entry {last_index}, and there is no \
+         other member; restore its storage from the same backup as the log"
+    );
+    Err(Error::Machine { source: reason.into() })
 }
 
 #[cfg(test)]

@@ -347,3 +347,26 @@ fn queries_wait_if_the_state_machine_is_ahead_of_the_log() {
     let values = values(&node);
     assert_eq!((&values[0], &values[1]), (&json!("from an earlier log"), &json!("applied")));
 }
+
+/// The operator restores a backup to undo some commands, and keeps the storage of the state
+/// machine. No leader can ever send the entries that this storage contains after the backup.
+#[test]
+fn a_restored_node_does_not_start_if_its_state_machine_is_ahead() {
+    let (files, control) = (TempDir::new(), Arc::new(without_persist()));
+    let path = files.path().join("list");
+    let config = single_node_config()
+        .state_machine(move |_: &str| PersistentList::open(path.clone(), Arc::clone(&control)));
+    let [old, new] = ["old", "new"].map(|name| files.path().join(name));
+    let node = start_node(&config.clone().data_dir(&old).expect("a valid path"), "single");
+    ask(&node, json!("in the backup"));
+    kontiki::export(old.join("single"), new.join("single")).expect("exported");
+    (0..30).for_each(|n| drop(ask(&node, json!(n))));
+    drop(node);
+
+    let node = RaftNode::new(config.data_dir(&new).expect("a valid path"), "single").expect("new");
+    let error = format!("{:#}", node.start().expect_err("it would skip new commands"));
+    assert!(error.contains("restore its storage from the same backup"), "{error}");
+    fs::remove_file(files.path().join("list")).expect("the file exists");
+    node.start().expect("the log contains the whole state");
+    assert_eq!(values(&node), json!(["in the backup"]));
+}
