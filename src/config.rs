@@ -41,7 +41,7 @@ use crate::membership::address::NodeAddress;
 use crate::state_machine::StateMachine;
 use crate::state_machine::sealed::IntoStateMachine;
 
-pub(crate) use self::nodes::{address_problem, name_problem};
+pub(crate) use self::nodes::{address_problem, directory_problem, name_problem};
 pub(crate) use self::settings::{MAX_VALUE_BYTES, NodeSettings, SecretSource, ValidatedConfig};
 
 use self::settings::{resolve_path, resolve_secret};

@@ -95,9 +95,8 @@ pub(crate) fn write_export<F: FileSystem>(
     name: &str,
     state: PersistedState,
 ) -> Result<(), Error> {
-    let node_id = state.node_id;
     write_state(files.clone(), name, state)?;
-    Ok(storage::mark_export(&files, node_id)?)
+    Ok(storage::mark_export(&files)?)
 }
 
 /// Replaces the ids in a directory that contains an export, before the node `name` first uses it.
@@ -332,7 +331,7 @@ mod tests {
             wal.append(&[WriteBatch { from, entries, ..WriteBatch::default() }]).expect("written");
         }
         wal.sync().expect("written");
-        storage::mark_export(&files, NodeId(3)).expect("written");
+        storage::mark_export(&files).expect("written");
         assert!(files.content("log-3").is_some());
         assert_eq!(start(&files, [10, 11]), ClusterId(10));
         assert!(files.content("log-3").is_none());
@@ -348,13 +347,59 @@ mod tests {
         assert_eq!(files.list().expect("the disk works"), before);
     }
 
-    /// A script copies the missing files of the backup before each start.
+    /// Returns an export, and the disks after a kill during each of the last operations of its
+    /// first start. These replace the export by the copy.
+    fn killed_starts() -> (SimFiles, Vec<SimFiles>) {
+        let (export, mut disks) = (SimFiles::new(), Vec::new());
+        write_export(export.clone(), "copy", small_state()).expect("written");
+        for operation in 0.. {
+            let files = export.copy();
+            files.crash_at(files.operations() + operation);
+            if renew_ids(&files, "copy", [10, 11]).is_ok() {
+                break;
+            }
+            files.restart();
+            disks.push(files);
+        }
+        (export, disks.split_off(disks.len() - 9))
+    }
+
+    /// Copies the files of the export that are missing, or all of them.
+    fn copy_again(export: &SimFiles, files: &SimFiles, replaces: bool) {
+        for name in export.list().expect("the disk works") {
+            if replaces || files.content(&name).is_none() {
+                files.write_durably(&name, &export.content(&name).expect("it was listed"));
+            }
+        }
+    }
+
+    /// A script may copy the backup before each start.
     #[test]
-    fn the_marker_of_another_log_has_no_effect() {
-        let files = SimFiles::new();
-        write_export(files.clone(), "copy", small_state()).expect("written");
-        assert_eq!(start(&files, [20, 21]), ClusterId(20));
-        storage::mark_export(&files, NodeId(3)).expect("the disk works");
-        assert_eq!(start(&files, [10, 11]), ClusterId(20));
+    fn an_interrupted_start_continues_if_the_export_is_copied_again() {
+        let (export, disks) = killed_starts();
+        for (killed, replaces) in disks.iter().flat_map(|it| [(it, false), (it, true)]) {
+            let files = killed.copy();
+            copy_again(&export, &files, replaces);
+            let cluster = start(&files, [20, 21]);
+            copy_again(&export, &files, false);
+            assert_eq!(start(&files, [30, 31]), cluster);
+            let names = files.list().expect("the disk works");
+            assert!(!names.iter().any(|name| name.starts_with("restor")), "{names:?}");
+        }
+    }
+
+    /// The process is killed during the first start, and the power fails early in the second one.
+    #[test]
+    fn an_export_survives_two_interrupted_starts() {
+        let mut rng = Rng::new(1);
+        for killed in killed_starts().1 {
+            for operation in 0..9 {
+                let files = killed.copy();
+                files.crash_at(files.operations() + operation);
+                let _ = renew_ids(&files, "copy", [20, 21]);
+                files.crash(&mut |choices| rng.between(0, choices - 1));
+                assert_ne!(start(&files, [30, 31]), ClusterId(1));
+            }
+        }
     }
 }

@@ -147,6 +147,9 @@ fn check_destination(to: &Path) -> Result<String, Error> {
     if let Some(problem) = config::name_problem(name) {
         return error(problem);
     }
+    if let Some(problem) = config::directory_problem(name) {
+        return error(format!("the name of the node {problem}"));
+    }
     if to.exists() {
         return error("already exists".to_string());
     }

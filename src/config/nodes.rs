@@ -250,20 +250,14 @@ pub(super) fn check_directories(nodes: &[NodeSettings]) -> Result<(), Error> {
     let mut owners: BTreeMap<String, &str> = BTreeMap::new();
     for NodeSettings { name, .. } in nodes {
         let key_path = || path("nodes.", name, "");
-        let error = |problem: &str| {
+        if let Some(problem) = directory_problem(name) {
             let name = show(&name.as_str().into());
-            Err(Error::config(
+            return Err(Error::config(
                 key_path(),
                 format!("{name} {problem}, so it is not a valid directory name for data_dir"),
                 "use a name without / and \\ that does not start with a dot, such as \"node0\", or \
                  remove data_dir",
-            ))
-        };
-        match () {
-            _ if name.starts_with('.') => return error("starts with a dot"),
-            _ if name.contains('/') => return error("contains a /"),
-            _ if name.contains('\\') => return error("contains a \\"),
-            _ => (),
+            ));
         }
         if let Some(owner) = owners.insert(fold_case(name), name) {
             return Err(Error::config(
@@ -279,6 +273,16 @@ pub(super) fn check_directories(nodes: &[NodeSettings]) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// Returns why the name of a node cannot be the name of its directory.
+pub(crate) fn directory_problem(name: &str) -> Option<&'static str> {
+    match () {
+        _ if name.starts_with('.') => Some("starts with a dot"),
+        _ if name.contains('/') => Some("contains a /"),
+        _ if name.contains('\\') => Some("contains a \\"),
+        _ => None,
+    }
 }
 
 /// Returns an error with the known names if there is no node with this name.

@@ -2,27 +2,30 @@
 //! (`detach`).
 //!
 //! ```text
-//!   exported-<id> ─► write restoring-* ─► restored-<id> ─► rename restoring-*, and `node` last
+//!   1. write the copy as restoring-*
+//!   2. rename restoring-node to restored-<id>: the copy is complete
+//!   3. rename the other files of the copy to their final names
+//!   4. rename restored-<id> to node
 //! ```
 //!
-//! The export stays intact until the copy is complete. Then the marker is renamed. After a crash,
-//! the next start writes the copy again, or completes the renames.
+//! The mark is in the file `node`, so no usable copy of an export can lack it. The export stays
+//! intact until the copy is complete. After a crash, the next start writes the copy again if the
+//! export is still intact, and otherwise completes the renames. So an operator may copy some or all
+//! files of the export into the directory again.
 //!
-//! The name of each marker contains the node id of the export. A marker has an effect only while
-//! the file `node` contains this id, so it never causes the removal of another log.
+//! `<id>` is the node id of the export, so that the copy never replaces another log.
 
 use crate::ids::NodeId;
 use crate::raft::PersistedState;
 
 use super::error::{IoContext, StorageError};
 use super::file_names::{self, NODE_FILE};
+use super::format::Manifest;
 use super::fs::{FileSystem, ReadFiles};
 use super::prefixed_fs::PrefixedFiles;
 use super::{node_file, recovery};
 
-/// Prefix of the marker of an intact export.
-const EXPORTED: &str = "exported-";
-/// Prefix of the marker of an export whose copy is complete.
+/// Prefix of the file `node` of a complete copy.
 const RESTORED: &str = "restored-";
 /// Prefix of the files of the copy.
 const COPY: &str = "restoring-";
@@ -34,27 +37,39 @@ pub(super) enum ExportStage {
     Copied(NodeId),
 }
 
-/// Marks the log with this node id as an export, durably.
-pub(crate) fn mark_export<F: FileSystem>(files: &F, node_id: NodeId) -> Result<(), StorageError> {
-    let name = format!("{EXPORTED}{node_id}");
-    let created = files.create(&name, 0).and_then(|file| files.sync(&file));
-    created.and_then(|()| files.sync_dir()).doing(|| format!("create {}", files.describe(&name)))
+/// Marks the log as an export, durably.
+pub(crate) fn mark_export<F: FileSystem>(files: &F) -> Result<(), StorageError> {
+    node_file::write(files, &Manifest { is_export: true, ..node_file::read(files, None)? })
 }
 
 /// Returns `None` if the log in this directory is not an export.
 pub(super) fn stage<F: ReadFiles>(files: &F) -> Result<Option<ExportStage>, StorageError> {
     let names = files.list().retryable(|| format!("list the directory {}", files.describe("")))?;
-    let is_marker = |name: &String| name.starts_with(EXPORTED) || name.starts_with(RESTORED);
-    if !names.iter().any(is_marker) || !names.iter().any(|name| name == NODE_FILE) {
+    if !names.iter().any(|name| name == NODE_FILE) {
         return Ok(None);
     }
-    let node_id = node_file::read(files, None)?.node_id;
-    let has = |prefix| names.contains(&format!("{prefix}{node_id}"));
-    // Both markers exist if an operator has copied the export into the directory again.
-    Ok(match (has(EXPORTED), has(RESTORED)) {
-        (true, _) => Some(ExportStage::Intact(node_id)),
-        (false, true) => Some(ExportStage::Copied(node_id)),
-        (false, false) => None,
+    let Manifest { node_id, is_export, .. } = node_file::read(files, None)?;
+    if !is_export {
+        return Ok(None);
+    }
+    if !names.contains(&restored_name(node_id)) {
+        return Ok(Some(ExportStage::Intact(node_id)));
+    }
+    match read_export(files, None) {
+        Ok(_) => Ok(Some(ExportStage::Intact(node_id))),
+        // Only the contents of the files show that the renames have started.
+        Err(error @ (StorageError::Io { .. } | StorageError::Shortage { .. })) => Err(error),
+        Err(_) => Ok(Some(ExportStage::Copied(node_id))),
+    }
+}
+
+/// Fails if the directory contains files of both an export and its copy.
+pub(super) fn check_not_replacing<F: ReadFiles>(files: &F) -> Result<(), StorageError> {
+    let Ok(Some(ExportStage::Copied(_))) = stage(files) else { return Ok(()) };
+    Err(StorageError::Unusable {
+        file: files.describe(""),
+        problem: "the restore of this export is not complete".to_string(),
+        remedy: "start the node to complete it".to_string(),
     })
 }
 
@@ -70,33 +85,39 @@ pub(crate) fn replace_export<F: FileSystem, E: From<StorageError>>(
     let doing = || format!("replace the export in {}", files.describe(""));
     let Some(stage) = stage(files)? else { return Ok(false) };
     let (ExportStage::Intact(node_id) | ExportStage::Copied(node_id)) = stage;
-    let [exported, restored] = [EXPORTED, RESTORED].map(|prefix| format!("{prefix}{node_id}"));
+    let restored = restored_name(node_id);
     if stage == ExportStage::Intact(node_id) {
-        let state = read_export(files, node_name)?;
+        let state = read_export(files, Some(node_name))?;
+        // An earlier copy must stop counting as complete before its files are removed.
+        if files.list().doing(doing)?.contains(&restored) {
+            files.remove(&restored).and_then(|()| files.sync_dir()).doing(doing)?;
+        }
         let remove_copy = || log_files(&copy)?.iter().try_for_each(|name| copy.remove(name));
         remove_copy().and_then(|()| files.sync_dir()).doing(doing)?;
         // After an error, the incomplete copy would keep a full disk full.
         write_copy(copy.clone(), state).inspect_err(|_| drop(remove_copy()))?;
-        files.rename(&exported, &restored).doing(doing)?;
+        files.rename(&copy.full_name(NODE_FILE), &restored).doing(doing)?;
     }
-    // The marker must be durable before the first file of the export is replaced.
+    // The last rename must be durable before the first file of the export is replaced.
     files.sync_dir().doing(doing)?;
-    let newest_segment = node_file::read(&copy, Some(node_name))?.newest_segment;
+    let newest_segment = node_file::read_from(files, &restored, Some(node_name))?.newest_segment;
     // The snapshot and all other segments are replaced by files of the same name.
     for number in recovery::list(files)?.segments.into_iter().filter(|it| *it > newest_segment) {
         files.remove(&file_names::segment(number)).doing(doing)?;
     }
-    let rename = |name: &str| files.rename(&copy.full_name(name), name);
-    for name in log_files(&copy).doing(doing)?.iter().filter(|name| *name != NODE_FILE) {
-        rename(name).doing(doing)?;
+    for name in log_files(&copy).doing(doing)? {
+        files.rename(&copy.full_name(&name), &name).doing(doing)?;
     }
     files
         .sync_dir()
-        .and_then(|()| rename(NODE_FILE))
+        .and_then(|()| files.rename(&restored, NODE_FILE))
         .and_then(|()| files.sync_dir())
         .doing(doing)?;
-    files.remove(&restored).doing(doing)?;
     Ok(true)
+}
+
+fn restored_name(export: NodeId) -> String {
+    format!("{RESTORED}{export}")
 }
 
 fn log_files<F: ReadFiles>(files: &F) -> std::io::Result<Vec<String>> {
@@ -105,8 +126,11 @@ fn log_files<F: ReadFiles>(files: &F) -> std::io::Result<Vec<String>> {
     Ok(names)
 }
 
-fn read_export<F: ReadFiles>(files: &F, node_name: &str) -> Result<PersistedState, StorageError> {
-    let recovered = recovery::read(files, &recovery::list(files)?, Some(node_name))?;
+fn read_export<F: ReadFiles>(
+    files: &F,
+    node_name: Option<&str>,
+) -> Result<PersistedState, StorageError> {
+    let recovered = recovery::read(files, &recovery::list(files)?, node_name)?;
     let saved = recovered.map(|recovered| recovered.saved);
     saved.filter(|saved| saved.members().is_some()).ok_or_else(|| StorageError::Unusable {
         file: files.describe(""),

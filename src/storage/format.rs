@@ -7,6 +7,7 @@
 //!
 //! ```text
 //!   node       256 bytes, the whole file
+//!              12  4 1 if the log is an export that no node has used yet (`exported`)
 //!              16  8 node_id
 //!              24  8 number of the first segment that is needed
 //!              32  8 number of the newest segment; 0 while the directory is being created
@@ -180,12 +181,14 @@ pub(super) struct Manifest {
     pub(super) synced: u64,
     /// Set if the node must not start with this directory again.
     pub(super) contradiction: Option<Contradiction>,
+    /// Whether the log is an export that no node has used yet.
+    pub(super) is_export: bool,
 }
 
 impl Manifest {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut head = start_head(NODE_MAGIC);
-        head.extend_from_slice(&[0; 4]);
+        head.extend_from_slice(&u32::from(self.is_export).to_le_bytes());
         put_u64s(&mut head, [self.node_id.0, self.first_segment, self.newest_segment, self.synced]);
         put_name(&self.name, &mut head);
         if let Some(Contradiction { leader, index }) = &self.contradiction {
@@ -201,7 +204,7 @@ impl Manifest {
         if bytes.len() != NODE_BYTES {
             return Err(FormatError::Damaged("it is too long"));
         }
-        reader.take(4)?;
+        let is_export = reader.u32()? != 0;
         let node_id = NodeId(reader.u64()?);
         let (first_segment, newest_segment) = (reader.u64()?, reader.u64()?);
         let synced = reader.u64()?;
@@ -217,7 +220,15 @@ impl Manifest {
         if node_id.0 == 0 || !is_valid_range {
             return Err(DecodeError::Malformed.into());
         }
-        Ok(Manifest { node_id, name, first_segment, newest_segment, synced, contradiction })
+        Ok(Manifest {
+            node_id,
+            name,
+            first_segment,
+            newest_segment,
+            synced,
+            contradiction,
+            is_export,
+        })
     }
 }
 

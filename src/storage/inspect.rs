@@ -117,7 +117,15 @@ fn write_node<F: ReadFiles>(
         Err(error) => return writeln!(out, "  {error}").map(|()| None),
     };
     match Manifest::decode(&bytes) {
-        Ok(Manifest { node_id, name, first_segment, newest_segment, synced, contradiction }) => {
+        Ok(Manifest {
+            node_id,
+            name,
+            first_segment,
+            newest_segment,
+            synced,
+            contradiction,
+            ..
+        }) => {
             writeln!(
                 out,
                 "  {name:?}, log {node_id}, segments {first_segment} to {newest_segment}"

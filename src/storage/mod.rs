@@ -24,8 +24,7 @@
 //! | `*.new` | one of these files, not completely written; removed at the next start, unless it is a snapshot that the leader was sending |
 //! | `obsolete-*` | the files of an obsolete log (module `obsolete`) |
 //! | `obsolete.renaming` | exists while these files are being renamed |
-//! | `exported-<node id>` | the log is an export that no node has used yet (module `exported`) |
-//! | `restoring-*`, `restored-<node id>` | exist while a copy with other ids replaces this export |
+//! | `restoring-*`, `restored-<node id>` | a copy with other ids that replaces an export |
 //!
 //! The WAL contains the changes of the log and of the hard state, in order. Each `WriteBatch` of
 //! the protocol is one record. It is written as a frame with a checksum, and is recovered
@@ -138,7 +137,10 @@ pub(crate) use self::wal::Wal;
 /// Reads the state in the directory of a node. Changes nothing and does not lock the directory,
 /// so the node may be running.
 pub(crate) fn read_state(dir: &Path) -> Result<PersistedState, StorageError> {
-    let recovered = recovery::read_running(&os_fs::ReadOnlyDir(dir.to_path_buf()))?;
+    let files = os_fs::ReadOnlyDir(dir.to_path_buf());
+    // Files of two logs look like damage, whose remedy would give up the directory.
+    let recovered = recovery::read_running(&files)
+        .or_else(|error| exported::check_not_replacing(&files).and(Err(error)))?;
     recovered.map(|recovered| recovered.saved).ok_or_else(|| StorageError::Unusable {
         file: dir.display().to_string(),
         problem: "it contains no log".to_string(),

@@ -51,12 +51,21 @@ pub(super) fn read<F: ReadFiles>(
     files: &F,
     node_name: Option<&str>,
 ) -> Result<Manifest, StorageError> {
-    let bytes = read_whole(files, NODE_FILE)?;
+    read_from(files, NODE_FILE, node_name)
+}
+
+/// Like `read`, for a file that has another name for now.
+pub(super) fn read_from<F: ReadFiles>(
+    files: &F,
+    file_name: &str,
+    node_name: Option<&str>,
+) -> Result<Manifest, StorageError> {
+    let bytes = read_whole(files, file_name)?;
     let manifest =
-        Manifest::decode(&bytes).map_err(|problem| head_error(files, NODE_FILE, problem))?;
+        Manifest::decode(&bytes).map_err(|problem| head_error(files, file_name, problem))?;
     match node_name {
         Some(name) if name != manifest.name => Err(StorageError::Unusable {
-            file: files.describe(NODE_FILE),
+            file: files.describe(file_name),
             problem: format!("the directory is that of node {:?}, not of {name:?}", manifest.name),
             remedy: "give each node a directory of its own".to_string(),
         }),

@@ -524,6 +524,7 @@ fn create_log<F: FileSystem>(
         newest_segment: 0,
         synced: 0,
         contradiction: None,
+        is_export: false,
     };
     node_file::write(files, &manifest)?;
     Ok(RecoveredDir {

@@ -1,6 +1,6 @@
 //! Exports of the data of stopped and running nodes, and new clusters that continue with them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use kontiki::{Config, Error, RaftNode, Request, export};
 use serde_json::{Value, json};
@@ -216,22 +216,12 @@ fn each_copy_of_a_backup_creates_another_cluster() {
 /// The second stage is visible only after a crash.
 #[test]
 fn inspect_describes_the_stages_of_an_export() {
-    let cluster = ClusterBuilder::voters(1).durable().start();
-    ask(cluster.node(0), 1);
-    let backup = cluster.folder(0).with_file_name("backup");
-    export(cluster.folder(0), &backup).expect("exported");
-    let inspect = || {
-        let mut text = Vec::new();
-        assert!(kontiki::inspect(&backup, &mut text).expect("the files can be read"));
-        String::from_utf8(text).expect("text")
-    };
-    assert!(inspect().contains("this is an export"), "{}", inspect());
-    let files = std::fs::read_dir(&backup).expect("a directory").flatten();
-    let mut names = files.map(|file| file.file_name().to_string_lossy().into_owned());
-    let marker = names.find(|name| name.starts_with("exported-")).expect("a marker");
-    let renamed = backup.join(marker.replace("exported", "restored"));
-    std::fs::rename(backup.join(marker), renamed).expect("the marker exists");
-    assert!(inspect().contains("would complete the replacement"), "{}", inspect());
+    let (_cluster, backup) = single_node_backup();
+    let interrupted = interrupt_restore(&backup).1;
+    for (dir, stage) in [(backup, "this is an export"), (interrupted, "would complete the repl")] {
+        let (can_start, text) = inspected(&dir);
+        assert!(can_start && text.contains(stage), "{text}");
+    }
 }
 
 /// The directory of a stopped node is replaced by a backup.
@@ -293,4 +283,100 @@ fn the_directory_of_a_removed_member_of_another_cluster_is_rejected() {
     (0..3).for_each(|node_index| cluster.drop_node(node_index));
     let config = Config::new([name.as_str(), "x", "y"].map(|name| (name, address()))).unwrap();
     RaftNode::new(config.data_dir(data).unwrap(), &name).expect_err("another cluster");
+}
+
+#[test]
+fn a_name_that_no_config_with_a_data_dir_allows_is_refused() {
+    let cluster = ClusterBuilder::voters(1).durable().start();
+    ask(cluster.node(0), 1);
+    let backups = cluster.folder(0).with_file_name("backups");
+    for name in [".hidden", "a\\b"].into_iter().take(if cfg!(unix) { 2 } else { 1 }) {
+        let config = Config::new([(name, address())]).and_then(|it| it.data_dir(&backups));
+        assert!(config.is_err(), "a config allows {name}");
+        let result = export(cluster.folder(0), backups.join(name));
+        assert!(matches!(result, Err(Error::Config { .. })), "{name}: {result:?}");
+    }
+}
+
+/// Starts a single node, commits a value, and returns the cluster with the path of its export.
+fn single_node_backup() -> (Cluster, PathBuf) {
+    let cluster = ClusterBuilder::voters(1).durable().start();
+    ask(cluster.node(0), 1);
+    let backup = cluster.folder(0).with_file_name("backup").join("node0");
+    export(cluster.folder(0), &backup).expect("exported");
+    (cluster, backup)
+}
+
+/// Copies the files whose names `is_copied` accepts. Returns a config for the copy.
+fn copy_backup(backup: &Path, data_dir: &Path, is_copied: impl Fn(&str) -> bool) -> Config {
+    let copy = data_dir.join("node0");
+    std::fs::create_dir_all(&copy).expect("a new directory");
+    for file in std::fs::read_dir(backup).expect("a directory").flatten() {
+        if is_copied(&file.file_name().to_string_lossy()) {
+            std::fs::copy(file.path(), copy.join(file.file_name())).expect("a new file");
+        }
+    }
+    Config::new([("node0", address())]).and_then(|it| it.data_dir(data_dir)).expect("valid")
+}
+
+/// Returns the result and the text of `inspect`.
+fn inspected(dir: &Path) -> (bool, String) {
+    let mut text = Vec::new();
+    let can_start = kontiki::inspect(dir, &mut text).expect("the files can be read");
+    (can_start, String::from_utf8(text).expect("text"))
+}
+
+/// Otherwise, an incomplete copy could keep the cluster id of the backup, or lack entries.
+#[test]
+fn a_copy_that_lacks_any_file_does_not_start() {
+    let (cluster, backup) = single_node_backup();
+    for file in std::fs::read_dir(&backup).expect("a directory").flatten() {
+        let missing = file.file_name().to_string_lossy().into_owned();
+        if missing == "lock" {
+            continue;
+        }
+        let data_dir = cluster.folder(0).with_file_name(format!("without-{missing}"));
+        let config = copy_backup(&backup, &data_dir, |name| name != missing);
+        RaftNode::new(config, "node0").expect_err(&missing);
+    }
+}
+
+/// Returns the name that the file `node` of a complete copy of this export has for a moment.
+fn restored_name(backup: &Path) -> String {
+    let text = inspected(backup).1;
+    let node_id = text.split_once(", log ").and_then(|(_, rest)| rest.split(',').next());
+    format!("restored-{}", node_id.expect("a node id"))
+}
+
+/// Creates the files of a first start that was killed after it had replaced the only segment.
+/// Returns the config and the directory of the node.
+fn interrupt_restore(backup: &Path) -> (Config, PathBuf) {
+    let [renewed, data_dir] = ["renewed", "interrupted"].map(|it| backup.with_file_name(it));
+    drop(RaftNode::new(copy_backup(backup, &renewed, |_| true), "node0").expect("an export"));
+    let config = copy_backup(backup, &data_dir, |_| true);
+    let (renewed, dir) = (renewed.join("node0"), data_dir.join("node0"));
+    std::fs::copy(renewed.join("log-1"), dir.join("log-1")).expect("a segment");
+    std::fs::copy(renewed.join("node"), dir.join(restored_name(backup))).expect("a new file");
+    (config, dir)
+}
+
+/// The directory contains all data, and it may be the only copy.
+#[test]
+fn the_export_of_an_interrupted_restore_does_not_advise_to_give_it_up() {
+    let (_cluster, backup) = single_node_backup();
+    let (config, dir) = interrupt_restore(&backup);
+    let result = export(&dir, backup.with_file_name("again"));
+    RaftNode::new(config, "node0").expect("the start completes the restore");
+    let error = result.expect_err("files of two logs").to_string();
+    assert!(error.contains("start the node to complete it"), "{error}");
+}
+
+#[test]
+fn inspect_reports_an_interrupted_restore_that_cannot_be_completed() {
+    let (_cluster, backup) = single_node_backup();
+    let (config, dir) = interrupt_restore(&backup);
+    std::fs::remove_file(dir.join(restored_name(&backup))).expect("the file exists");
+    let (can_start, text) = inspected(&dir);
+    let error = RaftNode::new(config, "node0").expect_err("a file is missing");
+    assert!(!can_start, "{error}, but inspect reports: {:?}", text.lines().last());
 }
