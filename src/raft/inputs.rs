@@ -257,10 +257,12 @@ impl Raft {
     /// Stops all transfers of a snapshot that cannot be read. The members wait for another one.
     /// Returns whether this node needs a new snapshot from now on.
     pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
+        let needs_snapshot = self.snapshots.on_unreadable(id);
         if let Some(leader) = self.role.as_leader_mut() {
             leader.abort_snapshots_if(|sent| sent == id);
+            self.recover_commit_index();
         }
-        self.snapshots.on_unreadable(id)
+        needs_snapshot
     }
 }
 

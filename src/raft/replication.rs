@@ -327,11 +327,13 @@ impl Raft {
     /// started. The log of a leader contains all committed entries (Raft §5.4).
     ///
     /// If the state machine stores its state itself, it can be ahead of the latest snapshot.
-    /// Another member may need a complete snapshot before it can acknowledge any entry. The leader
-    /// can only create one when all entries that the state machine has applied are committed.
+    /// Another member may need a snapshot before it can acknowledge any entry. If the latest one is
+    /// incomplete or unreadable, the leader has to create another one. This is only possible when
+    /// all entries that the state machine has applied are committed.
     pub(super) fn recover_commit_index(&mut self) {
-        let is_own_storage = self.snapshots.latest().is_some_and(|latest| !latest.is_complete);
-        if is_own_storage && self.environment.machine_index <= self.log.last_index() {
+        let is_unsendable =
+            self.snapshots.latest().is_some() && self.snapshots.sendable().is_none();
+        if is_unsendable && self.environment.machine_index <= self.log.last_index() {
             self.commit_to(self.environment.machine_index);
         }
     }

@@ -95,6 +95,26 @@ fn an_unreadable_snapshot_is_replaced() {
     assert!(!world.protocol(0).needs_complete_snapshot());
 }
 
+/// Found by a review: a state machine that is ahead of the commit index cannot create a snapshot.
+/// The only follower needed a snapshot before the leader could commit anything.
+#[test]
+fn a_restarted_leader_with_a_persistent_state_machine_replaces_an_unreadable_snapshot() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    world.propose(0, "y");
+    world.run_for(5 * MS);
+    let applied = world.protocol(0).applicable();
+    world.crash(1);
+    world.restart(0);
+    world.step(0, |protocol, _| protocol.environment_mut().machine_index = applied);
+    world.network.restore_all_links();
+    world.run_until(5_000 * MS, "a to lead", |world| world.leaders() == [0]);
+    let id = world.protocol(0).snapshots().latest().expect("the log is compacted").id;
+    world.step(0, |protocol, _| protocol.on_unreadable_snapshot(id));
+    world.run_until(5_000 * MS, "a commit", |world| world.protocol(0).applicable() == applied);
+    assert!(world.compact(0));
+    world.run_until(1_000 * MS, "the new snapshot", World::is_settled);
+}
+
 /// An incomplete snapshot is dropped when the follower receives its entries in another way.
 #[test]
 fn an_incomplete_snapshot_is_dropped_when_its_entries_arrive() {
