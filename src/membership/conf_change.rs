@@ -477,8 +477,10 @@ fn begin_transfer(to: &str, leader: &LeaderView<'_>, now: Time) -> ConfChangeSte
             ConfChangeStep::End(Err(ConfChangeError::NotTakenOver))
         }
         Some(to) => {
-            let round_trips_us = TRANSFER_ROUND_TRIPS * (leader.round_trip_us)(to).unwrap_or(0);
-            let ends_at = now.plus(leader.election_timeout_us + round_trips_us);
+            // The estimate may be outdated. A member that is in contact answers within the limit.
+            let round_trip_us = (leader.round_trip_us)(to).unwrap_or(0).min(leader.max_silence_us);
+            let ends_at =
+                now.plus(leader.election_timeout_us + TRANSFER_ROUND_TRIPS * round_trip_us);
             ConfChangeStep::Transfer(Transfer { to, asked_at: None, ends_at })
         }
         None => ConfChangeStep::End(Err(ConfChangeError::NotAVoter)),

@@ -89,3 +89,23 @@ fn the_leadership_can_be_transferred_where_round_trips_are_long() {
         assert_eq!(world.conf_change_reply(leader), None, "the transfer has timed out");
     }
 }
+
+/// Found by a review: an idle leader measures no round trips. It used an outdated one for the time
+/// limit of the transfer, and accepted no commands for several seconds.
+#[test]
+fn a_transfer_to_a_dead_voter_ends_soon_after_round_trips_were_long() {
+    let mut world = World::new(Plan::voters(3));
+    world.faults.set_delay(600 * MS, 600 * MS);
+    world.start_nodes(0..3);
+    world.run_until(20 * SECOND, "a leader", World::is_settled);
+    world.faults.set_delay(MS, MS);
+    world.run_for(20 * SECOND);
+    let leader = world.leaders()[0];
+    let next = (leader + 1) % 3;
+    assert!(world.progress(leader, next).round_trip_us() > Some(SECOND));
+    world.crash(next);
+    world.request_transfer(leader, next);
+    assert!(!world.protocol(leader).has_room());
+    let took = world.run_until(20 * SECOND, "room", |world| world.protocol(leader).has_room());
+    assert!(took < 1_500 * MS, "{took} us");
+}
