@@ -121,7 +121,8 @@ impl RequestLimiter {
     }
 }
 
-/// Sends the answer to one request. The request counts as pending until the responder is dropped.
+/// Sends the answer to one request. The request counts as pending until the responder is dropped,
+/// which happens before the answer is sent.
 #[derive(Debug)]
 pub(crate) struct Responder {
     sender: Option<oneshot::Sender<RequestResult>>,
@@ -163,6 +164,8 @@ impl Responder {
     /// Sends the answer, or returns it if the `Pending` was dropped. May call a waker of the user.
     pub(crate) fn answer(mut self, answer: RequestResult) -> Result<(), RequestResult> {
         let Some(sender) = self.sender.take() else { return Ok(()) };
+        // A client at the limit may send its next request as soon as it has the answer.
+        drop(self);
         // The waker is code of the user. Its panics must not stop the node.
         let sent = catch_unwind(AssertUnwindSafe(|| sender.send(answer)));
         sent.unwrap_or(Ok(())).map_err(SendError::into_inner)
@@ -483,6 +486,9 @@ fn encode_state(run: u64, state: RunState) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Wake};
+
     use super::*;
 
     fn acquire(limiter: &Arc<RequestLimiter>, bytes: usize) -> Result<Responder, usize> {
@@ -515,6 +521,27 @@ mod tests {
         assert!(size_of::<NodeInput>() <= 128, "{}", size_of::<NodeInput>());
         let result_bytes = size_of::<(Responder, RequestResult)>() - size_of::<serde_json::Value>();
         assert!(result_bytes + 32 <= 128, "{result_bytes}");
+    }
+
+    /// Records the number of pending requests at the moment when the client is woken.
+    struct Client(Arc<RequestLimiter>, Mutex<Option<usize>>);
+
+    impl Wake for Client {
+        fn wake(self: Arc<Self>) {
+            *self.1.lock() = Some(self.0.requests());
+        }
+    }
+
+    /// Found by a review: a client at the limit got `Busy` for the request that followed an answer.
+    #[test]
+    fn a_request_is_not_pending_any_more_when_its_answer_arrives() {
+        let client = Arc::new(Client(Arc::default(), Mutex::default()));
+        let (sender, mut receiver) = oneshot::async_channel();
+        let responder = Responder::acquire(&client.0, 0, sender).expect("there is room");
+        let waker = Arc::clone(&client).into();
+        assert!(Pin::new(&mut receiver).poll(&mut Context::from_waker(&waker)).is_pending());
+        assert_eq!(responder.answer(Err(RequestError::Stopped)), Ok(()));
+        assert_eq!(*client.1.lock(), Some(0));
     }
 
     #[test]
