@@ -157,8 +157,8 @@ impl<M: StateMachine> Client<M> {
     ///
     /// The wait ends after the config's `request_timeout_ms`, or the time set with
     /// [`within`](Client::within), with [`RequestError::Unavailable`]. If you drop the
-    /// [`PendingReply`], the function is not called any more, and the request ends within about a
-    /// second.
+    /// [`PendingReply`], the request ends within about a second. The function may still be called
+    /// after the drop, if the state machine is applying entries at that moment.
     ///
     /// ```
     /// # use kontiki::{Client, Config, Entry, Fatal, RaftNode, Replicated};
