@@ -525,7 +525,6 @@ impl PeerTable {
             return None;
         };
         let peer = &mut self.peers[position];
-        peer.is_challenge_needed = false;
         if is_superseded {
             return Some(HelloOutcome::Superseded(position));
         }
@@ -563,6 +562,7 @@ impl PeerTable {
         peer.is_foreign = is_foreign;
         (peer.voters_in_file, peer.versions) = (hello.voters, hello.versions);
         peer.claimed = None;
+        peer.is_challenge_needed = false;
         peer.has_stale_boot_id = false;
         peer.heard_at = Some(self.caught_up_at);
         peer.answered_at = Some(now);

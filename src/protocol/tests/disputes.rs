@@ -3,7 +3,7 @@
 
 use super::world::{MS, Plan, World};
 use crate::ids::{Index, Term};
-use crate::membership::message::MembershipHint;
+use crate::membership::message::{Hello, MembershipHint};
 use crate::protocol::Protocol;
 use crate::protocol::message::Message;
 use crate::raft::StepError;
@@ -117,6 +117,28 @@ fn a_real_second_leader_stops_a_node() {
     trio.world.run_for(100 * MS);
     let failure = trio.world.protocol(trio.victim).failure().expect("it stops").to_string();
     assert!(failure.contains(&format!("are leaders in term {term}")), "{failure}");
+}
+
+/// Found by a review: any `Hello` with the name of the supposed leader cancelled the challenge.
+#[test]
+fn a_lost_challenge_is_repeated_although_a_replaced_instance_sends_hellos() {
+    let mut trio = Trio::new();
+    let (named, victim) = (trio.named, trio.victim);
+    let name = trio.world.nodes[named].name.clone();
+    let hello = Hello { name, challenge: 7, ..Hello::default() };
+    let of_replaced = trio.world.envelope(named, victim, Message::Hello(hello));
+    trio.world.restart_with_empty_log(named);
+    trio.world.run_for(5_000 * MS);
+    let term = trio.term();
+    trio.protocol_mut(named).disputes.elected_in = term;
+    trio.world.network.cut(victim, named);
+    assert_eq!(trio.forge(named, heartbeat(term)), Err(StepError::Disputed));
+    trio.world.run_for(20 * MS);
+    let result = trio.world.step(victim, |protocol, now| protocol.receive(of_replaced, now));
+    assert_eq!(result, Some(Err(StepError::UnknownSender)));
+    trio.world.network.restore_all_links();
+    let has_stopped = |world: &World| world.protocol(victim).failure().is_some();
+    trio.world.run_until(1_000 * MS, "the confirmation", has_stopped);
 }
 
 /// Pitfall committed-entries-truncated: a node rejects an append that would remove committed
