@@ -161,10 +161,11 @@ impl fmt::Display for TraceEvent {
             ),
             TraceEvent::QuorumLost(names) => write!(
                 f,
-                "there is no log on {}, and the other voters are not a majority: this cluster cannot \
-                 elect a leader any more. This node still has its data: copy it with \
-                 kontiki::export to start a new cluster, or keep the node running if it has no \
-                 data_dir. If several nodes log this, use the newest copy",
+                "there is no log on {}, and the other voters are not a majority: this cluster \
+                 cannot elect a leader any more, unless an unreachable node knows other members. \
+                 This node still has its data: if no node leads, copy it with kontiki::export to \
+                 start a new cluster, or keep the node running if it has no data_dir. If several \
+                 nodes log this, use the newest copy",
                 names.join(", ")
             ),
             TraceEvent::NoFirstStart(missing) => write!(
