@@ -316,8 +316,7 @@ impl Request {
     /// within the minimum election timeout and three round trips, the current leader continues. The
     /// request then ends with [`RequestError::Unavailable`] if `to` cannot be reached or lacks log
     /// entries. Otherwise it ends with [`RequestError::Unknown`], because `to` may still take over
-    /// a moment later. A voter whose disk or state machine hangs does not take over. See
-    /// [`add_member`](Request::add_member).
+    /// a moment later. See [`add_member`](Request::add_member).
     pub fn transfer_leadership(to: impl Into<String>) -> Request {
         let to = to.into();
         Request::from_change(check_name(&to).map(|()| ConfChange::Transfer { to }))

@@ -56,8 +56,8 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// than 30 seconds, the node logs a warning.
 ///
 /// If a function of the leader has not returned for three seconds and this blocks new commands,
-/// another voter takes over. A voter whose own state machine has not returned for two seconds does
-/// not take over, even on request. A leader does not hand over while it creates a snapshot for a
+/// another voter takes over, unless its own state machine hangs, too. A leader does not hand over
+/// within 30 seconds after a transfer of the leadership, or while it creates a snapshot for a
 /// follower.
 ///
 /// # Waiting for requests

@@ -35,7 +35,7 @@ impl Kind {
 
 const HEADER_BYTES: usize = 50;
 /// Magic number, version, and the encryption flag of an unencrypted datagram.
-const HEADER_START: [u8; 6] = *b"KTKI\x07\x00";
+const HEADER_START: [u8; 6] = *b"KTKI\x08\x00";
 
 /// Returns the type of a datagram.
 pub fn of(datagram: &[u8]) -> Kind {

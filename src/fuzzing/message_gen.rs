@@ -101,6 +101,7 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             matched: Index(number()),
             verified: Index(number()),
             full: feed.flag(),
+            stalled: feed.flag(),
         })),
         10 => Message::Raft(RaftMessage::CommitNotice(CommitNotice {
             term: Term(number()),

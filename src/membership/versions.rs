@@ -17,8 +17,8 @@
 
 use std::fmt;
 
-/// The protocol version of this build. Later builds will also support version 7, but no older one.
-pub const PROTOCOL_VERSION: u8 = 7;
+/// The protocol version of this build. Later builds will also support version 8, but no older one.
+pub const PROTOCOL_VERSION: u8 = 8;
 /// The highest feature level of this build.
 pub const FEATURE_LEVEL: u32 = 1;
 

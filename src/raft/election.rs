@@ -228,8 +228,7 @@ impl Raft {
     /// (thesis §3.10).
     pub(super) fn on_timeout_now(&mut self, from: NodeId, m: TimeoutNow, now: Time) {
         let is_from_leader = m.term == self.hard_state.term && self.leader() == Some(from);
-        let is_stalled = self.disk_stalled_for(now).is_some() || self.is_machine_stalled(now);
-        if is_from_leader && self.may_campaign() && !is_stalled {
+        if is_from_leader && self.may_campaign() && self.disk_stalled_for(now).is_none() {
             self.trace_step(|| format!("takes over the leadership from {from}"));
             self.become_candidate(true, now);
         }
@@ -336,6 +335,8 @@ impl Raft {
         let previous_leader = self.leader_contact.leader.take().zip(self.leader_contact.heard_at);
         let term_start = self.log.last_index().next();
         let mut leader = Leader::new(me, term_start, longest_us + election_us, now);
+        let is_transfer = self.role.candidacy().is_some_and(|it| it.leadership_transfer);
+        leader.stall_handover = self.new_stall_handover(is_transfer, now);
         leader.snapshot_rate = RateLimit::new(self.config.snapshot_bytes_per_second);
         if let Some(members) = self.membership.current() {
             // The votes were sent after this time. They may have waited in the socket buffer since.

@@ -101,7 +101,7 @@ impl Raft {
     pub fn applied(&mut self, index: Index) {
         let has_advanced = index > self.backlog.applied;
         if let Some(leader) = self.role.as_leader_mut().filter(|_| has_advanced) {
-            leader.stall_handover = None;
+            leader.stall_handover.end();
         }
         self.backlog.advance(&self.log, index);
     }

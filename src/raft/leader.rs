@@ -65,8 +65,8 @@ pub struct Leader {
     /// The next leader, if a client has requested a leadership transfer. The leader accepts no
     /// proposals while it is set.
     pub(super) transfer_target: Option<NodeId>,
-    /// Set while the state machine is stalled and another voter should lead.
-    pub(super) stall_handover: Option<StallHandover>,
+    /// Lets another voter lead if the state machine is stalled.
+    pub(super) stall_handover: StallHandover,
     /// Limits the rate of snapshots to all followers together.
     pub(super) snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
@@ -165,7 +165,7 @@ impl Leader {
     /// Returns whether the leader appends neither commands nor ticks, so that another voter can
     /// receive its whole log.
     pub fn pauses_proposals(&self) -> bool {
-        self.is_transferring_leadership() || self.stall_handover.is_some()
+        self.is_transferring_leadership() || self.stall_handover.is_in_progress()
     }
 
     /// Starts to transfer the leadership because this node stops. Returns the time at which the
@@ -487,15 +487,36 @@ impl Leader {
     }
 
     /// Returns the next leader if this node stops: the target of a leadership transfer that is in
-    /// progress, or else the voter with the longest log among those that have recently replied.
+    /// progress, or else the best voter.
     pub fn successor(&self, members: &Membership, now: Time) -> Option<NodeId> {
+        self.transfer_target.or(self.best_voter(members, |_| true, now))
+    }
+
+    /// Returns the best voter that has all committed entries, and whose state machine works.
+    pub(super) fn working_voter(
+        &self,
+        members: &Membership,
+        commit_index: Index,
+        now: Time,
+    ) -> Option<NodeId> {
+        self.best_voter(members, |it| !it.is_stalled() && it.match_index() >= commit_index, now)
+    }
+
+    /// Returns the voter with the longest log among the suitable ones that have recently replied.
+    /// Among equal logs, it prefers a voter whose state machine works.
+    fn best_voter(
+        &self,
+        members: &Membership,
+        is_suitable: impl Fn(&Progress) -> bool,
+        now: Time,
+    ) -> Option<NodeId> {
         let voters = members.voters().filter_map(|member| member.node_id);
         let in_contact = voters.filter(|voter| self.is_in_contact(*voter, now));
-        let best = in_contact.max_by_key(|voter| {
-            let progress = self.progress.get(voter);
-            progress.map(|progress| (progress.match_index(), progress.contact_at))
-        });
-        self.transfer_target.or(best)
+        in_contact
+            .filter_map(|voter| Some((voter, self.progress.get(&voter)?)))
+            .filter(|(_, progress)| is_suitable(progress))
+            .max_by_key(|(_, it)| (it.match_index(), !it.is_stalled(), it.contact_at))
+            .map(|(voter, _)| voter)
     }
 
     /// Returns the highest message number that a member has answered, or 0 if there is none. The

@@ -1,11 +1,11 @@
 //! Lets another voter lead if the state machine of the leader hangs. This leader still sends
 //! heartbeats, but soon accepts no commands (`backlog`), and so blocks the clients of all nodes.
 //!
-//! The leader does not step down, because the state machine may hang on all nodes. It pauses
-//! proposals, and asks the voters in turn to start an election (thesis §3.10). A voter whose own
-//! state machine is stalled ignores this request.
+//! The leader does not step down, because the state machine may hang on all nodes. Followers report
+//! a stall in their heartbeat replies. If a voter reports none, the leader pauses proposals, and
+//! asks this voter to start an election (thesis §3.10).
 
-use crate::ids::{NodeId, Time};
+use crate::ids::Time;
 
 use super::Raft;
 
@@ -14,57 +14,77 @@ const LEADER_STALL_US: u64 = 3_000_000;
 /// The same for other nodes. It is shorter because they apply each entry a little later. So an
 /// entry that blocks all nodes causes no election.
 const FOLLOWER_STALL_US: u64 = 2_000_000;
+/// Time for which a node leads after a transfer, even if its state machine stalls, in microseconds.
+/// Otherwise, slow calls on all nodes would change the leader every few seconds.
+const MIN_TERM_US: u64 = 30_000_000;
 
 /// The attempts of a leader with a stalled state machine to find a successor.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StallHandover {
-    /// The last voter that was asked to start an election.
-    asked: Option<NodeId>,
-    /// No other voter is asked before this time. Otherwise two of them could split the votes.
-    next_at: Time,
+    /// No handover starts before this time.
+    earliest_at: Time,
+    /// When a voter may be asked next. `None` if no handover is in progress.
+    ask_at: Option<Time>,
+}
+
+impl StallHandover {
+    pub(super) fn is_in_progress(&self) -> bool {
+        self.ask_at.is_some()
+    }
+
+    pub(super) fn end(&mut self) {
+        self.ask_at = None;
+    }
 }
 
 impl Raft {
-    /// Returns whether the state machine has worked for a long time without a result. A suspension
-    /// of this node does not count.
-    pub(super) fn is_machine_stalled(&self, now: Time) -> bool {
-        let stall_us = if self.leads() { LEADER_STALL_US } else { FOLLOWER_STALL_US };
+    /// Returns for how long the state machine has worked without a result, in microseconds. A
+    /// suspension of this node does not count.
+    fn machine_busy_us(&self, now: Time) -> u64 {
         let busy_since = self.environment.machine_busy_since;
-        busy_since.is_some_and(|since| now.since(since.max(self.resumed_at)) >= stall_us)
+        busy_since.map_or(0, |since| now.since(since.max(self.resumed_at)))
     }
 
-    /// Starts, continues or ends the search for a successor. Called at each heartbeat.
+    /// Returns whether another voter should rather lead, because the state machine is stalled.
+    pub(super) fn is_machine_stalled(&self, now: Time) -> bool {
+        self.machine_busy_us(now) >= FOLLOWER_STALL_US
+    }
+
+    /// Returns the state for a term in which this node is elected now.
+    pub(super) fn new_stall_handover(&self, is_transfer: bool, now: Time) -> StallHandover {
+        // A stalled leader asks no stalled voter, so such a transfer had another reason.
+        let has_to_wait = is_transfer && self.machine_busy_us(now) < LEADER_STALL_US;
+        let earliest_at = if has_to_wait { now.plus(MIN_TERM_US) } else { now };
+        StallHandover { earliest_at, ask_at: None }
+    }
+
+    /// Starts, continues or ends a handover. Called at each heartbeat.
     pub(super) fn check_machine(&mut self, now: Time) {
-        let Some(leader) = self.role.as_leader() else { return };
+        let Some((leader, members)) = self.role.as_leader().zip(self.members()) else { return };
+        let StallHandover { earliest_at, ask_at } = leader.stall_handover;
         // A leader appends no ticks before it has applied the first entry of its term.
         let blocks_others = self.would_be_full() || self.backlog.applied < leader.term_start;
-        let has_other_voters = self.members().is_some_and(|members| members.majority() > 1);
-        let is_needed = self.is_machine_stalled(now) && blocks_others && has_other_voters;
-        if is_needed && leader.stall_handover.is_none() {
-            self.warn("its state machine is stalled, so it asks another voter to lead".to_string());
+        let is_due = self.machine_busy_us(now) >= LEADER_STALL_US
+            && blocks_others
+            && now >= earliest_at
+            && !leader.is_transferring_leadership();
+        let successor = is_due.then(|| leader.working_voter(members, self.commit_index, now));
+        let mut next_ask_at = None;
+        if let Some(successor) = successor.flatten() {
+            let asks = ask_at.is_none_or(|at| now >= at)
+                && leader.has_whole_log(successor, self.log.last_index());
+            // Two voters that are asked at short intervals could split the votes.
+            next_ask_at =
+                if asks { Some(now.plus(leader.max_silence_us)) } else { ask_at.or(Some(now)) };
+            if ask_at.is_none() {
+                self.warn("its state machine is stalled, so it asks another voter to lead".into());
+            }
+            if asks {
+                self.ask_to_lead(successor);
+            }
         }
-        let Some(leader) = self.role.as_leader_mut() else { return };
-        leader.stall_handover = is_needed.then(|| leader.stall_handover.unwrap_or_default());
-        self.ask_next_voter(now);
-    }
-
-    /// Asks the next voter with the whole log to start an election, if this is due.
-    fn ask_next_voter(&mut self, now: Time) {
-        let Some((leader, members)) = self.role.as_leader_mut().zip(self.membership.current())
-        else {
-            return;
-        };
-        let Some(handover) = leader.stall_handover.filter(|it| now >= it.next_at) else { return };
-        let can_lead = |member: &NodeId| {
-            members.is_voter(*member)
-                && leader.has_whole_log(*member, self.log.last_index())
-                && leader.is_in_contact(*member, now)
-        };
-        let mut voters = leader.progress.keys().copied().filter(can_lead);
-        let after_last = voters.clone().find(|voter| Some(*voter) > handover.asked);
-        let Some(voter) = after_last.or_else(|| voters.next()) else { return };
-        let next_at = now.plus(leader.max_silence_us);
-        leader.stall_handover = Some(StallHandover { asked: Some(voter), next_at });
-        self.ask_to_lead(voter);
+        if let Some(leader) = self.role.as_leader_mut() {
+            leader.stall_handover.ask_at = next_ask_at;
+        }
     }
 }

@@ -220,6 +220,8 @@ pub struct HeartbeatReply {
     pub verified: Index,
     /// Whether the node currently rejects entries, because its state machine is too far behind.
     pub full: bool,
+    /// Whether its state machine has returned no result for a long time (`machine_stall`).
+    pub stalled: bool,
 }
 
 /// A new commit index.

@@ -109,6 +109,8 @@ pub struct Progress {
     unanswered: u32,
     /// Whether the follower currently rejects entries.
     full: bool,
+    /// Whether the state machine of the follower is stalled.
+    stalled: bool,
     /// `None` before the first measurement.
     round_trip: Option<RttEstimate>,
     /// The highest `seq` of the leader that the follower has answered.
@@ -135,6 +137,7 @@ impl Progress {
             timed_out: None,
             unanswered: 0,
             full: false,
+            stalled: false,
             round_trip: None,
             acked_seq: 0,
             contact_at,
@@ -491,17 +494,22 @@ impl Progress {
         }
     }
 
-    /// Records whether the follower currently rejects entries, as stated in its reply to the
-    /// heartbeat `seq`. Late replies are ignored.
-    pub fn on_full(&mut self, seq: u64, full: bool) {
+    /// Records whether the follower currently rejects entries, and whether its state machine is
+    /// stalled, as stated in its reply to the heartbeat `seq`. Late replies are ignored.
+    pub fn on_machine_state(&mut self, seq: u64, full: bool, stalled: bool) {
         if seq >= self.acked_seq {
-            self.full = full;
+            (self.full, self.stalled) = (full, stalled);
         }
     }
 
     /// Returns whether the follower currently rejects entries.
     pub fn is_full(&self) -> bool {
         self.full
+    }
+
+    /// Returns whether the state machine of the follower is stalled.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled
     }
 
     /// Returns the oldest message in flight: its number, when it was sent, and its size in bytes.
@@ -549,7 +557,7 @@ impl Progress {
         if self.lost().is_some() {
             return;
         }
-        self.full = false;
+        (self.full, self.stalled) = (false, false);
         self.unanswered = 0;
         let known = self.match_index > Index(0) && self.match_index >= base;
         self.become_probe(if known { self.match_index } else { last_index }.next());

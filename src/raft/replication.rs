@@ -392,8 +392,9 @@ impl Raft {
             true => Index(0),
             false => verified.min(self.writes.durable()),
         };
-        let full = self.refuses_entries();
-        let reply = HeartbeatReply { term: self.hard_state.term, seq, matched, verified, full };
+        let (full, stalled) = (self.refuses_entries(), self.is_machine_stalled(now));
+        let term = self.hard_state.term;
+        let reply = HeartbeatReply { term, seq, matched, verified, full, stalled };
         let reply = RaftMessage::HeartbeatReply(reply);
         if seq > 0 {
             // A member whose disk is slow must not look dead after an election, so the reply does
@@ -508,7 +509,7 @@ impl Raft {
             progress.end_unneeded_snapshot(base);
         }
         progress.on_heartbeat_reply(m.seq, m.verified, now);
-        progress.on_full(m.seq, m.full);
+        progress.on_machine_state(m.seq, m.full, m.stalled);
         self.advance_commit();
         self.emit(RaftEvent::FollowerReplied);
         Ok(())

@@ -10,8 +10,8 @@
 //!
 //! The mark is in the file `node`, so no usable copy of an export can lack it. The export stays
 //! intact until the copy is complete. After a crash, the next start writes the copy again if the
-//! export is still intact, and otherwise completes the renames. So an operator may copy some or all
-//! files of the export into the directory again.
+//! export is still intact, and otherwise completes the renames. So an operator may copy the missing
+//! files of the export into the directory again, or all of them.
 //!
 //! `<id>` is the node id of the export, so that the copy never replaces another log.
 

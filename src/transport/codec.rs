@@ -19,7 +19,7 @@
 //!                             1  Mismatch   n prev_log_index, n hint_index, n hint_term
 //!                             2  Stale
 //!    9  Heartbeat           n term, n seq, n leader_commit, n quorum_age_us, n keep_from
-//!   10  HeartbeatReply      n term, n seq, n matched, n verified, 1 full
+//!   10  HeartbeatReply      n term, n seq, n matched, n verified, 1 full, 1 stalled
 //!   11  CommitNotice        n term, n leader_commit
 //!   12  ReadIndex           n id
 //!   13  ReadIndexReply      n id, n index
@@ -214,7 +214,7 @@ fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
         RaftMessage::HeartbeatReply(reply) => {
             let numbers = [reply.term.0, reply.seq, reply.matched.0, reply.verified.0];
             put_numbers(KIND_HEARTBEAT_REPLY, numbers, out);
-            out.push(u8::from(reply.full));
+            out.extend([reply.full, reply.stalled].map(u8::from));
         }
         RaftMessage::CommitNotice(commit) => {
             put_numbers(KIND_COMMIT_NOTICE, [commit.term.0, commit.leader_commit.0], out);
@@ -339,6 +339,7 @@ fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, Dec
             matched: take_index(from)?,
             verified: take_index(from)?,
             full: from.flag()?,
+            stalled: from.flag()?,
         }),
         KIND_COMMIT_NOTICE => RaftMessage::CommitNotice(CommitNotice {
             term: take_term(from)?,

@@ -38,7 +38,7 @@ impl FrameHeader {
     /// too short, or does not start with the magic number and the current protocol version.
     pub fn of(frame: &[u8]) -> Option<FrameHeader> {
         let number = |at: usize| Some(u64::from_le_bytes(frame.get(at..at + 8)?.try_into().ok()?));
-        if frame.get(..5)? != b"KTKI\x07" {
+        if frame.get(..5)? != b"KTKI\x08" {
             return None;
         }
         Some(FrameHeader {
@@ -84,7 +84,7 @@ impl Forger {
 
     /// Returns a frame with this body. The body may be malformed.
     pub fn frame(&mut self, header: &FrameHeader, body: &[u8]) -> Vec<u8> {
-        let mut frame = b"KTKI\x07".to_vec();
+        let mut frame = b"KTKI\x08".to_vec();
         frame.push(u8::from(self.secret.is_some()));
         let instances = header.from.into_iter().chain(header.to);
         for number in [header.cluster].into_iter().chain(instances) {
@@ -147,7 +147,7 @@ pub fn put(out: &mut Vec<u8>, mut number: u64) {
 }
 
 pub fn hello(name: &str, uninitialized: bool, challenge: u64, answer: u64) -> Vec<u8> {
-    let mut part = vec![1, 7, 7, 1, 1, 0, u8::from(uninitialized)];
+    let mut part = vec![1, 8, 8, 1, 1, 0, u8::from(uninitialized)];
     part.extend_from_slice(&challenge.to_le_bytes());
     part.extend_from_slice(&answer.to_le_bytes());
     part.push(name.len() as u8);

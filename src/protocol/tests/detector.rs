@@ -420,7 +420,7 @@ fn a_reply_that_waits_in_the_buffer_counts() {
     let answer = |from: usize| {
         let matched = world.protocol(from).log().last_index();
         let term = world.protocol(leader).term();
-        let reply = HeartbeatReply { term, seq, matched, verified: matched, full: false };
+        let reply = HeartbeatReply { term, seq, matched, verified: matched, ..Default::default() };
         Message::Raft(RaftMessage::HeartbeatReply(reply))
     };
     let answers = [(other, answer(other)), (paused, answer(paused))];

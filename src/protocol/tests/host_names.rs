@@ -143,7 +143,7 @@ fn an_incompatible_node_is_notified_at_its_new_address() {
     world.run_for(5_000 * MS);
     world.crash(2);
     move_nodes(&mut world, &[2]);
-    world.nodes[2].versions.protocol = VersionRange { oldest: 8, newest: 9 };
+    world.nodes[2].versions.protocol = VersionRange { oldest: 9, newest: 10 };
     world.start(2);
     world.run_for(10_000 * MS);
     assert_eq!(world.warnings(2).len(), 2);

@@ -197,7 +197,7 @@ impl Attack {
             },
             6..=8 => {
                 let (matched, verified, full) = (other, index, self.below(8) == 0);
-                let reply = HeartbeatReply { term, seq, matched, verified, full };
+                let reply = HeartbeatReply { term, seq, matched, verified, full, stalled: !full };
                 return RaftMessage::HeartbeatReply(reply).into();
             }
             16 | 17 => {

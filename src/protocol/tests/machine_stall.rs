@@ -1,6 +1,6 @@
 //! A leader whose state machine hangs lets another voter lead.
 
-use super::world::{MS, Plan, World};
+use super::world::{Flight, MS, Plan, World};
 use crate::protocol::message::Message;
 use crate::raft::backlog::BacklogLimit;
 use crate::raft::message::RaftMessage;
@@ -30,6 +30,18 @@ fn fill(world: &mut World) {
     }
 }
 
+/// Runs while all requests to start an election are lost. Returns their recipients.
+fn lose_requests_to_lead(world: &mut World, micros: u64) -> Vec<usize> {
+    let is_request =
+        |it: &Flight| matches!(it.envelope.message, Message::Raft(RaftMessage::TimeoutNow(_)));
+    let (end, mut asked) = (world.now + micros, Vec::new());
+    while world.now < end {
+        asked.extend(world.take_messages(is_request).iter().map(|flight| flight.to));
+        world.run_for(MS / 20);
+    }
+    asked
+}
+
 /// Pitfall: hanging-state-machine. The leader skips voters that cannot take over.
 #[test]
 fn a_leader_whose_state_machine_hangs_hands_over_to_a_voter_that_works() {
@@ -57,9 +69,7 @@ fn an_entry_that_blocks_all_state_machines_causes_no_election() {
     (1..3).for_each(|node_index| set_hanging(&mut world, node_index, true));
     world.run_for(20_000 * MS);
     assert_eq!((world.leaders(), world.protocol(0).term()), (vec![0], term));
-    assert!(world.protocol(0).may_change_members(), "a new voter could end the outage");
-    set_hanging(&mut world, 0, false);
-    assert!(world.protocol(0).has_room(), "the leader continues before its next heartbeat");
+    assert!(!world.leader_state(0).pauses_proposals());
 }
 
 #[test]
@@ -69,9 +79,9 @@ fn a_suspension_of_the_process_is_no_stall() {
     world.nodes[1].clock_offset += 60_000 * MS;
     world.tick(1);
     world.run_for(100 * MS);
-    let b = world.nodes[1].node_id;
-    world.step(0, |protocol, _| protocol.raft.ask_to_lead(b));
-    world.run_until(100 * MS, "b to lead", |world| world.leaders() == [1]);
+    assert!(!world.progress(0, 1).is_stalled());
+    world.run_for(2_000 * MS);
+    assert!(world.progress(0, 1).is_stalled());
 }
 
 #[test]
@@ -130,4 +140,71 @@ fn a_voter_that_lacks_entries_is_not_asked_to_lead() {
     }
     assert_eq!(world.protocol(2).term(), term);
     world.run_until(1_000 * MS, "c to lead", |world| world.leaders() == [2]);
+}
+
+/// Each node answers one query of four seconds after the other, and applies its entries in between.
+/// A new leader is in the middle of a query, so it cannot apply the first entry of its term yet.
+#[test]
+fn slow_queries_on_all_nodes_do_not_cause_endless_elections() {
+    let mut world = world(3, 0);
+    let term = world.protocol(0).term();
+    for step in 0..45 {
+        set_hanging(&mut world, step % 3, false);
+        set_hanging(&mut world, step % 3, true);
+        if step == 1 {
+            world.request_transfer(0, 1);
+        }
+        world.run_for(1_333 * MS);
+    }
+    let elections = world.protocol(0).term().0 - term.0;
+    assert!(elections <= 3, "{elections} elections in one minute, without any command");
+}
+
+#[test]
+fn a_leader_that_stops_prefers_a_voter_whose_state_machine_works() {
+    for busy in 1..3 {
+        let mut world = world(3, 0);
+        set_hanging(&mut world, busy, true);
+        world.run_for(2_100 * MS);
+        world.step(0, |protocol, now| protocol.resign(now));
+        world.run_until(20 * MS, "another leader", |world| world.leaders() == [3 - busy]);
+    }
+}
+
+#[test]
+fn a_stalled_node_takes_over_on_request_but_does_not_keep_the_leadership() {
+    let mut world = world(3, 0);
+    set_hanging(&mut world, 1, true);
+    world.run_for(3_000 * MS);
+    world.request_transfer(0, 1);
+    world.run_until(20 * MS, "b to lead", |world| world.leaders() == [1]);
+    world.run_until(200 * MS, "another leader", |world| matches!(world.leaders()[..], [0 | 2]));
+}
+
+/// The requests to lead are lost.
+#[test]
+fn a_leader_accepts_commands_as_soon_as_its_state_machine_continues() {
+    let mut world = world(3, 0);
+    set_hanging(&mut world, 0, true);
+    fill(&mut world);
+    let asked = lose_requests_to_lead(&mut world, 4_000 * MS);
+    assert!((2..=4).contains(&asked.len()), "asked: {asked:?}");
+    assert!(world.leader_state(0).pauses_proposals());
+    assert!(world.protocol(0).may_change_members());
+    set_hanging(&mut world, 0, false);
+    assert!(world.protocol(0).has_room(), "the leader waits for its next heartbeat");
+}
+
+/// Two voters that are asked at the same time can split the votes.
+#[test]
+fn a_stalled_leader_asks_no_second_voter_during_a_requested_transfer() {
+    for target in 1..3 {
+        let mut world = world(3, 0);
+        set_hanging(&mut world, 0, true);
+        fill(&mut world);
+        world.run_for(2_950 * MS);
+        world.request_transfer(0, target);
+        let asked = lose_requests_to_lead(&mut world, 140 * MS);
+        assert!(!asked.is_empty() && asked.iter().all(|to| *to == target), "asked: {asked:?}");
+    }
 }

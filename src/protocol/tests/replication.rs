@@ -277,7 +277,8 @@ fn the_check_accepts_correct_acknowledgements_of_an_earlier_term() {
     disk.mirror(&protocol);
     assert!(disk.last_index() < matched);
     let mut check_acknowledgement = |term: Term| {
-        let reply = HeartbeatReply { term, seq: 1, matched, verified: matched, full: false };
+        let reply =
+            HeartbeatReply { term, seq: 1, matched, verified: matched, ..Default::default() };
         let message = RaftMessage::HeartbeatReply(reply).into();
         let cluster = protocol.hard_state().cluster.expect("it belongs to a cluster");
         let envelope = Envelope { cluster, from: protocol.me(), to: protocol.me(), message };

@@ -147,14 +147,14 @@ fn assert_excluded(mut world: World, warnings: [&[&str]; 2]) {
 #[test]
 fn nodes_without_a_common_protocol_version_ignore_each_other() {
     let mut world = World::new(Plan { by_majority: true, ..Plan::voters(3) });
-    world.nodes[2].versions.protocol = VersionRange { oldest: 8, newest: 9 };
+    world.nodes[2].versions.protocol = VersionRange { oldest: 9, newest: 10 };
     assert_excluded(
         world,
         [
-            &["ignores c, because it supports the protocol versions 8 to 9, and this node 7"],
+            &["ignores c, because it supports the protocol versions 9 to 10, and this node 8"],
             &[
-                "ignores a, because it supports the protocol versions 7, and this node 8 to 9",
-                "ignores b, because it supports the protocol versions 7, and this node 8 to 9",
+                "ignores a, because it supports the protocol versions 8, and this node 9 to 10",
+                "ignores b, because it supports the protocol versions 8, and this node 9 to 10",
             ],
         ],
     );
@@ -168,18 +168,18 @@ fn both_sides_warn_about_a_member_without_a_common_protocol_version() {
     world.run_until(10_000 * MS, "a leader", World::is_settled);
     world.run_for(5_000 * MS);
     world.crash(2);
-    world.nodes[2].versions.protocol = VersionRange { oldest: 8, newest: 9 };
+    world.nodes[2].versions.protocol = VersionRange { oldest: 9, newest: 10 };
     world.start(2);
     world.run_for(3_000 * MS);
     assert_eq!(
         world.warnings(0),
-        ["ignores c, because it supports the protocol versions 8 to 9, and this node 7"]
+        ["ignores c, because it supports the protocol versions 9 to 10, and this node 8"]
     );
     assert_eq!(
         world.warnings(2),
         [
-            "ignores a, because it supports the protocol versions 7, and this node 8 to 9",
-            "ignores b, because it supports the protocol versions 7, and this node 8 to 9",
+            "ignores a, because it supports the protocol versions 8, and this node 9 to 10",
+            "ignores b, because it supports the protocol versions 8, and this node 9 to 10",
         ]
     );
 }

@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn the_format_never_changes() {
         let bytes = [
-            &[7, 7, 1, 1, 0][..], // versions
+            &[8, 8, 1, 1, 0][..], // versions
             &[0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 1, b'a', 0],
             &[0; 9],                // voters, led
             &[1, 1, 4, 0, 0, 0, 0], // settings

@@ -57,7 +57,7 @@ fn answer(rng: &mut Rng, term: Term) -> RaftMessage {
                 seq,
                 matched,
                 verified,
-                full: false,
+                ..Default::default()
             })
         }
         _ => {
