@@ -772,6 +772,9 @@ pub struct ChallengePolicy {
     pub outside: bool,
     /// Whether it is a voter, according to the membership or else to the config file.
     pub votes: bool,
+    /// Whether it leads and has a host name. Its IP address may then have changed since a member
+    /// verified it.
+    pub leads_with_host_name: bool,
     /// When it started.
     pub started_at: Time,
 }
@@ -906,7 +909,7 @@ impl Peer {
             self.is_uninitialized || unknown || self.not_in_membership || self.is_unconfirmed();
         match (asker.votes || self.becomes_voter, asker.outside) {
             (true, outside) if outside || wanted => Some(self.challenge_at),
-            (true, _) => self.silent_at(moved_after_us),
+            (true, _) => self.silent_at(asker, moved_after_us),
             (false, true) => Some(
                 self.challenged_at.map_or(asker.started_at.plus(LEARNER_HELLO_DELAY_US), |at| {
                     at.plus(LEARNER_HELLO_INTERVAL_US)

@@ -227,6 +227,7 @@ impl Protocol {
             uninitialized: self.hard_state().cluster.is_none(),
             outside: self.is_outside(),
             votes: self.members().map_or(self.config.own.voter, |members| members.is_voter(me)),
+            leads_with_host_name: self.leads() && self.config.own.address.socket_addr().is_none(),
             started_at: self.peers.started_at(),
         }
     }

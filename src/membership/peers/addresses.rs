@@ -30,7 +30,7 @@ use crate::rng::SecureRng;
 use super::super::Membership;
 use super::super::address::NodeAddress;
 use super::host_names::HostNames;
-use super::{IMMEDIATELY, Peer, PeerTable};
+use super::{ChallengePolicy, IMMEDIATELY, Peer, PeerTable};
 
 /// A random number that a peer has to return, and the address to which it was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -194,12 +194,15 @@ impl Peer {
             && (self.is_unconfirmed() || restarted() || self.is_silent(moved_after_us, now))
     }
 
-    /// Returns when to challenge this peer if it stays silent. Returns `None` if it has only one
-    /// address, was never heard, or was removed. The first challenge goes to the address in use, so
-    /// that a single lost datagram does not change the address.
-    pub(super) fn silent_at(&self, moved_after_us: u64) -> Option<Time> {
-        let heard_at =
-            self.heard_at.filter(|_| self.has_several_addresses() && !self.is_removed)?;
+    /// Returns when to challenge this peer if it stays silent. Returns `None` if it was never
+    /// heard, was removed, or a challenge cannot help. The first challenge goes to the address in
+    /// use, so that a single lost datagram does not change the address.
+    pub(super) fn silent_at(&self, asker: ChallengePolicy, moved_after_us: u64) -> Option<Time> {
+        // A member that receives heartbeats cannot see that its replies go to an old address of the
+        // leader. Repeated challenges make it resolve the name again (`lacks_answer`).
+        let may_miss_leader = asker.leads_with_host_name && self.member_id.is_some();
+        let may_help = self.has_several_addresses() || may_miss_leader;
+        let heard_at = self.heard_at.filter(|_| may_help && !self.is_removed)?;
         Some(heard_at.plus(moved_after_us / 2).max(self.challenge_at))
     }
 

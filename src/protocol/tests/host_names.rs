@@ -302,6 +302,30 @@ fn a_node_can_move_while_it_runs() {
     }
 }
 
+/// The third node has missed the move. It receives the heartbeats of the new leader, but sends its
+/// replies to the old address.
+#[test]
+fn a_follower_finds_a_leader_that_has_moved_before_its_election() {
+    for plan in [Plan::voters(3), Plan::voters(2).learners(1)] {
+        let mut world = settled(plan);
+        let leader = world.leader().expect("a leader");
+        let moved = usize::from(leader == 0);
+        let third = 3 - leader - moved;
+        world.run_for(5_000 * MS);
+        world.network.cut(moved, third);
+        move_nodes(&mut world, &[moved]);
+        assert!(world.propose(leader, "a value"));
+        world.run_until(10_000 * MS, "the leader to find the moved node", World::is_settled);
+        world.run_for(1_000 * MS);
+        world.network.restore_all_links();
+        world.request_change(leader, ConfChange::Transfer { to: world.nodes[moved].name.clone() });
+        world.run_until(1_000 * MS, "the transfer", |world| world.leaders() == [moved]);
+        world.run_until(5_000 * MS, "a reply from the third node", |world| {
+            world.progress(moved, third).match_index() == world.protocol(moved).log().last_index()
+        });
+    }
+}
+
 /// The previous names cannot be resolved any more.
 #[test]
 fn the_leader_records_changed_host_names() {
