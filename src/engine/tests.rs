@@ -4,6 +4,7 @@
 mod cluster;
 mod datagrams;
 mod deadlines;
+mod moves;
 mod paths;
 
 use std::net::Ipv4Addr;

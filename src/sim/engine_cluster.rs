@@ -16,6 +16,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use crate::client::{Request, RequestResult};
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput};
 use crate::ids::{NodeInstance, Time};
+use crate::membership::address::NodeAddress;
 use crate::membership::peers::PeerConfig;
 use crate::protocol::Protocol;
 use crate::protocol::trace::TraceRecord;
@@ -33,6 +34,14 @@ pub(crate) trait Network {
     fn address(&self, node: usize) -> SocketAddr {
         SocketAddr::from((Ipv4Addr::new(10, 0, 0, 1 + node as u8), 7000))
     }
+
+    /// Returns whether a node receives the datagrams that are sent to this address.
+    fn has_address(&self, node: usize, address: SocketAddr) -> bool {
+        self.address(node) == address
+    }
+
+    /// Starts the lookup of a host name for a node.
+    fn start_lookup(&mut self, _node: usize, _name: NodeAddress, _now: Time) {}
 
     /// Changes the settings of a node that is about to start.
     fn configure(&self, _config: &mut EngineConfig) {}
@@ -233,13 +242,14 @@ impl<N: Network> EngineCluster<N> {
                 self.nodes[node].refused(address, bytes.len(), now);
                 continue;
             }
-            let to = (0..self.nodes.len()).find(|to| self.network.address(*to) == address);
+            let to = (0..self.nodes.len()).find(|to| self.network.has_address(*to, address));
             for arrival in self.network.send(node, to, bytes, now) {
                 let to = to.expect("only datagrams to a node arrive");
                 self.schedule(arrival.at, (to, arrival.bytes));
             }
         }
         self.nodes[node].recycle(&mut output.datagrams);
+        output.lookups.drain(..).for_each(|name| self.network.start_lookup(node, name, now));
         output.trace.drain(..).for_each(|record| self.network.on_trace(record));
         self.take_results(&mut output);
         self.output = output;
