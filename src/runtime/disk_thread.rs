@@ -350,7 +350,9 @@ fn write_log<F: FileSystem>(
         let write_time = &mailbox.recorder.write_time;
         while !shortage.check(pending.finish(wal, write_time, written))? {
             if pending.appended.is_none() {
-                // The last batch was acknowledged, and the shortage can last for a long time.
+                // The last batch was acknowledged, and the shortage can last for a long time. The
+                // sync makes the mark of the previous attempt durable.
+                wal.sync()?;
                 wal.mark()?;
             }
             if !pending.collect(queue) {
@@ -457,6 +459,20 @@ mod tests {
         (poll, Arc::new(Mailbox::new("node0", waker, None)))
     }
 
+    /// Leaves no space for new files. Existing ones can still be overwritten.
+    fn fill_disk(files: &SimFiles) {
+        let names = crate::storage::ReadFiles::list(files).expect("no error");
+        let used = names.iter().map(|name| files.content(name).expect("a file").len() as u64);
+        files.set_size_limit(Some(used.sum()));
+    }
+
+    fn damage_last_frame(files: &SimFiles, segment: &str) {
+        files.damage(segment, |bytes| {
+            let last = bytes.windows(4).rposition(|magic| magic == b"KREC").expect("a frame");
+            bytes[last + 33] ^= 1;
+        });
+    }
+
     /// If old files cannot be removed, new writes do not wait for the next attempt.
     #[test]
     fn writes_do_not_wait_for_a_failed_trim() {
@@ -499,9 +515,7 @@ mod tests {
             let at = (Index(2), Term(1));
             let snapshot = snapshot::make(at, (Index(1), &members), &Default::default(), b"state");
             wal.snapshot_writer().save(&snapshot).expect("no error");
-            let names = crate::storage::ReadFiles::list(&files).expect("no error");
-            let used = names.iter().map(|name| files.content(name).expect("a file").len() as u64);
-            files.set_size_limit(Some(used.sum()));
+            fill_disk(&files);
 
             let (_poll, mailbox) = mailbox();
             let (sender, queue) = crossbeam_channel::unbounded();
@@ -510,13 +524,49 @@ mod tests {
             assert!(write_log(&mailbox, 1, &mut wal, &queue).is_err_and(|it| it.is_shortage()));
             files.set_size_limit(None);
             files.restart();
-            files.damage("log-2", |bytes| {
-                let last = bytes.windows(4).rposition(|magic| magic == b"KREC").expect("a frame");
-                bytes[last + 33] ^= 1;
-            });
+            damage_last_frame(&files, "log-2");
             let term = open(files).map(|(_, recovered)| recovered.saved.hard.term);
             assert!(matches!(term, Err(StorageError::Damaged { .. })), "{term:?}");
         }
+    }
+
+    /// A snapshot of the leader has no space. The attempts to save it do not sync the segment.
+    #[test]
+    fn the_last_mark_is_synced_during_a_shortage() {
+        let files = SimFiles::new();
+        let open = |files| Wal::open_sized(files, "node0", NodeId(7), 13_312);
+        let (mut wal, _) = open(files.clone()).expect("a new log");
+        for term in [Term(1), Term(2)] {
+            let hard = Some(HardState { term, ..HardState::default() });
+            wal.append(&[WriteBatch { hard, ..WriteBatch::default() }]).expect("no error");
+            wal.sync().expect("no error");
+        }
+        fill_disk(&files);
+        let members = Membership::new(ClusterId(9), Vec::new());
+        let at = (Index(5), Term(1));
+        let snapshot = snapshot::make(at, (Index(1), &members), &Default::default(), &[7; 1_000]);
+        let install = WriteBatch { install: Some(snapshot), ..WriteBatch::default() };
+        let detects_damage_after_power_failure = || {
+            let files = files.copy();
+            files.crash(&mut |_| 0);
+            damage_last_frame(&files, "log-1");
+            matches!(open(files), Err(StorageError::Damaged { .. }))
+        };
+        assert!(!detects_damage_after_power_failure(), "there is no mark yet");
+
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        sender.send(DiskRequest::Write(vec![install])).expect("a queue");
+        std::thread::scope(|scope| {
+            let log_thread = scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue));
+            let (sender, started) = (sender, Instant::now());
+            while !detects_damage_after_power_failure() {
+                assert!(started.elapsed() < Duration::from_secs(20), "no durable mark in 20 s");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            drop(sender);
+            assert!(log_thread.join().expect("no panic").is_err_and(|it| it.is_shortage()));
+        });
     }
 
     /// The event loop can detect a contradiction before it learns that the disk has failed.
