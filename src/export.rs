@@ -80,7 +80,8 @@ impl fmt::Display for Export {
 ///
 /// After an error, `to` has not been created.
 ///
-/// - [`Error::Config`]: `to` exists, or its last part is not a valid name.
+/// - [`Error::Config`]: `to` exists, its last part is not a valid name, or the temporary directory
+///   `.<name>.incomplete` next to it is a symbolic link.
 /// - [`Error::Io`]: A directory cannot be read or written.
 /// - [`Error::Storage`]: The data of the node is damaged or cannot be used, or the node never
 ///   belonged to a cluster.
@@ -157,8 +158,11 @@ fn check_destination(to: &Path) -> Result<String, Error> {
 }
 
 /// Creates and locks an empty directory. Removes the files of an interrupted export. Fails if another
-/// export uses the directory.
+/// export uses the directory, or if it is a symbolic link, whose target may contain other data.
 fn create_empty(dir: &Path) -> Result<OsFiles, Error> {
+    if dir.is_symlink() {
+        return Err(Error::config(dir.display().to_string(), "is a symbolic link", "remove it"));
+    }
     let files = OsFiles::new(dir)?;
     files.remove_all().map_err(|source| {
         let doing = format!("remove the files in {}", dir.display());
@@ -185,6 +189,21 @@ mod tests {
     use crate::ids::{ClusterId, Index, NodeId, Term};
     use crate::raft::types::{LogEntry, Payload};
     use crate::raft::{HardState, PersistedState};
+
+    /// Another user can create such a link if the parent directory is shared.
+    #[test]
+    #[cfg(unix)]
+    fn files_behind_a_symbolic_link_are_not_removed() {
+        let dir = std::env::temp_dir().join(format!("kontiki-{}-link", std::process::id()));
+        let (target, link) = (dir.join("target"), dir.join(".copy.incomplete"));
+        std::fs::create_dir_all(&target).expect("a new directory");
+        std::fs::write(target.join("file"), "data").expect("a new file");
+        std::os::unix::fs::symlink(&target, &link).expect("a new link");
+        let result = create_empty(&link).map(drop);
+        assert!(target.join("file").exists(), "the file was removed");
+        assert!(matches!(result, Err(Error::Config { .. })), "{result:?}");
+        std::fs::remove_dir_all(&dir).expect("the directory exists");
+    }
 
     /// A write needs memory for all its entries, and a segment contains whole writes.
     #[test]
