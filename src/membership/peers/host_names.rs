@@ -150,8 +150,13 @@ impl Peer {
         &'a self,
         names: &'a HostNames,
     ) -> impl Iterator<Item = (&'a NodeAddress, Time)> {
-        let may_have_moved = self.challenge_attempts >= MOVED_AFTER_CHALLENGES;
-        let needs_lookup = move |name: &&NodeAddress| may_have_moved || !names.0.contains_key(name);
+        // Challenges can end without an answer, for example after a partition. So each lookup
+        // requires a new challenge.
+        let may_have_moved = |name: &HostName| {
+            self.challenge_attempts >= MOVED_AFTER_CHALLENGES
+                && self.challenged_at.is_some_and(|at| at > name.looked_up_at)
+        };
+        let needs_lookup = move |name: &&NodeAddress| names.0.get(name).is_none_or(may_have_moved);
         let is_expected = !self.is_removed || self.is_claimed();
         let host_names = (self.has_host_name && is_expected).then(|| self.host_names());
         let due = host_names.into_iter().flatten().filter(needs_lookup);

@@ -221,6 +221,24 @@ fn a_healthy_cluster_resolves_no_names() {
     assert_eq!(world.lookups, vec![0; 7], "lookups within {minutes} minutes");
 }
 
+/// The challenges end with the partition, so the last ones are never answered.
+#[test]
+fn no_names_are_resolved_after_a_partition_has_ended() {
+    for isolates_leader in [false, true] {
+        let mut world = settled(Plan::voters(3));
+        world.run_for(2_000 * MS);
+        let leader = world.leader().expect("a leader");
+        world.isolate(&[if isolates_leader { leader } else { (leader + 1) % 3 }]);
+        world.run_for(10_000 * MS);
+        world.network.restore_all_links();
+        world.run_until(5_000 * MS, "all nodes to follow a leader", World::is_settled);
+        world.run_for(35_000 * MS);
+        world.lookups.fill(0);
+        world.run_for(35_000 * MS);
+        assert_eq!(world.lookups, [0; 3], "lookups within 35 s");
+    }
+}
+
 /// A node is added only if it answers at the address in the request.
 #[test]
 fn a_former_member_is_not_added_at_a_name_that_cannot_be_resolved() {
