@@ -569,6 +569,7 @@ impl PeerTable {
         peer.challenges.clear();
         peer.address_attempts = 0;
         peer.challenge_attempts = 0;
+        peer.forget_previous_address(&self.host_names);
         self.index_verified();
         self.on_host_verified(position);
         Some(HelloOutcome::Verified { peer: position, is_new })

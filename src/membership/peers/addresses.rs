@@ -225,6 +225,14 @@ impl Peer {
             && self.is_confirmed()
     }
 
+    /// Removes an address that was kept only because the peer was verified there, if the member has
+    /// answered at another one. If another node has answered, the search continues.
+    pub(super) fn forget_previous_address(&mut self, host_names: &HostNames) {
+        if self.is_confirmed() {
+            self.update_address(host_names);
+        }
+    }
+
     /// Updates the possible addresses. The current one stays in use if it is still among them, or if
     /// the peer is verified there: a new address in the membership may be wrong. Otherwise the peer
     /// must be verified at the new address.

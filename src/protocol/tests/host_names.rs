@@ -239,6 +239,24 @@ fn no_names_are_resolved_after_a_partition_has_ended() {
     }
 }
 
+/// Followers challenge each other regularly as long as they have several possible addresses.
+#[test]
+fn followers_stop_challenging_a_node_that_has_answered_at_its_new_address() {
+    let mut world = settled(Plan::voters(3));
+    world.run_for(2_000 * MS);
+    let moved = (world.leader().expect("a leader") + 1) % 3;
+    world.crash(moved);
+    move_nodes(&mut world, &[moved]);
+    world.start(moved);
+    world.run_until(5_000 * MS, "the node to follow", World::is_settled);
+    world.run_for(10_000 * MS);
+    world.sent = Some(Vec::new());
+    world.run_for(15_000 * MS);
+    let sent = world.sent.iter().flatten();
+    let hellos = sent.filter(|flight| matches!(flight.envelope.message, Message::Hello(_)));
+    assert_eq!(hellos.count(), 0, "`Hello` messages within 15 s");
+}
+
 /// A node is added only if it answers at the address in the request.
 #[test]
 fn a_former_member_is_not_added_at_a_name_that_cannot_be_resolved() {
