@@ -54,7 +54,8 @@ impl fmt::Display for Export {
 /// You can copy the new directory with any tool, and restore it several times, until a node uses
 /// it. [`RaftNode::new`](crate::RaftNode::new) gives the cluster its own id. For this, it writes
 /// all data again, and needs twice the disk space for a moment. To check a backup without changing
-/// it, use [`inspect`](crate::inspect).
+/// it, use [`inspect`](crate::inspect). `export` and `inspect` can use a read-only backup, but a
+/// node needs write permission for the directory and all its files.
 ///
 /// The copy contains all entries of the node. The old cluster may never have committed or
 /// acknowledged the last ones; the new cluster commits them. The copy of a follower may lack the
