@@ -602,4 +602,17 @@ mod tests {
         assert!(log.is_due(Index(20), false, Time(0)));
         assert!(!log.is_due(Index(10), false, Time(0)), "there is no new entry");
     }
+
+    /// The entries before and after such a snapshot can hang like all others.
+    #[test]
+    fn only_the_creation_of_a_snapshot_for_a_member_is_no_stall() {
+        let mut small = snapshotter(100, 1_000, 500);
+        small.on_requested(Index(1_100), Time(0));
+        assert!(!small.is_creating_for_member(Index(1_100)), "no member needs it");
+        small.is_for_member = true;
+        let is_creating = [1_099, 1_100, 1_101].map(|it| small.is_creating_for_member(Index(it)));
+        assert_eq!(is_creating, [false, true, false]);
+        small.stage = SnapshotStage::Idle;
+        assert!(!small.is_creating_for_member(Index(1_100)), "it is complete");
+    }
 }

@@ -484,3 +484,25 @@ fn a_state_machine_whose_thread_starts_late_is_not_slow() {
     assert!(engine.raft().unapplied_commits() <= 60, "{}", engine.raft().unapplied_commits());
     assert!(output.results.len() > 900, "{}", output.results.len());
 }
+
+/// With frequent ticks and long round trips, no voter would ever have the whole log.
+#[test]
+fn a_leader_whose_state_machine_hangs_appends_no_ticks_while_it_hands_over() {
+    let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
+    cluster.run_for(SECOND);
+    cluster.network.faults.set_delay(20 * MILLISECOND, 20 * MILLISECOND);
+    // The cluster performs no jobs, so the state machine hangs in the first tick.
+    let engine = &mut cluster.nodes[leader];
+    let state = applier::AppliedState { index: engine.applied(), ..Default::default() };
+    let rsm = ReplicatedState::new("hanging", engine.raft.me(), None, Vec::new());
+    engine.applier = Applier::elsewhere(&rsm);
+    engine.applier.record_applied(state);
+    engine.ticks = Ticks::new(Some(MILLISECOND));
+    engine.raft.environment_mut().pace = 10;
+    cluster.run_until(4 * SECOND, |cluster| {
+        cluster.raft(leader).leader_state().is_some_and(|it| it.pauses_proposals())
+    });
+    let last_index = cluster.raft(leader).log().last_index();
+    cluster.run_until(SECOND, |cluster| !cluster.raft(leader).leads());
+    assert_eq!(cluster.raft(leader).log().last_index(), last_index);
+}

@@ -1,6 +1,7 @@
 //! A leader whose state machine hangs lets another voter lead.
 
 use super::world::{Flight, MS, Plan, World};
+use crate::ids::Index;
 use crate::protocol::message::Message;
 use crate::raft::backlog::BacklogLimit;
 use crate::raft::message::RaftMessage;
@@ -40,6 +41,18 @@ fn lose_requests_to_lead(world: &mut World, micros: u64) -> Vec<usize> {
         world.run_for(MS / 20);
     }
     asked
+}
+
+/// Runs while all entries for these nodes are lost.
+fn lose_appends(world: &mut World, receivers: &[usize], micros: u64) {
+    let end = world.now + micros;
+    while world.now < end {
+        world.take_messages(|it| {
+            receivers.contains(&it.to)
+                && matches!(it.envelope.message, Message::Raft(RaftMessage::AppendEntries(_)))
+        });
+        world.run_for(MS / 2);
+    }
 }
 
 /// Pitfall: hanging-state-machine. The leader skips voters that cannot take over.
@@ -130,14 +143,8 @@ fn a_voter_that_lacks_entries_is_not_asked_to_lead() {
     let term = world.protocol(0).term();
     (0..2).for_each(|node_index| set_hanging(&mut world, node_index, true));
     fill(&mut world);
-    let end = world.now + 5_000 * MS;
-    while world.now < end {
-        world.take_messages(|flight| {
-            let message = &flight.envelope.message;
-            flight.to == 2 && matches!(message, Message::Raft(RaftMessage::AppendEntries(_)))
-        });
-        world.run_for(MS / 20);
-    }
+    lose_appends(&mut world, &[2], 5_000 * MS);
+    assert!(!world.leader_state(0).pauses_proposals(), "c may never catch up");
     assert_eq!(world.protocol(2).term(), term);
     world.run_until(1_000 * MS, "c to lead", |world| world.leaders() == [2]);
 }
@@ -189,8 +196,11 @@ fn a_leader_accepts_commands_as_soon_as_its_state_machine_continues() {
     fill(&mut world);
     let asked = lose_requests_to_lead(&mut world, 4_000 * MS);
     assert!((2..=4).contains(&asked.len()), "asked: {asked:?}");
+    // An earlier snapshot that is saved now reports an old index.
+    world.step(0, |protocol, _| protocol.applied(Index(1)));
     assert!(world.leader_state(0).pauses_proposals());
     assert!(world.protocol(0).may_change_members());
+    assert_eq!(world.warnings(0).len(), 1);
     set_hanging(&mut world, 0, false);
     assert!(world.protocol(0).has_room(), "the leader waits for its next heartbeat");
 }
@@ -207,4 +217,44 @@ fn a_stalled_leader_asks_no_second_voter_during_a_requested_transfer() {
         let asked = lose_requests_to_lead(&mut world, 140 * MS);
         assert!(!asked.is_empty() && asked.iter().all(|to| *to == target), "asked: {asked:?}");
     }
+}
+
+#[test]
+fn a_stalled_leader_pauses_proposals_until_a_voter_has_its_whole_log() {
+    let mut world = world(3, 0);
+    let term = world.protocol(0).term();
+    set_hanging(&mut world, 0, true);
+    assert!(world.propose(0, "committed"));
+    world.run_for(2_900 * MS);
+    fill(&mut world);
+    lose_appends(&mut world, &[1, 2], 200 * MS);
+    assert_eq!(world.protocol(0).term(), term);
+    assert!(world.leader_state(0).pauses_proposals());
+    world.run_until(1_000 * MS, "another leader", |world| matches!(world.leaders()[..], [1 | 2]));
+}
+
+/// The backlog of b is not full, and its requests to lead are lost.
+#[test]
+fn a_stalled_leader_accepts_commands_again_if_no_voter_can_take_over() {
+    let mut world = world(3, 0);
+    set_hanging(&mut world, 1, true);
+    world.run_for(3_000 * MS);
+    world.request_transfer(0, 1);
+    world.run_until(20 * MS, "b to lead", |world| world.leaders() == [1]);
+    [0, 2].into_iter().for_each(|node_index| set_hanging(&mut world, node_index, true));
+    lose_requests_to_lead(&mut world, 100 * MS);
+    assert!(!world.protocol(1).has_room());
+    lose_requests_to_lead(&mut world, 2_000 * MS);
+    assert!(world.protocol(1).has_room());
+}
+
+#[test]
+fn a_leader_hands_over_thirty_seconds_after_a_transfer() {
+    let mut world = world(3, 0);
+    set_hanging(&mut world, 1, true);
+    world.run_for(2_500 * MS);
+    world.request_transfer(0, 1);
+    world.run_for(29_900 * MS);
+    assert_eq!(world.leaders(), [1]);
+    world.run_until(200 * MS, "another leader", |world| matches!(world.leaders()[..], [0 | 2]));
 }
