@@ -402,4 +402,25 @@ mod tests {
             }
         }
     }
+
+    /// The second start removes the copy of the first one. Then a segment of the export is missing
+    /// for a while, so the third start must not use the remaining files of this copy.
+    #[test]
+    fn a_copy_that_was_partly_removed_does_not_replace_the_export() {
+        let (export, disks) = killed_starts();
+        let restored = format!("restored-{}", NodeId(3));
+        let is_complete = |files: &&SimFiles| files.content(&restored).is_some();
+        let killed = disks.iter().find(is_complete).expect("a kill after the first rename");
+        for (operation, seed) in (0..3).flat_map(|it| (0..4).map(move |seed| (it, seed))) {
+            let (files, mut rng) = (killed.copy(), Rng::new(seed));
+            files.sync_dir().expect("the disk works");
+            files.crash_at(files.operations() + operation);
+            renew_ids(&files, "copy", [20, 21]).expect_err("the power fails");
+            files.crash(&mut |choices| rng.between(0, choices - 1));
+            files.remove_durably("log-1");
+            let _ = renew_ids(&files, "copy", [30, 31]);
+            copy_again(&export, &files, false);
+            assert_ne!(start(&files, [40, 41]), ClusterId(1));
+        }
+    }
 }

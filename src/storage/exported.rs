@@ -138,3 +138,67 @@ fn read_export<F: ReadFiles>(
         remedy: "copy all of its files".to_string(),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::io;
+
+    use super::super::Wal;
+    use super::super::sim_fs::SimFiles;
+    use super::*;
+
+    /// A directory in which one call of `list` or `open` fails.
+    struct FailingRead<'a> {
+        files: &'a SimFiles,
+        /// Number of calls before the failure. It is negative afterwards.
+        calls_left: Cell<i32>,
+        kind: io::ErrorKind,
+    }
+
+    impl FailingRead<'_> {
+        fn count_call(&self) -> io::Result<()> {
+            let calls_left = self.calls_left.replace(self.calls_left.get() - 1);
+            if calls_left == 0 { Err(self.kind.into()) } else { Ok(()) }
+        }
+    }
+
+    impl ReadFiles for FailingRead<'_> {
+        type File = <SimFiles as ReadFiles>::File;
+
+        fn list(&self) -> io::Result<Vec<String>> {
+            self.count_call().and_then(|()| self.files.list())
+        }
+
+        fn open(&self, name: &str) -> io::Result<Self::File> {
+            self.count_call().and_then(|()| self.files.open(name))
+        }
+
+        fn len(&self, file: &Self::File) -> io::Result<u64> {
+            self.files.len(file)
+        }
+
+        fn describe(&self, name: &str) -> String {
+            self.files.describe(name)
+        }
+    }
+
+    /// Otherwise, the file `node` of an earlier copy could be combined with an intact export.
+    #[test]
+    fn a_read_error_does_not_count_as_a_started_replacement() {
+        let files = SimFiles::new();
+        Wal::open(files.clone(), "copy", NodeId(3), |_| Ok(())).expect("a log");
+        mark_export(&files).expect("written");
+        files.write_durably(&restored_name(NodeId(3)), b"");
+        for kind in [io::ErrorKind::PermissionDenied, io::ErrorKind::OutOfMemory] {
+            for call in 0.. {
+                let failing = FailingRead { files: &files, calls_left: Cell::new(call), kind };
+                let result = stage(&failing);
+                if failing.calls_left.get() >= 0 {
+                    break;
+                }
+                assert!(result.is_err(), "{kind} in call {call}: {result:?}");
+            }
+        }
+    }
+}
