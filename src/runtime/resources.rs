@@ -95,6 +95,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::ids::{ClusterId, NodeId, Term};
+    use crate::membership::{Member, MemberRole};
+    use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
     #[test]
     fn the_socket_has_buffers_of_the_configured_size() {
@@ -106,5 +109,24 @@ mod tests {
         // Linux grants twice the requested size.
         let bytes = resources.bound_socket.receive_buffer_bytes;
         assert!((200_000..=400_000).contains(&bytes), "{bytes}");
+    }
+
+    #[test]
+    fn a_state_machine_may_be_ahead_of_the_log_if_another_member_exists() {
+        let member = |number: &u64| Member {
+            name: format!("node{number}"),
+            address: ([10, 0, 0, *number as u8], 5565).into(),
+            node_id: Some(NodeId(*number)),
+            role: MemberRole::Voter,
+        };
+        // A node that joins a single member first receives a membership without itself.
+        for (node_ids, can_start) in [(&[1][..], false), (&[1, 2], true), (&[2], true)] {
+            let members = Membership::new(ClusterId(1), node_ids.iter().map(member).collect());
+            let payload = Payload::Internal(InternalEntry::Members(members.into()));
+            let mut saved = PersistedState::empty(NodeId(1));
+            saved.log.append(LogEntry { term: Term(1), payload });
+            assert!(check_machine_index(Index(1), &saved).is_ok(), "{node_ids:?}");
+            assert_eq!(check_machine_index(Index(2), &saved).is_ok(), can_start, "{node_ids:?}");
+        }
     }
 }
