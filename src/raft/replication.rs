@@ -333,8 +333,10 @@ impl Raft {
     pub(super) fn recover_commit_index(&mut self) {
         let is_unsendable =
             self.snapshots.latest().is_some() && self.snapshots.sendable().is_none();
-        if is_unsendable && self.environment.machine_index <= self.log.last_index() {
-            self.commit_to(self.environment.machine_index);
+        let applied = self.environment.machine_index;
+        // The state machine cannot have applied an entry of this term before the node started.
+        if is_unsendable && self.role.as_leader().is_some_and(|it| applied < it.term_start) {
+            self.commit_to(applied);
         }
     }
 

@@ -235,3 +235,16 @@ fn the_leader_warns_if_the_log_grows_faster_than_a_snapshot_is_sent() {
         }
     }
 }
+
+/// The state machine has kept the state of an earlier log, and is ahead of this one.
+#[test]
+fn an_unreadable_snapshot_commits_no_entry_of_the_current_term() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    let committed = world.protocol(0).commit_index();
+    world.step(0, |protocol, _| protocol.environment_mut().machine_index = committed.next());
+    world.isolate(&[0]);
+    assert!(world.propose(0, "only a has this entry"));
+    let id = world.protocol(0).snapshots().latest().expect("the log is compacted").id;
+    world.step(0, |protocol, _| protocol.on_unreadable_snapshot(id));
+    assert_eq!(world.protocol(0).commit_index(), committed);
+}
