@@ -228,8 +228,9 @@ impl RaftNode {
     /// the disk hangs. Does nothing if the node is stopped.
     ///
     /// In a callback of a node (`apply`, `on_commit`, a waker), this function does not block, and
-    /// a running node stops soon afterwards. A node that was never started then keeps its socket and
-    /// its directory. To avoid a deadlock, do not hold a lock that a callback of this node needs.
+    /// a running node stops soon afterwards. A node that was never started then keeps its socket
+    /// and its directory. To avoid a deadlock, do not hold a lock that a callback of this node
+    /// needs.
     ///
     /// See [`RaftNode`] for an example, and [`guide::shutdown`](crate::guide::shutdown) for a clean
     /// shutdown.
