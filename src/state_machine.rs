@@ -56,9 +56,10 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// than 30 seconds, the node logs a warning.
 ///
 /// If a function of the leader has not returned for three seconds and this blocks new commands,
-/// another voter takes over, unless its own state machine hangs, too. A leader does not hand over
-/// within 30 seconds after a transfer of the leadership, or while it creates a snapshot for a
-/// follower.
+/// another voter takes over, unless its own state machine hangs, too. This takes longer if
+/// `heartbeat_ms` exceeds 500. A leader does not hand over while it creates a snapshot for a
+/// follower. After a transfer of the leadership, it leads for at least 30 seconds, unless its state
+/// machine was already stalled.
 ///
 /// # Waiting for requests
 ///

@@ -492,14 +492,14 @@ impl Leader {
         self.transfer_target.or(self.best_voter(members, |_| true, now))
     }
 
-    /// Returns the best voter that has all committed entries, and whose state machine works.
+    /// Returns the best voter that has all entries up to `index`, and whose state machine works.
     pub(super) fn working_voter(
         &self,
         members: &Membership,
-        commit_index: Index,
+        index: Index,
         now: Time,
     ) -> Option<NodeId> {
-        self.best_voter(members, |it| !it.is_stalled() && it.match_index() >= commit_index, now)
+        self.best_voter(members, |it| !it.is_stalled() && it.match_index() >= index, now)
     }
 
     /// Returns the voter with the longest log among the suitable ones that have recently replied.

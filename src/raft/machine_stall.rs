@@ -5,7 +5,7 @@
 //! a stall in their heartbeat replies. If a voter reports none, the leader pauses proposals, and
 //! asks this voter to start an election (thesis §3.10).
 
-use crate::ids::Time;
+use crate::ids::{Index, Time};
 
 use super::Raft;
 
@@ -25,6 +25,9 @@ pub struct StallHandover {
     earliest_at: Time,
     /// When a voter may be asked next. `None` if no handover is in progress.
     ask_at: Option<Time>,
+    /// A recent commit index, and when it was recorded. A successor must have reached it. With the
+    /// current one, a distant voter would never qualify while the leader appends ticks.
+    recent_commit: (Index, Time),
 }
 
 impl StallHandover {
@@ -38,11 +41,18 @@ impl StallHandover {
 }
 
 impl Raft {
-    /// Returns for how long the state machine has worked without a result, in microseconds. A
-    /// suspension of this node does not count.
+    /// Returns for how long the state machine has worked without a result, in microseconds. The
+    /// time starts again after a suspension of this node that exceeds the election timeout.
     fn machine_busy_us(&self, now: Time) -> u64 {
         let busy_since = self.environment.machine_busy_since;
         busy_since.map_or(0, |since| now.since(since.max(self.resumed_at)))
+    }
+
+    /// Returns whether the state machine is stalled for so long that this node must not lead.
+    fn must_hand_over(&self, now: Time) -> bool {
+        // The last reply of a follower can be older than one heartbeat interval.
+        let until_reported_us = FOLLOWER_STALL_US + 2 * self.config.heartbeat_us;
+        self.machine_busy_us(now) >= LEADER_STALL_US.max(until_reported_us)
     }
 
     /// Returns whether another voter should rather lead, because the state machine is stalled.
@@ -53,22 +63,25 @@ impl Raft {
     /// Returns the state for a term in which this node is elected now.
     pub(super) fn new_stall_handover(&self, is_transfer: bool, now: Time) -> StallHandover {
         // A stalled leader asks no stalled voter, so such a transfer had another reason.
-        let has_to_wait = is_transfer && self.machine_busy_us(now) < LEADER_STALL_US;
+        let has_to_wait = is_transfer && !self.must_hand_over(now);
         let earliest_at = if has_to_wait { now.plus(MIN_TERM_US) } else { now };
-        StallHandover { earliest_at, ask_at: None }
+        StallHandover { earliest_at, ask_at: None, recent_commit: (self.commit_index, now) }
     }
 
     /// Starts, continues or ends a handover. Called at each heartbeat.
     pub(super) fn check_machine(&mut self, now: Time) {
         let Some((leader, members)) = self.role.as_leader().zip(self.members()) else { return };
-        let StallHandover { earliest_at, ask_at } = leader.stall_handover;
+        let StallHandover { earliest_at, ask_at, mut recent_commit } = leader.stall_handover;
+        if now.since(recent_commit.1) > leader.max_silence_us {
+            recent_commit = (self.commit_index, now);
+        }
         // A leader appends no ticks before it has applied the first entry of its term.
         let blocks_others = self.would_be_full() || self.backlog.applied < leader.term_start;
-        let is_due = self.machine_busy_us(now) >= LEADER_STALL_US
+        let is_due = self.must_hand_over(now)
             && blocks_others
             && now >= earliest_at
             && !leader.is_transferring_leadership();
-        let successor = is_due.then(|| leader.working_voter(members, self.commit_index, now));
+        let successor = is_due.then(|| leader.working_voter(members, recent_commit.0, now));
         let mut next_ask_at = None;
         if let Some(successor) = successor.flatten() {
             let asks = ask_at.is_none_or(|at| now >= at)
@@ -84,7 +97,8 @@ impl Raft {
             }
         }
         if let Some(leader) = self.role.as_leader_mut() {
-            leader.stall_handover.ask_at = next_ask_at;
+            leader.stall_handover =
+                StallHandover { earliest_at, ask_at: next_ask_at, recent_commit };
         }
     }
 }

@@ -109,7 +109,7 @@ pub struct Progress {
     unanswered: u32,
     /// Whether the follower currently rejects entries.
     full: bool,
-    /// Whether the state machine of the follower is stalled.
+    /// Whether the state machine of the follower is stalled, or its state is not known yet.
     stalled: bool,
     /// `None` before the first measurement.
     round_trip: Option<RttEstimate>,
@@ -137,7 +137,7 @@ impl Progress {
             timed_out: None,
             unanswered: 0,
             full: false,
-            stalled: false,
+            stalled: true,
             round_trip: None,
             acked_seq: 0,
             contact_at,
@@ -507,7 +507,7 @@ impl Progress {
         self.full
     }
 
-    /// Returns whether the state machine of the follower is stalled.
+    /// Returns whether the state machine of the follower is stalled, or may be stalled.
     pub fn is_stalled(&self) -> bool {
         self.stalled
     }
@@ -557,7 +557,7 @@ impl Progress {
         if self.lost().is_some() {
             return;
         }
-        (self.full, self.stalled) = (false, false);
+        (self.full, self.stalled) = (false, true);
         self.unanswered = 0;
         let known = self.match_index > Index(0) && self.match_index >= base;
         self.become_probe(if known { self.match_index } else { last_index }.next());

@@ -258,3 +258,71 @@ fn a_leader_hands_over_thirty_seconds_after_a_transfer() {
     assert_eq!(world.leaders(), [1]);
     world.run_until(200 * MS, "another leader", |world| matches!(world.leaders()[..], [0 | 2]));
 }
+
+/// The leader decides on replies that are one heartbeat interval old.
+#[test]
+fn an_entry_that_blocks_all_state_machines_causes_no_election_with_rare_heartbeats() {
+    let mut world = world(3, 0);
+    for node_index in 0..3 {
+        world.step(node_index, |protocol, _| {
+            let config = &mut protocol.raft.config;
+            config.heartbeat_us = 1_600 * MS;
+            config.election_timeout_us = (8_000 * MS, 16_000 * MS);
+        });
+    }
+    // A new leader uses the new timeouts.
+    world.request_transfer(0, 1);
+    world.run_for(100 * MS);
+    world.request_transfer(1, 0);
+    world.run_for(32_100 * MS);
+    let term = world.protocol(0).term();
+    (0..3).for_each(|node_index| set_hanging(&mut world, node_index, true));
+    fill(&mut world);
+    world.run_for(20_000 * MS);
+    assert_eq!(world.protocol(0).term(), term);
+}
+
+/// A voter that has only acknowledged entries has not reported on its state machine yet.
+#[test]
+fn a_new_leader_asks_no_stalled_voter_whose_first_heartbeat_reply_is_lost() {
+    let mut world = world(3, 0);
+    (0..3).for_each(|node_index| set_hanging(&mut world, node_index, true));
+    world.run_for(3_000 * MS);
+    world.request_transfer(0, 1);
+    world.run_until(20 * MS, "b to lead", |world| world.leaders() == [1]);
+    let (term, end) = (world.protocol(1).term(), world.now + 10 * MS);
+    while world.now < end {
+        world.take_messages(|it| {
+            it.from == 2
+                && matches!(it.envelope.message, Message::Raft(RaftMessage::HeartbeatReply(_)))
+        });
+        world.run_for(MS / 2);
+    }
+    world.run_for(1_000 * MS);
+    assert_eq!(world.protocol(1).term(), term);
+}
+
+/// Only c works, but it receives each tick after b has acknowledged the next one.
+#[test]
+fn a_stalled_leader_that_appends_ticks_hands_over_to_a_distant_voter() {
+    let plan = Plan::voters(3);
+    let mut world = World::with_leader(plan, &[&[1], &[1], &[1]], 1, 0);
+    world.step(0, |protocol, _| protocol.environment_mut().pace = 20);
+    (0..2).for_each(|node_index| set_hanging(&mut world, node_index, true));
+    fill(&mut world);
+    let mut delayed = std::collections::VecDeque::new();
+    for step in 0..20_000 {
+        if world.leaders() != [0] {
+            return;
+        }
+        if step % 20 == 0 && !world.leader_state(0).pauses_proposals() {
+            world.step(0, |protocol, now| protocol.tick_cluster_time(now.0));
+        }
+        delayed.push_back(world.take_messages(|it| it.from == 2));
+        if step >= 50 {
+            delayed.pop_front().into_iter().flatten().for_each(|flight| world.arrive(flight));
+        }
+        world.run_for(MS / 2);
+    }
+    panic!("a still leads after 10 s, and has room: {}", world.protocol(0).has_room());
+}
