@@ -134,8 +134,19 @@ impl Protocol {
     /// behind, a leader will send it a newer one. So the result is always `None` before this node
     /// has lost a few elections. It is also `None` if the node may not start elections.
     pub fn majority_lost(&self) -> Option<Vec<String>> {
-        let newest = self.peers.newest_hint(self.last_entry()).or(self.members());
-        let members = newest.filter(|_| self.are_elections_failing())?;
+        if !self.are_elections_failing() || !self.may_campaign() {
+            return None;
+        }
+        let newest = self.peers.newest_hint(self.last_entry(), |_, _| true);
+        // A membership that only a learner has cannot help to elect a leader.
+        let of_voter =
+            self.peers.newest_hint(self.last_entry(), |from, members| members.is_voter(from));
+        let mut memberships = [newest, of_voter].into_iter().filter_map(|it| it.or(self.members()));
+        memberships.find_map(|members| self.lost_majority_in(members))
+    }
+
+    /// Returns the voters without a log in `members`, if the remaining ones are no majority.
+    fn lost_majority_in(&self, members: &Membership) -> Option<Vec<String>> {
         let gone = |member: &&Member| {
             let ours = |peer: &&Peer| peer.is_uninitialized || peer.cluster == members.cluster;
             let peer = self.peers.by_name(&member.name).filter(ours);
@@ -145,7 +156,7 @@ impl Protocol {
         let lost: Vec<String> =
             members.voters().filter(gone).map(|member| member.name.clone()).collect();
         let left = members.voters().count() - lost.len();
-        (left < members.majority() && self.may_campaign()).then_some(lost)
+        (left < members.majority()).then_some(lost)
     }
 
     /// Logs once that a majority has lost its logs.

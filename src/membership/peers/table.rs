@@ -80,12 +80,18 @@ impl PeerTable {
 
     /// Returns the latest membership that another node has sent, if it is newer than the own log,
     /// which ends with the entry `last`. It may be uncommitted, so it does not decide who may vote
-    /// or who was removed.
-    pub fn newest_hint(&self, last: (Term, Index)) -> Option<&Membership> {
-        let newer_log = self
-            .newer_log
-            .as_ref()
-            .filter(|(from, log)| log.is_newer_than(last) && self.verified.contains_key(from));
+    /// or who was removed. The membership in a newer log counts only if `is_relevant` accepts it
+    /// and its sender.
+    pub fn newest_hint(
+        &self,
+        last: (Term, Index),
+        is_relevant: impl Fn(NodeId, &Membership) -> bool,
+    ) -> Option<&Membership> {
+        let newer_log = self.newer_log.as_ref().filter(|(from, log)| {
+            log.is_newer_than(last)
+                && self.verified.contains_key(from)
+                && is_relevant(*from, &log.members)
+        });
         let in_newer_log = newer_log.map(|(_, log)| (log.members_index, &log.members));
         let committed = self.membership_hint.as_ref().map(|(index, members)| (*index, members));
         let newest = in_newer_log.into_iter().chain(committed).max_by_key(|(index, _)| *index);

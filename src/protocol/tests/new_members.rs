@@ -330,6 +330,29 @@ fn the_membership_in_a_lost_log_does_not_count() {
     });
 }
 
+/// The leader b removes itself, but only the learner c gets this entry. Then b loses its log. In
+/// the log of c, a is the only voter, but no leader will ever send this log to a.
+#[test]
+fn a_voter_reports_the_loss_although_a_learner_has_a_newer_membership() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(2).learners(1));
+    world.request_transfer(world.leaders()[0], 1);
+    world.run_for(500 * MS);
+    assert!(world.request_change(1, ConfChange::Remove { name: "b".to_string() }));
+    let is_removed = |world: &World, node_index| world.role_in_log(node_index, "b").is_none();
+    world.run_until(100 * MS, "b to append the entry", |world| is_removed(world, 1));
+    world.isolate(&[0]);
+    world.take_messages(|flight| flight.to == 0);
+    world.run_until(100 * MS, "c to get the entry", |world| is_removed(world, 2));
+    world.crash(1);
+    world.run_for(3_000 * MS);
+    world.network.restore_all_links();
+    world.run_for(3_000 * MS);
+    world.restart_with_empty_log(1);
+    world.run_for(10_000 * MS);
+    assert_eq!(world.protocol(0).peers.hints().count(), 1, "c has sent its membership");
+    assert_eq!(world.protocol(0).majority_lost(), Some(vec!["b".to_string()]));
+}
+
 /// Only the request that added d contains the address at which the others reach it. The address in
 /// its own config file is another one, for example a private one. When d leads, it records that
 /// address, and the others must not lose contact with it.
