@@ -138,9 +138,14 @@ impl Protocol {
             return None;
         }
         let newest = self.peers.newest_hint(self.last_entry(), |_, _| true);
-        // A membership that only a learner has cannot help to elect a leader.
-        let of_voter =
-            self.peers.newest_hint(self.last_entry(), |from, members| members.is_voter(from));
+        // A membership that only a learner has cannot help to elect a leader. A voter that has
+        // never answered may have it, too.
+        let is_unknown = |voter: &Member| {
+            self.peers.by_name(&voter.name).is_some_and(|peer| peer.verified.is_none())
+        };
+        let of_voter = self.peers.newest_hint(self.last_entry(), |from, members| {
+            members.is_voter(from) || members.voters().any(is_unknown)
+        });
         let mut memberships = [newest, of_voter].into_iter().filter_map(|it| it.or(self.members()));
         memberships.find_map(|members| self.lost_majority_in(members))
     }

@@ -353,6 +353,31 @@ fn a_voter_reports_the_loss_although_a_learner_has_a_newer_membership() {
     assert_eq!(world.protocol(0).majority_lost(), Some(vec!["b".to_string()]));
 }
 
+/// Voter a was isolated while d and e replaced b and c, which then lost their logs. After a restart
+/// of all nodes, d and e are late. The learner f knows them, so the cluster can still recover.
+#[test]
+fn no_loss_is_reported_while_voters_that_only_a_learner_knows_are_down() {
+    let mut world = World::with_spares(3);
+    world.start_nodes(3..6);
+    world.add(0, 5, false);
+    world.request_transfer(0, 1);
+    world.run_for(500 * MS);
+    world.isolate(&[0]);
+    (3..5).for_each(|node_index| world.add(1, node_index, true));
+    world.remove(1, 2);
+    world.remove(1, 1);
+    world.run_for(2_000 * MS);
+    (0..6).for_each(|node_index| world.crash(node_index));
+    (1..3).for_each(|node_index| world.erase_disk(node_index));
+    world.network.restore_all_links();
+    world.start_nodes([0, 1, 2, 5]);
+    world.run_for(10_000 * MS);
+    assert!(world.protocol(0).peers.by_name("d").is_some(), "f has sent its membership");
+    assert_eq!(world.protocol(0).majority_lost(), None);
+    world.start_nodes(3..5);
+    world.run_until(5_000 * MS, "a settled cluster", World::is_settled);
+}
+
 /// Only the request that added d contains the address at which the others reach it. The address in
 /// its own config file is another one, for example a private one. When d leads, it records that
 /// address, and the others must not lose contact with it.
