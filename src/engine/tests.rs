@@ -506,3 +506,34 @@ fn a_leader_whose_state_machine_hangs_appends_no_ticks_while_it_hands_over() {
     cluster.run_until(SECOND, |cluster| !cluster.raft(leader).leads());
     assert_eq!(cluster.raft(leader).log().last_index(), last_index);
 }
+
+/// Otherwise, the next leader with a stalled state machine could hand over to this node.
+#[test]
+fn a_snapshot_for_a_member_counts_as_a_stall_when_the_node_no_longer_leads() {
+    let mut network = cluster::FaultyNetwork::new(3, false, 5);
+    network.snapshot_every = 10;
+    let mut cluster = Cluster::new(3, 5, network);
+    let leader = cluster.wait_for_leader(None);
+    cluster.isolate((leader + 1) % 3);
+    while cluster.raft(leader).log().entry(Index(1)).is_some() {
+        cluster.request_together(leader, (0..100).map(|number| json!(number)));
+        cluster.wait_for_answers(SECOND);
+    }
+    cluster.run_for(SECOND);
+    // The cluster performs no jobs, so the state machine hangs in the next snapshot.
+    let engine = &mut cluster.nodes[leader];
+    let state = applier::AppliedState { index: engine.applied(), ..Default::default() };
+    let rsm = ReplicatedState::new("hanging", engine.raft.me(), None, Vec::new());
+    engine.applier = Applier::elsewhere(&rsm);
+    engine.applier.record_applied(state);
+    let id = engine.raft.snapshots().latest().expect("the log is compacted").id;
+    engine.raft.on_unreadable_snapshot(id);
+    cluster.heal();
+    cluster.run_until(5 * SECOND, |cluster| cluster.nodes[leader].machine_busy_at().is_some());
+    let is_busy =
+        |cluster: &Cluster| cluster.raft(leader).environment().machine_busy_since.is_some();
+    assert!(!is_busy(&cluster), "the leader is exempt");
+    cluster.isolate(leader);
+    cluster.run_until(5 * SECOND, |cluster| !cluster.raft(leader).leads());
+    assert!(is_busy(&cluster));
+}
