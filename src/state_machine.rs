@@ -330,7 +330,8 @@ pub trait StateMachine: Any + Send {
     /// node is the only member in its log on disk, [`start`](crate::RaftNode::start) fails.
     ///
     /// Use `data_dir`, so that the log survives, too. If all nodes start with an empty log, the
-    /// state machines skip the new entries up to this index.
+    /// state machines skip the new entries up to this index. The node also assumes that these
+    /// entries are committed, so never keep the state of another cluster.
     ///
     /// With [`persist`](StateMachine::persist), the node rarely needs a snapshot of the state. The
     /// example `kv` in the repository keeps its state in a database (redb).
