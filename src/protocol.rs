@@ -459,6 +459,19 @@ impl Protocol {
             supported_versions: None,
             is_tick_due: false,
         });
+        // The log of a leader contains all committed entries (Raft §5.4).
+        if let Some(leader) = self.leader_state() {
+            self.check_machine_index(leader.term_start());
+        }
+    }
+
+    /// Stops this node if its state machine would skip `new_entry`, although this entry was appended
+    /// after the start of this node.
+    fn check_machine_index(&mut self, new_entry: Index) {
+        let applied = self.environment().machine_index;
+        if applied >= new_entry && self.failure.is_none() {
+            self.fail(Failure::MachineAhead { applied, new_entry });
+        }
     }
 
     /// Drops the requests for changes when the leader steps down. The nodes that sent them repeat

@@ -326,12 +326,13 @@ pub trait StateMachine: Any + Send {
     /// up to this index are not restored. Therefore the index must be saved atomically with the
     /// state. The results of skipped entries are not available any more: see
     /// [`Reply::value_kept`](crate::Reply::value_kept). If the state machine is ahead of the node's
-    /// log, it receives no queries until the log has caught up. If this cannot happen, because the
-    /// node is the only member in its log on disk, [`start`](crate::RaftNode::start) fails.
+    /// log, it receives no queries until the log has caught up.
     ///
-    /// Use `data_dir`, so that the log survives, too. If all nodes start with an empty log, the
-    /// state machines skip the new entries up to this index. The node also assumes that these
-    /// entries are committed, so never keep the state of another cluster.
+    /// Use `data_dir`, so that the log survives, too. Never keep the state of another cluster, or a
+    /// state that is newer than a restored backup. The state machine would skip entries that it
+    /// has never applied. If the node detects this, it stops, or [`start`](crate::RaftNode::start)
+    /// fails. It cannot detect it if the new log has already reached this index. A follower also
+    /// needs the failure detector for it.
     ///
     /// With [`persist`](StateMachine::persist), the node rarely needs a snapshot of the state. The
     /// example `kv` in the repository keeps its state in a database (redb).

@@ -21,6 +21,9 @@ pub enum Failure {
     LogObsolete(ObsoleteLog),
     /// The cluster was upgraded to versions that this node does not support.
     UnsupportedVersions { cluster: ClusterVersions, own: SupportedVersions },
+    /// At the start of this node, the state machine had applied the entries up to `applied`. But
+    /// `new_entry` is one of them, and was appended later. So the state belongs to another log.
+    MachineAhead { applied: Index, new_entry: Index },
 }
 
 /// The reason why a node cannot continue with its log.
@@ -79,6 +82,12 @@ impl fmt::Display for Failure {
                 "the cluster uses feature level {}, and this version of Kontiki supports {}: use \
                  the version that the other nodes use",
                 cluster.features, own.features
+            ),
+            Failure::MachineAhead { applied, new_entry } => write!(
+                f,
+                "the state machine had applied entry {applied} before entry {new_entry} existed, \
+                 so its state belongs to another log: delete its storage, or restore it from the \
+                 same backup as the log"
             ),
             Failure::CommittedContradicted { leader, index } => write!(
                 f,

@@ -122,6 +122,9 @@ impl Protocol {
     fn on_liveness_changed(&mut self, changes: Vec<LivenessChange>) {
         if !changes.is_empty() {
             self.update_first_entry();
+            if let Some(up_since) = self.fencing_token() {
+                self.check_machine_index(up_since);
+            }
         }
         for change in changes {
             self.trace(TraceLevel::Changes, || TraceEvent::Liveness(change));

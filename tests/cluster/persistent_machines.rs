@@ -163,6 +163,14 @@ fn values(node: &RaftNode) -> Value {
     ask(node, Request::query(&())).value
 }
 
+/// Waits until a node stops with an error, and returns the reason.
+fn wait_for_failure(node: &RaftNode) -> String {
+    until_some("the node to stop", || match node.client_request(Request::query(&())) {
+        Err(RequestError::Failed { reason, .. }) => Some(reason),
+        _ => None,
+    })
+}
+
 /// Only a new member needs a snapshot. A node whose state machine has lost its state stops and
 /// reports the reason.
 #[test]
@@ -194,12 +202,7 @@ fn state_machines_that_store_their_state_need_no_snapshots() {
     for node_index in [0, 2, added] {
         assert_eq!(values(lists.cluster.node(node_index)), expected);
     }
-    let reason = until_some("the node to stop", || {
-        match lists.cluster.node(1).client_request(Request::query(&())) {
-            Err(RequestError::Failed { reason, .. }) => Some(reason),
-            _ => None,
-        }
-    });
+    let reason = wait_for_failure(lists.cluster.node(1));
     assert!(reason.contains("now has only the entries up to 0"), "{reason}");
 }
 
@@ -314,38 +317,47 @@ fn state_machine_with_its_own_disk_gets_only_new_entries() {
     }
 }
 
-/// The disk of a state machine may contain newer entries than the log. In this case, queries and
-/// snapshots wait until the log has caught up, because the newer entries may not be committed. The
-/// state machine does not receive entries again that it has already applied.
+/// A node has lost its log, but not the disk of its state machine. Queries and snapshots wait until
+/// the log has caught up. The state machine does not receive entries again that it has applied.
 #[test]
 fn queries_wait_if_the_state_machine_is_ahead_of_the_log() {
-    const AHEAD: u64 = 300;
-    let (files, control) = (TempDir::new(), Arc::new(without_persist()));
-    let path = files.path().join("single");
-    fs::write(&path, json!([AHEAD, ["from an earlier log"]]).to_string()).expect("a new file");
-    let keys = json!({
-        "data_dir": files.path().join("data"), "request_timeout_ms": 60_000, "snapshot_every": 10,
-    });
-    let shared = Arc::clone(&control);
-    let config = single_node_config().with(keys).expect("valid keys");
-    let config = config
-        .state_machine(move |_: &str| PersistentList::open(path.clone(), Arc::clone(&shared)));
-    let node = start_node(&config, "single");
-    let mut query = node.client_request(Request::query(&())).expect("accepted");
-    let mut last = 0;
-    while last < AHEAD {
-        assert!(matches!(query.try_reply(), Ok(None)), "answered at entry {last}: {query:?}");
-        let snapshots = control.snapshots.load(Ordering::SeqCst);
-        assert_eq!(snapshots, 0, "a snapshot at entry {last} contains entry {AHEAD}");
-        let reply = ask(&node, json!("skipped"));
-        assert!(reply.index > AHEAD || !reply.value_kept, "{reply:?}");
-        last = reply.index;
+    let mut lists = Lists::start_with(without_persist(), 10_000);
+    lists.control.saves_each_entry.store(true, Ordering::SeqCst);
+    lists.commit(2, 30);
+    let expected = values(lists.cluster.node(2));
+    (0..3).for_each(|node_index| lists.cluster.drop_node(node_index));
+    fs::remove_dir_all(lists.cluster.folder(2)).expect("the directory exists");
+
+    let snapshots = lists.snapshots();
+    lists.cluster.restart(2);
+    let request = Request::local(&()).within(ms(60_000));
+    let mut query = lists.cluster.node(2).client_request(request).expect("accepted");
+    assert!(matches!(query.wait_timeout(ms(500)), Ok(None)), "answered without a log: {query:?}");
+    assert_eq!(lists.snapshots(), snapshots, "the snapshot contains entries that the log lacks");
+    (0..2).for_each(|node_index| lists.cluster.restart(node_index));
+    assert_eq!(wait_reply("the query", &mut query).expect("a reply").value, expected);
+    assert_eq!(ask(lists.cluster.node(2), json!("applied")).value, json!(31));
+}
+
+/// All logs are deleted, and the nodes bootstrap another cluster. A state machine that has kept its
+/// state would skip the first commands of this cluster.
+#[test]
+fn a_node_stops_if_its_state_machine_belongs_to_another_log() {
+    let mut lists = Lists::start(10);
+    lists.commit(0, 60);
+    (0..3).for_each(|node_index| drop(values(lists.cluster.node(node_index))));
+    for node_index in 0..3 {
+        lists.cluster.drop_node(node_index);
+        fs::remove_dir_all(lists.cluster.folder(node_index)).expect("the directory exists");
     }
-    let reply = wait_reply("the query", &mut query).expect("the request succeeds");
-    assert!(reply.index >= AHEAD, "answered at {}", reply.index);
-    ask(&node, json!("applied"));
-    let values = values(&node);
-    assert_eq!((&values[0], &values[1]), (&json!("from an earlier log"), &json!("applied")));
+    for name in &lists.cluster.names[..2] {
+        fs::remove_file(lists.files.path().join(name)).expect("the file exists");
+    }
+    (0..3).for_each(|node_index| lists.cluster.restart(node_index));
+    let reason = wait_for_failure(lists.cluster.node(2));
+    assert!(reason.contains("its state belongs to another log"), "{reason}");
+    lists.commit(0, 1);
+    assert_eq!(values(lists.cluster.node(1)), json!([0]));
 }
 
 /// The operator restores a backup to undo some commands, and keeps the storage of the state

@@ -23,7 +23,7 @@ struct Trio {
 impl Trio {
     fn new() -> Trio {
         let (mut world, leader) = World::bootstrapped(Plan::voters(3));
-        world.expects_disputes = true;
+        world.expects_failures = true;
         Trio { world, leader, named: (leader + 1) % 3, victim: (leader + 2) % 3 }
     }
 

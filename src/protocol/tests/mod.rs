@@ -23,6 +23,7 @@ mod high_latency;
 mod host_names;
 mod liveness;
 mod lying_peers;
+mod machine_index;
 mod machine_stall;
 mod membership;
 mod memory;

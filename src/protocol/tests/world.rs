@@ -87,8 +87,8 @@ pub struct Protocols {
     pub faults: Faults,
     /// The shortest and the longest duration of a write, in microseconds.
     pub write_us: (u64, u64),
-    /// Whether the test forges messages in which a node detects a safety violation.
-    pub expects_disputes: bool,
+    /// Whether nodes may stop with a failure, for example because the test forges messages.
+    pub expects_failures: bool,
     /// If set, the config files contain host names, and these are the ports of each host.
     pub name_service: Option<BTreeMap<String, Vec<u16>>>,
     /// Whether the name service does not answer yet.
@@ -160,7 +160,7 @@ impl World {
             plan,
             faults: Faults::NONE,
             write_us: (0, 0),
-            expects_disputes: false,
+            expects_failures: false,
             name_service: None,
             holds_lookups: false,
             domain: "example",
@@ -500,7 +500,7 @@ impl World {
 
     fn check(&mut self, node_index: usize) {
         let result = match self.check_state(node_index, true) {
-            Err(found) if self.expects_disputes && *found.property == NO_FAILURE => Ok(()),
+            Err(found) if self.expects_failures && *found.property == NO_FAILURE => Ok(()),
             result => result,
         };
         self.expect(node_index, result.and_then(|()| check_bounds(self.protocol(node_index))));
