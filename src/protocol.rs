@@ -733,7 +733,16 @@ impl Protocol {
 
     /// Returns the state that a restart would find if all writes were complete.
     pub fn into_saved(self) -> PersistedState {
-        self.raft.into_saved()
+        let term_start = self.leader_state().map(|leader| leader.term_start());
+        let mut saved = self.raft.into_saved();
+        // This leader has neither sent nor applied the entries of its term. With them, a log in
+        // memory would grow with each start, until it reaches the index of the state machine.
+        if let Some(Failure::MachineAhead { new_entry, .. }) = self.failure
+            && term_start == Some(new_entry)
+        {
+            saved.log.truncate_from(new_entry);
+        }
+        saved
     }
 
     /// Returns the committed membership and the index of its entry, as far as this node knows.

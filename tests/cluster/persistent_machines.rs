@@ -382,3 +382,19 @@ fn a_restored_node_does_not_start_if_its_state_machine_is_ahead() {
     node.start().expect("the log contains the whole state");
     assert_eq!(values(&node), json!(["in the backup"]));
 }
+
+/// The log in memory must not grow with each start, or it would reach the index of the state.
+#[test]
+fn a_node_without_a_disk_stops_again_if_its_state_machine_is_ahead() {
+    let (files, control) = (TempDir::new(), Arc::new(without_persist()));
+    let path = files.path().join("list");
+    fs::write(&path, json!([3, ["from another log"]]).to_string()).expect("a writable file");
+    let config = single_node_config()
+        .state_machine(move |_: &str| PersistentList::open(path.clone(), Arc::clone(&control)));
+    let node = RaftNode::new(config, "single").expect("a valid config");
+    for start in 1..5 {
+        node.start().expect("the node starts");
+        let result = node.client_request(json!(start)).and_then(|reply| reply.wait());
+        assert!(matches!(result, Err(RequestError::Failed { .. })), "start {start}: {result:?}");
+    }
+}
