@@ -384,6 +384,28 @@ fn a_change_is_answered_after_its_local_commit() {
     assert!(matches!(&results[..], [(7, Ok(reply))] if reply.index == index.0), "{results:?}");
 }
 
+/// Found by the simulator: the leader dropped the oldest permit for each new one. With enough
+/// simultaneous changes, no permit lasted until it was used, and the nodes were busy until the
+/// requests timed out.
+#[test]
+fn many_simultaneous_changes_are_all_decided() {
+    for (size, senders) in [(1, 1), (3, 1), (9, 9)] {
+        let (mut cluster, leader) = Cluster::with_leader(size, false, 41);
+        cluster.run_for(SECOND);
+        for node in (0..senders).map(|offset| (leader + 1 + offset) % size) {
+            for _ in 0..5_000 / senders {
+                cluster.add_request(node, Request::remove_member("nobody"));
+            }
+            cluster.flush(node);
+        }
+        cluster.wait_for_answers(SECOND);
+        for ticket in 0..cluster.sent_requests() {
+            let answer = cluster.answer(ticket);
+            assert!(matches!(answer, Err(RequestError::Refused { .. })), "{answer:?}");
+        }
+    }
+}
+
 /// Starts the only node of a cluster. It takes a snapshot after every 40 entries at the latest.
 fn start_alone(saved: PersistedState, persistence: Persistence, tail_entries: u64) -> Engine<u64> {
     let address = (Ipv4Addr::LOCALHOST, 7000).into();

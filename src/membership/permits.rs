@@ -13,7 +13,9 @@
 //! ```
 //!
 //! A permit is valid only once, and only for the leader that issued it. A refusal is final. The
-//! leader keeps its newest 64 permits in memory. Older ones are invalid.
+//! leader keeps its newest permits in memory, and older ones are invalid. It has room for all
+//! changes that the members may send at the same time. Otherwise each new permit could displace one
+//! that is still needed, and no change would ever be decided.
 //!
 //! If the reply is lost or the leader fails, the node sends the request again with the same permit.
 //! A leader that does not accept the permit finds out whether the request was carried out. Each
@@ -35,10 +37,13 @@ use std::collections::VecDeque;
 
 use crate::ids::{Index, NodeInstance, Term};
 
+use super::MAX_MEMBERS;
 use super::message::{ConfChangeReply, Permit};
 
+/// Maximum number of undecided changes that a node sends to the leader.
+pub const MAX_CHANGES_PER_NODE: usize = 16;
 /// Maximum number of permits that are valid at the same time.
-const MAX_OPEN: usize = 64;
+const MAX_OPEN: usize = MAX_CHANGES_PER_NODE * MAX_MEMBERS;
 /// Number of replies that are kept in case they are lost.
 const MAX_REPLIES: usize = 16;
 

@@ -4,6 +4,9 @@
 //! been sent with a permit, it may take effect, so without a reply its outcome is unknown
 //! (`membership::permits`). A successful change is answered after this node has also committed it,
 //! so that `Status` already shows it.
+//!
+//! The leader keeps a limited number of permits. So only the oldest undecided changes are sent, and
+//! the others wait here.
 
 use serde_json::{Map, Value, json};
 
@@ -15,6 +18,7 @@ use crate::membership::address::NodeAddress;
 use crate::membership::message::{
     ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
+use crate::membership::permits::MAX_CHANGES_PER_NODE;
 use crate::membership::{MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership};
 use crate::protocol::Protocol;
 
@@ -106,7 +110,8 @@ impl<T> ConfChanges<T> {
 
     /// Sends the changes that are due.
     pub(super) fn send(&mut self, raft: &mut Protocol, now: Time) {
-        for change in &mut self.pending {
+        let undecided = self.pending.iter_mut().filter(|change| change.content.outcome.is_none());
+        for change in undecided.take(MAX_CHANGES_PER_NODE) {
             let PendingConfChange { message, delivery, .. } = &mut change.content;
             if delivery.is_due(now) {
                 let sent = raft.change(message.clone(), now);
@@ -116,12 +121,13 @@ impl<T> ConfChanges<T> {
         }
     }
 
+    /// Returns when the next change has to be sent or times out.
     pub(super) fn deadline(&self) -> Time {
-        let due = |change: &PendingRequest<T, PendingConfChange>| {
-            let deadline = change.deadline.at;
-            change.content.delivery.due_at().map_or(deadline, |at| at.min(deadline))
-        };
-        self.pending.iter().map(due).min().unwrap_or(Time(u64::MAX))
+        let undecided = self.pending.iter().filter(|change| change.content.outcome.is_none());
+        let in_flight = undecided.take(MAX_CHANGES_PER_NODE);
+        let attempts = in_flight.filter_map(|change| change.content.delivery.due_at());
+        let timeouts = self.pending.iter().map(|change| change.deadline.at);
+        attempts.chain(timeouts).min().unwrap_or(Time(u64::MAX))
     }
 
     pub(super) fn take_all(
