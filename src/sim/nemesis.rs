@@ -289,12 +289,16 @@ impl Nemesis {
         if is_stopped(world) {
             return Ok(Recovery { recovery_us, stopped: true });
         }
-        for attempt in 1.. {
-            // A change whose outcome was unknown can take effect after the recovery. A new member
-            // has to catch up before it answers, and the limit for the recovery applies to this.
+        // A change whose outcome was unknown can take effect after the recovery. A new member has
+        // to catch up, and the limit for the recovery applies to this.
+        let await_new_members = |world: &mut SimWorld| {
             if members::leader_members_index(world).is_some_and(|at| Some(at) != members_index) {
                 world.run_until_true(end, SimWorld::is_settled)?;
             }
+            StepResult::Ok(())
+        };
+        for attempt in 1.. {
+            await_new_members(world)?;
             let failed = world.clients.refused + world.clients.unknown;
             for node_index in 0..world.nodes.len() {
                 if !members::is_member(world, node_index) {
@@ -317,6 +321,7 @@ impl Nemesis {
                 );
             }
         }
+        await_new_members(world)?;
         let end = world.now + SECOND;
         if !world.run_until_true(end, SimWorld::is_settled)? {
             return recovery_violation(world, "nodes do not agree after the last request", SECOND);

@@ -347,7 +347,7 @@ impl SimWorld {
         for running in self.nodes.iter_mut().filter_map(|node| node.running.as_mut()) {
             running.pending_writes.iter_mut().for_each(|(due, _)| *due = self.now);
         }
-        for work in [NodeWork::Writes, NodeWork::Job] {
+        for work in [NodeWork::Writes, NodeWork::Snapshot, NodeWork::Job] {
             (0..self.nodes.len()).for_each(|node| self.schedule_work(self.now, node, work));
         }
     }

@@ -226,6 +226,107 @@ fn all_properties_hold_despite_faults_and_membership_changes() {
     assert!(sum(|r| r.answered) > 100 * SEEDS, "{} answers", sum(|r| r.answered));
 }
 
+/// Returns the delays and the packet loss of a seed, without any other faults.
+fn delays_and_loss(seed: u64) -> Faults {
+    let Faults { delay, loss_permille, max_write, max_pause, .. } = Faults::of_seed(seed);
+    Faults { delay, loss_permille, max_write, max_pause, link_repairs: 6, ..Faults::NONE }
+}
+
+/// Returns a simulation with a few kinds of faults, which occur in quick succession.
+fn with_concentrated_faults(seed: u64) -> Simulation {
+    let (mut rng, usual) = (SimRng::new(seed ^ 0x5757), Faults::of_seed(seed));
+    let mut faults = Faults {
+        interval: Duration::from_millis(*rng.pick(&[10, 30, 100, 300])),
+        delay_permille: usual.delay_permille,
+        max_extra_delay: usual.max_extra_delay,
+        duplicate_permille: usual.duplicate_permille,
+        max_apply: usual.max_apply,
+        ..delays_and_loss(seed)
+    };
+    for _ in 0..rng.between(3, 6) {
+        // Membership changes are three times as likely as each other kind.
+        let weight = match rng.between(0, 23) {
+            0 => &mut faults.partitions,
+            1 => &mut faults.isolations,
+            2 => &mut faults.one_way,
+            3 => &mut faults.flaps,
+            4 => &mut faults.stops,
+            5 => &mut faults.crashes,
+            6 => &mut faults.memory_losses,
+            7 => &mut faults.pauses,
+            8 => &mut faults.clock_jumps,
+            9 => &mut faults.clock_rates,
+            10 => &mut faults.disk_hangs,
+            11 => &mut faults.disk_failures,
+            12 => &mut faults.full_disks,
+            13 => &mut faults.transfers,
+            14 => &mut faults.disk_rollbacks,
+            15 => &mut faults.mtu_changes,
+            16 => &mut faults.slow_machines,
+            17 => &mut faults.address_changes,
+            18 | 20 | 22 => &mut faults.additions,
+            _ => &mut faults.removals,
+        };
+        *weight = *rng.pick(&[2, 6, 12]);
+    }
+    let simulation = Simulation::of_members(seed).faults(faults);
+    let simulation = simulation.clients(rng.between(1, 3) as usize);
+    simulation.fault_phase(Duration::from_millis(rng.between(500, 5_000)))
+}
+
+/// Returns a simulation of a tiny cluster that keeps shrinking, growing and losing logs.
+fn with_unstable_membership(seed: u64) -> Simulation {
+    let mut rng = SimRng::new(seed ^ 0x5757);
+    let simulation = Simulation::of_members(seed)
+        .learners(0)
+        .voters(*rng.pick(&[1, 2, 2, 3, 4]))
+        .spares(rng.between(0, 2) as usize)
+        .learners(rng.between(0, 2) as usize)
+        .allow_majority_memory_loss()
+        .clients(1)
+        .fault_phase(Duration::from_millis(rng.between(1_000, 5_000)));
+    simulation.faults(Faults {
+        additions: 6,
+        removals: 10,
+        transfers: 2,
+        memory_losses: *rng.pick(&[1, 3]),
+        isolations: 4,
+        one_way: 3,
+        stops: 3,
+        crashes: 1,
+        interval: Duration::from_millis(*rng.pick(&[15, 40, 100])),
+        ..delays_and_loss(seed)
+    })
+}
+
+/// The usual runs mix all kinds of faults, so they rarely repeat the same few many times.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+fn all_properties_hold_despite_concentrated_faults() {
+    let seeds = std::env::var("SEEDS").map_or(500, |text| text.parse().expect("a number"));
+    for make in [with_concentrated_faults, with_unstable_membership] {
+        let faults: u64 = run_all(0..seeds, make).iter().map(|report| report.faults).sum();
+        println!("{seeds} seeds, {faults} faults");
+        assert!(faults > 30 * seeds, "{faults} faults");
+    }
+}
+
+/// This seed gave a false alarm. A disk hung while it saved a snapshot, and it continued to hang
+/// after all faults had ended.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn no_disk_hangs_after_the_faults_have_ended() {
+    run_all(108_694..108_695, with_concentrated_faults);
+}
+
+/// This seed gave a false alarm. A member was added during the last requests, and it needed more
+/// than a second to receive a slow snapshot.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_member_that_is_added_during_the_last_requests_may_catch_up() {
+    run_all(106_855..106_856, with_unstable_membership);
+}
+
 /// Pitfall changed-addresses: nodes restart at other addresses. All of them can move at once or
 /// exchange their addresses, and some have an outdated config file for a while.
 #[test]
