@@ -218,7 +218,8 @@ impl Membership {
     }
 
     pub fn named(&self, name: &str) -> Option<&Member> {
-        self.members.iter().find(|member| member.name == name)
+        let position = self.members.binary_search_by(|member| member.name.as_str().cmp(name));
+        position.ok().map(|position| &self.members[position])
     }
 
     /// Returns the former member with this node id.

@@ -200,7 +200,9 @@ const BOOTSTRAP_HELLO_INTERVAL_US: u64 = 200_000;
 const MIN_HELLO_INTERVAL_US: u64 = 50_000;
 const MAX_HELLO_INTERVAL_US: u64 = 1_000_000;
 /// Interval between two `Hello` messages if neither node votes, and delay of the first one after
-/// the start, in microseconds. Such nodes need each other only if all voters have lost their logs.
+/// the start or the loss of the leader, in microseconds. Such nodes need each other only if all
+/// voters have lost their logs. Without the delay, all learners would challenge each other during
+/// each election.
 const LEARNER_HELLO_INTERVAL_US: u64 = 8_000_000;
 const LEARNER_HELLO_DELAY_US: u64 = 2_000_000;
 /// Minimum time between two `Hello` messages to the same peer, in microseconds.
@@ -570,7 +572,9 @@ impl PeerTable {
         peer.address_attempts = 0;
         peer.challenge_attempts = 0;
         peer.forget_previous_address(&self.host_names);
-        self.index_verified();
+        if is_new {
+            self.index_verified();
+        }
         self.on_host_verified(position);
         Some(HelloOutcome::Verified { peer: position, is_new })
     }
@@ -731,37 +735,52 @@ impl PeerTable {
         self.peers.iter().filter(|peer| which(peer)).map(|peer| peer.node.name.clone()).collect()
     }
 
-    /// Returns the membership after a verified instance has replaced the member of the same name,
+    /// Returns the membership after verified instances have replaced the members of the same names,
     /// or `None` if no member has to be replaced.
+    ///
+    /// Voters and future voters come first, one at a time. Learners do not affect any majority, so
+    /// all of them are replaced at once. Each entry contains the whole membership, and one entry for
+    /// each of 250 learners would take megabytes.
+    pub fn replace_members(&self, members: &Membership, now: Time) -> Option<Membership> {
+        let replacements =
+            self.peers.iter().filter_map(|peer| self.replacement(peer, members, now));
+        let (learners, voters): (Vec<Member>, Vec<Member>) =
+            replacements.partition(|member| member.role == MemberRole::Learner);
+        let add = |next: Option<Membership>, learner| {
+            next.as_ref().unwrap_or(members).with(learner).or(next)
+        };
+        let with_voter = voters.into_iter().find_map(|voter| members.with(voter));
+        with_voter.or_else(|| learners.into_iter().fold(None, add))
+    }
+
+    /// Returns the member that the verified instance of a peer has to become, if there is one.
     ///
     /// The instance must be uninitialized, or already belong to this cluster: the entry that added
     /// it may have been lost with a leader. A voter that was missing at the bootstrap gets its
     /// planned role. A voter that lost its log has to catch up first.
-    pub fn replacement_member(&self, members: &Membership, now: Time) -> Option<Membership> {
-        self.peers.iter().find_map(|peer| {
-            let instance = peer.verified?;
-            // An older answer may come from an instance that was itself replaced by the current
-            // member. The current member would then be excluded for good.
-            let recent = peer.answered_seq > peer.membership_seq
-                && peer.answered_at.is_some_and(|at| now.since(at) <= ANSWER_MAX_AGE_US);
-            let ours = peer.is_uninitialized || peer.cluster == members.cluster;
-            // This is called after each commit, so the cheap conditions come first.
-            if !ours
-                || !recent
-                || !peer.supports(members.versions)
-                || members.names(instance.node_id)
-                || members.was_removed(instance.node_id)
-            {
-                return None;
-            }
-            let was = members.named(&peer.node.name)?;
-            let role = match (was.role, was.node_id) {
-                (MemberRole::Voter, Some(_)) => MemberRole::PromotingLearner,
-                (role, _) => role,
-            };
-            let (node_id, address) = (Some(instance.node_id), self.address_in_use(peer));
-            members.with(Member { name: was.name.clone(), address, node_id, role })
-        })
+    fn replacement(&self, peer: &Peer, members: &Membership, now: Time) -> Option<Member> {
+        let instance = peer.verified?;
+        // An older answer may come from an instance that was itself replaced by the current
+        // member. The current member would then be excluded for good.
+        let recent = peer.answered_seq > peer.membership_seq
+            && peer.answered_at.is_some_and(|at| now.since(at) <= ANSWER_MAX_AGE_US);
+        let ours = peer.is_uninitialized || peer.cluster == members.cluster;
+        // This is called after each commit, so the cheap conditions come first.
+        if !ours
+            || !recent
+            || !peer.supports(members.versions)
+            || members.names(instance.node_id)
+            || members.was_removed(instance.node_id)
+        {
+            return None;
+        }
+        let was = members.named(&peer.node.name)?;
+        let role = match (was.role, was.node_id) {
+            (MemberRole::Voter, Some(_)) => MemberRole::PromotingLearner,
+            (role, _) => role,
+        };
+        let (node_id, address) = (Some(instance.node_id), self.address_in_use(peer));
+        Some(Member { name: was.name.clone(), address, node_id, role })
     }
 }
 
@@ -776,8 +795,8 @@ pub struct ChallengePolicy {
     /// Whether it leads and has a host name. Its IP address may then have changed since a member
     /// verified it.
     pub leads_with_host_name: bool,
-    /// When it started.
-    pub started_at: Time,
+    /// When it last had contact with a majority, or else when it started.
+    pub contact_at: Time,
 }
 
 impl Peer {
@@ -911,11 +930,11 @@ impl Peer {
         match (asker.votes || self.becomes_voter, asker.outside) {
             (true, outside) if outside || wanted => Some(self.challenge_at),
             (true, _) => self.silent_at(asker, moved_after_us),
-            (false, true) => Some(
-                self.challenged_at.map_or(asker.started_at.plus(LEARNER_HELLO_DELAY_US), |at| {
-                    at.plus(LEARNER_HELLO_INTERVAL_US)
-                }),
-            ),
+            (false, true) => {
+                let first_at = asker.contact_at.plus(LEARNER_HELLO_DELAY_US);
+                let next_at = self.challenged_at.map(|at| at.plus(LEARNER_HELLO_INTERVAL_US));
+                Some(next_at.map_or(first_at, |at| at.max(first_at)))
+            }
             (false, false) => None,
         }
     }

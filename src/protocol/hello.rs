@@ -52,9 +52,9 @@ impl Protocol {
             .peers
             .on_hello(&hello, cluster, from, is_foreign, is_superseded, now)
             .ok_or(StepError::UnknownSender)?;
-        self.update_links();
         let (position, is_verified_now) = match outcome {
             HelloOutcome::Verified { peer, is_new } => {
+                self.update_links();
                 self.on_verified(peer, is_new);
                 self.report_different_settings(peer, &hello.settings);
                 self.on_elected_in(from.node_id, hello.led, now);
@@ -228,7 +228,7 @@ impl Protocol {
             outside: self.is_outside(),
             votes: self.members().map_or(self.config.own.voter, |members| members.is_voter(me)),
             leads_with_host_name: self.leads() && self.config.own.address.socket_addr().is_none(),
-            started_at: self.peers.started_at(),
+            contact_at: self.peers.started_at().max(self.timers().quorum_at.unwrap_or_default()),
         }
     }
 

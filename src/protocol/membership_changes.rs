@@ -35,7 +35,7 @@ impl Protocol {
             return;
         }
         let Some(members) = self.members() else { return };
-        if let Some(next) = self.peers.replacement_member(members, now) {
+        if let Some(next) = self.peers.replace_members(members, now) {
             self.declare_replaced_members_down(&next, now);
             return self.change_members(next, "adds the new node id of", now);
         }
@@ -69,9 +69,9 @@ impl Protocol {
         assert!(self.raft.members() != Some(&next), "the same members again: {next:?}");
         let before = self.members();
         let is_changed = |name: &str| before.is_none_or(|m| m.named(name) != next.named(name));
-        let changed = next.members.iter().find(|member| is_changed(&member.name));
-        let name = changed.map_or(String::new(), |member| member.name.clone());
-        self.trace_step(|| format!("{what} {name}"));
+        let names = next.members.iter().map(|member| member.name.as_str());
+        let changed: Vec<&str> = names.filter(|name| is_changed(name)).collect();
+        self.trace_step(|| format!("{what} {}", changed.join(", ")));
         self.append_members(next, now);
     }
 

@@ -23,6 +23,8 @@ pub struct Timers {
     pub pre_vote_attempts: u64,
     /// When this node last heard from a leader while it was not the leader itself.
     pub leader_heard_at: Option<Time>,
+    /// When this node last had contact with a majority, apart from its current term as the leader.
+    pub quorum_at: Option<Time>,
     /// When this node last continued after a long suspension, or started.
     pub resumed_at: Time,
 }
@@ -170,6 +172,7 @@ impl Raft {
             campaigns_at: may_campaign.then_some(self.election_timer.deadline),
             pre_vote_attempts: self.election_timer.pre_vote_attempts,
             leader_heard_at: self.leader_contact.heard_at,
+            quorum_at: self.leader_contact.quorum_at,
             resumed_at: self.resumed_at,
         }
     }

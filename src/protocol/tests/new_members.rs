@@ -165,6 +165,44 @@ fn learners_challenge_each_other_only_without_voters() {
     });
 }
 
+/// In a cluster of 256 nodes, this would be 180,000 messages at the worst moment.
+#[test]
+fn learners_do_not_challenge_each_other_during_an_election() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(5));
+    world.run_for(3_000 * MS);
+    world.sent = Some(Vec::new());
+    world.crash(leader);
+    world.run_for(3_000 * MS);
+    assert_eq!(world.leaders().len(), 1);
+    let between_learners = |flight: &&Flight| flight.from >= 3 && flight.to >= 3;
+    assert_eq!(world.sent.iter().flatten().filter(between_learners).count(), 0);
+}
+
+/// Each entry contains all members. With one entry for each learner, a cluster of 256 nodes on one
+/// host never completed its start.
+#[test]
+fn learners_that_start_together_share_membership_entries() {
+    let mut world = World::new(Plan::voters(3).learners(12));
+    world.start_nodes(0..3);
+    world.run_until(2_000 * MS, "a leader", |world| world.leader().is_some());
+    world.run_for(100 * MS);
+    let leader = world.leaders()[0];
+    let before = world.protocol(leader).log().last_index();
+    world.start_nodes(3..15);
+    world.run_until(2_000 * MS, "all learners to follow", World::is_settled);
+    let entries = world.protocol(leader).log().last_index().0 - before.0;
+    assert!(entries <= 3, "{entries} entries");
+}
+
+/// Two voters in one entry would allow two majorities that do not overlap (thesis §4.1).
+#[test]
+fn voters_are_replaced_one_at_a_time_among_many_learners() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(5).learners(4));
+    let lost = [(leader + 1) % 5, (leader + 2) % 5];
+    lost.into_iter().chain(5..9).for_each(|node_index| world.restart_with_empty_log(node_index));
+    world.run_until(5_000 * MS, "all nodes to be members again", World::is_settled);
+}
+
 /// Pitfall second-cluster: a learner may be the only node that still has its log. All voters have
 /// lost their logs, and the learner can only be reached a little later. The voters wait for it and
 /// do not bootstrap a new cluster.
