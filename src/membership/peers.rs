@@ -199,12 +199,15 @@ const BOOTSTRAP_HELLO_INTERVAL_US: u64 = 200_000;
 /// otherwise with the minimum.
 const MIN_HELLO_INTERVAL_US: u64 = 50_000;
 const MAX_HELLO_INTERVAL_US: u64 = 1_000_000;
-/// Interval between two `Hello` messages if neither node votes, and delay of the first one after
-/// the start or the loss of the leader, in microseconds. Such nodes need each other only if all
-/// voters have lost their logs. Without the delay, all learners would challenge each other during
-/// each election.
+/// Minimum interval between two `Hello` messages if neither node votes, and minimum delay of the
+/// first one after the start or the loss of the leader, in microseconds. Such nodes need each other
+/// only if all voters have lost their logs. Without the delay, all learners would challenge each
+/// other during each election.
 const LEARNER_HELLO_INTERVAL_US: u64 = 8_000_000;
 const LEARNER_HELLO_DELAY_US: u64 = 2_000_000;
+/// Time between such messages to two different peers, in microseconds. So a learner does not send
+/// more of them per second if the cluster is larger.
+const LEARNER_HELLO_GAP_US: u64 = 200_000;
 /// Minimum time between two `Hello` messages to the same peer, in microseconds.
 const HELLO_GAP_US: u64 = 10_000;
 /// Number of unanswered challenges after which this node gives up on an unverified instance, or on
@@ -607,14 +610,15 @@ impl PeerTable {
         let ChallengePolicy { uninitialized, outside, .. } = asker;
         let moved_after_us = self.moved_after_us;
         let mut due = Vec::new();
-        for (position, peer) in self.peers.iter_mut().enumerate() {
+        let turns = self.turns();
+        for ((position, peer), turn) in self.peers.iter_mut().enumerate().zip(turns) {
             if peer.challenge_attempts >= MAX_CLAIM_HELLOS {
                 peer.is_challenge_needed = false;
                 if peer.verified.is_some() || peer.is_removed {
                     peer.claimed = None;
                 }
             }
-            if peer.due_at(asker, moved_after_us).is_none_or(|at| now < at) {
+            if peer.due_at(asker, turn, moved_after_us).is_none_or(|at| now < at) {
                 continue;
             }
             // A request to add a node does not wait long, so the node is challenged often.
@@ -701,9 +705,21 @@ impl PeerTable {
 
     /// Returns when the next challenge or the next lookup of a host name is due.
     pub fn deadline(&self, asker: ChallengePolicy) -> Option<Time> {
-        let challenges =
-            self.peers.iter().filter_map(|peer| peer.due_at(asker, self.moved_after_us));
+        let due_at = |(peer, turn): (&Peer, Turn)| peer.due_at(asker, turn, self.moved_after_us);
+        let challenges = self.peers.iter().zip(self.turns()).filter_map(due_at);
         challenges.min().into_iter().chain([self.lookup_deadline()]).min()
+    }
+
+    /// Returns the turn of each peer. The name after the own one comes first, so that not all
+    /// learners challenge the same peer at once.
+    fn turns(&self) -> impl Iterator<Item = Turn> + use<> {
+        let count = self.peers.len() as u64;
+        let earlier = self.peers.partition_point(|peer| peer.node.name < self.own_name) as u64;
+        let interval_us = LEARNER_HELLO_INTERVAL_US.max(count * LEARNER_HELLO_GAP_US);
+        (count - earlier..count).chain(0..count - earlier).map(move |number| Turn {
+            delay_us: LEARNER_HELLO_DELAY_US + number * LEARNER_HELLO_GAP_US,
+            interval_us,
+        })
     }
 
     /// Challenges these peers once more before the bootstrap.
@@ -797,6 +813,15 @@ pub struct ChallengePolicy {
     pub leads_with_host_name: bool,
     /// When it last had contact with a majority, or else when it started.
     pub contact_at: Time,
+}
+
+/// When a learner without a leader challenges another learner.
+#[derive(Clone, Copy, Debug)]
+struct Turn {
+    /// Time from the last contact with a majority to the first challenge, in microseconds.
+    delay_us: u64,
+    /// Time between two challenges, in microseconds.
+    interval_us: u64,
 }
 
 impl Peer {
@@ -920,7 +945,7 @@ impl Peer {
     /// Returns when to challenge this peer next, if at all. An uninitialized node challenges all
     /// peers, because the bootstrap needs recent answers, and so does a node that has no leader and
     /// cannot be elected. Other nodes challenge an uninitialized peer only if one of the two votes.
-    fn due_at(&self, asker: ChallengePolicy, moved_after_us: u64) -> Option<Time> {
+    fn due_at(&self, asker: ChallengePolicy, turn: Turn, moved_after_us: u64) -> Option<Time> {
         if self.is_pressing() {
             return Some(self.challenge_at);
         }
@@ -931,8 +956,8 @@ impl Peer {
             (true, outside) if outside || wanted => Some(self.challenge_at),
             (true, _) => self.silent_at(asker, moved_after_us),
             (false, true) => {
-                let first_at = asker.contact_at.plus(LEARNER_HELLO_DELAY_US);
-                let next_at = self.challenged_at.map(|at| at.plus(LEARNER_HELLO_INTERVAL_US));
+                let first_at = asker.contact_at.plus(turn.delay_us);
+                let next_at = self.challenged_at.map(|at| at.plus(turn.interval_us));
                 Some(next_at.map_or(first_at, |at| at.max(first_at)))
             }
             (false, false) => None,

@@ -9,6 +9,7 @@ mod crash_loops;
 mod disks;
 mod floods;
 mod forks;
+mod large_cluster;
 mod large_state;
 mod membership_processes;
 mod memory;

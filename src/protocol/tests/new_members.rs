@@ -2,7 +2,7 @@
 //! them. Other tests cover nodes that were away in the meantime, and majorities that have lost
 //! their logs.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::world::{Flight, MS, Plan, World};
 use crate::checker::DiskImage;
@@ -176,6 +176,22 @@ fn learners_do_not_challenge_each_other_during_an_election() {
     assert_eq!(world.leaders().len(), 1);
     let between_learners = |flight: &&Flight| flight.from >= 3 && flight.to >= 3;
     assert_eq!(world.sent.iter().flatten().filter(between_learners).count(), 0);
+}
+
+/// If all learners of a large cluster did this at once, they would overload a shared host.
+#[test]
+fn learners_without_a_leader_challenge_each_other_in_turn() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(1).learners(12));
+    world.sent = Some(Vec::new());
+    world.crash(0);
+    let mut contacted_after = |millis: u64| {
+        world.run_for(millis * MS);
+        let sent = world.sent.iter().flatten().filter(|flight| flight.from == 1 && flight.to > 1);
+        sent.map(|flight| flight.to).collect::<BTreeSet<usize>>().len()
+    };
+    // This includes the learners that it answers.
+    assert!((1..=6).contains(&contacted_after(2_500)));
+    assert_eq!(contacted_after(2_500), 11);
 }
 
 /// Each entry contains all members. With one entry for each learner, a cluster of 256 nodes on one
