@@ -210,12 +210,13 @@ fn learners_that_start_together_share_membership_entries() {
     assert!(entries <= 3, "{entries} entries");
 }
 
-/// Two voters in one entry would allow two majorities that do not overlap (thesis §4.1).
+/// Two voters in one entry would allow two majorities that do not overlap (thesis §4.1). The leader
+/// verifies the second and third voter while it replaces the first one.
 #[test]
 fn voters_are_replaced_one_at_a_time_among_many_learners() {
-    let (mut world, leader) = World::bootstrapped(Plan::voters(5).learners(4));
-    let lost = [(leader + 1) % 5, (leader + 2) % 5];
-    lost.into_iter().chain(5..9).for_each(|node_index| world.restart_with_empty_log(node_index));
+    let (mut world, leader) = World::bootstrapped(Plan::voters(7).learners(4));
+    let voters = (1..=3).map(|offset| (leader + offset) % 7);
+    voters.chain(7..11).for_each(|node_index| world.restart_with_empty_log(node_index));
     world.run_until(5_000 * MS, "all nodes to be members again", World::is_settled);
 }
 
