@@ -846,7 +846,7 @@ impl Protocol {
     }
 
     /// Passes the verified nodes and the append size for each of them to the algorithm. Must be
-    /// called after each change of the peer table.
+    /// called after each change of the verified instances or their addresses.
     fn update_links(&mut self) {
         self.peers.check();
         self.raft.environment_mut().append_bytes = self.peers.links();

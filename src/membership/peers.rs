@@ -811,14 +811,15 @@ pub struct ChallengePolicy {
     /// Whether it leads and has a host name. Its IP address may then have changed since a member
     /// verified it.
     pub leads_with_host_name: bool,
-    /// When it last had contact with a majority, or else when it started.
-    pub contact_at: Time,
+    /// If it has no leader: when it started, continued after a suspension, or had been without
+    /// contact to a majority for the longest election timeout.
+    pub leaderless_since: Time,
 }
 
 /// When a learner without a leader challenges another learner.
 #[derive(Clone, Copy, Debug)]
 struct Turn {
-    /// Time from the last contact with a majority to the first challenge, in microseconds.
+    /// Time from the loss of the leader to the first challenge, in microseconds.
     delay_us: u64,
     /// Time between two challenges, in microseconds.
     interval_us: u64,
@@ -956,7 +957,7 @@ impl Peer {
             (true, outside) if outside || wanted => Some(self.challenge_at),
             (true, _) => self.silent_at(asker, moved_after_us),
             (false, true) => {
-                let first_at = asker.contact_at.plus(turn.delay_us);
+                let first_at = asker.leaderless_since.plus(turn.delay_us);
                 let next_at = self.challenged_at.map(|at| at.plus(turn.interval_us));
                 Some(next_at.map_or(first_at, |at| at.max(first_at)))
             }

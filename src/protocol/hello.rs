@@ -223,12 +223,14 @@ impl Protocol {
     /// Returns the properties of this node that determine which peers it challenges.
     pub(super) fn challenge_policy(&self) -> ChallengePolicy {
         let me = self.me().node_id;
+        let Timers { quorum_at, resumed_at, .. } = self.timers();
+        let timed_out_at = quorum_at.map(|at| at.plus(self.config.raft.election_timeout_us.1));
         ChallengePolicy {
             uninitialized: self.hard_state().cluster.is_none(),
             outside: self.is_outside(),
             votes: self.members().map_or(self.config.own.voter, |members| members.is_voter(me)),
             leads_with_host_name: self.leads() && self.config.own.address.socket_addr().is_none(),
-            contact_at: self.peers.started_at().max(self.timers().quorum_at.unwrap_or_default()),
+            leaderless_since: resumed_at.max(timed_out_at.unwrap_or_default()),
         }
     }
 

@@ -178,6 +178,17 @@ fn learners_do_not_challenge_each_other_during_an_election() {
     assert_eq!(world.sent.iter().flatten().filter(between_learners).count(), 0);
 }
 
+/// The time of a suspension does not count as time without a leader.
+#[test]
+fn learners_do_not_challenge_each_other_after_their_host_was_suspended() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(5));
+    world.sent = Some(Vec::new());
+    world.nodes.iter_mut().for_each(|node| node.clock_offset += 60_000 * MS);
+    world.run_for(3_000 * MS);
+    let between_learners = |flight: &&Flight| flight.from >= 3 && flight.to >= 3;
+    assert_eq!(world.sent.iter().flatten().filter(between_learners).count(), 0);
+}
+
 /// If all learners of a large cluster did this at once, they would overload a shared host.
 #[test]
 fn learners_without_a_leader_challenge_each_other_in_turn() {
