@@ -26,6 +26,9 @@ use super::{Deadline, Delivery, PendingRequest, RequestState};
 
 /// Maximum number of commands in a message.
 const MAX_BATCH_LEN: usize = 4096;
+/// Maximum number of unanswered commands that a node forwards to the leader. With more of them, the
+/// replies to heartbeats wait too long in the leader's socket buffer, and the leader steps down.
+const MAX_FORWARDED: u64 = 16_384;
 /// Additional time before a command is sent again, in microseconds per byte. A long command takes
 /// longer to reach the leader and to return in the log. Lost fragments are repeated separately, and
 /// the same message is not sent again while it is in transit.
@@ -79,6 +82,8 @@ pub(in crate::engine) struct Commands<T> {
     /// ended.
     commands: VecDeque<Option<PendingCommand<T>>>,
     first_seq: u64,
+    /// Number of `None` values in `commands`.
+    ended: u64,
     /// No command with a lower sequence number is `Queued`.
     queued_from: u64,
     /// No command with a lower sequence number has the default timeout.
@@ -107,6 +112,7 @@ impl<T> Commands<T> {
             renewed_at: None,
             commands: VecDeque::new(),
             first_seq: 1,
+            ended: 0,
             queued_from: 1,
             default_from: 1,
             own_deadlines: BTreeSet::new(),
@@ -143,6 +149,7 @@ impl<T> Commands<T> {
     #[inline(always)] // callers then copy only the fields that they need
     fn take(&mut self, seq: u64) -> Option<PendingCommand<T>> {
         let command = self.slot(seq)?.take()?;
+        self.ended += 1;
         if !self.has_default_timeout(&command) {
             let had_deadline = self.own_deadlines.remove(&(command.deadline.at, seq));
             assert!(had_deadline, "command {seq} would never have expired");
@@ -249,6 +256,7 @@ impl<T> Commands<T> {
         // Do not reuse sequence numbers of the old session.
         let next_seq = self.next_seq();
         (self.first_seq, self.queued_from, self.default_from) = (next_seq, next_seq, next_seq);
+        self.ended = 0;
         self.own_deadlines.clear();
         for command in std::mem::take(&mut self.commands).into_iter().flatten() {
             match command.content.body {
@@ -269,6 +277,7 @@ impl<T> Commands<T> {
         while let Some(None) = self.commands.front() {
             self.commands.pop_front();
             self.first_seq += 1;
+            self.ended -= 1;
         }
         self.queued_from = self.queued_from.max(self.first_seq);
     }
@@ -292,6 +301,7 @@ impl<T> Commands<T> {
         }
         if self.commands.is_empty() {
             assert!(self.own_deadlines.is_empty(), "a deadline belongs to no command");
+            assert!(self.ended == 0, "{} of no commands have ended", self.ended);
             self.check_at = Time(u64::MAX);
             return;
         }
@@ -348,7 +358,8 @@ impl<T> Commands<T> {
             if forwards { raft.proposal_bytes(self.queued_bytes()) } else { usize::MAX };
         let floor = self.first_seq;
         // The session accepts a limited number of sequence numbers above its floor.
-        let end = self.next_seq().min(floor + SESSION_WINDOW);
+        let window = if leads { SESSION_WINDOW } else { MAX_FORWARDED + self.ended };
+        let end = self.next_seq().min(floor + window.min(SESSION_WINDOW));
         let mut batch = ProposalBatch::default();
         let mut seq = self.queued_from;
         while seq < end {
@@ -453,6 +464,7 @@ impl<T> Commands<T> {
     /// sequence numbers beyond the window can be used again, because they were never sent.
     fn renumber_beyond_window(&mut self) {
         let waiting = self.commands.split_off(SESSION_WINDOW as usize);
+        self.ended -= waiting.iter().filter(|slot| slot.is_none()).count() as u64;
         let end = self.next_seq();
         self.own_deadlines.retain(|(_, seq)| *seq < end);
         self.default_from = self.default_from.min(end);
@@ -493,6 +505,7 @@ impl<T> Commands<T> {
         // their sequence numbers.
         self.first_seq = self.next_seq();
         (self.queued_from, self.default_from) = (self.first_seq, self.first_seq);
+        self.ended = 0;
         self.own_deadlines.clear();
         self.commands.drain(..).flatten()
     }

@@ -27,7 +27,7 @@ pub(super) type Cluster = EngineCluster<FaultyNetwork>;
 pub(super) struct FaultyNetwork {
     /// Whether the nodes have different IP addresses.
     is_remote: bool,
-    links: SimNetwork,
+    pub(super) links: SimNetwork,
     pub(super) faults: Faults,
     /// Number of learners in the config that never run.
     pub(super) absent_learners: usize,
