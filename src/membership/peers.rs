@@ -755,8 +755,8 @@ impl PeerTable {
     /// or `None` if no member has to be replaced.
     ///
     /// Voters and future voters come first, one at a time. Learners do not affect any majority, so
-    /// all of them are replaced at once. Each entry contains the whole membership, and one entry for
-    /// each of 250 learners would take megabytes.
+    /// all of them are replaced at once. Each entry contains the whole membership, so 250 entries
+    /// would take megabytes.
     pub fn replace_members(&self, members: &Membership, now: Time) -> Option<Membership> {
         let replacements =
             self.peers.iter().filter_map(|peer| self.replacement(peer, members, now));

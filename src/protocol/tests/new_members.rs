@@ -141,6 +141,11 @@ fn a_learner_with_the_newest_log_lets_the_cluster_continue() {
     assert_ne!(world.leader(), Some(3), "d is not a voter yet, so it does not stay the leader");
 }
 
+/// Counts the recorded messages between learners, in a cluster with three voters.
+fn messages_between_learners(world: &World) -> usize {
+    world.sent.iter().flatten().filter(|flight| flight.from >= 3 && flight.to >= 3).count()
+}
+
 /// Learners challenge only voters, and other learners only if no voter replies. If a hundred
 /// learners challenged each other, they would do little else.
 #[test]
@@ -151,8 +156,7 @@ fn learners_challenge_each_other_only_without_voters() {
     world.start_nodes(0..23);
     world.run_until(2_000 * MS, "a leader, followed by all", World::is_settled);
     world.run_for(10_000 * MS);
-    let between = |flight: &&Flight| flight.from >= 3 && flight.to >= 3;
-    assert_eq!(world.sent.iter().flatten().filter(between).count(), 0);
+    assert_eq!(messages_between_learners(&world), 0);
     // Only learners are left, and one of them has lost its log.
     (0..4).for_each(|node_index| world.crash(node_index));
     world.restart_with_empty_log(3);
@@ -174,8 +178,7 @@ fn learners_do_not_challenge_each_other_during_an_election() {
     world.crash(leader);
     world.run_for(3_000 * MS);
     assert_eq!(world.leaders().len(), 1);
-    let between_learners = |flight: &&Flight| flight.from >= 3 && flight.to >= 3;
-    assert_eq!(world.sent.iter().flatten().filter(between_learners).count(), 0);
+    assert_eq!(messages_between_learners(&world), 0);
 }
 
 /// The time of a suspension does not count as time without a leader.
@@ -185,8 +188,7 @@ fn learners_do_not_challenge_each_other_after_their_host_was_suspended() {
     world.sent = Some(Vec::new());
     world.nodes.iter_mut().for_each(|node| node.clock_offset += 60_000 * MS);
     world.run_for(3_000 * MS);
-    let between_learners = |flight: &&Flight| flight.from >= 3 && flight.to >= 3;
-    assert_eq!(world.sent.iter().flatten().filter(between_learners).count(), 0);
+    assert_eq!(messages_between_learners(&world), 0);
 }
 
 /// If all learners of a large cluster did this at once, they would overload a shared host.
