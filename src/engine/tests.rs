@@ -117,11 +117,14 @@ fn a_node_forwards_a_limited_number_of_commands_at_once() {
     let before = cluster.raft_mut(leader).log().last_index().0;
     (0..3).for_each(|node| cluster.network.links.cut(leader, node));
     cluster.request_together(follower, (0..20_000).map(|number| json!(number)));
+    // A command that times out before it was sent makes no room for another one.
+    let late =
+        cluster.request(follower, Request::from(0).within(std::time::Duration::from_millis(5)));
     cluster.run_for(20_000);
     assert_eq!(cluster.raft_mut(leader).log().last_index().0 - before, 16_384);
     cluster.heal();
     cluster.wait_for_answers(SECOND);
-    assert!((0..cluster.sent_requests()).all(|ticket| cluster.answer(ticket).is_ok()));
+    assert!((0..late).all(|ticket| cluster.answer(ticket).is_ok()));
 }
 
 /// Commands that have been answered do not count towards the limit of the previous test.

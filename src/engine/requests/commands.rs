@@ -26,9 +26,9 @@ use super::{Deadline, Delivery, PendingRequest, RequestState};
 
 /// Maximum number of commands in a message.
 const MAX_BATCH_LEN: usize = 4096;
-/// Maximum number of unanswered commands that a node forwards to the leader. With more of them, the
-/// replies to heartbeats wait too long in the leader's socket buffer, and the leader steps down.
-const MAX_FORWARDED: u64 = 16_384;
+/// A node forwards no new commands to the leader while this many are unanswered. With more of them,
+/// the replies to heartbeats wait too long in the leader's socket buffer, so that it steps down.
+const MAX_FORWARDED: usize = 16_384;
 /// Additional time before a command is sent again, in microseconds per byte. A long command takes
 /// longer to reach the leader and to return in the log. Lost fragments are repeated separately, and
 /// the same message is not sent again while it is in transit.
@@ -82,8 +82,8 @@ pub(in crate::engine) struct Commands<T> {
     /// ended.
     commands: VecDeque<Option<PendingCommand<T>>>,
     first_seq: u64,
-    /// Number of `None` values in `commands`.
-    ended: u64,
+    /// Number of commands that are encoded and have not ended.
+    encoded: usize,
     /// No command with a lower sequence number is `Queued`.
     queued_from: u64,
     /// No command with a lower sequence number has the default timeout.
@@ -112,7 +112,7 @@ impl<T> Commands<T> {
             renewed_at: None,
             commands: VecDeque::new(),
             first_seq: 1,
-            ended: 0,
+            encoded: 0,
             queued_from: 1,
             default_from: 1,
             own_deadlines: BTreeSet::new(),
@@ -149,7 +149,7 @@ impl<T> Commands<T> {
     #[inline(always)] // callers then copy only the fields that they need
     fn take(&mut self, seq: u64) -> Option<PendingCommand<T>> {
         let command = self.slot(seq)?.take()?;
-        self.ended += 1;
+        self.encoded -= usize::from(!command.content.is_draft());
         if !self.has_default_timeout(&command) {
             let had_deadline = self.own_deadlines.remove(&(command.deadline.at, seq));
             assert!(had_deadline, "command {seq} would never have expired");
@@ -256,7 +256,7 @@ impl<T> Commands<T> {
         // Do not reuse sequence numbers of the old session.
         let next_seq = self.next_seq();
         (self.first_seq, self.queued_from, self.default_from) = (next_seq, next_seq, next_seq);
-        self.ended = 0;
+        self.encoded = 0;
         self.own_deadlines.clear();
         for command in std::mem::take(&mut self.commands).into_iter().flatten() {
             match command.content.body {
@@ -277,7 +277,6 @@ impl<T> Commands<T> {
         while let Some(None) = self.commands.front() {
             self.commands.pop_front();
             self.first_seq += 1;
-            self.ended -= 1;
         }
         self.queued_from = self.queued_from.max(self.first_seq);
     }
@@ -301,7 +300,7 @@ impl<T> Commands<T> {
         }
         if self.commands.is_empty() {
             assert!(self.own_deadlines.is_empty(), "a deadline belongs to no command");
-            assert!(self.ended == 0, "{} of no commands have ended", self.ended);
+            assert!(self.encoded == 0, "{} encoded commands are missing", self.encoded);
             self.check_at = Time(u64::MAX);
             return;
         }
@@ -358,23 +357,29 @@ impl<T> Commands<T> {
             if forwards { raft.proposal_bytes(self.queued_bytes()) } else { usize::MAX };
         let floor = self.first_seq;
         // The session accepts a limited number of sequence numbers above its floor.
-        let window = if leads { SESSION_WINDOW } else { MAX_FORWARDED + self.ended };
-        let end = self.next_seq().min(floor + window.min(SESSION_WINDOW));
+        let end = self.next_seq().min(floor + SESSION_WINDOW);
         let mut batch = ProposalBatch::default();
         let mut seq = self.queued_from;
         while seq < end {
             let is_queued = |command: &&mut PendingCommand<T>| {
                 command.content.delivery.state == RequestState::Queued
             };
-            let Some(command) = self.slot(seq).and_then(Option::as_mut).filter(is_queued) else {
+            let slot = &mut self.commands[(seq - floor) as usize];
+            let Some(command) = slot.as_mut().filter(is_queued) else {
                 seq += 1;
                 continue;
             };
-            if raft.leader().is_none() || leads && !raft.has_room() {
+            let is_draft = command.content.is_draft();
+            let has_room = match leads {
+                true => raft.has_room(),
+                false => forwards && (!is_draft || self.encoded < MAX_FORWARDED),
+            };
+            if !has_room {
                 break;
             }
             let retry = command.may_have_taken_effect;
             let bytes = command.content.encode(session, seq, floor);
+            self.encoded += usize::from(is_draft);
             if leads && !retry {
                 let Ok(index) = raft.propose(bytes) else { break };
                 command.may_have_taken_effect = true;
@@ -394,12 +399,18 @@ impl<T> Commands<T> {
         }
     }
 
-    /// Returns the size of the queued commands, or of some of them if it is sufficient for a long
-    /// message.
+    /// Returns the size of the queued commands that may be forwarded, or of some of them if it is
+    /// sufficient for a long message.
     fn queued_bytes(&self) -> usize {
         let from = self.queued_from.max(self.first_seq) - self.first_seq;
-        let mut bytes = 0;
+        let (mut bytes, mut encoded) = (0, self.encoded);
         for command in self.commands.range(from as usize..).flatten() {
+            if command.content.is_draft() {
+                if encoded >= MAX_FORWARDED {
+                    break;
+                }
+                encoded += 1;
+            }
             if command.content.delivery.state == RequestState::Queued {
                 bytes += command.content.size_bytes();
             }
@@ -464,12 +475,11 @@ impl<T> Commands<T> {
     /// sequence numbers beyond the window can be used again, because they were never sent.
     fn renumber_beyond_window(&mut self) {
         let waiting = self.commands.split_off(SESSION_WINDOW as usize);
-        self.ended -= waiting.iter().filter(|slot| slot.is_none()).count() as u64;
         let end = self.next_seq();
         self.own_deadlines.retain(|(_, seq)| *seq < end);
         self.default_from = self.default_from.min(end);
         for command in waiting.into_iter().flatten() {
-            let is_draft = matches!(command.content.body, CommandBody::Draft { .. });
+            let is_draft = command.content.is_draft();
             assert!(is_draft, "a command beyond the window was encoded with its sequence number");
             self.push(command);
         }
@@ -505,13 +515,17 @@ impl<T> Commands<T> {
         // their sequence numbers.
         self.first_seq = self.next_seq();
         (self.queued_from, self.default_from) = (self.first_seq, self.first_seq);
-        self.ended = 0;
+        self.encoded = 0;
         self.own_deadlines.clear();
         self.commands.drain(..).flatten()
     }
 }
 
 impl CommandProgress {
+    fn is_draft(&self) -> bool {
+        matches!(self.body, CommandBody::Draft { .. })
+    }
+
     fn size_bytes(&self) -> usize {
         match &self.body {
             CommandBody::Draft { buf, .. } => buf.size_bytes(),
