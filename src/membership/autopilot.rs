@@ -1,5 +1,5 @@
 //! Membership changes that a leader makes on its own. It replaces members that have lost their logs
-//! ([`PeerTable::replace_members`](super::peers::PeerTable::replace_members)), updates
+//! ([`PeerTable::with_replacements`](super::peers::PeerTable::with_replacements)), updates
 //! addresses, and lets new members vote when they have caught up. It also notifies former members
 //! of their removal.
 //!

@@ -755,18 +755,23 @@ impl PeerTable {
     /// or `None` if no member has to be replaced.
     ///
     /// Voters and future voters come first, one at a time. Learners do not affect any majority, so
-    /// all of them are replaced at once. Each entry contains the whole membership, so 250 entries
-    /// would take megabytes.
-    pub fn replace_members(&self, members: &Membership, now: Time) -> Option<Membership> {
+    /// all of them are replaced at once. Each entry contains the whole membership, so one entry
+    /// per learner would take megabytes in a large cluster.
+    pub fn with_replacements(&self, members: &Membership, now: Time) -> Option<Membership> {
         let replacements =
             self.peers.iter().filter_map(|peer| self.replacement(peer, members, now));
         let (learners, voters): (Vec<Member>, Vec<Member>) =
             replacements.partition(|member| member.role == MemberRole::Learner);
-        let add = |next: Option<Membership>, learner| {
-            next.as_ref().unwrap_or(members).with(learner).or(next)
-        };
-        let with_voter = voters.into_iter().find_map(|voter| members.with(voter));
-        with_voter.or_else(|| learners.into_iter().fold(None, add))
+        if let Some(next) = voters.into_iter().find_map(|voter| members.with(voter)) {
+            return Some(next);
+        }
+        let mut next: Option<Membership> = None;
+        for learner in learners {
+            if let Some(with_learner) = next.as_ref().unwrap_or(members).with(learner) {
+                next = Some(with_learner);
+            }
+        }
+        next
     }
 
     /// Returns the member that the verified instance of a peer has to become, if there is one.
@@ -811,12 +816,12 @@ pub struct ChallengePolicy {
     /// Whether it leads and has a host name. Its IP address may then have changed since a member
     /// verified it.
     pub leads_with_host_name: bool,
-    /// If it has no leader: when it started, continued after a suspension, or had been without
-    /// contact to a majority for the longest election timeout.
+    /// Since when it counts as having no leader: one election timeout after its last contact with a
+    /// majority. The time before its start, or before the end of a suspension, does not count.
     pub leaderless_since: Time,
 }
 
-/// When a learner without a leader challenges another learner.
+/// The times at which a learner without a leader challenges one other learner.
 #[derive(Clone, Copy, Debug)]
 struct Turn {
     /// Time from the loss of the leader to the first challenge, in microseconds.

@@ -35,7 +35,7 @@ impl Protocol {
             return;
         }
         let Some(members) = self.members() else { return };
-        if let Some(next) = self.peers.replace_members(members, now) {
+        if let Some(next) = self.peers.with_replacements(members, now) {
             self.declare_replaced_members_down(&next, now);
             return self.change_members(next, "adds the new node id of", now);
         }

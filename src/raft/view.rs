@@ -23,7 +23,7 @@ pub struct Timers {
     pub pre_vote_attempts: u64,
     /// When this node last heard from a leader while it was not the leader itself.
     pub leader_heard_at: Option<Time>,
-    /// When this node last had contact with a majority, apart from its current term as the leader.
+    /// When this node last had contact with a majority. Not updated while it is the leader.
     pub quorum_at: Option<Time>,
     /// When this node last continued after a long suspension, or started.
     pub resumed_at: Time,

@@ -82,7 +82,7 @@ pub(in crate::engine) struct Commands<T> {
     /// ended.
     commands: VecDeque<Option<PendingCommand<T>>>,
     first_seq: u64,
-    /// Number of commands that are encoded and have not ended.
+    /// Number of pending commands that are encoded. A command is encoded when it is first sent.
     encoded: usize,
     /// No command with a lower sequence number is `Queued`.
     queued_from: u64,

@@ -195,6 +195,8 @@ fn learners_do_not_challenge_each_other_after_their_host_was_suspended() {
 #[test]
 fn learners_without_a_leader_challenge_each_other_in_turn() {
     let (mut world, _) = World::bootstrapped(Plan::voters(1).learners(12));
+    // Only heartbeats report the contact with a majority.
+    world.run_for(1_000 * MS);
     world.sent = Some(Vec::new());
     world.crash(0);
     let mut contacted_after = |millis: u64| {
@@ -202,8 +204,9 @@ fn learners_without_a_leader_challenge_each_other_in_turn() {
         let sent = world.sent.iter().flatten().filter(|flight| flight.from == 1 && flight.to > 1);
         sent.map(|flight| flight.to).collect::<BTreeSet<usize>>().len()
     };
+    assert_eq!(contacted_after(2_200), 0, "it waits for an election timeout and two seconds");
     // This includes the learners that it answers.
-    assert!((1..=6).contains(&contacted_after(2_500)));
+    assert!((1..=6).contains(&contacted_after(300)));
     assert_eq!(contacted_after(2_500), 11);
 }
 

@@ -190,7 +190,7 @@ impl Bug {
             Bug::AdmitsBeforeCommit if protocol.leads() && !protocol.may_change_members() => {
                 let next = protocol
                     .members()
-                    .and_then(|members| protocol.peers.replace_members(members, NOW));
+                    .and_then(|members| protocol.peers.with_replacements(members, NOW));
                 if let Some(next) = next {
                     protocol.bug_changes_members_early(next, NOW);
                 }
