@@ -21,8 +21,9 @@
 //!
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
 //!   describes the end and the members of a log.
-//! - `membership_changes` and `removal` carry out what `membership` decides. `membership_changes`
-//!   also transfers the leadership.
+//! - `membership_changes` and `removal` carry out what `membership` decides.
+//! - `handover` lets another voter lead, for example because `stalls` has detected that the disk or
+//!   the state machine hangs.
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
 //! - `disputes` verifies reported safety violations, and `lost_entries` replaces members whose
 //!   disks were reset.
@@ -43,6 +44,7 @@ mod bootstrap;
 mod disputes;
 mod failure;
 mod failure_detection;
+mod handover;
 mod hello;
 mod invariants;
 mod log_summary;
@@ -51,6 +53,7 @@ mod membership_changes;
 #[cfg(test)]
 mod mutations;
 mod removal;
+mod stalls;
 #[cfg(test)]
 mod tests;
 mod versions;
@@ -85,9 +88,11 @@ use crate::raft::{PersistedState, Raft, RaftConfig, RaftReady, StepError, WriteB
 use crate::rng::{Generators, Seed};
 
 use self::disputes::Disputes;
+use self::handover::Handovers;
 use self::invariants::StateBefore;
 use self::outbox::Outbox;
 use self::ready::Ready;
+use self::stalls::StallDetector;
 use self::trace::{TraceEvent, TraceLevel};
 use self::warnings::ReportedProblems;
 
@@ -159,6 +164,7 @@ pub struct Protocol {
     liveness: LivenessTracker,
     /// `None` if this node is not the leader.
     duties: Option<LeaderDuties>,
+    stalls: StallDetector,
     disputes: Disputes,
     failure: Option<Failure>,
     reported: ReportedProblems,
@@ -186,6 +192,7 @@ struct LeaderDuties {
     /// Progress of the nodes that join, and notices to those that have left.
     autopilot: Autopilot,
     detector: FailureDetector,
+    handovers: Handovers,
     /// Higher versions that all members support, and since when.
     supported_versions: Option<(ClusterVersions, Time)>,
     /// Whether the leader has handled its timeouts, and its members have to be assessed.
@@ -233,6 +240,7 @@ impl Protocol {
             peers,
             liveness: LivenessTracker::default(),
             duties: None,
+            stalls: StallDetector::new(now),
             disputes: Disputes::default(),
             failure: None,
             reported: ReportedProblems::new(now),
@@ -305,6 +313,7 @@ impl Protocol {
                 if let RaftMessage::PreVote(request) = &message {
                     self.explain_refusal(from.node_id, request);
                 }
+                self.update_stalls(now);
                 self.raft.step(from, message, now)?;
             }
             Message::Hello(m) => self.on_hello(cluster, from, to, m, now)?,
@@ -399,11 +408,12 @@ impl Protocol {
             // The voters must know the cluster before they vote. Then a majority of them can
             // continue even if this node loses its log afterwards.
             RaftEvent::PreVoteStarted => self.send_bootstrap_record_to_all(),
-            RaftEvent::BecameLeader { previous_leader } => {
-                self.on_became_leader(previous_leader, now);
+            RaftEvent::BecameLeader { previous_leader, is_transfer } => {
+                self.on_became_leader(previous_leader, is_transfer, now);
             }
             RaftEvent::SteppedDown => self.on_stepped_down(),
             RaftEvent::HeartbeatsSent => {
+                self.hand_over_if_stalled(now);
                 self.notify_removed();
                 self.replace_lost_logs(now);
                 self.drive_membership(now);
@@ -432,7 +442,7 @@ impl Protocol {
                     self.check_committed_versions();
                     self.on_members_committed();
                 }
-                self.hand_over_without_vote(now);
+                self.step_down_without_vote(now);
                 self.drive_membership(now);
             }
             RaftEvent::SnapshotInstalled => {
@@ -446,7 +456,12 @@ impl Protocol {
         }
     }
 
-    fn on_became_leader(&mut self, previous_leader: Option<(NodeId, Time)>, now: Time) {
+    fn on_became_leader(
+        &mut self,
+        previous_leader: Option<(NodeId, Time)>,
+        is_transfer: bool,
+        now: Time,
+    ) {
         assert!(self.duties.is_none(), "elected again without stepping down");
         let elected_in = self.disputes.elected_in;
         assert!(elected_in < self.raft.term(), "elected again after term {elected_in}");
@@ -456,6 +471,7 @@ impl Protocol {
             conf_changes: LeaderConfChanges::default(),
             autopilot: Autopilot::default(),
             detector,
+            handovers: self.new_handovers(is_transfer, now),
             supported_versions: None,
             is_tick_due: false,
         });
@@ -501,6 +517,7 @@ impl Protocol {
     pub fn written(&mut self, number: WriteNumber, now: Time) {
         self.process_events(now);
         self.raft.written(number, now);
+        self.report_disk_stall(now);
         // The messages that waited for this write are sent before new ones.
         self.outbox.on_written(|write| self.raft.writes().is_completed(write));
         self.process_events(now);
@@ -513,6 +530,9 @@ impl Protocol {
         }
         self.process_events(now);
         let before = StateBefore::of(&self.raft);
+        self.detect_suspension(self.role_deadline(), now);
+        self.report_disk_stall(now);
+        self.update_stalls(now);
         self.raft.tick(now);
         self.process_events(now);
         self.tick_peers(now);
@@ -559,10 +579,17 @@ impl Protocol {
         let conf_change_at = duties.and_then(|duties| duties.conf_changes.deadline(heartbeat_us));
         let assess_at = duties.map(|duties| duties.detector.deadline());
         let challenge_at = self.peers.deadline(self.challenge_policy());
-        [self.raft.deadline(), report_at, conf_change_at, assess_at, challenge_at]
+        [self.role_deadline(), report_at, conf_change_at, assess_at, challenge_at]
             .into_iter()
             .flatten()
             .fold(Time(u64::MAX), Time::min)
+    }
+
+    /// Returns the next timeout that can change the role of this node.
+    fn role_deadline(&self) -> Option<Time> {
+        let deadlines =
+            [self.raft.deadline(), self.resignation_deadline(), self.disk_stall_deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Stores all output since the last flush in `ready`, and drops the previous content of
@@ -638,8 +665,11 @@ impl Protocol {
         self.raft.read(id)
     }
 
-    /// See [`Raft::applied`].
+    /// Records that the state machine has applied the log up to `index`.
     pub fn applied(&mut self, index: Index) {
+        if index > self.backlog().applied {
+            self.on_machine_progress();
+        }
         self.raft.applied(index);
     }
 

@@ -740,8 +740,8 @@ impl<T> Engine<T> {
         let is_exempt =
             self.raft.leads() && self.snapshotter.is_creating_for_member(self.applied());
         let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
-        self.raft.environment_mut().machine_busy_since = busy_since;
-        let waiting = self.raft.unapplied_commits();
+        self.raft.set_machine_busy_since(busy_since);
+        let waiting = self.raft.backlog().unapplied_commits;
         match self.pace.watch(waiting, now) {
             Some(PaceChange::Behind) => self.raft.warn(format!(
                 "the state machine is behind: {waiting} committed entries have not been applied \

@@ -262,7 +262,7 @@ fn deadline_error(raft: &Protocol, missing: &str, deadline: Deadline, now: Time)
         let names = names.join(", ");
         format!("there is no log on {names}, and the other voters are not a majority")
     } else {
-        match (raft.bootstrap_wait(now), raft.leader(), raft.unapplied_commits()) {
+        match (raft.bootstrap_wait(now), raft.leader(), raft.backlog().unapplied_commits) {
             (Some(BootstrapWait::ForVoters(names)), ..) => format!(
                 "the cluster is not bootstrapped yet, waiting for {} (if it already exists, ask \
                  one of its members to add this node)",

@@ -504,7 +504,11 @@ fn a_state_machine_whose_thread_starts_late_is_not_slow() {
             engine.done(ApplyResult { duration_us: 10, ..result }, now);
         }
     }
-    assert!(engine.raft().unapplied_commits() <= 60, "{}", engine.raft().unapplied_commits());
+    assert!(
+        engine.raft().backlog().unapplied_commits <= 60,
+        "{}",
+        engine.raft().backlog().unapplied_commits
+    );
     assert!(output.results.len() > 900, "{}", output.results.len());
 }
 
@@ -553,8 +557,7 @@ fn a_snapshot_for_a_member_counts_as_a_stall_when_the_node_no_longer_leads() {
     engine.raft.on_unreadable_snapshot(id);
     cluster.heal();
     cluster.run_until(5 * SECOND, |cluster| cluster.nodes[leader].machine_busy_at().is_some());
-    let is_busy =
-        |cluster: &Cluster| cluster.raft(leader).environment().machine_busy_since.is_some();
+    let is_busy = |cluster: &Cluster| cluster.raft(leader).machine_busy_since().is_some();
     assert!(!is_busy(&cluster), "the leader is exempt");
     cluster.isolate(leader);
     cluster.run_until(5 * SECOND, |cluster| !cluster.raft(leader).leads());

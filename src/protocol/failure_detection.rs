@@ -44,6 +44,7 @@ impl Protocol {
         let (Some(leader), Some(members)) = (self.raft.leader_state(), self.raft.members()) else {
             return;
         };
+        let is_transferring = self.is_transferring_leadership();
         let Some(duties) = &mut self.duties else { return };
         if now < duties.detector.deadline() {
             return;
@@ -67,8 +68,7 @@ impl Protocol {
             majority: members.majority(),
             last_seq: leader.seq(),
             commit_index,
-            may_propose: commit_index >= leader.term_start()
-                && !leader.is_transferring_leadership(),
+            may_propose: commit_index >= leader.term_start() && !is_transferring,
             heartbeat_at: leader.heartbeat_at(),
         };
         assert!(view.members.len() == leader.progress().len(), "a follower is not a member");

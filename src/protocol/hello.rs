@@ -11,8 +11,8 @@ use crate::membership::settings::Settings;
 
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::trace::{TraceEvent, TraceLevel};
+use crate::raft::StepError;
 use crate::raft::message::PreVote;
-use crate::raft::{StepError, Timers};
 
 use super::Protocol;
 use super::log_summary::summarize;
@@ -223,7 +223,7 @@ impl Protocol {
     /// Returns the properties of this node that determine which peers it challenges.
     pub(super) fn challenge_policy(&self) -> ChallengePolicy {
         let me = self.me().node_id;
-        let Timers { quorum_at, resumed_at, .. } = self.timers();
+        let (quorum_at, resumed_at) = (self.timers().quorum_at, self.stalls.resumed_at);
         let timed_out_at = quorum_at.map(|at| at.plus(self.config.raft.election_timeout_us.1));
         ChallengePolicy {
             uninitialized: self.hard_state().cluster.is_none(),
@@ -294,8 +294,8 @@ impl Protocol {
     /// Returns whether a node is a voter, and this node has not heard from a leader for several
     /// election timeouts. The voter may then lack the membership that it needs for the election.
     fn may_block_election(&self, node_id: NodeId, now: Time) -> bool {
-        let Timers { leader_heard_at, resumed_at, .. } = self.timers();
-        let silence_us = now.since(resumed_at.max(leader_heard_at.unwrap_or_default()));
+        let leader_heard_at = self.timers().leader_heard_at.unwrap_or_default();
+        let silence_us = now.since(leader_heard_at.max(self.stalls.resumed_at));
         silence_us > FAILED_ELECTIONS * self.config.raft.election_timeout_us.1
             && self.members().is_some_and(|members| members.is_voter(node_id))
     }

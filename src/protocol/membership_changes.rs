@@ -31,7 +31,7 @@ impl Protocol {
             return;
         }
         self.drive_conf_change(now);
-        if !self.may_change_members() {
+        if !self.may_start_change() {
             return;
         }
         let Some(members) = self.members() else { return };
@@ -45,6 +45,11 @@ impl Protocol {
         if let Some(next) = self.promotion(now) {
             self.change_members(next, "gives a vote to", now);
         }
+    }
+
+    /// Returns whether this node is the leader and may append a membership now.
+    pub(super) fn may_start_change(&self) -> bool {
+        self.may_change_members() && !self.is_transferring_leadership()
     }
 
     /// Returns the membership in which a learner that has caught up becomes a voter.
@@ -77,6 +82,7 @@ impl Protocol {
 
     /// Appends a membership. Asserts that it keeps the versions and the latest request.
     pub(super) fn append_members(&mut self, next: Membership, now: Time) -> Index {
+        assert!(!self.is_transferring_leadership(), "members change during a leadership transfer");
         if let Some(current) = self.members() {
             let (old, new) = (current.versions, next.versions);
             let is_kept = new.features >= old.features && new.program >= old.program;
@@ -118,46 +124,19 @@ impl Protocol {
         }
     }
 
-    /// Lets a leader without a vote step down when its log is committed. It asks the best successor
-    /// to start an election, so that the others need not wait for the election timeout.
-    pub(super) fn hand_over_without_vote(&mut self, now: Time) {
+    /// Lets a leader without a vote step down when its log is committed.
+    pub(super) fn step_down_without_vote(&mut self, now: Time) {
         let Some(leader) = self.leader_state() else { return };
         if leader.must_hand_over(self.memberships(), self.commit_index()) {
             // A client may wait for the removal of this leader.
             self.drive_conf_change(now);
-            if let Some(successor) = self.successor(now) {
-                self.raft.ask_to_lead(successor);
-            }
-            self.raft.step_down("is not a voter", now);
-        }
-    }
-
-    /// Returns the best next leader, if this node is the leader.
-    fn successor(&self, now: Time) -> Option<NodeId> {
-        self.leader_state()?.successor(self.members()?, now)
-    }
-
-    /// Starts to transfer the leadership because this node stops (see `Protocol::resign`).
-    pub(super) fn start_resignation(&mut self, now: Time) -> Option<Time> {
-        let (successor, heartbeat_us) = (self.successor(now)?, self.config.raft.heartbeat_us);
-        let stops_at = self.raft.leader_state_mut()?.resign(successor, heartbeat_us, now);
-        self.drive_resignation(now);
-        Some(stops_at)
-    }
-
-    /// Asks the successor of a leader that has resigned to start an election, if this is due.
-    fn drive_resignation(&mut self, now: Time) {
-        let last_index = self.log().last_index();
-        let leader = self.raft.leader_state_mut();
-        if let Some(successor) = leader.and_then(|leader| leader.successor_to_ask(last_index, now))
-        {
-            self.raft.ask_to_lead(successor);
+            self.hand_over_without_vote(now);
         }
     }
 
     /// Continues a leadership transfer, because the next leader may have the whole log by now.
     pub(super) fn drive_leadership_transfer(&mut self, now: Time) {
-        if self.leader_state().is_some_and(|leader| leader.is_transferring_leadership()) {
+        if self.is_transferring_leadership() {
             self.drive_conf_change(now);
             self.drive_resignation(now);
         }
@@ -250,9 +229,7 @@ impl Protocol {
                 ConfChangeStep::Append(members) => self.append_requested_members(members, now),
                 ConfChangeStep::Transfer(transfer) => {
                     duties.conf_changes.enter(Stage::Transferring(transfer));
-                    if let Some(leader) = self.raft.leader_state_mut() {
-                        leader.start_transfer(transfer.to);
-                    }
+                    self.set_requested_successor(Some(transfer.to));
                 }
                 ConfChangeStep::AskToLead(transfer) => {
                     duties.conf_changes.enter(Stage::Transferring(transfer));
@@ -275,17 +252,16 @@ impl Protocol {
         else {
             return ConfChangeStep::Wait;
         };
-        let last_index = self.log().last_index();
         let view = LeaderView {
             name: &self.config.own.name,
             term: self.term(),
             commit_index: self.commit_index(),
             members,
-            may_change_members: self.may_change_members(),
+            may_change_members: self.may_start_change(),
             reaches_majority: &|members, index, since| self.reaches_majority(members, index, since),
             is_in_contact: &|node_id| leader.is_in_contact(node_id, now),
             can_take_over: &|node_id| {
-                leader.has_whole_log(node_id, last_index) && leader.is_in_contact(node_id, now)
+                self.has_whole_log(node_id) && leader.is_in_contact(node_id, now)
             },
             round_trip_us: &|node_id| leader.progress().get(&node_id)?.round_trip_us(),
             heartbeat_us: self.config.raft.heartbeat_us,
@@ -340,9 +316,7 @@ impl Protocol {
         let Some(pending) = duties.and_then(|duties| duties.conf_changes.pending.take()) else {
             return;
         };
-        if let Some(leader) = self.raft.leader_state_mut() {
-            leader.end_transfer();
-        }
+        self.set_requested_successor(None);
         if let Some(name) = pending.added_name() {
             self.drop_pending_join(name);
         }

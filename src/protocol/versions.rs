@@ -18,7 +18,7 @@ impl Protocol {
     /// A member that was just stopped still counts with its last versions, but may return with
     /// others.
     pub(super) fn raise_versions(&mut self, now: Time) {
-        let Some(members) = self.raft.members().filter(|_| self.raft.may_change_members()) else {
+        let Some(members) = self.raft.members().filter(|_| self.may_start_change()) else {
             return;
         };
         // Usually, the cluster already uses the highest versions of this node.

@@ -83,7 +83,7 @@ impl Protocol {
         if self.leader().is_some() || self.is_removed() {
             return;
         }
-        let since = self.quorum_at(now).unwrap_or(Time(0)).max(self.timers().resumed_at);
+        let since = self.quorum_at(now).unwrap_or(Time(0)).max(self.stalls.resumed_at);
         let is_recent = now.since(since) < NO_MAJORITY_WARNING_US;
         if is_recent || self.reported.contact_lost_at == Some(since) {
             return;

@@ -110,6 +110,11 @@ impl Raft {
         self.log.last_index().0.saturating_sub(self.backlog.applied.0)
     }
 
+    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
+    pub(super) fn unapplied_commits(&self) -> u64 {
+        self.applicable().0.saturating_sub(self.backlog.applied.0)
+    }
+
     /// Returns whether this leader currently rejects proposals of the clients of `proposer`.
     pub(super) fn is_full(&self, leader: &Leader, proposer: NodeId) -> bool {
         if leader.pauses_proposals() {

@@ -75,11 +75,8 @@ impl Raft {
             let term = self.hard_state.term;
             self.become_follower(term, None, now, "its election timeout has expired");
         }
-        let is_poor_leader = self.would_be_full() || self.is_machine_stalled(now);
-        // A node with a stalled disk could not store its own vote.
-        if self.disk_stalled_for(now).is_some()
-            || is_poor_leader && self.election_timer.try_postpone()
-        {
+        let is_poor_leader = self.would_be_full() || self.environment.stalls.machine;
+        if self.environment.stalls.disk || is_poor_leader && self.election_timer.try_postpone() {
             self.reset_election_timer(now);
         } else if self.may_campaign() && !self.is_writing_vote() {
             self.become_pre_candidate(now);
@@ -127,8 +124,7 @@ impl Raft {
             return;
         }
         self.election_timer.repeats_requests_at = now.plus(self.config.heartbeat_us);
-        // A node with a stalled disk could not store its own vote.
-        if self.disk_stalled_for(now).is_none() {
+        if !self.environment.stalls.disk {
             self.send_vote_requests();
         }
     }
@@ -228,7 +224,7 @@ impl Raft {
     /// (thesis §3.10).
     pub(super) fn on_timeout_now(&mut self, from: NodeId, m: TimeoutNow, now: Time) {
         let is_from_leader = m.term == self.hard_state.term && self.leader() == Some(from);
-        if is_from_leader && self.may_campaign() && self.disk_stalled_for(now).is_none() {
+        if is_from_leader && self.may_campaign() && !self.environment.stalls.disk {
             self.trace_step(|| format!("takes over the leadership from {from}"));
             self.become_candidate(true, now);
         }
@@ -336,7 +332,6 @@ impl Raft {
         let term_start = self.log.last_index().next();
         let mut leader = Leader::new(me, term_start, longest_us + election_us, now);
         let is_transfer = self.role.candidacy().is_some_and(|it| it.leadership_transfer);
-        leader.stall_handover = self.new_stall_handover(is_transfer, now);
         leader.snapshot_rate = RateLimit::new(self.config.snapshot_bytes_per_second);
         if let Some(members) = self.membership.current() {
             // The votes were sent after this time. They may have waited in the socket buffer since.
@@ -344,7 +339,7 @@ impl Raft {
         }
         self.role = RoleState::Leader(Box::new(leader));
         self.election_timer.on_leader_known();
-        self.emit(RaftEvent::BecameLeader { previous_leader });
+        self.emit(RaftEvent::BecameLeader { previous_leader, is_transfer });
         self.trace(TraceLevel::Changes, || RaftTrace::Role("was elected".to_string()));
         self.trace(TraceLevel::Changes, || RaftTrace::Leader(Some(me)));
         self.recover_commit_index();

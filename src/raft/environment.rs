@@ -26,12 +26,20 @@ pub struct Environment {
     /// The last entry that the user's state machine had applied before this start. This entry is
     /// committed.
     pub machine_index: Index,
-    /// Since when the state machine has been working without a result.
-    pub machine_busy_since: Option<Time>,
+    pub stalls: Stalls,
     /// The content of the first entry of a term, if this node is elected.
     pub first_entry: InternalEntry,
     /// Which events are traced.
     pub trace_level: TraceLevel,
+}
+
+/// Which parts of this node have made no progress for a long time.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Stalls {
+    /// The node starts no election, because it could not store its own vote.
+    pub disk: bool,
+    /// The node postpones its first election, and reports the stall to the leader.
+    pub machine: bool,
 }
 
 impl Environment {
@@ -43,7 +51,7 @@ impl Environment {
             caught_up_at: now,
             pace: u64::MAX,
             machine_index: Index(0),
-            machine_busy_since: None,
+            stalls: Stalls::default(),
             first_entry: InternalEntry::Empty,
             trace_level: TraceLevel::default(),
         }

@@ -29,6 +29,8 @@ pub enum RaftEvent {
     BecameLeader {
         /// The previous leader, and when this node last heard from it.
         previous_leader: Option<(NodeId, Time)>,
+        /// Whether the previous leader has asked this node to start the election.
+        is_transfer: bool,
     },
     /// This node is not the leader any more.
     SteppedDown,

@@ -75,11 +75,6 @@ impl Raft {
 
     /// Processes all timeouts that have expired.
     pub fn tick(&mut self, now: Time) {
-        let late_us = self.deadline().map_or(0, |due| now.since(due));
-        if late_us > self.config.election_timeout_us.1 {
-            self.resumed_at = now;
-        }
-        self.report_disk_stall(now);
         self.tick_leader(now);
         self.tick_election(now);
     }
@@ -91,7 +86,6 @@ impl Raft {
         if vote_issued_at.is_some_and(|at| at < now) {
             self.on_vote_written(now);
         }
-        self.report_disk_stall(now);
         self.count_own_vote(now);
         self.advance_commit();
     }
@@ -99,10 +93,6 @@ impl Raft {
     /// Records that the state machine has applied the log up to `index`. This makes room for new
     /// entries.
     pub fn applied(&mut self, index: Index) {
-        let has_advanced = index > self.backlog.applied;
-        if let Some(leader) = self.role.as_leader_mut().filter(|_| has_advanced) {
-            leader.stall_handover.end();
-        }
         self.backlog.advance(&self.log, index);
     }
 

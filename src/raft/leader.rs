@@ -9,7 +9,6 @@ use crate::membership::Membership;
 
 use super::entries::{SelectedEntries, Selection};
 use super::log::Log;
-use super::machine_stall::StallHandover;
 use super::membership_history::MembershipHistory;
 use super::message::{AppendEntries, FetchChunk, InstallSnapshot, RaftMessage};
 use super::progress::Progress;
@@ -17,7 +16,6 @@ use super::proposals::DuplicateFilter;
 use super::quorum;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
-use super::resign::Resignation;
 use super::snapshot::SnapshotMeta;
 use super::snapshot_transfer::SnapshotSource;
 use super::step_error::StepError;
@@ -60,13 +58,8 @@ pub struct Leader {
     pub(super) reads: ReadIndexQueue,
     /// Finds duplicate proposals.
     pub(super) duplicate_filter: DuplicateFilter,
-    /// Set if this node is about to stop.
-    pub(super) resignation: Option<Resignation>,
-    /// The next leader, if a client has requested a leadership transfer. The leader accepts no
-    /// proposals while it is set.
-    pub(super) transfer_target: Option<NodeId>,
-    /// Lets another voter lead if the state machine is stalled.
-    pub(super) stall_handover: StallHandover,
+    /// Whether the leader accepts no proposals, so that the next leader can receive its whole log.
+    pub(super) pauses_proposals: bool,
     /// Limits the rate of snapshots to all followers together.
     pub(super) snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
@@ -114,16 +107,15 @@ impl Leader {
         self.needs_complete_snapshot
     }
 
-    /// Starts to transfer the leadership to a follower (thesis §3.10). The leader accepts no
-    /// proposals until `end_transfer`.
-    pub fn start_transfer(&mut self, to: NodeId) {
-        assert!(self.progress.contains_key(&to), "{to} is no follower");
-        self.transfer_target = Some(to);
+    /// Starts or ends the pause of proposals before a leadership transfer (thesis §3.10).
+    pub fn pause_proposals(&mut self, pauses: bool) {
+        self.pauses_proposals = pauses;
     }
 
-    /// Ends the transfer of the leadership, if there is one.
-    pub fn end_transfer(&mut self) {
-        self.transfer_target = None;
+    /// Returns whether the leader appends neither commands nor ticks, so that another voter can
+    /// receive its whole log.
+    pub fn pauses_proposals(&self) -> bool {
+        self.pauses_proposals
     }
 
     /// Check-quorum (thesis §6.2): returns false if this leader has to step down, because it had no
@@ -154,33 +146,6 @@ impl Leader {
     pub fn next_seq(&mut self) -> u64 {
         self.seq += 1;
         self.seq
-    }
-
-    /// Returns whether a leadership transfer is in progress. The leader then accepts no proposals,
-    /// because the next leader might not receive them.
-    pub fn is_transferring_leadership(&self) -> bool {
-        self.resignation.is_some() || self.transfer_target.is_some()
-    }
-
-    /// Returns whether the leader appends neither commands nor ticks, so that another voter can
-    /// receive its whole log.
-    pub fn pauses_proposals(&self) -> bool {
-        self.is_transferring_leadership() || self.stall_handover.is_in_progress()
-    }
-
-    /// Starts to transfer the leadership because this node stops. Returns the time at which the
-    /// node stops at the latest.
-    pub fn resign(&mut self, successor: NodeId, heartbeat_us: u64, now: Time) -> Time {
-        let resignation = self.resignation.insert(Resignation::new(successor, heartbeat_us, now));
-        now.plus(resignation.handover_us)
-    }
-
-    /// Returns the successor of a leader that has resigned, if it has to be asked now to start an
-    /// election. `last_index` is the end of the log.
-    pub fn successor_to_ask(&mut self, last_index: Index, now: Time) -> Option<NodeId> {
-        let successor = self.resignation?.successor;
-        let has_whole_log = self.has_whole_log(successor, last_index);
-        self.resignation.as_mut()?.try_ask(has_whole_log, now).then_some(successor)
     }
 
     /// Returns whether this leader has committed an entry of its term, and the latest membership.
@@ -282,14 +247,11 @@ impl Leader {
 
     /// Returns when the next timeout of the leader is due.
     pub fn deadline(&self) -> Time {
-        let resignation_at =
-            self.resignation.as_ref().map_or(self.heartbeat_at, Resignation::deadline);
-        let own = self.heartbeat_at.min(resignation_at);
         let of_member = |progress: &Progress| {
             [progress.deadline(), progress.commit_notifier.deadline()].into_iter()
         };
         let of_members = self.progress.values().flat_map(of_member).flatten();
-        of_members.chain(self.snapshot_rate.deadline()).fold(own, Time::min)
+        of_members.chain(self.snapshot_rate.deadline()).fold(self.heartbeat_at, Time::min)
     }
 
     /// Returns the first member, or the next one after `last`. The leader itself is not included.
@@ -365,11 +327,6 @@ impl Leader {
         for progress in self.progress.values_mut() {
             progress.abort_snapshot_if(&is_useless);
         }
-    }
-
-    /// Returns whether this follower has the whole log, which ends at `last_index`.
-    pub fn has_whole_log(&self, member: NodeId, last_index: Index) -> bool {
-        self.progress.get(&member).is_some_and(|progress| progress.match_index() == last_index)
     }
 
     /// Returns for how long a member may be silent and still be in contact, in microseconds.
@@ -484,39 +441,6 @@ impl Leader {
         };
         let in_contact = self.progress.values().filter(is_in_contact);
         in_contact.filter_map(|progress| progress.needed_after()).min()
-    }
-
-    /// Returns the next leader if this node stops: the target of a leadership transfer that is in
-    /// progress, or else the best voter.
-    pub fn successor(&self, members: &Membership, now: Time) -> Option<NodeId> {
-        self.transfer_target.or(self.best_voter(members, |_| true, now))
-    }
-
-    /// Returns the best voter that has all entries up to `index`, and whose state machine works.
-    pub(super) fn working_voter(
-        &self,
-        members: &Membership,
-        index: Index,
-        now: Time,
-    ) -> Option<NodeId> {
-        self.best_voter(members, |it| !it.is_stalled() && it.match_index() >= index, now)
-    }
-
-    /// Returns the voter with the longest log among the suitable ones that have recently replied.
-    /// Among equal logs, it prefers a voter whose state machine works.
-    fn best_voter(
-        &self,
-        members: &Membership,
-        is_suitable: impl Fn(&Progress) -> bool,
-        now: Time,
-    ) -> Option<NodeId> {
-        let voters = members.voters().filter_map(|member| member.node_id);
-        let in_contact = voters.filter(|voter| self.is_in_contact(*voter, now));
-        in_contact
-            .filter_map(|voter| Some((voter, self.progress.get(&voter)?)))
-            .filter(|(_, progress)| is_suitable(progress))
-            .max_by_key(|(_, it)| (it.match_index(), !it.is_stalled(), it.contact_at))
-            .map(|(voter, _)| voter)
     }
 
     /// Returns the highest message number that a member has answered, or 0 if there is none. The

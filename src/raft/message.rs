@@ -220,7 +220,7 @@ pub struct HeartbeatReply {
     pub verified: Index,
     /// Whether the node currently rejects entries, because its state machine is too far behind.
     pub full: bool,
-    /// Whether its state machine has returned no result for a long time (`machine_stall`).
+    /// Whether its state machine has returned no result for a long time (`Stalls`).
     pub stalled: bool,
 }
 

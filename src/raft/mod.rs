@@ -24,8 +24,9 @@
 //!   that the leader was removed (`protocol/removal.rs`).
 //! - It keeps the `Environment` up to date, above all the nodes that can be reached.
 //! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
-//! - After `FollowerReplied`, it continues a leadership transfer and calls `confirm_reads`.
+//! - After `FollowerReplied`, it calls `confirm_reads`.
 //! - After `Committed`, it lets a leader without a vote step down (thesis §4.2.2).
+//! - It decides when a leader hands over its role, and to which voter (`protocol/handover.rs`).
 //!
 //! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm stores
 //! and replicates them, but never reads names, addresses or the liveness of a member.
@@ -34,9 +35,7 @@
 //!
 //! - Interface: `inputs` contains all public functions that change the state, and `view` all that
 //!   read it. `environment` contains the values that the caller keeps up to date.
-//! - Elections: `election`, `election_timer` and `leader_contact`. `resign` transfers the
-//!   leadership before a node stops. A leader whose disk does not complete writes steps down
-//!   (`disk_stall`). If its state machine hangs, it looks for a successor (`machine_stall`).
+//! - Elections: `election`, `election_timer` and `leader_contact`.
 //! - Replication: `replication` sends and receives entries. `progress` and `inflights` track what
 //!   each follower has, `write_tracker` tracks what this node has on disk, and `quorum` decides
 //!   what is committed. `commit_notifier` decides when to send the commit index separately.
@@ -73,7 +72,6 @@ pub mod inflights;
 pub mod leader;
 pub mod leader_contact;
 pub mod log;
-mod machine_stall;
 pub mod membership_history;
 pub mod message;
 pub mod message_size;
@@ -90,7 +88,6 @@ pub mod types;
 pub mod write_tracker;
 
 mod commit_notifier;
-mod disk_stall;
 mod election;
 mod election_timer;
 mod fetch_snapshot;
@@ -103,7 +100,6 @@ mod rate_limit;
 mod read_index;
 mod removal;
 mod replication;
-mod resign;
 mod snapshot_state;
 mod step_error;
 #[cfg(test)]
@@ -132,7 +128,6 @@ use self::write_tracker::WriteTracker;
 pub use self::hard_state::{HardState, PersistedState, WriteBatch};
 pub use self::inputs::RaftReady;
 pub use self::step_error::StepError;
-pub use self::view::Timers;
 
 /// The settings of the algorithm.
 #[derive(Clone, Debug)]
@@ -171,9 +166,6 @@ pub struct Raft {
     pub(crate) role: RoleState,
     pub(crate) election_timer: ElectionTimer,
     pub(crate) leader_contact: LeaderContact,
-    /// When this node was started, or last continued after a long suspension. The timeouts for a
-    /// stalled disk and for the loss of the majority start at this time at the earliest.
-    pub(crate) resumed_at: Time,
     /// The latest notice from another node that this node was removed.
     pub(crate) removal_notice: Option<message::RemovedNotice>,
     pub(crate) environment: Environment,
@@ -209,7 +201,6 @@ impl Raft {
             role: RoleState::follower(None),
             election_timer: ElectionTimer::new(now),
             leader_contact: LeaderContact::default(),
-            resumed_at: now,
             removal_notice: None,
             environment: Environment::new(now),
             random,

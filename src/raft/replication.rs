@@ -128,8 +128,6 @@ impl Raft {
             self.emit(RaftEvent::HeartbeatsSent);
             self.search_sources(now);
             self.check_quorum(now);
-            self.check_disk(now);
-            self.check_machine(now);
         }
         self.emit(RaftEvent::LeaderTicked);
     }
@@ -394,7 +392,7 @@ impl Raft {
             true => Index(0),
             false => verified.min(self.writes.durable()),
         };
-        let (full, stalled) = (self.refuses_entries(), self.is_machine_stalled(now));
+        let (full, stalled) = (self.refuses_entries(), self.environment.stalls.machine);
         let term = self.hard_state.term;
         let reply = HeartbeatReply { term, seq, matched, verified, full, stalled };
         let reply = RaftMessage::HeartbeatReply(reply);

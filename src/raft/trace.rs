@@ -19,7 +19,6 @@ pub enum TraceLevel {
 pub struct Reporting {
     /// This node was removed.
     pub(super) removal: bool,
-    pub(super) disk_stall: bool,
     /// Replies take longer than the longest election timeout.
     pub(super) slow_replies: bool,
 }

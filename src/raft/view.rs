@@ -25,8 +25,17 @@ pub struct Timers {
     pub leader_heard_at: Option<Time>,
     /// When this node last had contact with a majority. Not updated while it is the leader.
     pub quorum_at: Option<Time>,
-    /// When this node last continued after a long suspension, or started.
-    pub resumed_at: Time,
+}
+
+/// How far the state machine is behind the log.
+#[derive(Clone, Copy, Debug)]
+pub struct BacklogStatus {
+    /// The last entry that the state machine has applied or received in a snapshot.
+    pub applied: Index,
+    /// Number of entries that it can apply now, but has not applied yet.
+    pub unapplied_commits: u64,
+    /// Whether this node would accept no proposals as a leader until it has applied some of them.
+    pub blocks_proposals: bool,
 }
 
 /// The components.
@@ -60,6 +69,15 @@ impl Raft {
     /// Returns which writes are complete.
     pub fn writes(&self) -> &WriteTracker {
         &self.writes
+    }
+
+    /// Returns how far the state machine is behind the log.
+    pub fn backlog(&self) -> BacklogStatus {
+        BacklogStatus {
+            applied: self.backlog.applied,
+            unapplied_commits: self.unapplied_commits(),
+            blocks_proposals: self.would_be_full(),
+        }
     }
 
     /// Returns the latest snapshot, and the one that this node is receiving.
@@ -128,13 +146,11 @@ impl Raft {
     }
 
     /// Returns whether the next change of the membership is allowed: the previous one must be
-    /// committed, and so must an entry of the leader's term (Ongaro's note of 2015). No leadership
-    /// transfer may be in progress, and a leader without a vote makes no changes.
+    /// committed, and so must an entry of the leader's term (Ongaro's note of 2015). A leader
+    /// without a vote makes no changes.
     pub fn may_change_members(&self) -> bool {
         self.role.as_leader().is_some_and(|leader| {
-            leader.has_committed_in_term(&self.membership, self.commit_index)
-                && self.is_voter()
-                && !leader.is_transferring_leadership()
+            leader.has_committed_in_term(&self.membership, self.commit_index) && self.is_voter()
         })
     }
 
@@ -142,18 +158,13 @@ impl Raft {
     pub fn has_room(&self) -> bool {
         self.role.as_leader().is_some_and(|leader| !self.is_full(leader, self.me.node_id))
     }
-
-    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
-    pub fn unapplied_commits(&self) -> u64 {
-        self.applicable().0.saturating_sub(self.backlog.applied.0)
-    }
 }
 
 /// Deadlines and contacts.
 impl Raft {
     /// Returns when to call `tick` next if there is no other input.
     pub fn deadline(&self) -> Option<Time> {
-        let of_role = match self.role.as_leader() {
+        match self.role.as_leader() {
             Some(leader) => Some(leader.deadline()),
             None => {
                 let may_campaign = self.may_campaign() && !self.is_writing_vote();
@@ -161,8 +172,7 @@ impl Raft {
                 let deadline = is_needed.then_some(self.election_timer.deadline);
                 deadline.into_iter().chain(self.repeats_requests_at()).min()
             }
-        };
-        of_role.into_iter().chain(self.disk_stall_deadline()).min()
+        }
     }
 
     /// Returns the state of the timeouts, for the status of the node and for warnings.
@@ -173,7 +183,6 @@ impl Raft {
             pre_vote_attempts: self.election_timer.pre_vote_attempts,
             leader_heard_at: self.leader_contact.heard_at,
             quorum_at: self.leader_contact.quorum_at,
-            resumed_at: self.resumed_at,
         }
     }
 
@@ -185,12 +194,5 @@ impl Raft {
             }
             _ => self.leader_contact.quorum_at,
         }
-    }
-
-    /// Returns for how long the disk has completed no write, in microseconds. Returns `None` if the
-    /// disk is not stalled.
-    pub fn disk_stalled_for(&self, now: Time) -> Option<u64> {
-        let waiting_us = now.since(self.disk_silent_since()?);
-        (waiting_us > self.disk_stall_timeout_us()).then_some(waiting_us)
     }
 }

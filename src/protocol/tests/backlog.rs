@@ -145,7 +145,7 @@ fn a_slow_state_machine_serves_the_clients_of_all_nodes() {
         }
         // The state machine applies an entry every 10 ms.
         let protocol = world.protocol(0);
-        let next = Index(protocol.applicable().0 + 1 - protocol.unapplied_commits().max(1));
+        let next = Index(protocol.applicable().0 + 1 - protocol.backlog().unapplied_commits.max(1));
         world.step(0, |protocol, _| protocol.applied(next));
         for (node_index, accepted) in accepted.iter_mut().enumerate() {
             let last_index = |world: &World| world.protocol(0).log().last_index().0;

@@ -1,6 +1,7 @@
 //! A leader whose state machine hangs lets another voter lead.
 
-use super::world::{Flight, MS, Plan, World};
+use super::resign::lose_requests_to_lead;
+use super::world::{MS, Plan, World};
 use crate::ids::Index;
 use crate::protocol::message::Message;
 use crate::raft::backlog::BacklogLimit;
@@ -20,7 +21,7 @@ fn world(voters: usize, seed: u64) -> World {
 fn set_hanging(world: &mut World, node_index: usize, hangs: bool) {
     world.nodes[node_index].hangs_in_apply = hangs;
     world.step(node_index, |protocol, now| {
-        protocol.environment_mut().machine_busy_since = hangs.then_some(now);
+        protocol.set_machine_busy_since(hangs.then_some(now));
     });
 }
 
@@ -29,18 +30,6 @@ fn fill(world: &mut World) {
     while world.protocol(0).has_room() {
         assert!(world.propose(0, "x"));
     }
-}
-
-/// Runs while all requests to start an election are lost. Returns their recipients.
-fn lose_requests_to_lead(world: &mut World, micros: u64) -> Vec<usize> {
-    let is_request =
-        |it: &Flight| matches!(it.envelope.message, Message::Raft(RaftMessage::TimeoutNow(_)));
-    let (end, mut asked) = (world.now + micros, Vec::new());
-    while world.now < end {
-        asked.extend(world.take_messages(is_request).iter().map(|flight| flight.to));
-        world.run_for(MS / 20);
-    }
-    asked
 }
 
 /// Runs while all entries for these nodes are lost.
@@ -199,7 +188,7 @@ fn a_leader_accepts_commands_as_soon_as_its_state_machine_continues() {
     // An earlier snapshot that is saved now reports an old index.
     world.step(0, |protocol, _| protocol.applied(Index(1)));
     assert!(world.leader_state(0).pauses_proposals());
-    assert!(world.protocol(0).may_change_members());
+    assert!(world.protocol(0).may_start_change());
     assert_eq!(world.warnings(0).len(), 1);
     set_hanging(&mut world, 0, false);
     assert!(world.protocol(0).has_room(), "the leader waits for its next heartbeat");
@@ -265,9 +254,10 @@ fn an_entry_that_blocks_all_state_machines_causes_no_election_with_rare_heartbea
     let mut world = world(3, 0);
     for node_index in 0..3 {
         world.step(node_index, |protocol, _| {
-            let config = &mut protocol.raft.config;
-            config.heartbeat_us = 1_600 * MS;
-            config.election_timeout_us = (8_000 * MS, 16_000 * MS);
+            for config in [&mut protocol.config.raft, &mut protocol.raft.config] {
+                config.heartbeat_us = 1_600 * MS;
+                config.election_timeout_us = (8_000 * MS, 16_000 * MS);
+            }
         });
     }
     // A new leader uses the new timeouts.

@@ -10,6 +10,16 @@ fn is_timeout_now(flight: &Flight) -> bool {
     matches!(flight.envelope.message, Message::Raft(RaftMessage::TimeoutNow(_)))
 }
 
+/// Runs while all requests to start an election are lost. Returns their recipients.
+pub(super) fn lose_requests_to_lead(world: &mut World, micros: u64) -> Vec<usize> {
+    let (end, mut asked) = (world.now + micros, Vec::new());
+    while world.now < end {
+        asked.extend(world.take_messages(is_timeout_now).iter().map(|flight| flight.to));
+        world.run_for(MS / 20);
+    }
+    asked
+}
+
 /// Stops a node as its engine does. Returns the time that this took, in microseconds.
 fn stop(world: &mut World, node_index: usize) -> u64 {
     let began = world.now;
@@ -66,10 +76,7 @@ fn a_silent_voter_is_not_the_successor() {
     (2..5).for_each(|offset| world.nodes[(leader + offset) % 5].holds_writes = true);
     assert!(world.propose(leader, "x"));
     world.run_for(5 * MS);
-    let successor = |world: &World| {
-        let members = world.protocol(leader).members().unwrap();
-        world.leader_state(leader).successor(members, world.clock(leader)).unwrap()
-    };
+    let successor = |world: &World| world.protocol(leader).successor(world.clock(leader)).unwrap();
     assert_eq!(successor(&world), world.nodes[dead].node_id);
     world.crash(dead);
     world.run_for(400 * MS);
@@ -93,6 +100,33 @@ fn a_successor_that_is_behind_is_asked_after_a_heartbeat() {
     world.run_until(2 * MS, "a request to start an election", |world| {
         world.events.values().any(is_timeout_now)
     });
+}
+
+/// Two voters that are asked at the same time could split the votes.
+#[test]
+fn a_leader_that_stops_during_a_requested_transfer_asks_the_same_voter() {
+    for requested in 1..3 {
+        let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, 0);
+        world.run_for(100 * MS);
+        world.request_transfer(0, requested);
+        assert_eq!(lose_requests_to_lead(&mut world, 5 * MS), [requested]);
+        world.step(0, |protocol, now| protocol.resign(now));
+        assert_eq!(lose_requests_to_lead(&mut world, 5 * MS), [requested]);
+    }
+}
+
+/// With a new entry, the other voters could reject the successor, because its log is too short.
+#[test]
+fn a_leader_that_stops_appends_no_change_of_members_or_liveness() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(5).with_failure_detector());
+    world.run_for(500 * MS);
+    let last_index = world.protocol(leader).log().last_index();
+    world.step(leader, |protocol, now| protocol.resign(now));
+    world.crash((leader + 1) % 5);
+    world.restart_with_empty_log((leader + 2) % 5);
+    lose_requests_to_lead(&mut world, 500 * MS);
+    assert_eq!(world.leaders(), [leader]);
+    assert_eq!(world.protocol(leader).log().last_index(), last_index);
 }
 
 /// A node does not wait if no other node can take over, or if it is not the leader.

@@ -419,6 +419,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         peers,
         liveness: _,
         duties,
+        stalls: _,
         disputes: _,
         failure,
         reported: _,
@@ -438,7 +439,6 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         role,
         election_timer,
         leader_contact,
-        resumed_at: _,
         removal_notice,
         environment: _,
         random: _,
@@ -462,6 +462,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         conf_changes,
         autopilot,
         detector: _,
+        handovers: _,
         supported_versions: _,
         is_tick_due: _,
     }) = duties

@@ -19,7 +19,7 @@ const MAX_HANDOVER_TIME_US: u64 = 1_000_000;
 
 /// The state of a leader whose node is about to stop.
 #[derive(Clone, Copy, Debug)]
-pub struct Resignation {
+pub(super) struct Resignation {
     pub(super) successor: NodeId,
     /// Time after which the node stops at the latest, in microseconds.
     pub(super) handover_us: u64,
@@ -35,7 +35,7 @@ impl Resignation {
     }
 
     /// Returns when to call `try_ask` again.
-    pub fn deadline(&self) -> Time {
+    pub(super) fn deadline(&self) -> Time {
         self.ask_at
     }
 

@@ -1,0 +1,172 @@
+//! Decides when a leader gives up its role on purpose, and which voter leads next (thesis §3.10).
+//!
+//! | reason | next leader | this node |
+//! |---|---|---|
+//! | a client requests it (`membership::conf_change`) | chosen by the client | pauses proposals |
+//! | this node stops (`resignation`) | the best voter | pauses proposals |
+//! | its state machine hangs (`stalled_machine`) | the best voter that works | pauses proposals |
+//! | it has no vote (thesis §4.2.2) | the best voter | steps down |
+//! | its disk hangs (`stalls`) | elected as after a crash | steps down |
+//!
+//! While proposals are paused, the next leader can receive the whole log. The algorithm only
+//! provides the steps: `pause_proposals`, `ask_to_lead` and `step_down`.
+
+mod resignation;
+mod stalled_machine;
+
+use crate::ids::{NodeId, Time};
+use crate::raft::progress::Progress;
+
+use self::resignation::Resignation;
+use self::stalled_machine::StallHandover;
+use super::Protocol;
+
+/// The handovers that a leader has started. Several can be in progress at the same time.
+#[derive(Clone, Debug)]
+pub(super) struct Handovers {
+    /// The next leader, if a client has requested a leadership transfer.
+    requested: Option<NodeId>,
+    /// Set if this node is about to stop.
+    resignation: Option<Resignation>,
+    stall: StallHandover,
+}
+
+impl Handovers {
+    fn is_transferring(&self) -> bool {
+        self.requested.is_some() || self.resignation.is_some()
+    }
+}
+
+impl Protocol {
+    /// Returns the state of a leader that was elected now. `is_transfer` is true if the previous
+    /// leader has asked for this.
+    pub(super) fn new_handovers(&self, is_transfer: bool, now: Time) -> Handovers {
+        // A stalled leader asks no stalled voter, so such a transfer had another reason.
+        let has_to_wait = is_transfer && !self.is_machine_unfit_to_lead(now);
+        let stall = StallHandover::new(has_to_wait, self.commit_index(), now);
+        Handovers { requested: None, resignation: None, stall }
+    }
+
+    /// Returns the handovers if this node is the leader.
+    fn handovers(&self) -> Option<&Handovers> {
+        self.duties.as_ref().filter(|_| self.leads()).map(|duties| &duties.handovers)
+    }
+
+    /// Changes the handovers, and pauses proposals while one is in progress. Returns `None` if this
+    /// node is not the leader.
+    fn change_handovers<T>(&mut self, change: impl FnOnce(&mut Handovers) -> T) -> Option<T> {
+        let (leader, duties) = self.raft.leader_state_mut().zip(self.duties.as_mut())?;
+        let handovers = &mut duties.handovers;
+        let result = change(handovers);
+        leader.pause_proposals(handovers.is_transferring() || handovers.stall.is_in_progress());
+        Some(result)
+    }
+
+    /// Returns whether this leader transfers its leadership for a client, or because it stops. It
+    /// then appends no changes of the members or their liveness either.
+    pub(super) fn is_transferring_leadership(&self) -> bool {
+        self.handovers().is_some_and(Handovers::is_transferring)
+    }
+
+    /// Starts the transfer that a client has requested, or ends it if `to` is `None`.
+    pub(super) fn set_requested_successor(&mut self, to: Option<NodeId>) {
+        if let Some((leader, to)) = self.leader_state().zip(to) {
+            assert!(leader.progress().contains_key(&to), "{to} is no follower");
+        }
+        self.change_handovers(|handovers| handovers.requested = to);
+    }
+
+    /// Returns the next leader, if this node is the leader: the one that a client has requested, or
+    /// else the best voter.
+    pub(super) fn successor(&self, now: Time) -> Option<NodeId> {
+        self.handovers()?.requested.or_else(|| self.best_voter(|_| true, now))
+    }
+
+    /// Returns the voter with the longest log among the suitable ones that have recently replied.
+    /// Among equal logs, it prefers a voter whose state machine works.
+    fn best_voter(&self, is_suitable: impl Fn(&Progress) -> bool, now: Time) -> Option<NodeId> {
+        let leader = self.leader_state()?;
+        let voters = self.members()?.voters().filter_map(|member| member.node_id);
+        voters
+            .filter(|voter| leader.is_in_contact(*voter, now))
+            .filter_map(|voter| Some((voter, leader.progress().get(&voter)?)))
+            .filter(|(_, progress)| is_suitable(progress))
+            .max_by_key(|(_, it)| (it.match_index(), !it.is_stalled(), it.contact_at))
+            .map(|(voter, _)| voter)
+    }
+
+    /// Returns whether this node is the leader, and the follower has its whole log.
+    pub(super) fn has_whole_log(&self, follower: NodeId) -> bool {
+        let progress = self.leader_state().and_then(|leader| leader.progress().get(&follower));
+        progress.is_some_and(|progress| progress.match_index() == self.log().last_index())
+    }
+
+    /// Asks the successor to start an election, so that the others need not wait for the election
+    /// timeout, and steps down.
+    pub(super) fn hand_over_without_vote(&mut self, now: Time) {
+        if let Some(successor) = self.successor(now) {
+            self.raft.ask_to_lead(successor);
+        }
+        self.raft.step_down("is not a voter", now);
+    }
+
+    /// Starts to transfer the leadership because this node stops (see `Protocol::resign`).
+    pub(super) fn start_resignation(&mut self, now: Time) -> Option<Time> {
+        let resignation =
+            Resignation::new(self.successor(now)?, self.config.raft.heartbeat_us, now);
+        self.change_handovers(|handovers| handovers.resignation = Some(resignation))?;
+        self.drive_resignation(now);
+        Some(now.plus(resignation.handover_us))
+    }
+
+    /// Asks the successor of a leader that has resigned to start an election, if this is due.
+    pub(super) fn drive_resignation(&mut self, now: Time) {
+        let Some(mut resignation) = self.handovers().and_then(|it| it.resignation) else { return };
+        if resignation.try_ask(self.has_whole_log(resignation.successor), now) {
+            self.change_handovers(|handovers| handovers.resignation = Some(resignation));
+            self.raft.ask_to_lead(resignation.successor);
+        }
+    }
+
+    /// Returns when to call `drive_resignation` next.
+    pub(super) fn resignation_deadline(&self) -> Option<Time> {
+        Some(self.handovers()?.resignation?.deadline())
+    }
+
+    /// Steps down if the disk is stalled. Otherwise starts, continues or ends the handover for a
+    /// stalled state machine. Called at each heartbeat.
+    pub(super) fn hand_over_if_stalled(&mut self, now: Time) {
+        let Some((leader, handovers)) = self.leader_state().zip(self.handovers()) else { return };
+        if self.disk_stalled_for(now).is_some() {
+            return self.raft.step_down("its disk is stalled", now);
+        }
+        let (mut stall, max_silence_us) = (handovers.stall, leader.max_silence_us());
+        let index = stall.required_index(self.commit_index(), max_silence_us, now);
+        let backlog = self.backlog();
+        // A leader appends no ticks before it has applied the first entry of its term.
+        let blocks_others = backlog.blocks_proposals || backlog.applied < leader.term_start();
+        let is_needed = self.is_machine_unfit_to_lead(now)
+            && blocks_others
+            && now >= stall.earliest_at
+            && !handovers.is_transferring();
+        let works = |it: &Progress| is_needed && !it.is_stalled() && it.match_index() >= index;
+        match self.best_voter(works, now) {
+            Some(successor) => {
+                if !stall.is_in_progress() {
+                    let text = "its state machine is stalled, so it asks another voter to lead";
+                    self.warn(text.to_string());
+                }
+                if stall.try_ask(self.has_whole_log(successor), max_silence_us, now) {
+                    self.raft.ask_to_lead(successor);
+                }
+            }
+            None => stall.end(),
+        }
+        self.change_handovers(|handovers| handovers.stall = stall);
+    }
+
+    /// Ends the handover for a stalled state machine, because it has applied another entry.
+    pub(super) fn on_machine_progress(&mut self) {
+        self.change_handovers(|handovers| handovers.stall.end());
+    }
+}

@@ -1,0 +1,119 @@
+//! Detects that the disk or the state machine of this node hangs. Such a node is useless as a
+//! leader: it could continue to send heartbeats, but could not complete any request. It therefore
+//! avoids elections (`raft::environment::Stalls`), and gives up the leadership (`handover`).
+//!
+//! A suspension of the whole process is no stall, so the timeouts start again after it.
+
+use crate::ids::Time;
+use crate::raft::environment::Stalls;
+
+use super::Protocol;
+
+/// A disk is stalled if writes are pending and none completes within this many times the longest
+/// election timeout.
+const DISK_STALL_TIMEOUTS: u64 = 5;
+/// A disk is always stalled after this time, in microseconds.
+const MAX_DISK_STALL_TIMEOUT_US: u64 = 10_000_000;
+/// Time without a result after which a leader's state machine is stalled, in microseconds.
+const LEADER_STALL_US: u64 = 3_000_000;
+/// The same for other nodes. It is shorter because they apply each entry a little later. So an
+/// entry that blocks all nodes causes no election.
+const FOLLOWER_STALL_US: u64 = 2_000_000;
+
+/// The times from which stalls are measured.
+#[derive(Clone, Debug)]
+pub(super) struct StallDetector {
+    /// When this node was started, or last continued after a long suspension.
+    pub(super) resumed_at: Time,
+    /// Since when the state machine has been working without a result.
+    machine_busy_since: Option<Time>,
+    /// Whether a stall of the disk was logged, and its end was not.
+    is_disk_reported: bool,
+}
+
+impl StallDetector {
+    pub(super) fn new(now: Time) -> StallDetector {
+        StallDetector { resumed_at: now, machine_busy_since: None, is_disk_reported: false }
+    }
+
+    /// Returns for how long the state machine has worked without a result, in microseconds.
+    fn machine_busy_us(&self, now: Time) -> u64 {
+        self.machine_busy_since.map_or(0, |since| now.since(since.max(self.resumed_at)))
+    }
+}
+
+impl Protocol {
+    /// Records since when the state machine has been working without a result. `None` if it is
+    /// idle.
+    pub fn set_machine_busy_since(&mut self, since: Option<Time>) {
+        self.stalls.machine_busy_since = since;
+    }
+
+    #[cfg(test)]
+    pub fn machine_busy_since(&self) -> Option<Time> {
+        self.stalls.machine_busy_since
+    }
+
+    /// Returns for how long the disk has completed no write, in microseconds. Returns `None` if the
+    /// disk is not stalled.
+    pub fn disk_stalled_for(&self, now: Time) -> Option<u64> {
+        let waiting_us = now.since(self.disk_silent_since()?);
+        (waiting_us > self.disk_stall_timeout_us()).then_some(waiting_us)
+    }
+
+    /// Passes the current stalls to the algorithm. Must be called before each message and tick.
+    pub(super) fn update_stalls(&mut self, now: Time) {
+        self.raft.environment_mut().stalls = Stalls {
+            disk: self.disk_stalled_for(now).is_some(),
+            machine: self.stalls.machine_busy_us(now) >= FOLLOWER_STALL_US,
+        };
+    }
+
+    /// Detects a suspension of this node: a tick that is later than the longest election timeout.
+    pub(super) fn detect_suspension(&mut self, due: Option<Time>, now: Time) {
+        if due.is_some_and(|due| now.since(due) > self.config.raft.election_timeout_us.1) {
+            self.stalls.resumed_at = now;
+        }
+    }
+
+    /// Returns whether the state machine is stalled for so long that this node must not lead.
+    pub(super) fn is_machine_unfit_to_lead(&self, now: Time) -> bool {
+        // The last reply of a follower can be older than one heartbeat interval.
+        let until_reported_us = FOLLOWER_STALL_US + 2 * self.config.raft.heartbeat_us;
+        self.stalls.machine_busy_us(now) >= LEADER_STALL_US.max(until_reported_us)
+    }
+
+    /// Returns when the disk will count as stalled if it does not complete a write before.
+    pub(super) fn disk_stall_deadline(&self) -> Option<Time> {
+        let since = self.disk_silent_since().filter(|_| !self.stalls.is_disk_reported)?;
+        Some(since.plus(self.disk_stall_timeout_us() + 1))
+    }
+
+    /// Logs once when the disk is stalled, and once when it works again.
+    pub(super) fn report_disk_stall(&mut self, now: Time) {
+        let stalled_for = self.disk_stalled_for(now);
+        if stalled_for.is_some() == self.stalls.is_disk_reported {
+            return;
+        }
+        self.stalls.is_disk_reported = stalled_for.is_some();
+        self.warn(match stalled_for {
+            Some(waiting_us) => format!(
+                "its disk has not completed a write for {} ms, and all requests wait for it",
+                waiting_us / 1000
+            ),
+            None => "its disk completes writes again".to_string(),
+        });
+    }
+
+    /// Returns since when the disk has completed nothing although a write is pending. A suspension
+    /// of this node does not count, unless the disk was stalled before.
+    fn disk_silent_since(&self) -> Option<Time> {
+        let since = self.writes().waiting_since()?;
+        Some(if self.stalls.is_disk_reported { since } else { since.max(self.stalls.resumed_at) })
+    }
+
+    fn disk_stall_timeout_us(&self) -> u64 {
+        let longest_us = self.config.raft.election_timeout_us.1;
+        (longest_us * DISK_STALL_TIMEOUTS).min(MAX_DISK_STALL_TIMEOUT_US)
+    }
+}
