@@ -17,6 +17,7 @@
 //!                     cluster that does not
 //!   --buffer BYTES    limits the socket buffers of kontiki and of the baseline, as a low
 //!                     `net.core.rmem_max` does, and compares with buffers of 4 MiB
+//!   --follower        sends the requests to a follower, and compares with a client on the leader
 //!   --separate        without offloading: each datagram or TCP segment is a packet of its own
 //!   --loss PERCENT    drops received packets at random, and compares with a cluster that
 //!                     loses none; implies --separate
@@ -31,11 +32,11 @@
 //! A system has no result for values that are too long for it. raft-rs and the floor send datagrams
 //! of up to 60 KB, which the kernel splits into packets.
 //!
-//! The client runs in the process of the leader. All systems run at the same time, and are measured
-//! in turn for several rounds, so that other load on the machine affects all of them. The table
-//! contains the medians of the commits per second, of the CPU time of all nodes per commit, and of
-//! the ratios of kontiki to each other system in one round. On a machine with other load, many
-//! short rounds give the most reliable ratios.
+//! By default, the client runs in the process of the leader. All systems run at the same time, and
+//! are measured in turn for several rounds, so that other load on the machine affects all of them.
+//! The table contains the medians of the commits per second, of the CPU time of all nodes per
+//! commit, and of the ratios of kontiki to each other system in one round. On a machine with other
+//! load, many short rounds give the most reliable ratios.
 
 #[path = "../speed/floor.rs"]
 mod floor;
@@ -131,6 +132,7 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("tcp-on") => options.tcp_on = Some(args.value()?.string()?),
             Long("sealed") => options.settings.sealed = true,
             Long("buffer") => options.settings.buffer_bytes = Some(args.value()?.parse()?),
+            Long("follower") => options.settings.on_follower = true,
             Long("separate") => options.conditions.separate = true,
             Long("loss") => options.conditions.loss_percent = args.value()?.parse()?,
             Long("delay") => {
@@ -247,19 +249,28 @@ fn measure_snapshot(
 fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dyn Error>> {
     let own = std::env::current_exe()?;
     let mut systems = vec![System::start(network, "kontiki", &own, PORT, options.settings)?];
-    for (port, program) in (LOSSLESS_PORT + 2..).zip(&options.baselines) {
-        systems.push(System::start(network, "baseline", program, port, options.settings)?);
+    let mut port = LOSSLESS_PORT;
+    let mut start = |name, program: &Path, settings| {
+        port += 1;
+        System::start(network, name, program, port, settings)
+    };
+    for program in &options.baselines {
+        systems.push(start("baseline", program, options.settings)?);
     }
     if options.conditions.loss_percent > 0.0 {
         systems.push(System::start(network, "no loss", &own, LOSSLESS_PORT, options.settings)?);
     }
     if options.settings.buffer_bytes.is_some() {
         let settings = Settings { buffer_bytes: None, ..options.settings };
-        systems.push(System::start(network, "4 MiB", &own, LOSSLESS_PORT + 1, settings)?);
+        systems.push(start("4 MiB", &own, settings)?);
     }
     if options.settings.sealed {
         let settings = Settings { sealed: false, ..options.settings };
-        systems.push(System::start(network, "plain", &own, PORT + 1, settings)?);
+        systems.push(start("plain", &own, settings)?);
+    }
+    if options.settings.on_follower {
+        let settings = Settings { on_follower: false, ..options.settings };
+        systems.push(start("on leader", &own, settings)?);
     }
     if options.floor {
         let mut command = Command::new(&own);

@@ -1,5 +1,5 @@
-//! The process of one node. The client runs in the process of the leader. The floor runs all of its
-//! nodes in one process.
+//! The process of one node. The client runs in the process of the leader or of a follower. The
+//! floor runs all of its nodes in one process.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -51,13 +51,17 @@ pub struct Settings {
     pub sealed: bool,
     /// Size of the socket buffers in bytes, unless it is the default.
     pub buffer_bytes: Option<usize>,
+    /// Whether the client sends its requests to a follower instead of the leader.
+    pub on_follower: bool,
 }
 
 impl Settings {
     /// Returns the arguments that pass these settings to another process of this benchmark.
     pub fn args(self) -> impl Iterator<Item = String> {
         let sealed = self.sealed.then(|| "--sealed".to_string());
-        sealed.into_iter().chain(self.buffer_bytes.map(|bytes| format!("--buffer={bytes}")))
+        let follower = self.on_follower.then(|| "--follower".to_string());
+        let buffer = self.buffer_bytes.map(|bytes| format!("--buffer={bytes}"));
+        [sealed, follower, buffer].into_iter().flatten()
     }
 }
 
@@ -88,7 +92,8 @@ pub fn run(number: usize, port: u16, settings: Settings) -> Result<(), Box<dyn E
             }
         };
         let mut client = Commands { node: &node, value: vec![b'x'; size] };
-        (leader == name(number)).then(|| closed_loop(&mut client, k, seconds))
+        let leading_node = if settings.on_follower { (number + 1) % NODES } else { number };
+        (leader == name(leading_node)).then(|| closed_loop(&mut client, k, seconds))
     })
 }
 
