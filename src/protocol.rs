@@ -79,7 +79,6 @@ use crate::protocol::message::{Envelope, Message};
 use crate::raft::environment::Environment;
 use crate::raft::event::{RaftEvent, Recipient};
 use crate::raft::message::{Propose, RaftMessage};
-use crate::raft::message_size::message_bytes;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotReceiver;
 use crate::raft::types::InternalEntry;
@@ -686,21 +685,6 @@ impl Protocol {
     /// See [`Raft::environment_mut`].
     pub fn environment_mut(&mut self) -> &mut Environment {
         self.raft.environment_mut()
-    }
-
-    /// Returns how many bytes of commands to send in one message to the leader, if `waiting_bytes`
-    /// of them wait. There is no limit if this node knows no leader.
-    pub fn proposal_bytes(&self, waiting_bytes: usize) -> usize {
-        match self.leader() {
-            Some(leader) => {
-                let datagram_bytes = self.environment().append_bytes.get(&leader).copied();
-                message_bytes(
-                    datagram_bytes.unwrap_or(self.config.raft.append_bytes),
-                    waiting_bytes,
-                )
-            }
-            _ => usize::MAX,
-        }
     }
 
     /// Appends the cluster time in microseconds to the log. Returns the index of the entry, or `None`

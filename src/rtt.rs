@@ -20,6 +20,11 @@ impl RttEstimate {
             },
         }
     }
+
+    /// Returns how long to wait for a reply before a message counts as lost, in microseconds.
+    pub fn reply_timeout_us(self) -> u64 {
+        2 * self.smoothed_us + 4 * self.variation_us
+    }
 }
 
 #[cfg(test)]

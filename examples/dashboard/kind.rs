@@ -16,7 +16,8 @@ pub enum Kind {
     Request,
     /// Heartbeats and their replies.
     Heartbeat,
-    /// All other messages, such as introductions of nodes, and fragments of long messages.
+    /// All other messages, such as introductions of nodes, and all fragments of a message except
+    /// for the first one.
     Other,
 }
 
@@ -36,6 +37,8 @@ impl Kind {
 const HEADER_BYTES: usize = 50;
 /// Magic number, version, and the encryption flag of an unencrypted datagram.
 const HEADER_START: [u8; 6] = *b"KTKI\x08\x00";
+/// The type of a part that contains a fragment of a message (`src/transport/fragment.rs`).
+const FRAGMENT: u8 = 0x40;
 
 /// Returns the type of a datagram.
 pub fn of(datagram: &[u8]) -> Kind {
@@ -45,10 +48,23 @@ pub fn of(datagram: &[u8]) -> Kind {
         _ => return found,
     };
     while let Some((part, behind)) = take_part(rest) {
-        found = found.min(part.first().map_or(Kind::Other, |kind| of_message(*kind)));
+        found = found.min(message_kind(part).map_or(Kind::Other, of_message));
         rest = behind;
     }
     found
+}
+
+/// Returns the type of the message that starts in this part, if there is one.
+fn message_kind(part: &[u8]) -> Option<u8> {
+    let (&kind, mut rest) = part.split_first()?;
+    if kind != FRAGMENT {
+        return Some(kind);
+    }
+    // The last of the five varints of a fragment is its position in the message.
+    for _ in 0..4 {
+        rest = &rest[rest.iter().position(|byte| byte & 0x80 == 0)? + 1..];
+    }
+    rest.strip_prefix(&[0])?.first().copied()
 }
 
 fn of_message(kind: u8) -> Kind {

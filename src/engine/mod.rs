@@ -521,7 +521,8 @@ impl<T> Engine<T> {
             let may_send = self.stops_at.is_none() && !self.raft.is_removed();
             if may_send && self.leader() == self.known_leader {
                 let leader = self.raft.leader_address();
-                let room = leader.map_or(QueueRoom::MAX, |leader| self.transport.room_to(leader));
+                let room =
+                    leader.map_or(QueueRoom::MAX, |leader| self.transport.room_to(leader, now));
                 let (session_age, is_busy) =
                     (self.applier.state().session_age, self.applier.is_busy());
                 self.requests.drive(&mut self.raft, session_age, is_busy, room, now);
@@ -616,7 +617,7 @@ impl<T> Engine<T> {
             more = true;
         }
         for state in self.ready.reads.drain(..) {
-            self.requests.queries.on_read_state(&state);
+            self.requests.queries.on_read_state(&state, now);
             more |= self.requests.queries.has_queued();
         }
         // The write request above needs the log without this snapshot.

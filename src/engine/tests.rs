@@ -5,6 +5,7 @@ mod cluster;
 mod datagrams;
 mod deadlines;
 mod forwarding;
+mod losses;
 mod moves;
 mod paths;
 

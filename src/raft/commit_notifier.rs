@@ -8,7 +8,9 @@
 //! - otherwise after 1 ms. An append that is sent in the meantime replaces the notice and saves
 //!   the follower a wake-up.
 //!
-//! A lost notice is not repeated, because the next heartbeat carries the commit index as well.
+//! If a notice is lost, the next heartbeat carries the commit index. That is too late for a client of
+//! the follower. The notice for a forwarded command is therefore sent a second time after 1 ms,
+//! unless an append replaces it.
 
 use crate::ids::{Index, Time};
 
@@ -23,8 +25,12 @@ pub struct CommitNotifier {
     last_sent: Index,
     /// The follower waits for commits up to this index.
     urgent_up_to: Index,
+    /// Clients of the follower wait for commits up to this index.
+    forwarded_up_to: Index,
     /// When to send the pending notice, if there is one.
     deadline: Option<Time>,
+    /// When to send the last notice again, if a client waits for it.
+    repeat_at: Option<Time>,
 }
 
 impl CommitNotifier {
@@ -38,11 +44,24 @@ impl CommitNotifier {
         self.urgent_up_to = self.urgent_up_to.max(index);
     }
 
+    /// Records that the follower has forwarded commands, which end at `index`.
+    pub fn mark_forwarded(&mut self, index: Index) {
+        self.mark_urgent(index);
+        self.forwarded_up_to = index;
+    }
+
+    /// Records that a notice with this commit index was sent.
+    pub fn on_notice_sent(&mut self, commit_index: Index, now: Time) {
+        let is_awaited = self.last_sent < self.forwarded_up_to.min(commit_index);
+        self.on_sent(commit_index);
+        self.repeat_at = is_awaited.then_some(now.plus(NOTICE_DELAY_US));
+    }
+
     /// Records that an append or a notice with this commit index was sent.
     pub fn on_sent(&mut self, commit_index: Index) {
         assert!(commit_index >= self.last_sent, "commit {commit_index} after {}", self.last_sent);
         self.last_sent = self.last_sent.max(commit_index);
-        self.deadline = None;
+        (self.deadline, self.repeat_at) = (None, None);
     }
 
     /// Returns whether to send a notice now. If it can wait, sets the deadline.
@@ -50,6 +69,9 @@ impl CommitNotifier {
     /// Commits beyond the follower's `match_index` need no notice yet, because the follower may
     /// not have these entries.
     pub fn is_due(&mut self, commit_index: Index, match_index: Index, now: Time) -> bool {
+        if self.repeat_at.is_some_and(|at| now >= at) {
+            return true;
+        }
         if self.last_sent >= commit_index.min(match_index) {
             self.deadline = None;
             return false;
@@ -60,7 +82,7 @@ impl CommitNotifier {
 
     /// Returns when to call [`is_due`](Self::is_due) again.
     pub fn deadline(&self) -> Option<Time> {
-        self.deadline
+        self.deadline.into_iter().chain(self.repeat_at).min()
     }
 }
 
@@ -89,6 +111,28 @@ mod tests {
         assert!(notifier.is_due(Index(7), Index(7), Time(10)));
         notifier.on_sent(Index(7));
         assert!(!notifier.is_due(Index(8), Index(8), Time(10)), "8 is not urgent");
+    }
+
+    #[test]
+    fn only_the_notice_for_a_forwarded_command_is_repeated_and_only_once() {
+        let mut notifier = CommitNotifier::default();
+        notifier.on_notice_sent(Index(6), Time(0));
+        assert_eq!(notifier.deadline(), None);
+        notifier.mark_forwarded(Index(7));
+        notifier.on_notice_sent(Index(7), Time(0));
+        assert!(!notifier.is_due(Index(7), Index(7), Time(NOTICE_DELAY_US - 1)));
+        assert!(notifier.is_due(Index(7), Index(7), Time(NOTICE_DELAY_US)));
+        notifier.on_notice_sent(Index(7), Time(NOTICE_DELAY_US));
+        assert_eq!(notifier.deadline(), None);
+    }
+
+    #[test]
+    fn append_replaces_the_repetition_of_a_notice() {
+        let mut notifier = CommitNotifier::default();
+        notifier.mark_forwarded(Index(7));
+        notifier.on_notice_sent(Index(7), Time(0));
+        notifier.on_sent(Index(7));
+        assert_eq!(notifier.deadline(), None);
     }
 
     #[test]

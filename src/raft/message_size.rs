@@ -2,11 +2,11 @@
 
 /// Size of a long message with entries, commands or snapshot data, in bytes. Its fragments fit into
 /// one system call.
-pub(super) const LONG_MESSAGE_BYTES: usize = 59_000;
+pub const LONG_MESSAGE_BYTES: usize = 59_000;
 /// A long message is used only if at least this number of bytes wait to be sent.
-pub const MIN_LONG_MESSAGE_BYTES: usize = 16_000;
+const MIN_LONG_MESSAGE_BYTES: usize = 16_000;
 
-/// Returns the size of the next message with entries, commands or snapshot data, if `waiting_bytes`
+/// Returns the size of the next message with entries or snapshot data, if `waiting_bytes`
 /// wait to be sent and `max_bytes` fit into a datagram. If many datagrams would be needed, one long
 /// message is cheaper: it is confirmed as a whole, and only its lost fragments are sent again.
 pub fn message_bytes(max_bytes: usize, waiting_bytes: usize) -> usize {

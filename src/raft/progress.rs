@@ -576,7 +576,7 @@ impl Progress {
     /// Returns how long to wait for a reply, in microseconds.
     fn reply_timeout_us(&self) -> u64 {
         let reply_timeout = match self.round_trip {
-            Some(estimate) => 2 * estimate.smoothed_us + 4 * estimate.variation_us,
+            Some(estimate) => estimate.reply_timeout_us(),
             // A heartbeat usually detects a loss earlier.
             None => MAX_REPLY_TIMEOUT_US,
         };

@@ -79,7 +79,7 @@ impl Raft {
         // A client of the sender waits for these commands, so the commit is sent immediately.
         let last_index = self.log.last_index();
         if let Some(progress) = self.progress_mut(from) {
-            progress.commit_notifier.mark_urgent(last_index);
+            progress.commit_notifier.mark_forwarded(last_index);
         }
         result
     }

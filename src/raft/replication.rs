@@ -197,7 +197,7 @@ impl Raft {
         let Some(progress) = self.progress_mut(member) else { return };
         let match_index = progress.match_index();
         if progress.commit_notifier.is_due(leader_commit, match_index, now) {
-            progress.commit_notifier.on_sent(leader_commit);
+            progress.commit_notifier.on_notice_sent(leader_commit, now);
             self.send(member, RaftMessage::CommitNotice(CommitNotice { term, leader_commit }));
         }
     }

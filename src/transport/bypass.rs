@@ -1,8 +1,8 @@
 //! Decides which client data may bypass the congestion window of a path.
 //!
-//! Entries, commands and snapshot data that fit into one datagram are cheapest as plain messages,
-//! which the transport does not acknowledge. The congestion window cannot see whether they arrive.
-//! They may therefore bypass it only under two conditions:
+//! Entries and snapshot data that fit into one datagram are cheapest as plain messages, which the
+//! transport does not acknowledge. The congestion window cannot see whether they arrive. They may
+//! therefore bypass it only under two conditions:
 //!
 //! - There are few of them: 128 KiB per round trip, or 2 MiB on loopback. They must also fit into
 //!   a quarter of the receiver's buffer.

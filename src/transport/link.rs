@@ -2,8 +2,9 @@
 //!
 //! Short messages to one node share a datagram. A message that is too long for a datagram is sent
 //! in fragments (`fragment`), and so is client data that may not bypass the congestion window
-//! (`bypass`). Fragments from senders that are not verified are dropped before they use any
-//! memory.
+//! (`bypass`). Forwarded commands are always sent in fragments, because lost fragments are repeated
+//! much earlier than a node repeats its requests. Fragments from senders that are not verified are
+//! dropped before they use any memory.
 //!
 //! Each link measures how long its datagrams may be (`path`), and reports how many bytes of entries
 //! fit into one (`PathEvent`). The protocol uses this limit to save work. Longer appends still
@@ -139,10 +140,14 @@ impl Transport {
         })
     }
 
-    /// Returns the room for long messages to the node at this address.
-    pub fn room_to(&self, address: SocketAddr) -> QueueRoom {
-        let link = self.links.iter().find(|link| link.writer.address == address);
-        link.map_or(QueueRoom::MAX, |link| link.fragment_sender.room())
+    /// Returns the room for commands to the node at this address. There is none while the send
+    /// window is closed, so that commands are collected for a longer message.
+    pub fn room_to(&self, address: SocketAddr, now: Time) -> QueueRoom {
+        match self.find_link(address).map(|position| &self.links[position].fragment_sender) {
+            Some(sender) if sender.send_window(now) == 0 => QueueRoom::NONE,
+            Some(sender) => sender.room(),
+            None => QueueRoom::MAX,
+        }
     }
 
     /// Returns how many bytes of entries or snapshot data may be in flight to each node.
@@ -243,13 +248,19 @@ impl Transport {
         let Envelope { cluster, from, to, .. } = envelope;
         let header = Header { version: PROTOCOL_VERSION, cluster, from, to };
         let client_bytes = envelope.message.client_bytes();
-        let is_long = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
+        let fits = client_bytes + APPEND_OVERHEAD_BYTES <= link.writer.part_limit();
+        let is_short_proposal =
+            fits && matches!(envelope.message.raft(), Some(RaftMessage::Propose(_)));
+        let is_long = !fits
+            || is_short_proposal
             || client_bytes > 0 && !link.fragment_sender.try_bypass(client_bytes, now);
         let tag = if is_long { long_tag(&envelope.message, &header) } else { None };
-        let is_in_transit =
-            |tag| link.fragment_sender.has_tag(tag) || link.fragment_sender.has_arrived(tag, now);
         // Do not send or encode a long message again while it is in transit. Lost fragments are
-        // repeated separately.
+        // repeated separately. A short proposal that has arrived is cheap to repeat, and the leader
+        // may have had no room for it.
+        let sender = &link.fragment_sender;
+        let is_in_transit =
+            |tag| sender.has_tag(tag) || !is_short_proposal && sender.has_arrived(tag, now);
         if tag.is_some_and(|tag| link.peer == envelope.to && is_in_transit(tag)) {
             return;
         }
@@ -702,7 +713,7 @@ mod tests {
         for message in [append(1, 3_000), append(1, 3_000), longer] {
             transport.send(to_node_2(there, message), Time(0));
         }
-        assert_eq!(QueueRoom::MAX.messages - transport.room_to(there).messages, 2);
+        assert_eq!(QueueRoom::MAX.messages - transport.links[0].fragment_sender.room().messages, 2);
     }
 
     /// Each entry is too long to share an append with another one.
@@ -715,7 +726,10 @@ mod tests {
             transport.send(to_node_2(there, append(indexes.next().unwrap(), 2_000)), Time(0));
         }
         for index in indexes.take(crate::raft::progress::MAX_WINDOW.div_ceil(29_500)) {
-            assert!(transport.room_to(there).take(29_500), "no room for entry {index}");
+            assert!(
+                transport.links[0].fragment_sender.room().take(29_500),
+                "no room for entry {index}"
+            );
             transport.send(to_node_2(there, append(index, 29_500)), Time(0));
         }
     }

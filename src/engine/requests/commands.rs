@@ -17,7 +17,7 @@ use crate::ids::{Index, NodeInstance, Time};
 use crate::operation;
 use crate::protocol::Protocol;
 use crate::raft::message::Propose;
-use crate::raft::message_size::MIN_LONG_MESSAGE_BYTES;
+use crate::raft::message_size::LONG_MESSAGE_BYTES;
 use crate::raft::types::Payload;
 use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
 use crate::transport::fragment::QueueRoom;
@@ -351,10 +351,7 @@ impl<T> Commands<T> {
     /// appends new commands to its own log. Other commands are sent in batches.
     fn send_queued(&mut self, raft: &mut Protocol, session: Index, mut room: QueueRoom, now: Time) {
         let leads = raft.leads();
-        // `queued_bytes` may visit all commands, and many of them wait if there is no leader.
-        let forwards = !leads && raft.leader().is_some();
-        let max_bytes =
-            if forwards { raft.proposal_bytes(self.queued_bytes()) } else { usize::MAX };
+        let forwards = !leads && raft.leader().is_some() && room.messages > 0;
         let floor = self.first_seq;
         // The session accepts a limited number of sequence numbers above its floor.
         let end = self.next_seq().min(floor + SESSION_WINDOW);
@@ -385,7 +382,7 @@ impl<T> Commands<T> {
                 command.may_have_taken_effect = true;
                 self.accept(seq, index);
             } else {
-                if !batch.has_room(&bytes, retry, max_bytes)
+                if !batch.has_room(&bytes, retry)
                     && !self.send_batch(raft, &mut batch, &mut room, now)
                 {
                     return;
@@ -397,28 +394,6 @@ impl<T> Commands<T> {
         if self.send_batch(raft, &mut batch, &mut room, now) {
             self.queued_from = self.queued_from.max(seq);
         }
-    }
-
-    /// Returns the size of the queued commands that may be forwarded, or of some of them if it is
-    /// sufficient for a long message.
-    fn queued_bytes(&self) -> usize {
-        let from = self.queued_from.max(self.first_seq) - self.first_seq;
-        let (mut bytes, mut encoded) = (0, self.encoded);
-        for command in self.commands.range(from as usize..).flatten() {
-            if command.content.is_draft() {
-                if encoded >= MAX_FORWARDED {
-                    break;
-                }
-                encoded += 1;
-            }
-            if command.content.delivery.state == RequestState::Queued {
-                bytes += command.content.size_bytes();
-            }
-            if bytes >= MIN_LONG_MESSAGE_BYTES {
-                break;
-            }
-        }
-        bytes
     }
 
     /// Sends a batch and empties it. Returns `false` if this is not possible. Its commands then
@@ -526,13 +501,6 @@ impl CommandProgress {
         matches!(self.body, CommandBody::Draft { .. })
     }
 
-    fn size_bytes(&self) -> usize {
-        match &self.body {
-            CommandBody::Draft { buf, .. } => buf.size_bytes(),
-            CommandBody::Encoded(bytes) => bytes.len(),
-        }
-    }
-
     /// Returns the encoded command. The first call encodes it with the given session, sequence
     /// number and floor. Later calls return the same bytes.
     fn encode(&mut self, session: Index, seq: u64, floor: u64) -> Bytes {
@@ -559,11 +527,11 @@ struct ProposalBatch {
 }
 
 impl ProposalBatch {
-    fn has_room(&self, bytes: &Bytes, retry: bool, max_bytes: usize) -> bool {
+    fn has_room(&self, bytes: &Bytes, retry: bool) -> bool {
         self.operations.is_empty()
             || self.retry == retry
                 && self.operations.len() < MAX_BATCH_LEN
-                && self.size_bytes + bytes.len() + 8 <= max_bytes
+                && self.size_bytes + bytes.len() + 8 <= LONG_MESSAGE_BYTES
     }
 
     fn push(&mut self, seq: u64, bytes: Bytes, retry: bool) {

@@ -7,9 +7,10 @@
 //!                              local queries ┘
 //! ```
 //!
-//! Queries that arrive between two flushes share a request for a read index. Each repetition of the
-//! request has a new id, and the reply to any of these ids is valid: a read index that was
-//! confirmed after the first attempt is new enough for all queries of the request.
+//! Queries that arrive between two flushes share a request for a read index. The ids of these
+//! requests increase. A reply is also valid for all earlier requests, because their queries were
+//! already waiting when the later one was sent. A lost request or reply therefore needs a repetition
+//! only if no later request follows.
 //!
 //! A condition is a local query that may have no answer yet (`conditions`).
 
@@ -21,14 +22,15 @@ use crate::client::StateQuery;
 use crate::ids::{Index, Time};
 use crate::protocol::Protocol;
 use crate::protocol::ready::ReadState;
+use crate::rtt::RttEstimate;
 
 use self::conditions::{Conditions, has_client};
 use super::{Deadline, Delivery, PendingRequest};
 
 /// Maximum number of requests in flight. Later queries share the next request.
 const MAX_IN_FLIGHT: usize = 64;
-/// Maximum number of attempts of one request whose ids are remembered.
-const MAX_IDS: usize = 16;
+/// Minimum time before the last request is repeated, in microseconds.
+const MIN_RETRY_INTERVAL_US: u64 = 10_000;
 
 type PendingQuery<T> = PendingRequest<T, StateQuery>;
 
@@ -76,21 +78,26 @@ pub(super) enum WaitsFor {
 /// A request for a read index, and the queries that need it.
 #[derive(Debug)]
 struct ReadIndexRequest<T> {
-    ids: Vec<u64>,
-    delivery: Delivery,
+    id: u64,
+    sent_at: Time,
     queries: Vec<PendingQuery<T>>,
 }
 
 /// The queries that have not been answered yet.
 #[derive(Debug)]
 pub(in crate::engine) struct Queries<T> {
-    retry_interval_us: u64,
+    max_retry_interval_us: u64,
     /// No query has an earlier deadline, except for those in `conditions`. The field is
     /// recalculated only after this time has passed.
     first_deadline: Time,
     queued: Vec<PendingQuery<T>>,
+    /// Sorted by id.
     in_flight: Vec<ReadIndexRequest<T>>,
     last_read_id: u64,
+    /// The delivery of the last request, if any is in flight.
+    delivery: Delivery,
+    /// The time between a request and its reply. `None` before the first reply.
+    round_trip: Option<RttEstimate>,
     /// Queries with a read index. They can be answered when it is applied.
     confirmed: Vec<(Index, Vec<PendingQuery<T>>)>,
     /// Queries that need no read index.
@@ -106,13 +113,15 @@ pub(in crate::engine) struct Queries<T> {
 }
 
 impl<T> Queries<T> {
-    pub(super) fn new(retry_interval_us: u64) -> Queries<T> {
+    pub(super) fn new(max_retry_interval_us: u64) -> Queries<T> {
         Queries {
-            retry_interval_us,
+            max_retry_interval_us,
             first_deadline: Time(u64::MAX),
             queued: Vec::new(),
             in_flight: Vec::new(),
             last_read_id: 0,
+            delivery: Delivery::NEW,
+            round_trip: None,
             confirmed: Vec::new(),
             local: Vec::new(),
             applying: VecDeque::new(),
@@ -130,34 +139,40 @@ impl<T> Queries<T> {
     }
 
     pub(super) fn on_leader_change(&mut self) {
-        self.in_flight.iter_mut().for_each(|request| request.delivery.on_leader_change());
+        self.delivery.on_leader_change();
     }
 
-    /// Repeats the requests that are due, and sends a new request for all queued queries.
+    /// Sends a request for all queued queries, or repeats the last request if this is due.
     pub(super) fn send(&mut self, raft: &mut Protocol, now: Time) {
-        let mut send = |ids: &mut Vec<u64>, delivery: &mut Delivery| {
-            let sent = raft.read(self.last_read_id + 1);
-            if sent {
-                self.last_read_id += 1;
-                if ids.len() == MAX_IDS {
-                    ids.remove(0);
-                }
-                ids.push(self.last_read_id);
-            }
-            delivery.on_attempt(sent, self.retry_interval_us, now);
-            sent
-        };
-        for request in self.in_flight.iter_mut().filter(|request| request.delivery.is_due(now)) {
-            send(&mut request.ids, &mut request.delivery);
-        }
-        if self.queued.is_empty() || self.in_flight.len() >= MAX_IN_FLIGHT {
+        let has_new = !self.queued.is_empty() && self.in_flight.len() < MAX_IN_FLIGHT;
+        let is_late = self.retry_at().is_some_and(|at| at <= now);
+        if !has_new && !is_late {
             return;
         }
-        let (mut ids, mut delivery) = (Vec::new(), Delivery::NEW);
-        if send(&mut ids, &mut delivery) {
-            let queries = std::mem::take(&mut self.queued);
-            self.in_flight.push(ReadIndexRequest { ids, delivery, queries });
+        let id = self.last_read_id + 1;
+        let sent = raft.read(id);
+        if sent {
+            self.last_read_id = id;
         }
+        if sent && has_new {
+            let queries = std::mem::take(&mut self.queued);
+            self.in_flight.push(ReadIndexRequest { id, sent_at: now, queries });
+            self.delivery = Delivery::NEW;
+        }
+        if sent || is_late {
+            self.delivery.on_attempt(sent, self.retry_interval_us(), now);
+        }
+    }
+
+    /// Returns when to repeat the last request, if any is in flight.
+    fn retry_at(&self) -> Option<Time> {
+        self.delivery.due_at().filter(|_| !self.in_flight.is_empty())
+    }
+
+    /// Returns the time before the first repetition of a request, in microseconds.
+    fn retry_interval_us(&self) -> u64 {
+        let timeout_us = self.round_trip.map_or(u64::MAX, RttEstimate::reply_timeout_us);
+        timeout_us.max(MIN_RETRY_INTERVAL_US).min(self.max_retry_interval_us)
     }
 
     /// Returns whether there are queries that no request covers yet.
@@ -180,11 +195,17 @@ impl<T> Queries<T> {
         !self.local.is_empty()
     }
 
-    /// Processes the reply to a request for a read index.
-    pub(in crate::engine) fn on_read_state(&mut self, state: &ReadState) {
-        let is_confirmed = |request: &ReadIndexRequest<T>| request.ids.contains(&state.id);
-        if let Some(position) = self.in_flight.iter().position(is_confirmed) {
-            let request = self.in_flight.swap_remove(position);
+    /// Processes the reply to a request for a read index. It confirms the earlier requests, too.
+    pub(in crate::engine) fn on_read_state(&mut self, state: &ReadState, now: Time) {
+        if state.id > self.last_read_id {
+            return;
+        }
+        let count = self.in_flight.partition_point(|request| request.id <= state.id);
+        for request in self.in_flight.drain(..count) {
+            if request.id == state.id {
+                let sample_us = now.since(request.sent_at);
+                self.round_trip = Some(RttEstimate::after(self.round_trip, sample_us));
+            }
             self.confirmed.push((state.index, request.queries));
         }
     }
@@ -295,8 +316,10 @@ impl<T> Queries<T> {
     }
 
     pub(super) fn deadline(&self) -> Time {
-        let retries = self.in_flight.iter().filter_map(|request| request.delivery.due_at());
-        retries.chain(self.conditions.deadline()).fold(self.first_deadline, Time::min)
+        self.retry_at()
+            .into_iter()
+            .chain(self.conditions.deadline())
+            .fold(self.first_deadline, Time::min)
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = T> {

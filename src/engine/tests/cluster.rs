@@ -43,6 +43,8 @@ pub(super) struct FaultyNetwork {
     pub(super) warnings: Vec<String>,
     /// Number of sent datagrams.
     pub(super) datagrams: u64,
+    /// A datagram that does not arrive, as counted by `datagrams`.
+    pub(super) lost_datagram: Option<u64>,
     /// Total length of the datagrams that each node has sent.
     pub(super) sent_bytes_by_node: Vec<u64>,
 }
@@ -73,7 +75,7 @@ impl Network for FaultyNetwork {
         let Some(to) = to else { return Vec::new() };
         self.datagrams += 1;
         self.sent_bytes_by_node[from] += bytes.len() as u64;
-        if bytes.len() > self.max_delivered_bytes {
+        if bytes.len() > self.max_delivered_bytes || self.lost_datagram == Some(self.datagrams) {
             return Vec::new();
         }
         self.links.send(now.0, (from, to), bytes, &self.faults)
@@ -100,6 +102,7 @@ impl FaultyNetwork {
             max_sent_bytes: usize::MAX,
             warnings: Vec::new(),
             datagrams: 0,
+            lost_datagram: None,
             sent_bytes_by_node: vec![0; size],
         };
         network.faults.set_delay(TRIP, TRIP);

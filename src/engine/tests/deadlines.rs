@@ -253,7 +253,7 @@ fn an_expired_session_refuses_a_command_that_never_left_the_node() {
     let mut requests = PendingRequests::new(raft.me(), 10 * SECOND, 60 * MILLISECOND);
     requests.add(1, json!("not sent").into(), now);
     requests.on_outcome(crate::rsm::SessionOutcome::Opened { session: Index(4) });
-    requests.drive(raft, Some(0), false, QueueRoom { messages: 0, bytes: 0 }, now);
+    requests.drive(raft, Some(0), false, QueueRoom { messages: 1, bytes: 0 }, now);
     requests.on_outcome(crate::rsm::SessionOutcome::Expired { session: Index(4) });
     let mut results = Vec::new();
     requests.take_results(&mut results);

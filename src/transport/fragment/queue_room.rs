@@ -17,6 +17,8 @@ impl QueueRoom {
     /// The room in the empty queue of a link.
     pub const MAX: QueueRoom = QueueRoom { messages: MAX_QUEUE, bytes: MAX_LONG_BYTES };
 
+    pub const NONE: QueueRoom = QueueRoom { messages: 0, bytes: 0 };
+
     /// Takes the room for a message of this length. Returns false if there is not enough.
     pub fn take(&mut self, length: usize) -> bool {
         let has_room = self.messages > 0 && self.bytes >= length;
