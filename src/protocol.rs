@@ -529,9 +529,8 @@ impl Protocol {
         }
         self.process_events(now);
         let before = StateBefore::of(&self.raft);
-        self.detect_suspension(self.role_deadline(), now);
-        self.report_disk_stall(now);
         self.update_stalls(now);
+        self.report_disk_stall(now);
         self.raft.tick(now);
         self.process_events(now);
         self.tick_peers(now);
@@ -578,14 +577,14 @@ impl Protocol {
         let conf_change_at = duties.and_then(|duties| duties.conf_changes.deadline(heartbeat_us));
         let assess_at = duties.map(|duties| duties.detector.deadline());
         let challenge_at = self.peers.deadline(self.challenge_policy());
-        [self.role_deadline(), report_at, conf_change_at, assess_at, challenge_at]
+        [self.raft_deadline(), report_at, conf_change_at, assess_at, challenge_at]
             .into_iter()
             .flatten()
             .fold(Time(u64::MAX), Time::min)
     }
 
-    /// Returns the next timeout that can change the role of this node.
-    fn role_deadline(&self) -> Option<Time> {
+    /// Returns the next timeout of the algorithm, of a resignation or of the disk.
+    fn raft_deadline(&self) -> Option<Time> {
         let deadlines =
             [self.raft.deadline(), self.resignation_deadline(), self.disk_stall_deadline()];
         deadlines.into_iter().flatten().min()

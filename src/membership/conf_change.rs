@@ -145,6 +145,8 @@ pub struct LeaderView<'a> {
     pub members: &'a Membership,
     /// Whether the leader may append another membership now.
     pub may_change_members: bool,
+    /// Whether the leader is already transferring its leadership.
+    pub is_transferring: bool,
     /// Returns whether a majority of the voters in this membership has the log up to this index, and
     /// has answered a message that was sent after this time.
     pub reaches_majority: &'a dyn Fn(&Membership, Index, Time) -> bool,
@@ -264,6 +266,7 @@ impl LeaderConfChanges {
         match (&pending.request.change, pending.stage) {
             (_, Stage::Reviewing(_)) if !may_change_members => ConfChangeStep::Wait,
             (_, Stage::Reviewing(permit)) => pending.review(permit, leader),
+            (_, Stage::Waiting) if leader.is_transferring => ConfChangeStep::Wait,
             (ConfChange::Transfer { to }, Stage::Waiting) => begin_transfer(to, leader, now),
             (ConfChange::Transfer { .. }, Stage::Transferring(transfer)) => {
                 continue_transfer(transfer, leader, now)

@@ -21,7 +21,9 @@ use self::resignation::Resignation;
 use self::stalled_machine::StallHandover;
 use super::Protocol;
 
-/// The handovers that a leader has started. Several can be in progress at the same time.
+/// The handovers that a leader has started. Two voters that are asked at the same time could split
+/// the votes. A resignation therefore continues a requested transfer, and delays a later one. Both
+/// end the handover for a stalled state machine.
 #[derive(Clone, Debug)]
 pub(super) struct Handovers {
     /// The next leader, if a client has requested a leadership transfer.
@@ -41,7 +43,7 @@ impl Protocol {
     /// Returns the state of a leader that was elected now. `is_transfer` is true if the previous
     /// leader has asked for this.
     pub(super) fn new_handovers(&self, is_transfer: bool, now: Time) -> Handovers {
-        // A stalled leader asks no stalled voter, so such a transfer had another reason.
+        // No stalled leader has chosen a node that is already unfit, so this node need not wait.
         let has_to_wait = is_transfer && !self.is_machine_unfit_to_lead(now);
         let stall = StallHandover::new(has_to_wait, self.commit_index(), now);
         Handovers { requested: None, resignation: None, stall }
@@ -76,8 +78,8 @@ impl Protocol {
         self.change_handovers(|handovers| handovers.requested = to);
     }
 
-    /// Returns the next leader, if this node is the leader: the one that a client has requested, or
-    /// else the best voter.
+    /// Returns the next leader, if this node is the leader: the one that a client has requested,
+    /// or else the best voter.
     pub(super) fn successor(&self, now: Time) -> Option<NodeId> {
         self.handovers()?.requested.or_else(|| self.best_voter(|_| true, now))
     }

@@ -258,6 +258,7 @@ impl Protocol {
             commit_index: self.commit_index(),
             members,
             may_change_members: self.may_start_change(),
+            is_transferring: self.is_transferring_leadership(),
             reaches_majority: &|members, index, since| self.reaches_majority(members, index, since),
             is_in_contact: &|node_id| leader.is_in_contact(node_id, now),
             can_take_over: &|node_id| {

@@ -25,6 +25,8 @@ const FOLLOWER_STALL_US: u64 = 2_000_000;
 pub(super) struct StallDetector {
     /// When this node was started, or last continued after a long suspension.
     pub(super) resumed_at: Time,
+    /// The time of the last message or tick.
+    active_at: Time,
     /// Since when the state machine has been working without a result.
     machine_busy_since: Option<Time>,
     /// Whether a stall of the disk was logged, and its end was not.
@@ -33,7 +35,12 @@ pub(super) struct StallDetector {
 
 impl StallDetector {
     pub(super) fn new(now: Time) -> StallDetector {
-        StallDetector { resumed_at: now, machine_busy_since: None, is_disk_reported: false }
+        StallDetector {
+            resumed_at: now,
+            active_at: now,
+            machine_busy_since: None,
+            is_disk_reported: false,
+        }
     }
 
     /// Returns for how long the state machine has worked without a result, in microseconds.
@@ -63,17 +70,22 @@ impl Protocol {
 
     /// Passes the current stalls to the algorithm. Must be called before each message and tick.
     pub(super) fn update_stalls(&mut self, now: Time) {
+        self.detect_suspension(now);
         self.raft.environment_mut().stalls = Stalls {
             disk: self.disk_stalled_for(now).is_some(),
             machine: self.stalls.machine_busy_us(now) >= FOLLOWER_STALL_US,
         };
     }
 
-    /// Detects a suspension of this node: a tick that is later than the longest election timeout.
-    pub(super) fn detect_suspension(&mut self, due: Option<Time>, now: Time) {
-        if due.is_some_and(|due| now.since(due) > self.config.raft.election_timeout_us.1) {
+    /// Detects a suspension of this node: it has missed a timeout by more than the longest election
+    /// timeout. A message that has waited in the socket could restart this timeout.
+    fn detect_suspension(&mut self, now: Time) {
+        let is_long_ago = |at: Time| now.since(at) > self.config.raft.election_timeout_us.1;
+        // The first condition is cheaper, and is false for most messages.
+        if is_long_ago(self.stalls.active_at) && self.raft_deadline().is_some_and(is_long_ago) {
             self.stalls.resumed_at = now;
         }
+        self.stalls.active_at = now;
     }
 
     /// Returns whether the state machine is stalled for so long that this node must not lead.

@@ -1,7 +1,7 @@
 //! A leader whose state machine hangs lets another voter lead.
 
 use super::resign::lose_requests_to_lead;
-use super::world::{MS, Plan, World};
+use super::world::{Flight, MS, Plan, World};
 use crate::ids::Index;
 use crate::protocol::message::Message;
 use crate::raft::backlog::BacklogLimit;
@@ -84,6 +84,22 @@ fn a_suspension_of_the_process_is_no_stall() {
     assert!(!world.progress(0, 1).is_stalled());
     world.run_for(2_000 * MS);
     assert!(world.progress(0, 1).is_stalled());
+}
+
+/// Found by a review: a node reads its socket before it handles its timeouts.
+#[test]
+fn a_suspension_is_detected_although_a_heartbeat_has_arrived_during_it() {
+    let mut world = world(3, 0);
+    set_hanging(&mut world, 1, true);
+    let is_heartbeat = |it: &Flight| {
+        it.to == 1 && matches!(it.envelope.message, Message::Raft(RaftMessage::Heartbeat(_)))
+    };
+    world.run_until(100 * MS, "a heartbeat", |world| world.events.values().any(is_heartbeat));
+    let waiting = world.take_messages(is_heartbeat);
+    world.nodes[1].clock_offset += 60_000 * MS;
+    waiting.into_iter().for_each(|flight| world.arrive(flight));
+    world.run_for(100 * MS);
+    assert!(!world.progress(0, 1).is_stalled());
 }
 
 #[test]
@@ -185,7 +201,7 @@ fn a_leader_accepts_commands_as_soon_as_its_state_machine_continues() {
     fill(&mut world);
     let asked = lose_requests_to_lead(&mut world, 4_000 * MS);
     assert!((2..=4).contains(&asked.len()), "asked: {asked:?}");
-    // An earlier snapshot that is saved now reports an old index.
+    // An index that was already applied is no progress.
     world.step(0, |protocol, _| protocol.applied(Index(1)));
     assert!(world.leader_state(0).pauses_proposals());
     assert!(world.protocol(0).may_start_change());

@@ -115,6 +115,17 @@ fn a_leader_that_stops_during_a_requested_transfer_asks_the_same_voter() {
     }
 }
 
+/// Found by a review: the leader asked both voters.
+#[test]
+fn a_leader_that_stops_starts_no_requested_transfer() {
+    let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, 0);
+    world.run_for(100 * MS);
+    world.step(0, |protocol, now| protocol.resign(now));
+    let successor = lose_requests_to_lead(&mut world, MS)[0];
+    world.request_transfer(0, 3 - successor);
+    assert_eq!(lose_requests_to_lead(&mut world, 50 * MS), [successor]);
+}
+
 /// With a new entry, the other voters could reject the successor, because its log is too short.
 #[test]
 fn a_leader_that_stops_appends_no_change_of_members_or_liveness() {
