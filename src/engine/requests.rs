@@ -132,7 +132,7 @@ pub(super) struct PendingRequests<T> {
 impl<T> PendingRequests<T> {
     /// Creates an empty table for the requests of the node instance `own`. A request without a
     /// timeout of its own ends within `timeout_us`. A request that the leader does not accept is
-    /// sent again after `retry_interval_us`.
+    /// sent again after `retry_interval_us`. Queries may be repeated earlier.
     pub(super) fn new(
         own: NodeInstance,
         timeout_us: u64,

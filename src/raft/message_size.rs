@@ -4,7 +4,7 @@
 /// one system call.
 pub const LONG_MESSAGE_BYTES: usize = 59_000;
 /// A long message is used only if at least this number of bytes wait to be sent.
-const MIN_LONG_MESSAGE_BYTES: usize = 16_000;
+pub const MIN_LONG_MESSAGE_BYTES: usize = 16_000;
 
 /// Returns the size of the next message with entries or snapshot data, if `waiting_bytes`
 /// wait to be sent and `max_bytes` fit into a datagram. If many datagrams would be needed, one long

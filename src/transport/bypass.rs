@@ -8,7 +8,9 @@
 //!   a quarter of the receiver's buffer.
 //! - The receiver has not recently reported a missing append.
 //!
-//! All other client data is sent in fragments, which the window limits.
+//! All other client data is sent in fragments, which the window limits. The fragments of short
+//! proposals may exceed it under the same conditions. Otherwise, commands would wait while the
+//! window grows, for example after each change of the leader.
 
 use crate::ids::Time;
 

@@ -32,7 +32,7 @@
 //! millisecond. This also spares the buffers of routers.
 //!
 //! This is the only congestion control of a node. Raft sends a member as many entries or chunks of
-//! a snapshot as `send_window` allows. Small amounts need no acknowledgements (`bypass`).
+//! a snapshot as `send_window` allows. Small amounts may exceed the window (`bypass`).
 
 mod starvation;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Transfers messages that are longer than a datagram.
+//! Transfers messages that are longer than a datagram, and all forwarded commands.
 //!
 //! Raft repeats a lost message as a whole. That does not work for a message of a thousand
 //! datagrams: if the network loses 1% of the datagrams, almost no transmission arrives complete.

@@ -21,6 +21,7 @@ use crate::protocol::ready::OutboundMessage;
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, FetchChunkReply, InstallSnapshot, RaftMessage,
 };
+use crate::raft::message_size::MIN_LONG_MESSAGE_BYTES;
 
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
@@ -248,10 +249,9 @@ impl Transport {
         let Envelope { cluster, from, to, .. } = envelope;
         let header = Header { version: PROTOCOL_VERSION, cluster, from, to };
         let client_bytes = envelope.message.client_bytes();
-        let fits = client_bytes + APPEND_OVERHEAD_BYTES <= link.writer.part_limit();
-        let is_short_proposal =
-            fits && matches!(envelope.message.raft(), Some(RaftMessage::Propose(_)));
-        let is_long = !fits
+        let is_short_proposal = client_bytes < MIN_LONG_MESSAGE_BYTES
+            && matches!(envelope.message.raft(), Some(RaftMessage::Propose(_)));
+        let is_long = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
             || is_short_proposal
             || client_bytes > 0 && !link.fragment_sender.try_bypass(client_bytes, now);
         let tag = if is_long { long_tag(&envelope.message, &header) } else { None };
@@ -284,7 +284,11 @@ impl Transport {
         let position = self.link_to_instance(address, to);
         let link = &mut self.links[position];
         // If the queue is full, the message is lost, like a datagram in a congested network.
-        link.fragment_sender.push(tag.unwrap_or(0), bytes);
+        if is_short_proposal {
+            link.fragment_sender.push_bypassing(tag.unwrap_or(0), bytes);
+        } else {
+            link.fragment_sender.push(tag.unwrap_or(0), bytes);
+        }
         link.fragment_sender.pace_messages(now);
         link.send_fragments(&header, &mut self.context);
     }

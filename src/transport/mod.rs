@@ -18,7 +18,7 @@
 //! - `datagram_writer` combines messages to one node into datagrams, and `datagram_batch` stores
 //!   them until they are sent.
 //! - `crypto` encrypts and authenticates datagrams. Without a secret it adds a checksum.
-//! - `fragment` transfers messages that are longer than a datagram.
+//! - `fragment` transfers messages that are longer than a datagram, and all forwarded commands.
 //! - `congestion` limits the number of bytes in flight, and `bypass` exempts small amounts.
 //! - `round_trip` measures the round trip time, and determines how long to wait for an answer.
 //! - `path` measures how long the datagrams on a path may be.

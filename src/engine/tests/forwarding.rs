@@ -1,4 +1,4 @@
-//! The limit for the commands that a follower forwards to the leader.
+//! The commands that a follower forwards to the leader.
 
 use std::time::Duration;
 
@@ -8,9 +8,10 @@ use super::cluster::Cluster;
 use crate::client::Request;
 use crate::sim::harness::{MILLISECOND, SECOND};
 
-/// Returns a cluster, its leader, and a follower whose session is open.
-fn with_forwarding_follower() -> (Cluster, usize, usize) {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 12);
+/// Returns a cluster, its leader, and a follower whose session is open. If `is_remote` is true,
+/// the nodes are on different hosts.
+fn with_forwarding_follower(is_remote: bool) -> (Cluster, usize, usize) {
+    let (mut cluster, leader) = Cluster::with_leader(3, is_remote, 12);
     let follower = (leader + 1) % 3;
     cluster.command(follower, json!("first"));
     cluster.wait_for_answers(SECOND);
@@ -22,7 +23,7 @@ fn with_forwarding_follower() -> (Cluster, usize, usize) {
 /// too late and stepped down. The nodes then sent all commands to the next leader.
 #[test]
 fn a_node_forwards_a_limited_number_of_commands_at_once() {
-    let (mut cluster, leader, follower) = with_forwarding_follower();
+    let (mut cluster, leader, follower) = with_forwarding_follower(false);
     let before = cluster.raft_mut(leader).log().last_index().0;
     (0..3).for_each(|node| cluster.network.links.cut(leader, node));
     cluster.request_together(follower, (0..20_000).map(|number| json!(number)));
@@ -35,13 +36,14 @@ fn a_node_forwards_a_limited_number_of_commands_at_once() {
     assert!((0..unsent).all(|ticket| cluster.answer(ticket).is_ok()));
 }
 
-/// Sends a command that the leader drops, and returns its ticket.
-fn dropped_command(cluster: &mut Cluster, leader: usize, follower: usize) -> u64 {
+/// Sends commands that the leader drops. Returns the ticket of the first one.
+fn drop_commands(cluster: &mut Cluster, leader: usize, follower: usize, count: usize) -> u64 {
     let pause = |cluster: &mut Cluster, pauses| {
         cluster.raft_mut(leader).leader_state_mut().expect("it leads").pause_proposals(pauses);
     };
     pause(cluster, true);
-    let ticket = cluster.command(follower, json!("dropped"));
+    let ticket = cluster.sent_requests();
+    cluster.request_together(follower, (0..count).map(|_| json!("dropped")));
     cluster.run_for(MILLISECOND);
     pause(cluster, false);
     ticket
@@ -50,8 +52,8 @@ fn dropped_command(cluster: &mut Cluster, leader: usize, follower: usize) -> u64
 /// Commands that have been answered do not count towards the limit of the previous test.
 #[test]
 fn a_dropped_command_does_not_delay_the_commands_behind_it() {
-    let (mut cluster, leader, follower) = with_forwarding_follower();
-    let dropped = dropped_command(&mut cluster, leader, follower);
+    let (mut cluster, leader, follower) = with_forwarding_follower(true);
+    let dropped = drop_commands(&mut cluster, leader, follower, 1);
     cluster.request_together(follower, (0..20_000).map(|number| json!(number)));
     cluster.run_until(SECOND, |cluster| cluster.open_requests() <= 1);
     assert!(!cluster.is_answered(dropped));
@@ -59,16 +61,32 @@ fn a_dropped_command_does_not_delay_the_commands_behind_it() {
 
 /// The transport must send the repetition, although the same message has just arrived.
 #[test]
-fn a_dropped_command_is_repeated_within_four_heartbeats() {
-    let (mut cluster, leader, follower) = with_forwarding_follower();
-    let dropped = dropped_command(&mut cluster, leader, follower);
-    cluster.answer_within(121 * MILLISECOND, dropped).expect("an answer");
+fn dropped_commands_are_repeated_within_four_heartbeats() {
+    for count in [1, 500] {
+        let (mut cluster, leader, follower) = with_forwarding_follower(true);
+        let dropped = drop_commands(&mut cluster, leader, follower, count);
+        cluster.answer_within(121 * MILLISECOND, dropped).expect("an answer");
+    }
+}
+
+/// Found by a review: the unanswered commands had filled the congestion window.
+#[test]
+fn new_commands_do_not_wait_after_a_short_partition() {
+    let (mut cluster, _, follower) = with_forwarding_follower(true);
+    cluster.isolate(follower);
+    for _ in 0..60 {
+        cluster.command(follower, json!("x".repeat(100)));
+        cluster.run_for(2 * MILLISECOND);
+    }
+    cluster.heal();
+    let ticket = cluster.command(follower, json!("new"));
+    cluster.answer_within(MILLISECOND, ticket).expect("an answer");
 }
 
 /// More commands are sent in a round trip than messages can be in flight.
 #[test]
 fn frequent_commands_share_messages_on_a_long_path() {
-    let (mut cluster, _, follower) = with_forwarding_follower();
+    let (mut cluster, _, follower) = with_forwarding_follower(true);
     cluster.network.faults.set_delay(20 * MILLISECOND, 20 * MILLISECOND);
     let send = |number| {
         cluster.run_for(MILLISECOND / 10);

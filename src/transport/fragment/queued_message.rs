@@ -78,6 +78,8 @@ pub(super) struct QueuedMessage {
     pub(super) id: u64,
     /// Identifies the message for the user of `FragmentSender`.
     pub(super) tag: u64,
+    /// Whether its fragments may exceed the congestion window, within the limits of `bypass`.
+    pub(super) may_bypass: bool,
     bytes: MessageBytes,
     /// Maximum length of the parts that contain its fragments.
     pub(super) part_bytes: usize,
@@ -118,6 +120,7 @@ impl QueuedMessage {
         QueuedMessage {
             id,
             tag,
+            may_bypass: false,
             part_bytes,
             fragment_bytes,
             count: total.div_ceil(fragment_bytes as u64),
@@ -137,7 +140,8 @@ impl QueuedMessage {
 
     /// Splits the message again, for parts of another length. All its fragments count as unsent.
     pub(super) fn split_again(&mut self, id: u64, part_bytes: usize) {
-        *self = QueuedMessage::new(id, self.tag, std::mem::take(&mut self.bytes), part_bytes);
+        let unsent = QueuedMessage::new(id, self.tag, std::mem::take(&mut self.bytes), part_bytes);
+        *self = QueuedMessage { may_bypass: self.may_bypass, ..unsent };
     }
 
     /// Returns the length of the message in bytes.

@@ -174,6 +174,15 @@ impl FragmentSender {
         true
     }
 
+    /// Like `push`, for a message whose fragments may exceed the congestion window (`bypass`).
+    pub fn push_bypassing(&mut self, tag: u64, bytes: MessageBytes) {
+        if self.push(tag, bytes)
+            && let Some(message) = self.queue.back_mut()
+        {
+            message.may_bypass = true;
+        }
+    }
+
     /// Returns what can be added to the queue.
     pub fn room(&self) -> QueueRoom {
         QueueRoom {
@@ -307,9 +316,14 @@ impl FragmentSender {
         self.give_up(now);
         let mut is_probe = self.prepare_probe(now);
         self.find_lost(now);
+        let path = self.bypass_path();
         for message in self.queue.iter_mut().take(MAX_IN_FLIGHT_MESSAGES) {
             while let Some(at) = message.next_due() {
-                if !self.window.may_send(self.bytes_in_flight, now) && !is_probe {
+                let may_send = self.window.may_send(self.bytes_in_flight, now)
+                    || is_probe
+                    || message.may_bypass
+                        && self.bypass.try_send(message.window_bytes(), path, now);
+                if !may_send {
                     self.is_window_full = true;
                     return;
                 }
