@@ -523,6 +523,8 @@ impl<T> Engine<T> {
                 let leader = self.raft.leader_address();
                 let room =
                     leader.map_or(QueueRoom::MAX, |leader| self.transport.room_to(leader, now));
+                let since = leader.and_then(|leader| self.transport.oldest_proposal_at(leader));
+                self.requests.commands.set_in_transit_since(since);
                 let (session_age, is_busy) =
                     (self.applier.state().session_age, self.applier.is_busy());
                 self.requests.drive(&mut self.raft, session_age, is_busy, room, now);

@@ -151,6 +151,11 @@ impl Transport {
         }
     }
 
+    /// Returns when the oldest proposal to this address was sent that has not arrived yet.
+    pub fn oldest_proposal_at(&self, address: SocketAddr) -> Option<Time> {
+        self.links[self.find_link(address)?].fragment_sender.oldest_proposal_at()
+    }
+
     /// Returns how many bytes of entries or snapshot data may be in flight to each node.
     pub fn send_windows(&self, now: Time) -> impl Iterator<Item = (NodeId, usize)> {
         self.links
@@ -249,10 +254,10 @@ impl Transport {
         let Envelope { cluster, from, to, .. } = envelope;
         let header = Header { version: PROTOCOL_VERSION, cluster, from, to };
         let client_bytes = envelope.message.client_bytes();
-        let is_short_proposal = client_bytes < MIN_LONG_MESSAGE_BYTES
-            && matches!(envelope.message.raft(), Some(RaftMessage::Propose(_)));
+        let is_proposal = matches!(envelope.message.raft(), Some(RaftMessage::Propose(_)));
+        let is_short_proposal = is_proposal && client_bytes < MIN_LONG_MESSAGE_BYTES;
         let is_long = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
-            || is_short_proposal
+            || is_proposal
             || client_bytes > 0 && !link.fragment_sender.try_bypass(client_bytes, now);
         let tag = if is_long { long_tag(&envelope.message, &header) } else { None };
         // Do not send or encode a long message again while it is in transit. Lost fragments are
@@ -284,8 +289,8 @@ impl Transport {
         let position = self.link_to_instance(address, to);
         let link = &mut self.links[position];
         // If the queue is full, the message is lost, like a datagram in a congested network.
-        if is_short_proposal {
-            link.fragment_sender.push_bypassing(tag.unwrap_or(0), bytes);
+        if is_proposal {
+            link.fragment_sender.push_proposal(tag.unwrap_or(0), bytes, is_short_proposal, now);
         } else {
             link.fragment_sender.push(tag.unwrap_or(0), bytes);
         }

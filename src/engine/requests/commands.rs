@@ -94,6 +94,8 @@ pub(in crate::engine) struct Commands<T> {
     last_accepted: Index,
     /// When to look for commands that must be sent again.
     check_at: Time,
+    /// When the oldest command was sent that the transport is still delivering.
+    in_transit_since: Option<Time>,
 }
 
 impl<T> Commands<T> {
@@ -118,6 +120,7 @@ impl<T> Commands<T> {
             own_deadlines: BTreeSet::new(),
             last_accepted: Index(0),
             check_at: Time(u64::MAX),
+            in_transit_since: None,
         }
     }
 
@@ -335,11 +338,18 @@ impl<T> Commands<T> {
         }
     }
 
-    /// Queues the commands again that have made no progress for too long.
+    /// Records when the oldest command was sent that the transport is still delivering.
+    pub(in crate::engine) fn set_in_transit_since(&mut self, since: Option<Time>) {
+        self.in_transit_since = since;
+    }
+
+    /// Queues the commands again that have made no progress for too long. The time that commands
+    /// need to reach the leader does not count, because the transport repeats lost ones itself.
     fn requeue_late(&mut self, now: Time) {
+        let delivered_until = self.in_transit_since.unwrap_or(now);
         for command in self.commands.iter_mut().flatten() {
             let state = &mut command.content.delivery.state;
-            if matches!(state, RequestState::Sent { retry_at } if *retry_at <= now) {
+            if matches!(state, RequestState::Sent { retry_at } if *retry_at <= delivered_until) {
                 *state = RequestState::Queued;
                 self.queued_from = self.first_seq;
             }

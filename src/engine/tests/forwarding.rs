@@ -97,3 +97,20 @@ fn frequent_commands_share_messages_on_a_long_path() {
     let longest = tickets[6_000..].iter().map(|ticket| cluster.latency(*ticket)).max();
     assert!(longest < Some(85 * MILLISECOND), "{longest:?} us, and two round trips are needed");
 }
+
+/// Found by the benchmark: a quarter of the forwarded commands were repetitions of commands that
+/// still waited for the congestion window. In this test, slow start delays them.
+#[test]
+fn commands_are_not_repeated_while_they_are_in_transit() {
+    let (mut cluster, _, follower) = with_forwarding_follower(true);
+    cluster.network.faults.set_delay(20 * MILLISECOND, 20 * MILLISECOND);
+    let before = cluster.network.sent_bytes_by_node[follower];
+    for _ in 0..200 {
+        cluster.run_for(MILLISECOND);
+        cluster.request(follower, Request::bytes([b'x'; 16_000]));
+    }
+    cluster.run_for(2 * SECOND);
+    assert_eq!(cluster.open_requests(), 0);
+    let percent = 100 * (cluster.network.sent_bytes_by_node[follower] - before) / (200 * 16_000);
+    assert!(percent < 120, "sent {percent} % of the bytes of the commands");
+}

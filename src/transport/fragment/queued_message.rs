@@ -72,14 +72,22 @@ pub(super) struct Transmission {
     pub(super) order: u64,
 }
 
+/// The properties of a message with forwarded commands.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Proposal {
+    pub(super) queued_at: Time,
+    /// Whether its fragments may exceed the congestion window, within the limits of `bypass`.
+    pub(super) may_bypass: bool,
+}
+
 /// A message that is queued or in flight.
 #[derive(Debug)]
 pub(super) struct QueuedMessage {
     pub(super) id: u64,
     /// Identifies the message for the user of `FragmentSender`.
     pub(super) tag: u64,
-    /// Whether its fragments may exceed the congestion window, within the limits of `bypass`.
-    pub(super) may_bypass: bool,
+    /// Set if it contains forwarded commands.
+    pub(super) proposal: Option<Proposal>,
     bytes: MessageBytes,
     /// Maximum length of the parts that contain its fragments.
     pub(super) part_bytes: usize,
@@ -120,7 +128,7 @@ impl QueuedMessage {
         QueuedMessage {
             id,
             tag,
-            may_bypass: false,
+            proposal: None,
             part_bytes,
             fragment_bytes,
             count: total.div_ceil(fragment_bytes as u64),
@@ -141,7 +149,7 @@ impl QueuedMessage {
     /// Splits the message again, for parts of another length. All its fragments count as unsent.
     pub(super) fn split_again(&mut self, id: u64, part_bytes: usize) {
         let unsent = QueuedMessage::new(id, self.tag, std::mem::take(&mut self.bytes), part_bytes);
-        *self = QueuedMessage { may_bypass: self.may_bypass, ..unsent };
+        *self = QueuedMessage { proposal: self.proposal, ..unsent };
     }
 
     /// Returns the length of the message in bytes.

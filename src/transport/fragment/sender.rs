@@ -22,7 +22,7 @@ use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::super::round_trip::RoundTrip;
 use super::parity::Restored;
 use super::queue_room::{MAX_QUEUE, QueueRoom};
-use super::queued_message::{QueuedMessage, SentFragment, Transmission};
+use super::queued_message::{Proposal, QueuedMessage, SentFragment, Transmission};
 use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 
 /// Maximum number of messages in flight. This many appends of the maximum length fill the largest
@@ -174,13 +174,19 @@ impl FragmentSender {
         true
     }
 
-    /// Like `push`, for a message whose fragments may exceed the congestion window (`bypass`).
-    pub fn push_bypassing(&mut self, tag: u64, bytes: MessageBytes) {
+    /// Like `push`, for forwarded commands. If `may_bypass` is true, they may exceed the congestion
+    /// window (`bypass`).
+    pub fn push_proposal(&mut self, tag: u64, bytes: MessageBytes, may_bypass: bool, now: Time) {
         if self.push(tag, bytes)
             && let Some(message) = self.queue.back_mut()
         {
-            message.may_bypass = true;
+            message.proposal = Some(Proposal { queued_at: now, may_bypass });
         }
+    }
+
+    /// Returns when the oldest proposal was queued that has not arrived yet.
+    pub fn oldest_proposal_at(&self) -> Option<Time> {
+        self.queue.iter().find_map(|message| Some(message.proposal?.queued_at))
     }
 
     /// Returns what can be added to the queue.
@@ -321,7 +327,7 @@ impl FragmentSender {
             while let Some(at) = message.next_due() {
                 let may_send = self.window.may_send(self.bytes_in_flight, now)
                     || is_probe
-                    || message.may_bypass
+                    || message.proposal.is_some_and(|proposal| proposal.may_bypass)
                         && self.bypass.try_send(message.window_bytes(), path, now);
                 if !may_send {
                     self.is_window_full = true;
