@@ -8,8 +8,8 @@
 //! - otherwise after 1 ms. An append that is sent in the meantime replaces the notice and saves
 //!   the follower a wake-up.
 //!
-//! If a notice is lost, the next heartbeat carries the commit index. That is too late for a client of
-//! the follower. The notice for a forwarded command is therefore sent a second time after 1 ms,
+//! If a notice is lost, the next heartbeat carries the commit index. That is too late for a client
+//! of the follower. The notice for a forwarded command is therefore sent a second time after 1 ms,
 //! unless an append replaces it.
 
 use crate::ids::{Index, Time};

@@ -9,8 +9,8 @@
 //!
 //! Queries that arrive between two flushes share a request for a read index. The ids of these
 //! requests increase. A reply is also valid for all earlier requests, because their queries were
-//! already waiting when the later one was sent. A lost request or reply therefore needs a repetition
-//! only if no later request follows.
+//! already waiting when the later one was sent. A lost request or reply therefore needs a
+//! repetition only if no later request follows.
 //!
 //! A condition is a local query that may have no answer yet (`conditions`).
 
