@@ -55,7 +55,7 @@ use crate::raft::{PersistedState, StepError, WriteBatch};
 use crate::rng::Seed;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
-use crate::transport::fragment::QueueRoom;
+use crate::transport::fragment::ProposalQueue;
 use crate::transport::frame::Header;
 use crate::transport::path::DatagramLimits;
 use crate::transport::reorder::ReorderBuffer;
@@ -521,13 +521,11 @@ impl<T> Engine<T> {
             let may_send = self.stops_at.is_none() && !self.raft.is_removed();
             if may_send && self.leader() == self.known_leader {
                 let leader = self.raft.leader_address();
-                let room =
-                    leader.map_or(QueueRoom::MAX, |leader| self.transport.room_to(leader, now));
-                let since = leader.and_then(|leader| self.transport.oldest_proposal_at(leader));
-                self.requests.commands.set_in_transit_since(since);
+                let queue = leader.map(|leader| self.transport.proposal_queue(leader, now));
+                let queue = queue.unwrap_or(ProposalQueue::EMPTY);
                 let (session_age, is_busy) =
                     (self.applier.state().session_age, self.applier.is_busy());
-                self.requests.drive(&mut self.raft, session_age, is_busy, room, now);
+                self.requests.drive(&mut self.raft, session_age, is_busy, queue, now);
             }
             let has_new_input = self.process_ready(output, now);
             let has_new_leader = self.detect_leader_change();

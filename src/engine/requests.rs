@@ -29,7 +29,7 @@ use crate::ids::{Index, NodeInstance, Time};
 use crate::protocol::Protocol;
 use crate::protocol::trace::BootstrapWait;
 use crate::rsm::SessionOutcome;
-use crate::transport::fragment::QueueRoom;
+use crate::transport::fragment::ProposalQueue;
 
 use self::commands::Commands;
 use self::conf_changes::ConfChanges;
@@ -172,7 +172,7 @@ impl<T> PendingRequests<T> {
         raft: &mut Protocol,
         session_age: Option<u64>,
         is_machine_busy: bool,
-        room: QueueRoom,
+        queue: ProposalQueue,
         now: Time,
     ) {
         let late = |missing: &str, deadline| deadline_error(raft, missing, deadline, now);
@@ -197,7 +197,7 @@ impl<T> PendingRequests<T> {
             self.results.push(change.end(|| late("carried out", deadline)));
         }
         self.queries.send(raft, now);
-        self.commands.send(raft, session_age, room, now);
+        self.commands.send(raft, session_age, queue, now);
         self.conf_changes.send(raft, now);
     }
 

@@ -27,7 +27,7 @@ use crate::rsm::ReplicatedState;
 use self::cluster::Cluster;
 use crate::sim::engine_cluster::Network;
 use crate::sim::harness::{MILLISECOND, SECOND};
-use crate::transport::fragment::QueueRoom;
+use crate::transport::fragment::ProposalQueue;
 
 #[test]
 fn clusters_of_all_sizes_start_and_commit() {
@@ -366,7 +366,7 @@ fn a_change_is_answered_after_its_local_commit() {
     let mut requests = PendingRequests::new(raft.me(), SECOND, 50 * MILLISECOND);
     let results_at = |requests: &mut PendingRequests<u64>, raft: &mut Protocol, now| {
         let mut results = Vec::new();
-        requests.drive(raft, None, false, QueueRoom::MAX, now);
+        requests.drive(raft, None, false, ProposalQueue::EMPTY, now);
         requests.take_results(&mut results);
         results
     };

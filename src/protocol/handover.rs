@@ -43,7 +43,8 @@ impl Protocol {
     /// Returns the state of a leader that was elected now. `is_transfer` is true if the previous
     /// leader has asked for this.
     pub(super) fn new_handovers(&self, is_transfer: bool, now: Time) -> Handovers {
-        // No stalled leader has chosen a node that is already unfit, so this node need not wait.
+        // A node that is already stalled was chosen for another reason than a stall of the previous
+        // leader. It may hand over immediately.
         let has_to_wait = is_transfer && !self.is_machine_unfit_to_lead(now);
         let stall = StallHandover::new(has_to_wait, self.commit_index(), now);
         Handovers { requested: None, resignation: None, stall }
@@ -54,14 +55,14 @@ impl Protocol {
         self.duties.as_ref().filter(|_| self.leads()).map(|duties| &duties.handovers)
     }
 
-    /// Changes the handovers, and pauses proposals while one is in progress. Returns `None` if this
-    /// node is not the leader.
-    fn change_handovers<T>(&mut self, change: impl FnOnce(&mut Handovers) -> T) -> Option<T> {
-        let (leader, duties) = self.raft.leader_state_mut().zip(self.duties.as_mut())?;
+    /// Changes the handovers if this node is the leader. Pauses proposals while one is in progress.
+    fn change_handovers(&mut self, change: impl FnOnce(&mut Handovers)) {
+        let (Some(leader), Some(duties)) = (self.raft.leader_state_mut(), &mut self.duties) else {
+            return;
+        };
         let handovers = &mut duties.handovers;
-        let result = change(handovers);
+        change(handovers);
         leader.pause_proposals(handovers.is_transferring() || handovers.stall.is_in_progress());
-        Some(result)
     }
 
     /// Returns whether this leader transfers its leadership for a client, or because it stops. It
@@ -105,18 +106,18 @@ impl Protocol {
 
     /// Asks the successor to start an election, so that the others need not wait for the election
     /// timeout, and steps down.
-    pub(super) fn hand_over_without_vote(&mut self, now: Time) {
+    pub(super) fn step_down_for_successor(&mut self, why: &str, now: Time) {
         if let Some(successor) = self.successor(now) {
             self.raft.ask_to_lead(successor);
         }
-        self.raft.step_down("is not a voter", now);
+        self.raft.step_down(why, now);
     }
 
     /// Starts to transfer the leadership because this node stops (see `Protocol::resign`).
     pub(super) fn start_resignation(&mut self, now: Time) -> Option<Time> {
         let resignation =
             Resignation::new(self.successor(now)?, self.config.raft.heartbeat_us, now);
-        self.change_handovers(|handovers| handovers.resignation = Some(resignation))?;
+        self.change_handovers(|handovers| handovers.resignation = Some(resignation));
         self.drive_resignation(now);
         Some(now.plus(resignation.handover_us))
     }
@@ -151,8 +152,8 @@ impl Protocol {
             && blocks_others
             && now >= stall.earliest_at
             && !handovers.is_transferring();
-        let works = |it: &Progress| is_needed && !it.is_stalled() && it.match_index() >= index;
-        match self.best_voter(works, now) {
+        let works = |it: &Progress| !it.is_stalled() && it.match_index() >= index;
+        match is_needed.then(|| self.best_voter(works, now)).flatten() {
             Some(successor) => {
                 if !stall.is_in_progress() {
                     let text = "its state machine is stalled, so it asks another voter to lead";

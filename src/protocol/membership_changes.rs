@@ -130,7 +130,7 @@ impl Protocol {
         if leader.must_hand_over(self.memberships(), self.commit_index()) {
             // A client may wait for the removal of this leader.
             self.drive_conf_change(now);
-            self.hand_over_without_vote(now);
+            self.step_down_for_successor("is not a voter", now);
         }
     }
 

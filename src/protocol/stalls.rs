@@ -78,7 +78,8 @@ impl Protocol {
     }
 
     /// Detects a suspension of this node: it has missed a timeout by more than the longest election
-    /// timeout. A message that has waited in the socket could restart this timeout.
+    /// timeout. Messages are checked too, because one that has waited in the socket restarts the
+    /// missed timeout before the next tick.
     fn detect_suspension(&mut self, now: Time) {
         let is_long_ago = |at: Time| now.since(at) > self.config.raft.election_timeout_us.1;
         // The first condition is cheaper, and is false for most messages.

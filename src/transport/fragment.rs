@@ -41,7 +41,7 @@ mod sender;
 #[cfg(test)]
 mod tests;
 
-pub use queue_room::QueueRoom;
+pub use queue_room::{ProposalQueue, QueueRoom};
 pub use receiver::FragmentReceiver;
 pub use sender::FragmentSender;
 

@@ -2,9 +2,9 @@
 //!
 //! Short messages to one node share a datagram. A message that is too long for a datagram is sent
 //! in fragments (`fragment`), and so is client data that may not bypass the congestion window
-//! (`bypass`). Forwarded commands are always sent in fragments, because lost fragments are repeated
-//! much earlier than a node repeats its requests. Fragments from senders that are not verified are
-//! dropped before they use any memory.
+//! (`bypass`). Forwarded commands are always sent in fragments, because the transport then repairs
+//! their loss quickly. Fragments from senders that are not verified are dropped before they use any
+//! memory.
 //!
 //! Each link measures how long its datagrams may be (`path`), and reports how many bytes of entries
 //! fit into one (`PathEvent`). The protocol uses this limit to save work. Longer appends still
@@ -26,7 +26,7 @@ use crate::raft::message_size::MIN_LONG_MESSAGE_BYTES;
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
 use super::datagram_writer::{APPEND_OVERHEAD_BYTES, DatagramWriter, SendContext};
-use super::fragment::{FragmentReceiver, FragmentSender, MAX_LONG_BYTES, QueueRoom};
+use super::fragment::{FragmentReceiver, FragmentSender, MAX_LONG_BYTES, ProposalQueue};
 use super::frame::{DatagramFrame, Header};
 use super::message_bytes::MessageSlice;
 use super::message_encoder::MessageEncoder;
@@ -141,19 +141,10 @@ impl Transport {
         })
     }
 
-    /// Returns the room for commands to the node at this address. There is none while the send
-    /// window is closed, so that commands are collected for a longer message.
-    pub fn room_to(&self, address: SocketAddr, now: Time) -> QueueRoom {
-        match self.find_link(address).map(|position| &self.links[position].fragment_sender) {
-            Some(sender) if sender.send_window(now) == 0 => QueueRoom::NONE,
-            Some(sender) => sender.room(),
-            None => QueueRoom::MAX,
-        }
-    }
-
-    /// Returns when the oldest proposal to this address was sent that has not arrived yet.
-    pub fn oldest_proposal_at(&self, address: SocketAddr) -> Option<Time> {
-        self.links[self.find_link(address)?].fragment_sender.oldest_proposal_at()
+    /// Returns the state of the queue for commands to the node at this address.
+    pub fn proposal_queue(&self, address: SocketAddr, now: Time) -> ProposalQueue {
+        let link = self.find_link(address).map(|position| &self.links[position]);
+        link.map_or(ProposalQueue::EMPTY, |link| link.fragment_sender.proposal_queue(now))
     }
 
     /// Returns how many bytes of entries or snapshot data may be in flight to each node.
@@ -256,10 +247,10 @@ impl Transport {
         let client_bytes = envelope.message.client_bytes();
         let is_proposal = matches!(envelope.message.raft(), Some(RaftMessage::Propose(_)));
         let is_short_proposal = is_proposal && client_bytes < MIN_LONG_MESSAGE_BYTES;
-        let is_long = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
+        let needs_fragments = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
             || is_proposal
             || client_bytes > 0 && !link.fragment_sender.try_bypass(client_bytes, now);
-        let tag = if is_long { long_tag(&envelope.message, &header) } else { None };
+        let tag = if needs_fragments { long_tag(&envelope.message, &header) } else { None };
         // Do not send or encode a long message again while it is in transit. Lost fragments are
         // repeated separately. A short proposal that has arrived is cheap to repeat, and the leader
         // may have had no room for it.
@@ -574,6 +565,7 @@ mod tests {
     use crate::membership::{Member, MemberRole, Membership};
     use crate::raft::types::{LogEntry, Payload};
     use crate::transport::datagram_batch::datagrams;
+    use crate::transport::fragment::QueueRoom;
     use crate::transport::frame;
 
     const CLUSTER: ClusterId = ClusterId(1);

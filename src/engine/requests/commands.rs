@@ -20,7 +20,7 @@ use crate::raft::message::Propose;
 use crate::raft::message_size::LONG_MESSAGE_BYTES;
 use crate::raft::types::Payload;
 use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
-use crate::transport::fragment::QueueRoom;
+use crate::transport::fragment::{ProposalQueue, QueueRoom};
 
 use super::{Deadline, Delivery, PendingRequest, RequestState};
 
@@ -94,8 +94,6 @@ pub(in crate::engine) struct Commands<T> {
     last_accepted: Index,
     /// When to look for commands that must be sent again.
     check_at: Time,
-    /// When the oldest command was sent that the transport is still delivering.
-    in_transit_since: Option<Time>,
 }
 
 impl<T> Commands<T> {
@@ -120,7 +118,6 @@ impl<T> Commands<T> {
             own_deadlines: BTreeSet::new(),
             last_accepted: Index(0),
             check_at: Time(u64::MAX),
-            in_transit_since: None,
         }
     }
 
@@ -290,12 +287,12 @@ impl<T> Commands<T> {
     }
 
     /// Sends everything that is due: requests to open or renew the session, and commands.
-    /// Sends only as much as there is `room` for in the queue of messages to the leader.
+    /// Sends only as much as there is room for in the `queue` to the leader.
     pub(super) fn send(
         &mut self,
         raft: &mut Protocol,
         session_age: Option<u64>,
-        room: QueueRoom,
+        queue: ProposalQueue,
         now: Time,
     ) {
         if let Some(session) = self.session {
@@ -308,10 +305,11 @@ impl<T> Commands<T> {
             return;
         }
         if now >= self.check_at {
-            self.requeue_late(now);
+            self.requeue_late(queue.oldest_at.unwrap_or(now));
+            self.check_at = now.plus(self.retry_interval_us);
         }
         match self.session {
-            Some(session) => self.send_queued(raft, session, room, now),
+            Some(session) => self.send_queued(raft, session, queue.room, now),
             None => self.open(raft, now),
         }
         self.check_at = self.check_at.min(now.plus(self.retry_interval_us));
@@ -338,15 +336,10 @@ impl<T> Commands<T> {
         }
     }
 
-    /// Records when the oldest command was sent that the transport is still delivering.
-    pub(in crate::engine) fn set_in_transit_since(&mut self, since: Option<Time>) {
-        self.in_transit_since = since;
-    }
-
-    /// Queues the commands again that have made no progress for too long. The time that commands
-    /// need to reach the leader does not count, because the transport repeats lost ones itself.
-    fn requeue_late(&mut self, now: Time) {
-        let delivered_until = self.in_transit_since.unwrap_or(now);
+    /// Queues the commands again that were due for a repetition at `delivered_until`. The transport
+    /// has delivered all commands that were sent before this time. So the time in its queue does
+    /// not count as a delay.
+    fn requeue_late(&mut self, delivered_until: Time) {
         for command in self.commands.iter_mut().flatten() {
             let state = &mut command.content.delivery.state;
             if matches!(state, RequestState::Sent { retry_at } if *retry_at <= delivered_until) {
@@ -354,7 +347,6 @@ impl<T> Commands<T> {
                 self.queued_from = self.first_seq;
             }
         }
-        self.check_at = now.plus(self.retry_interval_us);
     }
 
     /// Sends the queued commands until the leader accepts no more. If this node is the leader, it

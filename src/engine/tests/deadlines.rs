@@ -12,7 +12,7 @@ use crate::client::{Reply, Request, StateReader};
 use crate::ids::NodeInstance;
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::state_machine::StateMachine;
-use crate::transport::fragment::QueueRoom;
+use crate::transport::fragment::{ProposalQueue, QueueRoom};
 
 #[test]
 fn requests_without_a_majority_end_at_their_deadline() {
@@ -145,7 +145,7 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
     assert!(matches!(&job[3].1, StateQuery::Json(json) if **json == *b"3"), "{job:?}");
 
     let later = now.plus(2 * SECOND);
-    requests.drive(cluster.raft_mut(0), None, true, QueueRoom::MAX, later);
+    requests.drive(cluster.raft_mut(0), None, true, ProposalQueue::EMPTY, later);
     assert_eq!(requests.deadline(), later.plus(SECOND), "conditions are cleaned up each second");
     // The index of each reply is the ticket of its query.
     let reply = |ticket| Ok(Reply::new(ticket, 1, None));
@@ -173,7 +173,7 @@ fn abandoned_conditions_end_although_the_state_does_not_change() {
     conditions.truncate(1);
     let soon = now.plus(2 * SECOND);
     assert!(requests.deadline() < soon);
-    requests.drive(cluster.raft_mut(0), None, false, QueueRoom::MAX, soon);
+    requests.drive(cluster.raft_mut(0), None, false, ProposalQueue::EMPTY, soon);
     requests.end_all(&RequestError::Stopped);
     let mut results = Vec::new();
     requests.take_results(&mut results);
@@ -186,7 +186,7 @@ fn an_abandoned_condition_leaves_no_deadline_behind() {
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _) = with_conditions(1, now);
-    requests.drive(cluster.raft_mut(0), None, false, QueueRoom::MAX, now.plus(7200 * SECOND));
+    requests.drive(cluster.raft_mut(0), None, false, ProposalQueue::EMPTY, now.plus(7200 * SECOND));
     assert_eq!(requests.deadline(), Time(u64::MAX));
 }
 
@@ -200,7 +200,7 @@ fn many_conditions_end_at_their_own_deadlines() {
     let mut results = Vec::new();
     for ticket in 0..30_000 {
         let deadline = now.plus(3600 * SECOND + ticket);
-        requests.drive(cluster.raft_mut(0), None, false, QueueRoom::MAX, deadline);
+        requests.drive(cluster.raft_mut(0), None, false, ProposalQueue::EMPTY, deadline);
         requests.take_results(&mut results);
         assert_eq!(results.pop().map(|(ticket, _)| ticket), Some(ticket));
         assert!(results.is_empty());
@@ -222,7 +222,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
     let now = Time(5 * SECOND);
     requests.add(1, json!("sent").into(), now);
     requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
-    requests.drive(raft, Some(0), false, QueueRoom::MAX, now);
+    requests.drive(raft, Some(0), false, ProposalQueue::EMPTY, now);
     requests.add(2, json!("not sent").into(), now);
     requests.on_outcome(SessionOutcome::Expired { session: Index(4) });
     let mut results = Vec::new();
@@ -231,7 +231,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
 
     requests.on_outcome(SessionOutcome::Opened { session: Index(9) });
     let before = raft.log().last_index();
-    requests.drive(raft, Some(0), false, QueueRoom::MAX, now);
+    requests.drive(raft, Some(0), false, ProposalQueue::EMPTY, now);
     let entry = raft.log().entry(before.next()).expect("the command is sent in the new session");
     let crate::raft::types::Payload::Client(operation) = &entry.payload else {
         panic!("{entry:?}")
@@ -253,7 +253,12 @@ fn an_expired_session_refuses_a_command_that_never_left_the_node() {
     let mut requests = PendingRequests::new(raft.me(), 10 * SECOND, 60 * MILLISECOND);
     requests.add(1, json!("not sent").into(), now);
     requests.on_outcome(crate::rsm::SessionOutcome::Opened { session: Index(4) });
-    requests.drive(raft, Some(0), false, QueueRoom { messages: 1, bytes: 0 }, now);
+    let room = QueueRoom { messages: 1, bytes: 0 };
+    requests.drive(raft, Some(0), false, ProposalQueue { room, oldest_at: None }, now);
+    // Without room for a message, this command is not encoded, and moves to the next session.
+    requests.add(2, json!("not encoded").into(), now);
+    let room = QueueRoom { messages: 0, bytes: 1_000 };
+    requests.drive(raft, Some(0), false, ProposalQueue { room, oldest_at: None }, now);
     requests.on_outcome(crate::rsm::SessionOutcome::Expired { session: Index(4) });
     let mut results = Vec::new();
     requests.take_results(&mut results);
@@ -329,7 +334,7 @@ fn a_new_condition_ends_if_it_is_abandoned() {
     let (mut requests, _) = with_conditions(0, now);
     let abandoned = || Request::wait_until(Arc::new(Never));
     requests.add(1, abandoned(), now);
-    requests.drive(cluster.raft_mut(0), None, true, QueueRoom::MAX, now.plus(SECOND));
+    requests.drive(cluster.raft_mut(0), None, true, ProposalQueue::EMPTY, now.plus(SECOND));
     assert!(!requests.queries.waits_for_state());
     requests.add(2, abandoned(), now);
     assert!(requests.queries.take_ready(Index(1), None, usize::MAX).is_empty());

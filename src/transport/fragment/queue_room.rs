@@ -1,5 +1,7 @@
 //! The limits of the queue of long messages to a peer.
 
+use crate::ids::Time;
+
 use super::MAX_LONG_BYTES;
 
 /// Maximum number of queued messages, including those in flight. While the send window is open,
@@ -17,8 +19,6 @@ impl QueueRoom {
     /// The room in the empty queue of a link.
     pub const MAX: QueueRoom = QueueRoom { messages: MAX_QUEUE, bytes: MAX_LONG_BYTES };
 
-    pub const NONE: QueueRoom = QueueRoom { messages: 0, bytes: 0 };
-
     /// Takes the room for a message of this length. Returns false if there is not enough.
     pub fn take(&mut self, length: usize) -> bool {
         let has_room = self.messages > 0 && self.bytes >= length;
@@ -28,4 +28,16 @@ impl QueueRoom {
         }
         has_room
     }
+}
+
+/// The state of the queue to the leader, as far as it concerns forwarded commands.
+#[derive(Clone, Copy, Debug)]
+pub struct ProposalQueue {
+    pub room: QueueRoom,
+    /// When the oldest proposal was queued that has not arrived yet.
+    pub oldest_at: Option<Time>,
+}
+
+impl ProposalQueue {
+    pub const EMPTY: ProposalQueue = ProposalQueue { room: QueueRoom::MAX, oldest_at: None };
 }

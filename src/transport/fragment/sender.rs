@@ -12,6 +12,9 @@
 //! repeated, and its acknowledgement shows which others are missing. If several such probes remain
 //! unanswered, all fragments count as lost.
 
+#[cfg(any(test, fuzzing))]
+mod test_access;
+
 use std::collections::VecDeque;
 
 use crate::ids::Time;
@@ -21,7 +24,7 @@ use super::super::congestion::CongestionWindow;
 use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::super::round_trip::RoundTrip;
 use super::parity::Restored;
-use super::queue_room::{MAX_QUEUE, QueueRoom};
+use super::queue_room::{MAX_QUEUE, ProposalQueue, QueueRoom};
 use super::queued_message::{Proposal, QueuedMessage, SentFragment, Transmission};
 use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 
@@ -184,9 +187,14 @@ impl FragmentSender {
         }
     }
 
-    /// Returns when the oldest proposal was queued that has not arrived yet.
-    pub fn oldest_proposal_at(&self) -> Option<Time> {
-        self.queue.iter().find_map(|message| Some(message.proposal?.queued_at))
+    /// Returns the state of the queue for forwarded commands. They have no room while the send
+    /// window is closed, so that they are collected for a longer message.
+    pub fn proposal_queue(&self, now: Time) -> ProposalQueue {
+        let is_closed = self.send_window(now) == 0;
+        ProposalQueue {
+            room: if is_closed { QueueRoom { messages: 0, bytes: 0 } } else { self.room() },
+            oldest_at: self.queue.iter().find_map(|message| Some(message.proposal?.queued_at)),
+        }
     }
 
     /// Returns what can be added to the queue.
@@ -274,12 +282,6 @@ impl FragmentSender {
         self.queue.is_empty()
     }
 
-    #[cfg(any(test, fuzzing))]
-    /// Returns the number of messages that were given up.
-    pub fn given_up(&self) -> u64 {
-        self.given_up
-    }
-
     /// Drops all messages because another instance has replaced the peer. They do not count as
     /// given up. The message ids continue: if the same instance returns, it ignores ids that it has
     /// already received.
@@ -299,16 +301,6 @@ impl FragmentSender {
     /// Gives later messages ids from `first` on, unless the next id is already greater.
     pub fn number_from(&mut self, first: u64) {
         self.next_id = self.next_id.max(first);
-    }
-
-    /// Like `poll_joined`, but calls `emit` with whole parts.
-    #[cfg(any(test, fuzzing))]
-    pub fn poll(&mut self, now: Time, emit: &mut dyn FnMut(&[u8])) {
-        self.poll_joined(now, &mut |head, data| {
-            let mut part = head.to_vec();
-            data.append_to(&mut part);
-            emit(&part);
-        });
     }
 
     /// Calls `emit` with each fragment and parity that is due, as the header and the data of a
@@ -585,24 +577,5 @@ impl FragmentSender {
             self.bytes_in_flight -= message.bytes_in_flight();
             self.drop_finished_transmissions();
         }
-    }
-}
-
-#[cfg(any(test, fuzzing))]
-impl FragmentSender {
-    /// Checks all limits that must hold for any input from a peer.
-    pub fn check_bounds(&self) {
-        let queued_bytes: usize = self.queue.iter().map(QueuedMessage::len).sum();
-        assert_eq!(queued_bytes, self.queued_bytes, "wrong total of queued bytes");
-        assert!(queued_bytes <= self.limit_bytes, "{queued_bytes} bytes are queued");
-        assert!(self.queue.len() <= MAX_QUEUE, "{} messages", self.queue.len());
-        assert!(self.arrived.len() <= MAX_QUEUE, "{} arrived", self.arrived.len());
-        let bytes_in_flight: usize = self.queue.iter().map(QueuedMessage::bytes_in_flight).sum();
-        assert_eq!(bytes_in_flight, self.bytes_in_flight, "wrong total of bytes in flight");
-        let transmitted = self.transmissions.len() * self.part_bytes;
-        assert!(transmitted >= bytes_in_flight, "a transmission is missing");
-        let part_bytes = self.queue.iter().map(|message| message.part_bytes);
-        assert!(part_bytes.is_sorted(), "a message has longer fragments than a later one");
-        self.queue.iter().for_each(QueuedMessage::check_bounds);
     }
 }

@@ -1,0 +1,37 @@
+//! The functions of `FragmentSender` that only tests and fuzzers use.
+
+use crate::ids::Time;
+
+use super::{FragmentSender, MAX_QUEUE, QueuedMessage};
+
+impl FragmentSender {
+    /// Returns the number of messages that were given up.
+    pub fn given_up(&self) -> u64 {
+        self.given_up
+    }
+
+    /// Like `poll_joined`, but calls `emit` with whole parts.
+    pub fn poll(&mut self, now: Time, emit: &mut dyn FnMut(&[u8])) {
+        self.poll_joined(now, &mut |head, data| {
+            let mut part = head.to_vec();
+            data.append_to(&mut part);
+            emit(&part);
+        });
+    }
+
+    /// Checks all limits that must hold for any input from a peer.
+    pub fn check_bounds(&self) {
+        let queued_bytes: usize = self.queue.iter().map(QueuedMessage::len).sum();
+        assert_eq!(queued_bytes, self.queued_bytes, "wrong total of queued bytes");
+        assert!(queued_bytes <= self.limit_bytes, "{queued_bytes} bytes are queued");
+        assert!(self.queue.len() <= MAX_QUEUE, "{} messages", self.queue.len());
+        assert!(self.arrived.len() <= MAX_QUEUE, "{} arrived", self.arrived.len());
+        let bytes_in_flight: usize = self.queue.iter().map(QueuedMessage::bytes_in_flight).sum();
+        assert_eq!(bytes_in_flight, self.bytes_in_flight, "wrong total of bytes in flight");
+        let transmitted = self.transmissions.len() * self.part_bytes;
+        assert!(transmitted >= bytes_in_flight, "a transmission is missing");
+        let part_bytes = self.queue.iter().map(|message| message.part_bytes);
+        assert!(part_bytes.is_sorted(), "a message has longer fragments than a later one");
+        self.queue.iter().for_each(QueuedMessage::check_bounds);
+    }
+}
