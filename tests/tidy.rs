@@ -453,7 +453,8 @@ fn no_dependency_requires_a_newer_compiler() {
     let host = output_of(&rustc, &["-vV"]);
     let host =
         host.lines().find_map(|line| line.strip_prefix("host: ")).expect("the host platform");
-    let arguments = ["metadata", "--format-version=1", "--locked", "--offline", "--all-features"];
+    // This may download crates: a build of this package lacks those of other workspace members.
+    let arguments = ["metadata", "--format-version=1", "--locked", "--all-features"];
     let arguments = [&arguments[..], &["--filter-platform", host]].concat();
     let metadata: Value =
         serde_json::from_str(&output_of(env!("CARGO"), &arguments)).expect("JSON");
