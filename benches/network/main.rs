@@ -6,7 +6,8 @@
 //! cargo bench --bench network -- --quick      quick run
 //!   --rounds N        number of rounds (default: 5)
 //!   --secs S          duration of each measurement in seconds (default: 2)
-//!   --size N --k N    a single case: size of a value in bytes, and number of outstanding requests
+//!   --size N          only the cases with values of this size in bytes
+//!   --size N --k N    a single case, with this number of outstanding requests
 //!   --snapshot MB     instead of commits, measures a snapshot of this size and a plain TCP copy
 //!   --baseline FILE   another build of this benchmark, which is measured in turn with this one;
 //!                     may be repeated
@@ -18,6 +19,8 @@
 //!   --buffer BYTES    limits the socket buffers of kontiki and of the baseline, as a low
 //!                     `net.core.rmem_max` does, and compares with buffers of 4 MiB
 //!   --follower        sends the requests to a follower, and compares with a client on the leader
+//!   --queries         sends linearizable queries instead of commands; the size has no effect
+//!   --one-down        stops one node, and compares with a complete cluster
 //!   --separate        without offloading: each datagram or TCP segment is a packet of its own
 //!   --loss PERCENT    drops received packets at random, and compares with a cluster that
 //!                     loses none; implies --separate
@@ -133,6 +136,8 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("sealed") => options.settings.sealed = true,
             Long("buffer") => options.settings.buffer_bytes = Some(args.value()?.parse()?),
             Long("follower") => options.settings.on_follower = true,
+            Long("queries") => options.settings.queries = true,
+            Long("one-down") => options.settings.one_down = true,
             Long("separate") => options.conditions.separate = true,
             Long("loss") => options.conditions.loss_percent = args.value()?.parse()?,
             Long("delay") => {
@@ -176,6 +181,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let cases = match (options.size, options.k) {
         (Some(size), Some(k)) => vec![(size, k)],
+        (Some(size), None) => CASES.iter().copied().filter(|case| case.0 == size).collect(),
         _ => CASES.to_vec(),
     };
     let mut systems = start_all(&network, &options)?;
@@ -271,6 +277,10 @@ fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dy
     if options.settings.on_follower {
         let settings = Settings { on_follower: false, ..options.settings };
         systems.push(start("on leader", &own, settings)?);
+    }
+    if options.settings.one_down {
+        let settings = Settings { one_down: false, ..options.settings };
+        systems.push(start("all up", &own, settings)?);
     }
     if options.floor {
         let mut command = Command::new(&own);

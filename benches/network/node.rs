@@ -19,17 +19,22 @@ const SECRET: &str = "5f10c3a94e77b2d806f1aa3c9be4d265708192a3b4c5d6e7f8091a2b3c
 /// Maximum length of a value for the floor, so that each value fits into a datagram.
 const MAX_FLOOR_VALUE_BYTES: usize = 50_000;
 
-/// A client that sends commands to the node in its process.
-struct Commands<'a> {
+/// The node that is stopped with `Settings::one_down`.
+const STOPPED_NODE: usize = NODES - 1;
+
+/// A client that sends requests to the node in its process.
+struct LocalClient<'a> {
     node: &'a RaftNode,
-    value: Vec<u8>,
+    /// The value of each command, or `None` if the client sends queries.
+    value: Option<Vec<u8>>,
 }
 
-impl Client for Commands<'_> {
+impl Client for LocalClient<'_> {
     type Ticket = Pending;
 
     fn send(&mut self) -> Pending {
-        self.node.client_request(Request::bytes(&self.value)).expect("accepted")
+        let request = self.value.as_ref().map_or_else(|| Request::query(&0), Request::bytes);
+        self.node.client_request(request).expect("accepted")
     }
 
     fn wait(&mut self, ticket: Pending) {
@@ -53,6 +58,10 @@ pub struct Settings {
     pub buffer_bytes: Option<usize>,
     /// Whether the client sends its requests to a follower instead of the leader.
     pub on_follower: bool,
+    /// Whether the client sends linearizable queries instead of commands.
+    pub queries: bool,
+    /// Whether one node stops at the start, so that each request needs both of the others.
+    pub one_down: bool,
 }
 
 impl Settings {
@@ -61,7 +70,9 @@ impl Settings {
         let sealed = self.sealed.then(|| "--sealed".to_string());
         let follower = self.on_follower.then(|| "--follower".to_string());
         let buffer = self.buffer_bytes.map(|bytes| format!("--buffer={bytes}"));
-        [sealed, follower, buffer].into_iter().flatten()
+        let queries = self.queries.then(|| "--queries".to_string());
+        let one_down = self.one_down.then(|| "--one-down".to_string());
+        [sealed, follower, buffer, queries, one_down].into_iter().flatten()
     }
 }
 
@@ -84,17 +95,31 @@ pub fn config_file(port: u16, settings: Settings) -> Value {
 pub fn run(number: usize, port: u16, settings: Settings) -> Result<(), Box<dyn Error>> {
     let node = RaftNode::new(&Config::try_from(config_file(port, settings))?, &name(number))?;
     node.start()?;
+    if settings.one_down && number == STOPPED_NODE {
+        // A new cluster needs all of its members.
+        node.client_request(Request::query(&0))?.wait()?;
+        node.stop();
+        return hosts::serve(|_, _, _| None);
+    }
     hosts::serve(|k, size, seconds| {
-        let leader = loop {
-            match node.check_committed_entry().leader {
-                Some(leader) => break leader,
-                None => thread::sleep(Duration::from_millis(1)),
-            }
-        };
-        let mut client = Commands { node: &node, value: vec![b'x'; size] };
-        let leading_node = if settings.on_follower { (number + 1) % NODES } else { number };
-        (leader == name(leading_node)).then(|| closed_loop(&mut client, k, seconds))
+        let leader = wait_for_leader(&node, settings);
+        let first_follower = usize::from(leader == 0);
+        let client_node = if settings.on_follower { first_follower } else { leader };
+        let value = (!settings.queries).then(|| vec![b'x'; size]);
+        let mut client = LocalClient { node: &node, value };
+        (number == client_node).then(|| closed_loop(&mut client, k, seconds))
     })
+}
+
+/// Waits for a leader that is not going to be stopped, and returns its number.
+fn wait_for_leader(node: &RaftNode, settings: Settings) -> usize {
+    loop {
+        let leader = node.check_committed_entry().leader;
+        match (0..NODES).find(|number| leader == Some(name(*number))) {
+            Some(number) if !(settings.one_down && number == STOPPED_NODE) => return number,
+            _ => thread::sleep(Duration::from_millis(1)),
+        }
+    }
 }
 
 /// Runs all nodes of the floor in this process until its input ends.
