@@ -79,10 +79,12 @@ impl Protocol {
         self.change_handovers(|handovers| handovers.requested = to);
     }
 
-    /// Returns the next leader, if this node is the leader: the one that a client has requested,
+    /// Returns the next leader, if this node is the leader: the one that was chosen for a transfer,
     /// or else the best voter.
     pub(super) fn successor(&self, now: Time) -> Option<NodeId> {
-        self.handovers()?.requested.or_else(|| self.best_voter(|_| true, now))
+        let Handovers { requested, resignation, .. } = self.handovers()?;
+        let chosen = resignation.map(|resignation| resignation.successor).or(*requested);
+        chosen.or_else(|| self.best_voter(|_| true, now))
     }
 
     /// Returns the voter with the longest log among the suitable ones that have recently replied.

@@ -126,6 +126,26 @@ fn a_leader_that_stops_starts_no_requested_transfer() {
     assert_eq!(lose_requests_to_lead(&mut world, 50 * MS), [successor]);
 }
 
+/// Found by a review: when its removal was committed, the leader chose the best voter again.
+#[test]
+fn a_leader_that_stops_during_its_removal_asks_only_one_voter() {
+    for seed in 0..40 {
+        let mut world = World::with_leader(Plan::voters(3).seed(seed), &[&[1], &[1], &[1]], 1, 0);
+        world.run_for(100 * MS);
+        world.faults.set_delay(MS / 2, MS);
+        world.request_removal(0, 0);
+        world.run_until(100 * MS, "the removal", |world| world.role_in_log(0, "a").is_none());
+        world.run_until(100 * MS, "the first reply", |world| {
+            let has_all =
+                |voter: usize| world.protocol(0).has_whole_log(world.nodes[voter].node_id);
+            world.leaders() != [0] || has_all(1) || has_all(2)
+        });
+        world.step(0, |protocol, now| protocol.resign(now));
+        let asked = lose_requests_to_lead(&mut world, 20 * MS);
+        assert!(asked.iter().all(|voter| *voter == asked[0]), "seed {seed}: {asked:?}");
+    }
+}
+
 /// With a new entry, the other voters could reject the successor, because its log is too short.
 #[test]
 fn a_leader_that_stops_appends_no_change_of_members_or_liveness() {
