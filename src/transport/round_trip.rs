@@ -78,6 +78,14 @@ impl RoundTrip {
         self.estimate = Some(RttEstimate::after(self.estimate, sample_us));
     }
 
+    /// Forgets the measurements if the timeouts are shorter with them than without them. The route
+    /// may have changed, so that all answers arrive too late to be measured.
+    pub(super) fn forget_if_short(&mut self) {
+        if self.timeout_us(1) < TIMEOUT_FIRST_US {
+            *self = RoundTrip::default();
+        }
+    }
+
     /// Records an answer that arrived after its datagram counted as lost.
     pub(super) fn on_late(&mut self, first_sent_at: Time, now: Time) {
         if let Some(sample_us) = self.sample_us(first_sent_at, now) {

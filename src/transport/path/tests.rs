@@ -168,6 +168,16 @@ fn a_varying_round_trip_does_not_delay_the_reduction() {
     assert!(took_us < 900 * MS, "{took_us} us");
 }
 
+/// Found by a review: each test ended before its first answer arrived, so nothing was measured.
+#[test]
+fn the_size_is_reduced_on_a_new_route_with_a_much_longer_round_trip() {
+    let mut world = SimulatedPath::remote(1_472);
+    world.run(SECOND, 8_900);
+    (world.carries, world.round_trip_us) = (1_300, 600 * MS);
+    world.run(20 * SECOND, 8_900);
+    assert_eq!(world.path.bytes(), BASE_BYTES);
+}
+
 /// The computer is suspended while an answer is in transit. Longer timeouts would delay the detection
 /// of lost datagrams.
 #[test]
