@@ -607,7 +607,7 @@ impl<T> Engine<T> {
             more = true;
         }
         if let Some(from) = appended.filter(|_| !was_leader) {
-            self.requests.commands.on_appended(&self.raft, from);
+            self.requests.commands.on_appended(&self.raft, from, now);
         }
         if let Some(write) = self.ready.write.take() {
             output.writes.push(self.raft.record(&write));

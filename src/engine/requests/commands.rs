@@ -92,6 +92,10 @@ pub(in crate::engine) struct Commands<T> {
     own_deadlines: BTreeSet<(Time, u64)>,
     /// No command has been found in the log after this index.
     last_accepted: Index,
+    /// The highest sequence number of the commands that were sent and have returned in the log.
+    highest_returned: u64,
+    /// When a command last returned in the log.
+    returned_at: Time,
     /// When to look for commands that must be sent again.
     check_at: Time,
 }
@@ -117,6 +121,8 @@ impl<T> Commands<T> {
             default_from: 1,
             own_deadlines: BTreeSet::new(),
             last_accepted: Index(0),
+            highest_returned: 0,
+            returned_at: Time(0),
             check_at: Time(u64::MAX),
         }
     }
@@ -180,7 +186,7 @@ impl<T> Commands<T> {
     }
 
     /// Marks the commands as accepted that are in the entries from the leader, starting at `from`.
-    pub(in crate::engine) fn on_appended(&mut self, raft: &Protocol, from: Index) {
+    pub(in crate::engine) fn on_appended(&mut self, raft: &Protocol, from: Index, now: Time) {
         let Some(own_session) = self.session.filter(|_| !self.commands.is_empty()) else { return };
         for (index, entry) in raft.log().from(from) {
             if let Payload::Client(bytes) = &entry.payload
@@ -188,6 +194,7 @@ impl<T> Commands<T> {
                 && session == own_session
             {
                 self.accept(seq, index);
+                (self.highest_returned, self.returned_at) = (self.highest_returned.max(seq), now);
             }
         }
     }
@@ -305,7 +312,7 @@ impl<T> Commands<T> {
             return;
         }
         if now >= self.check_at {
-            self.requeue_late(queue.oldest_at.unwrap_or(now));
+            self.requeue_late(queue, now);
             self.check_at = now.plus(self.retry_interval_us);
         }
         match self.session {
@@ -336,11 +343,18 @@ impl<T> Commands<T> {
         }
     }
 
-    /// Queues the commands again that were due for a repetition at `delivered_until`. The transport
-    /// has delivered all commands that were sent before this time. So the time in its queue does
-    /// not count as a delay.
-    fn requeue_late(&mut self, delivered_until: Time) {
-        for command in self.commands.iter_mut().flatten() {
+    /// Queues the commands again that are due for a repetition. Commands in transit are not due:
+    ///
+    /// - The time in the `queue` to the leader does not count as a delay.
+    /// - While commands return in the log, later ones probably wait in the queue of the leader. Only
+    ///   those that were overtaken are missing (compare RFC 6298, section 5.3).
+    fn requeue_late(&mut self, queue: ProposalQueue, now: Time) {
+        let delivered_until = queue.oldest_at.unwrap_or(now);
+        let are_returning =
+            now.since(self.returned_at) < self.retry_interval_us + queue.round_trip_us;
+        let overtaken = self.highest_returned.saturating_sub(self.first_seq - 1) as usize;
+        let checked = if are_returning { overtaken } else { usize::MAX };
+        for command in self.commands.iter_mut().take(checked).flatten() {
             let state = &mut command.content.delivery.state;
             if matches!(state, RequestState::Sent { retry_at } if *retry_at <= delivered_until) {
                 *state = RequestState::Queued;
@@ -416,7 +430,7 @@ impl<T> Commands<T> {
         if !has_room || !raft.propose_all(Propose { retry, operations }) {
             self.queued_from = commands.first().map_or(self.queued_from, |(seq, _)| *seq);
             // If this node leads, its log may contain a part of the batch.
-            self.on_appended(raft, next_index);
+            self.on_appended(raft, next_index, now);
             return false;
         }
         let retry_interval_us = self.retry_interval_us;
@@ -428,7 +442,7 @@ impl<T> Commands<T> {
                 command.content.delivery.on_attempt(true, retry_interval_us, arrives_at);
             }
         }
-        self.on_appended(raft, next_index);
+        self.on_appended(raft, next_index, now);
         true
     }
 

@@ -254,11 +254,11 @@ fn an_expired_session_refuses_a_command_that_never_left_the_node() {
     requests.add(1, json!("not sent").into(), now);
     requests.on_outcome(crate::rsm::SessionOutcome::Opened { session: Index(4) });
     let room = QueueRoom { messages: 1, bytes: 0 };
-    requests.drive(raft, Some(0), false, ProposalQueue { room, oldest_at: None }, now);
+    requests.drive(raft, Some(0), false, ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
     // Without room for a message, this command is not encoded, and moves to the next session.
     requests.add(2, json!("not encoded").into(), now);
     let room = QueueRoom { messages: 0, bytes: 1_000 };
-    requests.drive(raft, Some(0), false, ProposalQueue { room, oldest_at: None }, now);
+    requests.drive(raft, Some(0), false, ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
     requests.on_outcome(crate::rsm::SessionOutcome::Expired { session: Index(4) });
     let mut results = Vec::new();
     requests.take_results(&mut results);

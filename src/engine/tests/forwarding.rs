@@ -83,6 +83,22 @@ fn new_commands_do_not_wait_after_a_short_partition() {
     cluster.answer_within(MILLISECOND, ticket).expect("an answer");
 }
 
+/// Found by a review: the queue was full, and its next probe was due much later.
+#[test]
+fn a_full_queue_is_sent_soon_after_a_short_partition() {
+    for partition_ms in [110, 190, 400] {
+        let (mut cluster, _, follower) = with_forwarding_follower(true);
+        cluster.isolate(follower);
+        for _ in 0..5 * partition_ms {
+            cluster.command(follower, json!("x".repeat(100)));
+            cluster.run_for(MILLISECOND / 5);
+        }
+        cluster.heal();
+        let ticket = cluster.command(follower, json!("new"));
+        cluster.answer_within(35 * MILLISECOND, ticket).expect("an answer");
+    }
+}
+
 /// More commands are sent in a round trip than messages can be in flight.
 #[test]
 fn frequent_commands_share_messages_on_a_long_path() {
@@ -113,4 +129,66 @@ fn commands_are_not_repeated_while_they_are_in_transit() {
     assert_eq!(cluster.open_requests(), 0);
     let percent = 100 * (cluster.network.sent_bytes_by_node[follower] - before) / (200 * 16_000);
     assert!(percent < 120, "sent {percent} % of the bytes of the commands");
+}
+
+/// Returns a cluster with this round trip time, its leader, and a follower whose session is open.
+fn with_distant_follower(round_trip_ms: u64) -> (Cluster, usize, usize) {
+    let (mut cluster, leader) = Cluster::with_leader(3, true, 12);
+    let delay_us = round_trip_ms * MILLISECOND / 2;
+    cluster.network.faults.set_delay(delay_us, delay_us);
+    cluster.run_for(SECOND);
+    let follower = (leader + 1) % 3;
+    cluster.command(follower, json!("first"));
+    cluster.wait_for_answers(5 * SECOND);
+    cluster.run_for(SECOND);
+    (cluster, leader, follower)
+}
+
+/// Found by a review: all commands had reached the leader, but waited there for its window.
+#[test]
+fn commands_are_not_repeated_while_earlier_ones_return_in_the_log() {
+    for round_trip_ms in [40, 100] {
+        let (mut cluster, _, follower) = with_distant_follower(round_trip_ms);
+        let before = cluster.network.sent_bytes_by_node[follower];
+        for _ in 0..2_000 {
+            cluster.add_request(follower, Request::bytes([b'x'; 1_000]));
+        }
+        cluster.flush(follower);
+        cluster.wait_for_answers(5 * SECOND);
+        cluster.run_for(SECOND);
+        let percent = 100 * (cluster.network.sent_bytes_by_node[follower] - before) / 2_000_000;
+        assert!(percent < 120, "{round_trip_ms} ms: sent {percent} % of the bytes of the commands");
+    }
+}
+
+/// The commands behind it return all the time, and show that it is lost.
+#[test]
+fn a_dropped_command_is_repeated_while_later_ones_return_in_the_log() {
+    let (mut cluster, leader, follower) = with_forwarding_follower(true);
+    let dropped = drop_commands(&mut cluster, leader, follower, 1);
+    for number in 0..125 {
+        cluster.command(follower, json!(number));
+        cluster.run_for(MILLISECOND);
+    }
+    assert!(cluster.is_answered(dropped));
+}
+
+/// Found by a review: the loss ended the slow start of a window that had never been used.
+#[test]
+fn the_loss_of_a_short_command_does_not_slow_down_a_later_long_one() {
+    let [without_loss, with_loss] = [false, true].map(|has_loss| {
+        let (mut cluster, leader, follower) = with_distant_follower(100);
+        if has_loss {
+            cluster.network.links.cut(follower, leader);
+        }
+        cluster.command(follower, json!("first"));
+        cluster.heal();
+        cluster.run_for(MILLISECOND);
+        cluster.command(follower, json!("second"));
+        cluster.run_for(5 * SECOND);
+        let ticket = cluster.request(follower, Request::bytes(vec![b'x'; 1_000_000]));
+        cluster.answer_within(10 * SECOND, ticket).expect("an answer");
+        cluster.latency(ticket)
+    });
+    assert!(with_loss < without_loss * 5 / 4, "{with_loss} us instead of {without_loss} us");
 }

@@ -36,8 +36,11 @@ pub struct ProposalQueue {
     pub room: QueueRoom,
     /// When the oldest proposal was queued that has not arrived yet.
     pub oldest_at: Option<Time>,
+    /// The round trip time to the leader in microseconds, or 0 if it is unknown.
+    pub round_trip_us: u64,
 }
 
 impl ProposalQueue {
-    pub const EMPTY: ProposalQueue = ProposalQueue { room: QueueRoom::MAX, oldest_at: None };
+    pub const EMPTY: ProposalQueue =
+        ProposalQueue { room: QueueRoom::MAX, oldest_at: None, round_trip_us: 0 };
 }

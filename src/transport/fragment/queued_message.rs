@@ -168,6 +168,11 @@ impl QueuedMessage {
         self.in_flight as usize * self.window_bytes()
     }
 
+    /// Returns whether the fragments may exceed the congestion window.
+    pub(super) fn may_bypass(&self) -> bool {
+        self.proposal.is_some_and(|proposal| proposal.may_bypass)
+    }
+
     /// Returns whether a fragment can be sent for the first time.
     pub(super) fn has_new(&self) -> bool {
         let sent = self.sent.len() as u64;

@@ -66,8 +66,10 @@ pub struct FragmentSender {
     /// Messages get parities until this transmission.
     sends_parities_until: u64,
     last_sent_at: Time,
-    /// Number of probes since the last acknowledgement.
+    /// Number of probes since the last acknowledgement, or since the end of a silence of the peer.
     probes: u32,
+    /// When a short message from the peer last arrived.
+    heard_at: Time,
     /// Transmissions in the order in which they were sent. The first one is in flight. Later ones
     /// may have arrived or be lost.
     transmissions: VecDeque<Transmission>,
@@ -112,6 +114,7 @@ impl FragmentSender {
             sends_parities_until: 0,
             last_sent_at: Time(0),
             probes: 0,
+            heard_at: Time(0),
             transmissions: VecDeque::new(),
             bytes_in_flight: 0,
             window: CongestionWindow::new(part_bytes),
@@ -194,6 +197,7 @@ impl FragmentSender {
         ProposalQueue {
             room: if is_closed { QueueRoom { messages: 0, bytes: 0 } } else { self.room() },
             oldest_at: self.queue.iter().find_map(|message| Some(message.proposal?.queued_at)),
+            round_trip_us: self.round_trip.smoothed_us(),
         }
     }
 
@@ -265,8 +269,14 @@ impl FragmentSender {
         !is_blocked && self.bypass.try_send(bytes, self.bypass_path(), now)
     }
 
-    /// Records that a short message from the peer has arrived.
+    /// Records that a short message from the peer has arrived. If this ends a long silence, the next
+    /// probe does not wait for a timeout that has doubled several times.
     pub fn on_peer_heard(&mut self, now: Time) {
+        if self.probes > 0 && now.since(self.heard_at) > self.round_trip.timeout_us(MAX_PROBES + 1)
+        {
+            self.probes = 0;
+        }
+        self.heard_at = now;
         self.bypass.on_peer_heard(self.bypass_path(), now);
     }
 
@@ -319,7 +329,7 @@ impl FragmentSender {
             while let Some(at) = message.next_due() {
                 let may_send = self.window.may_send(self.bytes_in_flight, now)
                     || is_probe
-                    || message.proposal.is_some_and(|proposal| proposal.may_bypass)
+                    || message.may_bypass()
                         && self.bypass.try_send(message.window_bytes(), path, now);
                 if !may_send {
                     self.is_window_full = true;
@@ -510,8 +520,15 @@ impl FragmentSender {
         while let Some((first, fragment)) = self.first_in_flight()
             && self.lost_at(&fragment).is_some_and(|lost_at| lost_at <= now)
         {
+            // Short proposals do not enlarge the window unless it is full. If their losses reduced
+            // it nevertheless, it would be tiny when a long message needs it.
+            let may_bypass =
+                self.position(first.message).is_some_and(|at| self.queue[at].may_bypass());
+            if self.is_window_full || !may_bypass {
+                newest_lost = first.order;
+            }
             self.on_lost(first, true);
-            (lost, newest_lost) = (lost + 1, first.order);
+            lost += 1;
         }
         self.count_losses(lost, now);
         // Reduce the window at most once for each round trip.

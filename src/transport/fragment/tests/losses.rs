@@ -24,6 +24,32 @@ fn frequent_losses_keep_the_window_small() {
     assert!(took_us > 300_000, "{took_us} us");
 }
 
+/// The window and the bypass allow 128 KiB each per round trip.
+#[test]
+fn losses_of_proposals_reduce_a_full_window() {
+    let mut link = FragmentLink::new(1_378, 40 * MIB, faults(4, 0, (1_000, 1_000)), 1);
+    link.outgoing.set_peer_buffer(8 * MIB);
+    for tag in 0..500 {
+        link.outgoing.push_proposal(tag, message(1, 40_000).into(), true, link.now);
+    }
+    let took_us = link.run();
+    assert!(took_us > 130_000, "{took_us} us");
+}
+
+/// The path may drop only long datagrams, so that short messages of the peer still arrive.
+#[test]
+fn probes_become_rare_although_the_peer_is_heard() {
+    let mut outgoing = FragmentSender::new(1_378, MIB, TIMEOUT_US);
+    outgoing.set_first_round_trip(1_000);
+    assert!(outgoing.push(1, message(1, 1_000)));
+    let mut sent = 0;
+    for now in (0..1_000_000).step_by(10_000).map(Time) {
+        outgoing.on_peer_heard(now);
+        outgoing.poll(now, &mut |_| sent += 1);
+    }
+    assert!(sent < 12, "{sent} transmissions");
+}
+
 /// The acknowledgement of the first message is lost, and that of the second one arrives.
 #[test]
 fn a_lost_acknowledgement_does_not_cause_a_repetition() {
