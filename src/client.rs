@@ -107,6 +107,9 @@ pub(crate) trait StateReader: Send + Sync {
     /// Calls the function, unless there is an answer. Returns `false` if it must be called again
     /// after the next change of the state.
     fn read(&self, state_machine: &dyn StateMachine) -> bool;
+
+    /// Returns whether this is a condition for which no client waits any more.
+    fn is_abandoned(&self) -> bool;
 }
 
 impl fmt::Debug for dyn StateReader {

@@ -1,24 +1,23 @@
 //! The typed client of a node: `Client`, and `PendingReply` for the answers to its requests.
 
-use std::any::{Any, type_name};
+mod reader;
+
+use std::any::type_name;
 use std::fmt;
 use std::future::Future;
 use std::marker::PhantomData;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
-use crate::callback_guard;
-use crate::client::{Pending, Reply, Request, StateReader};
+use crate::client::{Pending, Reply, Request};
 use crate::error::RequestError;
 use crate::node::RaftNode;
 use crate::replicated::{Codec, Replicated};
 use crate::state_machine::StateMachine;
 use crate::state_machine::sealed::Internal;
+
+use self::reader::{ConditionWaiter, TypedReader};
 
 /// Sends commands and queries with the types of your state machine.
 ///
@@ -157,8 +156,8 @@ impl<M: StateMachine> Client<M> {
     ///
     /// The wait ends after the config's `request_timeout_ms`, or the time set with
     /// [`within`](Client::within), with [`RequestError::Unavailable`]. If you drop the
-    /// [`PendingReply`], the request ends within about a second. The function may still be called
-    /// after the drop, if the state machine is applying entries at that moment.
+    /// [`PendingReply`], the request ends within about a second. The function is dropped at once, or
+    /// after the call that is in progress.
     ///
     /// ```
     /// # use kontiki::{Client, Config, Entry, Fatal, RaftNode, Replicated};
@@ -188,7 +187,9 @@ impl<M: StateMachine> Client<M> {
         &self,
         condition: impl FnMut(&M) -> Option<R> + Send + 'static,
     ) -> PendingReply<R> {
-        self.send_reader(condition, Request::wait_until, |answer, _| answer)
+        let reader = TypedReader::new(condition);
+        let waiter = ConditionWaiter(reader.clone());
+        self.send(Request::wait_until(reader), move |_| waiter.take_answer())
     }
 
     fn read<R: Send + 'static, T>(
@@ -199,31 +200,9 @@ impl<M: StateMachine> Client<M> {
     ) -> PendingReply<T> {
         let mut function = Some(function);
         let read_once = move |state: &M| function.take().map(|function| function(state));
-        self.send_reader(read_once, |reader| Request::read_with(reader, is_local), finish)
-    }
-
-    /// Sends the request that `to_request` creates for this function.
-    fn send_reader<R: Send + 'static, T>(
-        &self,
-        function: impl FnMut(&M) -> Option<R> + Send + 'static,
-        to_request: impl FnOnce(Arc<dyn StateReader>) -> Request,
-        finish: impl FnOnce(R, Option<Duration>) -> T + Send + Sync + 'static,
-    ) -> PendingReply<T> {
-        let reader = Arc::new(TypedReader {
-            function: Mutex::new(Some(function)),
-            answer: Mutex::new(None),
-            state_machine: PhantomData,
-        });
-        let request = to_request(Arc::clone(&reader) as Arc<dyn StateReader>);
-        self.send(request, move |reply| match reader.answer.lock().take() {
-            Some(Ok(answer)) => Ok(finish(answer, reply.age)),
-            Some(Err(panic)) => {
-                Err(RequestError::Invalid { reason: format!("the query panicked: {panic}") })
-            }
-            None => Err(RequestError::Invalid {
-                reason: format!("the state machine is not a {}", type_name::<M>()),
-            }),
-        })
+        let reader = TypedReader::new(read_once);
+        let request = Request::read_with(reader.clone(), is_local);
+        self.send(request, move |reply| Ok(finish(reader.take_answer()?, reply.age)))
     }
 
     fn send<T>(
@@ -281,48 +260,6 @@ impl<M> Clone for Client<M> {
 impl<M> fmt::Debug for Client<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Client<{}>", type_name::<M>())
-    }
-}
-
-/// A function that reads a state machine of the type `M`, and its answer.
-struct TypedReader<M, F, R> {
-    function: Mutex<Option<F>>,
-    /// The answer, or the message of a panic.
-    answer: Mutex<Option<Result<R, String>>>,
-    state_machine: PhantomData<fn(M)>,
-}
-
-impl<M, F, R> StateReader for TypedReader<M, F, R>
-where
-    M: StateMachine,
-    F: FnMut(&M) -> Option<R> + Send,
-    R: Send,
-{
-    fn read(&self, state_machine: &dyn StateMachine) -> bool {
-        let state_machine: &dyn Any = state_machine;
-        // Without an answer, the client reports the wrong type.
-        let Some(state_machine) = state_machine.downcast_ref::<M>() else { return true };
-        let mut slot = self.function.lock();
-        let Some(function) = slot.as_mut() else { return true };
-        // The function cannot change the state, so the node can continue after a panic.
-        let answer = catch_unwind(AssertUnwindSafe(|| function(state_machine)));
-        let answer = answer.map_err(|panic| callback_guard::panic_message(&*panic));
-        let Some(answer) = answer.transpose() else { return false };
-        *self.answer.lock() = Some(answer);
-        // Its destructor is code of the user, too.
-        let function = slot.take();
-        let _ = catch_unwind(AssertUnwindSafe(|| drop(function)));
-        true
-    }
-}
-
-/// Drops the function and the answer. The last owner can be a thread of the node, which must
-/// continue if a destructor of the user panics.
-impl<M, F, R> Drop for TypedReader<M, F, R> {
-    fn drop(&mut self) {
-        let (function, answer) = (self.function.get_mut().take(), self.answer.get_mut().take());
-        let _ = catch_unwind(AssertUnwindSafe(|| drop(function)));
-        let _ = catch_unwind(AssertUnwindSafe(|| drop(answer)));
     }
 }
 

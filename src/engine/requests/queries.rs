@@ -24,7 +24,7 @@ use crate::protocol::Protocol;
 use crate::protocol::ready::ReadState;
 use crate::rtt::RttEstimate;
 
-use self::conditions::{Conditions, has_client};
+use self::conditions::Conditions;
 use super::{Deadline, Delivery, PendingRequest};
 
 /// Maximum number of requests in flight. Later queries share the next request.
@@ -36,7 +36,7 @@ type PendingQuery<T> = PendingRequest<T, StateQuery>;
 
 /// Returns whether this is a condition for which no client waits any more.
 fn is_abandoned<T>(query: &PendingQuery<T>) -> bool {
-    matches!(&query.content, StateQuery::Condition(function) if !has_client(function))
+    matches!(&query.content, StateQuery::Condition(function) if function.is_abandoned())
 }
 
 /// A query that was passed to the state machine.

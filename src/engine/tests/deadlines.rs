@@ -1,7 +1,7 @@
 //! Requests without a majority: their deadlines, and the age of local queries. Also commands of
 //! expired sessions.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde_json::json;
@@ -104,27 +104,31 @@ fn requests_end_at_their_own_deadlines() {
     }
 }
 
-/// A condition that is never met.
-struct Never;
+/// A condition that is never met. It is abandoned when the client drops its `Arc`.
+struct Never(Weak<()>);
 
 impl StateReader for Never {
     fn read(&self, _: &dyn StateMachine) -> bool {
         false
     }
+
+    fn is_abandoned(&self) -> bool {
+        self.0.strong_count() == 0
+    }
 }
 
 /// Creates an empty table of requests, and passes `count` conditions to the state machine. Their
-/// timeouts are 1 hour, 1 hour plus 1 us, and so on. Returns the clients' references to the
-/// functions.
-fn with_conditions(count: u64, now: Time) -> (PendingRequests<u64>, Vec<Arc<Never>>) {
+/// timeouts are 1 hour, 1 hour plus 1 us, and so on. Returns the `Arc` of each client.
+fn with_conditions(count: u64, now: Time) -> (PendingRequests<u64>, Vec<Arc<()>>) {
     let own = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
     let mut requests = PendingRequests::new(own, 10 * SECOND, 60 * MILLISECOND);
     let add = |ticket| {
-        let condition = Arc::new(Never);
+        let client = Arc::new(());
+        let condition = Arc::new(Never(Arc::downgrade(&client)));
         let timeout = Duration::from_secs(3600) + Duration::from_micros(ticket);
-        let request = Request::wait_until(condition.clone()).within(timeout);
+        let request = Request::wait_until(condition).within(timeout);
         requests.add(ticket, request, now);
-        condition
+        client
     };
     let conditions = (0..count).map(add).collect();
     assert_eq!(requests.queries.take_ready(Index(0), None, usize::MAX).len() as u64, count);
@@ -332,7 +336,7 @@ fn a_new_condition_ends_if_it_is_abandoned() {
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _) = with_conditions(0, now);
-    let abandoned = || Request::wait_until(Arc::new(Never));
+    let abandoned = || Request::wait_until(Arc::new(Never(Weak::new())));
     requests.add(1, abandoned(), now);
     requests.drive(cluster.raft_mut(0), None, true, ProposalQueue::EMPTY, now.plus(SECOND));
     assert!(!requests.queries.waits_for_state());

@@ -18,11 +18,6 @@ struct Condition<T> {
     function: Arc<dyn StateReader>,
 }
 
-/// Returns whether a client waits for this condition. It has another reference while it waits.
-pub(super) fn has_client(function: &Arc<dyn StateReader>) -> bool {
-    Arc::strong_count(function) > 1
-}
-
 /// The conditions that were passed to the state machine and have no answer yet.
 #[derive(Debug)]
 pub(super) struct Conditions<T> {
@@ -79,7 +74,7 @@ impl<T> Conditions<T> {
     /// Removes the conditions for which no client waits any more.
     fn remove_abandoned(&mut self) {
         self.by_number.retain(|number, Condition { query, function }| {
-            let is_needed = has_client(function);
+            let is_needed = !function.is_abandoned();
             if !is_needed {
                 self.deadlines.remove(&(query.deadline.at, *number));
             }
