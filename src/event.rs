@@ -136,7 +136,8 @@ pub enum Event {
         reason: Option<String>,
     },
     /// The reader was too slow, and some events of this node were dropped before the next event.
-    /// If no further event follows, this one is sent within about ten seconds.
+    /// If no further event follows, this one is sent within about ten seconds, but only while a
+    /// node of the config is running.
     #[non_exhaustive]
     Missed {
         /// Name of the node.

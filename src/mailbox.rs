@@ -312,6 +312,16 @@ pub(crate) struct Mailbox {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) published: Mutex<PublishedStatus>,
     failure: Mutex<Option<String>>,
+    /// Why the running node has no event loop at the moment. The flag saves requests the lock.
+    unavailable: Mutex<Option<String>>,
+    is_unavailable: AtomicBool,
+}
+
+/// The failures that other threads have reported after the end of the event loop, with their reasons.
+#[derive(Debug, Default)]
+pub(crate) struct LateFailures {
+    pub(crate) disk: Option<String>,
+    pub(crate) machine: Option<String>,
 }
 
 impl Mailbox {
@@ -330,6 +340,8 @@ impl Mailbox {
             recorder: Arc::new(Recorder::new(directory)),
             published: Mutex::new(PublishedStatus::empty()),
             failure: Mutex::new(None),
+            unavailable: Mutex::new(None),
+            is_unavailable: AtomicBool::new(false),
         }
     }
 
@@ -348,6 +360,7 @@ impl Mailbox {
     pub(crate) fn start(&self, run: u64) -> Receiver<Result<(), Error>> {
         let (reporter, result) = crossbeam_channel::bounded(1);
         *self.failure.lock() = None;
+        self.set_unavailable(None);
         self.enqueue(NodeInput::Start(reporter));
         self.mark_running(run);
         result
@@ -389,10 +402,21 @@ impl Mailbox {
         self.run_and_state.store(encode_state(run, RunState::Failed), Ordering::SeqCst);
     }
 
-    /// Returns the error for new requests, or `None` if the node is running.
+    /// Sets the reason why the running node refuses requests, or lets it accept them again. Without
+    /// an event loop, nothing would end a request at its deadline.
+    pub(crate) fn set_unavailable(&self, reason: Option<String>) {
+        let mut unavailable = self.unavailable.lock();
+        self.is_unavailable.store(reason.is_some(), Ordering::SeqCst);
+        *unavailable = reason;
+    }
+
+    /// Returns the error for new requests, or `None` if the node accepts them.
     pub(crate) fn request_error(&self) -> Option<RequestError> {
         match self.run_state() {
-            RunState::Running => None,
+            RunState::Running if !self.is_unavailable.load(Ordering::SeqCst) => None,
+            RunState::Running => {
+                self.unavailable.lock().clone().map(|reason| RequestError::Unavailable { reason })
+            }
             RunState::NotStarted => Some(RequestError::NotStarted),
             RunState::Stopped | RunState::Stopping => Some(RequestError::Stopped),
             RunState::Failed => Some(RequestError::Failed { reason: self.failure_reason() }),
@@ -421,18 +445,6 @@ impl Mailbox {
         }
     }
 
-    /// Removes the notifications of threads that worked with an obsolete log. Requests, starts and
-    /// stops remain in the queue.
-    pub(crate) fn discard_completions(&self) {
-        for _ in 0..self.inputs.len() {
-            if let Ok(input @ (NodeInput::Start(_) | NodeInput::Stop(_) | NodeInput::Request(..))) =
-                self.inputs.try_recv()
-            {
-                let _ = self.queue.send(input);
-            }
-        }
-    }
-
     /// Returns the receiving side of the queue, for the node's thread.
     pub(crate) fn inputs(&self) -> &Receiver<NodeInput> {
         &self.inputs
@@ -449,15 +461,16 @@ impl Mailbox {
         self.asleep.store(false, Ordering::SeqCst);
     }
 
-    /// Answers all queued requests with this error. This is the last step of a run. Returns the
-    /// reason if the disk failed in the meantime.
+    /// Empties the queue while the node refuses requests. Queued requests end with the same error as
+    /// new ones. Only a `Stop` remains, because the run may continue with an empty log.
     ///
     /// Afterwards, no request is left in the queue: callers first count their request as pending,
     /// then check the state of the node, and then queue the request. If a request is not yet
-    /// counted here, its caller will see that the node has stopped. If it is counted, this function
+    /// counted here, its caller will see that the node refuses it. If it is counted, this function
     /// waits until it is queued or refused, which takes only a moment.
-    pub(crate) fn reject_queued(&self, error: &RequestError) -> Option<String> {
-        let mut disk_failure = None;
+    pub(crate) fn reject_queued(&self) -> LateFailures {
+        let error = self.request_error().unwrap_or(RequestError::Stopped);
+        let (mut failures, mut stopped_run) = (LateFailures::default(), None);
         loop {
             let is_last_pass = self.limiter.requests() == 0;
             while let Ok(input) = self.inputs.try_recv() {
@@ -466,17 +479,23 @@ impl Mailbox {
                         self.recorder.record_failed_request(request.label());
                         let _ = responder.answer(Err(error.clone()));
                     }
+                    NodeInput::Stop(run) => stopped_run = stopped_run.max(Some(run)),
+                    NodeInput::MachinePanicked(reason) => failures.machine = Some(reason),
                     NodeInput::OfRun(_, RunInput::DiskFailed(reason)) => {
-                        disk_failure = Some(reason)
+                        failures.disk = Some(reason)
                     }
                     _ => {}
                 }
             }
             if is_last_pass {
-                return disk_failure;
+                break;
             }
             std::thread::yield_now();
         }
+        if let Some(run) = stopped_run {
+            self.enqueue(NodeInput::Stop(run));
+        }
+        failures
     }
 }
 

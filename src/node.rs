@@ -154,9 +154,9 @@ impl RaftNode {
     ///
     /// After [`stop`](RaftNode::stop) or a failure, this function binds the socket and locks the
     /// directory again, and blocks until this is done. The node then continues with its log, term
-    /// and vote, as after a crash. A node without `data_dir` that has panicked is an exception: its
-    /// memory may be inconsistent, so it starts with an empty log and joins the cluster as a new
-    /// member.
+    /// and vote, as after a crash. There is one exception: after a panic in the library itself, the
+    /// memory of a node may be inconsistent. Without `data_dir`, it then starts with an empty log and
+    /// joins the cluster as a new member.
     ///
     /// See [`RaftNode`] for an example.
     ///
@@ -225,7 +225,8 @@ impl RaftNode {
     /// ended and the socket and the directory are released. Another `RaftNode` can then use them
     /// immediately.
     /// It waits for the current call of `apply` and for pending writes, so it blocks for as long as
-    /// the disk hangs. Does nothing if the node is stopped.
+    /// the disk hangs. If this call of `apply` panics, the node counts as failed. Does nothing if the
+    /// node is stopped.
     ///
     /// In a callback of a node (`apply`, `on_commit`, a waker), this function does not block, and
     /// a running node stops soon afterwards. A node that was never started then keeps its socket
@@ -279,6 +280,7 @@ impl RaftNode {
     ///
     /// - [`RequestError::NotStarted`], [`Stopped`](RequestError::Stopped) or
     ///   [`Failed`](RequestError::Failed): The node is not running.
+    /// - [`RequestError::Unavailable`]: The node is replacing its obsolete log with an empty one.
     /// - [`RequestError::Invalid`]: The request is invalid.
     /// - [`RequestError::TooLarge`]: The request is larger than `max_value_bytes`.
     /// - [`RequestError::Busy`]: 65,536 requests, or requests with a total of 256 MiB, are pending
@@ -428,6 +430,8 @@ fn spawn(
     stopped_node: Box<StoppedNode>,
     run: u64,
 ) -> (ThreadState, Option<Error>) {
+    // `start` holds the lock of the lifecycle, so a logger that calls `stop` must not wait for it.
+    let _guard = callback_guard::enter();
     if let Some(contradiction) = &stopped_node.contradiction {
         let reason = format!(
             "{contradiction}; drop this RaftNode and create a new one: it joins as a new member \

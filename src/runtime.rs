@@ -27,7 +27,7 @@ use crate::config::Config;
 use crate::error::{Error, RequestError};
 use crate::ids::NodeId;
 use crate::keyring::Keyring;
-use crate::mailbox::{Mailbox, NodeInput};
+use crate::mailbox::{LateFailures, Mailbox, NodeInput};
 use crate::protocol::summarize_lost_log;
 use crate::raft::PersistedState;
 use crate::storage::Contradiction;
@@ -99,6 +99,7 @@ impl NodeThread {
                     Some(restarted) => event_loop = restarted,
                     None => return Ok(()),
                 }
+                mailbox.set_unavailable(None);
             }
         }));
         let failure = match result {
@@ -122,13 +123,9 @@ impl NodeThread {
             mailbox.mark_failed(run, reason);
         }
         mailbox.mark_stopped(run);
+        report_late_failures(&mailbox, run, mailbox.reject_queued());
         if was_started {
             logging::emit_stopped(&mailbox, &config);
-        }
-        let late_failure =
-            mailbox.reject_queued(&mailbox.request_error().unwrap_or(RequestError::Stopped));
-        if let Some(reason) = late_failure {
-            logging::log_late_disk_failure(&mailbox, &reason);
         }
         // After a panic, the state in memory may be inconsistent. A node without a disk then starts
         // again with an empty log and a new node id, and a node with a disk recovers from it. The id
@@ -137,6 +134,18 @@ impl NodeThread {
         let saved =
             saved.unwrap_or_else(|| PersistedState::empty(NodeId(random_nonzero().unwrap_or(0))));
         StoppedNode { poll, saved, contradiction }
+    }
+}
+
+/// Reports what has failed while the node was stopping. After a panic, the state of the program may
+/// be inconsistent, so the run counts as failed.
+fn report_late_failures(mailbox: &Mailbox, run: u64, failures: LateFailures) {
+    if let Some(reason) = failures.disk {
+        logging::log_late_disk_failure(mailbox, &reason);
+    }
+    if let Some(reason) = failures.machine {
+        logging::log_failure(mailbox, &reason);
+        mailbox.mark_failed(run, reason);
     }
 }
 
@@ -162,7 +171,8 @@ fn restart_with_empty_log<'a>(
     mailbox.published.lock().reset_to(&empty);
     *saved = Some(empty);
     retry.repeat(|| {
-        mailbox.discard_completions();
+        // The results in the queue belong to the obsolete log.
+        mailbox.reject_queued();
         let mut resources =
             open_resources(config, &mailbox.name, secrets.cloned(), poll.registry())?;
         resources.lost_log = resources.lost_log.or(lost_log.clone());

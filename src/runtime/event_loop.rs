@@ -63,13 +63,14 @@ pub(super) enum StopReason {
 pub(super) struct EventLoop<'a> {
     mailbox: &'a Arc<Mailbox>,
     run: u64,
-    socket: DatagramSocket,
     engine: Engine<Responder>,
     output: EngineOutput<Responder>,
     apply_thread: Option<ApplyThread>,
     /// Results that no client waits for any more.
     unwanted_results: Vec<RequestResult>,
     disk: Option<DiskThread>,
+    /// It is closed after the threads above have ended (see `shut_down`).
+    socket: DatagramSocket,
     resolver: Resolver,
     logger: EventLogger<'a>,
     started_at: Moment,
@@ -429,8 +430,8 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Shuts the node down: closes the socket, answers all pending requests and waits for the
-    /// threads of the state machine and the disk. Returns the state for the next start.
+    /// Shuts the node down: answers all pending requests, waits for the threads of the state machine
+    /// and the disk, and closes the socket. Returns the state for the next start.
     pub(super) fn shut_down(
         mut self,
         reason: StopReason,
@@ -465,11 +466,11 @@ impl<'a> EventLoop<'a> {
             }
             StopReason::LogObsolete(reason) => {
                 logging::log_obsolete_log(self.mailbox, &reason);
+                self.mailbox.set_unavailable(Some(reason.clone()));
                 RequestError::Unavailable { reason }
             }
         };
         let now = self.now();
-        drop(self.socket);
         // The status is published before the replies, so that it includes their entries.
         self.mailbox.published.lock().publish_entry(self.engine.newest());
         let mut saved = self.engine.stop(&error, &mut self.output);
@@ -478,11 +479,14 @@ impl<'a> EventLoop<'a> {
         }
         reply_to_clients(&mut self.output, &self.mailbox.recorder, now);
         // Requests can still be in the queue. They must not wait for the state machine and the disk.
-        if !restarts && let Some(reason) = self.mailbox.reject_queued(&error) {
-            logging::log_late_disk_failure(self.mailbox, &reason);
+        let failures = self.mailbox.reject_queued();
+        if !restarts {
+            super::report_late_failures(self.mailbox, self.run, failures);
         }
         drop(self.apply_thread);
         drop(self.disk);
+        // While the address is in use, no new node can be created that shares a state with this one.
+        drop(self.socket);
         self.logger.log_stopped();
         (saved, contradiction)
     }

@@ -1,11 +1,11 @@
 //! Repeats a part of a restart until the system has enough disk space, memory, file descriptors and
-//! threads. The node answers requests with an error in the meantime, and can be stopped.
+//! threads. The node refuses requests in the meantime, and can be stopped.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::config::Config;
-use crate::error::{Error, RequestError};
+use crate::error::Error;
 use crate::mailbox::{DelayedWork, Mailbox, NodeInput};
 use crate::storage::{self, StorageError};
 
@@ -45,31 +45,19 @@ impl ShortageRetry<'_> {
             if !std::mem::replace(&mut is_reported, true) {
                 logger.log_shortage(DelayedWork::Log, Some(reason.clone()));
             }
-            if !self.wait(&RequestError::Unavailable { reason }) {
+            self.mailbox.set_unavailable(Some(reason));
+            if !self.wait() {
                 return Ok(None);
             }
         }
     }
 
-    /// Waits for one interval, and answers requests with this error. Returns `false` if the node is
-    /// stopped.
-    fn wait(&self, error: &RequestError) -> bool {
+    /// Waits for one interval. Returns `false` if the node is stopped.
+    fn wait(&self) -> bool {
         let deadline = Instant::now() + RETRY_INTERVAL;
-        // `recv_deadline` also returns waiting inputs after the deadline.
-        while Instant::now() < deadline
-            && let Ok(input) = self.mailbox.inputs().recv_deadline(deadline)
-        {
-            match input {
-                NodeInput::Request(responder, request) => {
-                    self.mailbox.recorder.record_failed_request(request.label());
-                    let _ = responder.answer(Err(error.clone()));
-                }
-                NodeInput::Stop(run) if run == self.run => return false,
-                // The other inputs belong to the obsolete log.
-                _ => {}
-            }
-        }
-        true
+        // The other inputs belong to the obsolete log.
+        std::iter::from_fn(|| self.mailbox.inputs().recv_deadline(deadline).ok())
+            .all(|input| !matches!(input, NodeInput::Stop(run) if run == self.run))
     }
 }
 
@@ -80,26 +68,25 @@ mod tests {
     use mio::{Poll, Waker};
 
     use super::*;
-    use crate::client::{Pending, Request};
-    use crate::mailbox::Responder;
+    use crate::error::RequestError;
     use crate::runtime::WAKER;
 
     /// The node may have to wait for hours until there is space.
     #[test]
-    fn node_answers_requests_and_can_be_stopped_during_a_shortage() {
+    fn node_refuses_requests_and_can_be_stopped_during_a_shortage() {
         let poll = Poll::new().expect("a poll");
         let waker = Waker::new(poll.registry(), WAKER).expect("a waker");
         let mailbox = Arc::new(Mailbox::new("node0", waker, None));
         let config = Config::local(["node0"]).expect("a free port");
-        let (sender, receiver) = oneshot::async_channel();
-        let responder = Responder::acquire(&mailbox.limiter, 0, sender).expect("there is room");
-        mailbox.enqueue(NodeInput::Request(responder, Request::lookup("id")));
+        mailbox.mark_running(1);
         mailbox.enqueue(NodeInput::Stop(1));
+        // The stop must survive the cleanup before each attempt.
+        mailbox.reject_queued();
         let retry = ShortageRetry { mailbox: &mailbox, config: &config, run: 1 };
         let source = || io::Error::from(io::ErrorKind::StorageFull);
         let action = || Err::<(), _>(Error::Io { doing: "write".to_string(), source: source() });
         assert!(retry.repeat(action).expect("a shortage is no error").is_none());
-        let answer = Pending::new(receiver, mailbox.process).wait();
-        assert!(matches!(answer, Err(RequestError::Unavailable { .. })), "{answer:?}");
+        let error = mailbox.request_error();
+        assert!(matches!(error, Some(RequestError::Unavailable { .. })), "{error:?}");
     }
 }

@@ -21,6 +21,7 @@ mod released_data;
 mod requests;
 mod sealed;
 mod slow_machines;
+mod slow_shutdown;
 mod snapshots;
 mod state_machine;
 #[cfg(target_os = "linux")]
