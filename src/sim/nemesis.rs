@@ -332,11 +332,13 @@ impl Nemesis {
 }
 
 /// Starts all nodes that need not stay down, and restarts those with an outdated config file.
-/// Without the newest file, a node may be unable to find the nodes whose addresses have changed.
+/// Without the newest file, a node may be unable to find the nodes whose addresses have changed, or
+/// new members of which its peers know nothing.
 fn start_with_newest_config(world: &mut SimWorld) -> StepResult {
     let has_moved =
         world.sites.iter().enumerate().any(|(node_index, site)| node_index != *site as usize);
-    world.newest_config_has_spares = has_moved && members::will_have_grown(world);
+    world.newest_config_has_spares =
+        has_moved && members::will_have_grown(world) || members::is_growth_unknown(world);
     for node_index in 0..world.nodes.len() {
         world.nodes[node_index].keeps_config = false;
         let is_stopping =

@@ -67,6 +67,14 @@ fn a_member_that_is_added_after_the_recovery_may_catch_up() {
     run_all(34_101_481..34_101_482, Simulation::of_members);
 }
 
+/// This seed gave a false alarm. A voter was isolated while a spare was added, and both other
+/// voters then lost their logs. It could find the spare only with a newer config file.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_voter_may_need_the_newest_config_file_to_find_a_new_member() {
+    run_all(45_103_999..45_104_000, Simulation::of_members);
+}
+
 /// Only one of about 200 seeds interrupts a transfer, so this test selects the promising ones.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]

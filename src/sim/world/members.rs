@@ -194,6 +194,23 @@ pub(in crate::sim) fn will_have_grown(world: &SimWorld) -> bool {
         || logged_memberships(world).iter().any(|members| contains_spare(world, members))
 }
 
+/// Returns whether the cluster has grown, but none of the nodes in the first config file has a
+/// usable log that shows this. No peer can then tell these nodes about the new members.
+pub(in crate::sim) fn is_growth_unknown(world: &SimWorld) -> bool {
+    let adds_spare = |entry: &LogEntry| {
+        membership_in(&entry.payload).is_some_and(|it| contains_spare(world, it))
+    };
+    let mut entries = (1..).map(Index).zip(world.history.committed_entries());
+    let Some((index, (entry, _))) = entries.find(|(_, (entry, _))| adds_spare(entry)) else {
+        return false;
+    };
+    let unusable = unusable_logs(world);
+    let knows =
+        |id: NodeId| !unusable.contains(&id) && world.disk_images[&id].has(index, entry.term);
+    let first_spare = world.scenario.voters + world.scenario.learners;
+    !world.nodes[..first_spare].iter().any(|node| knows(node.node_id))
+}
+
 fn contains_spare(world: &SimWorld, members: &Membership) -> bool {
     let first_spare = world.scenario.voters + world.scenario.learners;
     world.nodes[first_spare..].iter().any(|node| members.named(&node.name).is_some())
