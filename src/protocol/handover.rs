@@ -79,11 +79,11 @@ impl Protocol {
         self.change_handovers(|handovers| handovers.requested = to);
     }
 
-    /// Returns the next leader, if this node is the leader: the one that was chosen for a transfer,
-    /// or else the best voter.
+    /// Returns the next leader, if this node is the leader: the one that a resignation has asked or
+    /// a client has requested, or else the best voter.
     pub(super) fn successor(&self, now: Time) -> Option<NodeId> {
         let Handovers { requested, resignation, .. } = self.handovers()?;
-        let chosen = resignation.map(|resignation| resignation.successor).or(*requested);
+        let chosen = resignation.and_then(|resignation| resignation.asked_voter()).or(*requested);
         chosen.or_else(|| self.best_voter(|_| true, now))
     }
 

@@ -235,7 +235,7 @@ impl Path {
         let (bytes, short_answered) = (trial.bytes, trial.short_answered.count_ones());
         self.trial = None;
         if short_answered < SHORT_ANSWERED {
-            self.round_trip.forget_if_short();
+            self.round_trip.on_unanswered();
         }
         if bytes > self.bytes {
             self.search_later(now, short_answered >= SHORT_ANSWERED);

@@ -78,12 +78,10 @@ impl RoundTrip {
         self.estimate = Some(RttEstimate::after(self.estimate, sample_us));
     }
 
-    /// Forgets the measurements if the timeouts are shorter with them than without them. The route
-    /// may have changed, so that all answers arrive too late to be measured.
-    pub(super) fn forget_if_short(&mut self) {
-        if self.timeout_us(1) < TIMEOUT_FIRST_US {
-            *self = RoundTrip::default();
-        }
+    /// Makes the timeouts at least as long as before the first measurement. The route may have
+    /// changed, so that all answers arrive too late to be measured.
+    pub(super) fn on_unanswered(&mut self) {
+        self.late_us = self.late_us.max(TIMEOUT_FIRST_US);
     }
 
     /// Records an answer that arrived after its datagram counted as lost.

@@ -34,6 +34,11 @@ impl Resignation {
         Resignation { successor, handover_us, ask_at: now.plus(handover_us / 2), was_asked: false }
     }
 
+    /// Returns the next leader if it has been asked to start an election.
+    pub(super) fn asked_voter(&self) -> Option<NodeId> {
+        self.was_asked.then_some(self.successor)
+    }
+
     /// Returns when to call `try_ask` again.
     pub(super) fn deadline(&self) -> Time {
         self.ask_at

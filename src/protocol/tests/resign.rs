@@ -146,6 +146,21 @@ fn a_leader_that_stops_during_its_removal_asks_only_one_voter() {
     }
 }
 
+/// Found by a review: the leader asked the voter that it had chosen before the first reply.
+#[test]
+fn a_leader_that_stops_during_its_removal_does_not_ask_a_voter_that_is_behind() {
+    let mut world = World::with_leader(Plan::voters(5), &[&[1][..]; 5], 1, 0);
+    world.run_for(100 * MS);
+    world.faults.set_delay(MS / 2, MS);
+    world.request_removal(0, 0);
+    world.run_until(100 * MS, "the removal", |world| world.role_in_log(0, "a").is_none());
+    world.step(0, |protocol, now| protocol.resign(now));
+    let chosen = world.protocol(0).successor(world.clock(0)).expect("a successor");
+    let behind = (1..5).find(|voter| world.nodes[*voter].node_id == chosen).expect("a voter");
+    assert!(!world.take_messages(|flight| flight.to == behind).is_empty());
+    world.run_until(20 * MS, "the next leader", |world| matches!(world.leaders()[..], [1..=4]));
+}
+
 /// With a new entry, the other voters could reject the successor, because its log is too short.
 #[test]
 fn a_leader_that_stops_appends_no_change_of_members_or_liveness() {

@@ -68,8 +68,9 @@ pub struct FragmentSender {
     last_sent_at: Time,
     /// Number of probes since the last acknowledgement, or since the end of a silence of the peer.
     probes: u32,
-    /// When a short message from the peer last arrived.
+    /// When a short message from the peer last arrived, and how long after the previous one.
     heard_at: Time,
+    last_silence_us: u64,
     /// Transmissions in the order in which they were sent. The first one is in flight. Later ones
     /// may have arrived or be lost.
     transmissions: VecDeque<Transmission>,
@@ -115,6 +116,7 @@ impl FragmentSender {
             last_sent_at: Time(0),
             probes: 0,
             heard_at: Time(0),
+            last_silence_us: 0,
             transmissions: VecDeque::new(),
             bytes_in_flight: 0,
             window: CongestionWindow::new(part_bytes),
@@ -269,14 +271,17 @@ impl FragmentSender {
         !is_blocked && self.bypass.try_send(bytes, self.bypass_path(), now)
     }
 
-    /// Records that a short message from the peer has arrived. If this ends a long silence, the next
-    /// probe does not wait for a timeout that has doubled several times.
+    /// Records that a short message from the peer has arrived. If this ends a long and unusual
+    /// silence, the next probe does not wait for a timeout that has doubled several times.
     pub fn on_peer_heard(&mut self, now: Time) {
-        if self.probes > 0 && now.since(self.heard_at) > self.round_trip.timeout_us(MAX_PROBES + 1)
+        let silence_us = now.since(self.heard_at);
+        if self.probes > 0
+            && silence_us > self.round_trip.timeout_us(MAX_PROBES + 1)
+            && silence_us / 2 > self.last_silence_us
         {
             self.probes = 0;
         }
-        self.heard_at = now;
+        (self.heard_at, self.last_silence_us) = (now, silence_us);
         self.bypass.on_peer_heard(self.bypass_path(), now);
     }
 

@@ -326,3 +326,21 @@ fn the_size_adapts_if_round_trips_take_up_to_900_ms() {
         assert_eq!(world.path.bytes(), found, "{carries} bytes arrive");
     }
 }
+
+/// Found by a review. When the peer resumes, it answers the probes in its socket.
+#[test]
+fn a_suspended_peer_does_not_change_the_round_trip_time() {
+    for suspended_ms in [400, 1_000, 3_000] {
+        let mut world = SimulatedPath::remote(8_972);
+        world.run(2 * SECOND, 8_900);
+        let resumes_at = world.now.plus(suspended_ms * MS);
+        while world.now < resumes_at {
+            world.round_trip_us = resumes_at.since(world.now) + 2 * MS;
+            world.step(8_900);
+        }
+        world.round_trip_us = 2 * MS;
+        world.run(20 * MS, 8_900);
+        let round_trip_us = world.path.round_trip_us();
+        assert!(round_trip_us < 50 * MS, "{round_trip_us} us after {suspended_ms} ms");
+    }
+}

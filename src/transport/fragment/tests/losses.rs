@@ -39,15 +39,19 @@ fn losses_of_proposals_reduce_a_full_window() {
 /// The path may drop only long datagrams, so that short messages of the peer still arrive.
 #[test]
 fn probes_become_rare_although_the_peer_is_heard() {
-    let mut outgoing = FragmentSender::new(1_378, MIB, TIMEOUT_US);
-    outgoing.set_first_round_trip(1_000);
-    assert!(outgoing.push(1, message(1, 1_000)));
-    let mut sent = 0;
-    for now in (0..1_000_000).step_by(10_000).map(Time) {
-        outgoing.on_peer_heard(now);
-        outgoing.poll(now, &mut |_| sent += 1);
+    for heartbeat_us in [10_000, 100_000, 150_000] {
+        let mut outgoing = FragmentSender::new(1_378, MIB, TIMEOUT_US);
+        outgoing.set_first_round_trip(1_000);
+        assert!(outgoing.push(1, message(1, 1_000)));
+        let mut sent = 0;
+        for now in (0..1_000_000).step_by(10_000).map(Time) {
+            if now.0.is_multiple_of(heartbeat_us) {
+                outgoing.on_peer_heard(now);
+            }
+            outgoing.poll(now, &mut |_| sent += 1);
+        }
+        assert!(sent < 14, "{sent} transmissions with heartbeats of {heartbeat_us} us");
     }
-    assert!(sent < 12, "{sent} transmissions");
 }
 
 /// The acknowledgement of the first message is lost, and that of the second one arrives.
