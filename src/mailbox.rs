@@ -317,7 +317,8 @@ pub(crate) struct Mailbox {
     is_unavailable: AtomicBool,
 }
 
-/// The failures that other threads have reported after the end of the event loop, with their reasons.
+/// The failures that other threads have reported after the end of the event loop, with their
+/// reasons.
 #[derive(Debug, Default)]
 pub(crate) struct LateFailures {
     pub(crate) disk: Option<String>,
@@ -461,8 +462,8 @@ impl Mailbox {
         self.asleep.store(false, Ordering::SeqCst);
     }
 
-    /// Empties the queue while the node refuses requests. Queued requests end with the same error as
-    /// new ones. Only a `Stop` remains, because the run may continue with an empty log.
+    /// Empties the queue while the node refuses requests. Queued requests end with the same error
+    /// as new ones. Only a `Stop` remains, because the run may continue with an empty log.
     ///
     /// Afterwards, no request is left in the queue: callers first count their request as pending,
     /// then check the state of the node, and then queue the request. If a request is not yet

@@ -155,8 +155,8 @@ impl RaftNode {
     /// After [`stop`](RaftNode::stop) or a failure, this function binds the socket and locks the
     /// directory again, and blocks until this is done. The node then continues with its log, term
     /// and vote, as after a crash. There is one exception: after a panic in the library itself, the
-    /// memory of a node may be inconsistent. Without `data_dir`, it then starts with an empty log and
-    /// joins the cluster as a new member.
+    /// memory of a node may be inconsistent. Without `data_dir`, it then starts with an empty log
+    /// and joins the cluster as a new member.
     ///
     /// See [`RaftNode`] for an example.
     ///
@@ -225,8 +225,8 @@ impl RaftNode {
     /// ended and the socket and the directory are released. Another `RaftNode` can then use them
     /// immediately.
     /// It waits for the current call of `apply` and for pending writes, so it blocks for as long as
-    /// the disk hangs. If this call of `apply` panics, the node counts as failed. Does nothing if the
-    /// node is stopped.
+    /// the disk hangs. If this call of `apply` panics, the node counts as failed. Does nothing if
+    /// the node is stopped.
     ///
     /// In a callback of a node (`apply`, `on_commit`, a waker), this function does not block, and
     /// a running node stops soon afterwards. A node that was never started then keeps its socket

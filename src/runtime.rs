@@ -27,7 +27,7 @@ use crate::config::Config;
 use crate::error::{Error, RequestError};
 use crate::ids::NodeId;
 use crate::keyring::Keyring;
-use crate::mailbox::{LateFailures, Mailbox, NodeInput};
+use crate::mailbox::{Mailbox, NodeInput, RunState};
 use crate::protocol::summarize_lost_log;
 use crate::raft::PersistedState;
 use crate::storage::Contradiction;
@@ -91,7 +91,8 @@ impl NodeThread {
                 let log_is_obsolete = matches!(reason, StopReason::LogObsolete(_));
                 let (persisted, found_contradiction) = event_loop.shut_down(reason);
                 (saved, contradiction) = (Some(persisted), found_contradiction);
-                if !log_is_obsolete {
+                reject_queued(&mailbox, run);
+                if !log_is_obsolete || mailbox.run_state() == RunState::Failed {
                     return Ok::<(), Error>(());
                 }
                 let retry = ShortageRetry { mailbox: &mailbox, config: &config, run };
@@ -123,7 +124,7 @@ impl NodeThread {
             mailbox.mark_failed(run, reason);
         }
         mailbox.mark_stopped(run);
-        report_late_failures(&mailbox, run, mailbox.reject_queued());
+        reject_queued(&mailbox, run);
         if was_started {
             logging::emit_stopped(&mailbox, &config);
         }
@@ -137,9 +138,10 @@ impl NodeThread {
     }
 }
 
-/// Reports what has failed while the node was stopping. After a panic, the state of the program may
-/// be inconsistent, so the run counts as failed.
-fn report_late_failures(mailbox: &Mailbox, run: u64, failures: LateFailures) {
+/// Rejects the queued requests, and reports what has failed since the end of the event loop. After
+/// a panic, the state of the program may be inconsistent, so the run counts as failed.
+fn reject_queued(mailbox: &Mailbox, run: u64) {
+    let failures = mailbox.reject_queued();
     if let Some(reason) = failures.disk {
         logging::log_late_disk_failure(mailbox, &reason);
     }
@@ -171,7 +173,7 @@ fn restart_with_empty_log<'a>(
     mailbox.published.lock().reset_to(&empty);
     *saved = Some(empty);
     retry.repeat(|| {
-        // The results in the queue belong to the obsolete log.
+        // Removes the results that the threads of a failed attempt have queued.
         mailbox.reject_queued();
         let mut resources =
             open_resources(config, &mailbox.name, secrets.cloned(), poll.registry())?;

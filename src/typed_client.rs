@@ -156,8 +156,8 @@ impl<M: StateMachine> Client<M> {
     ///
     /// The wait ends after the config's `request_timeout_ms`, or the time set with
     /// [`within`](Client::within), with [`RequestError::Unavailable`]. If you drop the
-    /// [`PendingReply`], the request ends within about a second. The function is dropped at once, or
-    /// after the call that is in progress.
+    /// [`PendingReply`], the request ends within about a second. The function is dropped at once,
+    /// or after the call that is in progress.
     ///
     /// ```
     /// # use kontiki::{Client, Config, Entry, Fatal, RaftNode, Replicated};

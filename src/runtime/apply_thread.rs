@@ -198,6 +198,8 @@ impl SnapshotThread {
             }));
             mailbox.enqueue(match written {
                 Ok(snapshot) => NodeInput::SnapshotWritten(Box::new(snapshot)),
+                // The stop lets the writes of the view fail, which may have caused the panic.
+                Err(_) if should_stop.load(Ordering::Relaxed) => return,
                 Err(panic) => {
                     let message = callback_guard::panic_message(&*panic);
                     NodeInput::MachinePanicked(format!("the view of the state panicked: {message}"))

@@ -430,8 +430,8 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Shuts the node down: answers all pending requests, waits for the threads of the state machine
-    /// and the disk, and closes the socket. Returns the state for the next start.
+    /// Shuts the node down: answers all pending requests, waits for the threads of the state
+    /// machine and the disk, and closes the socket. Returns the state for the next start.
     pub(super) fn shut_down(
         mut self,
         reason: StopReason,
@@ -453,7 +453,6 @@ impl<'a> EventLoop<'a> {
             // exit and be started again.
             self.disk = None;
         }
-        let restarts = matches!(reason, StopReason::LogObsolete(_));
         let error = match reason {
             StopReason::Stopped => {
                 self.mailbox.mark_stopped(self.run);
@@ -479,13 +478,11 @@ impl<'a> EventLoop<'a> {
         }
         reply_to_clients(&mut self.output, &self.mailbox.recorder, now);
         // Requests can still be in the queue. They must not wait for the state machine and the disk.
-        let failures = self.mailbox.reject_queued();
-        if !restarts {
-            super::report_late_failures(self.mailbox, self.run, failures);
-        }
+        super::reject_queued(self.mailbox, self.run);
         drop(self.apply_thread);
         drop(self.disk);
-        // While the address is in use, no new node can be created that shares a state with this one.
+        // While the address is in use, no new node can be created that shares a state with this
+        // one.
         drop(self.socket);
         self.logger.log_stopped();
         (saved, contradiction)

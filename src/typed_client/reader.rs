@@ -1,8 +1,8 @@
 //! Carries the function of a query or a condition to the state machine, and its answer back.
 //!
-//! The function and the answer belong to the user, and so do their destructors. These may be slow or
-//! panic. They should therefore run in the thread of the client or of the state machine, and not in
-//! the event loop.
+//! The function and the answer belong to the user, and so do their destructors. These may be slow
+//! or panic. They should therefore run in the thread of the client or of the state machine, and not
+//! in the event loop.
 
 use std::any::{Any, type_name};
 use std::marker::PhantomData;

@@ -87,7 +87,7 @@ fn restarted_cluster_has_all_acknowledged_entries() {
     }
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+pub fn copy_folder(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
     fs::create_dir(to).expect("a new folder");
     for file in fs::read_dir(from).expect("the folder exists").flatten() {

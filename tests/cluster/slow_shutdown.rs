@@ -1,10 +1,13 @@
-//! What happens if user code delays the stop or the restart of a node. Reviews found these cases.
+//! Tests nodes whose stop or restart is delayed by user code. Reviews found these cases.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use kontiki::{Client, Config, Entry, Error, RaftNode, Request, RequestError, Role};
+use kontiki::{
+    BoxError, Client, Config, Entry, Error, RaftNode, Request, RequestError, Role, StateMachine,
+    StateView,
+};
 use serde_json::{Value, json};
 
 use crate::common::machine::Tally;
@@ -12,7 +15,7 @@ use crate::common::program::has_passed_in_own_process;
 use crate::common::single::{FnStateMachine, single_node_config, start_node, without_deadlock};
 use crate::common::temp_dir::TempDir;
 use crate::common::{ClusterBuilder, ask, ms, request_error, until};
-use crate::durable::{restart_with_old_folder, wait_replaced};
+use crate::durable::{copy_folder, restart_with_old_folder, wait_replaced};
 
 /// Blocks user code until the test drops the `Sender` that was created with it.
 #[derive(Clone)]
@@ -93,6 +96,80 @@ fn panic_of_apply_during_a_stop_is_reported() {
     stopping.join().expect("no panic");
     let failure = node.client_request(1).expect_err("the node has ended").to_string();
     assert!(failure.contains("apply") && failure.contains("on purpose"), "{failure}");
+}
+
+/// A state machine whose queries panic behind the gate. Its view passes the gate, and then writes
+/// until this fails, and panics.
+struct Panicking(Gate);
+
+impl StateMachine for Panicking {
+    fn apply(&mut self, _: &Entry) -> Value {
+        Value::Null
+    }
+    fn query(&self, _: &Value) -> Value {
+        self.0.pass();
+        panic!("on purpose")
+    }
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(Vec::new())
+    }
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+    fn state_view(&self) -> Result<StateView, BoxError> {
+        let gate = self.0.clone();
+        Ok(Box::new(move |out| {
+            gate.pass();
+            loop {
+                out.flush().expect("on purpose");
+                std::thread::sleep(ms(1));
+            }
+        }))
+    }
+}
+
+/// The stop itself lets the writes of the view fail.
+#[test]
+fn panic_of_a_view_during_a_stop_is_no_failure() {
+    let (gate, _) = Gate::new();
+    let shared = gate.clone();
+    let config = single_node_config().with(json!({"snapshot_every": 10})).expect("valid config");
+    let node = start_node(&config.state_machine(move |_| Panicking(shared.clone())), "single");
+    (0..30).for_each(|number| drop(ask(&node, number)));
+    gate.wait_until_reached();
+    node.stop();
+    assert_eq!(request_error(&node, 1), RequestError::Stopped);
+}
+
+#[test]
+fn panic_is_reported_while_a_node_replaces_its_log() {
+    let (gate, closed) = Gate::new();
+    let shared = gate.clone();
+    let create_machine = move |_: &str| Panicking(shared.clone());
+    let configure = move |config: Config| config.state_machine(create_machine.clone());
+    let mut cluster = ClusterBuilder::voters(3).durable().relay(1).configure(configure).start();
+    cluster.commit_everywhere(0, json!("before"));
+    let leader = cluster.wait_leader();
+    let old = (leader + 1) % 3;
+    let (folder, copies) = (cluster.folder(old), TempDir::new());
+    cluster.drop_node(old);
+    copy_folder(&folder, &copies.path().join("copy"));
+    cluster.restart(old);
+    for number in 0..20 {
+        cluster.commit_everywhere(leader, json!(number));
+    }
+    cluster.drop_node(old);
+    copy_folder(&copies.path().join("copy"), &folder);
+    // The node learns that its log is obsolete only when the query is running.
+    cluster.relay().cut_off(&[old]);
+    cluster.restart(old);
+    let node = cluster.node(old).clone();
+    let query = node.client_request(Request::local(&1).within(ms(30_000))).expect("accepted");
+    gate.wait_until_reached();
+    cluster.relay().heal();
+    query.wait().expect_err("the log is obsolete");
+    drop(closed);
+    until("the failure", || matches!(node.client_request(1), Err(RequestError::Failed { .. })));
 }
 
 /// No event loop runs in this time, so nothing would end the request at its deadline.

@@ -346,8 +346,8 @@ impl<T> Commands<T> {
     /// Queues the commands again that are due for a repetition. Commands in transit are not due:
     ///
     /// - The time in the `queue` to the leader does not count as a delay.
-    /// - While commands return in the log, later ones probably wait in the queue of the leader. Only
-    ///   those that were overtaken are missing (compare RFC 6298, section 5.3).
+    /// - While commands return in the log, later ones probably wait in the queue of the leader.
+    ///   Only those that were overtaken are missing (compare RFC 6298, section 5.3).
     fn requeue_late(&mut self, queue: ProposalQueue, now: Time) {
         let delivered_until = queue.oldest_at.unwrap_or(now);
         let are_returning =
