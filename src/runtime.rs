@@ -100,7 +100,6 @@ impl NodeThread {
                     Some(restarted) => event_loop = restarted,
                     None => return Ok(()),
                 }
-                mailbox.set_unavailable(None);
             }
         }));
         let failure = match result {
@@ -178,7 +177,10 @@ fn restart_with_empty_log<'a>(
         let mut resources =
             open_resources(config, &mailbox.name, secrets.cloned(), poll.registry())?;
         resources.lost_log = resources.lost_log.or(lost_log.clone());
-        EventLoop::new(mailbox, config, resources, saved, run)
+        let event_loop = EventLoop::new(mailbox, config, resources, saved, run)?;
+        // Requests must be accepted before the end of a shortage is reported.
+        mailbox.set_unavailable(None);
+        Ok(event_loop)
     })
 }
 

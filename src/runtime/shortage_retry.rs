@@ -42,10 +42,10 @@ impl ShortageRetry<'_> {
                     return result.map(Some);
                 }
             };
+            self.mailbox.set_unavailable(Some(reason.clone()));
             if !std::mem::replace(&mut is_reported, true) {
-                logger.log_shortage(DelayedWork::Log, Some(reason.clone()));
+                logger.log_shortage(DelayedWork::Log, Some(reason));
             }
-            self.mailbox.set_unavailable(Some(reason));
             if !self.wait() {
                 return Ok(None);
             }

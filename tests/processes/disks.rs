@@ -179,7 +179,7 @@ fn node_waits_for_space_to_replace_its_log() {
         line.starts_with("node2 lacks a resource and tries again: cannot create ")
     });
     assert!(reason.contains("node2/log-1") && reason.contains("No space left"), "{reason}");
-    let error = node2.ask("\"too early\"", "\"too early\": ");
+    let error = node2.ask("\"too early\"", "line 1: the request was not committed");
     assert!(error.contains("No space left"), "{error}");
     disk.resize(SEGMENT_MB * 10);
     node2.wait_for(0, "the end of the shortage", |line| line == "node2 has the resource again");
