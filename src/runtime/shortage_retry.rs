@@ -88,5 +88,8 @@ mod tests {
         assert!(retry.repeat(action).expect("a shortage is no error").is_none());
         let error = mailbox.request_error();
         assert!(matches!(error, Some(RequestError::Unavailable { .. })), "{error:?}");
+        mailbox.mark_stopped(1);
+        mailbox.start(2);
+        assert_eq!(mailbox.request_error(), None, "the next run must accept requests");
     }
 }

@@ -87,7 +87,7 @@ fn restarted_cluster_has_all_acknowledged_entries() {
     }
 }
 
-pub fn copy_folder(from: &Path, to: &Path) {
+fn copy_folder(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
     fs::create_dir(to).expect("a new folder");
     for file in fs::read_dir(from).expect("the folder exists").flatten() {
@@ -95,9 +95,9 @@ pub fn copy_folder(from: &Path, to: &Path) {
     }
 }
 
-/// Restarts node `old` with a copy of its folder that lacks the last 20 entries. Returns the node id
-/// in this folder.
-pub(super) fn restart_with_old_folder(cluster: &mut Cluster, leader: usize, old: usize) -> u64 {
+/// Drops node `old`, and replaces its folder with a copy that lacks the last 20 entries. Returns
+/// the node id in this folder.
+pub(super) fn restore_old_folder(cluster: &mut Cluster, leader: usize, old: usize) -> u64 {
     let (folder, copies) = (cluster.folder(old), TempDir::new());
     cluster.drop_node(old);
     copy_folder(&folder, &copies.path().join("copy"));
@@ -108,6 +108,12 @@ pub(super) fn restart_with_old_folder(cluster: &mut Cluster, leader: usize, old:
     let node_id = cluster.status_of(old).node_id;
     cluster.drop_node(old);
     copy_folder(&copies.path().join("copy"), &folder);
+    node_id
+}
+
+/// Like `restore_old_folder`, but also starts the node.
+pub(super) fn restart_with_old_folder(cluster: &mut Cluster, leader: usize, old: usize) -> u64 {
+    let node_id = restore_old_folder(cluster, leader, old);
     cluster.restart(old);
     node_id
 }

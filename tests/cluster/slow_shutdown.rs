@@ -15,7 +15,7 @@ use crate::common::program::has_passed_in_own_process;
 use crate::common::single::{FnStateMachine, single_node_config, start_node, without_deadlock};
 use crate::common::temp_dir::TempDir;
 use crate::common::{ClusterBuilder, ask, ms, request_error, until};
-use crate::durable::{copy_folder, restart_with_old_folder, wait_replaced};
+use crate::durable::{restart_with_old_folder, restore_old_folder, wait_replaced};
 
 /// Blocks user code until the test drops the `Sender` that was created with it.
 #[derive(Clone)]
@@ -151,15 +151,7 @@ fn panic_is_reported_while_a_node_replaces_its_log() {
     cluster.commit_everywhere(0, json!("before"));
     let leader = cluster.wait_leader();
     let old = (leader + 1) % 3;
-    let (folder, copies) = (cluster.folder(old), TempDir::new());
-    cluster.drop_node(old);
-    copy_folder(&folder, &copies.path().join("copy"));
-    cluster.restart(old);
-    for number in 0..20 {
-        cluster.commit_everywhere(leader, json!(number));
-    }
-    cluster.drop_node(old);
-    copy_folder(&copies.path().join("copy"), &folder);
+    restore_old_folder(&mut cluster, leader, old);
     // The node learns that its log is obsolete only when the query is running.
     cluster.relay().cut_off(&[old]);
     cluster.restart(old);
@@ -229,6 +221,34 @@ fn abandoned_condition_ends_while_it_is_checked() {
     until("the request to end", || node.check_committed_entry().pending_requests == 0);
     drop(closed);
     until("the function to be dropped", || Arc::strong_count(&gate.is_reached) == 1);
+}
+
+/// Sends the name of the thread that drops it.
+struct DropReporter(Sender<Option<String>>);
+
+impl Drop for DropReporter {
+    fn drop(&mut self) {
+        let _ = self.0.send(std::thread::current().name().map(String::from));
+    }
+}
+
+#[test]
+fn condition_that_is_abandoned_during_a_call_is_not_dropped_in_the_event_loop() {
+    let config = single_node_config().state_machine(|_| Tally::default());
+    let node = start_node(&config, "single");
+    let (gate, closed) = Gate::new();
+    let (sender, dropped_in) = unbounded();
+    let (inside, reporter) = (gate.clone(), DropReporter(sender));
+    let waiting = Client::<Tally>::new(&node).within(ms(3_600_000)).wait_until(move |_| {
+        let _captured = &reporter;
+        inside.pass();
+        None::<()>
+    });
+    gate.wait_until_reached();
+    drop(waiting);
+    drop(closed);
+    let thread = dropped_in.recv_timeout(ms(40_000)).expect("the function is dropped");
+    assert_eq!(thread.as_deref(), Some("single-machine"));
 }
 
 /// A logger that stops `LOGGED_NODE` at each line.
