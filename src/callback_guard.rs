@@ -10,6 +10,7 @@ use std::any::Any;
 use std::cell::Cell;
 use std::fmt;
 use std::marker::PhantomData;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use log::Level;
@@ -101,6 +102,11 @@ fn enter_callback(callback: Callback) -> CallbackGuard {
 /// Returns whether this thread currently runs a callback of a node.
 pub(crate) fn inside_node() -> bool {
     INSIDE.get().is_some()
+}
+
+/// Drops a value of the user. A thread of a node must continue if its destructor panics.
+pub(crate) fn drop_without_panic<T>(value: T) {
+    let _ = catch_unwind(AssertUnwindSafe(|| drop(value)));
 }
 
 /// Logs a warning, once per thread, that a callback waits for a reply.

@@ -16,7 +16,7 @@ use mio::Waker;
 use oneshot::SendError;
 use parking_lot::Mutex;
 
-use crate::callback_guard::Process;
+use crate::callback_guard::{Process, drop_without_panic};
 use crate::client::{Request, RequestResult};
 use crate::clock::Moment;
 use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
@@ -174,8 +174,7 @@ impl Responder {
 
 impl Drop for Responder {
     fn drop(&mut self) {
-        let sender = self.sender.take();
-        let _ = catch_unwind(AssertUnwindSafe(|| drop(sender)));
+        drop_without_panic(self.sender.take());
         self.limiter.0.fetch_sub(RequestLimiter::weight(self.bytes), Ordering::SeqCst);
     }
 }
@@ -312,8 +311,9 @@ pub(crate) struct Mailbox {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) published: Mutex<PublishedStatus>,
     failure: Mutex<Option<String>>,
-    /// Why the running node has no event loop at the moment. The flag saves requests the lock.
+    /// Why the running node has no event loop at the moment.
     unavailable: Mutex<Option<String>>,
+    /// Whether `unavailable` is set. Requests read this flag, so that they need no lock.
     is_unavailable: AtomicBool,
 }
 

@@ -91,7 +91,7 @@ impl NodeThread {
                 let log_is_obsolete = matches!(reason, StopReason::LogObsolete(_));
                 let (persisted, found_contradiction) = event_loop.shut_down(reason);
                 (saved, contradiction) = (Some(persisted), found_contradiction);
-                reject_queued(&mailbox, run);
+                drain_mailbox(&mailbox, run);
                 if !log_is_obsolete || mailbox.run_state() == RunState::Failed {
                     return Ok::<(), Error>(());
                 }
@@ -123,7 +123,7 @@ impl NodeThread {
             mailbox.mark_failed(run, reason);
         }
         mailbox.mark_stopped(run);
-        reject_queued(&mailbox, run);
+        drain_mailbox(&mailbox, run);
         if was_started {
             logging::emit_stopped(&mailbox, &config);
         }
@@ -139,7 +139,7 @@ impl NodeThread {
 
 /// Rejects the queued requests, and reports what has failed since the end of the event loop. After
 /// a panic, the state of the program may be inconsistent, so the run counts as failed.
-fn reject_queued(mailbox: &Mailbox, run: u64) {
+fn drain_mailbox(mailbox: &Mailbox, run: u64) {
     let failures = mailbox.reject_queued();
     if let Some(reason) = failures.disk {
         logging::log_late_disk_failure(mailbox, &reason);

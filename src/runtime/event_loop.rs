@@ -478,11 +478,11 @@ impl<'a> EventLoop<'a> {
         }
         reply_to_clients(&mut self.output, &self.mailbox.recorder, now);
         // Requests can still be in the queue. They must not wait for the state machine and the disk.
-        super::reject_queued(self.mailbox, self.run);
+        super::drain_mailbox(self.mailbox, self.run);
         drop(self.apply_thread);
         drop(self.disk);
-        // While the address is in use, no new node can be created that shares a state with this
-        // one.
+        // The socket is closed last. Otherwise, a new node could start while this one still applies
+        // an entry to a state that they share.
         drop(self.socket);
         self.logger.log_stopped();
         (saved, contradiction)

@@ -95,6 +95,11 @@ impl Scenario {
         self.voters + self.learners + self.spares
     }
 
+    /// Returns the index of the first node that is not in the first config file.
+    pub(super) fn first_spare(&self) -> usize {
+        self.voters + self.learners
+    }
+
     /// Returns the other nodes in the config file with which a node starts. If `with_spares` is
     /// false, the file does not contain the spares. The file of a spare always contains all nodes.
     pub(super) fn peers_in_config(
@@ -102,7 +107,7 @@ impl Scenario {
         node_index: usize,
         with_spares: bool,
     ) -> impl Iterator<Item = usize> {
-        let first_spare = self.voters + self.learners;
+        let first_spare = self.first_spare();
         let count =
             if node_index < first_spare && !with_spares { first_spare } else { self.size() };
         (0..count).filter(move |other| *other != node_index)

@@ -38,6 +38,7 @@ mod queue_room;
 mod queued_message;
 mod receiver;
 mod sender;
+mod silence;
 #[cfg(test)]
 mod tests;
 

@@ -34,7 +34,7 @@ pub(super) struct RoundTrip {
     /// `None` before the first measurement.
     estimate: Option<RttEstimate>,
     /// The time of the slowest answer that arrived after its datagram counted as lost. It decreases
-    /// with each measurement. `on_unanswered` assumes such an answer.
+    /// with each measurement. `on_unanswered` also raises it.
     late_us: u64,
     /// When this node last noticed that it or the peer may have been suspended. Earlier
     /// transmissions are not measured.

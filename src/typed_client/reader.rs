@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::callback_guard;
+use crate::callback_guard::{self, drop_without_panic};
 use crate::client::StateReader;
 use crate::error::RequestError;
 use crate::state_machine::StateMachine;
@@ -113,9 +113,4 @@ impl<M, F, R> Drop for ConditionWaiter<M, F, R> {
         self.0.is_abandoned.store(true, Ordering::SeqCst);
         self.0.clear();
     }
-}
-
-/// Drops a value of the user. A thread of the node must continue if its destructor panics.
-fn drop_without_panic<T>(value: T) {
-    let _ = catch_unwind(AssertUnwindSafe(|| drop(value)));
 }

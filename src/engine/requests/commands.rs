@@ -92,10 +92,10 @@ pub(in crate::engine) struct Commands<T> {
     own_deadlines: BTreeSet<(Time, u64)>,
     /// No command has been found in the log after this index.
     last_accepted: Index,
-    /// The highest sequence number of the commands that were sent and have returned in the log.
-    highest_returned: u64,
-    /// When a command last returned in the log.
-    returned_at: Time,
+    /// The highest sequence number that was found in the entries from the leader.
+    highest_found: u64,
+    /// When a command was last found in these entries.
+    found_at: Time,
     /// When to look for commands that must be sent again.
     check_at: Time,
 }
@@ -121,8 +121,8 @@ impl<T> Commands<T> {
             default_from: 1,
             own_deadlines: BTreeSet::new(),
             last_accepted: Index(0),
-            highest_returned: 0,
-            returned_at: Time(0),
+            highest_found: 0,
+            found_at: Time(0),
             check_at: Time(u64::MAX),
         }
     }
@@ -194,7 +194,7 @@ impl<T> Commands<T> {
                 && session == own_session
             {
                 self.accept(seq, index);
-                (self.highest_returned, self.returned_at) = (self.highest_returned.max(seq), now);
+                (self.highest_found, self.found_at) = (self.highest_found.max(seq), now);
             }
         }
     }
@@ -346,15 +346,14 @@ impl<T> Commands<T> {
     /// Queues the commands again that are due for a repetition. Commands in transit are not due:
     ///
     /// - The time in the `queue` to the leader does not count as a delay.
-    /// - While commands return in the log, later ones probably wait in the queue of the leader.
-    ///   Only those that were overtaken are missing (compare RFC 6298, section 5.3).
+    /// - While the leader's entries contain commands of this node, the later commands probably wait
+    ///   in the leader's queue. Only the earlier ones are missing (compare RFC 6298, section 5.3).
     fn requeue_late(&mut self, queue: ProposalQueue, now: Time) {
         let delivered_until = queue.oldest_at.unwrap_or(now);
-        let are_returning =
-            now.since(self.returned_at) < self.retry_interval_us + queue.round_trip_us;
-        let overtaken = self.highest_returned.saturating_sub(self.first_seq - 1) as usize;
-        let checked = if are_returning { overtaken } else { usize::MAX };
-        for command in self.commands.iter_mut().take(checked).flatten() {
+        let has_progress = now.since(self.found_at) < self.retry_interval_us + queue.round_trip_us;
+        let overtaken_count = self.highest_found.saturating_sub(self.first_seq - 1) as usize;
+        let checked_count = if has_progress { overtaken_count } else { self.commands.len() };
+        for command in self.commands.iter_mut().take(checked_count).flatten() {
             let state = &mut command.content.delivery.state;
             if matches!(state, RequestState::Sent { retry_at } if *retry_at <= delivered_until) {
                 *state = RequestState::Queued;

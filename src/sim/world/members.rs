@@ -158,9 +158,8 @@ fn committed_membership(world: &SimWorld) -> Option<&Membership> {
 /// scenario enables this, it applies until a cluster exists, but never to nodes that are added
 /// later.
 pub(in crate::sim) fn can_bootstrap_by_majority(world: &SimWorld, node_index: usize) -> bool {
-    let first_spare = world.scenario.voters + world.scenario.learners;
     world.scenario.bootstrap_by_majority
-        && node_index < first_spare
+        && node_index < world.scenario.first_spare()
         && committed_membership(world).is_none()
 }
 
@@ -181,10 +180,15 @@ fn all_have_joined(world: &SimWorld) -> bool {
 
 /// Returns whether a node that is not in the first config file has ever been a member.
 pub(in crate::sim) fn has_grown(world: &SimWorld) -> bool {
-    let entries = world.history.committed_entries().iter();
-    entries
-        .filter_map(|(entry, _)| membership_in(&entry.payload))
-        .any(|members| contains_spare(world, members))
+    first_entry_with_spare(world).is_some()
+}
+
+/// Returns the index and the term of the first committed membership that contains a spare.
+fn first_entry_with_spare(world: &SimWorld) -> Option<(Index, Term)> {
+    let mut entries = (1..).map(Index).zip(world.history.committed_entries());
+    entries.find_map(|(index, (entry, _))| {
+        contains_spare(world, membership_in(&entry.payload)?).then_some((index, entry.term))
+    })
 }
 
 /// Returns whether a node that is not in the first config file has ever been a member, or can
@@ -197,23 +201,16 @@ pub(in crate::sim) fn will_have_grown(world: &SimWorld) -> bool {
 /// Returns whether the cluster has grown, but none of the nodes in the first config file has a
 /// usable log that shows this. No peer can then tell these nodes about the new members.
 pub(in crate::sim) fn is_growth_unknown(world: &SimWorld) -> bool {
-    let adds_spare = |entry: &LogEntry| {
-        membership_in(&entry.payload).is_some_and(|it| contains_spare(world, it))
-    };
-    let mut entries = (1..).map(Index).zip(world.history.committed_entries());
-    let Some((index, (entry, _))) = entries.find(|(_, (entry, _))| adds_spare(entry)) else {
-        return false;
-    };
+    let Some((index, term)) = first_entry_with_spare(world) else { return false };
     let unusable = unusable_logs(world);
-    let knows =
-        |id: NodeId| !unusable.contains(&id) && world.disk_images[&id].has(index, entry.term);
-    let first_spare = world.scenario.voters + world.scenario.learners;
-    !world.nodes[..first_spare].iter().any(|node| knows(node.node_id))
+    let knows = |id: NodeId| !unusable.contains(&id) && world.disk_images[&id].has(index, term);
+    !world.nodes[..world.scenario.first_spare()].iter().any(|node| knows(node.node_id))
 }
 
 fn contains_spare(world: &SimWorld, members: &Membership) -> bool {
-    let first_spare = world.scenario.voters + world.scenario.learners;
-    world.nodes[first_spare..].iter().any(|node| members.named(&node.name).is_some())
+    world.nodes[world.scenario.first_spare()..]
+        .iter()
+        .any(|node| members.named(&node.name).is_some())
 }
 
 /// Requests to add a node, usually one that is not a member.

@@ -26,6 +26,7 @@ use super::super::round_trip::RoundTrip;
 use super::parity::Restored;
 use super::queue_room::{MAX_QUEUE, ProposalQueue, QueueRoom};
 use super::queued_message::{Proposal, QueuedMessage, SentFragment, Transmission};
+use super::silence::Silence;
 use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 
 /// Maximum number of messages in flight. This many appends of the maximum length fill the largest
@@ -66,11 +67,9 @@ pub struct FragmentSender {
     /// Messages get parities until this transmission.
     sends_parities_until: u64,
     last_sent_at: Time,
-    /// Number of probes since the last acknowledgement, or since the end of a silence of the peer.
+    /// Number of probes since the last acknowledgement, or since the end of an interruption.
     probes: u32,
-    /// When a short message from the peer last arrived, and how long after the previous one.
-    heard_at: Time,
-    last_silence_us: u64,
+    silence: Silence,
     /// Transmissions in the order in which they were sent. The first one is in flight. Later ones
     /// may have arrived or be lost.
     transmissions: VecDeque<Transmission>,
@@ -115,8 +114,7 @@ impl FragmentSender {
             sends_parities_until: 0,
             last_sent_at: Time(0),
             probes: 0,
-            heard_at: Time(0),
-            last_silence_us: 0,
+            silence: Silence::default(),
             transmissions: VecDeque::new(),
             bytes_in_flight: 0,
             window: CongestionWindow::new(part_bytes),
@@ -271,17 +269,12 @@ impl FragmentSender {
         !is_blocked && self.bypass.try_send(bytes, self.bypass_path(), now)
     }
 
-    /// Records that a short message from the peer has arrived. If this ends a long and unusual
-    /// silence, the next probe does not wait for a timeout that has doubled several times.
+    /// Records that a short message from the peer has arrived. After an interruption, the next
+    /// probe does not wait for a timeout that has doubled several times.
     pub fn on_peer_heard(&mut self, now: Time) {
-        let silence_us = now.since(self.heard_at);
-        if self.probes > 0
-            && silence_us > self.round_trip.timeout_us(MAX_PROBES + 1)
-            && silence_us / 2 > self.last_silence_us
-        {
+        if self.silence.end(self.round_trip.timeout_us(MAX_PROBES + 1), now) {
             self.probes = 0;
         }
-        (self.heard_at, self.last_silence_us) = (now, silence_us);
         self.bypass.on_peer_heard(self.bypass_path(), now);
     }
 
