@@ -162,6 +162,8 @@ fn panic_is_reported_while_a_node_replaces_its_log() {
     query.wait().expect_err("the log is obsolete");
     drop(closed);
     until("the failure", || matches!(node.client_request(1), Err(RequestError::Failed { .. })));
+    node.stop();
+    assert!(!cluster.folder(old).join("obsolete-node").exists(), "the failed node has continued");
 }
 
 /// No event loop runs in this time, so nothing would end the request at its deadline.
