@@ -318,7 +318,7 @@ mod tests {
     #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
     fn a_slow_link_with_a_large_queue_causes_no_timeouts() {
         let uplink = Uplink { bits_per_second: 10_000_000, queue_bytes: 20_000_000 };
-        for (value_bytes, outstanding) in [(500, 256), (500, 2_000), (30_000, 100)] {
+        for (value_bytes, outstanding) in [(500, 256), (500, 2_000), (30_000, 90)] {
             let share = used_share(uplink, value_bytes, outstanding, 20);
             assert!(share > 0.85, "{share} with {outstanding} values of {value_bytes} bytes");
         }

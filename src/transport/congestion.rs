@@ -18,7 +18,7 @@
 //! CUBIC takes each loss for congestion, so a random loss of 1 % would slow down a fast or long
 //! path to a fraction of its speed. Two lower limits prevent this. They depend on the capacity of
 //! the path: the rate at which datagrams arrive, multiplied by the shortest round trip time, as in
-//! BBR (Cardwell et al., 2016).
+//! BBR (`shortest_round_trip`).
 //!
 //! - While at most 2 % of the datagrams are lost, the window grows to the capacity plus a short
 //!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
@@ -34,6 +34,7 @@
 //! This is the only congestion control of a node. Raft sends a member as many entries or chunks of
 //! a snapshot as `send_window` allows. Small amounts may exceed the window (`bypass`).
 
+mod shortest_round_trip;
 mod starvation;
 #[cfg(test)]
 mod tests;
@@ -41,6 +42,7 @@ mod tests;
 use crate::ids::Time;
 use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 
+use shortest_round_trip::ShortestRoundTrip;
 use starvation::Starvation;
 
 /// The factor by which a loss reduces the window.
@@ -79,7 +81,7 @@ const MIN_CONGESTED_US: u64 = 1_000_000;
 /// The limit of `send_window` for each millisecond of the shortest round trip time, in bytes. On
 /// short paths, a higher limit made large values 10 to 20 % slower.
 const SEND_WINDOW_PER_MS: usize = 1 << 20;
-/// The window does not grow beyond `MIN_BYTES` while queues delay datagrams by more than this time,
+/// The window shrinks to `MIN_BYTES` while queues delay datagrams by more than this time,
 /// in microseconds. Otherwise a slow path with a large queue would cause timeouts in Raft.
 const MAX_QUEUE_US: u64 = 400_000;
 /// The receive buffer that Linux grants by default, in bytes. It is assumed until the receiver
@@ -91,10 +93,6 @@ const UNDO_ROUND_TRIPS: u64 = 16;
 const MIN_MEASUREMENT_US: u64 = 1_000;
 /// The rate of a path is the highest arrival rate within this number of measurements.
 const RATE_MEASUREMENTS: usize = 8;
-/// Maximum age of the shortest round trip time in microseconds, as in BBR.
-const SHORTEST_ROUND_TRIP_AGE_US: u64 = 10_000_000;
-/// Minimum time for which a round trip counts as the shortest one in the long term, in microseconds.
-const LONG_TERM_US: u64 = 120_000_000;
 /// Time between two bursts in microseconds. Timers are not more precise.
 const BURST_INTERVAL_US: u64 = 1_000;
 
@@ -215,39 +213,6 @@ impl LossRate {
     }
 }
 
-/// The shortest round trip of the path. After some seconds, a longer one replaces it, because the
-/// route may have changed. A longer round trip does not count while the window is full, because it
-/// includes the queue that this sender has created.
-#[derive(Debug, Default)]
-struct ShortestRoundTrip {
-    us: u64,
-    measured_at: Time,
-    /// The shortest round trip of the last minutes. Unlike `us`, it is never a single measurement,
-    /// which may include a queue.
-    long_term_us: Option<u64>,
-    /// The shortest round trip since `long_term_us` was last replaced, and when that was.
-    next_long_term_us: Option<u64>,
-    replaced_at: Time,
-}
-
-impl ShortestRoundTrip {
-    fn on_measured(&mut self, round_trip_us: u64, was_full: bool, now: Time) {
-        let is_old = now.since(self.measured_at) > SHORTEST_ROUND_TRIP_AGE_US;
-        if self.us == 0 || round_trip_us <= self.us || is_old && !was_full {
-            (self.us, self.measured_at) = (round_trip_us, now);
-        }
-        if round_trip_us == 0 {
-            return;
-        }
-        if now.since(self.replaced_at) > LONG_TERM_US && !was_full {
-            (self.long_term_us, self.replaced_at) = (self.next_long_term_us.take(), now);
-        }
-        for shortest_us in [&mut self.long_term_us, &mut self.next_long_term_us] {
-            *shortest_us = Some(shortest_us.map_or(round_trip_us, |us| us.min(round_trip_us)));
-        }
-    }
-}
-
 /// A period in which the window follows the cubic function.
 #[derive(Debug)]
 struct Epoch {
@@ -317,6 +282,11 @@ impl CongestionWindow {
         self.round_trip_us = round_trip_us;
     }
 
+    /// Records the round trip of a single datagram.
+    pub(super) fn on_answered(&mut self, sent_at: Time, now: Time) {
+        self.shortest_round_trip.on_answered(sent_at, now);
+    }
+
     /// Returns how many bytes of datagrams fit into the receiver's buffer. A quarter of the buffer
     /// is left to other messages.
     fn burst_bytes(&self) -> f64 {
@@ -332,7 +302,7 @@ impl CongestionWindow {
     /// Returns how many bytes Raft may have in flight. It is twice the window, because Raft also
     /// counts data that waits for a lost datagram or for the disk of the receiver.
     pub(super) fn send_window(&self) -> usize {
-        let shortest_ms = self.shortest_round_trip.long_term_us.unwrap_or(0) as usize / 1_000;
+        let shortest_ms = self.shortest_round_trip.long_term_us() as usize / 1_000;
         let max_bytes = SEND_WINDOW_PER_MS.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
         (2 * self.bytes as usize).clamp(MIN_WINDOW, max_bytes)
     }
@@ -393,10 +363,14 @@ impl CongestionWindow {
     pub(super) fn on_acked(&mut self, acked_bytes: usize, was_full: bool, now: Time) {
         let acked = acked_bytes as f64;
         self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now);
-        self.shortest_round_trip.on_measured(self.round_trip_us, was_full, now);
         self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
-        let queue_us = self.round_trip_us.saturating_sub(self.shortest_round_trip.us);
-        if !was_full || queue_us > MAX_QUEUE_US && self.bytes >= MIN_BYTES {
+        self.shortest_round_trip.add(self.round_trip_us);
+        self.pause_if_due(now);
+        let queue_us = self.round_trip_us.saturating_sub(self.shortest_round_trip.recent_us());
+        if queue_us > MAX_QUEUE_US && self.bytes >= MIN_BYTES {
+            return self.shrink(acked);
+        }
+        if !was_full {
             return;
         }
         if self.bytes < self.slow_start_below {
@@ -427,9 +401,25 @@ impl CongestionWindow {
         self.limit();
     }
 
+    /// Delays the next burst until the shortest round trip can be measured again.
+    fn pause_if_due(&mut self, now: Time) {
+        let ends_at = self.shortest_round_trip.start_pause(self.round_trip_us, now);
+        if let Some(ends_at) = ends_at.filter(|ends_at| *ends_at > now) {
+            (self.burst_left, self.next_burst_at) = (0.0, ends_at);
+        }
+    }
+
+    /// Reduces the window because the queue on the path is too long. The acknowledgements of one
+    /// round trip reduce it as much as a loss.
+    fn shrink(&mut self, acked: f64) {
+        self.bytes = (self.bytes - (1.0 - BETA) * acked).max(MIN_BYTES);
+        (self.slow_start_below, self.previous_max) = (self.bytes, self.bytes);
+        self.epoch = None;
+    }
+
     /// Returns the longest round trip that still counts as one with a short queue.
     fn with_short_queue_us(&self) -> f64 {
-        let shortest_us = self.shortest_round_trip.long_term_us.unwrap_or(0) as f64;
+        let shortest_us = self.shortest_round_trip.long_term_us() as f64;
         shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US
     }
 
@@ -451,7 +441,7 @@ impl CongestionWindow {
         if !are_losses_random && !self.starvation.is_active(now) {
             return 0.0;
         }
-        let capacity = self.arrivals.bytes_per_us() * self.shortest_round_trip.us as f64;
+        let capacity = self.arrivals.bytes_per_us() * self.shortest_round_trip.recent_us() as f64;
         MIN_BYTES.min(MAX_OVERLOAD * capacity)
     }
 

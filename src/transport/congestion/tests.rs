@@ -172,15 +172,17 @@ fn the_minimum_window_adapts_to_a_longer_path() {
     window.set_round_trip(1_000);
     grow(&mut window, &mut now, 5);
     window.set_round_trip(60_000);
-    let mut datagrams_after_losses = |pauses: bool| {
+    let mut datagrams_after_losses = |is_measured: bool| {
         for _ in 0..400 {
             grow(&mut window, &mut now, 1);
-            window.on_acked(DATAGRAM, !pauses, now);
+            if is_measured {
+                window.on_answered(Time(now.0 - 60_000), now);
+            }
             window.on_lost(now);
         }
         window.datagrams()
     };
-    // The longer round trip may only be a queue.
+    // Until it is measured after a pause, the longer round trip may only be a queue.
     assert!(datagrams_after_losses(false) < 20);
     assert_eq!(datagrams_after_losses(true), 131);
 }
@@ -382,12 +384,12 @@ fn rare_losses_are_ignored_again_after_the_path_has_become_longer() {
     window.set_round_trip(1_000);
     grow(&mut window, &mut now, 5);
     let path = Bottleneck { capacity: 1_000, queue: 1_000, loss_percent: 1 };
-    let mut size_after_pause = || {
-        window.on_acked(DATAGRAM, false, now);
-        path.run(&mut window, &mut now, 2_500)[2_499]
+    let mut size_after_period = || {
+        window.on_answered(now, now.plus(ROUND_TRIP_US));
+        path.run(&mut window, &mut now, 700)[699]
     };
-    let sizes = [(); 3].map(|()| size_after_pause());
-    assert!(sizes[0] < 200 && sizes[2] >= 1_000, "{sizes:?}");
+    let sizes = [(); 7].map(|()| size_after_period());
+    assert!(sizes[3] < 200 && sizes[6] >= 1_000, "{sizes:?}");
 }
 
 #[test]

@@ -435,6 +435,7 @@ impl FragmentSender {
             [(fragment.first_order, fragment.first_sent_at), (fragment.order, fragment.sent_at)];
         if let Some((_, sent_at)) = transmissions.iter().find(|(order, _)| *order == newest_order) {
             self.round_trip.measure(*sent_at, now);
+            self.window.on_answered(*sent_at, now);
             self.window.set_round_trip(self.round_trip.smoothed_us());
         }
         if was_repeated_needlessly && fragment.overtaken_count > 0 {

@@ -1,0 +1,142 @@
+//! A leader sends more than its uplink carries. It must tell its own queue from a longer route.
+
+use std::collections::VecDeque;
+
+use crate::client::Request;
+use crate::engine::EngineConfig;
+use crate::ids::Time;
+use crate::sim::engine_cluster::{EngineCluster, Network};
+use crate::sim::harness::{MILLISECOND, SECOND};
+use crate::sim::network::{Arrival, SimNetwork};
+use crate::sim::{Faults, SimRng};
+
+const BYTES_PER_SECOND: u64 = 1_000_000;
+const MAX_DATAGRAM_BYTES: usize = 1_472;
+const VALUE_BYTES: usize = 16_000;
+const PENDING_COMMANDS: usize = 200;
+
+/// A network in which the datagrams of each node wait in one queue of unlimited length.
+struct Uplinks {
+    /// When the uplink of each node can send the next datagram.
+    free_at: Vec<u64>,
+    /// The longest time that a datagram has waited, in microseconds.
+    longest_wait_us: u64,
+    /// The routes behind the uplinks.
+    routes: SimNetwork,
+    faults: Faults,
+}
+
+impl Network for Uplinks {
+    fn configure(&self, config: &mut EngineConfig) {
+        config.protocol.failure_timeout_us = None;
+        config.protocol.raft.heartbeat_us = SECOND;
+        config.protocol.raft.election_timeout_us = (10 * SECOND, 20 * SECOND);
+        config.request_timeout_us = 300 * SECOND;
+    }
+
+    fn is_checked(&self) -> bool {
+        false
+    }
+
+    fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
+        let Some(to) = to.filter(|_| bytes.len() <= MAX_DATAGRAM_BYTES) else { return Vec::new() };
+        let starts_at = self.free_at[from].max(now.0);
+        self.longest_wait_us = self.longest_wait_us.max(starts_at - now.0);
+        self.free_at[from] = starts_at + bytes.len() as u64 * SECOND / BYTES_PER_SECOND;
+        self.routes.send(self.free_at[from], (from, to), bytes, &self.faults)
+    }
+}
+
+/// A cluster whose leader always has `PENDING_COMMANDS` commands.
+struct Load {
+    cluster: EngineCluster<Uplinks>,
+    leader: usize,
+    tickets: VecDeque<u64>,
+}
+
+/// The result of a part of a run.
+#[derive(Debug)]
+struct Usage {
+    /// The committed bytes of all followers, in percent of what the uplink carries.
+    percent: u64,
+    longest_wait_ms: u64,
+}
+
+impl Load {
+    fn new(size: usize) -> Load {
+        let network = Uplinks {
+            free_at: vec![0; size],
+            longest_wait_us: 0,
+            routes: SimNetwork::new(SimRng::new(1)),
+            faults: Faults::NONE,
+        };
+        let mut cluster = EngineCluster::new(size, 1, network);
+        let leader = cluster.wait_for_leader(None);
+        Load { cluster, leader, tickets: VecDeque::new() }
+    }
+
+    /// Changes the round trip time and the loss rate of all routes.
+    fn set_routes(&mut self, round_trip_ms: u64, loss_percent: u32) {
+        let (faults, delay_us) =
+            (&mut self.cluster.network.faults, round_trip_ms * MILLISECOND / 2);
+        faults.set_delay(delay_us, delay_us);
+        faults.loss_permille = 10 * loss_percent;
+    }
+
+    fn run(&mut self, seconds: u64) -> Usage {
+        let Load { cluster, leader, tickets } = self;
+        let (end, mut commits) = (cluster.now + seconds * SECOND, 0);
+        while cluster.advance(end) {
+            while let Some(ticket) = tickets.pop_front_if(|it| cluster.result(*it).is_some()) {
+                cluster.answer(ticket).expect("a commit");
+                commits += 1;
+            }
+            while tickets.len() < PENDING_COMMANDS {
+                tickets.push_back(cluster.request(*leader, Request::bytes([b'x'; VALUE_BYTES])));
+            }
+        }
+        let bytes = commits * VALUE_BYTES * (cluster.nodes.len() - 1);
+        Usage {
+            percent: 100 * bytes as u64 / (seconds * BYTES_PER_SECOND),
+            longest_wait_ms: std::mem::take(&mut cluster.network.longest_wait_us) / MILLISECOND,
+        }
+    }
+}
+
+/// Found by a review: the longer round trip counted as a queue, so each loss reduced the window.
+#[test]
+fn rare_losses_are_ignored_again_on_a_longer_route() {
+    let mut load = Load::new(2);
+    load.set_routes(5, 1);
+    load.run(2);
+    load.set_routes(100, 1);
+    load.run(160);
+    let usage = load.run(10);
+    assert!(usage.percent >= 75, "{usage:?}");
+}
+
+/// Found by a review: the window did not grow, because the queue seemed too long.
+#[test]
+fn the_window_grows_on_a_route_that_is_much_longer() {
+    let mut load = Load::new(2);
+    load.set_routes(10, 1);
+    load.run(2);
+    load.set_routes(900, 0);
+    load.run(60);
+    let usage = load.run(10);
+    assert!(usage.percent >= 75, "{usage:?}");
+}
+
+/// If the queue counted as a part of the route, it would grow in each period. Without losses, each
+/// follower keeps 128 KiB in flight, which takes 131 ms.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn the_queue_that_eight_followers_share_does_not_grow() {
+    for (loss_percent, max_wait_ms) in [(0, 1_100), (1, 400)] {
+        let mut load = Load::new(9);
+        load.set_routes(20, loss_percent);
+        load.run(600);
+        let usage = load.run(120);
+        assert!(usage.percent >= 85 && usage.longest_wait_ms <= max_wait_ms, "{usage:?}");
+    }
+}
