@@ -78,6 +78,11 @@ const MIN_HEAVY_LOSSES: usize = 20;
 /// least for `MIN_CONGESTED_US` microseconds.
 const CONGESTED_ROUND_TRIPS: u64 = 200;
 const MIN_CONGESTED_US: u64 = 1_000_000;
+/// Raft may have this many windows in flight. One of them waits while a lost datagram is repeated.
+const WINDOWS: usize = 2;
+/// The same after heavy losses, when some datagrams of each window are lost several times in a row.
+/// With rare losses, this many windows reduced the throughput.
+const WINDOWS_AT_HEAVY_LOSS: usize = 6;
 /// The limit of `send_window` for each millisecond of the shortest round trip time, in bytes. On
 /// short paths, a higher limit made large values 10 to 20 % slower.
 const SEND_WINDOW_PER_MS: usize = 1 << 20;
@@ -299,12 +304,13 @@ impl CongestionWindow {
         self.buffer_bytes
     }
 
-    /// Returns how many bytes Raft may have in flight. It is twice the window, because Raft also
-    /// counts data that waits for a lost datagram or for the disk of the receiver.
+    /// Returns how many bytes Raft may have in flight. It is a multiple of the window, because Raft
+    /// also counts data that waits for a lost datagram or for the disk of the receiver.
     pub(super) fn send_window(&self) -> usize {
         let shortest_ms = self.shortest_round_trip.long_term_us() as usize / 1_000;
         let max_bytes = SEND_WINDOW_PER_MS.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
-        (2 * self.bytes as usize).clamp(MIN_WINDOW, max_bytes)
+        let windows = if self.losses.are_heavy { WINDOWS_AT_HEAVY_LOSS } else { WINDOWS };
+        (windows * self.bytes as usize).clamp(MIN_WINDOW, max_bytes)
     }
 
     fn limit(&mut self) {

@@ -127,6 +127,16 @@ fn the_window_grows_on_a_route_that_is_much_longer() {
     assert!(usage.percent >= 75, "{usage:?}");
 }
 
+/// Found by the benchmark: the window was half empty, because Raft waited for the oldest append.
+#[test]
+fn heavy_losses_do_not_delay_later_appends() {
+    let mut load = Load::new(2);
+    load.set_routes(200, 25);
+    load.run(20);
+    let usage = load.run(40);
+    assert!(usage.percent >= 24, "{usage:?}");
+}
+
 /// If the queue counted as a part of the route, it would grow in each period. Without losses, each
 /// follower keeps 128 KiB in flight, which takes 131 ms.
 #[test]
