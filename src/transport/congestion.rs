@@ -86,8 +86,8 @@ const WINDOWS_AT_HEAVY_LOSS: usize = 6;
 /// The limit of `send_window` for each millisecond of the shortest round trip time, in bytes. On
 /// short paths, a higher limit made large values 10 to 20 % slower.
 const SEND_WINDOW_PER_MS: usize = 1 << 20;
-/// The window shrinks to `MIN_BYTES` while queues delay datagrams by more than this time,
-/// in microseconds. Otherwise a slow path with a large queue would cause timeouts in Raft.
+/// The window shrinks while queues delay datagrams by more than this time, in microseconds, but not
+/// below `MIN_BYTES`. Otherwise a slow path with a large queue would cause timeouts in Raft.
 const MAX_QUEUE_US: u64 = 400_000;
 /// The receive buffer that Linux grants by default, in bytes. It is assumed until the receiver
 /// reports its own.
@@ -289,7 +289,12 @@ impl CongestionWindow {
 
     /// Records the round trip of a single datagram.
     pub(super) fn on_answered(&mut self, sent_at: Time, now: Time) {
+        let before_us = self.shortest_round_trip.recent_us();
         self.shortest_round_trip.on_answered(sent_at, now);
+        if self.shortest_round_trip.recent_us() > before_us + MAX_QUEUE_US {
+            // The window has shrunk, although there was no queue but a new route.
+            self.slow_start_below = f64::MAX;
+        }
     }
 
     /// Returns how many bytes of datagrams fit into the receiver's buffer. A quarter of the buffer
@@ -416,9 +421,11 @@ impl CongestionWindow {
     }
 
     /// Reduces the window because the queue on the path is too long. The acknowledgements of one
-    /// round trip reduce it as much as a loss.
+    /// round trip reduce it as much as a loss, but not below the size that the current rate allows.
     fn shrink(&mut self, acked: f64) {
-        self.bytes = (self.bytes - (1.0 - BETA) * acked).max(MIN_BYTES);
+        let allowed_us = self.shortest_round_trip.recent_us() + MAX_QUEUE_US;
+        let allowed = (self.arrivals.bytes_per_us() * allowed_us as f64).max(MIN_BYTES);
+        self.bytes = (self.bytes - (1.0 - BETA) * acked).max(allowed.min(self.bytes));
         (self.slow_start_below, self.previous_max) = (self.bytes, self.bytes);
         self.epoch = None;
     }

@@ -127,6 +127,18 @@ fn the_window_grows_on_a_route_that_is_much_longer() {
     assert!(usage.percent >= 75, "{usage:?}");
 }
 
+/// Found by a review: the window shrank to its minimum, and then grew only slowly.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_much_longer_route_slows_a_busy_leader_only_until_the_next_period() {
+    let mut load = Load::new(2);
+    load.set_routes(100, 0);
+    load.run(65 - load.cluster.now / SECOND);
+    load.set_routes(700, 0);
+    let percents = [25, 5, 5].map(|seconds| load.run(seconds).percent);
+    assert!(percents[0] >= 35 && percents[2] >= 85, "{percents:?}");
+}
+
 /// Found by the benchmark: the window was half empty, because Raft waited for the oldest append.
 #[test]
 fn heavy_losses_do_not_delay_later_appends() {

@@ -12,8 +12,10 @@
 //!                    measurement     measurement
 //! ```
 //!
-//! Periods start at multiples of `PERIOD_US` on the node's clock. So all paths of a node pause
-//! together, which also empties a queue that they share.
+//! Periods start at multiples of `PERIOD_US` on the node's clock, so all paths of a node pause
+//! together. But other nodes continue, and short paths resume earlier than long ones. If the pause
+//! has shortened the round trip, there was a queue, and a part of it may be left. Such a measurement
+//! does not raise the estimate.
 
 use crate::ids::Time;
 
@@ -22,6 +24,16 @@ use crate::ids::Time;
 const PERIOD_US: u64 = 30_000_000;
 /// Number of measured periods that make up the long term.
 const LONG_TERM_PERIODS: usize = 4;
+/// A pause has shortened the round trip if less than this share of it is left.
+const UNCHANGED_SHARE: f64 = 0.875;
+
+/// A pause before a measurement.
+#[derive(Debug)]
+struct Pause {
+    ends_at: Time,
+    /// The average round trip time before it.
+    round_trip_us: u64,
+}
 
 /// The shortest round trip of one path. All times are in microseconds.
 #[derive(Debug, Default)]
@@ -31,8 +43,8 @@ pub(super) struct ShortestRoundTrip {
     /// The earlier values of `recent_us`, newest first.
     earlier_us: [Option<u64>; LONG_TERM_PERIODS],
     next_period_at: Time,
-    /// The end of the last pause, until the round trip after it has been measured.
-    resumes_at: Option<Time>,
+    /// The last pause, until the round trip after it has been measured.
+    pause: Option<Pause>,
 }
 
 impl ShortestRoundTrip {
@@ -41,7 +53,7 @@ impl ShortestRoundTrip {
         self.recent_us.unwrap_or(0)
     }
 
-    /// Returns the shortest round trip time of the last minutes, or 0 if it is unknown. It is less
+    /// Returns the shortest round trip time of the last periods with a measurement, or 0. It is less
     /// likely to include the queue of another sender.
     pub(super) fn long_term_us(&self) -> u64 {
         self.earlier_us.iter().flatten().fold(self.recent_us(), |a, b| a.min(*b))
@@ -64,17 +76,21 @@ impl ShortestRoundTrip {
         self.next_period_at = started_at.plus(PERIOD_US);
         // The queue may be longer than it seems. After a whole round trip, nothing is in flight.
         let queue_us = round_trip_us.saturating_sub(self.recent_us?);
-        self.resumes_at = Some(started_at.plus(round_trip_us.min(2 * queue_us)));
-        self.resumes_at
+        let ends_at = started_at.plus(round_trip_us.min(2 * queue_us));
+        self.pause = Some(Pause { ends_at, round_trip_us });
+        Some(ends_at)
     }
 
     /// Records that a datagram has been acknowledged. Measures the first one after a pause.
     pub(super) fn on_answered(&mut self, sent_at: Time, now: Time) {
-        if self.resumes_at.take_if(|resumes_at| sent_at >= *resumes_at).is_some() {
-            self.earlier_us.rotate_right(1);
-            self.earlier_us[0] = self.recent_us.take();
-            self.add(now.since(sent_at));
-        }
+        let Some(pause) = self.pause.take_if(|pause| sent_at >= pause.ends_at) else { return };
+        let measured_us = now.since(sent_at);
+        let had_queue = (measured_us as f64) < UNCHANGED_SHARE * pause.round_trip_us as f64;
+        let max_us = if had_queue { self.recent_us() } else { u64::MAX };
+        // If delays vary, a single datagram may be much faster than any average.
+        let estimate_us = measured_us.clamp(self.long_term_us(), max_us);
+        self.earlier_us.rotate_right(1);
+        self.earlier_us[0] = self.recent_us.replace(estimate_us);
     }
 }
 
@@ -100,16 +116,32 @@ mod tests {
         assert_eq!(measured().start_pause(500_000, Time(PERIOD_US - 1)), None);
     }
 
+    /// Pauses at an average round trip of 90 ms. Each datagram is given by the time from the end of
+    /// the pause to its transmission, and by its round trip time. Returns the two estimates.
+    fn estimates_after(datagrams: &[(i64, u64)]) -> (u64, u64) {
+        let mut shortest = measured();
+        let ends_at = shortest.start_pause(90_000, Time(PERIOD_US)).expect("a new period");
+        for (offset_us, round_trip_us) in datagrams {
+            let sent_at = Time(ends_at.0.saturating_add_signed(*offset_us));
+            shortest.on_answered(sent_at, sent_at.plus(*round_trip_us));
+        }
+        (shortest.recent_us(), shortest.long_term_us())
+    }
+
     #[test]
     fn only_the_first_datagram_after_the_pause_raises_the_estimate() {
-        let mut shortest = measured();
-        let resumes_at = shortest.start_pause(90_000, Time(PERIOD_US)).expect("a new period");
-        let mut estimates_after = |sent_at: Time, round_trip_us| {
-            shortest.on_answered(sent_at, sent_at.plus(round_trip_us));
-            (shortest.recent_us(), shortest.long_term_us())
-        };
-        assert_eq!(estimates_after(Time(resumes_at.0 - 1), 90_000), (20_000, 20_000));
-        assert_eq!(estimates_after(resumes_at, 50_000), (50_000, 20_000));
-        assert_eq!(estimates_after(resumes_at, 60_000), (50_000, 20_000));
+        assert_eq!(estimates_after(&[(-1, 90_000), (0, 80_000), (1, 85_000)]), (80_000, 20_000));
+    }
+
+    /// Found by a review: the queue of other senders counted as a part of the route.
+    #[test]
+    fn a_shortened_round_trip_does_not_raise_the_estimate() {
+        assert_eq!(estimates_after(&[(0, 78_000)]), (20_000, 20_000));
+    }
+
+    /// Found by a review: afterwards, the usual round trip counted as a queue.
+    #[test]
+    fn one_fast_datagram_does_not_lower_the_estimate() {
+        assert_eq!(estimates_after(&[(0, 5_000)]), (20_000, 20_000));
     }
 }
