@@ -1,8 +1,9 @@
 //! Estimates the round trip time that a path has without a queue.
 //!
-//! A longer round trip may mean that the route has changed, or that this sender has created a queue.
-//! To find out, the sender pauses at the start of each *period* until such a queue would be empty.
-//! Then it measures one round trip. BBR does the same in its state ProbeRTT (Cardwell et al., 2016).
+//! A longer round trip may mean that the route has changed, or that this sender has created a
+//! queue. To find out, the sender pauses at the start of each *period* until such a queue would be
+//! empty. Then it measures one round trip. This is the state ProbeRTT of BBR (Cardwell et al.,
+//! 2016).
 //!
 //! ```text
 //!   queue │  ╭─────────╮     ╭─────────╮     ╭──
@@ -14,15 +15,16 @@
 //!
 //! Periods start at multiples of `PERIOD_US` on the node's clock, so all paths of a node pause
 //! together. But other nodes continue, and short paths resume earlier than long ones. If the pause
-//! has shortened the round trip, there was a queue, and a part of it may be left. Such a measurement
-//! does not raise the estimate.
+//! has shortened the round trip, there was a queue, and a part of it may be left. Such a
+//! measurement does not raise the estimate.
 
 use crate::ids::Time;
 
-/// Length of a period in microseconds. With the 10 seconds of BBR, the pauses cost up to 3 % of the
-/// throughput of a long path.
+/// Length of a period in microseconds. With the 10 seconds of BBR, the pauses cost about 1 % of the
+/// throughput at round trips of 100 ms.
 const PERIOD_US: u64 = 30_000_000;
-/// Number of measured periods that make up the long term.
+/// Number of earlier periods that `long_term_us` includes. Periods without a measurement do not
+/// count.
 const LONG_TERM_PERIODS: usize = 4;
 /// A pause has shortened the round trip if less than this share of it is left.
 const UNCHANGED_SHARE: f64 = 0.875;
@@ -53,8 +55,8 @@ impl ShortestRoundTrip {
         self.recent_us.unwrap_or(0)
     }
 
-    /// Returns the shortest round trip time of the last periods with a measurement, or 0. It is less
-    /// likely to include the queue of another sender.
+    /// Returns the shortest round trip time of the last periods with a measurement, or 0. It is
+    /// less likely to include the queue of another sender.
     pub(super) fn long_term_us(&self) -> u64 {
         self.earlier_us.iter().flatten().fold(self.recent_us(), |a, b| a.min(*b))
     }
