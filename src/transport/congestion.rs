@@ -78,10 +78,11 @@ const MIN_HEAVY_LOSSES: usize = 20;
 /// least for `MIN_CONGESTED_US` microseconds.
 const CONGESTED_ROUND_TRIPS: u64 = 200;
 const MIN_CONGESTED_US: u64 = 1_000_000;
-/// Raft may have this many windows in flight. One of them waits while a lost datagram is repeated.
-const WINDOWS: usize = 2;
-/// The same after heavy losses, when some datagrams of each window are lost several times in a row.
-/// With rare losses, this many windows reduced the throughput.
+/// The number of windows that Raft may have in flight. Data that waits for a lost datagram counts,
+/// too.
+const WINDOWS_IN_FLIGHT: usize = 2;
+/// The number during heavy losses, when a datagram may be lost several times in a row. If losses
+/// are rare, such a high number reduces the throughput.
 const WINDOWS_AT_HEAVY_LOSS: usize = 6;
 /// The limit of `send_window` for each millisecond of the shortest round trip time, in bytes. On
 /// short paths, a higher limit made large values 10 to 20 % slower.
@@ -292,7 +293,7 @@ impl CongestionWindow {
         let before_us = self.shortest_round_trip.recent_us();
         self.shortest_round_trip.on_answered(sent_at, now);
         if self.shortest_round_trip.recent_us() > before_us + MAX_QUEUE_US {
-            // The window has shrunk, although there was no queue but a new route.
+            // The window has shrunk because a longer route looked like a queue. Let it grow again.
             self.slow_start_below = f64::MAX;
         }
     }
@@ -314,7 +315,7 @@ impl CongestionWindow {
     pub(super) fn send_window(&self) -> usize {
         let shortest_ms = self.shortest_round_trip.long_term_us() as usize / 1_000;
         let max_bytes = SEND_WINDOW_PER_MS.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
-        let windows = if self.losses.are_heavy { WINDOWS_AT_HEAVY_LOSS } else { WINDOWS };
+        let windows = if self.losses.are_heavy { WINDOWS_AT_HEAVY_LOSS } else { WINDOWS_IN_FLIGHT };
         (windows * self.bytes as usize).clamp(MIN_WINDOW, max_bytes)
     }
 

@@ -103,12 +103,18 @@ impl Load {
     }
 }
 
+/// Returns a cluster of two nodes that has run on a short route with 1 % loss.
+fn after_short_route(round_trip_ms: u64) -> Load {
+    let mut load = Load::new(2);
+    load.set_routes(round_trip_ms, 1);
+    load.run(2);
+    load
+}
+
 /// Found by a review: the longer round trip counted as a queue, so each loss reduced the window.
 #[test]
 fn rare_losses_are_ignored_again_on_a_longer_route() {
-    let mut load = Load::new(2);
-    load.set_routes(5, 1);
-    load.run(2);
+    let mut load = after_short_route(5);
     load.set_routes(100, 1);
     load.run(160);
     let usage = load.run(10);
@@ -118,9 +124,7 @@ fn rare_losses_are_ignored_again_on_a_longer_route() {
 /// Found by a review: the window did not grow, because the queue seemed too long.
 #[test]
 fn the_window_grows_on_a_route_that_is_much_longer() {
-    let mut load = Load::new(2);
-    load.set_routes(10, 1);
-    load.run(2);
+    let mut load = after_short_route(10);
     load.set_routes(900, 0);
     load.run(60);
     let usage = load.run(10);
@@ -133,6 +137,7 @@ fn the_window_grows_on_a_route_that_is_much_longer() {
 fn a_much_longer_route_slows_a_busy_leader_only_until_the_next_period() {
     let mut load = Load::new(2);
     load.set_routes(100, 0);
+    // The route changes 25 seconds before the next period starts.
     load.run(65 - load.cluster.now / SECOND);
     load.set_routes(700, 0);
     let percents = [25, 5, 5].map(|seconds| load.run(seconds).percent);
