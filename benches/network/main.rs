@@ -40,6 +40,10 @@
 //! The table contains the medians of the commits per second, of the CPU time of all nodes per
 //! commit, and of the ratios of kontiki to each other system in one round. On a machine with other
 //! load, many short rounds give the most reliable ratios.
+//!
+//! The column `traffic` contains the bytes that all hosts send per commit, relative to the size of
+//! a value. With large values, it is close to 2 if each follower gets each value once. It is lower
+//! if a follower falls behind, and higher if data is sent again.
 
 #[path = "../speed/floor.rs"]
 mod floor;
@@ -176,8 +180,9 @@ fn main() -> Result<(), Box<dyn Error>> {
             return Ok(());
         }
     };
+    measure::hosts::use_namespaces(&network.namespaces());
     if let Some(megabytes) = options.snapshot_mb {
-        return measure_snapshot(&network, &options, megabytes);
+        return measure_snapshot(&options, megabytes);
     }
     let cases = match (options.size, options.k) {
         (Some(size), Some(k)) => vec![(size, k)],
@@ -197,7 +202,9 @@ fn main() -> Result<(), Box<dyn Error>> {
                 }
                 udp_shares.extend(measure_udp_share(options.seconds));
                 for (system, figures) in systems.iter_mut().zip(&mut figures[case]) {
-                    figures.push(system.finish(options.seconds)?);
+                    // The hosts do not count the traffic of each system separately.
+                    let sent_bytes = f64::NAN;
+                    figures.push(Figures { sent_bytes, ..system.finish(options.seconds)? });
                 }
                 continue;
             }
@@ -231,12 +238,7 @@ fn measure_udp_share(seconds: f64) -> Option<f64> {
     (tcp > tcp_before).then(|| (udp - udp_before) as f64 / (tcp - tcp_before) as f64)
 }
 
-fn measure_snapshot(
-    network: &Network,
-    options: &Options,
-    megabytes: usize,
-) -> Result<(), Box<dyn Error>> {
-    measure::hosts::use_namespaces(&network.namespaces());
+fn measure_snapshot(options: &Options, megabytes: usize) -> Result<(), Box<dyn Error>> {
     let keys = node::config_file(PORT, options.settings);
     let rounds = snapshot::run(keys, megabytes * 1_000_000, options.rounds)?;
     println!(
@@ -302,8 +304,15 @@ fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dy
     Ok(systems)
 }
 
-/// Commits per second, and CPU time per commit in microseconds.
-type Figures = (f64, f64);
+/// The result of one measurement.
+#[derive(Clone, Copy)]
+struct Figures {
+    commits_per_second: f64,
+    /// CPU time of all nodes per commit, in microseconds.
+    cpu_us: f64,
+    /// Number of bytes that all hosts have sent per commit.
+    sent_bytes: f64,
+}
 
 /// The processes of one measured system. They end when their input is closed.
 struct System {
@@ -311,6 +320,8 @@ struct System {
     nodes: Vec<(Child, BufReader<ChildStdout>)>,
     /// CPU time of all nodes before the current measurement, in microseconds.
     cpu_us_before: f64,
+    /// Number of bytes that all hosts had sent before the current measurement.
+    sent_bytes_before: u64,
 }
 
 impl System {
@@ -338,11 +349,12 @@ impl System {
             let output = child.stdout.take().ok_or("no output")?;
             nodes.push((child, BufReader::new(output)));
         }
-        Ok(System { name: name.to_string(), nodes, cpu_us_before: 0.0 })
+        Ok(System { name: name.to_string(), nodes, cpu_us_before: 0.0, sent_bytes_before: 0 })
     }
 
     /// Starts a measurement.
     fn begin(&mut self, k: usize, size: usize, seconds: f64) -> Result<(), Box<dyn Error>> {
+        self.sent_bytes_before = namespaces::sent_bytes()?;
         self.cpu_us_before = self.cpu_us();
         for (child, _) in &mut self.nodes {
             let input = child.stdin.as_mut().ok_or("no input")?;
@@ -351,7 +363,7 @@ impl System {
         Ok(())
     }
 
-    /// Waits for the end of the measurement. Returns NaN for both figures if the system has no
+    /// Waits for the end of the measurement. Returns NaN for all figures if the system has no
     /// result.
     fn finish(&mut self, seconds: f64) -> Result<Figures, Box<dyn Error>> {
         let mut rate = None;
@@ -361,9 +373,14 @@ impl System {
             let result: Value = serde_json::from_str(&line)?;
             rate = rate.or(result["per_s"].as_f64());
         }
-        let rate = rate.unwrap_or(f64::NAN);
+        let commits_per_second = rate.unwrap_or(f64::NAN);
         // The warm-up takes another fifth of the time.
-        Ok((rate, (self.cpu_us() - self.cpu_us_before) / (1.2 * seconds * rate)))
+        let commits = 1.2 * seconds * commits_per_second;
+        Ok(Figures {
+            commits_per_second,
+            cpu_us: (self.cpu_us() - self.cpu_us_before) / commits,
+            sent_bytes: (namespaces::sent_bytes()? - self.sent_bytes_before) as f64 / commits,
+        })
     }
 
     /// Returns the CPU time of all nodes in microseconds.
@@ -392,20 +409,24 @@ impl Drop for System {
 fn print_table(systems: &[System], cases: &[(usize, usize)], figures: &[Vec<Vec<Figures>>]) {
     print!("{:>10} {:>12}", "value", "outstanding");
     for system in systems {
-        print!(" {:>16} {:>11}", format!("{}/s", system.name), "CPU us");
+        print!(" {:>16} {:>11} {:>7}", format!("{}/s", system.name), "CPU us", "traffic");
     }
     println!();
-    let rate = |figures: &Figures| figures.0;
-    let cpu_us = |figures: &Figures| figures.1;
+    let rate = |figures: &Figures| figures.commits_per_second;
+    let cpu_us = |figures: &Figures| figures.cpu_us;
     for (&(size, k), case_figures) in cases.iter().zip(figures) {
+        let traffic = |figures: &Figures| figures.sent_bytes / size as f64;
         print!("{size:>8} B {k:>12}");
         let first = &case_figures[0];
         print!(" {:>16.0} {:>11.2}", median(first, rate), median(first, cpu_us));
+        print!(" {:>7.2}", median(first, traffic));
         for other in &case_figures[1..] {
-            let ratios: Vec<Figures> =
-                first.iter().zip(other).map(|(a, b)| (a.0 / b.0, a.1 / b.1)).collect();
-            print!(" {:>9.0} x{:>5.2}", median(other, rate), median(&ratios, rate));
-            print!(" {:>5.1} x{:>4.2}", median(other, cpu_us), median(&ratios, cpu_us));
+            let rounds: Vec<_> = first.iter().zip(other).collect();
+            let ratio =
+                |select: fn(&Figures) -> f64| median(&rounds, |(a, b)| select(a) / select(b));
+            print!(" {:>9.0} x{:>5.2}", median(other, rate), ratio(rate));
+            print!(" {:>5.1} x{:>4.2}", median(other, cpu_us), ratio(cpu_us));
+            print!(" {:>7.2}", median(other, traffic));
         }
         println!();
     }

@@ -15,11 +15,14 @@
 #[cfg(target_os = "linux")]
 mod relay;
 
+use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+
+use crate::measure::hosts;
 
 /// Number of nodes.
 pub const NODES: usize = 3;
@@ -162,6 +165,20 @@ pub fn relayed_bytes() -> [u64; 2] {
     return relay::delivered_bytes();
     #[cfg(not(target_os = "linux"))]
     [0, 0]
+}
+
+/// Returns how many bytes all nodes have sent, including the headers of their packets.
+pub fn sent_bytes() -> io::Result<u64> {
+    /// The counters of received packets come first.
+    const SENT_BYTES_COLUMN: usize = 8;
+    let sent_by = |node| {
+        let table = hosts::on(node, || fs::read_to_string("/proc/thread-self/net/dev"))?;
+        let row = table.lines().find_map(|line| line.trim_start().strip_prefix("eth0:"));
+        let field = row.and_then(|row| row.split_whitespace().nth(SENT_BYTES_COLUMN));
+        let bytes = field.and_then(|field| field.parse::<u64>().ok());
+        bytes.ok_or_else(|| io::Error::other(format!("node {node} has no counters for eth0")))
+    };
+    (0..NODES).map(sent_by).sum()
 }
 
 fn ip(arguments: &str) -> Result<(), String> {
