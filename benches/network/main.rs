@@ -320,6 +320,8 @@ struct System {
     nodes: Vec<(Child, BufReader<ChildStdout>)>,
     /// CPU time of all nodes before the current measurement, in microseconds.
     cpu_us_before: f64,
+    /// Number of outstanding requests in the current measurement.
+    outstanding: usize,
     /// Number of bytes that all hosts had sent before the current measurement.
     sent_bytes_before: u64,
 }
@@ -349,11 +351,18 @@ impl System {
             let output = child.stdout.take().ok_or("no output")?;
             nodes.push((child, BufReader::new(output)));
         }
-        Ok(System { name: name.to_string(), nodes, cpu_us_before: 0.0, sent_bytes_before: 0 })
+        Ok(System {
+            name: name.to_string(),
+            nodes,
+            cpu_us_before: 0.0,
+            outstanding: 0,
+            sent_bytes_before: 0,
+        })
     }
 
     /// Starts a measurement.
     fn begin(&mut self, k: usize, size: usize, seconds: f64) -> Result<(), Box<dyn Error>> {
+        self.outstanding = k;
         self.sent_bytes_before = namespaces::sent_bytes()?;
         self.cpu_us_before = self.cpu_us();
         for (child, _) in &mut self.nodes {
@@ -374,8 +383,8 @@ impl System {
             rate = rate.or(result["per_s"].as_f64());
         }
         let commits_per_second = rate.unwrap_or(f64::NAN);
-        // The warm-up takes another fifth of the time.
-        let commits = 1.2 * seconds * commits_per_second;
+        // The warm-up takes another fifth of the time, and the last requests end afterwards.
+        let commits = 1.2 * seconds * commits_per_second + self.outstanding as f64;
         Ok(Figures {
             commits_per_second,
             cpu_us: (self.cpu_us() - self.cpu_us_before) / commits,
