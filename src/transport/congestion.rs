@@ -22,7 +22,8 @@
 //!
 //! - While at most 2 % of the datagrams are lost, the window grows to the capacity plus a short
 //!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
-//!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006).
+//!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006). The delays of
+//!   busy hosts do not count as a queue (`jitter`).
 //! - After more frequent losses, the limit is 128 KiB, or three times the capacity if that is less.
 //!   On a path with a long queue, they usually show congestion. There, this limit applies only
 //!   after losses have made the window tiny (`starvation`).
@@ -34,6 +35,7 @@
 //! This is the only congestion control of a node. Raft sends a member as many entries or chunks of
 //! a snapshot as `send_window` allows. Small amounts may exceed the window (`bypass`).
 
+mod jitter;
 mod shortest_round_trip;
 mod starvation;
 #[cfg(test)]
@@ -42,6 +44,7 @@ mod tests;
 use crate::ids::Time;
 use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 
+use jitter::Jitter;
 use shortest_round_trip::ShortestRoundTrip;
 use starvation::Starvation;
 
@@ -62,7 +65,8 @@ const MAX_OVERLOAD: f64 = 3.0;
 /// A queue on the path is short if it delays datagrams by at most this share of the shortest round
 /// trip time, plus `SHORT_QUEUE_US`.
 const SHORT_QUEUE_SHARE: f64 = 0.125;
-/// Busy hosts delay datagrams by this time even if the network is idle, in microseconds.
+/// Hosts delay datagrams by this time even if the network is idle, in microseconds. `Jitter`
+/// measures longer delays.
 const SHORT_QUEUE_US: f64 = 2_000.0;
 /// Losses are frequent if two samples in a row have a higher loss rate than this, as in BBRv2. One
 /// sample is not enough: if several acknowledgements are lost, many datagrams seem to be lost.
@@ -101,6 +105,9 @@ const MIN_MEASUREMENT_US: u64 = 1_000;
 const RATE_MEASUREMENTS: usize = 8;
 /// Time between two bursts in microseconds. Timers are not more precise.
 const BURST_INTERVAL_US: u64 = 1_000;
+/// A burst that is late includes up to this number of missed ones. Otherwise a busy host would send
+/// only a part of its window in each round trip.
+const MAX_MISSED_BURSTS: u64 = 7;
 
 /// Returns the space that a datagram with this much content takes in a receive buffer. Linux stores
 /// it with its headers in a block whose size is a power of two, and long datagrams in pages. With
@@ -123,6 +130,7 @@ pub(super) struct CongestionWindow {
     buffer_bytes: usize,
     round_trip_us: u64,
     shortest_round_trip: ShortestRoundTrip,
+    jitter: Jitter,
     arrivals: ArrivalRate,
     losses: LossRate,
     starvation: Starvation,
@@ -253,6 +261,7 @@ impl CongestionWindow {
             buffer_bytes: DEFAULT_BUFFER_BYTES,
             round_trip_us: 0,
             shortest_round_trip: ShortestRoundTrip::default(),
+            jitter: Jitter::default(),
             arrivals: ArrivalRate::default(),
             losses: LossRate::default(),
             starvation: Starvation::default(),
@@ -290,6 +299,7 @@ impl CongestionWindow {
 
     /// Records the round trip of a single datagram.
     pub(super) fn on_answered(&mut self, sent_at: Time, now: Time) {
+        self.jitter.add(now.since(sent_at), self.round_trip_us.max(MIN_MEASUREMENT_US), now);
         let before_us = self.shortest_round_trip.recent_us();
         self.shortest_round_trip.on_answered(sent_at, now);
         if self.shortest_round_trip.recent_us() > before_us + MAX_QUEUE_US {
@@ -338,22 +348,25 @@ impl CongestionWindow {
     /// Returns whether another datagram may be sent if this number of bytes is in flight.
     pub(super) fn may_send(&mut self, bytes_in_flight: usize, now: Time) -> bool {
         if now >= self.next_burst_at {
+            // If the last burst was not used up, no data has waited for this one.
+            let late_us = if self.is_burst_over() { now.since(self.next_burst_at) } else { 0 };
             self.next_burst_at = now.plus(BURST_INTERVAL_US);
-            self.burst_left = self.burst();
+            self.burst_left = self.burst((late_us / BURST_INTERVAL_US).min(MAX_MISSED_BURSTS));
         }
         self.has_room(bytes_in_flight) && !self.is_burst_over()
     }
 
-    /// Returns the length of a burst in bytes. On long paths, it is twice the average, so that the
-    /// window can grow.
-    fn burst(&self) -> f64 {
+    /// Returns the length of a burst in bytes, including `missed` earlier ones. On long paths, it
+    /// is twice the average, so that the window can grow.
+    fn burst(&self, missed: u64) -> f64 {
         let datagram = self.datagram_bytes as f64;
         let capacity = self.burst_bytes().max(datagram);
         match self.round_trip_us / (2 * BURST_INTERVAL_US) {
             0 if self.bytes <= capacity => f64::MAX,
             0 => capacity,
             bursts => {
-                (self.bytes / bursts as f64).max(INITIAL_DATAGRAMS as f64 * datagram).min(capacity)
+                let bytes = (1 + missed) as f64 * self.bytes / bursts as f64;
+                bytes.max(INITIAL_DATAGRAMS as f64 * datagram).min(capacity)
             }
         }
     }
@@ -443,7 +456,8 @@ impl CongestionWindow {
         if self.losses.are_frequent(now) {
             return 0.0;
         }
-        self.arrivals.bytes_per_us() * self.with_short_queue_us()
+        let round_trip_us = self.with_short_queue_us() + self.jitter.estimate_us() as f64;
+        self.arrivals.bytes_per_us() * round_trip_us
     }
 
     /// Returns the minimum window after a loss, or 0 if none applies. Frequent or heavy losses

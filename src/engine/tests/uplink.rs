@@ -1,4 +1,5 @@
-//! A leader sends more than its uplink carries. It must tell its own queue from a longer route.
+//! A leader sends more than its uplink carries. It must tell its own queue from a longer route, and
+//! from the delays of busy hosts.
 
 use std::collections::VecDeque;
 
@@ -10,13 +11,13 @@ use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::{Arrival, SimNetwork};
 use crate::sim::{Faults, SimRng};
 
-const BYTES_PER_SECOND: u64 = 1_000_000;
 const MAX_DATAGRAM_BYTES: usize = 1_472;
 const VALUE_BYTES: usize = 16_000;
 const PENDING_COMMANDS: usize = 200;
 
 /// A network in which the datagrams of each node wait in one queue of unlimited length.
 struct Uplinks {
+    bytes_per_second: u64,
     /// When the uplink of each node can send the next datagram.
     free_at: Vec<u64>,
     /// The longest time that a datagram has waited, in microseconds.
@@ -24,6 +25,29 @@ struct Uplinks {
     /// The routes behind the uplinks.
     routes: SimNetwork,
     faults: Faults,
+    hosts: BusyHosts,
+}
+
+/// Hosts that run their nodes only at random times.
+struct BusyHosts {
+    /// The longest time between two of them, in microseconds.
+    max_stall_us: u64,
+    /// When each node processes the last datagram that was sent to it.
+    runs_at: Vec<u64>,
+    rng: SimRng,
+}
+
+impl BusyHosts {
+    /// Returns when a node processes a datagram that arrives at this time.
+    fn processed_at(&mut self, node: usize, arrives_at: u64) -> u64 {
+        if self.max_stall_us == 0 {
+            return arrives_at;
+        }
+        if arrives_at > self.runs_at[node] {
+            self.runs_at[node] = arrives_at + self.rng.between(0, self.max_stall_us);
+        }
+        self.runs_at[node]
+    }
 }
 
 impl Network for Uplinks {
@@ -42,8 +66,12 @@ impl Network for Uplinks {
         let Some(to) = to.filter(|_| bytes.len() <= MAX_DATAGRAM_BYTES) else { return Vec::new() };
         let starts_at = self.free_at[from].max(now.0);
         self.longest_wait_us = self.longest_wait_us.max(starts_at - now.0);
-        self.free_at[from] = starts_at + bytes.len() as u64 * SECOND / BYTES_PER_SECOND;
-        self.routes.send(self.free_at[from], (from, to), bytes, &self.faults)
+        self.free_at[from] = starts_at + bytes.len() as u64 * SECOND / self.bytes_per_second;
+        let mut arrivals = self.routes.send(self.free_at[from], (from, to), bytes, &self.faults);
+        for arrival in &mut arrivals {
+            arrival.at = self.hosts.processed_at(to, arrival.at);
+        }
+        arrivals
     }
 }
 
@@ -65,10 +93,12 @@ struct Usage {
 impl Load {
     fn new(size: usize) -> Load {
         let network = Uplinks {
+            bytes_per_second: 1_000_000,
             free_at: vec![0; size],
             longest_wait_us: 0,
             routes: SimNetwork::new(SimRng::new(1)),
             faults: Faults::NONE,
+            hosts: BusyHosts { max_stall_us: 0, runs_at: vec![0; size], rng: SimRng::new(2) },
         };
         let mut cluster = EngineCluster::new(size, 1, network);
         let leader = cluster.wait_for_leader(None);
@@ -97,7 +127,7 @@ impl Load {
         }
         let bytes = commits * VALUE_BYTES * (cluster.nodes.len() - 1);
         Usage {
-            percent: 100 * bytes as u64 / (seconds * BYTES_PER_SECOND),
+            percent: 100 * bytes as u64 / (seconds * cluster.network.bytes_per_second),
             longest_wait_ms: std::mem::take(&mut cluster.network.longest_wait_us) / MILLISECOND,
         }
     }
@@ -152,6 +182,18 @@ fn heavy_losses_do_not_delay_later_appends() {
     load.run(20);
     let usage = load.run(40);
     assert!(usage.percent >= 24, "{usage:?}");
+}
+
+/// Found by the benchmark: the delays of the hosts counted as a queue, so each loss reduced the
+/// window.
+#[test]
+fn rare_losses_are_ignored_although_the_hosts_are_busy() {
+    let mut load = after_short_route(2);
+    load.cluster.network.bytes_per_second = 20_000_000;
+    load.cluster.network.hosts.max_stall_us = 6 * MILLISECOND;
+    load.run(1);
+    let usage = load.run(2);
+    assert!(usage.percent >= 75 && usage.longest_wait_ms <= 30, "{usage:?}");
 }
 
 /// If the queue counted as a part of the route, it would grow in each period. Without losses, each

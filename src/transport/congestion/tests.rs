@@ -1,3 +1,5 @@
+mod fairness;
+
 use super::*;
 
 const DATAGRAM: usize = 1_000;
@@ -211,6 +213,22 @@ fn a_burst_fits_into_the_buffer_of_the_receiver() {
         let has_rest = datagrams < window.datagrams();
         assert_eq!(ready_at, has_rest.then_some(now.plus(BURST_INTERVAL_US)));
     }
+}
+
+#[test]
+fn a_late_burst_includes_some_missed_ones() {
+    let (mut window, mut now) = (window(), Time(0));
+    grow(&mut window, &mut now, 6);
+    let mut send_after = |ms: u64, max_datagrams| {
+        now = now.plus(1_000 * ms);
+        let is_sent =
+            |_: &usize| window.may_send(0, now).then(|| window.on_sent(DATAGRAM)).is_some();
+        (0..max_datagrams).take_while(is_sent).count()
+    };
+    send_after(0, 640);
+    assert_eq!([1, 2, 3, 100].map(|ms| send_after(ms, 640)), [25, 51, 76, 204]);
+    // A sender without data misses no bursts.
+    assert_eq!([send_after(1, 5), send_after(100, 640)], [5, 25]);
 }
 
 /// A path with a limited rate, and a router that queues the datagrams beyond its capacity.
