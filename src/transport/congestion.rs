@@ -106,7 +106,7 @@ const RATE_MEASUREMENTS: usize = 8;
 /// Time between two bursts in microseconds. Timers are not more precise.
 const BURST_INTERVAL_US: u64 = 1_000;
 /// A burst that is late includes up to this number of missed ones. Otherwise a busy host would send
-/// only a part of its window in each round trip.
+/// only a part of its window in each round trip. Longer bursts overflow more routers.
 const MAX_MISSED_BURSTS: u64 = 7;
 
 /// Returns the space that a datagram with this much content takes in a receive buffer. Linux stores
@@ -147,6 +147,8 @@ pub(super) struct CongestionWindow {
     /// Number of bytes that may still be sent before the next burst starts.
     burst_left: f64,
     next_burst_at: Time,
+    /// Whether a datagram waits for the next burst although the window has room for it.
+    awaits_burst: bool,
 }
 
 /// Measures how many bytes arrive per microsecond.
@@ -272,6 +274,7 @@ impl CongestionWindow {
             before_losses: None,
             burst_left: 0.0,
             next_burst_at: Time(0),
+            awaits_burst: false,
         };
         window.limit();
         window
@@ -348,16 +351,17 @@ impl CongestionWindow {
     /// Returns whether another datagram may be sent if this number of bytes is in flight.
     pub(super) fn may_send(&mut self, bytes_in_flight: usize, now: Time) -> bool {
         if now >= self.next_burst_at {
-            // If the last burst was not used up, no data has waited for this one.
-            let late_us = if self.is_burst_over() { now.since(self.next_burst_at) } else { 0 };
+            let late_us = if self.awaits_burst { now.since(self.next_burst_at) } else { 0 };
             self.next_burst_at = now.plus(BURST_INTERVAL_US);
             self.burst_left = self.burst((late_us / BURST_INTERVAL_US).min(MAX_MISSED_BURSTS));
         }
-        self.has_room(bytes_in_flight) && !self.is_burst_over()
+        let has_room = self.has_room(bytes_in_flight);
+        self.awaits_burst = has_room && self.is_burst_over();
+        has_room && !self.is_burst_over()
     }
 
-    /// Returns the length of a burst in bytes, including `missed` earlier ones. On long paths, it
-    /// is twice the average, so that the window can grow.
+    /// Returns the length of a burst in bytes. On long paths, it is twice the average, so that the
+    /// window can grow. Each of the `missed` earlier ones adds the average.
     fn burst(&self, missed: u64) -> f64 {
         let datagram = self.datagram_bytes as f64;
         let capacity = self.burst_bytes().max(datagram);
@@ -365,7 +369,7 @@ impl CongestionWindow {
             0 if self.bytes <= capacity => f64::MAX,
             0 => capacity,
             bursts => {
-                let bytes = (1 + missed) as f64 * self.bytes / bursts as f64;
+                let bytes = (2 + missed) as f64 * self.bytes / (2 * bursts) as f64;
                 bytes.max(INITIAL_DATAGRAMS as f64 * datagram).min(capacity)
             }
         }

@@ -13,7 +13,8 @@
 //!
 //! The round trips are therefore grouped into *intervals*. The *dip* of an interval is the distance
 //! from its shortest round trip to the lower of the averages before and after it. So a queue that
-//! only grows or only shrinks causes no dip.
+//! only grows or only shrinks causes no dip. A queue that keeps filling and emptying does, even if
+//! this sender's own bursts fill it.
 
 use crate::ids::Time;
 

@@ -1,4 +1,4 @@
-mod fairness;
+mod router;
 
 use super::*;
 
@@ -226,9 +226,9 @@ fn a_late_burst_includes_some_missed_ones() {
         (0..max_datagrams).take_while(is_sent).count()
     };
     send_after(0, 640);
-    assert_eq!([1, 2, 3, 100].map(|ms| send_after(ms, 640)), [25, 51, 76, 204]);
-    // A sender without data misses no bursts.
-    assert_eq!([send_after(1, 5), send_after(100, 640)], [5, 25]);
+    assert_eq!([1, 2, 3, 100].map(|ms| send_after(ms, 640)), [25, 38, 51, 115]);
+    // A sender without data misses no bursts, even if its data has filled the last one.
+    assert_eq!([send_after(1, 25), send_after(100, 640)], [25, 25]);
 }
 
 /// A path with a limited rate, and a router that queues the datagrams beyond its capacity.
