@@ -448,10 +448,12 @@ impl CongestionWindow {
         self.epoch = None;
     }
 
-    /// Returns the longest round trip that still counts as one with a short queue.
-    fn with_short_queue_us(&self) -> f64 {
+    /// Returns the longest round trip that still counts as one with a short queue, on a path with
+    /// this jitter. Long paths already have a margin for jitter. If it were added once more, they
+    /// would get more than three times the share of TCP streams.
+    fn with_short_queue_us(&self, jitter_us: u64) -> f64 {
         let shortest_us = self.shortest_round_trip.long_term_us() as f64;
-        shortest_us * (1.0 + SHORT_QUEUE_SHARE) + SHORT_QUEUE_US
+        shortest_us + (SHORT_QUEUE_SHARE * shortest_us).max(jitter_us as f64) + SHORT_QUEUE_US
     }
 
     /// Returns the largest window that keeps the queue on the path short at the current rate.
@@ -460,14 +462,13 @@ impl CongestionWindow {
         if self.losses.are_frequent(now) {
             return 0.0;
         }
-        let round_trip_us = self.with_short_queue_us() + self.jitter.estimate_us() as f64;
-        self.arrivals.bytes_per_us() * round_trip_us
+        self.arrivals.bytes_per_us() * self.with_short_queue_us(self.jitter.estimate_us())
     }
 
     /// Returns the minimum window after a loss, or 0 if none applies. Frequent or heavy losses
     /// without a queue count as random, although a router without room for one causes them, too.
     fn min_bytes(&self, now: Time) -> f64 {
-        let has_queue = self.round_trip_us as f64 > self.with_short_queue_us();
+        let has_queue = self.round_trip_us as f64 > self.with_short_queue_us(0);
         let are_losses_random =
             (self.losses.are_heavy || self.losses.are_frequent(now)) && !has_queue;
         if !are_losses_random && !self.starvation.is_active(now) {

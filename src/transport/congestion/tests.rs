@@ -285,6 +285,16 @@ fn stalls_of_a_host_do_not_reduce_the_capacity() {
     assert!(sizes.iter().all(|size| (1_000..1_200).contains(size)), "{sizes:?}");
 }
 
+/// Found by the benchmark: with the sum of both margins, the cluster took up to 3.7 times as much
+/// of a long path as TCP streams did.
+#[test]
+fn jitter_counts_only_beyond_the_margin_of_a_long_path() {
+    let mut window = window();
+    grow(&mut window, &mut Time(0), 1);
+    let round_trips_us = [0, 6_000, 10_000].map(|jitter_us| window.with_short_queue_us(jitter_us));
+    assert_eq!(round_trips_us, [58_250.0, 58_250.0, 62_000.0]);
+}
+
 /// A rate that the path no longer reaches must not keep its queue full.
 #[test]
 fn the_window_shrinks_when_the_path_becomes_slower() {
