@@ -449,8 +449,8 @@ impl CongestionWindow {
     }
 
     /// Returns the longest round trip that still counts as one with a short queue, on a path with
-    /// this jitter. Long paths already have a margin for jitter. If it were added once more, they
-    /// would get more than three times the share of TCP streams.
+    /// this jitter. Only the larger of jitter and `SHORT_QUEUE_SHARE` counts. With their sum, a
+    /// sender on a long path took more than three times the share of TCP streams.
     fn with_short_queue_us(&self, jitter_us: u64) -> f64 {
         let shortest_us = self.shortest_round_trip.long_term_us() as f64;
         shortest_us + (SHORT_QUEUE_SHARE * shortest_us).max(jitter_us as f64) + SHORT_QUEUE_US

@@ -30,7 +30,7 @@ struct Uplinks {
 
 /// Hosts that run their nodes only at random times.
 struct BusyHosts {
-    /// The longest time between two of them, in microseconds.
+    /// The longest time for which a node does not run, in microseconds.
     max_stall_us: u64,
     /// When each node processes the last datagram that was sent to it.
     runs_at: Vec<u64>,

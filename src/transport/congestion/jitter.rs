@@ -58,6 +58,7 @@ pub(super) struct Jitter {
     earlier_average_us: u64,
     /// The dips of the last intervals, newest first.
     dips_us: [u64; INTERVALS],
+    /// It is stored because each acknowledgement needs it.
     estimate_us: u64,
 }
 
@@ -120,6 +121,16 @@ mod tests {
     #[test]
     fn a_single_dip_does_not_count() {
         assert_eq!(highest_estimate_ms(|ms| if ms == 55 { 2 } else { 20 }), 0);
+    }
+
+    /// The average of a single round trip would say nothing about the usual delay.
+    #[test]
+    fn an_interval_waits_for_enough_round_trips() {
+        let mut jitter = Jitter::default();
+        for ms in 1..=200 {
+            jitter.add(2_000 + ms % 2 * 6_000, 1_000, Time(1_000 * ms));
+        }
+        assert_eq!(jitter.estimate_us(), 3_000);
     }
 
     #[test]

@@ -226,6 +226,7 @@ fn a_late_burst_includes_some_missed_ones() {
         (0..max_datagrams).take_while(is_sent).count()
     };
     send_after(0, 640);
+    // A burst has 25.6 datagrams, and each missed one adds 12.8.
     assert_eq!([1, 2, 3, 100].map(|ms| send_after(ms, 640)), [25, 38, 51, 115]);
     // A sender without data misses no bursts, even if its data has filled the last one.
     assert_eq!([send_after(1, 25), send_after(100, 640)], [25, 25]);

@@ -6,8 +6,9 @@ use super::*;
 use crate::rng::Rng;
 use crate::rtt::RttEstimate;
 
-/// The router sends 100 Mbit/s.
+/// The time in which the router sends one datagram. This is a rate of 100 Mbit/s.
 const DATAGRAM_US: u64 = 80;
+/// The resolution of the virtual clock.
 const STEP_US: usize = 100;
 const DURATION_US: u64 = 25_000_000;
 
@@ -30,14 +31,14 @@ impl Router {
     fn run<const N: usize>(mut self, senders: [(CongestionWindow, u64); N]) -> [u64; N] {
         let mut rng = Rng::new(1);
         let mut senders = senders.map(|(window, max_stall_ms)| {
-            Sender::new(window, 1_000 * max_stall_ms, Time(rng.next() % 100_000))
+            Sender::new(window, 1_000 * max_stall_ms, Time(rng.between(0, 99_999)))
         });
         for now in (0..DURATION_US).step_by(STEP_US).map(Time) {
             // Otherwise, the first sender would always get the free room in the queue.
             let (later, first) = senders.split_at_mut(rng.next() as usize % N);
             for sender in first.iter_mut().chain(later).filter(|sender| now >= sender.runs_at) {
                 sender.run(&mut self, now);
-                sender.runs_at = now.plus(rng.next() % (sender.max_stall_us + 1));
+                sender.runs_at = now.plus(rng.between(0, sender.max_stall_us));
             }
         }
         senders.map(|sender| sender.arrived)
@@ -127,14 +128,14 @@ fn share_percent(route_ms: u64, max_stall_ms: u64) -> u64 {
 #[test]
 fn a_leader_gets_a_fair_share() {
     let percents = [10, 50].map(|route_ms| share_percent(route_ms, 0));
-    assert!(percents.iter().all(|percent| (33..=300).contains(percent)), "{percents:?}");
+    assert!(percents.iter().all(|percent| (50..=200).contains(percent)), "{percents:?}");
 }
 
 /// After each stall, the leader sent only the burst of one millisecond, and got 30 %.
 #[test]
 fn a_leader_on_a_busy_host_gets_a_fair_share() {
     let percents = [25, 50].map(|route_ms| share_percent(route_ms, 12));
-    assert!(percents.iter().all(|percent| (40..=300).contains(percent)), "{percents:?}");
+    assert!(percents.iter().all(|percent| (50..=200).contains(percent)), "{percents:?}");
 }
 
 /// Found by a review: a late burst contained the data of 16 ms.
