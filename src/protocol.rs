@@ -821,6 +821,12 @@ impl Protocol {
         self.peers.by_node_id(node_id).and_then(|peer| peer.heard_at)
     }
 
+    /// Returns whether no peer at this address has sent a message for the longest election timeout.
+    pub fn is_silent(&self, address: SocketAddr, now: Time) -> bool {
+        let timeout_us = self.config.raft.election_timeout_us.1;
+        !self.peers().iter().any(|peer| peer.is_active_at(address, timeout_us, now))
+    }
+
     /// Returns the reason why this node has stopped.
     pub fn failure(&self) -> Option<&Failure> {
         self.failure.as_ref()

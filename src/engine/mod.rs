@@ -540,6 +540,9 @@ impl<T> Engine<T> {
         let peers = self.raft.peers().iter();
         let peers = peers.filter_map(|peer| Some((peer.address?, peer.verified)));
         self.transport.finish(cluster, peers, now, &mut output.datagrams);
+        for batch in &mut output.datagrams {
+            batch.has_silent_receiver = self.raft.is_silent(batch.to, now);
+        }
         self.process_path_events();
         if let Some(reason) = self.raft.obsolete_log() {
             self.requests.end_all(&RequestError::Unavailable { reason: reason.to_string() });

@@ -17,6 +17,8 @@ const FREE_INTERVAL_US: u64 = 100_000;
 pub struct DatagramBatch {
     /// The destination.
     pub to: SocketAddr,
+    /// Whether the receiver has been silent for some time. Its host may be switched off.
+    pub has_silent_receiver: bool,
     buffers: BatchBuffers,
 }
 
@@ -32,7 +34,7 @@ impl DatagramBatch {
     pub(super) fn new(to: SocketAddr, buffers: BatchBuffers) -> DatagramBatch {
         let total = buffers.ends.last().copied().unwrap_or(0);
         assert_eq!(total, buffers.bytes.len(), "the datagrams have a wrong total length");
-        DatagramBatch { to, buffers }
+        DatagramBatch { to, has_silent_receiver: false, buffers }
     }
 
     /// Creates a batch with copies of these datagrams.

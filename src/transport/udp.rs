@@ -8,6 +8,11 @@
 //! full buffers, unreachable peers, missing routes and firewalls. Such errors are only counted,
 //! because all important messages are repeated until they are answered. If a datagram was too long,
 //! its path also uses shorter ones from then on (`path`).
+//!
+//! All peers share one send buffer. If a host in the local network is switched off, Linux holds
+//! each datagram to it for up to three seconds, and the datagram keeps its space in the buffer. A
+//! few such hosts could therefore block all others. So datagrams to silent peers are dropped while
+//! half of the buffer is in use.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use mio::net::UdpSocket;
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
+use rustix::event::{self, PollFd, PollFlags, Timespec};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::datagram_batch::DatagramBatch;
@@ -164,7 +170,7 @@ fn bind_socket(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSock
 /// The reason why a datagram could not be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendError {
-    /// The send buffer is full, or the system is out of memory.
+    /// The send buffer has no room for it, or the system is out of memory.
     Full,
     /// The system knows that the destination is unreachable.
     Unreachable,
@@ -228,9 +234,12 @@ impl DatagramSocket {
         for batch in batches {
             let max_datagrams = self.offload.max_gso_segments();
             for (group, length) in batch.groups(max_datagrams, MAX_GROUP_BYTES) {
-                let result = match group.len() > length {
-                    true => self.send_group(group, length, batch.to),
-                    false => Ok(false),
+                let result = if batch.has_silent_receiver && self.is_half_full() {
+                    Err(SendError::Full)
+                } else if group.len() > length {
+                    self.send_group(group, length, batch.to)
+                } else {
+                    Ok(false)
                 };
                 if result == Ok(true) {
                     continue;
@@ -245,6 +254,13 @@ impl DatagramSocket {
                 }
             }
         }
+    }
+
+    /// Returns whether half of the send buffer is in use. Linux then reports that the socket is not
+    /// writable, although it accepts further datagrams. Returns `false` if this is unknown.
+    fn is_half_full(&self) -> bool {
+        let mut sockets = [PollFd::new(&self.socket, PollFlags::OUT)];
+        event::poll(&mut sockets, Some(&Timespec::default())) == Ok(0)
     }
 
     /// Uses segmentation offload again, after single datagrams have failed as well. If the datagrams

@@ -66,8 +66,9 @@ impl Cluster {
         Cluster::with_nodes(json!({"data_dir": "data"}), node)
     }
 
-    /// Starts a cluster with these config keys and waits until it serves requests. Prints the
-    /// reason and returns `None` if this machine does not allow it.
+    /// Starts a cluster with these config keys and waits until it serves requests. Further nodes in
+    /// the keys are not started. Prints the reason and returns `None` if this machine does not
+    /// allow it.
     pub fn new(keys: Value) -> Option<Cluster> {
         let node = |number| json!({"ip": net::address(number), "port": 5565});
         Cluster::with_nodes(keys, node)
@@ -84,7 +85,9 @@ impl Cluster {
         };
         program(); // builds it now, so that this does not delay the election
         let mut file = keys;
-        file["nodes"] = ALL.map(|number| (format!("node{number}"), node(number))).collect();
+        for number in ALL {
+            file["nodes"][format!("node{number}")] = node(number);
+        }
         network.set_host_names(&std::array::from_fn(net::address));
         let path = network.dir().join("cluster.json");
         fs::write(path, file.to_string()).expect("a writable folder");

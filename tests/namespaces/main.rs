@@ -9,6 +9,7 @@
 
 mod cluster;
 mod history;
+mod missing_hosts;
 mod net;
 mod nodes;
 #[path = "../common/program.rs"]

@@ -145,6 +145,20 @@ impl Network {
         ip(&["-n", node, "address", "add", &format!("{address}/24"), "dev", "eth0"]);
     }
 
+    /// Adds or deletes a second IP address of a node. `action` is `add` or `delete`.
+    pub fn change_address(&self, number: usize, action: &str, address: &str) {
+        let (node, address) = (&self.namespace(number), &format!("{address}/24"));
+        ip(&["-n", node, "address", action, address, "dev", "eth0"]);
+    }
+
+    /// Lets all nodes forget the hardware addresses of other hosts, as they do after a minute
+    /// without an answer. Linux then holds each datagram to a missing host for up to three seconds.
+    pub fn flush_neighbors(&self) {
+        for number in 0..NODES {
+            ip(&["-n", &self.namespace(number), "neighbor", "flush", "all"]);
+        }
+    }
+
     /// Publishes the addresses of all nodes under their host names. This replaces the file
     /// `/etc/hosts` in all namespaces, also for running processes.
     pub fn set_host_names(&self, addresses: &[String; NODES]) {

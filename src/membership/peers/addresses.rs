@@ -154,6 +154,13 @@ impl Peer {
         &self.addresses
     }
 
+    /// Returns whether this peer may be at the address, and any of its instances has sent a message
+    /// within the last `within_us` microseconds.
+    pub fn is_active_at(&self, address: SocketAddr, within_us: u64, now: Time) -> bool {
+        self.heard_at.max(self.name_used_at).is_some_and(|at| now.since(at) <= within_us)
+            && (self.address == Some(address) || self.addresses.contains(&address))
+    }
+
     fn has_several_addresses(&self) -> bool {
         self.addresses.len() > 1
     }
