@@ -24,8 +24,8 @@ use super::step_error::StepError;
 const MAX_ROUNDS: usize = 256;
 /// A learner that has not answered for this time, or for the longest election timeout if that is
 /// longer, gets only one heartbeat per second. If its host is switched off, the system holds
-/// datagrams to it for seconds, and they would fill the send buffer. A voter that is silent for as
-/// long still gets all regular heartbeats, but not those for reads.
+/// datagrams to it for seconds, and they would leave no room for other silent peers. A voter that
+/// is silent for as long still gets all regular heartbeats, but not those for reads.
 const SILENT_AFTER_US: u64 = 5_000_000;
 const SILENT_HEARTBEAT_US: u64 = 1_000_000;
 /// Number of heartbeats that reduce a needlessly long `max_silence_us` to about a third.
@@ -35,7 +35,7 @@ const SILENCE_DECAY: u64 = 64;
 #[cfg_attr(test, derive(Clone))]
 pub struct Leader {
     pub(super) me: NodeId,
-    /// The silence of voters counts from this time at the earliest: the election, or the last
+    /// The silence of the majority counts from this time at the earliest: the election, or the last
     /// addition of a member.
     pub(super) silence_counts_from: Time,
     /// The leader steps down after this time without contact with a majority, in microseconds. It
@@ -212,8 +212,7 @@ impl Leader {
 
     /// Returns whether a member has not answered for a long time.
     fn is_silent(&self, progress: &Progress, now: Time) -> bool {
-        let silence_us = now.since(progress.contact_at.max(self.silence_counts_from));
-        silence_us > SILENT_AFTER_US.max(self.max_silence_us)
+        now.since(progress.contact_at) > SILENT_AFTER_US.max(self.max_silence_us)
     }
 
     /// Includes the silent learners in the next regular heartbeats if this member is silent. Called

@@ -28,29 +28,45 @@ fn is_append_reply(flight: &Flight) -> bool {
     matches!(flight.envelope.message, Message::Raft(RaftMessage::AppendEntriesReply(_)))
 }
 
-/// The system holds datagrams to a host that is switched off. Too many of them would fill the send
-/// buffer, and the other members would get no heartbeats.
+/// Runs the cluster for three seconds. Returns the number of heartbeats to each of these nodes.
+fn count_heartbeats<const N: usize>(world: &mut World, nodes: [usize; N]) -> [usize; N] {
+    world.sent = Some(Vec::new());
+    world.run_for(3_000 * MS);
+    let sent = world.sent.take().unwrap_or_default();
+    let heartbeats = sent.iter().filter(|flight| {
+        matches!(flight.envelope.message, Message::Raft(RaftMessage::Heartbeat(_)))
+    });
+    nodes.map(|node| heartbeats.clone().filter(|flight| flight.to == node).count())
+}
+
+/// The system holds datagrams to a host that is switched off. Too many of them would use up the
+/// part of the send buffer that is open to silent peers.
 #[test]
 fn a_learner_that_is_silent_for_long_gets_few_heartbeats() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(1));
     let [dead, other] = [3, (leader + 1) % 3];
     world.crash(dead);
     world.run_for(6_000 * MS);
-    world.sent = Some(Vec::new());
-    world.run_for(3_000 * MS);
-    let sent = world.sent.take().unwrap_or_default();
-    let heartbeats_to = |node| {
-        let is_heartbeat = |flight: &&Flight| {
-            flight.to == node
-                && matches!(flight.envelope.message, Message::Raft(RaftMessage::Heartbeat(_)))
-        };
-        sent.iter().filter(is_heartbeat).count()
-    };
-    assert_eq!(heartbeats_to(dead), 3);
-    assert!(heartbeats_to(other) >= 50);
+    let [to_dead, to_other] = count_heartbeats(&mut world, [dead, other]);
+    assert_eq!(to_dead, 3);
+    assert!(to_other >= 50);
     // It is contacted again as soon as it answers.
     world.start(dead);
     world.run_until(2_000 * MS, "all to follow the leader", World::is_settled);
+}
+
+/// Found by a review: the silence of all members started again with each new node id.
+#[test]
+fn a_new_member_does_not_end_the_silence_of_another_learner() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(2));
+    let [dead, restarted] = [3, 4];
+    world.crash(dead);
+    world.run_for(6_000 * MS);
+    world.restart_with_empty_log(restarted);
+    world.run_for(1_000 * MS);
+    let [to_dead, to_restarted] = count_heartbeats(&mut world, [dead, restarted]);
+    assert_eq!(to_dead, 3);
+    assert!(to_restarted >= 50);
 }
 
 /// Pitfalls unverified-entries-committed and commit-index-beyond-log: a follower commits only
