@@ -43,6 +43,7 @@ impl<'a> StatusPublisher<'a> {
     /// includes the entries of the replies. `force` requests a complete update, even if the last
     /// one is recent.
     pub(super) fn publish(&mut self, engine: &mut Engine<Responder>, force: bool, now: Time) {
+        let freshness = engine.state_freshness(now);
         let raft = engine.raft();
         let role = raft.role();
         let moment = |time: Time| self.started_at.plus(Duration::from_micros(time.0));
@@ -57,6 +58,8 @@ impl<'a> StatusPublisher<'a> {
         }
         published.commit_index = published.commit_index.max(commit_index);
         published.applied_index = engine.applied().0;
+        published.state_fresh_at = freshness.fresh_at.map(moment);
+        published.unapplied_commits = freshness.unapplied_commits;
         published.machine_busy_at = engine.machine_busy_at().map(moment);
         published.last_index = last_index;
         published.election_at = raft.timers().campaigns_at.map(moment);
@@ -76,10 +79,6 @@ impl<'a> StatusPublisher<'a> {
             return;
         }
         self.last_update = Some(now);
-        let freshness = engine.state_freshness(now);
-        published.state_fresh_at = freshness.fresh_at.map(moment);
-        published.unapplied_commits = freshness.unapplied_commits;
-        let raft = engine.raft();
         published.role = role;
         published.term = raft.term().0;
         published.node_id = raft.me().node_id.0;

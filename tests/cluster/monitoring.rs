@@ -220,3 +220,13 @@ fn the_same_leader_in_the_same_term_is_no_leader_change() {
     let new_terms = after.0 - before.0;
     assert!(after.1 - before.1 <= new_terms, "term and changes: {before:?}, then {after:?}");
 }
+
+/// Found by a review: the status did not show the new age of the state until the next heartbeat.
+#[test]
+fn a_node_with_a_state_machine_is_ready_after_its_first_reply() {
+    for _ in 0..50 {
+        let node = start_node(&single_node_config().state_machine(|_| Tally::default()), "single");
+        ask(&node, json!(1));
+        assert_eq!(node.check_committed_entry().health(), Health::Ready);
+    }
+}
