@@ -482,6 +482,9 @@ impl Mailbox {
                     }
                     NodeInput::Stop(run) => stopped_run = stopped_run.max(Some(run)),
                     NodeInput::MachinePanicked(reason) => failures.machine = Some(reason),
+                    NodeInput::Done(result) if result.failure.is_some() => {
+                        failures.machine = result.failure;
+                    }
                     NodeInput::OfRun(_, RunInput::DiskFailed(reason)) => {
                         failures.disk = Some(reason)
                     }

@@ -15,6 +15,7 @@ mod shortage_retry;
 mod slow_callbacks;
 mod spin_limit;
 mod status_publisher;
+mod tick_timer;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -138,7 +139,8 @@ impl NodeThread {
 }
 
 /// Rejects the queued requests, and reports what has failed since the end of the event loop. After
-/// a panic, the state of the program may be inconsistent, so the run counts as failed.
+/// a panic or an error of the state machine, the state of the program may be inconsistent, so the
+/// run counts as failed.
 fn drain_mailbox(mailbox: &Mailbox, run: u64) {
     let failures = mailbox.reject_queued();
     if let Some(reason) = failures.disk {

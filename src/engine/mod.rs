@@ -812,6 +812,11 @@ impl<T> Engine<T> {
         &self.counts
     }
 
+    /// Returns why the state machine cannot apply further entries, if it has failed.
+    pub(crate) fn fatal_error(&self) -> Option<&str> {
+        self.fatal_error.as_deref()
+    }
+
     /// Returns why this node has failed, if it has.
     pub(crate) fn failure(&self) -> Option<String> {
         self.raft.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())

@@ -453,6 +453,13 @@ impl<'a> EventLoop<'a> {
             // exit and be started again.
             self.disk = None;
         }
+        // The state machine may have failed just before a stop, or before the log became obsolete.
+        let reason = match (reason, self.engine.fatal_error()) {
+            (StopReason::Stopped | StopReason::LogObsolete(_), Some(error)) => {
+                StopReason::Failed(error.to_string())
+            }
+            (reason, _) => reason,
+        };
         let error = match reason {
             StopReason::Stopped => {
                 self.mailbox.mark_stopped(self.run);

@@ -5,9 +5,10 @@ use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use kontiki::{
-    BoxError, Client, Config, Entry, Error, RaftNode, Request, RequestError, Role, StateMachine,
-    StateView,
+    BoxError, Client, Config, Entry, Error, Fatal, RaftNode, Replicated, Request, RequestError,
+    Role, StateMachine, StateView,
 };
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::machine::Tally;
@@ -96,6 +97,39 @@ fn panic_of_apply_during_a_stop_is_reported() {
     stopping.join().expect("no panic");
     let failure = node.client_request(1).expect_err("the node has ended").to_string();
     assert!(failure.contains("apply") && failure.contains("on purpose"), "{failure}");
+}
+
+/// A state machine that fails behind the gate.
+#[derive(Serialize, Deserialize)]
+struct Failing {
+    #[serde(skip)]
+    gate: Option<Gate>,
+}
+
+impl Replicated for Failing {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, _: (), _: &Entry) -> Result<(), Fatal> {
+        self.gate.iter().for_each(Gate::pass);
+        Err(Fatal::new("on purpose"))
+    }
+}
+
+#[test]
+fn error_of_apply_during_a_stop_is_reported() {
+    let (gate, closed) = Gate::new();
+    let shared = gate.clone();
+    let config =
+        single_node_config().state_machine(move |_| Failing { gate: Some(shared.clone()) });
+    let node = start_node(&config, "single");
+    drop(node.client_request(Value::Null).expect("accepted"));
+    gate.wait_until_reached();
+    let stopping = begin_to_stop(&node);
+    drop(closed);
+    stopping.join().expect("no panic");
+    let failure = node.client_request(1).expect_err("the node has ended").to_string();
+    assert!(failure.contains("on purpose"), "{failure}");
 }
 
 /// A state machine whose queries panic behind the gate. Its view passes the gate, and then writes
