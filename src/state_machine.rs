@@ -194,7 +194,9 @@ pub trait StateMachine: Any + Send {
     /// last one may have been an interval ago.
     /// [`guide::state_machines`](crate::guide::state_machines#data-that-expires) contains an example.
     ///
-    /// After a restart, ticks that a snapshot covers are not repeated.
+    /// If this function takes more than half of `tick_ms` on average, the leader sends fewer ticks,
+    /// so that time remains for commands. After a restart, ticks that a snapshot covers are not
+    /// repeated.
     fn on_tick(&mut self, time: Duration, index: u64) {
         let _ = (time, index);
     }

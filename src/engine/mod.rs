@@ -433,6 +433,7 @@ impl<T> Engine<T> {
         let entries =
             result.state.client_entries.saturating_sub(self.applier.state().client_entries);
         self.pace.report(entries, result.duration_us);
+        self.ticks.set_duration(result.tick_duration_us);
         self.raft.environment_mut().pace = self.pace.room();
         self.process_applied(result, now)
     }

@@ -5,14 +5,19 @@
 //! new leader first applies all entries of earlier terms, and then continues with the time of the
 //! last tick in them. The time between that tick and this moment does not count. So the cluster time
 //! never decreases, and never runs faster than the clocks of the nodes.
+//!
+//! If the state machine of the leader needs more than half of the interval for a tick, the interval
+//! becomes longer. Otherwise, ticks could pile up and leave no time for commands.
 
 use crate::ids::{Index, Term, Time};
 
 /// Decides when the next tick is due.
 #[derive(Debug)]
 pub(super) struct Ticks {
-    /// Time between two ticks, in microseconds. `None` if there are none.
-    interval_us: Option<u64>,
+    /// Minimum time between two ticks, in microseconds. `None` if there are none.
+    min_interval_us: Option<u64>,
+    /// Average time that the state machine needs for a tick, in microseconds.
+    duration_us: u64,
     leadership: Option<Leadership>,
 }
 
@@ -23,7 +28,8 @@ struct Leadership {
     /// The cluster time at `started_at`, in microseconds.
     start_us: u64,
     started_at: Time,
-    next_at: Time,
+    /// When the current interval began.
+    interval_started_at: Time,
     /// The index of the last tick.
     last: Index,
 }
@@ -39,14 +45,23 @@ pub(super) struct LeaderView {
 }
 
 impl Ticks {
-    pub fn new(interval_us: Option<u64>) -> Ticks {
-        Ticks { interval_us, leadership: None }
+    pub fn new(min_interval_us: Option<u64>) -> Ticks {
+        Ticks { min_interval_us, duration_us: 0, leadership: None }
+    }
+
+    /// Sets the average time that the state machine needs for a tick, in microseconds.
+    pub fn set_duration(&mut self, duration_us: u64) {
+        self.duration_us = duration_us;
+    }
+
+    fn interval_us(&self) -> Option<u64> {
+        Some(self.min_interval_us?.max(2 * self.duration_us))
     }
 
     /// Returns the cluster time in microseconds if a tick is due. `leader` returns `None` if this
     /// node does not lead, or has not applied all entries of earlier terms.
     pub fn next(&mut self, leader: impl FnOnce() -> Option<LeaderView>, now: Time) -> Option<u64> {
-        let interval_us = self.interval_us?;
+        let interval_us = self.interval_us()?;
         let Some(leader) = leader() else {
             self.leadership = None;
             return None;
@@ -56,13 +71,13 @@ impl Ticks {
             term: leader.term,
             start_us: leader.applied_us,
             started_at: now,
-            next_at: now.plus(interval_us),
+            interval_started_at: now,
             last: Index(0),
         });
-        if now < leadership.next_at {
+        if now.since(leadership.interval_started_at) < interval_us {
             return None;
         }
-        leadership.next_at = now.plus(interval_us);
+        leadership.interval_started_at = now;
         // Without a majority, the log must not grow.
         let is_committed = leadership.last <= leader.commit_index;
         let elapsed_us = now.since(leadership.started_at);
@@ -79,7 +94,7 @@ impl Ticks {
 
     /// Returns when to call `next` again, if this node leads.
     pub fn deadline(&self) -> Option<Time> {
-        self.leadership.as_ref().map(|leadership| leadership.next_at)
+        Some(self.leadership.as_ref()?.interval_started_at.plus(self.interval_us()?))
     }
 }
 
@@ -105,5 +120,16 @@ mod tests {
         assert_eq!(ticks.next(|| leader(3, 70_103, 9), Time(6_500)), Some(70_500));
         assert_eq!(ticks.next(|| leader(5, 70_600, 20), Time(9_000)), None, "another term");
         assert_eq!(ticks.next(|| leader(5, 70_600, 20), Time(9_100)), Some(70_700));
+    }
+
+    #[test]
+    fn slow_ticks_take_at_most_half_of_the_time() {
+        let mut ticks = Ticks::new(Some(100));
+        assert_eq!(ticks.next(|| leader(3, 0, 8), Time(0)), None);
+        ticks.set_duration(400);
+        assert_eq!(ticks.next(|| leader(3, 0, 8), Time(799)), None);
+        assert_eq!(ticks.next(|| leader(3, 0, 8), Time(800)), Some(800));
+        ticks.set_duration(50);
+        assert_eq!(ticks.deadline(), Some(Time(900)));
     }
 }

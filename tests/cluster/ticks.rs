@@ -6,7 +6,8 @@ use kontiki::{Client, Entry, Fatal, Replicated};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::common::{Cluster, ClusterBuilder, until};
+use crate::common::single::{single_node_config, start_node};
+use crate::common::{Cluster, ClusterBuilder, ms, until};
 
 /// The time and the index of each tick.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -55,4 +56,35 @@ fn all_nodes_receive_the_same_cluster_time() {
     assert_eq!(first[..count], second[..count]);
     assert!(first.is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1), "{first:?}");
     assert!(first[count - 1].0 <= started.elapsed(), "{first:?}");
+}
+
+/// Counts its ticks, and needs 50 ms for each.
+#[derive(Default, Serialize, Deserialize)]
+struct SlowTicks(u64);
+
+impl Replicated for SlowTicks {
+    type Command = ();
+    type Reply = u64;
+
+    fn apply(&mut self, _: (), _: &Entry) -> Result<u64, Fatal> {
+        Ok(self.0)
+    }
+
+    fn on_tick(&mut self, _: Duration, _: u64) {
+        std::thread::sleep(ms(50));
+        self.0 += 1;
+    }
+}
+
+/// Found by a review: the leader appended ticks faster than it applied them. After some seconds, no
+/// request was answered any more.
+#[test]
+fn slow_ticks_do_not_block_commands() {
+    let config = single_node_config().with(json!({"tick_ms": 10})).expect("valid config");
+    let node = start_node(&config.state_machine(|_| SlowTicks::default()), "single");
+    std::thread::sleep(ms(3_000));
+    let client = Client::<SlowTicks>::new(&node).within(ms(5_000));
+    let count_ticks = || client.command(()).wait().expect("a committed command");
+    let ticks = count_ticks();
+    until("further ticks", || count_ticks() > ticks);
 }
