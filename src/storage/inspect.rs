@@ -172,7 +172,7 @@ fn members_text(members: &Membership) -> String {
 }
 
 fn write_segment<F: ReadFiles>(files: &F, name: &str, out: &mut dyn io::Write) -> io::Result<()> {
-    let bytes = match recovery::read_segment(files, name) {
+    let bytes = match recovery::read_growing_segment(files, name) {
         Ok(bytes) => bytes,
         Err(error) => return writeln!(out, "{name}\n  {error}"),
     };

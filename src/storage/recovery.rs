@@ -115,7 +115,7 @@ pub(super) fn read_running<F: ReadFiles>(files: &F) -> Result<Option<RecoveredDi
     loop {
         attempts += 1;
         let listing = list(files)?;
-        let result = read(files, &listing, None);
+        let result = read_with(files, &listing, None, read_growing_segment);
         let is_repeated = previous.as_ref() == Some(&listing);
         if result.is_ok() || is_repeated || attempts == MAX_ATTEMPTS {
             return result;
@@ -131,6 +131,19 @@ pub(super) fn read<F: ReadFiles>(
     files: &F,
     listing: &Listing,
     node_name: Option<&str>,
+) -> Result<Option<RecoveredDir>, StorageError> {
+    read_with(files, listing, node_name, read_segment)
+}
+
+/// A function that returns the bytes of the segment with this name.
+type ReadSegment<F> = fn(&F, &str) -> Result<Vec<u8>, StorageError>;
+
+/// Like `read`, with a function that reads the newest segment.
+fn read_with<F: ReadFiles>(
+    files: &F,
+    listing: &Listing,
+    node_name: Option<&str>,
+    read_newest: ReadSegment<F>,
 ) -> Result<Option<RecoveredDir>, StorageError> {
     if !listing.has_node {
         if listing.is_contradicted {
@@ -157,7 +170,7 @@ pub(super) fn read<F: ReadFiles>(
         manifest,
     };
     find_orphan_segments(files, listing, &mut recovered)?;
-    let installed = read_segments(files, listing, &mut recovered)?;
+    let installed = read_segments(files, listing, read_newest, &mut recovered)?;
     let log = &recovered.saved.log;
     let choice =
         snapshots::choose(files, snapshot_files, recovered.manifest.node_id, log, installed)?;
@@ -204,6 +217,7 @@ fn find_orphan_segments<F: ReadFiles>(
 fn read_segments<F: ReadFiles>(
     files: &F,
     listing: &Listing,
+    read_newest: ReadSegment<F>,
     recovered: &mut RecoveredDir,
 ) -> Result<Option<SnapshotMeta>, StorageError> {
     let Manifest { first_segment: first, newest_segment: newest, .. } = recovered.manifest;
@@ -212,16 +226,16 @@ fn read_segments<F: ReadFiles>(
         let problem = format!("it is missing: the log consists of segments {first} to {newest}");
         return Err(damaged(files, &file_names::segment(number), 0, problem));
     }
-    let read = |number| Segment::read(files, number, &recovered.manifest);
+    let read = |number, read_bytes| Segment::read(files, number, &recovered.manifest, read_bytes);
     // Read the newest segment first. A running node may finish it while the others are read, and
     // finished segments do not change.
-    let mut last = (first <= newest).then(|| read(newest)).transpose()?;
+    let mut last = (first <= newest).then(|| read(newest, read_newest)).transpose()?;
     let mut replay: Option<ReplayedState> = None;
     let mut previous: Option<Segment> = None;
     for number in first..=newest {
         let segment = match last.take_if(|_| number == newest) {
             Some(last) => last,
-            None => read(number)?,
+            None => read(number, read_segment)?,
         };
         // The end of a segment is stored in the next one.
         if let (Some(finished), Some(replay)) = (previous.take(), &mut replay) {
@@ -243,7 +257,7 @@ fn read_segments<F: ReadFiles>(
 /// Reads a segment. `inspect` takes no lock, so a running node may write to the segment at the same
 /// time. The marks are read first. Otherwise a mark could cover records that were written only
 /// after the frames had been read.
-pub(super) fn read_segment<F: ReadFiles>(files: &F, name: &str) -> Result<Vec<u8>, StorageError> {
+fn read_segment<F: ReadFiles>(files: &F, name: &str) -> Result<Vec<u8>, StorageError> {
     let read_marks = || -> io::Result<Vec<(usize, [u8; MARK_BYTES])>> {
         let file = files.open(name)?;
         let len = files.len(&file)?;
@@ -268,6 +282,28 @@ pub(super) fn read_segment<F: ReadFiles>(files: &F, name: &str) -> Result<Vec<u8
     Ok(bytes)
 }
 
+/// Reads a segment to which a running node may append. A read is not atomic: it can miss a frame
+/// and get a later one, which states that the missed frame was durable. This looks like damage.
+///
+/// So the frames are read again, but only as far as the first read found data. The node had started
+/// to write each of these frames by then. All bytes that they call durable are therefore complete.
+pub(super) fn read_growing_segment<F: ReadFiles>(
+    files: &F,
+    name: &str,
+) -> Result<Vec<u8>, StorageError> {
+    let mut bytes = read_segment(files, name)?;
+    let len = bytes.len() as u64;
+    if len >= segment_len(0) {
+        let frames = &mut bytes[FRAMES_AT as usize..frames_end(len) as usize];
+        let written = written_len(frames);
+        files
+            .open(name)
+            .and_then(|file| file.read_exact_at(FRAMES_AT, &mut frames[..written]))
+            .doing(|| format!("read {}", files.describe(name)))?;
+    }
+    Ok(bytes)
+}
+
 /// The bytes of a segment and its decoded header.
 struct Segment {
     name: String,
@@ -280,9 +316,10 @@ impl Segment {
         files: &F,
         number: u64,
         manifest: &Manifest,
+        read_bytes: ReadSegment<F>,
     ) -> Result<Segment, StorageError> {
         let name = file_names::segment(number);
-        let bytes = read_segment(files, &name)?;
+        let bytes = read_bytes(files, &name)?;
         let head = SegmentHead::decode(&bytes).map_err(|head| head_error(files, &name, head))?;
         if head.node_id != manifest.node_id {
             return Err(other_log_error(files, &name, head.node_id, manifest.node_id));

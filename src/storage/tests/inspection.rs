@@ -1,9 +1,15 @@
 //! Tests of the text that `inspect` writes.
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::snapshot_data::ReadAt;
 
 use super::super::inspect::{describe_files, inspect};
 use super::super::os_fs::OsFiles;
+use super::super::segment::written_len;
 use super::super::sim_fs::SimFile;
 use super::directories::TempDir;
 use super::*;
@@ -207,4 +213,97 @@ fn a_log_can_be_read_although_the_node_keeps_starting_new_segments() {
     let recovered = recovery::read_running(&node).unwrap().unwrap();
     assert_eq!(recovered.saved.log.last_index(), Index(1));
     assert!(node.files.list().unwrap().len() > 3, "the node has started no segment");
+}
+
+/// The files of a node that appends and syncs two records during each read of its segment.
+#[derive(Clone)]
+struct AppendingNode {
+    files: SimFiles,
+    wal: Arc<Mutex<Wal<SimFiles>>>,
+}
+
+impl AppendingNode {
+    fn new() -> AppendingNode {
+        let files = SimFiles::new();
+        let (wal, _) = Wal::open_sized(files.clone(), NAME, NODE_ID, 1 << 16).unwrap();
+        let node = AppendingNode { files, wal: Arc::new(Mutex::new(wal)) };
+        node.append_record();
+        node
+    }
+
+    /// Returns the position after the last byte of the record that is not zero.
+    fn append_record(&self) -> u64 {
+        let mut wal = self.wal.lock();
+        wal.append(&[vote(3, 7)]).unwrap();
+        wal.sync().unwrap();
+        let segment = self.files.content("log-1").unwrap();
+        written_len(&segment[..segment.len() - BLOCK_BYTES as usize]) as u64
+    }
+}
+
+struct AppendedFile {
+    file: SimFile,
+    node: AppendingNode,
+}
+
+impl ReadAt for AppendedFile {
+    /// The reader misses the first new record, and gets the second one.
+    fn read_exact_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(offset, buffer)?;
+        if !(offset..offset + buffer.len() as u64).contains(&FRAMES_AT) {
+            return Ok(());
+        }
+        let paused_at = self.node.append_record();
+        self.node.append_record();
+        let rest = buffer.get_mut((paused_at - offset) as usize..).unwrap_or_default();
+        self.file.read_exact_at(paused_at, rest)
+    }
+}
+
+impl ReadFiles for AppendingNode {
+    type File = AppendedFile;
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.files.list()
+    }
+
+    fn open(&self, name: &str) -> io::Result<AppendedFile> {
+        Ok(AppendedFile { file: self.files.open(name)?, node: self.clone() })
+    }
+
+    fn len(&self, file: &AppendedFile) -> io::Result<u64> {
+        self.files.len(&file.file)
+    }
+
+    fn describe(&self, name: &str) -> String {
+        self.files.describe(name)
+    }
+}
+
+/// Found by a review: the second record states that the first one was durable.
+#[test]
+fn a_node_that_appends_during_each_read_is_not_called_damaged() {
+    let node = AppendingNode::new();
+    assert_eq!(recovery::read_running(&node).unwrap().unwrap().saved.hard, hard(3, 7));
+    let mut out = Vec::new();
+    let could_start = describe_files(&node, &mut out).unwrap();
+    let text = String::from_utf8(out).unwrap();
+    assert!(could_start && !text.contains("damage"), "{text}");
+}
+
+/// There are no marks, so only the later records show that the damaged one was durable.
+#[test]
+fn damage_is_reported_although_the_node_appends_during_each_read() {
+    let node = AppendingNode::new();
+    node.files.damage("log-1", |bytes| bytes[FRAMES_AT as usize] ^= 0x55);
+    let result = recovery::read_running(&node).map(drop);
+    assert!(matches!(result, Err(StorageError::Damaged { offset: FRAMES_AT, .. })), "{result:?}");
+}
+
+/// No other process writes during a start, so a gap in the bytes is a fault of the disk.
+#[test]
+fn a_start_fails_if_a_read_misses_a_durable_record() {
+    let node = AppendingNode::new();
+    let result = recovery::read(&node, &recovery::list(&node).unwrap(), Some(NAME)).map(drop);
+    assert!(matches!(result, Err(StorageError::Damaged { .. })), "{result:?}");
 }
