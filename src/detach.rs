@@ -7,6 +7,9 @@
 //! This happens twice: when the state is exported, and when a node first opens the export.
 //! Otherwise, two copies of a backup would become clusters with the same id. They would commit
 //! different entries with the same index and term, and their members could not notice this.
+//!
+//! The entries that replace the members have their own term, which marks the end of the old log.
+//! No other term after 0 starts with a membership: a leader first appends an entry of another kind.
 
 use std::io;
 use std::mem;
@@ -14,7 +17,7 @@ use std::slice;
 
 use crate::encoding::snapshot::{self, SnapshotDraft};
 use crate::error::Error;
-use crate::ids::{ClusterId, NodeId};
+use crate::ids::{ClusterId, Index, NodeId};
 use crate::membership::{MAX_VOTERS, Member, MemberRole, Membership};
 use crate::raft::log::Log;
 use crate::raft::snapshot::Snapshot;
@@ -39,6 +42,9 @@ pub(crate) fn detach(state: PersistedState, name: &str, ids: [u64; 2]) -> Option
     // end, and further entries replace them. They go down there.
     let replacements = replacements(&old_members, cluster, &member);
     let in_new_cluster = |old: &Membership| Membership { cluster, ..old.clone() };
+    // An unused export already ends with the term of such entries.
+    let last_term = state.log.last_term();
+    let term = if old_log_end(&state).is_some() { last_term } else { last_term.next() };
     let mut log = state.log;
     let snapshot = state.snapshot.map(|old| {
         log.compact_to(old.id.index);
@@ -59,10 +65,26 @@ pub(crate) fn detach(state: PersistedState, name: &str, ids: [u64; 2]) -> Option
     }
     for members in replacements {
         let payload = Payload::Internal(InternalEntry::Members(Box::new(members)));
-        new_log.append(LogEntry { term: new_log.last_term(), payload });
+        new_log.append(LogEntry { term, payload });
     }
-    let hard = HardState { cluster: Some(cluster), term: state.hard.term, voted_for: None };
+    let hard =
+        HardState { cluster: Some(cluster), term: state.hard.term.max(term), voted_for: None };
     Some(PersistedState { node_id, hard, snapshot, log: new_log })
+}
+
+/// Returns the last index of the old cluster if `detach` has created this node, and the node has
+/// appended nothing since. The later entries are then not committed, so no node has applied them.
+pub(crate) fn old_log_end(state: &PersistedState) -> Option<Index> {
+    let (log, term) = (&state.log, state.log.last_term());
+    let is_replacement = |entry: &LogEntry| {
+        entry.term == term && matches!(entry.payload, Payload::Internal(InternalEntry::Members(_)))
+    };
+    let mut end = log.last_index();
+    while log.entry(end).is_some_and(is_replacement) {
+        end = end.previous();
+    }
+    let is_whole_term = log.term_at(end) != Some(term);
+    (is_whole_term && state.members()?.names(state.node_id)).then_some(end)
 }
 
 /// Returns the memberships that replace all old members by the new one. As in any cluster, each of
@@ -161,7 +183,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::ids::{BootId, Index, NodeInstance, Term};
+    use crate::ids::{BootId, NodeInstance, Term};
     use crate::liveness::LivenessEntry;
     use crate::membership::versions::ClusterVersions;
     use crate::rng::Rng;
@@ -241,6 +263,41 @@ mod tests {
             state.log.append(LogEntry { term: Term(1), payload });
         }
         state
+    }
+
+    fn append_internal(state: &mut PersistedState, term: Term, entry: InternalEntry) -> Index {
+        state.log.append(LogEntry { term, payload: Payload::Internal(entry) })
+    }
+
+    /// A state machine may have applied a membership at the end of the old log.
+    #[test]
+    fn the_end_of_the_old_log_is_known_until_the_new_node_is_elected() {
+        let mut state = small_state();
+        let members = InternalEntry::Members(Box::new(state.members().expect("a membership")));
+        let end = append_internal(&mut state, Term(1), members);
+        assert_eq!(old_log_end(&state), None);
+        // An export, an export of this export, and its first start.
+        for ids in [[10, 11], [20, 21], [30, 31]] {
+            state = detach(state, "copy", ids).expect("a member");
+            assert_eq!(old_log_end(&state), Some(end));
+        }
+        let term = state.hard.term.next();
+        let first = append_internal(&mut state, term, InternalEntry::Empty);
+        assert_eq!(old_log_end(&state), None);
+        let members = InternalEntry::Members(Box::new(state.members().expect("a membership")));
+        append_internal(&mut state, term, members);
+        state.log.compact_to(first);
+        assert_eq!(old_log_end(&state), None);
+    }
+
+    /// The log of a new member can end with the replacements after it has applied them.
+    #[test]
+    fn an_export_of_a_new_member_ends_after_the_replacements_that_it_has_received() {
+        let first_node = detach(small_state(), "copy", [10, 11]).expect("a member");
+        let new_member = PersistedState { node_id: NodeId(12), ..first_node };
+        let end = new_member.log.last_index();
+        let export = detach(new_member, "copy", [20, 21]).expect("a membership");
+        assert_eq!(old_log_end(&export), Some(end));
     }
 
     /// The directory gets its name as soon as the state is written. After that, it must be

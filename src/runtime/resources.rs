@@ -7,6 +7,7 @@ use mio::{Interest, Registry, Token};
 
 use crate::callback_guard;
 use crate::config::Config;
+use crate::detach;
 use crate::error::Error;
 use crate::ids::Index;
 use crate::keyring::Keyring;
@@ -76,10 +77,11 @@ pub(crate) fn open_resources(
 }
 
 /// Fails if the state machine has applied entries that this node can never receive, because it is
-/// the only member. The state machine would skip as many new commands.
+/// the only member. The state machine would skip as many new commands. After a restore, it would
+/// also contain commands of the old cluster that no other member can get from the log.
 pub(super) fn check_machine_index(applied: Index, saved: &PersistedState) -> Result<(), Error> {
     let is_alone = |it: Membership| it.members.len() == 1 && it.names(saved.node_id);
-    let last_index = saved.log.last_index();
+    let last_index = detach::old_log_end(saved).unwrap_or(saved.log.last_index());
     if applied <= last_index || !saved.members().is_some_and(is_alone) {
         return Ok(());
     }
@@ -124,7 +126,7 @@ mod tests {
             let members = Membership::new(ClusterId(1), node_ids.iter().map(member).collect());
             let payload = Payload::Internal(InternalEntry::Members(members.into()));
             let mut saved = PersistedState::empty(NodeId(1));
-            saved.log.append(LogEntry { term: Term(1), payload });
+            saved.log.append(LogEntry { term: Term(0), payload });
             assert!(check_machine_index(Index(1), &saved).is_ok(), "{node_ids:?}");
             assert_eq!(check_machine_index(Index(2), &saved).is_ok(), can_start, "{node_ids:?}");
         }

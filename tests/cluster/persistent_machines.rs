@@ -364,6 +364,31 @@ fn a_node_stops_if_its_state_machine_belongs_to_another_log() {
 /// machine. No leader can ever send the entries that this storage contains after the backup.
 #[test]
 fn a_restored_node_does_not_start_if_its_state_machine_is_ahead() {
+    // The restore appends some entries, so its log is longer than the old one with 1 more command.
+    for further_commands in [30, 1] {
+        let (node, files) = restore_and_keep_storage(further_commands);
+        let error = format!("{:#}", node.start().expect_err("it contains commands of another log"));
+        assert!(error.contains("restore its storage from the same backup"), "{error}");
+        node.start().expect_err("the failed start has changed nothing");
+        fs::remove_file(files.path().join("list")).expect("the file exists");
+        node.start().expect("the log contains the whole state");
+        assert_eq!(values(&node), json!(["in the backup"]));
+    }
+}
+
+#[test]
+fn a_restored_node_starts_and_restarts_with_the_storage_of_the_same_backup() {
+    let (node, _files) = restore_and_keep_storage(0);
+    for length in 2..4 {
+        node.start().expect("the storage matches the log");
+        assert_eq!(ask(&node, json!("new")).value, json!(length));
+        node.stop();
+    }
+}
+
+/// Exports a node, and sends it further commands. Returns a stopped node with the exported log and
+/// the storage of the old state machine.
+fn restore_and_keep_storage(further_commands: u64) -> (RaftNode, TempDir) {
     let (files, control) = (TempDir::new(), Arc::new(without_persist()));
     let path = files.path().join("list");
     let config = single_node_config()
@@ -372,15 +397,10 @@ fn a_restored_node_does_not_start_if_its_state_machine_is_ahead() {
     let node = start_node(&config.clone().data_dir(&old).expect("a valid path"), "single");
     ask(&node, json!("in the backup"));
     kontiki::export(old.join("single"), new.join("single")).expect("exported");
-    (0..30).for_each(|n| drop(ask(&node, json!(n))));
+    (0..further_commands).for_each(|n| drop(ask(&node, json!(n))));
     drop(node);
-
     let node = RaftNode::new(config.data_dir(&new).expect("a valid path"), "single").expect("new");
-    let error = format!("{:#}", node.start().expect_err("it would skip new commands"));
-    assert!(error.contains("restore its storage from the same backup"), "{error}");
-    fs::remove_file(files.path().join("list")).expect("the file exists");
-    node.start().expect("the log contains the whole state");
-    assert_eq!(values(&node), json!(["in the backup"]));
+    (node, files)
 }
 
 /// The log in memory must not grow with each start, or it would reach the index of the state.
