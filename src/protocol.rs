@@ -196,6 +196,8 @@ struct LeaderDuties {
     supported_versions: Option<(ClusterVersions, Time)>,
     /// Whether the leader has handled its timeouts, and its members have to be assessed.
     is_tick_due: bool,
+    /// The index of its last entry with the cluster time, or 0.
+    last_tick: Index,
 }
 
 impl Deref for Protocol {
@@ -473,6 +475,7 @@ impl Protocol {
             handovers: self.new_handovers(is_transfer, now),
             supported_versions: None,
             is_tick_due: false,
+            last_tick: Index(0),
         });
         // The log of a leader contains all committed entries (Raft §5.4).
         if let Some(leader) = self.leader_state() {
@@ -686,13 +689,15 @@ impl Protocol {
         self.raft.environment_mut()
     }
 
-    /// Appends the cluster time in microseconds to the log. Returns the index of the entry, or `None`
-    /// if this node is not the leader, or if its state machine is too far behind.
-    pub fn tick_cluster_time(&mut self, time_us: u64) -> Option<Index> {
-        if self.failure.is_some() {
-            return None;
+    /// Appends the cluster time in microseconds to the log. Does nothing if this node is not the
+    /// leader, or has not applied its previous tick.
+    pub fn tick_cluster_time(&mut self, time_us: u64) {
+        let Some(duties) = self.duties.as_mut().filter(|_| self.failure.is_none()) else { return };
+        if self.raft.backlog().applied >= duties.last_tick
+            && let Ok(index) = self.raft.propose_internal(InternalEntry::Tick(time_us))
+        {
+            duties.last_tick = index;
         }
-        self.raft.propose_internal(InternalEntry::Tick(time_us)).ok()
     }
 
     /// Prepares the stop of this node. A leader starts to transfer the leadership. Returns the time

@@ -15,7 +15,6 @@ mod shortage_retry;
 mod slow_callbacks;
 mod spin_limit;
 mod status_publisher;
-mod tick_timer;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -45,18 +45,18 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// # Slow state machines
 ///
 /// A slow state machine does not let the memory or disk usage grow without limit. The leader
-/// accepts about as many commands as its state machine applies in two seconds. All other commands
-/// wait. If they time out, the leader refuses its own ones, but those that another node has sent to
-/// it end with [`Unknown`](crate::RequestError::Unknown). A follower that is far behind stops
-/// accepting entries for some time, and may receive a snapshot instead. If a state machine is
-/// behind, or a function other than `snapshot` and `restore` takes longer than one second, the node
-/// logs a warning.
+/// accepts about as many commands as its state machine applies in two seconds, but at least 64, and
+/// 1,000 before it has measured the speed. All other commands wait. If they time out, the leader
+/// refuses its own ones, but those that another node has sent to it end with
+/// [`Unknown`](crate::RequestError::Unknown). A follower that is far behind stops accepting entries
+/// for some time, and may receive a snapshot instead. If a state machine is behind, or a function
+/// other than `snapshot` and `restore` takes longer than one second, the node logs a warning.
 ///
 /// Snapshots are the exception: the log grows until the next one is complete. If this takes more
 /// than 30 seconds, the node logs a warning.
 ///
-/// If a function of the leader has not returned for three seconds and this blocks new commands,
-/// another voter takes over, unless its own state machine hangs, too. This takes longer if
+/// If a function of the leader has not returned for three seconds and this blocks new commands or
+/// ticks, another voter takes over, unless its own state machine hangs, too. This takes longer if
 /// `heartbeat_ms` exceeds 500. A leader does not hand over while it creates a snapshot for a
 /// follower. After a transfer of the leadership, it leads for at least 30 seconds, unless its state
 /// machine was already stalled.
@@ -194,9 +194,9 @@ pub trait StateMachine: Any + Send {
     /// last one may have been an interval ago.
     /// [`guide::state_machines`](crate::guide::state_machines#data-that-expires) contains an example.
     ///
-    /// If this function takes more than half of `tick_ms` on average, the leader sends fewer ticks,
-    /// so that time remains for commands. After a restart, ticks that a snapshot covers are not
-    /// repeated.
+    /// The leader skips ticks while it has not applied the previous one. It does not wait for other
+    /// nodes, so `tick_ms` must be longer than the duration of this function on the slowest node.
+    /// After a restart, ticks that a snapshot covers are not repeated.
     fn on_tick(&mut self, time: Duration, index: u64) {
         let _ = (time, index);
     }

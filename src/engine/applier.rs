@@ -167,8 +167,6 @@ pub(crate) struct ApplyResult {
     /// Duration of the job since its start or its last report, in microseconds. It does not include
     /// the time that the job has waited for the thread.
     pub(crate) duration_us: u64,
-    /// Average duration of the recent ticks, in microseconds. 0 if it is not measured.
-    pub(crate) tick_duration_us: u64,
     pub(crate) state: AppliedState,
     pub(crate) outcomes: Vec<SessionOutcome>,
     /// The results of the queries, with their numbers.
@@ -423,7 +421,6 @@ impl ApplyResult {
         ApplyResult {
             is_finished: false,
             duration_us: 0,
-            tick_duration_us: 0,
             state: AppliedState {
                 index: replica.applied(),
                 newest: replica.newest().cloned(),

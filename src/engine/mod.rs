@@ -433,7 +433,6 @@ impl<T> Engine<T> {
         let entries =
             result.state.client_entries.saturating_sub(self.applier.state().client_entries);
         self.pace.report(entries, result.duration_us);
-        self.ticks.set_duration(result.tick_duration_us);
         self.raft.environment_mut().pace = self.pace.room();
         self.process_applied(result, now)
     }
@@ -564,14 +563,11 @@ impl<T> Engine<T> {
             has_applied.then(|| LeaderView {
                 term: self.raft.term(),
                 applied_us: self.applier.state().time_us,
-                commit_index: self.raft.commit_index(),
                 may_append: !leader.pauses_proposals(),
             })
         };
-        if let Some(time_us) = self.ticks.next(leader, now)
-            && let Some(index) = self.raft.tick_cluster_time(time_us)
-        {
-            self.ticks.on_appended(index);
+        if let Some(time_us) = self.ticks.next(leader, now) {
+            self.raft.tick_cluster_time(time_us);
         }
     }
 

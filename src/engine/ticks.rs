@@ -6,18 +6,16 @@
 //! last tick in them. The time between that tick and this moment does not count. So the cluster time
 //! never decreases, and never runs faster than the clocks of the nodes.
 //!
-//! If the state machine of the leader needs more than half of the interval for a tick, the interval
-//! becomes longer. Otherwise, ticks could pile up and leave no time for commands.
+//! The leader skips a tick while it has not applied the previous one (`tick_cluster_time`). So ticks
+//! cannot pile up, neither without a majority nor in front of a slow state machine.
 
-use crate::ids::{Index, Term, Time};
+use crate::ids::{Term, Time};
 
 /// Decides when the next tick is due.
 #[derive(Debug)]
 pub(super) struct Ticks {
-    /// Minimum time between two ticks, in microseconds. `None` if there are none.
-    min_interval_us: Option<u64>,
-    /// Average time that the state machine needs for a tick, in microseconds.
-    duration_us: u64,
+    /// Time between two ticks, in microseconds. `None` if there are none.
+    interval_us: Option<u64>,
     leadership: Option<Leadership>,
 }
 
@@ -28,10 +26,7 @@ struct Leadership {
     /// The cluster time at `started_at`, in microseconds.
     start_us: u64,
     started_at: Time,
-    /// When the current interval began.
-    interval_started_at: Time,
-    /// The index of the last tick.
-    last: Index,
+    next_at: Time,
 }
 
 /// The state of a leader that has applied all entries of earlier terms.
@@ -39,29 +34,19 @@ pub(super) struct LeaderView {
     pub term: Term,
     /// The cluster time of the last applied tick, in microseconds.
     pub applied_us: u64,
-    pub commit_index: Index,
     /// Whether the leader appends entries. It does not during a leadership transfer.
     pub may_append: bool,
 }
 
 impl Ticks {
-    pub fn new(min_interval_us: Option<u64>) -> Ticks {
-        Ticks { min_interval_us, duration_us: 0, leadership: None }
-    }
-
-    /// Sets the average time that the state machine needs for a tick, in microseconds.
-    pub fn set_duration(&mut self, duration_us: u64) {
-        self.duration_us = duration_us;
-    }
-
-    fn interval_us(&self) -> Option<u64> {
-        Some(self.min_interval_us?.max(2 * self.duration_us))
+    pub fn new(interval_us: Option<u64>) -> Ticks {
+        Ticks { interval_us, leadership: None }
     }
 
     /// Returns the cluster time in microseconds if a tick is due. `leader` returns `None` if this
     /// node does not lead, or has not applied all entries of earlier terms.
     pub fn next(&mut self, leader: impl FnOnce() -> Option<LeaderView>, now: Time) -> Option<u64> {
-        let interval_us = self.interval_us()?;
+        let interval_us = self.interval_us?;
         let Some(leader) = leader() else {
             self.leadership = None;
             return None;
@@ -71,30 +56,19 @@ impl Ticks {
             term: leader.term,
             start_us: leader.applied_us,
             started_at: now,
-            interval_started_at: now,
-            last: Index(0),
+            next_at: now.plus(interval_us),
         });
-        if now.since(leadership.interval_started_at) < interval_us {
+        if now < leadership.next_at {
             return None;
         }
-        leadership.interval_started_at = now;
-        // Without a majority, the log must not grow.
-        let is_committed = leadership.last <= leader.commit_index;
+        leadership.next_at = now.plus(interval_us);
         let elapsed_us = now.since(leadership.started_at);
-        (leader.may_append && is_committed)
-            .then_some(leadership.start_us.saturating_add(elapsed_us))
-    }
-
-    /// Records that a tick was appended at this index.
-    pub fn on_appended(&mut self, index: Index) {
-        if let Some(leadership) = &mut self.leadership {
-            leadership.last = index;
-        }
+        leader.may_append.then_some(leadership.start_us.saturating_add(elapsed_us))
     }
 
     /// Returns when to call `next` again, if this node leads.
     pub fn deadline(&self) -> Option<Time> {
-        Some(self.leadership.as_ref()?.interval_started_at.plus(self.interval_us()?))
+        self.leadership.as_ref().map(|leadership| leadership.next_at)
     }
 }
 
@@ -102,9 +76,8 @@ impl Ticks {
 mod tests {
     use super::*;
 
-    fn leader(term: u64, applied_us: u64, commit_index: u64) -> Option<LeaderView> {
-        let (term, commit_index) = (Term(term), Index(commit_index));
-        Some(LeaderView { term, applied_us, commit_index, may_append: true })
+    fn leader(term: u64, applied_us: u64) -> Option<LeaderView> {
+        Some(LeaderView { term: Term(term), applied_us, may_append: true })
     }
 
     #[test]
@@ -112,24 +85,11 @@ mod tests {
         let mut ticks = Ticks::new(Some(100));
         assert_eq!(ticks.next(|| None, Time(5_000)), None);
         assert_eq!(ticks.deadline(), None);
-        assert_eq!(ticks.next(|| leader(3, 70_000, 8), Time(6_000)), None);
+        assert_eq!(ticks.next(|| leader(3, 70_000), Time(6_000)), None);
         assert_eq!(ticks.deadline(), Some(Time(6_100)));
-        assert_eq!(ticks.next(|| leader(3, 70_000, 8), Time(6_103)), Some(70_103));
-        ticks.on_appended(Index(9));
-        assert_eq!(ticks.next(|| leader(3, 70_000, 8), Time(6_300)), None, "not committed");
-        assert_eq!(ticks.next(|| leader(3, 70_103, 9), Time(6_500)), Some(70_500));
-        assert_eq!(ticks.next(|| leader(5, 70_600, 20), Time(9_000)), None, "another term");
-        assert_eq!(ticks.next(|| leader(5, 70_600, 20), Time(9_100)), Some(70_700));
-    }
-
-    #[test]
-    fn slow_ticks_take_at_most_half_of_the_time() {
-        let mut ticks = Ticks::new(Some(100));
-        assert_eq!(ticks.next(|| leader(3, 0, 8), Time(0)), None);
-        ticks.set_duration(400);
-        assert_eq!(ticks.next(|| leader(3, 0, 8), Time(799)), None);
-        assert_eq!(ticks.next(|| leader(3, 0, 8), Time(800)), Some(800));
-        ticks.set_duration(50);
-        assert_eq!(ticks.deadline(), Some(Time(900)));
+        assert_eq!(ticks.next(|| leader(3, 70_000), Time(6_103)), Some(70_103));
+        assert_eq!(ticks.next(|| leader(3, 70_103), Time(6_500)), Some(70_500));
+        assert_eq!(ticks.next(|| leader(5, 70_600), Time(9_000)), None, "another term");
+        assert_eq!(ticks.next(|| leader(5, 70_600), Time(9_100)), Some(70_700));
     }
 }

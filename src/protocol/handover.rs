@@ -14,7 +14,7 @@
 mod resignation;
 mod stalled_machine;
 
-use crate::ids::{NodeId, Time};
+use crate::ids::{Index, NodeId, Time};
 use crate::raft::progress::Progress;
 
 use self::resignation::Resignation;
@@ -148,8 +148,10 @@ impl Protocol {
         let (mut stall, max_silence_us) = (handovers.stall, leader.max_silence_us());
         let index = stall.required_index(self.commit_index(), max_silence_us, now);
         let backlog = self.backlog();
-        // A leader appends no ticks before it has applied the first entry of its term.
-        let blocks_others = backlog.blocks_proposals || backlog.applied < leader.term_start();
+        // The next tick waits until the first entry of the term and the last tick are applied.
+        let last_tick = self.duties.as_ref().map_or(Index(0), |duties| duties.last_tick);
+        let blocks_ticks = backlog.applied < leader.term_start().max(last_tick);
+        let blocks_others = backlog.blocks_proposals || blocks_ticks;
         let is_needed = self.is_machine_unfit_to_lead(now)
             && blocks_others
             && now >= stall.earliest_at

@@ -10,7 +10,6 @@
 //!   The leader continues without it. If the leader compacts its log in the meantime, the follower
 //!   gets a snapshot. If the follower is needed for a majority, the cluster slows down to its
 //!   speed.
-//! - A leader at twice the limit appends no ticks.
 //!
 //! The log that a node has recovered at its start does not count for the second limit, because it is
 //! in memory anyway. It can be long if the state is large.
@@ -167,7 +166,7 @@ impl Raft {
     }
 
     /// Returns whether the backlog has reached twice the limit, and contains committed entries.
-    pub(super) fn has_max_backlog(&self) -> bool {
+    fn has_max_backlog(&self) -> bool {
         let (BacklogLimit { entries, bytes }, recovered) =
             (self.config.unapplied, self.backlog.recovered);
         let limit = BacklogLimit {

@@ -152,9 +152,6 @@ impl Raft {
         if !self.leads() {
             return Err(StepError::NotLeader);
         }
-        if matches!(entry, InternalEntry::Tick(_)) && self.has_max_backlog() {
-            return Err(StepError::Full);
-        }
         Ok(self.append_own(Payload::Internal(entry)))
     }
 

@@ -25,7 +25,6 @@ use crate::rsm::ReplicatedState;
 use crate::storage::{OsFiles, SnapshotWriter};
 
 use super::slow_callbacks::SlowCallbacks;
-use super::tick_timer::TickTimer;
 
 /// Interval at which a long job reports its results, so that clients get their replies.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
@@ -123,7 +122,6 @@ fn run(
     should_stop: &Arc<AtomicBool>,
 ) {
     let mut snapshot_thread: Option<SnapshotThread> = None;
-    let mut tick_timer = TickTimer::default();
     for task in task_queue {
         let job = match task {
             Task::Perform(job) => job,
@@ -134,21 +132,15 @@ fn run(
         };
         let started_at = Instant::now();
         let mut reported = started_at;
-        // A restore changes the cluster time as well.
-        tick_timer.begin_job(job.restore.is_none().then(|| rsm.time_us()), started_at);
         let report = |rsm: &ReplicatedState, results: &mut UnreportedResults, must_report| {
-            let now = Instant::now();
-            tick_timer.on_step(rsm.time_us(), now);
-            if must_report || now - reported >= REPORT_INTERVAL {
+            if must_report || reported.elapsed() >= REPORT_INTERVAL {
                 // Free unwanted results during a long job as well, or they would fill the memory.
                 for task in task_queue.try_iter() {
                     assert!(matches!(task, Task::Free(_)), "the previous job has not ended");
                 }
                 let duration_us = reported.elapsed().as_micros() as u64;
                 let so_far = ApplyResult::so_far(rsm, std::mem::take(results));
-                let tick_duration_us = tick_timer.average_us();
-                let result = ApplyResult { duration_us, tick_duration_us, ..so_far };
-                mailbox.enqueue(NodeInput::Done(Box::new(result)));
+                mailbox.enqueue(NodeInput::Done(Box::new(ApplyResult { duration_us, ..so_far })));
                 reported = Instant::now();
             }
             !should_stop.load(Ordering::Relaxed)
@@ -156,7 +148,6 @@ fn run(
         match catch_unwind(AssertUnwindSafe(|| engine::perform(&mut rsm, &job, report))) {
             Ok(Some(mut result)) => {
                 result.duration_us = reported.elapsed().as_micros() as u64;
-                result.tick_duration_us = tick_timer.average_us();
                 if let Some(Ok(pending)) = result.snapshot.take_if(|snapshot| snapshot.is_ok()) {
                     // The engine requests one snapshot at a time, so the last thread has finished.
                     let writer = snapshot_writer.cloned();

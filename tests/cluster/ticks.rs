@@ -58,7 +58,7 @@ fn all_nodes_receive_the_same_cluster_time() {
     assert!(first[count - 1].0 <= started.elapsed(), "{first:?}");
 }
 
-/// Counts its ticks, and needs 50 ms for each.
+/// Counts its ticks, and needs 300 ms for each.
 #[derive(Default, Serialize, Deserialize)]
 struct SlowTicks(u64);
 
@@ -71,7 +71,7 @@ impl Replicated for SlowTicks {
     }
 
     fn on_tick(&mut self, _: Duration, _: u64) {
-        std::thread::sleep(ms(50));
+        std::thread::sleep(ms(300));
         self.0 += 1;
     }
 }
@@ -82,7 +82,7 @@ impl Replicated for SlowTicks {
 fn slow_ticks_do_not_block_commands() {
     let config = single_node_config().with(json!({"tick_ms": 10})).expect("valid config");
     let node = start_node(&config.state_machine(|_| SlowTicks::default()), "single");
-    std::thread::sleep(ms(3_000));
+    std::thread::sleep(ms(1_000));
     let client = Client::<SlowTicks>::new(&node).within(ms(5_000));
     let count_ticks = || client.command(()).wait().expect("a committed command");
     let ticks = count_ticks();

@@ -1,6 +1,6 @@
 //! Lets another voter lead if the state machine of the leader hangs. This leader still sends
-//! heartbeats, but soon accepts no commands (`raft::backlog`), and so blocks the clients of all
-//! nodes.
+//! heartbeats, but soon accepts no commands (`raft::backlog`) and appends no ticks. So it blocks
+//! the clients of all nodes.
 //!
 //! The leader does not step down, because the state machine may hang on all nodes. Followers report
 //! a stall in their heartbeat replies. If a voter reports none, the leader pauses proposals, and
@@ -37,7 +37,7 @@ impl StallHandover {
 
     /// Returns the index that a successor must have reached: a commit index that is at most
     /// `max_age_us` old. With the current one, a distant voter would never qualify while the leader
-    /// appends ticks.
+    /// appends commands.
     pub(super) fn required_index(&mut self, commit: Index, max_age_us: u64, now: Time) -> Index {
         if now.since(self.recent_commit.1) > max_age_us {
             self.recent_commit = (commit, now);

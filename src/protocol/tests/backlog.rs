@@ -201,18 +201,39 @@ fn a_follower_whose_disk_hangs_keeps_a_limited_backlog_in_memory() {
     world.run_until(3_000 * MS, "c to catch up", World::is_settled);
 }
 
+/// Tries to append a tick in each millisecond. Returns the number of appended ticks.
+fn tick_for(world: &mut World, millis: u64) -> u64 {
+    let before = world.protocol(0).log().last_index();
+    for _ in 0..millis {
+        world.step(0, |protocol, now| protocol.tick_cluster_time(now.0));
+        world.run_for(MS);
+    }
+    world.protocol(0).log().last_index().0 - before.0
+}
+
+#[test]
+fn ticks_end_without_a_majority() {
+    let mut world = world();
+    (1..3).for_each(|node_index| world.crash(node_index));
+    assert_eq!(tick_for(&mut world, 100), 1);
+}
+
 /// Found by a review: the leader accepted no commands, but its log grew by one entry per tick.
 #[test]
 fn ticks_end_if_the_state_machine_of_the_leader_hangs() {
     let mut world = world();
     world.nodes[0].hangs_in_apply = true;
-    let tick = |world: &mut World| {
-        world.run_for(MS);
-        world.step(0, |protocol, now| protocol.tick_cluster_time(now.0)).flatten().is_some()
-    };
-    let appended = (0..5 * LIMIT.entries).filter(|_| tick(&mut world)).count() as u64;
-    assert_eq!(appended, 2 * LIMIT.entries, "ticks continue while commands have to wait");
+    assert_eq!(tick_for(&mut world, 100), 1);
     world.nodes[0].hangs_in_apply = false;
     world.run_for(100 * MS);
-    assert!(tick(&mut world));
+    assert_eq!(tick_for(&mut world, 1), 1);
+}
+
+#[test]
+fn ticks_continue_while_commands_have_to_wait() {
+    let mut world = world();
+    while world.protocol(0).has_room() {
+        assert!(world.propose(0, "x"));
+    }
+    assert_eq!(tick_for(&mut world, 1), 1);
 }

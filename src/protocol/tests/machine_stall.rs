@@ -308,21 +308,31 @@ fn a_new_leader_asks_no_stalled_voter_whose_first_heartbeat_reply_is_lost() {
     assert_eq!(world.protocol(1).term(), term);
 }
 
-/// Only c works, but it receives each tick after b has acknowledged the next one.
+/// Otherwise the cluster time would stand still on all nodes.
 #[test]
-fn a_stalled_leader_that_appends_ticks_hands_over_to_a_distant_voter() {
+fn an_idle_leader_hands_over_if_it_cannot_apply_a_tick() {
+    let mut world = world(3, 0);
+    set_hanging(&mut world, 0, true);
+    world.step(0, |protocol, now| protocol.tick_cluster_time(now.0));
+    world.run_for(2_900 * MS);
+    assert_eq!(world.leaders(), [0]);
+    world.run_until(1_000 * MS, "another leader", |world| matches!(world.leaders()[..], [1 | 2]));
+}
+
+/// Only c works, but it receives each command after b has acknowledged the next one.
+#[test]
+fn a_stalled_leader_that_appends_commands_hands_over_to_a_distant_voter() {
     let plan = Plan::voters(3);
     let mut world = World::with_leader(plan, &[&[1], &[1], &[1]], 1, 0);
-    world.step(0, |protocol, _| protocol.environment_mut().pace = 20);
     (0..2).for_each(|node_index| set_hanging(&mut world, node_index, true));
-    fill(&mut world);
+    world.step(0, |protocol, now| protocol.tick_cluster_time(now.0));
     let mut delayed = std::collections::VecDeque::new();
     for step in 0..20_000 {
         if world.leaders() != [0] {
             return;
         }
         if step % 20 == 0 && !world.leader_state(0).pauses_proposals() {
-            world.step(0, |protocol, now| protocol.tick_cluster_time(now.0));
+            assert!(world.propose(0, "x"));
         }
         delayed.push_back(world.take_messages(|it| it.from == 2));
         if step >= 50 {

@@ -465,6 +465,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         handovers: _,
         supported_versions: _,
         is_tick_due: _,
+        last_tick: _,
     }) = duties
     {
         assert!(conf_changes.is_idle(), "the model has no configuration changes");
