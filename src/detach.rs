@@ -9,7 +9,7 @@
 //! different entries with the same index and term, and their members could not notice this.
 //!
 //! The entries that replace the members have their own term, which marks the end of the old log.
-//! No other term after 0 starts with a membership: a leader first appends an entry of another kind.
+//! Every other term except 0 starts with a leader's first entry, which is never a membership.
 
 use std::io;
 use std::mem;
@@ -17,7 +17,7 @@ use std::slice;
 
 use crate::encoding::snapshot::{self, SnapshotDraft};
 use crate::error::Error;
-use crate::ids::{ClusterId, Index, NodeId};
+use crate::ids::{ClusterId, Index, NodeId, Term};
 use crate::membership::{MAX_VOTERS, Member, MemberRole, Membership};
 use crate::raft::log::Log;
 use crate::raft::snapshot::Snapshot;
@@ -42,7 +42,8 @@ pub(crate) fn detach(state: PersistedState, name: &str, ids: [u64; 2]) -> Option
     // end, and further entries replace them. They go down there.
     let replacements = replacements(&old_members, cluster, &member);
     let in_new_cluster = |old: &Membership| Membership { cluster, ..old.clone() };
-    // An unused export already ends with the term of such entries.
+    // An unused export already ends with replacements. Reuse their term, so that the end of the old
+    // log stays known.
     let last_term = state.log.last_term();
     let term = if old_log_end(&state).is_some() { last_term } else { last_term.next() };
     let mut log = state.log;
@@ -74,7 +75,7 @@ pub(crate) fn detach(state: PersistedState, name: &str, ids: [u64; 2]) -> Option
 
 /// Returns the last index of the old cluster if `detach` has created this node, and the node has
 /// appended nothing since. The later entries are then not committed, so no node has applied them.
-pub(crate) fn old_log_end(state: &PersistedState) -> Option<Index> {
+fn old_log_end(state: &PersistedState) -> Option<Index> {
     let (log, term) = (&state.log, state.log.last_term());
     let is_replacement = |entry: &LogEntry| {
         entry.term == term && matches!(entry.payload, Payload::Internal(InternalEntry::Members(_)))
@@ -85,6 +86,13 @@ pub(crate) fn old_log_end(state: &PersistedState) -> Option<Index> {
     }
     let is_whole_term = log.term_at(end) != Some(term);
     (is_whole_term && state.members()?.names(state.node_id)).then_some(end)
+}
+
+/// Returns index and term of the last entry that a cluster has created. Operators compare them to
+/// find the newest copy, so the replacements in an unused export do not count.
+pub(crate) fn last_entry(state: &PersistedState) -> (Index, Term) {
+    let index = old_log_end(state).unwrap_or(state.log.last_index());
+    (index, state.log.term_at(index).expect("the log reaches back to this entry"))
 }
 
 /// Returns the memberships that replace all old members by the new one. As in any cluster, each of
@@ -183,7 +191,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::ids::{BootId, NodeInstance, Term};
+    use crate::ids::{BootId, NodeInstance};
     use crate::liveness::LivenessEntry;
     use crate::membership::versions::ClusterVersions;
     use crate::rng::Rng;
@@ -280,6 +288,7 @@ mod tests {
         for ids in [[10, 11], [20, 21], [30, 31]] {
             state = detach(state, "copy", ids).expect("a member");
             assert_eq!(old_log_end(&state), Some(end));
+            assert_eq!(last_entry(&state), (end, Term(1)));
         }
         let term = state.hard.term.next();
         let first = append_internal(&mut state, term, InternalEntry::Empty);

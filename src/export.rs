@@ -12,7 +12,7 @@ use std::fmt;
 use std::path::Path;
 
 use crate::config;
-use crate::detach::{detach, write_export};
+use crate::detach::{self, detach, write_export};
 use crate::error::Error;
 use crate::runtime;
 use crate::storage::{self, OsFiles};
@@ -56,6 +56,9 @@ impl fmt::Display for Export {
 /// all data again, and needs twice the disk space for a moment. To check a backup without changing
 /// it, use [`inspect`](crate::inspect). `export` and `inspect` can use a read-only backup, but a
 /// node needs write permission for the directory and all its files.
+///
+/// `inspect` shows some further entries with a higher term, which replace the old members. To compare
+/// a backup with a node, use the results of `export` for both.
 ///
 /// The copy contains all entries of the node. The old cluster may never have committed or
 /// acknowledged the last ones; the new cluster commits them. The copy of a follower may lack the
@@ -110,7 +113,7 @@ pub fn export(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Export, Er
     let (from, to) = (from.as_ref(), to.as_ref());
     let name = check_destination(to)?;
     let state = storage::read_state(from)?;
-    let (last_term, last_index) = (state.log.last_term().0, state.log.last_index().0);
+    let (last_index, last_term) = detach::last_entry(&state);
     let new_state = detach(state, &name, [runtime::random_nonzero()?, runtime::random_nonzero()?]);
     let new_state = new_state.ok_or_else(|| Error::Storage {
         file: from.display().to_string(),
@@ -119,8 +122,8 @@ pub fn export(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Export, Er
         remedy: "export the directory of a member".to_string(),
     })?;
     let export = Export {
-        last_term,
-        last_index,
+        last_term: last_term.0,
+        last_index: last_index.0,
         is_complete: new_state.snapshot.as_ref().is_none_or(|snapshot| snapshot.is_complete),
     };
     // The directory gets its name when it is complete, so an incomplete one is never started.

@@ -77,11 +77,11 @@ pub(crate) fn open_resources(
 }
 
 /// Fails if the state machine has applied entries that this node can never receive, because it is
-/// the only member. The state machine would skip as many new commands. After a restore, it would
-/// also contain commands of the old cluster that no other member can get from the log.
+/// the only member. The state machine would skip one new entry for each of them. After a restore,
+/// it would also contain commands of the old cluster that no other member can get from the log.
 pub(super) fn check_machine_index(applied: Index, saved: &PersistedState) -> Result<(), Error> {
     let is_alone = |it: Membership| it.members.len() == 1 && it.names(saved.node_id);
-    let last_index = detach::old_log_end(saved).unwrap_or(saved.log.last_index());
+    let (last_index, _) = detach::last_entry(saved);
     if applied <= last_index || !saved.members().is_some_and(is_alone) {
         return Ok(());
     }

@@ -286,7 +286,7 @@ fn read_segment<F: ReadFiles>(files: &F, name: &str) -> Result<Vec<u8>, StorageE
 /// and get a later one, which states that the missed frame was durable. This looks like damage.
 ///
 /// So the frames are read again, but only as far as the first read found data. The node had started
-/// to write each of these frames by then. All bytes that they call durable are therefore complete.
+/// to write each of these frames by then. So all bytes that they mark as durable are complete.
 pub(super) fn read_growing_segment<F: ReadFiles>(
     files: &F,
     name: &str,

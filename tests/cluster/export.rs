@@ -380,3 +380,12 @@ fn inspect_reports_an_interrupted_restore_that_cannot_be_completed() {
     let error = RaftNode::new(config, "node0").expect_err("a file is missing");
     assert!(!can_start, "{error}, but inspect reports: {:?}", text.lines().last());
 }
+
+/// Found by a review: a backup had a higher term than its node, and so looked newer.
+#[test]
+fn the_export_of_a_backup_reports_the_last_entry_of_the_old_cluster() {
+    let (cluster, backup) = single_node_backup();
+    cluster.node(0).stop();
+    let of_node = export(cluster.folder(0), backup.with_file_name("node")).expect("exported");
+    assert_eq!(export(&backup, backup.with_file_name("again")).expect("exported"), of_node);
+}
