@@ -286,6 +286,9 @@ pub struct Peer {
     versions: SupportedVersions,
     /// When the verified instance was last heard.
     pub heard_at: Option<Time>,
+    /// When a message of any instance was last processed. `heard_at` can be much earlier, because
+    /// the message may have waited in the socket buffer.
+    active_at: Option<Time>,
     /// An instance that uses the name, but is not verified yet.
     claimed: Option<NodeInstance>,
     /// Whether it sends messages to an earlier boot id of this node. A `Hello` tells it the new
@@ -481,6 +484,7 @@ impl PeerTable {
         let has_node_id =
             |peer: &&mut Peer| peer.verified.is_some_and(|it| it.node_id == from.node_id);
         let Some(peer) = self.peers.get_mut(position).filter(has_node_id) else { return false };
+        peer.active_at = Some(now);
         if peer.verified == Some(from) {
             peer.heard_at = Some(self.caught_up_at);
             return true;
@@ -530,6 +534,7 @@ impl PeerTable {
             return None;
         };
         let peer = &mut self.peers[position];
+        peer.active_at = Some(now);
         if is_superseded {
             return Some(HelloOutcome::Superseded(position));
         }
@@ -851,6 +856,7 @@ impl Peer {
             voters_in_file: 0,
             versions: SupportedVersions::default(),
             heard_at: None,
+            active_at: None,
             claimed: None,
             has_stale_boot_id: false,
             not_in_membership: false,
@@ -935,7 +941,7 @@ impl Peer {
     }
 
     fn claim(&mut self, instance: NodeInstance, now: Time) {
-        self.name_used_at = Some(now);
+        (self.name_used_at, self.active_at) = (Some(now), Some(now));
         if self.claimed != Some(instance) {
             self.claimed = Some(instance);
             self.challenge_soon(now);

@@ -35,13 +35,14 @@ fn a_new_leader_serves_while_many_learners_are_switched_off() {
     let start = |number| start_reading(&cluster, host, &format!("learner{number}"));
     let learners: Vec<Child> = (0..addresses.len()).map(start).collect();
     for mut learner in learners {
-        assert!(learner.wait().expect("the exit status").success());
+        let poll = || learner.try_wait().expect("the exit status");
+        assert!(cluster.until_some("the end of a learner", 10 * OBSERVED_TIME, poll).success());
     }
     switch_off(&cluster, addresses.iter().map(|address| (host, address.clone())));
     let since = cluster.kill(leader);
-    cluster.wait(since, OBSERVED_TIME);
     let others = ALL.filter(|node| *node != leader);
-    cluster.wait_served("without learners", cluster.history.now(), others, MAX_ELECTION_TIME);
+    cluster.wait_served("without learners", since, others, MAX_ELECTION_TIME);
+    expect_stable_leader(&cluster);
     cluster.finish("learners that are switched off");
 }
 
@@ -54,10 +55,10 @@ fn the_leader_serves_while_two_voters_are_switched_off() {
     cluster.kill(first);
     cluster.kill(second);
     switch_off(&cluster, [first, second].map(|node| (node, net::address(node))));
-    cluster.wait(cluster.history.now(), OBSERVED_TIME);
+    expect_stable_leader(&cluster);
     let (now, others) = (cluster.history.now(), [leader, third, fourth]);
     cluster.wait_served("without two voters", now, others, MAX_ELECTION_TIME);
-    // They can return, although the leader treats them as missing.
+    // The two voters can return, although the leader treats them as missing.
     let since = cluster.history.now();
     for node in [first, second] {
         cluster.network().change_address(node, "add", &net::address(node));
@@ -65,6 +66,17 @@ fn the_leader_serves_while_two_voters_are_switched_off() {
     }
     cluster.wait_served("after the return of two voters", since, ALL, 2 * OBSERVED_TIME);
     cluster.finish("voters that are switched off");
+}
+
+/// Waits until a leader has kept its role for `OBSERVED_TIME`. There are three attempts, because
+/// other load on the machine can cause an election.
+fn expect_stable_leader(cluster: &Cluster) {
+    let is_stable = |_| {
+        let term = cluster.term();
+        cluster.wait(cluster.history.now(), OBSERVED_TIME);
+        cluster.term() == term
+    };
+    assert!((0..3).any(is_stable), "the leader keeps changing\n{}", cluster.last_output());
 }
 
 /// Starts a node in the namespace of `host`. It joins the cluster, reads once, and ends.
@@ -84,7 +96,8 @@ fn start_reading(cluster: &Cluster, host: usize, name: &str) -> Child {
 
 /// Deletes addresses whose nodes have ended. Each address comes with the node that has it.
 fn switch_off(cluster: &Cluster, addresses: impl IntoIterator<Item = (usize, String)>) {
-    // On a real network, the other hosts keep the hardware addresses for even longer.
+    // The nodes must count as silent before their hardware addresses are forgotten. On a real
+    // network, much more time passes in between.
     cluster.wait(cluster.history.now(), Duration::from_secs(1));
     for (node, address) in addresses {
         cluster.network().change_address(node, "delete", &address);

@@ -154,10 +154,11 @@ impl Peer {
         &self.addresses
     }
 
-    /// Returns whether this peer may be at the address, and any of its instances has sent a message
-    /// within the last `within_us` microseconds.
+    /// Returns whether this peer may be at the address, and has sent a message within the last
+    /// `within_us` microseconds. A node that is to be added counts as active, because it may not
+    /// know this node.
     pub fn is_active_at(&self, address: SocketAddr, within_us: u64, now: Time) -> bool {
-        self.heard_at.max(self.name_used_at).is_some_and(|at| now.since(at) <= within_us)
+        (self.pending_join || self.active_at.is_some_and(|at| now.since(at) <= within_us))
             && (self.address == Some(address) || self.addresses.contains(&address))
     }
 

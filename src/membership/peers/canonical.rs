@@ -34,6 +34,7 @@ impl PeerTable {
         for peer in &mut self.peers {
             assert!(!peer.pending_join && !peer.is_removed, "no request is expected: {peer:?}");
             peer.heard_at = None;
+            peer.active_at = None;
             peer.claimed = None;
             peer.has_stale_boot_id = false;
             peer.not_in_membership = false;

@@ -55,6 +55,29 @@ fn a_learner_that_is_silent_for_long_gets_few_heartbeats() {
     world.run_until(2_000 * MS, "all to follow the leader", World::is_settled);
 }
 
+/// Datagrams to silent peers are dropped first. Pitfall: missing-hosts-fill-buffer.
+#[test]
+fn only_peers_that_send_nothing_are_silent() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let silent_peers = |world: &World| {
+        let (protocol, now) = (world.protocol(leader), world.clock(leader));
+        let addresses = protocol.peers().iter().filter_map(|peer| peer.address);
+        addresses.filter(|address| protocol.is_silent(*address, now)).count()
+    };
+    world.run_for(1_000 * MS);
+    assert_eq!(silent_peers(&world), 0);
+    world.crash((leader + 1) % 3);
+    world.run_for(1_000 * MS);
+    assert_eq!(silent_peers(&world), 1);
+    // The new instance cannot be verified unless the leader answers it.
+    world.start((leader + 1) % 3);
+    for _ in 0..200 {
+        world.take_messages(|flight| flight.from == leader && flight.to == (leader + 1) % 3);
+        world.run_for(MS / 2);
+    }
+    assert_eq!(silent_peers(&world), 0);
+}
+
 /// Found by a review: the silence of all members started again with each new node id.
 #[test]
 fn a_new_member_does_not_end_the_silence_of_another_learner() {
