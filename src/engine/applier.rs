@@ -31,7 +31,7 @@ pub(crate) struct ApplyJob {
     pub(crate) entries: Vec<(Index, LogEntry)>,
     /// Liveness changes caused by these entries, in log order.
     pub(crate) liveness_changes: Vec<LivenessChange>,
-    /// Queries to answer after the entries, with their numbers.
+    /// Queries to answer after the entries, with their numbers. Conditions come first.
     pub(crate) queries: Vec<(u64, StateQuery)>,
     /// The snapshot to create at the end.
     pub(crate) snapshot: Option<Box<SnapshotRequest>>,
@@ -171,6 +171,8 @@ pub(crate) struct ApplyResult {
     pub(crate) outcomes: Vec<SessionOutcome>,
     /// The results of the queries, with their numbers.
     pub(crate) query_results: Vec<(u64, RequestResult)>,
+    /// The queries for which the job had no time left.
+    pub(crate) postponed_queries: Vec<(u64, StateQuery)>,
     /// The requested snapshot, or why it could not be created.
     pub(crate) snapshot: Option<Result<PendingSnapshot, SnapshotFailure>>,
     /// Whether the state machine has stored its state itself, after a restore or after the node has
@@ -247,7 +249,9 @@ impl Applier {
             ApplyMode::Here { replica, outcomes } => {
                 let continues = |_: &_, _: &mut _, _| true;
                 let outcomes = std::mem::take(outcomes);
-                let result = perform_with(replica, &job, entries, outcomes, continues);
+                let queries = std::mem::take(&mut job.queries);
+                let result =
+                    perform_with(replica, &job, entries, queries, outcomes, continues, || true);
                 Ok(result.expect("the job is never cancelled"))
             }
             ApplyMode::Elsewhere { busy } => {
@@ -295,22 +299,29 @@ impl Applier {
 /// The last argument of `continues` is `true` if it must report now, because all entries are
 /// applied and other work follows. The caller sets `ApplyResult::duration_us`. It measures the
 /// speed of `apply`, so it must not include slow queries or snapshots.
+///
+/// Calls `has_time` before each query that is no condition. If it returns `false`, the remaining
+/// queries are postponed.
 pub(crate) fn perform(
     replica: &mut ReplicatedState,
-    job: &ApplyJob,
+    job: &mut ApplyJob,
     continues: impl FnMut(&ReplicatedState, &mut UnreportedResults, bool) -> bool,
+    has_time: impl FnMut() -> bool,
 ) -> Option<ApplyResult> {
+    let queries = std::mem::take(&mut job.queries);
     let entries = job.entries.iter().map(|(index, entry)| (*index, entry));
-    perform_with(replica, job, entries, Vec::new(), continues)
+    perform_with(replica, job, entries, queries, Vec::new(), continues, has_time)
 }
 
-/// Performs a job with the given entries, and appends to `outcomes`. See `perform`.
+/// Performs a job with the given entries and queries, and appends to `outcomes`. See `perform`.
 fn perform_with<'a>(
     replica: &mut ReplicatedState,
     job: &ApplyJob,
     entries: impl Iterator<Item = (Index, &'a LogEntry)>,
+    queries: Vec<(u64, StateQuery)>,
     outcomes: Vec<SessionOutcome>,
     mut continues: impl FnMut(&ReplicatedState, &mut UnreportedResults, bool) -> bool,
+    mut has_time: impl FnMut() -> bool,
 ) -> Option<ApplyResult> {
     let mut results = UnreportedResults { outcomes, query_results: Vec::new() };
     if let Some(snapshot) = &job.restore
@@ -354,15 +365,20 @@ fn perform_with<'a>(
     // A state machine that was ahead of the log at the start could not persist its state earlier.
     let machine_index = Index(replica.machine_applied_index());
     let has_caught_up = first_applied < machine_index && machine_index <= replica.applied();
-    let has_more_work = has_caught_up || !job.queries.is_empty() || job.snapshot.is_some();
+    let has_queries = !queries.is_empty();
+    let has_more_work = has_caught_up || has_queries || job.snapshot.is_some();
     if !continues(replica, &mut results, has_more_work && replica.applied() > first_applied) {
         return None;
     }
     if has_caught_up {
         is_persistent = replica.persist().unwrap_or(false);
     }
-    for (number, query) in &job.queries {
-        let result = match query {
+    let mut queries = queries.into_iter().peekable();
+    let is_condition = |query: &StateQuery| matches!(query, StateQuery::Condition(_));
+    while let Some((number, query)) =
+        queries.next_if(|(_, query)| is_condition(query) || has_time())
+    {
+        let result = match &query {
             StateQuery::Json(json) => Some(replica.query(json)),
             StateQuery::Id(id) => Some(replica.lookup(id)),
             StateQuery::Function(reader) | StateQuery::Condition(reader) => {
@@ -371,14 +387,14 @@ fn perform_with<'a>(
         };
         // A condition without a result is checked again after the next entries.
         if let Some(result) = result {
-            results.query_results.push((*number, result));
+            results.query_results.push((number, result));
         }
         if !continues(replica, &mut results, false) {
             return None;
         }
     }
     // The clients do not wait until the snapshot is created.
-    if job.snapshot.is_some() && !continues(replica, &mut results, !job.queries.is_empty()) {
+    if job.snapshot.is_some() && !continues(replica, &mut results, has_queries) {
         return None;
     }
     let snapshot = job.snapshot.as_deref().cloned().map(|request| {
@@ -386,7 +402,8 @@ fn perform_with<'a>(
             .map_err(|error| SnapshotFailure::Machine(error.to_string()))
     });
     let so_far = ApplyResult::so_far(replica, results);
-    Some(ApplyResult { is_finished: true, snapshot, is_persistent, ..so_far })
+    let postponed_queries = queries.collect();
+    Some(ApplyResult { is_finished: true, postponed_queries, snapshot, is_persistent, ..so_far })
 }
 
 /// Replaces the state with a snapshot.
@@ -430,6 +447,7 @@ impl ApplyResult {
             },
             outcomes,
             query_results,
+            postponed_queries: Vec::new(),
             snapshot: None,
             is_persistent: false,
             failure: None,
@@ -521,7 +539,7 @@ mod tests {
             [open, command(0), internal(), command(1), internal(), command(2), internal()];
         let entries = payloads.map(|payload| LogEntry { term: Term(1), payload });
         let change = |up, index| LivenessChange { name: "b".to_string(), up, index: Index(index) };
-        let job = ApplyJob {
+        let mut job = ApplyJob {
             restore: None,
             entries: (1..).map(Index).zip(entries).collect(),
             liveness_changes: vec![
@@ -537,7 +555,8 @@ mod tests {
             lines.lock().expect("not poisoned").extend(must_report.then(|| "report".to_string()));
             true
         };
-        let result = perform(&mut replica, &job, continues).expect("the job is not cancelled");
+        let result =
+            perform(&mut replica, &mut job, continues, || true).expect("the job is not cancelled");
         assert_eq!(result.state.index, Index(7));
         drop(replica);
         let lines = Arc::into_inner(lines).expect("the machine was dropped");

@@ -75,6 +75,7 @@ pub(crate) use self::applier::{
 };
 pub(crate) use self::compaction::{ChunkResult, read_chunk};
 pub(crate) use self::datagram_counters::DatagramCounters;
+pub(crate) use self::requests::JOB_QUERIES_US;
 
 /// The result of a flush. Callers reuse it for the next one.
 #[derive(Debug)]
@@ -475,6 +476,7 @@ impl<T> Engine<T> {
                 unwanted.push(result);
             }
         }
+        self.requests.queries.postpone(result.postponed_queries);
         unwanted
     }
 
@@ -714,7 +716,7 @@ impl<T> Engine<T> {
             self.record_leader_commit(self.raft.term(), self.raft.commit_index(), now);
         }
         let fresh_at = self.freshness.fresh_at(last, self.raft.log());
-        self.requests.queries.take_ready(last, fresh_at, self.max_job_queries(last))
+        self.requests.queries.take_ready(last, fresh_at, self.max_job_queries(last), now)
     }
 
     /// Returns the maximum number of queries in the job that applies the entries up to `last`.

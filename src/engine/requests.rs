@@ -35,6 +35,8 @@ use self::commands::Commands;
 use self::conf_changes::ConfChanges;
 use self::queries::{ExpiredQuery, Queries, WaitsFor};
 
+pub(crate) use self::queries::JOB_QUERIES_US;
+
 /// The time at which a request ends without a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Deadline {

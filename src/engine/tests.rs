@@ -500,9 +500,10 @@ fn a_state_machine_whose_thread_starts_late_is_not_slow() {
         now = now.plus(10 * MILLISECOND);
         // The thread starts each job after 300 ms.
         if ticket % 30 == 0
-            && let Some(job) = output.job.take()
+            && let Some(mut job) = output.job.take()
         {
-            let result = perform(&mut rsm, &job, |_, _, _| true).expect("the job is not cancelled");
+            let result = perform(&mut rsm, &mut job, |_, _, _| true, || true)
+                .expect("the job is not cancelled");
             engine.done(ApplyResult { duration_us: 10, ..result }, now);
         }
     }

@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use crate::callback_guard::{self, Callback, CallbackInProgress, CallbackMonitor};
 use crate::client::RequestResult;
 use crate::encoding::content::Content;
-use crate::engine::{self, ApplyJob, ApplyResult, PendingSnapshot, UnreportedResults};
+use crate::engine::{
+    self, ApplyJob, ApplyResult, JOB_QUERIES_US, PendingSnapshot, UnreportedResults,
+};
 use crate::error::Error;
 use crate::ids::Time;
 use crate::mailbox::{Mailbox, NodeInput};
@@ -123,7 +125,7 @@ fn run(
 ) {
     let mut snapshot_thread: Option<SnapshotThread> = None;
     for task in task_queue {
-        let job = match task {
+        let mut job = match task {
             Task::Perform(job) => job,
             Task::Free(results) => {
                 drop(results);
@@ -145,7 +147,13 @@ fn run(
             }
             !should_stop.load(Ordering::Relaxed)
         };
-        match catch_unwind(AssertUnwindSafe(|| engine::perform(&mut rsm, &job, report))) {
+        let mut first_query_at = None;
+        let has_time = || {
+            let now = Instant::now();
+            now - *first_query_at.get_or_insert(now) < Duration::from_micros(JOB_QUERIES_US)
+        };
+        let perform = || engine::perform(&mut rsm, &mut job, report, has_time);
+        match catch_unwind(AssertUnwindSafe(perform)) {
             Ok(Some(mut result)) => {
                 result.duration_us = reported.elapsed().as_micros() as u64;
                 if let Some(Ok(pending)) = result.snapshot.take_if(|snapshot| snapshot.is_ok()) {

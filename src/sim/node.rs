@@ -22,6 +22,8 @@ use super::scenario::Site;
 
 /// Size of the socket buffer. Datagrams that do not fit are lost.
 const SOCKET_BYTES: usize = 4 << 20;
+/// Number of queries for which a job has time. It is low, so that queries are often postponed.
+const MAX_JOB_QUERIES: usize = 4;
 
 /// A node reports no contact that is more recent than the last datagram it received.
 const CONTACT: Property = Property {
@@ -60,8 +62,10 @@ pub(super) struct SimApplyThread {
 impl SimApplyThread {
     /// Executes the pending job, if there is one.
     pub(super) fn run_job(&mut self, now: u64) -> Option<ApplyResult> {
-        let (job, started_at) = self.job.take()?;
-        let result = perform(&mut self.rsm, &job, |_, _, _| true)?;
+        let (mut job, started_at) = self.job.take()?;
+        let mut queries = 0..MAX_JOB_QUERIES;
+        let has_time = || queries.next().is_some();
+        let result = perform(&mut self.rsm, &mut job, |_, _, _| true, has_time)?;
         Some(ApplyResult { duration_us: now - started_at, ..result })
     }
 }

@@ -357,3 +357,31 @@ fn error_after_a_panic_in_apply_contains_the_entry() {
     assert!(reason.contains(&expected), "{reason}");
     assert!(reason.contains("objects are not supported") && reason.len() < 1_000, "{reason}");
 }
+
+/// Found by a review: all waiting queries became one job, which continued after their deadlines.
+#[test]
+fn slow_queries_do_not_block_commands() {
+    let node = start_node(&single_node_config().state_machine(|_| Tally::default()), "single");
+    ask(&node, json!("before"));
+    let client = Client::<Tally>::new(&node).within(ms(30_000));
+    let slow_query = || client.local(|_| thread::sleep(ms(5)));
+    let queries: Vec<_> = std::iter::repeat_with(slow_query).take(4_000).collect();
+    queries.into_iter().nth(100).expect("a query").wait().expect("an answer");
+    let command = Request::from("during").within(ms(5_000));
+    node.client_request(command).expect("accepted").wait().expect("committed");
+}
+
+/// The oldest waiting query is always about to expire. It must not take the time of the others.
+#[test]
+fn queries_are_answered_while_too_many_of_them_arrive() {
+    let node = start_node(&single_node_config().state_machine(|_| Tally::default()), "single");
+    let client = Client::<Tally>::new(&node).within(ms(1_000));
+    let slow_query = || {
+        thread::sleep(ms(2));
+        client.local(|_| thread::sleep(ms(20)))
+    };
+    let queries: Vec<_> = std::iter::repeat_with(slow_query).take(2_000).collect();
+    let in_steady_state = queries.into_iter().take(1_500).skip(500);
+    let answered = in_steady_state.filter_map(|query| query.wait().ok()).count();
+    assert!(answered >= 50, "{answered} answers in two seconds or more");
+}

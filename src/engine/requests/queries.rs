@@ -12,6 +12,9 @@
 //! already waiting when the later one was sent. A lost request or reply therefore needs a
 //! repetition only if no later request follows.
 //!
+//! A job spends only `JOB_QUERIES_US` on queries, so that they do not block commands. It postpones
+//! the other ones to the next job. Those that have expired by then are dropped.
+//!
 //! A condition is a local query that may have no answer yet (`conditions`).
 
 mod conditions;
@@ -27,6 +30,8 @@ use crate::rtt::RttEstimate;
 use self::conditions::Conditions;
 use super::{Deadline, Delivery, PendingRequest};
 
+/// Time after which a job starts no further query, in microseconds.
+pub(crate) const JOB_QUERIES_US: u64 = 200_000;
 /// Maximum number of requests in flight. Later queries share the next request.
 const MAX_IN_FLIGHT: usize = 64;
 /// Minimum time before the last request is repeated, in microseconds.
@@ -102,9 +107,11 @@ pub(in crate::engine) struct Queries<T> {
     confirmed: Vec<(Index, Vec<PendingQuery<T>>)>,
     /// Queries that need no read index.
     local: Vec<PendingQuery<T>>,
-    /// Queries that were passed to the state machine, sorted by number. Their replies arrive in
-    /// this order. Contains no conditions.
+    /// Queries that were passed to the state machine, sorted by number. Their replies usually
+    /// arrive in this order. Contains no conditions.
     applying: VecDeque<(u64, ApplyingQuery<T>)>,
+    /// The contents of the queries in `applying` that the last job has postponed.
+    postponed: Vec<(u64, StateQuery)>,
     /// Conditions that were passed to the state machine.
     conditions: Conditions<T>,
     last_number: u64,
@@ -125,6 +132,7 @@ impl<T> Queries<T> {
             confirmed: Vec::new(),
             local: Vec::new(),
             applying: VecDeque::new(),
+            postponed: Vec::new(),
             conditions: Conditions::new(),
             last_number: 0,
             is_limited: false,
@@ -182,7 +190,8 @@ impl<T> Queries<T> {
 
     /// Returns whether any query needs only the state of this node, now or after more entries.
     pub(in crate::engine) fn waits_for_state(&self) -> bool {
-        self.has_local() || !self.confirmed.is_empty() || !self.conditions.is_empty()
+        let has_reads = self.has_local() || !self.confirmed.is_empty();
+        has_reads || !self.postponed.is_empty() || !self.conditions.is_empty()
     }
 
     /// Returns whether `take_ready` may have left queries that can be answered now.
@@ -218,9 +227,11 @@ impl<T> Queries<T> {
         applied: Index,
         fresh_at: Option<Time>,
         max_queries: usize,
+        now: Time,
     ) -> Vec<(u64, StateQuery)> {
         let mut ready = self.conditions.due_after(applied);
         self.start_conditions(fresh_at, &mut ready);
+        let nearly_expired = self.resume_postponed(&mut ready, now);
         let mut start = |queries: &mut Vec<PendingQuery<T>>, room: &mut usize, fresh_at| {
             let count = queries.len().min(*room);
             *room -= count;
@@ -245,7 +256,36 @@ impl<T> Queries<T> {
         });
         start(&mut self.local, &mut local_room, fresh_at);
         self.is_limited = room == 0 || local_room == 0;
+        ready.extend(nearly_expired);
         ready
+    }
+
+    /// Takes back the queries for which a job had no time left.
+    pub(in crate::engine) fn postpone(&mut self, queries: Vec<(u64, StateQuery)>) {
+        self.postponed.extend(queries);
+    }
+
+    /// Adds the postponed queries to `ready`, but returns those that may expire during the next
+    /// job. They come last: under overload, each answer would otherwise be just too late.
+    fn resume_postponed(
+        &mut self,
+        ready: &mut Vec<(u64, StateQuery)>,
+        now: Time,
+    ) -> Vec<(u64, StateQuery)> {
+        let mut nearly_expired = Vec::new();
+        for query in std::mem::take(&mut self.postponed) {
+            let Some(position) = self.position(query.0) else { continue };
+            match self.applying[position].1.deadline.at.since(now) > 2 * JOB_QUERIES_US {
+                true => ready.push(query),
+                false => nearly_expired.push(query),
+            }
+        }
+        nearly_expired
+    }
+
+    /// Returns the position of a query in `applying`.
+    fn position(&self, number: u64) -> Option<usize> {
+        self.applying.binary_search_by_key(&number, |(number, _)| *number).ok()
     }
 
     /// Moves the new conditions from `local` to `conditions`, and adds them to `ready`.
@@ -269,9 +309,9 @@ impl<T> Queries<T> {
             return self.applying.pop_front().map(|(_, query)| query);
         }
         // Usually, this is a condition, or a query that has expired.
-        match self.applying.binary_search_by_key(&number, |(number, _)| *number) {
-            Ok(position) => self.applying.remove(position).map(|(_, query)| query),
-            Err(_) => self.conditions.remove(number),
+        match self.position(number) {
+            Some(position) => self.applying.remove(position).map(|(_, query)| query),
+            None => self.conditions.remove(number),
         }
     }
 
@@ -324,6 +364,7 @@ impl<T> Queries<T> {
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = T> {
         self.first_deadline = Time(u64::MAX);
+        self.postponed.clear();
         let in_flight = self.in_flight.drain(..).flat_map(|request| request.queries);
         let confirmed = self.confirmed.drain(..).flat_map(|(_, queries)| queries);
         let waiting = self.queued.drain(..).chain(in_flight).chain(confirmed);

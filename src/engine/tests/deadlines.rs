@@ -131,7 +131,10 @@ fn with_conditions(count: u64, now: Time) -> (PendingRequests<u64>, Vec<Arc<()>>
         client
     };
     let conditions = (0..count).map(add).collect();
-    assert_eq!(requests.queries.take_ready(Index(0), None, usize::MAX).len() as u64, count);
+    assert_eq!(
+        requests.queries.take_ready(Index(0), None, usize::MAX, Time(0)).len() as u64,
+        count
+    );
     (requests, conditions)
 }
 
@@ -144,7 +147,7 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
     for (ticket, timeout_s) in [(1, 5), (2, 1), (3, 5), (4, 5)] {
         requests.add(ticket, Request::local(&ticket).within(Duration::from_secs(timeout_s)), now);
     }
-    let job = requests.queries.take_ready(Index(1), None, usize::MAX);
+    let job = requests.queries.take_ready(Index(1), None, usize::MAX, Time(0));
     assert_eq!(Vec::from_iter(job.iter().map(|(number, _)| *number)), [1, 2, 3, 4, 5]);
     assert!(matches!(&job[3].1, StateQuery::Json(json) if **json == *b"3"), "{job:?}");
 
@@ -341,7 +344,7 @@ fn a_new_condition_ends_if_it_is_abandoned() {
     requests.drive(cluster.raft_mut(0), None, true, ProposalQueue::EMPTY, now.plus(SECOND));
     assert!(!requests.queries.waits_for_state());
     requests.add(2, abandoned(), now);
-    assert!(requests.queries.take_ready(Index(1), None, usize::MAX).is_empty());
+    assert!(requests.queries.take_ready(Index(1), None, usize::MAX, Time(0)).is_empty());
 }
 
 /// Found by a review: while a restarted node received a snapshot, it reported that the cluster was
