@@ -241,6 +241,7 @@ impl<T> Engine<T> {
         let own_address = config.protocol.own.address.socket_addr();
         let own_address = own_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
         let retry_interval_us = config.protocol.raft.heartbeat_us * 2;
+        let election_timeout_us = config.protocol.raft.election_timeout_us.0;
         let mut raft = Protocol::new(config.protocol, state, boot_id, seed, now);
         raft.environment_mut().machine_index = applier.machine_applied_index();
         let sealer = DatagramSealer::new(config.secrets.as_ref(), raft.me());
@@ -249,6 +250,7 @@ impl<T> Engine<T> {
             own_address,
             config.datagram_limits,
             config.receive_buffer_bytes,
+            election_timeout_us,
             sealer,
         );
         let pace = ApplyPace::new();

@@ -28,6 +28,8 @@
 //!   On a path with a long queue, they usually show congestion. There, this limit applies only
 //!   after losses have made the window tiny (`starvation`).
 //!
+//! Even without losses, the window shrinks if a queue delays the heartbeats (`queue_limit`).
+//!
 //! A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
 //! millisecond. This also spares the buffers of routers.
@@ -36,6 +38,7 @@
 //! a snapshot as `send_window` allows. Small amounts may exceed the window (`bypass`).
 
 mod jitter;
+mod queue_limit;
 mod shortest_round_trip;
 mod starvation;
 #[cfg(test)]
@@ -47,6 +50,8 @@ use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 use jitter::Jitter;
 use shortest_round_trip::ShortestRoundTrip;
 use starvation::Starvation;
+
+pub use queue_limit::QueueLimit;
 
 /// The factor by which a loss reduces the window.
 const BETA: f64 = 0.7;
@@ -91,9 +96,6 @@ const WINDOWS_AT_HEAVY_LOSS: usize = 6;
 /// The limit of `send_window` for each millisecond of the shortest round trip time, in bytes. On
 /// short paths, a higher limit made large values 10 to 20 % slower.
 const SEND_WINDOW_PER_MS: usize = 1 << 20;
-/// The window shrinks while queues delay datagrams by more than this time, in microseconds, but not
-/// below `MIN_BYTES`. Otherwise a slow path with a large queue would cause timeouts in Raft.
-const MAX_QUEUE_US: u64 = 400_000;
 /// The receive buffer that Linux grants by default, in bytes. It is assumed until the receiver
 /// reports its own.
 const DEFAULT_BUFFER_BYTES: usize = 425_984;
@@ -128,6 +130,7 @@ pub(super) struct CongestionWindow {
     /// Length of the shortest full datagrams in flight.
     datagram_bytes: usize,
     buffer_bytes: usize,
+    queue_limit: QueueLimit,
     round_trip_us: u64,
     shortest_round_trip: ShortestRoundTrip,
     jitter: Jitter,
@@ -261,6 +264,7 @@ impl CongestionWindow {
         let mut window = CongestionWindow {
             datagram_bytes,
             buffer_bytes: DEFAULT_BUFFER_BYTES,
+            queue_limit: QueueLimit::MAX,
             round_trip_us: 0,
             shortest_round_trip: ShortestRoundTrip::default(),
             jitter: Jitter::default(),
@@ -295,6 +299,11 @@ impl CongestionWindow {
         self.limit();
     }
 
+    /// Sets the longest queue that this window may cause.
+    pub(super) fn set_queue_limit(&mut self, limit: QueueLimit) {
+        self.queue_limit = limit;
+    }
+
     /// Sets the measured round trip time.
     pub(super) fn set_round_trip(&mut self, round_trip_us: u64) {
         self.round_trip_us = round_trip_us;
@@ -305,7 +314,7 @@ impl CongestionWindow {
         self.jitter.add(now.since(sent_at), self.round_trip_us.max(MIN_MEASUREMENT_US), now);
         let before_us = self.shortest_round_trip.recent_us();
         self.shortest_round_trip.on_answered(sent_at, now);
-        if self.shortest_round_trip.recent_us() > before_us + MAX_QUEUE_US {
+        if self.shortest_round_trip.recent_us() > before_us + self.queue_limit.delay_us {
             // The window has shrunk because a longer route looked like a queue. Let it grow again.
             self.slow_start_below = f64::MAX;
         }
@@ -395,9 +404,15 @@ impl CongestionWindow {
         self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
         self.shortest_round_trip.add(self.round_trip_us);
         self.pause_if_due(now);
-        let queue_us = self.round_trip_us.saturating_sub(self.shortest_round_trip.recent_us());
-        if queue_us > MAX_QUEUE_US && self.bytes >= MIN_BYTES {
-            return self.shrink(acked);
+        let shortest_us = self.shortest_round_trip.recent_us();
+        let queue_us = self.round_trip_us.saturating_sub(shortest_us);
+        if self.bytes >= self.queue_limit.min_window_bytes {
+            if queue_us > self.queue_limit.delay_us {
+                return self.shrink(acked);
+            }
+            if queue_us > self.queue_limit.slow_start_delay_us(shortest_us) {
+                self.slow_start_below = self.slow_start_below.min(self.bytes);
+            }
         }
         if !was_full {
             return;
@@ -441,8 +456,9 @@ impl CongestionWindow {
     /// Reduces the window because the queue on the path is too long. The acknowledgements of one
     /// round trip reduce it as much as a loss, but not below the size that the current rate allows.
     fn shrink(&mut self, acked: f64) {
-        let allowed_us = self.shortest_round_trip.recent_us() + MAX_QUEUE_US;
-        let allowed = (self.arrivals.bytes_per_us() * allowed_us as f64).max(MIN_BYTES);
+        let QueueLimit { delay_us, min_window_bytes } = self.queue_limit;
+        let allowed_us = self.shortest_round_trip.recent_us() + delay_us;
+        let allowed = (self.arrivals.bytes_per_us() * allowed_us as f64).max(min_window_bytes);
         self.bytes = (self.bytes - (1.0 - BETA) * acked).max(allowed.min(self.bytes));
         (self.slow_start_below, self.previous_max) = (self.bytes, self.bytes);
         self.epoch = None;

@@ -23,6 +23,7 @@ use crate::raft::message::{
 };
 use crate::raft::message_size::MIN_LONG_MESSAGE_BYTES;
 
+use super::congestion::QueueLimit;
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
 use super::datagram_writer::{APPEND_OVERHEAD_BYTES, DatagramWriter, SendContext};
@@ -48,6 +49,7 @@ pub struct Transport {
     own_address: SocketAddr,
     own: NodeInstance,
     limits: DatagramLimits,
+    election_timeout_us: u64,
     links: Vec<Link>,
     /// Greater than all message and acknowledgement numbers of removed links.
     next_number: u64,
@@ -107,18 +109,20 @@ struct Link {
 
 impl Transport {
     /// Creates the transport of the node instance `own`. `receive_buffer_bytes` is the size of its
-    /// socket buffer.
+    /// socket buffer. The queues in the network must stay shorter than `election_timeout_us`.
     pub fn new(
         own: NodeInstance,
         own_address: SocketAddr,
         limits: DatagramLimits,
         receive_buffer_bytes: usize,
+        election_timeout_us: u64,
         sealer: DatagramSealer,
     ) -> Transport {
         Transport {
             own_address,
             own,
             limits,
+            election_timeout_us,
             links: Vec::new(),
             next_number: 0,
             context: SendContext::new(sealer, receive_buffer_bytes),
@@ -137,8 +141,15 @@ impl Transport {
     fn link_to(&mut self, address: SocketAddr) -> usize {
         self.find_link(address).unwrap_or_else(|| {
             self.links.push(Link::new(self.own_address, address, self.limits));
+            self.update_queue_limits();
             self.links.len() - 1
         })
+    }
+
+    /// Adapts the links to their number, because all of them may share one queue in the network.
+    fn update_queue_limits(&mut self) {
+        let limit = QueueLimit::new(self.election_timeout_us, self.links.len());
+        self.links.iter_mut().for_each(|link| link.fragment_sender.set_queue_limit(limit));
     }
 
     /// Returns the state of the queue for commands to the node at this address.
@@ -337,6 +348,7 @@ impl Transport {
             self.next_number = self.next_number.max(link.next_number());
             self.path_events.push(PathEvent::Removed(link.writer.address));
         }
+        self.update_queue_limits();
     }
 
     /// Drops the incomplete messages of which no new fragments arrive any more, and frees unused
@@ -581,7 +593,14 @@ mod tests {
     /// Returns the transport of node 1.
     fn transport(own_address: &str) -> Transport {
         let (own, limits) = (instance(1), DatagramLimits::WHOLE);
-        Transport::new(own, address(own_address), limits, 8 << 20, DatagramSealer::Checksum)
+        Transport::new(
+            own,
+            address(own_address),
+            limits,
+            8 << 20,
+            150_000,
+            DatagramSealer::Checksum,
+        )
     }
 
     /// Returns a message from node 1 to node 2.

@@ -26,6 +26,8 @@ struct Uplinks {
     routes: SimNetwork,
     faults: Faults,
     hosts: BusyHosts,
+    /// Otherwise, the timeouts are so long that no queue causes an election.
+    has_default_timeouts: bool,
 }
 
 /// Hosts that run their nodes only at random times.
@@ -53,9 +55,11 @@ impl BusyHosts {
 impl Network for Uplinks {
     fn configure(&self, config: &mut EngineConfig) {
         config.protocol.failure_timeout_us = None;
-        config.protocol.raft.heartbeat_us = SECOND;
-        config.protocol.raft.election_timeout_us = (10 * SECOND, 20 * SECOND);
         config.request_timeout_us = 300 * SECOND;
+        if !self.has_default_timeouts {
+            config.protocol.raft.heartbeat_us = SECOND;
+            config.protocol.raft.election_timeout_us = (10 * SECOND, 20 * SECOND);
+        }
     }
 
     fn is_checked(&self) -> bool {
@@ -92,6 +96,10 @@ struct Usage {
 
 impl Load {
     fn new(size: usize) -> Load {
+        Load::with_timeouts(size, false)
+    }
+
+    fn with_timeouts(size: usize, has_default_timeouts: bool) -> Load {
         let network = Uplinks {
             bytes_per_second: 1_000_000,
             free_at: vec![0; size],
@@ -99,6 +107,7 @@ impl Load {
             routes: SimNetwork::new(SimRng::new(1)),
             faults: Faults::NONE,
             hosts: BusyHosts { max_stall_us: 0, runs_at: vec![0; size], rng: SimRng::new(2) },
+            has_default_timeouts,
         };
         let mut cluster = EngineCluster::new(size, 1, network);
         let leader = cluster.wait_for_leader(None);
@@ -207,5 +216,21 @@ fn the_queue_that_eight_followers_share_does_not_grow() {
         load.run(600);
         let usage = load.run(120);
         assert!(usage.percent >= 85 && usage.longest_wait_ms <= max_wait_ms, "{usage:?}");
+    }
+}
+
+/// Found by a review: the heartbeats waited behind the entries, and each leader lost its majority
+/// within a second. Pitfall: queue-delays-heartbeats.
+#[test]
+fn a_busy_leader_keeps_its_role_behind_a_long_queue() {
+    for (size, megabits, round_trip_ms) in [(3, 20, 1), (3, 50, 20), (9, 20, 1)] {
+        let mut load = Load::with_timeouts(size, true);
+        load.cluster.network.bytes_per_second = megabits * 125_000;
+        load.set_routes(round_trip_ms, 0);
+        let term = load.cluster.raft(load.leader).term();
+        let usage = load.run(4);
+        let case = format!("{size} nodes at {megabits} Mbit/s: {usage:?}");
+        assert_eq!(load.cluster.raft(load.leader).term(), term, "{case}");
+        assert!(usage.percent >= 75 && usage.longest_wait_ms < 150, "{case}");
     }
 }

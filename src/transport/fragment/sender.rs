@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use crate::ids::Time;
 
 use super::super::bypass::{Bypass, BypassPath};
-use super::super::congestion::CongestionWindow;
+use super::super::congestion::{CongestionWindow, QueueLimit};
 use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::super::round_trip::RoundTrip;
 use super::parity::Restored;
@@ -158,6 +158,11 @@ impl FragmentSender {
     /// Sets whether the path connects two loopback addresses. The default is `false`.
     pub fn set_loopback(&mut self, is_loopback: bool) {
         self.bypass.set_loopback(is_loopback);
+    }
+
+    /// Sets the longest queue that this sender may cause on the path.
+    pub fn set_queue_limit(&mut self, limit: QueueLimit) {
+        self.window.set_queue_limit(limit);
     }
 
     /// Sets the size of the peer's socket buffer in bytes.
