@@ -279,19 +279,30 @@ impl Membership {
         };
         let Member { name, address, node_id, .. } = next.members.remove(position);
         if let Some(node_id) = node_id {
-            let has_name = |former: &RemovedMember| former.name == name;
-            let of_name = next.removed.iter().filter(|former| has_name(former)).count();
-            if of_name >= MAX_FORMER_OF_A_NAME {
-                next.removed.extract_if(.., |former| has_name(former)).next();
-            } else if next.removed.len() == MAX_FORMER {
-                // A node that was replaced by a member of the same name needs no notice.
-                let is_replaced = |former: &RemovedMember| next.named(&former.name).is_some();
-                let oldest = next.removed.iter().position(is_replaced).unwrap_or(0);
-                next.removed.remove(oldest);
-            }
-            next.removed.push(RemovedMember { name, address, node_id });
+            next.add_former(RemovedMember { name, address, node_id });
         }
         next
+    }
+
+    /// Adds a former member, and forgets another one if a limit is reached.
+    ///
+    /// A former member with a successor of the same name and address is forgotten first, because
+    /// the two cannot run at the same time. A former member at another address may still run. Once
+    /// it is forgotten, it can replace its successor.
+    fn add_former(&mut self, new: RemovedMember) {
+        let of_name = || self.removed.iter().enumerate().filter(|(_, old)| old.name == new.name);
+        if of_name().count() >= MAX_FORMER_OF_A_NAME {
+            let replaced = of_name().find(|(_, old)| old.address == new.address);
+            let (oldest, _) = replaced.or(of_name().next()).expect("the name has former members");
+            self.removed.remove(oldest);
+        } else if self.removed.len() == MAX_FORMER {
+            let is_replaced = |old: &RemovedMember| {
+                self.named(&old.name).is_some_and(|member| member.address == old.address)
+            };
+            let oldest = self.removed.iter().position(is_replaced).unwrap_or(0);
+            self.removed.remove(oldest);
+        }
+        self.removed.push(new);
     }
 
     /// Returns the number of voters that are in only one of the two memberships.
@@ -393,6 +404,40 @@ mod tests {
         let again =
             without.with(member("c", 3, MemberRole::PromotingLearner)).expect("an allowed change");
         assert!(!again.was_removed(NodeId(3)) && again.names(NodeId(3)));
+    }
+
+    /// Returns a membership in which `c` was removed and a new `c` was added at another address.
+    /// Also returns the new member.
+    fn with_successor_elsewhere(members: Membership) -> (Membership, Member) {
+        let address = ([127, 0, 0, 2], 1).into();
+        let successor = Member { address, ..member("c", 4, MemberRole::Learner) };
+        (members.without("c").with(successor.clone()).expect("room"), successor)
+    }
+
+    /// Found by a review: the removed node was forgotten after two more removals. It could then
+    /// return and replace the running member of its name.
+    #[test]
+    fn a_removed_member_is_remembered_if_its_name_is_used_at_another_address() {
+        let add_and_remove = |members: Membership, node_id: u64| {
+            let name = format!("w{node_id}");
+            members.with(member(&name, node_id, MemberRole::Learner)).expect("room").without(&name)
+        };
+        let full = (100..).take(MAX_FORMER).fold(three(), add_and_remove);
+        let (members, _) = with_successor_elsewhere(full);
+        let members = (200..).take(MAX_FORMER - 1).fold(members, add_and_remove);
+        assert!(members.was_removed(NodeId(3)));
+        assert!(!add_and_remove(members, 300).was_removed(NodeId(3)), "the list is limited");
+    }
+
+    #[test]
+    fn a_removed_member_is_remembered_if_its_successor_often_loses_its_log() {
+        let (mut members, successor) = with_successor_elsewhere(three());
+        for node_id in 100..120 {
+            let restarted = Member { node_id: Some(NodeId(node_id)), ..successor.clone() };
+            members = members.with(restarted).expect("room");
+        }
+        assert!(members.was_removed(NodeId(3)));
+        assert_eq!(members.removed.len(), MAX_FORMER_OF_A_NAME);
     }
 
     #[test]
