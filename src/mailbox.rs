@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use mio::Waker;
@@ -194,6 +195,8 @@ pub(crate) struct PublishedStatus {
     /// Number of liveness changes. If it is unchanged, the liveness of the members is up to date.
     pub(crate) liveness_version: u64,
     pub(crate) quorum_at: Option<Moment>,
+    /// Expected interval between the heartbeats of the leader.
+    pub(crate) heartbeat: Duration,
     pub(crate) waiting_for: Vec<String>,
     /// The node id that this node voted for.
     pub(crate) vote: Option<NodeId>,
@@ -279,6 +282,7 @@ impl PublishedStatus {
             fencing_token: None,
             liveness_version: 0,
             quorum_at: None,
+            heartbeat: Duration::ZERO,
             waiting_for: Vec::new(),
             vote: None,
             voted_for: None,

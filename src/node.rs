@@ -375,7 +375,7 @@ impl RaftNode {
             state_age: published.state_fresh_at.map(time_since),
             unapplied_commits: published.unapplied_commits,
             machine_busy_for: published.machine_busy_at.map(time_since),
-            heartbeat: Duration::from_micros(self.inner.config.settings().heartbeat_us),
+            heartbeat: published.heartbeat,
             cluster_name: self.inner.config.settings().cluster_name.clone(),
             last_index: published.last_index,
             election_in: published.election_at.filter(|_| is_running).map(|at| at.since(now)),

@@ -117,7 +117,7 @@ pub struct Status {
     pub(crate) unapplied_commits: u64,
     /// Time since the state machine last returned a result. `None` if it has no work.
     pub(crate) machine_busy_for: Option<Duration>,
-    /// Interval between the heartbeats of a leader.
+    /// Heartbeat interval of the leader, or of this node if that is longer.
     pub(crate) heartbeat: Duration,
     /// Name of the cluster in the config, if there is one.
     pub(crate) cluster_name: Option<String>,

@@ -284,6 +284,8 @@ pub struct Peer {
     /// The fingerprint of the voters in its config file at that time.
     voters_in_file: u64,
     versions: SupportedVersions,
+    /// The heartbeat interval of the verified instance, in microseconds. It is not validated.
+    pub heartbeat_us: u64,
     /// When the verified instance was last heard.
     pub heard_at: Option<Time>,
     /// When a message of any instance was last processed. `heard_at` can be much earlier, because
@@ -571,6 +573,7 @@ impl PeerTable {
         (peer.is_uninitialized, peer.cluster) = (hello.is_uninitialized, cluster);
         peer.is_foreign = is_foreign;
         (peer.voters_in_file, peer.versions) = (hello.voters, hello.versions);
+        peer.heartbeat_us = hello.settings.heartbeat_us;
         peer.claimed = None;
         peer.is_challenge_needed = false;
         peer.has_stale_boot_id = false;
@@ -855,6 +858,7 @@ impl Peer {
             cluster: ClusterId(0),
             voters_in_file: 0,
             versions: SupportedVersions::default(),
+            heartbeat_us: 0,
             heard_at: None,
             active_at: None,
             claimed: None,

@@ -139,6 +139,16 @@ impl Protocol {
         }
     }
 
+    /// Returns the heartbeat interval of the leader, or the own one if that is longer, in
+    /// microseconds. They differ while a new config is rolled out. The interval of the leader is
+    /// limited to the longest one that fits the own election timeout (`membership::settings`).
+    pub fn expected_heartbeat_us(&self) -> u64 {
+        let leader = self.leader().and_then(|leader| self.peers.by_node_id(leader));
+        let limit_us = self.config.raft.election_timeout_us.0 / 2;
+        let of_leader_us = leader.map_or(0, |leader| leader.heartbeat_us.min(limit_us));
+        of_leader_us.max(self.config.raft.heartbeat_us)
+    }
+
     /// Returns a function that returns the period in which this node suspects a member, because the
     /// member is overdue. The period is valid until this node receives the next message. A leader
     /// can suspect any member, and other nodes only the leader. A node that has lost contact with
@@ -148,7 +158,7 @@ impl Protocol {
             .quorum_at(now)
             .zip(self.config.failure_timeout_us)
             .map(|(at, timeout_us)| at.plus(timeout_us + 1));
-        let overdue_after_us = overdue_after_us(self.config.raft.heartbeat_us);
+        let overdue_after_us = overdue_after_us(self.expected_heartbeat_us());
         move |node_id| {
             let silent_since = match self.leader_state().zip(self.duties.as_ref()) {
                 Some((leader, duties)) => {

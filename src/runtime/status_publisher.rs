@@ -50,6 +50,7 @@ impl<'a> StatusPublisher<'a> {
         let mut published = self.mailbox.published.lock();
         published.publish_entry(engine.newest());
         published.quorum_at = raft.quorum_at(now).filter(|time| time.0 > 0).map(moment);
+        published.heartbeat = Duration::from_micros(raft.expected_heartbeat_us());
         let (commit_index, last_index) = (raft.commit_index().0, raft.log().last_index().0);
         if !engine.waits_for_commit() {
             published.commit_stalled_at = None;

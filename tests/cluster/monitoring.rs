@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use crossbeam_channel::Receiver;
 use kontiki::{
-    BoxError, Entry, Fatal, Health, Metric, MetricValue, RaftNode, Replicated, Request,
+    BoxError, Config, Entry, Fatal, Health, Metric, MetricValue, RaftNode, Replicated, Request,
     StateMachine, prometheus,
 };
 use serde_json::{Value, json};
 
 use crate::common::machine::Tally;
 use crate::common::single::{single_node_config, start_node};
-use crate::common::{ClusterBuilder, ask, state, until};
+use crate::common::{ClusterBuilder, address, ask, ms, state, until, until_some};
 
 fn metrics(node: &RaftNode, name: &str) -> Vec<Metric> {
     let metrics = node.check_committed_entry().metrics();
@@ -229,4 +229,20 @@ fn a_node_with_a_state_machine_is_ready_after_its_first_reply() {
         ask(&node, json!(1));
         assert_eq!(node.check_committed_entry().health(), Health::Ready);
     }
+}
+
+/// Found by a review: while a shorter heartbeat interval was rolled out, the first node with the
+/// new config never became ready.
+#[test]
+fn a_follower_is_ready_between_the_heartbeats_of_a_slower_leader() -> Result<(), BoxError> {
+    let config = Config::new([("node0", address()), ("node1", address())])?
+        .election_timeout(ms(10_000), ms(20_000))?;
+    let _leader = start_node(&config.clone().heartbeat(ms(3_000))?, "node0");
+    let follower = start_node(&config, "node1");
+    let status = until_some("a state that is two seconds old", || {
+        Some(follower.check_committed_entry()).filter(|status| status.state_age > Some(ms(2_000)))
+    });
+    assert_eq!(status.health(), Health::Ready);
+    assert!(status.has_rejoined());
+    Ok(())
 }

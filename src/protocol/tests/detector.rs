@@ -134,6 +134,21 @@ fn a_follower_knows_in_advance_when_it_will_suspect_its_leader() {
     assert!(!suspicion.contains(&now) && suspicion.contains(&now.plus(76 * MS)));
 }
 
+/// The heartbeat intervals differ while a new config is rolled out.
+#[test]
+fn a_follower_does_not_suspect_a_leader_with_a_longer_heartbeat_interval() {
+    let mut world = World::new(Plan { failure_timeout_us: Some(1_000 * MS), ..Plan::voters(3) });
+    world.nodes[0].heartbeat_us = Some(70 * MS);
+    world.nodes[1].heartbeat_us = Some(10 * MS);
+    world.start_nodes(0..3);
+    world.run_until(1_000 * MS, "a leader", World::is_settled);
+    assert_eq!(world.leaders(), [0]);
+    for _ in 0..500 {
+        world.run_for(MS);
+        assert_eq!(suspected_by(&world, 1), [] as [usize; 0]);
+    }
+}
+
 /// A member that the leader does not hear is declared down. It can detect this although it still
 /// hears the leader: its last contact with the majority becomes old.
 #[test]

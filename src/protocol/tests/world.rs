@@ -49,6 +49,10 @@ pub struct Node {
     pub versions: SupportedVersions,
     /// `max_feature_level` in its config from its next start on.
     pub max_feature_level: Option<u32>,
+    /// The heartbeat interval from its next start on. `None` selects the default.
+    pub heartbeat_us: Option<u64>,
+    /// The election timeouts from its next start on. `None` selects the default.
+    pub election_timeout_us: Option<(u64, u64)>,
     /// Node ids of the logs that the node has lost, the newest last.
     pub lost_node_ids: Vec<NodeId>,
     /// Microseconds by which the node's clock is ahead of the world's clock.
@@ -196,6 +200,7 @@ impl World {
         let own = node(node_index);
         let others = (0..count).map(node).filter(|other| other.name != own.name).collect();
         let defaults = ProtocolConfig::with_defaults(own, others);
+        let Node { heartbeat_us, election_timeout_us, .. } = self.nodes[node_index];
         ProtocolConfig {
             cluster_name: self.nodes[node_index].cluster_name.clone(),
             versions: self.nodes[node_index].versions,
@@ -203,11 +208,13 @@ impl World {
             failure_timeout_us: self.plan.failure_timeout_us,
             bootstrap_by_majority: self.plan.by_majority,
             raft: RaftConfig {
+                heartbeat_us: heartbeat_us.unwrap_or(defaults.raft.heartbeat_us),
+                election_timeout_us: election_timeout_us
+                    .unwrap_or(defaults.raft.election_timeout_us),
                 tail_entries: self.plan.tail_entries,
                 append_bytes: self.plan.append_bytes,
                 snapshot_bytes_per_second: self.plan.snapshot_rate,
                 unapplied: self.plan.unapplied,
-                ..defaults.raft
             },
             ..defaults
         }
