@@ -19,12 +19,17 @@ const LEADER_STALL_US: u64 = 3_000_000;
 /// The same for other nodes. It is shorter because they apply each entry a little later. So an
 /// entry that blocks all nodes causes no election.
 const FOLLOWER_STALL_US: u64 = 2_000_000;
+/// A timeout that is missed by more than this restarts the timeouts of stalls, even if the election
+/// timeout is longer, in microseconds. It must be shorter than each of them.
+const MAX_DELAY_US: u64 = 1_000_000;
 
 /// The times from which stalls are measured.
 #[derive(Clone, Debug)]
 pub(super) struct StallDetector {
     /// When this node was started, or last continued after a long suspension.
     pub(super) resumed_at: Time,
+    /// Like `resumed_at`, but includes suspensions that are shorter than the election timeout.
+    running_since: Time,
     /// The time of the last message or tick.
     active_at: Time,
     /// Since when the state machine has been working without a result.
@@ -37,6 +42,7 @@ impl StallDetector {
     pub(super) fn new(now: Time) -> StallDetector {
         StallDetector {
             resumed_at: now,
+            running_since: now,
             active_at: now,
             machine_busy_since: None,
             is_disk_reported: false,
@@ -45,7 +51,7 @@ impl StallDetector {
 
     /// Returns for how long the state machine has worked without a result, in microseconds.
     fn machine_busy_us(&self, now: Time) -> u64 {
-        self.machine_busy_since.map_or(0, |since| now.since(since.max(self.resumed_at)))
+        self.machine_busy_since.map_or(0, |since| now.since(since.max(self.running_since)))
     }
 }
 
@@ -78,13 +84,24 @@ impl Protocol {
     }
 
     /// Detects a suspension of this node: it has missed a timeout by more than the longest election
-    /// timeout. Messages are checked too, because one that has waited in the socket restarts the
+    /// timeout, or by more than `MAX_DELAY_US`. An idle node misses no timeout, however long it
+    /// sleeps. Messages are checked too, because one that has waited in the socket restarts the
     /// missed timeout before the next tick.
     fn detect_suspension(&mut self, now: Time) {
-        let is_long_ago = |at: Time| now.since(at) > self.config.raft.election_timeout_us.1;
+        let longest_us = self.config.raft.election_timeout_us.1;
+        let limit_us = longest_us.min(MAX_DELAY_US);
+        let inactive_us = now.since(self.stalls.active_at);
         // The first condition is cheaper, and is false for most messages.
-        if is_long_ago(self.stalls.active_at) && self.raft_deadline().is_some_and(is_long_ago) {
-            self.stalls.resumed_at = now;
+        if inactive_us > limit_us
+            && let Some(deadline) = self.raft_deadline()
+        {
+            let delay_us = now.since(deadline).min(inactive_us);
+            if delay_us > limit_us {
+                self.stalls.running_since = now;
+            }
+            if delay_us > longest_us {
+                self.stalls.resumed_at = now;
+            }
         }
         self.stalls.active_at = now;
     }
@@ -122,7 +139,11 @@ impl Protocol {
     /// of this node does not count, unless the disk was stalled before.
     fn disk_silent_since(&self) -> Option<Time> {
         let since = self.writes().waiting_since()?;
-        Some(if self.stalls.is_disk_reported { since } else { since.max(self.stalls.resumed_at) })
+        Some(if self.stalls.is_disk_reported {
+            since
+        } else {
+            since.max(self.stalls.running_since)
+        })
     }
 
     fn disk_stall_timeout_us(&self) -> u64 {

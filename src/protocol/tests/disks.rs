@@ -98,6 +98,24 @@ fn a_suspension_during_a_write_is_not_a_hanging_disk() {
     assert_eq!((world.role(0), world.warnings(0).len()), (Some(Role::Follower), 1));
 }
 
+/// Found by a review: a disk hangs after ten seconds at the latest, but only a suspension of more
+/// than an election timeout was detected. The sleep between two heartbeats is no suspension.
+#[test]
+fn a_suspension_shorter_than_the_election_timeout_is_not_a_hanging_disk() {
+    let mut world = World::new(Plan::voters(1));
+    world.nodes[0].heartbeat_us = Some(2_000 * MS);
+    world.nodes[0].election_timeout_us = Some((20_000 * MS, 30_000 * MS));
+    world.start(0);
+    world.run_until(1_000 * MS, "a leader", World::is_settled);
+    world.nodes[0].holds_writes = true;
+    world.propose(0, "x");
+    world.nodes[0].clock_offset += 11_000 * MS;
+    world.run_for(9_900 * MS);
+    assert_eq!((world.role(0), world.warnings(0)), (Some(Role::Leader), Vec::new()));
+    world.run_for(2_200 * MS);
+    assert_eq!((world.role(0), world.warnings(0).len()), (Some(Role::Follower), 1));
+}
+
 /// A slow disk that completes one write after the other does not count as hanging.
 #[test]
 fn a_slow_disk_does_not_hang() {
