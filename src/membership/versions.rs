@@ -12,8 +12,8 @@
 //! The membership in the log contains the feature level and the program version of the cluster. The
 //! leader raises them when all members have supported a higher one for some seconds, but the
 //! feature level at most to `max_feature_level` in its config. They never decrease, so a node that
-//! does not support them cannot take part any more. Members that have never been started do not
-//! count.
+//! does not support them cannot take part any more. Members that have not joined yet count only
+//! while they run.
 
 use std::fmt;
 
@@ -93,6 +93,14 @@ impl Default for ClusterVersions {
 }
 
 impl ClusterVersions {
+    /// Returns the lower feature level and the lower program version of the two.
+    pub fn common(self, other: ClusterVersions) -> ClusterVersions {
+        ClusterVersions {
+            features: self.features.min(other.features),
+            program: self.program.min(other.program),
+        }
+    }
+
     /// Returns the versions after the next change, if all members support at least `lowest`. The
     /// feature level rises by at most one, because only neighbouring levels are tested together.
     pub fn raised(self, lowest: ClusterVersions) -> ClusterVersions {

@@ -55,6 +55,47 @@ fn versions_rise_when_all_members_support_them() {
     assert!((0..4).all(|node_index| agreed(&world, node_index) == after));
 }
 
+/// Found by a review: learners have no node id in the bootstrap record, so their versions were
+/// ignored. The learner then stopped.
+#[test]
+fn a_new_cluster_uses_the_versions_of_its_oldest_learner() {
+    let (old, new) = (versions((1, 1), 1), versions((1, 2), 2));
+    let mut world = started(Plan::voters(3).learners(1), &[new, new, new, old]);
+    world.run_for(12_000 * MS);
+    assert_eq!(agreed(&world, 0), ClusterVersions { features: 1, program: 1 });
+    assert_eq!(world.protocol(3).failure(), None);
+}
+
+/// The voters would stop if the cluster used the feature level of this learner.
+#[test]
+fn a_new_cluster_ignores_a_learner_without_a_common_feature_level() {
+    let (old, new) = (versions((1, 1), 1), versions((2, 3), 2));
+    let mut world = World::new(Plan::voters(3).learners(1));
+    world.expects_failures = true;
+    for (node_index, versions) in [new, new, new, old].into_iter().enumerate() {
+        world.nodes[node_index].versions = versions;
+        world.start(node_index);
+    }
+    world.run_for(2_000 * MS);
+    assert_eq!(agreed(&world, 0), ClusterVersions { features: 3, program: 2 });
+}
+
+#[test]
+fn a_learner_that_stops_before_the_bootstrap_does_not_keep_the_versions_low() {
+    let mut world = World::new(Plan::voters(3).learners(1));
+    for (node, program) in world.nodes.iter_mut().zip([2, 2, 2, 1]) {
+        node.versions = versions((1, 1), program);
+    }
+    world.start_nodes([0, 1, 3]);
+    world.run_for(500 * MS);
+    world.crash(3);
+    // After a more recent answer, the leader would record the node id of the learner.
+    world.run_for(1_500 * MS);
+    world.start(2);
+    world.run_for(15_000 * MS);
+    assert_eq!(agreed(&world, 0).program, 2);
+}
+
 /// Somebody has started another instance of a member with an empty directory by mistake. It keeps
 /// sending messages under this name, and the real member needs some time to answer the challenge.
 #[test]
