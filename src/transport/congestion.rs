@@ -462,6 +462,7 @@ impl CongestionWindow {
         self.bytes = (self.bytes - (1.0 - BETA) * acked).max(allowed.min(self.bytes));
         (self.slow_start_below, self.previous_max) = (self.bytes, self.bytes);
         self.epoch = None;
+        self.limit();
     }
 
     /// Returns the longest round trip that still counts as one with a short queue, on a path with

@@ -306,6 +306,19 @@ fn the_window_shrinks_when_the_path_becomes_slower() {
     assert!(sizes[20..].iter().all(|size| (500..600).contains(size)), "{sizes:?}");
 }
 
+/// Found by a review: with short election timeouts, the window became smaller than a datagram on
+/// loopback. Nothing was sent any more, so it never grew again.
+#[test]
+fn a_long_queue_leaves_room_for_the_longest_datagrams() {
+    let mut window = CongestionWindow::new(60_000);
+    window.set_queue_limit(QueueLimit::new(20_000, 2));
+    for (second, round_trip_us) in (1..).zip([100].into_iter().chain([50_000; 25])) {
+        window.set_round_trip(round_trip_us);
+        window.on_acked(60_000, true, Time(second * 1_000_000));
+    }
+    assert_eq!(window.datagrams(), MIN_DATAGRAMS);
+}
+
 /// Frequent losses count as congestion. When they become rare, the window grows again.
 #[test]
 fn frequent_losses_reduce_the_window() {
