@@ -300,7 +300,7 @@ impl Applier {
 /// applied and other work follows. The caller sets `ApplyResult::duration_us`. It measures the
 /// speed of `apply`, so it must not include slow queries or snapshots.
 ///
-/// Calls `has_time` before each query that is no condition. If it returns `false`, the remaining
+/// Calls `has_time` before each query except conditions. If it returns `false`, the remaining
 /// queries are postponed.
 pub(crate) fn perform(
     replica: &mut ReplicatedState,

@@ -13,7 +13,7 @@
 //! repetition only if no later request follows.
 //!
 //! A job spends only `JOB_QUERIES_US` on queries, so that they do not block commands. It postpones
-//! the other ones to the next job. Those that have expired by then are dropped.
+//! the other ones to the next job. A query that has expired by then is dropped.
 //!
 //! A condition is a local query that may have no answer yet (`conditions`).
 
@@ -107,8 +107,8 @@ pub(in crate::engine) struct Queries<T> {
     confirmed: Vec<(Index, Vec<PendingQuery<T>>)>,
     /// Queries that need no read index.
     local: Vec<PendingQuery<T>>,
-    /// Queries that were passed to the state machine, sorted by number. Their replies usually
-    /// arrive in this order. Contains no conditions.
+    /// Queries that were passed to the state machine, sorted by number. Their replies arrive in
+    /// this order. Contains no conditions.
     applying: VecDeque<(u64, ApplyingQuery<T>)>,
     /// The contents of the queries in `applying` that the last job has postponed.
     postponed: Vec<(u64, StateQuery)>,
@@ -231,7 +231,13 @@ impl<T> Queries<T> {
     ) -> Vec<(u64, StateQuery)> {
         let mut ready = self.conditions.due_after(applied);
         self.start_conditions(fresh_at, &mut ready);
-        let nearly_expired = self.resume_postponed(&mut ready, now);
+        // Queries that may expire during this job come last. Under overload, the oldest query is
+        // always about to expire, and each answer would be just too late.
+        let (nearly_expired, postponed) = self
+            .take_postponed()
+            .into_iter()
+            .partition(|(query, _)| query.deadline.at.since(now) <= 2 * JOB_QUERIES_US);
+        self.resume(postponed, &mut ready);
         let mut start = |queries: &mut Vec<PendingQuery<T>>, room: &mut usize, fresh_at| {
             let count = queries.len().min(*room);
             *room -= count;
@@ -256,7 +262,7 @@ impl<T> Queries<T> {
         });
         start(&mut self.local, &mut local_room, fresh_at);
         self.is_limited = room == 0 || local_room == 0;
-        ready.extend(nearly_expired);
+        self.resume(nearly_expired, &mut ready);
         ready
     }
 
@@ -265,27 +271,25 @@ impl<T> Queries<T> {
         self.postponed.extend(queries);
     }
 
-    /// Adds the postponed queries to `ready`, but returns those that may expire during the next
-    /// job. They come last: under overload, each answer would otherwise be just too late.
-    fn resume_postponed(
-        &mut self,
-        ready: &mut Vec<(u64, StateQuery)>,
-        now: Time,
-    ) -> Vec<(u64, StateQuery)> {
-        let mut nearly_expired = Vec::new();
-        for query in std::mem::take(&mut self.postponed) {
-            let Some(position) = self.position(query.0) else { continue };
-            match self.applying[position].1.deadline.at.since(now) > 2 * JOB_QUERIES_US {
-                true => ready.push(query),
-                false => nearly_expired.push(query),
-            }
-        }
-        nearly_expired
+    /// Removes the postponed queries that have not ended from `applying`, and returns them.
+    fn take_postponed(&mut self) -> Vec<(ApplyingQuery<T>, StateQuery)> {
+        let postponed = std::mem::take(&mut self.postponed).into_iter();
+        postponed
+            .filter_map(|(number, content)| Some((self.take_applying(number)?, content)))
+            .collect()
     }
 
-    /// Returns the position of a query in `applying`.
-    fn position(&self, number: u64) -> Option<usize> {
-        self.applying.binary_search_by_key(&number, |(number, _)| *number).ok()
+    /// Adds postponed queries to `ready`. They get new numbers, so that they are answered in order.
+    fn resume(
+        &mut self,
+        queries: Vec<(ApplyingQuery<T>, StateQuery)>,
+        ready: &mut Vec<(u64, StateQuery)>,
+    ) {
+        for (query, content) in queries {
+            self.last_number += 1;
+            self.applying.push_back((self.last_number, query));
+            ready.push((self.last_number, content));
+        }
     }
 
     /// Moves the new conditions from `local` to `conditions`, and adds them to `ready`.
@@ -309,9 +313,9 @@ impl<T> Queries<T> {
             return self.applying.pop_front().map(|(_, query)| query);
         }
         // Usually, this is a condition, or a query that has expired.
-        match self.position(number) {
-            Some(position) => self.applying.remove(position).map(|(_, query)| query),
-            None => self.conditions.remove(number),
+        match self.applying.binary_search_by_key(&number, |(number, _)| *number) {
+            Ok(position) => self.applying.remove(position).map(|(_, query)| query),
+            Err(_) => self.conditions.remove(number),
         }
     }
 
