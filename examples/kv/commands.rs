@@ -120,7 +120,7 @@ impl Budget {
         key: &[u8],
         found: &mut Vec<Frame>,
     ) -> Result<(), Frame> {
-        self.spend(STEPS_PER_KEY + pattern.len() as u64 * key.len() as u64)?;
+        self.spend(pattern.len() as u64 * key.len() as u64)?;
         if matches(pattern, key) {
             found.push(self.bulk(Some(key.to_vec()))?);
         }
@@ -197,7 +197,8 @@ pub fn read(storage: &dyn Storage, words: &Words, budget: &mut Budget) -> Result
         }
         (b"DBSIZE", []) => Ok(count(storage.len())),
         (b"KEYS", [pattern]) => {
-            budget.spend(1)?; // before all keys are visited
+            // All keys are visited, even after an error.
+            budget.spend(1 + STEPS_PER_KEY * storage.len() as u64)?;
             let (mut found, mut value_bytes) = (Ok(Vec::new()), 0);
             storage.for_each(&mut |key, value| {
                 value_bytes += value.len() as u64;

@@ -503,6 +503,21 @@ fn requests_that_need_too_much_work_are_refused() {
     assert_eq!(apply(vec![&["EXISTS", &long]]), [Frame::Integer(1)]);
 }
 
+/// Found by a review: after the replies had become too long, `KEYS` visited all keys for free.
+#[test]
+fn keys_count_as_work_even_if_they_do_not_fit_into_the_reply() {
+    let mut store = Store::new(Box::new(Memory::default()));
+    let mut apply = |commands: Vec<Vec<&str>>| {
+        let words = |words: Vec<&str>| words.iter().map(|word| word.as_bytes().to_vec()).collect();
+        let entry = Entry::new(1, 1, &()).unwrap();
+        store.apply(Commands(commands.into_iter().map(words).collect()), &entry).unwrap().0
+    };
+    let keys: Vec<String> = (0..10_000).map(|number| format!("{number:0100}")).collect();
+    apply(keys.iter().map(|key| vec!["SET", key, ""]).collect());
+    let refused = commands::error("ERR this request needs too much work");
+    assert_eq!(apply(vec![vec!["KEYS", "*"]; 2_000]).pop(), Some(refused));
+}
+
 /// A database reads the value together with its key, even if a command needs only the key.
 #[test]
 fn commands_that_need_only_keys_count_the_values_as_work() {
