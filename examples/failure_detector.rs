@@ -32,7 +32,7 @@ const JOB_DURATION: Duration = Duration::from_millis(200);
 const PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Default, Serialize, Deserialize)]
-struct Jobs {
+pub(crate) struct Jobs {
     /// The members that are up, each with the index of the entry that marked it up.
     up: BTreeMap<String, u64>,
     open: BTreeSet<u64>,
@@ -43,22 +43,16 @@ struct Jobs {
 }
 
 #[derive(Serialize, Deserialize)]
-enum JobCommand {
+pub(crate) enum JobCommand {
+    /// Adds jobs. Known ones are ignored, so the command can be repeated after an error.
     Add(Vec<u64>),
     /// Assigns a job to a worker, and returns its number. The worker receives the same job until it
     /// has finished it, so the command can be repeated after an error. `up_since` is the
     /// `Status::fencing_token` of the worker.
-    Take {
-        worker: String,
-        up_since: u64,
-    },
+    Take { worker: String, up_since: u64 },
     /// Reports a result with the `up_since` of the assignment. If the worker was marked down since
     /// then, another worker receives the job, and this result is refused.
-    Finish {
-        job: u64,
-        worker: String,
-        up_since: u64,
-    },
+    Finish { job: u64, worker: String, up_since: u64 },
 }
 
 impl Replicated for Jobs {
@@ -67,7 +61,9 @@ impl Replicated for Jobs {
     fn apply(&mut self, command: JobCommand, _: &Entry) -> Result<Option<u64>, Fatal> {
         Ok(match command {
             JobCommand::Add(jobs) => {
-                self.open.extend(jobs);
+                let is_assigned = |job: &u64| self.assigned.values().any(|other| other == job);
+                let is_new = |job: &u64| !self.done.contains_key(job) && !is_assigned(job);
+                self.open.extend(jobs.into_iter().filter(is_new));
                 None
             }
             JobCommand::Take { worker, up_since } => {

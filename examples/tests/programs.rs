@@ -13,9 +13,13 @@ use std::time::{Duration, Instant, SystemTime};
 use kontiki::{Client, Config, Entry, Liveness, RaftNode, Replicated, Request, RequestError};
 use serde_json::{Value, json};
 
+use crate::failure_detector::{JobCommand, Jobs};
 use crate::scheduler::{Schedule, run_jobs};
 use crate::structures::{Command, Leadership, Shared, campaign};
 
+#[path = "../failure_detector.rs"]
+#[allow(dead_code)] // `main`
+mod failure_detector;
 #[path = "../health.rs"]
 #[allow(dead_code)] // `main`
 mod health;
@@ -284,6 +288,22 @@ fn jobs_run_once_per_period_if_the_clock_is_set_back() {
         _ => a.node().stop(),
     });
     assert_eq!(periods.into_inner().expect("no panic"), [99, 100]);
+}
+
+/// Found by a review: the worker received the job again, but could not report it with the same id.
+#[test]
+fn a_job_that_is_added_again_runs_once() {
+    let mut jobs = Jobs::default();
+    jobs.on_liveness_change("a", Liveness::new(true, 1));
+    let entry = Entry::new(2, 1, &()).expect("a valid entry");
+    let mut apply = |command| jobs.apply(command, &entry).expect("the node continues");
+    let take = || JobCommand::Take { worker: "a".to_string(), up_since: 1 };
+    apply(JobCommand::Add(vec![7]));
+    assert_eq!(apply(take()), Some(7));
+    apply(JobCommand::Add(vec![7]));
+    apply(JobCommand::Finish { job: 7, worker: "a".to_string(), up_since: 1 });
+    apply(JobCommand::Add(vec![7]));
+    assert_eq!(apply(take()), None);
 }
 
 /// A run was recorded in a later period, because the clock of a node was wrong.
