@@ -66,7 +66,7 @@ impl Replicated for Schedule {
 /// Returns whether a job must run in this period. If the last period is far in the future, a clock
 /// was wrong when it was recorded.
 fn is_due(last_period: Option<&u64>, period: u64) -> bool {
-    last_period.is_none_or(|last| *last < period || *last > period + 1)
+    last_period.is_none_or(|last| *last < period || *last > period.saturating_add(1))
 }
 
 /// Returns the number of the period that contains this time.

@@ -399,7 +399,7 @@ impl Config {
     ///
     /// impl StateMachine for Sum {
     ///     fn apply(&mut self, entry: &Entry) -> Value {
-    ///         self.0 += entry.parse::<i64>().unwrap_or(0);
+    ///         self.0 = self.0.saturating_add(entry.parse().unwrap_or(0));
     ///         json!(self.0)
     ///     }
     ///     // query, snapshot, restore: as in the example of `StateMachine`

@@ -121,7 +121,7 @@ impl<M: StateMachine> Client<M> {
     /// #     type Command = i64;
     /// #     type Reply = i64;
     /// #     fn apply(&mut self, amount: i64, _: &Entry) -> Result<i64, Fatal> {
-    /// #         self.0 += amount;
+    /// #         self.0 = self.0.saturating_add(amount);
     /// #         Ok(self.0)
     /// #     }
     /// # }

@@ -58,7 +58,7 @@
 //!     type Command = u64;
 //!     type Reply = u64;
 //!     fn apply(&mut self, amount: u64, _: &Entry) -> Result<u64, Fatal> {
-//!         self.0 += amount;
+//!         self.0 = self.0.saturating_add(amount);
 //!         Ok(self.0)
 //!     }
 //! }
