@@ -194,12 +194,14 @@ pub trait StateMachine: Any + Send {
     /// early. But it may end later: the time without a leader does not count, and with each new
     /// leader, the time since the last tick is lost. So choose an interval that is much shorter than
     /// the periods to measure. When a client starts a period, begin it with the next tick, because the
-    /// last one may have been an interval ago.
+    /// last one may have been long ago.
     /// [`guide::state_machines`](crate::guide::state_machines#data-that-expires) contains an example.
     ///
-    /// The leader skips ticks while it has not applied the previous one. It does not wait for other
-    /// nodes, so `tick_ms` must be longer than the duration of this function on the slowest node.
-    /// After a restart, ticks that a snapshot covers are not repeated.
+    /// The leader skips ticks while it has not applied the previous one. So no node receives a tick
+    /// while another function of the leader runs, such as a slow `snapshot`. If this takes three
+    /// seconds, another voter usually takes over, and this time is lost. The leader does not wait
+    /// for other nodes, so `tick_ms` must be longer than the duration of this function on the
+    /// slowest node. After a restart, ticks that a snapshot covers are not repeated.
     fn on_tick(&mut self, time: Duration, index: u64) {
         let _ = (time, index);
     }

@@ -6,8 +6,8 @@
 //! last tick in them. The time between that tick and this moment does not count. So the cluster time
 //! never decreases, and never runs faster than the clocks of the nodes.
 //!
-//! The leader skips a tick while it has not applied the previous one (`tick_cluster_time`). So ticks
-//! cannot pile up, neither without a majority nor in front of a slow state machine.
+//! The leader skips a tick while it has not applied the previous one (`tick_cluster_time`). So
+//! ticks do not pile up without a majority, or if the state machine of the leader is slow.
 
 use crate::ids::{Term, Time};
 

@@ -19,8 +19,9 @@ const LEADER_STALL_US: u64 = 3_000_000;
 /// The same for other nodes. It is shorter because they apply each entry a little later. So an
 /// entry that blocks all nodes causes no election.
 const FOLLOWER_STALL_US: u64 = 2_000_000;
-/// A timeout that is missed by more than this restarts the timeouts of stalls, even if the election
-/// timeout is longer, in microseconds. It must be shorter than each of them.
+/// If a deadline is missed by more than this, the time of a stall counts from zero again, in
+/// microseconds. It must be less than the time after which a disk or state machine counts as
+/// stalled.
 const MAX_DELAY_US: u64 = 1_000_000;
 
 /// The times from which stalls are measured.

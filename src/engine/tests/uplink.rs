@@ -26,7 +26,7 @@ struct Uplinks {
     routes: SimNetwork,
     faults: Faults,
     hosts: BusyHosts,
-    /// Otherwise, the timeouts are so long that no queue causes an election.
+    /// Whether the nodes use the default timeouts. With the others, no queue causes an election.
     has_default_timeouts: bool,
 }
 
