@@ -318,7 +318,7 @@ fn perform_with<'a>(
     replica: &mut ReplicatedState,
     job: &ApplyJob,
     entries: impl Iterator<Item = (Index, &'a LogEntry)>,
-    queries: Vec<(u64, StateQuery)>,
+    mut queries: Vec<(u64, StateQuery)>,
     outcomes: Vec<SessionOutcome>,
     mut continues: impl FnMut(&ReplicatedState, &mut UnreportedResults, bool) -> bool,
     mut has_time: impl FnMut() -> bool,
@@ -373,12 +373,13 @@ fn perform_with<'a>(
     if has_caught_up {
         is_persistent = replica.persist().unwrap_or(false);
     }
-    let mut queries = queries.into_iter().peekable();
-    let is_condition = |query: &StateQuery| matches!(query, StateQuery::Condition(_));
-    while let Some((number, query)) =
-        queries.next_if(|(_, query)| is_condition(query) || has_time())
-    {
-        let result = match &query {
+    let mut started = 0;
+    for (number, query) in &queries {
+        if !matches!(query, StateQuery::Condition(_)) && !has_time() {
+            break;
+        }
+        started += 1;
+        let result = match query {
             StateQuery::Json(json) => Some(replica.query(json)),
             StateQuery::Id(id) => Some(replica.lookup(id)),
             StateQuery::Function(reader) | StateQuery::Condition(reader) => {
@@ -387,7 +388,7 @@ fn perform_with<'a>(
         };
         // A condition without a result is checked again after the next entries.
         if let Some(result) = result {
-            results.query_results.push((number, result));
+            results.query_results.push((*number, result));
         }
         if !continues(replica, &mut results, false) {
             return None;
@@ -402,7 +403,7 @@ fn perform_with<'a>(
             .map_err(|error| SnapshotFailure::Machine(error.to_string()))
     });
     let so_far = ApplyResult::so_far(replica, results);
-    let postponed_queries = queries.collect();
+    let postponed_queries = queries.split_off(started);
     Some(ApplyResult { is_finished: true, postponed_queries, snapshot, is_persistent, ..so_far })
 }
 
