@@ -373,12 +373,12 @@ fn perform_with<'a>(
     if has_caught_up {
         is_persistent = replica.persist().unwrap_or(false);
     }
-    let mut started = 0;
+    let mut performed_queries = 0;
     for (number, query) in &queries {
         if !matches!(query, StateQuery::Condition(_)) && !has_time() {
             break;
         }
-        started += 1;
+        performed_queries += 1;
         let result = match query {
             StateQuery::Json(json) => Some(replica.query(json)),
             StateQuery::Id(id) => Some(replica.lookup(id)),
@@ -403,7 +403,7 @@ fn perform_with<'a>(
             .map_err(|error| SnapshotFailure::Machine(error.to_string()))
     });
     let so_far = ApplyResult::so_far(replica, results);
-    let postponed_queries = queries.split_off(started);
+    let postponed_queries = queries.split_off(performed_queries);
     Some(ApplyResult { is_finished: true, postponed_queries, snapshot, is_persistent, ..so_far })
 }
 

@@ -7,7 +7,7 @@
 //! never decreases, and never runs faster than the clocks of the nodes.
 //!
 //! The leader skips a tick while it has not applied the previous one (`tick_cluster_time`). So
-//! ticks do not pile up without a majority, or if the state machine of the leader is slow.
+//! ticks do not pile up if the leader has no majority, or if its state machine is slow.
 
 use crate::ids::{Term, Time};
 

@@ -146,7 +146,8 @@ impl Transport {
         })
     }
 
-    /// Adapts the links to their number, because all of them may share one queue in the network.
+    /// Recalculates the queue limit of each link. It depends on the number of links, because they
+    /// may share one queue in the network.
     fn update_queue_limits(&mut self) {
         let limit = QueueLimit::new(self.election_timeout_us, self.links.len());
         self.links.iter_mut().for_each(|link| link.fragment_sender.set_queue_limit(limit));

@@ -170,7 +170,7 @@ fn bind_socket(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSock
 /// The reason why a datagram could not be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendError {
-    /// The send buffer has no room for it, or the system is out of memory.
+    /// The send buffer has no room for the datagram, or the system is out of memory.
     Full,
     /// The system knows that the destination is unreachable.
     Unreachable,

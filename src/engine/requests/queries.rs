@@ -12,8 +12,8 @@
 //! already waiting when the later one was sent. A lost request or reply therefore needs a
 //! repetition only if no later request follows.
 //!
-//! A job spends only `JOB_QUERIES_US` on queries, so that they do not block commands. It postpones
-//! the other ones to the next job. A query that has expired by then is dropped.
+//! A job spends only `JOB_QUERIES_US` on queries, so that they do not block commands. The remaining
+//! queries are postponed to the next job, and are dropped if they expire before it.
 //!
 //! A condition is a local query that may have no answer yet (`conditions`).
 
@@ -271,7 +271,7 @@ impl<T> Queries<T> {
         self.postponed.extend(queries);
     }
 
-    /// Removes the postponed queries that have not ended from `applying`, and returns them.
+    /// Removes the postponed queries from `applying`, and returns them. Drops the expired ones.
     fn take_postponed(&mut self) -> Vec<(ApplyingQuery<T>, StateQuery)> {
         let postponed = std::mem::take(&mut self.postponed).into_iter();
         postponed

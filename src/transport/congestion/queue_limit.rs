@@ -4,14 +4,13 @@
 //! the heartbeats to all members wait in them, too. So the window also shrinks if round trips
 //! become too long for the election timeout.
 
-use std::ops::RangeInclusive;
-
-/// The limit of `QueueLimit::delay_us`, even with long election timeouts.
+/// The highest `QueueLimit::delay_us`, even with long election timeouts.
 const MAX_DELAY_US: u64 = 400_000;
-/// The range of `QueueLimit::min_window_bytes`.
-const MIN_WINDOW_BYTES: RangeInclusive<u64> = 16 << 10..=128 << 10;
-/// The minimum windows of all paths together must pass a link with this rate within the shortest
-/// election timeout, in bytes per millisecond (14 Mbit/s).
+/// The lowest and the highest `QueueLimit::min_window_bytes`.
+const LOWEST_MIN_WINDOW_BYTES: u64 = 16 << 10;
+const HIGHEST_MIN_WINDOW_BYTES: u64 = 128 << 10;
+/// The rate of a slow link in bytes per millisecond (14 Mbit/s). The minimum windows of all paths
+/// add up to what this link sends in one election timeout.
 const SLOW_LINK_BYTES_PER_MS: u64 = 1_750;
 
 /// The longest queue that the window of a path may cause.
@@ -26,22 +25,22 @@ pub struct QueueLimit {
 impl QueueLimit {
     /// The limit of a single path with long election timeouts.
     pub(super) const MAX: QueueLimit =
-        QueueLimit { delay_us: MAX_DELAY_US, min_window_bytes: *MIN_WINDOW_BYTES.end() as f64 };
+        QueueLimit { delay_us: MAX_DELAY_US, min_window_bytes: HIGHEST_MIN_WINDOW_BYTES as f64 };
 
-    /// Returns the limit of a node with this shortest election timeout in microseconds, and with
-    /// this number of paths. The rest of the timeout is left for the interval between heartbeats.
+    /// Returns the limit for each of a node's `paths`. `election_timeout_us` is its shortest
+    /// election timeout. A queue may take two thirds of it; the heartbeat interval needs the rest.
     pub fn new(election_timeout_us: u64, paths: usize) -> QueueLimit {
-        let share = election_timeout_us / 1_000 * SLOW_LINK_BYTES_PER_MS / paths.max(1) as u64;
+        let total_bytes = election_timeout_us / 1_000 * SLOW_LINK_BYTES_PER_MS;
+        let share = total_bytes / paths.max(1) as u64;
         QueueLimit {
             delay_us: (election_timeout_us / 3 * 2).min(MAX_DELAY_US),
-            min_window_bytes: share.clamp(*MIN_WINDOW_BYTES.start(), *MIN_WINDOW_BYTES.end())
-                as f64,
+            min_window_bytes: share.clamp(LOWEST_MIN_WINDOW_BYTES, HIGHEST_MIN_WINDOW_BYTES) as f64,
         }
     }
 
-    /// Returns the delay at which slow start ends, in microseconds. The queue still doubles until
-    /// the sender notices this delay. But the bursts of slow start cause a delay of up to half a
-    /// round trip even before the path is full.
+    /// Returns the delay at which slow start ends, in microseconds. It is well below the limit,
+    /// because the queue doubles before the sender notices it. It is at least half a round trip,
+    /// because the bursts of slow start cause this delay even if the path is not full.
     pub(super) fn slow_start_delay_us(self, shortest_round_trip_us: u64) -> u64 {
         (self.delay_us / 3).max(shortest_round_trip_us / 2)
     }
