@@ -15,7 +15,7 @@ use super::snapshot_transfer::SnapshotReceiver;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::{InternalEntry, LogEntry, Payload};
 use super::write_tracker::WriteRequest;
-use super::{Raft, StepError, quorum};
+use super::{Raft, StepError};
 
 /// The work for the disk at the end of a batch of inputs.
 #[derive(Debug)]
@@ -177,7 +177,7 @@ impl Raft {
         let Some(members) = self.membership.current() else { return };
         let leader = self.role.as_leader_mut().filter(|leader| leader.reads.has_rounds());
         let Some(leader) = leader else { return };
-        let acked_seq = quorum::reached_by_majority(members, |voter| leader.acked_seq(voter));
+        let acked_seq = leader.quorum_seq(members);
         let committed = leader.term_start..=self.commit_index;
         for (read, index) in leader.reads.confirm(acked_seq) {
             assert!(committed.contains(&index), "a read at {index}, not in {committed:?}");

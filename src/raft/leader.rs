@@ -30,6 +30,32 @@ const SILENT_AFTER_US: u64 = 5_000_000;
 const SILENT_HEARTBEAT_US: u64 = 1_000_000;
 /// Number of heartbeats that reduce a needlessly long `max_silence_us` to about a third.
 const SILENCE_DECAY: u64 = 64;
+/// Replies that take this number of longest election timeouts do not keep a leader in its role.
+/// Another node may have a better link.
+const MAX_REPLY_TIMEOUTS: u64 = 5;
+
+/// Finds out when new replies of a majority last arrived. If a queue grows in the network, they keep
+/// arriving, although they answer older and older messages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct QuorumReplies {
+    /// The time of the previous check, and the last message that a majority had answered by then.
+    checked_at: Time,
+    acked_seq: u64,
+    /// The last new replies arrived after this time.
+    arrived_after: Time,
+}
+
+impl QuorumReplies {
+    /// Records that a majority has answered the message `acked_seq`. Returns the earliest time at
+    /// which this can have happened: the node may have been suspended since the previous check.
+    fn check(&mut self, acked_seq: u64, now: Time) -> Time {
+        if acked_seq > self.acked_seq {
+            (self.acked_seq, self.arrived_after) = (acked_seq, self.checked_at);
+        }
+        self.checked_at = now;
+        self.arrived_after
+    }
+}
 
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
@@ -42,6 +68,8 @@ pub struct Leader {
     /// is the longest election timeout plus the time that the votes took to arrive. It decreases if
     /// a majority answers faster now: one of the nodes may have been suspended during the election.
     pub(super) max_silence_us: u64,
+    /// It does not step down while the replies of a majority keep arriving.
+    pub(super) quorum_replies: QuorumReplies,
     /// The index of the first entry in its term.
     pub(super) term_start: Index,
     /// The number of the last message that it sent.
@@ -122,6 +150,9 @@ impl Leader {
     /// contact with a majority for `max_silence_us`. With the election timeout as the limit, no
     /// leader could keep its role if round trips are longer. This is checked at each heartbeat, so
     /// the leader also steps down if the limit would be reached before the next one.
+    ///
+    /// Round trips may also become longer after the election. So the leader keeps its role while
+    /// new replies of a majority arrive within each longest election timeout.
     pub(super) fn check_quorum(
         &mut self,
         members: &Membership,
@@ -131,7 +162,10 @@ impl Leader {
     ) -> bool {
         let quorum_at = self.quorum_at(members, now);
         let silent_since = quorum_at.max(self.silence_counts_from);
-        if now.since(silent_since) + heartbeat_us > self.max_silence_us {
+        let replied_at = self.quorum_replies.check(self.quorum_seq(members), now);
+        let gets_replies = now.since(replied_at) + heartbeat_us <= longest_timeout_us
+            && now.since(silent_since) < MAX_REPLY_TIMEOUTS * longest_timeout_us;
+        if now.since(silent_since) + heartbeat_us > self.max_silence_us && !gets_replies {
             return false;
         }
         if quorum_at > self.silence_counts_from {
@@ -208,6 +242,11 @@ impl Leader {
             Some(progress) => progress.contact_at,
             None => Time(0),
         })
+    }
+
+    /// Returns the number of the last message that a majority has answered.
+    pub(super) fn quorum_seq(&self, members: &Membership) -> u64 {
+        quorum::reached_by_majority(members, |voter| self.acked_seq(voter)).min(self.seq)
     }
 
     /// Returns whether a member has not answered for a long time.

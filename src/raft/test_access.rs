@@ -59,6 +59,7 @@ impl Leader {
             silence_counts_from: _,
             silent_heartbeat_at: _,
             max_silence_us: _,
+            quorum_replies: _,
             term_start,
             seq,
             progress,

@@ -109,3 +109,37 @@ fn a_transfer_to_a_dead_voter_ends_soon_after_round_trips_were_long() {
     let took = world.run_until(20 * SECOND, "room", |world| world.protocol(leader).has_room());
     assert!(took < 1_500 * MS, "{took} us");
 }
+
+/// Returns a cluster whose messages are delayed by a queue. In each 100 ms, it grows by 40 ms.
+fn behind_growing_queue(max_delay_ms: u64) -> (World, usize) {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    for delay_ms in (40..=max_delay_ms).step_by(40) {
+        world.faults.set_delay(delay_ms * MS, delay_ms * MS);
+        world.run_for(100 * MS);
+    }
+    (world, leader)
+}
+
+/// Found by a review: the leader stepped down although all followers answered all its heartbeats.
+#[test]
+fn a_leader_keeps_its_role_if_round_trips_grow_beyond_the_election_timeout() {
+    let (mut world, leader) = behind_growing_queue(400);
+    world.run_for(10 * SECOND);
+    assert_eq!((world.leaders(), world.history.leaders()), (vec![leader], 1));
+}
+
+#[test]
+fn a_leader_with_late_replies_steps_down_when_they_end() {
+    let (mut world, leader) = behind_growing_queue(400);
+    world.run_for(2 * SECOND);
+    world.crash((leader + 1) % 3);
+    world.crash((leader + 2) % 3);
+    let took = world.run_until(5 * SECOND, "no leader", |world| !has_leader(world));
+    assert!((400 * MS..=700 * MS).contains(&took), "{took} us");
+}
+
+#[test]
+fn a_leader_steps_down_if_replies_take_five_election_timeouts() {
+    let (mut world, _) = behind_growing_queue(800);
+    world.run_until(2 * SECOND, "no leader", |world| !has_leader(world));
+}
