@@ -2,14 +2,17 @@
 //!
 //! Entries and snapshot data that fit into one datagram are cheapest as plain messages, which the
 //! transport does not acknowledge. The congestion window cannot see whether they arrive. They may
-//! therefore bypass it only under two conditions:
+//! therefore bypass it only under three conditions:
 //!
 //! - There are few of them: 128 KiB per round trip, or 2 MiB on loopback. They must also fit into
 //!   a quarter of the receiver's buffer.
 //! - The receiver has not recently reported a missing append.
+//! - They do not pile up in front of a slow link. From time to time, one of them is sent as a
+//!   fragment. Its acknowledgement shows that the earlier ones have left all queues. At most one
+//!   minimum window may be unconfirmed (`QueueLimit`). Loopback has no such queues.
 //!
 //! All other client data is sent in fragments, which the window limits. The fragments of short
-//! proposals may exceed it under the same conditions. Otherwise, commands would wait while the
+//! proposals may exceed it under the first two conditions. Otherwise, commands would wait while the
 //! window grows, for example after each change of the leader.
 
 use crate::ids::Time;
@@ -34,6 +37,10 @@ pub(super) struct Bypass {
     counted_since: Time,
     /// When the receiver last reported a missing append.
     lost_at: Option<Time>,
+    /// Number of bytes in plain messages that may still wait in a queue.
+    unconfirmed_bytes: usize,
+    /// When a message was refused so that it is acknowledged, and `unconfirmed_bytes` at this time.
+    checkpoint: Option<(Time, usize)>,
 }
 
 /// The properties of a path on which the limit depends.
@@ -43,6 +50,8 @@ pub(super) struct BypassPath {
     pub(super) buffer_bytes: usize,
     /// The round trip time in microseconds, or 0 if it was never measured.
     pub(super) round_trip_us: u64,
+    /// Number of bytes that may wait in the queues of the path.
+    pub(super) queue_bytes: usize,
 }
 
 impl BypassPath {
@@ -57,7 +66,32 @@ impl Bypass {
         self.is_loopback = is_loopback;
     }
 
-    /// Returns whether this many bytes may bypass the window. If so, counts them as sent.
+    /// Returns whether this many bytes may be sent in a plain message. If so, counts them as sent.
+    /// Otherwise, the caller must send them in fragments.
+    pub(super) fn try_send_plain(&mut self, bytes: usize, path: BypassPath, now: Time) -> bool {
+        if self.is_loopback {
+            return self.try_send(bytes, path, now);
+        }
+        let total_bytes = self.unconfirmed_bytes + bytes;
+        if self.checkpoint.is_none() && total_bytes > path.queue_bytes / 2 {
+            self.checkpoint = Some((now, self.unconfirmed_bytes));
+            return false;
+        }
+        let may_send = total_bytes <= path.queue_bytes && self.try_send(bytes, path, now);
+        if may_send {
+            self.unconfirmed_bytes = total_bytes;
+        }
+        may_send
+    }
+
+    /// Records that a fragment has arrived that was sent at this time.
+    pub(super) fn on_answered(&mut self, sent_at: Time) {
+        if let Some((_, bytes)) = self.checkpoint.take_if(|(at, _)| *at <= sent_at) {
+            self.unconfirmed_bytes -= bytes;
+        }
+    }
+
+    /// Returns whether this many bytes may exceed the window. If so, counts them as sent.
     pub(super) fn try_send(&mut self, bytes: usize, path: BypassPath, now: Time) -> bool {
         self.restart_count_after(path.assumed_round_trip_us().max(READ_TIME_US), now);
         let max_bytes = if self.is_loopback { MAX_LOOPBACK_BYTES } else { MAX_BYTES };
@@ -91,7 +125,8 @@ impl Bypass {
 mod tests {
     use super::*;
 
-    const PATH: BypassPath = BypassPath { buffer_bytes: 8 << 20, round_trip_us: 20_000 };
+    const PATH: BypassPath =
+        BypassPath { buffer_bytes: 8 << 20, round_trip_us: 20_000, queue_bytes: 32 << 10 };
 
     /// Returns how many messages of 1 KiB may be sent now.
     fn burst(bypass: &mut Bypass, path: BypassPath, now: u64) -> usize {
@@ -109,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_receiver_with_a_small_buffer_gets_time_to_read_it() {
-        let path = BypassPath { buffer_bytes: 400 << 10, round_trip_us: 100 };
+        let path = BypassPath { buffer_bytes: 400 << 10, round_trip_us: 100, ..PATH };
         let mut bypass = Bypass::default();
         assert_eq!(burst(&mut bypass, path, 0), 100);
         assert_eq!(burst(&mut bypass, path, 500), 0);
@@ -123,6 +158,20 @@ mod tests {
         let path = BypassPath { round_trip_us: 0, ..PATH };
         let mut bypass = Bypass::default();
         assert_eq!([0, 49_000, 50_000].map(|now| burst(&mut bypass, path, now)), [128, 0, 128]);
+    }
+
+    #[test]
+    fn plain_messages_are_limited_until_a_later_fragment_has_arrived() {
+        let mut bypass = Bypass::default();
+        let burst = |bypass: &mut Bypass, now| {
+            (0..).take_while(|_| bypass.try_send_plain(1_024, PATH, Time(now))).count()
+        };
+        // The message after the first half is sent as a fragment.
+        assert_eq!([10, 20, 900_000].map(|now| burst(&mut bypass, now)), [16, 16, 0]);
+        bypass.on_answered(Time(9));
+        assert_eq!(burst(&mut bypass, 900_000), 0, "the fragment is older than the messages");
+        bypass.on_answered(Time(10));
+        assert_eq!([(); 3].map(|()| burst(&mut bypass, 900_000)), [0, 16, 0]);
     }
 
     #[test]

@@ -28,7 +28,8 @@
 //!   On a path with a long queue, they usually show congestion. There, this limit applies only
 //!   after losses have made the window tiny (`starvation`).
 //!
-//! Even without losses, the window shrinks if a queue delays the heartbeats (`queue_limit`).
+//! Even without losses, the window shrinks if a queue delays the heartbeats (`queue_limit`), and
+//! when it becomes idle after such a queue.
 //!
 //! A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
@@ -143,6 +144,10 @@ pub(super) struct CongestionWindow {
     /// The cubic growth of the window. `None` during slow start, and after a loss until the window
     /// grows again.
     epoch: Option<Epoch>,
+    /// When a datagram last arrived.
+    acked_at: Time,
+    /// The highest value of `round_trip_us` since the path was last idle.
+    longest_round_trip_us: u64,
     /// The size at the last loss, or less if another sender needs a part of the path.
     previous_max: f64,
     /// The state before the last losses.
@@ -274,6 +279,8 @@ impl CongestionWindow {
             bytes: (INITIAL_DATAGRAMS * datagram_bytes) as f64,
             slow_start_below: f64::MAX,
             epoch: None,
+            acked_at: Time(0),
+            longest_round_trip_us: 0,
             previous_max: 0.0,
             before_losses: None,
             burst_left: 0.0,
@@ -330,6 +337,11 @@ impl CongestionWindow {
     /// Returns the size of the receiver's socket buffer.
     pub(super) fn buffer_bytes(&self) -> usize {
         self.buffer_bytes
+    }
+
+    /// Returns how many bytes this node may always keep in the queues of the path.
+    pub(super) fn min_queue_bytes(&self) -> usize {
+        self.queue_limit.min_window_bytes as usize
     }
 
     /// Returns how many bytes Raft may have in flight. It is a multiple of the window, because Raft
@@ -400,6 +412,8 @@ impl CongestionWindow {
     /// Otherwise the acknowledgement does not show that the path supports more.
     pub(super) fn on_acked(&mut self, acked_bytes: usize, was_full: bool, now: Time) {
         let acked = acked_bytes as f64;
+        self.acked_at = now;
+        self.longest_round_trip_us = self.longest_round_trip_us.max(self.round_trip_us);
         self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now);
         self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
         self.shortest_round_trip.add(self.round_trip_us);
@@ -443,6 +457,25 @@ impl CongestionWindow {
         let if_starved = if self.starvation.is_active(now) { self.min_bytes(now) } else { 0.0 };
         self.bytes = self.bytes.max(self.short_queue_bytes(now).max(if_starved).min(bytes + acked));
         self.limit();
+    }
+
+    /// Reduces the window after an idle period if its data has waited in a long queue. Otherwise,
+    /// the whole window would enter this queue at once, and the members would get no heartbeats
+    /// while it empties. Slow start then restores the window (RFC 5681, section 4.1). Must be called
+    /// while nothing is in flight.
+    pub(super) fn restart_if_idle(&mut self, now: Time) {
+        let shortest_us = self.shortest_round_trip.recent_us();
+        let allowed_us = shortest_us + self.queue_limit.slow_start_delay_us(shortest_us);
+        if now.since(self.acked_at) <= allowed_us {
+            return;
+        }
+        let longest_us = std::mem::take(&mut self.longest_round_trip_us);
+        if longest_us > allowed_us {
+            let initial = self.bytes.min((INITIAL_DATAGRAMS * self.datagram_bytes) as f64);
+            self.slow_start_below = self.slow_start_below.max(self.bytes);
+            self.bytes = (self.bytes * allowed_us as f64 / longest_us as f64).max(initial);
+            self.epoch = None;
+        }
     }
 
     /// Delays the next burst until the shortest round trip can be measured again.

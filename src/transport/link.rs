@@ -674,7 +674,7 @@ mod tests {
             let limits = DatagramLimits::all(datagram_bytes);
             let mut sender = Link::new(address(own), address(there), limits).fragment_sender;
             sender.set_peer_buffer(buffer_bytes);
-            (0..).take_while(|_| sender.try_bypass(1_024, Time(0))).count()
+            (0..4_096).filter(|_| sender.try_bypass(1_024, Time(0))).count()
         };
         for bytes in [1_400, 60_000] {
             assert_eq!(bypassed_kib("10.0.0.1:1", "10.0.0.2:1", bytes, 16 << 20), 128);

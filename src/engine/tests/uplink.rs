@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use crate::client::Request;
 use crate::engine::EngineConfig;
-use crate::ids::Time;
+use crate::ids::{Term, Time};
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::{Arrival, SimNetwork};
@@ -122,6 +122,27 @@ impl Load {
         faults.loss_permille = 10 * loss_percent;
     }
 
+    /// Returns a cluster with the default timeouts, whose uplinks carry this many Mbit/s.
+    fn on_slow_links(size: usize, megabits: u64, round_trip_ms: u64) -> Load {
+        let mut load = Load::with_timeouts(size, true);
+        load.cluster.network.bytes_per_second = megabits * 125_000;
+        load.set_routes(round_trip_ms, 0);
+        load
+    }
+
+    /// Runs without new commands.
+    fn wait(&mut self, micros: u64) {
+        let end = self.cluster.now + micros;
+        while self.cluster.advance(end) {}
+        self.cluster.now = end;
+    }
+
+    /// Returns the term of the first leader, or `None` while it does not lead.
+    fn leader_term(&self) -> Option<Term> {
+        let raft = self.cluster.raft(self.leader);
+        raft.leads().then(|| raft.term())
+    }
+
     fn run(&mut self, seconds: u64) -> Usage {
         let Load { cluster, leader, tickets } = self;
         let (end, mut commits) = (cluster.now + seconds * SECOND, 0);
@@ -224,13 +245,53 @@ fn the_queue_that_eight_followers_share_does_not_grow() {
 #[test]
 fn a_busy_leader_keeps_its_role_behind_a_long_queue() {
     for (size, megabits, round_trip_ms) in [(3, 20, 1), (3, 50, 20), (9, 20, 1)] {
-        let mut load = Load::with_timeouts(size, true);
-        load.cluster.network.bytes_per_second = megabits * 125_000;
-        load.set_routes(round_trip_ms, 0);
+        let mut load = Load::on_slow_links(size, megabits, round_trip_ms);
         let term = load.cluster.raft(load.leader).term();
         let usage = load.run(4);
         let case = format!("{size} nodes at {megabits} Mbit/s: {usage:?}");
         assert_eq!(load.cluster.raft(load.leader).term(), term, "{case}");
         assert!(usage.percent >= 75 && usage.longest_wait_ms < 150, "{case}");
     }
+}
+
+/// Found by a review: the replies kept arriving, but they were older than the election timeout.
+#[test]
+fn a_busy_leader_keeps_its_role_on_a_long_or_very_slow_path() {
+    for (size, megabits, round_trip_ms) in [(3, 20, 100), (3, 5, 1), (5, 2, 20)] {
+        let mut load = Load::on_slow_links(size, megabits, round_trip_ms);
+        load.wait(SECOND);
+        let term = load.leader_term().expect("a leader");
+        let usage = load.run(4);
+        assert_eq!(load.leader_term(), Some(term), "{size} nodes at {megabits} Mbit/s: {usage:?}");
+    }
+}
+
+/// Found by a review: all windows entered the queue at once, and it delayed the heartbeats.
+#[test]
+fn a_burst_after_an_idle_period_causes_no_election() {
+    let mut load = Load::on_slow_links(9, 10, 1);
+    let term = load.leader_term().expect("a leader");
+    for _ in 0..3 {
+        for _ in 0..20 {
+            load.cluster.add_request(load.leader, Request::bytes([b'x'; VALUE_BYTES]));
+        }
+        load.cluster.flush(load.leader);
+        load.wait(3 * SECOND);
+        assert_eq!((load.leader_term(), load.cluster.open_requests()), (Some(term), 0));
+    }
+}
+
+/// Found by a review: 256 KiB for each follower bypassed the windows.
+#[test]
+fn a_stream_of_small_commands_does_not_fill_the_queue() {
+    let mut load = Load::on_slow_links(5, 20, 1);
+    let term = load.leader_term().expect("a leader");
+    // The followers need eight times the rate of the uplink.
+    for _ in 0..4_000 {
+        load.cluster.request(load.leader, Request::bytes([b'x'; 500]));
+        load.wait(100);
+    }
+    let longest_wait_ms = load.cluster.network.longest_wait_us / MILLISECOND;
+    assert!(longest_wait_ms < 150, "{longest_wait_ms} ms");
+    assert_eq!(load.leader_term(), Some(term));
 }

@@ -271,7 +271,7 @@ impl FragmentSender {
     /// so, counts it as sent. It must not overtake fragments that were never sent.
     pub fn try_bypass(&mut self, bytes: usize, now: Time) -> bool {
         let is_blocked = self.queue.back().is_some_and(QueuedMessage::has_new);
-        !is_blocked && self.bypass.try_send(bytes, self.bypass_path(), now)
+        !is_blocked && self.bypass.try_send_plain(bytes, self.bypass_path(), now)
     }
 
     /// Records that a short message from the peer has arrived. After an interruption, the next
@@ -287,6 +287,7 @@ impl FragmentSender {
         BypassPath {
             buffer_bytes: self.window.buffer_bytes(),
             round_trip_us: self.round_trip.smoothed_us(),
+            queue_bytes: self.window.min_queue_bytes(),
         }
     }
 
@@ -323,6 +324,9 @@ impl FragmentSender {
         let Some(first) = self.queue.front() else { return };
         // Later messages may have longer fragments.
         self.window.set_datagram_bytes(first.part_bytes);
+        if self.bytes_in_flight == 0 {
+            self.window.restart_if_idle(now);
+        }
         self.detect_suspension(now);
         self.give_up(now);
         let mut is_probe = self.prepare_probe(now);
@@ -441,6 +445,7 @@ impl FragmentSender {
         if let Some((_, sent_at)) = transmissions.iter().find(|(order, _)| *order == newest_order) {
             self.round_trip.measure(*sent_at, now);
             self.window.on_answered(*sent_at, now);
+            self.bypass.on_answered(*sent_at);
             self.window.set_round_trip(self.round_trip.smoothed_us());
         }
         if was_repeated_needlessly && fragment.overtaken_count > 0 {
