@@ -390,12 +390,16 @@ impl<T> Engine<T> {
         self.stored_snapshot = Some(id);
     }
 
-    /// Processes the result of storing a part of this snapshot.
+    /// Processes the result of storing a part of this snapshot. Must be called once for each
+    /// part, in order, even if the snapshot was discarded.
     pub(crate) fn part_stored(&mut self, id: SnapshotMeta, result: io::Result<StoredPart>) {
-        let incoming = self.raft.incoming_snapshot().as_mut();
-        let Some(incoming) = incoming.filter(|receiver| receiver.id() == id) else { return };
+        let bytes = self.unstored_parts.pop_front().expect("a part waits for the disk");
+        self.raft.environment_mut().unstored_bytes -= bytes;
+        if self.raft.incoming_snapshot().as_ref().is_none_or(|receiver| receiver.id() != id) {
+            return;
+        }
         match result {
-            Ok(StoredPart::Incomplete(end)) => incoming.on_stored(end),
+            Ok(StoredPart::Incomplete) => {}
             Ok(StoredPart::Complete(snapshot)) => self.received_snapshot = Some(*snapshot),
             Ok(StoredPart::Invalid(reason)) => {
                 *self.raft.incoming_snapshot() = None;
@@ -432,8 +436,11 @@ impl<T> Engine<T> {
             let part_bytes = self.snapshot_part_bytes;
             let receiver = self.raft.incoming_snapshot().as_mut();
             output.part = receiver.and_then(|receiver| receiver.take_part(part_bytes));
-            self.stored_snapshot =
-                output.part.as_ref().map(|part| part.id).or(self.stored_snapshot);
+            if let Some(part) = &output.part {
+                self.stored_snapshot = Some(part.id);
+                self.unstored_parts.push_back(part.data.len());
+                self.raft.environment_mut().unstored_bytes += part.data.len();
+            }
         }
         was_complete
     }

@@ -196,6 +196,8 @@ pub(crate) struct Engine<T> {
     liveness_changes: VecDeque<LivenessChange>,
     snapshotter: Snapshotter,
     snapshot_part_bytes: usize,
+    /// The length of each snapshot part that waits for the disk, the oldest first.
+    unstored_parts: VecDeque<usize>,
     /// A snapshot of the leader that is stored and can be installed.
     received_snapshot: Option<Snapshot>,
     /// The leader's snapshot of which some or all parts are stored. `None` after it was installed.
@@ -266,6 +268,7 @@ impl<T> Engine<T> {
                 raft.snapshots().latest(),
             ),
             snapshot_part_bytes: config.snapshot_part_bytes,
+            unstored_parts: VecDeque::new(),
             received_snapshot: None,
             stored_snapshot: None,
             freshness: Freshness::default(),

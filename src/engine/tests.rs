@@ -8,6 +8,7 @@ mod forwarding;
 mod losses;
 mod moves;
 mod paths;
+mod slow_disk;
 mod uplink;
 
 use std::net::Ipv4Addr;

@@ -23,6 +23,9 @@ pub struct Environment {
     /// Maximum number of entries that may wait for the state machine, according to its speed. A
     /// leader at this limit accepts no proposals, so that its clients get their replies in time.
     pub pace: u64,
+    /// Size of the received snapshot parts that wait for the disk, in bytes. A part stays in memory
+    /// even if its transfer has ended, so this includes parts of earlier snapshots.
+    pub unstored_bytes: usize,
     /// The last entry that the user's state machine had applied before this start. This entry is
     /// committed.
     pub machine_index: Index,
@@ -50,6 +53,7 @@ impl Environment {
             send_windows: Vec::new(),
             caught_up_at: now,
             pace: u64::MAX,
+            unstored_bytes: 0,
             machine_index: Index(0),
             stalls: Stalls::default(),
             first_entry: InternalEntry::Empty,

@@ -38,6 +38,8 @@ const CATCH_UP_TIMEOUTS: u64 = 10;
 /// snapshot, in microseconds. Otherwise the member would need a newer snapshot after a restart, and
 /// receive it from the beginning.
 const MIN_TRANSFER_PAUSE_US: u64 = 60_000_000;
+/// A follower accepts no further chunks while it has to store more than this number of bytes.
+const MAX_UNSTORED_BYTES: usize = 32 * 1024 * 1024;
 /// The highest index at which a snapshot may end.
 const MAX_INDEX: Index = Index(u64::MAX / 2);
 
@@ -199,6 +201,9 @@ impl Raft {
         if self.log.base_index() > self.writes.durable() {
             self.trace_step(|| "accepts no snapshot until the last one is written".to_string());
             return Ok(());
+        }
+        if self.environment.unstored_bytes > MAX_UNSTORED_BYTES {
+            return Err(StepError::Full);
         }
         // The message numbers start again with each term.
         let Some(received) = self.snapshots.receive(id, (term, seq), offset, data.clone())? else {

@@ -37,8 +37,6 @@ const REORDER_THRESHOLD: u64 = 8;
 const MAX_EARLY_BYTES: u64 = 16 * 1024 * 1024;
 /// Maximum number of buffered chunks.
 const MAX_EARLY_CHUNKS: usize = 4096;
-/// A follower accepts no further chunks while it has to store more than this number of bytes.
-const MAX_UNSTORED_BYTES: u64 = 32 * 1024 * 1024;
 /// If the follower has answered all chunks, but has not installed the snapshot after this time, it
 /// has lost the snapshot. In microseconds.
 const FORGOTTEN_AFTER_US: u64 = 2_000_000;
@@ -339,8 +337,8 @@ pub struct SnapshotPart {
 /// The result of storing a `SnapshotPart`.
 #[derive(Debug)]
 pub enum StoredPart {
-    /// All bytes up to this offset are stored, and more will follow.
-    Incomplete(u64),
+    /// The part is stored, and more will follow.
+    Incomplete,
     /// All bytes are stored, and the snapshot can be installed.
     Complete(Box<Snapshot>),
     /// All bytes were received, but they are not a valid snapshot. Contains the reason.
@@ -358,8 +356,6 @@ pub struct SnapshotReceiver {
     data: Vec<u8>,
     /// Number of bytes that were taken before `data`.
     taken: u64,
-    /// Number of bytes that were taken and stored.
-    stored: u64,
     /// Chunks after the first gap, by offset, and their total size in bytes.
     early: BTreeMap<u64, Bytes>,
     early_bytes: usize,
@@ -379,7 +375,6 @@ impl SnapshotReceiver {
             last_message: (Term(0), 0),
             data: Vec::new(),
             taken: stored,
-            stored,
             early: BTreeMap::new(),
             early_bytes: 0,
         }
@@ -391,13 +386,10 @@ impl SnapshotReceiver {
     }
 
     /// Adds a chunk. Returns false if it is dropped, because it starts too far ahead, or because
-    /// too much data is buffered or waits to be stored.
+    /// too much data is buffered.
     pub fn take(&mut self, offset: u64, chunk: Bytes) -> bool {
         let end = offset + chunk.len() as u64;
         assert!(end <= self.id.length, "a chunk up to {end} of {:?}", self.id);
-        if self.taken - self.stored > MAX_UNSTORED_BYTES {
-            return false;
-        }
         if offset > self.received() {
             return self.keep(offset, &chunk);
         }
@@ -463,7 +455,7 @@ impl SnapshotReceiver {
     }
 
     /// Takes the data up to the first gap, if it has at least `least` bytes or is the last part.
-    /// The caller stores it, and then calls `on_stored`.
+    /// The caller stores it, and counts it in `Environment::unstored_bytes` until then.
     pub fn take_part(&mut self, least: usize) -> Option<SnapshotPart> {
         let is_due = self.data.len() >= least || self.is_complete();
         if !is_due || self.data.is_empty() {
@@ -473,11 +465,6 @@ impl SnapshotReceiver {
         self.taken = self.received() + data.len() as u64;
         assert!(self.taken == offset + data.len() as u64, "the next part is at {}", self.taken);
         Some(SnapshotPart { id: self.id, offset, data })
-    }
-
-    /// Records that all bytes before `end` are stored.
-    pub fn on_stored(&mut self, end: u64) {
-        self.stored = self.stored.max(end).min(self.taken);
     }
 
     /// Returns the data of a snapshot that is complete in memory.

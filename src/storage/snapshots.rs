@@ -202,9 +202,8 @@ impl<F: FileSystem> SnapshotStore<F> {
             return Err(error);
         }
         if incoming.received() < part.id.length {
-            let end = incoming.received();
             self.incoming = Some(incoming);
-            return Ok(StoredPart::Incomplete(end));
+            return Ok(StoredPart::Incomplete);
         }
         Ok(match incoming.finish()? {
             Ok(snapshot) => StoredPart::Complete(Box::new(snapshot)),

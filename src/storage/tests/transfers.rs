@@ -26,7 +26,8 @@ fn interrupted_after(received: usize) -> SimFiles {
     let (id, data) = large_snapshot();
     let mut store = open(&files).expect("a new log").0.take_snapshot_store();
     let stored = store.store(&part(id, &data, 0..received)).expect("there is no error");
-    assert!(matches!(stored, StoredPart::Incomplete(end) if end == received as u64));
+    assert!(matches!(stored, StoredPart::Incomplete));
+    assert_eq!(store.incoming(), Some((id, received as u64)));
     files.restart();
     files
 }
