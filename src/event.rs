@@ -126,7 +126,7 @@ pub enum Event {
     /// The node cannot write its log or a snapshot, because the operating system lacks disk space,
     /// memory or file descriptors, or this shortage is over. During a shortage, the node tries
     /// again until it succeeds, and acknowledges nothing that it cannot write. A leader that cannot
-    /// write its log steps down after a few election timeouts.
+    /// write its log steps down after ten seconds at the latest.
     #[non_exhaustive]
     Shortage {
         /// Name of the node.

@@ -2,6 +2,10 @@
 //! leader: it could continue to send heartbeats, but could not complete any request. It therefore
 //! avoids elections (`raft::environment::Stalls`), and gives up the leadership (`handover`).
 //!
+//! A disk that is only slow or busy is not stalled, because the next leader may have the same disk
+//! and the same load. So the timeout grows with the duration of the last write, and with the size
+//! of the current batch.
+//!
 //! A suspension of the whole process is no stall, so the timeouts start again after it.
 
 use crate::ids::Time;
@@ -9,9 +13,14 @@ use crate::raft::environment::Stalls;
 
 use super::Protocol;
 
-/// A disk is stalled if writes are pending and none completes within this many times the longest
-/// election timeout.
+/// A disk has at least this many times the longest election timeout to complete a write.
 const DISK_STALL_TIMEOUTS: u64 = 5;
+/// A write may take this many times as long as the previous one. Most writes need one sync. A write
+/// needs eight if it starts a segment, and can wait for four more if the log is trimmed.
+const MAX_WRITE_SLOWDOWN: u64 = 16;
+/// The lowest speed of a disk that works, in bytes per microsecond (MB/s). At this speed, a batch
+/// of 32 MiB takes less than `MAX_DISK_STALL_TIMEOUT_US`.
+const MIN_DISK_BYTES_PER_US: u64 = 4;
 /// A disk is always stalled after this time, in microseconds.
 const MAX_DISK_STALL_TIMEOUT_US: u64 = 10_000_000;
 /// Time without a result after which a leader's state machine is stalled, in microseconds.
@@ -147,8 +156,12 @@ impl Protocol {
         })
     }
 
+    /// Returns the time without a completed write after which the disk is stalled, in microseconds.
+    /// It does not change while the node waits for a write.
     fn disk_stall_timeout_us(&self) -> u64 {
-        let longest_us = self.config.raft.election_timeout_us.1;
-        (longest_us * DISK_STALL_TIMEOUTS).min(MAX_DISK_STALL_TIMEOUT_US)
+        let least_us = self.config.raft.election_timeout_us.1 * DISK_STALL_TIMEOUTS;
+        let syncs_us = self.writes().last_write_us().saturating_mul(MAX_WRITE_SLOWDOWN);
+        let data_us = self.writes().batch_bytes() / MIN_DISK_BYTES_PER_US;
+        syncs_us.saturating_add(data_us).max(least_us).min(MAX_DISK_STALL_TIMEOUT_US)
     }
 }

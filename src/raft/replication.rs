@@ -44,7 +44,9 @@ impl Raft {
             self.membership.push(index, members);
             self.on_membership_changed(before);
         }
-        self.backlog.appended(entry.size_bytes());
+        let bytes = entry.size_bytes();
+        self.backlog.appended(bytes);
+        self.writes.add_bytes(bytes);
         self.log.append(entry);
         self.writes.appended(index);
         index

@@ -42,6 +42,47 @@ pub struct WriteTracker {
     hard_dirty: bool,
     /// The last write that contains term, vote and cluster.
     hard_in: WriteNumber,
+    load: DiskLoad,
+}
+
+/// Measures the work and the speed of the disk. It affects only the detection of stalls.
+#[derive(Clone, Debug, Default)]
+struct DiskLoad {
+    /// Size of all entries that were appended since the start, in bytes.
+    appended_bytes: u64,
+    /// The value of `appended_bytes` when each pending write was issued, the oldest first.
+    issued_bytes: VecDeque<u64>,
+    /// The same for the last completed write.
+    completed_bytes: u64,
+    batch_bytes: u64,
+    last_write_us: u64,
+}
+
+impl DiskLoad {
+    fn on_issued(&mut self) {
+        self.issued_bytes.push_back(self.appended_bytes);
+        if self.issued_bytes.len() == 1 {
+            self.start_batch();
+        }
+    }
+
+    /// Records that the oldest pending write is complete, `write_us` after it was issued.
+    fn on_completed(&mut self, write_us: u64) {
+        self.completed_bytes = self.issued_bytes.pop_front().expect("a write is pending");
+        self.last_write_us = write_us;
+        self.start_batch();
+    }
+
+    /// Records that the disk starts to work on all pending writes.
+    fn start_batch(&mut self) {
+        self.batch_bytes = self.issued_bytes.back().map_or(0, |end| end - self.completed_bytes);
+    }
+}
+
+/// The exploration does not model time, so the load must not distinguish its states.
+#[cfg(test)]
+impl std::hash::Hash for DiskLoad {
+    fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
 }
 
 /// A write that is not complete yet.
@@ -101,6 +142,11 @@ impl WriteTracker {
         self.completed >= number
     }
 
+    /// Records that the next write contains another entry of this size.
+    pub fn add_bytes(&mut self, bytes: usize) {
+        self.load.appended_bytes += bytes as u64;
+    }
+
     /// Records that entries were appended from `from` on.
     pub fn appended(&mut self, from: Index) {
         let lowest = self.unwritten_from.map_or(from, |unwritten| unwritten.min(from));
@@ -125,10 +171,21 @@ impl WriteTracker {
         self.installed = true;
     }
 
-    /// Returns since when the disk has completed nothing although a write is pending. A slow disk
-    /// that still completes writes does not count as stalled.
+    /// Returns since when the disk has completed nothing although a write is pending.
     pub fn waiting_since(&self) -> Option<Time> {
         self.outstanding.front().map(|write| write.issued_at.max(self.completed_at))
+    }
+
+    /// Returns the size of the entries that were pending at `waiting_since`, in bytes. The disk may
+    /// write all of them before it completes a write. Later writes wait for the next batch.
+    pub fn batch_bytes(&self) -> u64 {
+        self.load.batch_bytes
+    }
+
+    /// Returns the time from the issue to the completion of the last completed write, in
+    /// microseconds.
+    pub fn last_write_us(&self) -> u64 {
+        self.load.last_write_us
     }
 
     /// Returns the next write, or `None` if nothing changed. `last_index` is the end of the log.
@@ -151,6 +208,7 @@ impl WriteTracker {
         }
         let (number, issued_at) = (write.number, now);
         self.outstanding.push_back(PendingWrite { number, end: last_index, issued_at });
+        self.load.on_issued();
         Some(write)
     }
 
@@ -166,11 +224,12 @@ impl WriteTracker {
     /// Records that all writes up to `number` are complete.
     pub fn complete(&mut self, number: WriteNumber, now: Time) {
         assert!(number <= self.issued, "write {number:?} was never issued");
-        while let Some(&PendingWrite { number: done, end, .. }) = self.outstanding.front() {
+        while let Some(&PendingWrite { number: done, end, issued_at }) = self.outstanding.front() {
             if done > number {
                 break;
             }
             self.outstanding.pop_front();
+            self.load.on_completed(now.since(issued_at));
             // A truncation lowers both.
             assert!(end >= self.durable, "durable {} after a write up to {end}", self.durable);
             self.durable = end;

@@ -8,7 +8,7 @@ use crate::protocol::trace::TraceEvent;
 use crate::raft::message::{Heartbeat, RaftMessage};
 use crate::raft::role::Role;
 
-/// A disk hangs if a write takes longer than this: five of the longest election timeouts.
+/// A fast disk hangs if a write takes longer than this: five of the longest election timeouts.
 const DISK_STALL_TIMEOUT_US: u64 = 5 * 300 * MS;
 
 fn has_asked_for_votes(world: &World, node_index: usize) -> bool {
@@ -129,6 +129,78 @@ fn a_slow_disk_does_not_hang() {
     world.run_until(2_000 * MS, "the last write", World::is_settled);
     assert_eq!((world.leaders(), world.protocol(leader).term()), (vec![leader], term));
     assert_eq!(world.protocol(leader).log().last_index(), Index(52));
+}
+
+/// No other voter would be a better leader, and each new leader would step down again.
+#[test]
+fn commands_are_committed_if_all_disks_are_very_slow() {
+    for (voters, seed) in [(1, 1), (3, 1), (3, 2), (3, 3), (5, 1)] {
+        let (mut world, _) = World::bootstrapped(Plan::voters(voters).seed(seed));
+        world.write_us = (2_000 * MS, 2_000 * MS);
+        world.propose(world.leaders()[0], "first");
+        world.run_for(30_000 * MS);
+        let leader = world.leader().expect("a leader");
+        let term = world.protocol(leader).term();
+        assert!(world.propose(leader, "x"));
+        world.run_for(2_100 * MS);
+        assert_eq!(world.history.times_committed(b"x"), 1, "{voters} voters, seed {seed}");
+        assert_eq!((world.leaders(), world.protocol(leader).term()), (vec![leader], term));
+    }
+}
+
+/// Proposes a command whose write takes `write_us` on all nodes, and waits for this write. Returns
+/// whether the leader has kept its role.
+fn leads_after_write(world: &mut World, leader: usize, command: &str, write_us: u64) -> bool {
+    let term = world.protocol(leader).term();
+    world.write_us = (write_us, write_us);
+    assert!(world.propose(leader, command));
+    world.run_for(write_us + 10 * MS);
+    world.leaders() == [leader] && world.protocol(leader).term() == term
+}
+
+/// A write needs eight syncs if it starts a segment, and can wait for four syncs of a trim.
+#[test]
+fn a_write_that_needs_many_syncs_does_not_depose_the_leader() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    assert!(leads_after_write(&mut world, leader, "one sync", 190 * MS));
+    assert!(leads_after_write(&mut world, leader, "twelve syncs", 12 * 190 * MS));
+}
+
+/// The disk writes 5 MB/s. The second write arrives while the disk is busy with a short one.
+#[test]
+fn a_large_write_does_not_depose_the_leader() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(1));
+    let large = "x".repeat(10_000_000);
+    assert!(leads_after_write(&mut world, leader, &large, 2_000 * MS));
+    assert!(leads_after_write(&mut world, leader, "short", MS));
+    assert!(world.propose(leader, "busy"));
+    assert!(leads_after_write(&mut world, leader, &large, 2_000 * MS));
+}
+
+/// Neither earlier slow writes nor the entries that queue up behind the write delay the detection.
+#[test]
+fn a_fast_disk_that_hangs_under_load_is_detected_in_the_usual_time() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(1));
+    assert!(leads_after_write(&mut world, leader, "slow", 1_000 * MS));
+    assert!(leads_after_write(&mut world, leader, "fast", MS));
+    world.nodes[leader].holds_writes = true;
+    assert!(world.propose(leader, "hangs"));
+    world.run_for(MS);
+    assert!(world.propose(leader, &"x".repeat(10_000_000)));
+    world.run_for(DISK_STALL_TIMEOUT_US + 100 * MS);
+    assert_eq!(world.role(leader), Some(Role::Follower));
+}
+
+#[test]
+fn a_slow_disk_that_hangs_is_detected_after_ten_seconds() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    assert!(leads_after_write(&mut world, leader, "slow", 1_000 * MS));
+    world.nodes[leader].holds_writes = true;
+    assert!(world.propose(leader, "hangs"));
+    world.run_for(9_900 * MS);
+    assert_eq!(world.leaders(), [leader]);
+    world.run_for(200 * MS);
+    assert_ne!(world.role(leader), Some(Role::Leader));
 }
 
 /// A follower receives heartbeats, so none of its other deadlines expires. It must still warn once
