@@ -203,6 +203,27 @@ fn a_slow_disk_that_hangs_is_detected_after_ten_seconds() {
     assert_ne!(world.role(leader), Some(Role::Leader));
 }
 
+/// Only durable acknowledgements make room in the send window. `performance.md` states this limit.
+#[test]
+fn a_follower_receives_one_send_window_per_sync() {
+    for (window, sync_ms) in [(256 << 10, 50), (1 << 20, 50), (1 << 20, 10)] {
+        let (mut world, leader) = World::bootstrapped(Plan::voters(2));
+        let follower = world.nodes[1 - leader].node_id;
+        world.write_us = (sync_ms * MS, sync_ms * MS);
+        let command = "x".repeat(window / 16);
+        world.step(leader, |protocol, _| {
+            protocol.environment_mut().send_windows = vec![(follower, window)];
+        });
+        for _ in 0..10 * 16 {
+            assert!(world.propose(leader, &command));
+        }
+        let took_us = world.run_until(2_000 * MS, "ten windows", World::has_committed_all);
+        // Each sync also costs a round trip of 2 ms. The last append may exceed the window.
+        let syncs = took_us / ((sync_ms + 2) * MS);
+        assert!((9..=10).contains(&syncs), "{syncs} syncs with a window of {window} bytes");
+    }
+}
+
 /// A follower receives heartbeats, so none of its other deadlines expires. It must still warn once
 /// that its disk hangs, and report when the disk has finished. This test calls `tick` only if a
 /// deadline had expired before the heartbeat.
