@@ -87,8 +87,10 @@ pub(super) struct Snapshotter {
     is_for_member: bool,
     /// Number of snapshots that failed since the last one that was created.
     failures: u32,
-    /// Whether the state machine stores its state itself, so that a snapshot costs little.
+    /// Whether the state machine stores its state itself, so that regular snapshots are incomplete.
     is_persistent: bool,
+    /// Size of the last incomplete snapshot. It contains the request ids and their replies.
+    incomplete_bytes: u64,
     stage: SnapshotStage,
     /// When the snapshot in progress was requested. `None` after the warning that it is slow.
     requested_at: Option<Time>,
@@ -136,6 +138,7 @@ impl Snapshotter {
             is_for_member: false,
             failures: 0,
             is_persistent: false,
+            incomplete_bytes: latest.filter(|it| !it.is_complete).map_or(0, |it| it.id.length),
             stage: SnapshotStage::Idle,
             requested_at: None,
             // The disk may still contain the log before the latest snapshot.
@@ -153,7 +156,8 @@ impl Snapshotter {
     /// Returns whether to take a snapshot once `index` has been applied. `is_needed` is true if
     /// another member waits for one.
     fn is_due(&self, index: Index, is_needed: bool, now: Time) -> bool {
-        let snapshot_bytes = if self.is_persistent { 0 } else { self.snapshot_bytes };
+        let snapshot_bytes =
+            if self.is_persistent { self.incomplete_bytes } else { self.snapshot_bytes };
         let exceeds = |value: u64, limit: u64| value >= (limit * self.fraction).div_ceil(16);
         let entries = index.0.saturating_sub(self.covered.0);
         let has_enough_entries = exceeds(entries, self.interval_entries);
@@ -223,6 +227,14 @@ impl Snapshotter {
         self.is_persistent = true;
     }
 
+    /// Records the size of a snapshot that was created.
+    fn record_size(&mut self, bytes: u64, is_complete: bool) {
+        self.snapshot_bytes = bytes;
+        if !is_complete {
+            (self.is_persistent, self.incomplete_bytes) = (true, bytes);
+        }
+    }
+
     /// Returns the time until the next attempt after a failure.
     fn next_retry_us(&mut self) -> u64 {
         let shift = self.failures.min(MAX_RETRY_SHIFT);
@@ -262,8 +274,7 @@ impl<T> Engine<T> {
         let stage = std::mem::replace(&mut self.snapshotter.stage, SnapshotStage::Idle);
         match stage {
             SnapshotStage::Created(Ok(snapshot)) => {
-                self.snapshotter.snapshot_bytes = snapshot.id.length;
-                self.snapshotter.is_persistent |= !snapshot.is_complete;
+                self.snapshotter.record_size(snapshot.id.length, snapshot.is_complete);
                 self.snapshotter.failures = 0;
                 match self.persistence {
                     Persistence::Memory => self.raft.compact(*snapshot, now),
@@ -569,6 +580,25 @@ mod tests {
         assert!(!large.is_due(Index(50_000), false, Time(0)));
         large.on_applying(10 << 20);
         assert!(large.is_due(Index(50_000), false, Time(0)));
+    }
+
+    /// The snapshot still contains the request ids and their replies.
+    #[test]
+    fn large_snapshots_of_a_persistent_state_machine_are_saved_less_often() {
+        let mut persistent = snapshotter(100, 1_000, 0);
+        persistent.record_size(60 << 20, false);
+        persistent.on_applying(20 << 20);
+        assert!(!persistent.is_due(Index(50_000), false, Time(0)));
+        persistent.on_applying(10 << 20);
+        assert!(persistent.is_due(Index(50_000), false, Time(0)));
+    }
+
+    #[test]
+    fn a_snapshot_for_a_member_does_not_delay_those_of_a_persistent_state_machine() {
+        let mut persistent = snapshotter(100, 1_000, 0);
+        persistent.record_size(500, false);
+        persistent.record_size(1 << 30, true);
+        assert!(persistent.is_due(Index(1_100), false, Time(0)));
     }
 
     #[test]
