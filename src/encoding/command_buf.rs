@@ -5,8 +5,11 @@
 //! with a request id is copied. Short commands of a thread share chunks of memory, because
 //! allocating a chunk costs as much as allocating a single command. A chunk is freed together with
 //! its last command. This works well because the log frees these commands at about the same time.
+//!
+//! The first chunk of a thread fits only its first command, and each further one is twice as long.
+//! Otherwise, each command of a short-lived thread would keep a long chunk in memory.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -15,7 +18,7 @@ use super::content::BYTES_MARK;
 /// Number of free bytes in front of the value. If the head of the operation is longer, which is
 /// rare, head and value are copied.
 const HEADROOM_BYTES: usize = 16;
-/// Length of a shared chunk in bytes.
+/// Maximum length of a shared chunk in bytes.
 const CHUNK_BYTES: usize = 32 * 1024;
 /// Longer commands have their own memory.
 const MAX_SHARED_BYTES: usize = 4096;
@@ -23,6 +26,16 @@ const MAX_SHARED_BYTES: usize = 4096;
 thread_local! {
     /// The unused part of the thread's current chunk.
     static CHUNK: RefCell<BytesMut> = RefCell::new(BytesMut::new());
+    /// The whole length of the thread's current chunk, in bytes.
+    static LAST_CHUNK_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Allocates the next chunk of this thread, with at least `min_bytes` bytes.
+#[cold]
+fn next_chunk(min_bytes: usize) -> BytesMut {
+    let bytes = (2 * LAST_CHUNK_BYTES.get()).clamp(min_bytes, CHUNK_BYTES);
+    LAST_CHUNK_BYTES.set(bytes);
+    BytesMut::with_capacity(bytes)
 }
 
 /// The value of a command (`encoding::content`), with free space in front of it.
@@ -59,7 +72,7 @@ impl CommandBuf {
         let shared = CHUNK.try_with(|chunk| {
             let mut chunk = chunk.borrow_mut();
             if chunk.capacity() < length {
-                *chunk = BytesMut::with_capacity(CHUNK_BYTES);
+                *chunk = next_chunk(length);
             }
             write(&mut chunk);
             chunk.split()
@@ -116,6 +129,9 @@ mod tests {
 
     #[test]
     fn short_values_share_memory() {
+        // Let the chunks grow to their maximum length, and start with a new one.
+        (0..10_000).for_each(|_| drop(CommandBuf::new(b"1")));
+        CHUNK.take();
         let commands: Vec<CommandBuf> =
             (0..20_000).map(|n| CommandBuf::new(n.to_string().as_bytes())).collect();
         let follows = |pair: &&[CommandBuf]| pair[0].0.as_ptr_range().end == pair[1].0.as_ptr();
@@ -125,6 +141,20 @@ mod tests {
         for (n, buf) in commands.into_iter().enumerate() {
             assert_eq!(buf.with_head(&[2, 3]), format!("\u{2}\u{3}{n}"));
         }
+    }
+
+    /// The log keeps the chunk of a thread that has ended.
+    #[test]
+    fn a_thread_with_few_commands_allocates_little_memory() {
+        let write = || {
+            let mut used_bytes = 0;
+            for _ in 0..100 {
+                used_bytes += CommandBuf::new(b"[1]").0.len();
+                let unused_bytes = CHUNK.with_borrow(BytesMut::capacity);
+                assert!(unused_bytes <= used_bytes, "{unused_bytes} unused, {used_bytes} used");
+            }
+        };
+        std::thread::spawn(write).join().expect("the thread does not panic");
     }
 
     /// The thread-local chunk may be destroyed before other thread-local values.
