@@ -149,6 +149,10 @@ impl Request {
     /// The [`StateMachine`](crate::StateMachine) receives them as
     /// [`Entry::bytes`](crate::Entry::bytes).
     ///
+    /// The bytes are not checked. A [`Replicated`](crate::Replicated) type still decodes them as
+    /// its command, by default as JSON. This JSON must not contain a string that starts with
+    /// `$serde_json::private::`. In the state, such a key can cause all snapshots to fail.
+    ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
     /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;

@@ -255,7 +255,7 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 ///   own instead.
 /// - The keys of a `Value` must not start with `$serde_json::private::`, because `serde_json` can
 ///   give them a special meaning. Commands that contain such a string are invalid, unless they have
-///   their own [`Codec`].
+///   their own [`Codec`] or are sent with [`Request::bytes`].
 ///
 /// The node reads each snapshot back before it replaces the log. If this fails, the log is kept and
 /// grows, and the node logs a warning. For a moment, the memory contains the state, its JSON and the

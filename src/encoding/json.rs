@@ -7,7 +7,7 @@ use std::fmt;
 use std::io::{self, Write};
 
 use serde_core::Serialize;
-use serde_core::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_core::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::ser::{CompactFormatter, Formatter};
 
 use self::plain_strings::PlainStrings;
@@ -171,7 +171,8 @@ fn check_not_reserved(start: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Returns an error if `serde_json` cannot decode this JSON as a `Value`. Does not build the value.
+/// Returns an error if `serde_json` cannot decode this JSON as a `Value`, or if it contains a
+/// reserved string. Does not build the value.
 pub(crate) fn check_json(json: &[u8]) -> Result<(), serde_json::Error> {
     serde_json::from_slice::<JsonChecker>(json).map(|_| ())
 }
@@ -209,7 +210,8 @@ impl<'de> Visitor<'de> for JsonChecker {
         Ok(self)
     }
 
-    fn visit_str<E>(self, _: &str) -> Result<JsonChecker, E> {
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<JsonChecker, E> {
+        check_not_reserved(text.as_bytes()).map_err(E::custom)?;
         Ok(self)
     }
 
@@ -223,7 +225,37 @@ impl<'de> Visitor<'de> for JsonChecker {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<JsonChecker, A::Error> {
-        while map.next_entry::<JsonChecker, JsonChecker>()?.is_some() {}
+        while map.next_entry::<KeyChecker, JsonChecker>()?.is_some() {}
+        Ok(self)
+    }
+}
+
+/// Checks the key of an object.
+///
+/// With the feature `arbitrary_precision`, `serde_json` presents a number as an object with a
+/// reserved key. This key is valid. `deserialize_option` distinguishes it from keys in the text.
+struct KeyChecker;
+
+impl<'de> Deserialize<'de> for KeyChecker {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<KeyChecker, D::Error> {
+        deserializer.deserialize_option(KeyChecker)
+    }
+}
+
+impl<'de> Visitor<'de> for KeyChecker {
+    type Value = KeyChecker;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a key")
+    }
+
+    /// Checks a key in the text.
+    fn visit_some<D: Deserializer<'de>>(self, key: D) -> Result<KeyChecker, D::Error> {
+        JsonChecker::deserialize(key).map(|_| self)
+    }
+
+    /// Accepts the key that `serde_json` adds to a number.
+    fn visit_str<E>(self, _: &str) -> Result<KeyChecker, E> {
         Ok(self)
     }
 }
@@ -265,6 +297,19 @@ mod tests {
             assert!(check_json(text.as_bytes()).is_err(), "{text}");
         }
         check_json(b"  [1,\n 2]").unwrap();
+    }
+
+    #[test]
+    fn reserved_strings_in_unparsed_json_are_refused() {
+        for text in [
+            r#"{"a": 1, "$serde_json::private::RawValue": 1}"#,
+            r#"{"\u0024serde_json::private::Number": "1"}"#,
+            r#"["$serde_json::private::RawValue"]"#,
+        ] {
+            let error = check_json(text.as_bytes()).expect_err(text);
+            assert!(error.to_string().contains("reserved"), "{error}");
+        }
+        check_json(br#"{"not $serde_json::private::RawValue": 1.5}"#).unwrap();
     }
 
     fn assert_encoded_as_by_serde_json(value: &impl Serialize) {
