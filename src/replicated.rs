@@ -14,6 +14,7 @@ use serde_core::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::client::{Reply, Request};
+use crate::encoding::content::excerpt;
 use crate::entry::Entry;
 use crate::entry::Output;
 use crate::error::BoxError;
@@ -357,17 +358,19 @@ impl<M: Replicated> StateMachine for M {
         let command = match M::Command::decode(entry.bytes()) {
             Ok(command) => command,
             Err(error) => {
+                // The error may quote any part of the command.
+                let error = excerpt(&format!("{error:#}"));
                 program_log::write(
                     Level::Warn,
                     program_log::node_of(&std::thread::current()),
                     format_args!(
                         "skipped an entry, because this version of the program cannot decode the \
-                         command: {error:#}: {}",
+                         command: {error}: {}",
                         entry.content().excerpt()
                     ),
                     Fields { index: Some(entry.index), ..Fields::default() },
                 );
-                return Ok(Output::Error(format!("invalid command: {error:#}")));
+                return Ok(Output::Error(format!("invalid command: {error}")));
             }
         };
         let reply = Replicated::apply(self, command, entry).map_err(|Fatal(error)| error)?;
@@ -417,5 +420,36 @@ impl<M: Replicated> StateMachine for M {
 
     fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
         Replicated::persist(self, index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Switch;
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    enum Command {
+        Toggle,
+    }
+
+    impl Replicated for Switch {
+        type Command = Command;
+        type Reply = ();
+        fn apply(&mut self, _: Command, _: &Entry) -> Result<(), Fatal> {
+            Ok(())
+        }
+    }
+
+    /// The error of `serde` quotes the unknown variant. It is logged, and cached as the reply.
+    #[test]
+    fn the_error_for_an_invalid_command_is_one_short_line() {
+        let entry = Entry::new(1, 1, &format!("a\n\x1b{}", "ä".repeat(10_000))).unwrap();
+        let reply = StateMachine::apply(&mut Switch, &entry);
+        let error = reply["error"].as_str().expect("an error");
+        assert!(error.chars().count() < 250, "{} bytes", error.len());
+        assert!(error.contains(r"a\n\u{1b}ää") && error.ends_with("ä..."), "{error}");
     }
 }

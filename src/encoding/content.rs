@@ -9,7 +9,7 @@ pub(crate) const BYTES_MARK: u8 = 0;
 
 /// Maximum number of bytes that `Display` shows of a value that is not JSON.
 const MAX_SHOWN_BYTES: usize = 32;
-/// Maximum number of characters of an excerpt.
+/// Maximum number of characters of an excerpt, before they are escaped.
 const MAX_EXCERPT_CHARS: usize = 200;
 
 /// A value of a client.
@@ -33,12 +33,25 @@ impl<'a> Content<'a> {
 
     /// Returns the beginning of the value, for messages.
     pub(crate) fn excerpt(&self) -> String {
-        let text = self.to_string();
-        match text.char_indices().nth(MAX_EXCERPT_CHARS) {
-            Some((end, _)) => format!("{}...", &text[..end]),
-            None => text,
+        excerpt(&self.to_string())
+    }
+}
+
+/// Returns the beginning of a text from a client, for messages. Escapes control characters, so that
+/// the client cannot forge log lines.
+pub(crate) fn excerpt(text: &str) -> String {
+    let mut shown = String::new();
+    let mut characters = text.chars();
+    for character in characters.by_ref().take(MAX_EXCERPT_CHARS) {
+        match character.is_control() {
+            true => shown.extend(character.escape_default()),
+            false => shown.push(character),
         }
     }
+    if characters.next().is_some() {
+        shown.push_str("...");
+    }
+    shown
 }
 
 /// Returns whether `Content::decode` succeeds.
