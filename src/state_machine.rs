@@ -55,8 +55,8 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// Snapshots are the exception: the log grows until the next one is complete. If this takes more
 /// than 30 seconds, the node logs a warning.
 ///
-/// Queries and commands take turns: after 200 ms of queries, the node applies the waiting entries,
-/// and drops the queries that have timed out.
+/// Queries and commands take turns: after 200 ms of queries, the node applies all entries that wait
+/// at this moment, and drops the queries that have timed out. Then it continues with the queries.
 ///
 /// If a function of the leader has not returned for three seconds and this blocks new commands or
 /// ticks, another voter takes over, unless its own state machine hangs, too. This takes longer if

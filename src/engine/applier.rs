@@ -171,6 +171,8 @@ pub(crate) struct ApplyResult {
     pub(crate) outcomes: Vec<SessionOutcome>,
     /// The results of the queries, with their numbers.
     pub(crate) query_results: Vec<(u64, RequestResult)>,
+    /// Whether the job has used up its time for queries.
+    pub(crate) has_used_query_time: bool,
     /// The queries for which the job had no time left.
     pub(crate) postponed_queries: Vec<(u64, StateQuery)>,
     /// The requested snapshot, or why it could not be created.
@@ -301,7 +303,7 @@ impl Applier {
 /// speed of `apply`, so it must not include slow queries or snapshots.
 ///
 /// Calls `has_time` before each query except conditions. If it returns `false`, the remaining
-/// queries are postponed.
+/// queries are postponed. Calls it once more after the last query.
 pub(crate) fn perform(
     replica: &mut ReplicatedState,
     job: &mut ApplyJob,
@@ -394,6 +396,8 @@ fn perform_with<'a>(
             return None;
         }
     }
+    let postponed_queries = queries.split_off(performed_queries);
+    let has_used_query_time = !postponed_queries.is_empty() || has_queries && !has_time();
     // The clients do not wait until the snapshot is created.
     if job.snapshot.is_some() && !continues(replica, &mut results, has_queries) {
         return None;
@@ -402,9 +406,14 @@ fn perform_with<'a>(
         PendingSnapshot::new(replica, request)
             .map_err(|error| SnapshotFailure::Machine(error.to_string()))
     });
-    let so_far = ApplyResult::so_far(replica, results);
-    let postponed_queries = queries.split_off(performed_queries);
-    Some(ApplyResult { is_finished: true, postponed_queries, snapshot, is_persistent, ..so_far })
+    Some(ApplyResult {
+        is_finished: true,
+        has_used_query_time,
+        postponed_queries,
+        snapshot,
+        is_persistent,
+        ..ApplyResult::so_far(replica, results)
+    })
 }
 
 /// Replaces the state with a snapshot.
@@ -448,6 +457,7 @@ impl ApplyResult {
             },
             outcomes,
             query_results,
+            has_used_query_time: false,
             postponed_queries: Vec::new(),
             snapshot: None,
             is_persistent: false,

@@ -482,6 +482,9 @@ impl<T> Engine<T> {
             }
         }
         self.requests.queries.postpone(result.postponed_queries);
+        if result.has_used_query_time {
+            self.requests.queries.pause_until(self.raft.applicable());
+        }
         unwanted
     }
 

@@ -9,6 +9,7 @@ mod losses;
 mod moves;
 mod paths;
 mod slow_disk;
+mod slow_queries;
 mod uplink;
 
 use std::net::Ipv4Addr;

@@ -13,7 +13,9 @@
 //! repetition only if no later request follows.
 //!
 //! A job spends only `JOB_QUERIES_US` on queries, so that they do not block commands. The remaining
-//! queries are postponed to the next job, and are dropped if they expire before it.
+//! queries are postponed. All queries except conditions then pause until the entries that wait at
+//! this moment are applied, which can take several jobs. Later entries do not extend the pause.
+//! Queries that expire in the meantime are dropped.
 //!
 //! A condition is a local query that may have no answer yet (`conditions`).
 
@@ -110,8 +112,10 @@ pub(in crate::engine) struct Queries<T> {
     /// Queries that were passed to the state machine, sorted by number. Their replies arrive in
     /// this order. Contains no conditions.
     applying: VecDeque<(u64, ApplyingQuery<T>)>,
-    /// The contents of the queries in `applying` that the last job has postponed.
+    /// The contents of the queries in `applying` that a job has postponed.
     postponed: Vec<(u64, StateQuery)>,
+    /// Only conditions are passed to the state machine before this entry.
+    paused_until: Index,
     /// Conditions that were passed to the state machine.
     conditions: Conditions<T>,
     last_number: u64,
@@ -133,6 +137,7 @@ impl<T> Queries<T> {
             local: Vec::new(),
             applying: VecDeque::new(),
             postponed: Vec::new(),
+            paused_until: Index(0),
             conditions: Conditions::new(),
             last_number: 0,
             is_limited: false,
@@ -231,6 +236,9 @@ impl<T> Queries<T> {
     ) -> Vec<(u64, StateQuery)> {
         let mut ready = self.conditions.due_after(applied);
         self.start_conditions(fresh_at, &mut ready);
+        if applied < self.paused_until {
+            return ready;
+        }
         // Queries that may expire during this job come last. Under overload, the oldest query is
         // always about to expire, and each answer would be just too late.
         let (nearly_expired, postponed) = self
@@ -269,6 +277,11 @@ impl<T> Queries<T> {
     /// Takes back the queries for which a job had no time left.
     pub(in crate::engine) fn postpone(&mut self, queries: Vec<(u64, StateQuery)>) {
         self.postponed.extend(queries);
+    }
+
+    /// Holds back all queries except conditions until the entries up to `index` are applied.
+    pub(in crate::engine) fn pause_until(&mut self, index: Index) {
+        self.paused_until = index;
     }
 
     /// Removes the postponed queries from `applying`, and returns them. Drops the expired ones.
