@@ -90,6 +90,9 @@ use self::state_machine_factory::StateMachineFactory;
 /// every node, and `bootstrap` must be the same for the first start. If the settings of two nodes
 /// cannot work together, both nodes log a warning.
 ///
+/// If you use `tick_ms`, set it on all voters. Only the value of the leader counts, and the nodes
+/// do not compare their values. While a node without this key leads, no node receives ticks.
+///
 /// # Paths
 ///
 /// A relative path in a file is relative to the directory of this file; symbolic links are not

@@ -185,6 +185,8 @@ pub trait StateMachine: Any + Send {
     /// Called at regular intervals with the *cluster time*, if the config contains `tick_ms`. Does
     /// nothing by default. Use it to let data expire, or to start work after some time.
     ///
+    /// All voters need `tick_ms`. While a node without this key leads, no node receives ticks.
+    ///
     /// The leader writes the cluster time into the log as an entry of its own, which has this index.
     /// So all nodes receive the same time at the same position in the log, and this function is
     /// deterministic if it uses no other clock.

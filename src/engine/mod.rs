@@ -567,6 +567,11 @@ impl<T> Engine<T> {
 
     /// Appends a tick if this node leads and a tick is due.
     fn append_tick(&mut self, now: Time) {
+        if self.ticks.take_warning(self.raft.leads(), self.applier.state().time_us) {
+            let text = "the cluster time stops while this node leads, because its config has no \
+                        tick_ms; set this key on all voters";
+            self.raft.warn(text.to_string());
+        }
         let leader = || {
             let leader = self.raft.leader_state()?;
             let has_applied = self.applier.applied() >= leader.term_start();

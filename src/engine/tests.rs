@@ -517,6 +517,22 @@ fn a_state_machine_whose_thread_starts_late_is_not_slow() {
     assert!(output.results.len() > 900, "{}", output.results.len());
 }
 
+#[test]
+fn a_leader_without_ticks_warns_once_if_the_cluster_had_ticks() {
+    let (mut cluster, old) = Cluster::with_leader(3, false, 5);
+    let warnings = |cluster: &Cluster| {
+        cluster.network.warnings.iter().filter(|text| text.contains("tick_ms")).count()
+    };
+    cluster.run_for(SECOND);
+    cluster.nodes[old].ticks = Ticks::new(Some(100 * MILLISECOND));
+    cluster.run_for(SECOND);
+    assert_eq!(warnings(&cluster), 0);
+    cluster.isolate(old);
+    cluster.wait_for_leader(Some(old));
+    cluster.run_for(SECOND);
+    assert_eq!(warnings(&cluster), 1);
+}
+
 /// With frequent ticks and long round trips, no voter would ever have the whole log.
 #[test]
 fn a_leader_whose_state_machine_hangs_appends_no_ticks_while_it_hands_over() {

@@ -17,6 +17,8 @@ pub(super) struct Ticks {
     /// Time between two ticks, in microseconds. `None` if there are none.
     interval_us: Option<u64>,
     leadership: Option<Leadership>,
+    /// Whether `take_warning` has returned `true`.
+    has_warned: bool,
 }
 
 /// The ticks of this node in the term in which it leads.
@@ -40,7 +42,14 @@ pub(super) struct LeaderView {
 
 impl Ticks {
     pub fn new(interval_us: Option<u64>) -> Ticks {
-        Ticks { interval_us, leadership: None }
+        Ticks { interval_us, leadership: None, has_warned: false }
+    }
+
+    /// Returns `true` once if this node leads without ticks, although an earlier leader appended
+    /// some. `applied_us` is the cluster time of the last applied tick.
+    pub fn take_warning(&mut self, leads: bool, applied_us: u64) -> bool {
+        let stops_time = self.interval_us.is_none() && leads && applied_us > 0;
+        stops_time && !std::mem::replace(&mut self.has_warned, true)
     }
 
     /// Returns the cluster time in microseconds if a tick is due. `leader` returns `None` if this
