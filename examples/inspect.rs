@@ -26,8 +26,6 @@ fn main() -> ExitCode {
     match print_folders(&folders) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        // The reader has closed the pipe, for example `inspect data/node0 | head`.
-        Err((_, error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err((folder, error)) => {
             eprintln!("inspect: {}: {error}", folder.display());
             ExitCode::from(2)
@@ -56,7 +54,7 @@ fn arguments() -> Result<Option<Vec<PathBuf>>, lexopt::Error> {
 /// Prints the content of all folders. Returns whether all of them are valid. An error contains the
 /// path of the folder for the error message.
 fn print_folders(folders: &[PathBuf]) -> Result<bool, (&Path, io::Error)> {
-    let mut out = io::BufWriter::new(io::stdout().lock());
+    let mut out = io::BufWriter::new(IgnoreClosedPipe(io::stdout().lock()));
     let mut all_valid = true;
     for folder in folders {
         if folders.len() > 1 {
@@ -67,4 +65,24 @@ fn print_folders(folders: &[PathBuf]) -> Result<bool, (&Path, io::Error)> {
     }
     out.flush().map_err(|error| (folders[0].as_path(), error))?;
     Ok(all_valid)
+}
+
+/// Drops the output if the reader has closed the pipe (`inspect data/node0 | head`). The inspection
+/// continues, because the exit code is still needed.
+struct IgnoreClosedPipe<W>(W);
+
+impl<W: Write> Write for IgnoreClosedPipe<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.0.write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(bytes.len()),
+            result => result,
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match self.0.flush() {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            result => result,
+        }
+    }
 }

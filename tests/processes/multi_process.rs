@@ -227,6 +227,10 @@ fn node_with_damaged_log_refuses_to_start_and_recovers_after_deleting_it() {
     for word in ["/node0:\n", "/node2:\n", "a start would fail: "] {
         assert!(output.contains(word), "no {word:?} in:\n{output}");
     }
+    // The exit code is the same if the reader has closed the pipe: `inspect FOLDER | head`.
+    let (_, closed_pipe) = std::io::pipe().unwrap();
+    let status = Command::new(example("inspect")).arg(&folder).stdout(closed_pipe).status();
+    assert_eq!(status.unwrap().code(), Some(1));
 
     fs::remove_dir_all(&folder).unwrap();
     let output = inspect(&[&folder], 2);
