@@ -12,6 +12,7 @@
 //! ```
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::ops::{Range, RangeInclusive};
@@ -29,8 +30,8 @@ const USAGE: &str = "Usage: simulate [--seeds N] [--first S] [--digests] [--memb
 const HELP: &str = "Simulates clusters with random faults and checks the properties of Raft.
   --seeds N   number of seeds to run on all CPU cores (default: 100)
   --first S   first seed (default: 0)
-  --digests   prints the digest of each seed. A different digest means that a change of the code
-              has changed the behaviour.
+  --digests   prints the digest of each seed, in order. A different digest means that a change of
+              the code has changed the behaviour.
   --seed S    runs only this seed and prints details
   --trace     prints all events of the run
   --members   simulates membership changes, lost logs and replaced nodes
@@ -199,7 +200,7 @@ impl Summary {
     }
 }
 
-/// Runs all seeds. Prints each violation as soon as it is found.
+/// Runs all seeds. Prints each violation as soon as it is found, and the digests in seed order.
 pub fn run_seeds(options: &SimulationOptions, seeds: Range<u64>, out: &mut impl Write) -> Summary {
     let (mut summary, began) = (Summary::default(), Instant::now());
     let total = (seeds.end - seeds.start) as f64;
@@ -210,6 +211,8 @@ pub fn run_seeds(options: &SimulationOptions, seeds: Range<u64>, out: &mut impl 
         }
     };
     let cores = thread::available_parallelism().map_or(1, usize::from);
+    // The digests of finished seeds wait here for all earlier seeds. A violation has no digest.
+    let (mut digests, mut next_seed) = (BTreeMap::new(), seeds.start);
     let (seeds, is_first) = (Mutex::new(seeds), AtomicBool::new(true));
     let (sender, results) = mpsc::channel();
     let work = |sender: mpsc::Sender<_>| {
@@ -227,16 +230,19 @@ pub fn run_seeds(options: &SimulationOptions, seeds: Range<u64>, out: &mut impl 
         }
         for (seed, ran) in results {
             summary.add(&ran);
-            match ran {
-                Ok(report) if options.digests => {
+            if let Err(violation) = &ran {
+                show(String::new());
+                print_line(out, violation);
+            }
+            if options.digests {
+                digests.insert(seed, ran.ok().map(|report| report.digest));
+            }
+            while let Some(digest) = digests.remove(&next_seed) {
+                if let Some(digest) = digest {
                     show(String::new());
-                    print_line(out, format_args!("{seed} {:016x}", report.digest));
+                    print_line(out, format_args!("{next_seed} {digest:016x}"));
                 }
-                Ok(_) => {}
-                Err(violation) => {
-                    show(String::new());
-                    print_line(out, violation);
-                }
+                next_seed += 1;
             }
             show(progress_bar(summary.seeds as f64 / total, began.elapsed().as_secs_f64()));
         }

@@ -60,6 +60,14 @@ fn runs_of_the_same_seed_are_identical() {
     assert_ne!(trace, output(&["--trace", "--seed", "3", "--nodes", "5"]));
 }
 
+/// The output of two versions can then be compared with `diff`.
+#[test]
+fn digests_are_printed_in_the_order_of_the_seeds() {
+    let output = text(&run(&["--first", "20", "--seeds", "8", "--digests"]).stdout);
+    let seeds = output.lines().take(8).filter_map(|line| line.split(' ').next()?.parse().ok());
+    assert_eq!(seeds.collect::<Vec<u64>>(), Vec::from_iter(20..28), "{output}");
+}
+
 #[test]
 fn invalid_arguments_are_reported_with_exit_code_2() {
     for (arguments, why) in [
