@@ -11,13 +11,21 @@ use std::process::ExitCode;
 
 use data_encoding::HEXLOWER;
 
+const USAGE: &str = "Usage: keygen FILE    (for example: keygen cluster.key)";
+
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [path] = &arguments[..] else {
-        eprintln!("usage: keygen FILE");
-        return ExitCode::FAILURE;
+    let path = match arguments() {
+        Ok(Some(path)) => path,
+        Ok(None) => {
+            println!("{USAGE}");
+            return ExitCode::SUCCESS;
+        }
+        Err(error) => {
+            eprintln!("keygen: {error}\n\n{USAGE}");
+            return ExitCode::FAILURE;
+        }
     };
-    match write_secret(path) {
+    match write_secret(&path) {
         Ok(()) => {
             println!("wrote a new secret to {path}. Copy it to every node of the cluster.");
             ExitCode::SUCCESS
@@ -27,6 +35,21 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Returns the path of the file, or `None` for `--help`.
+fn arguments() -> Result<Option<String>, lexopt::Error> {
+    use lexopt::prelude::*;
+    let mut parser = lexopt::Parser::from_env();
+    let mut path = None;
+    while let Some(argument) = parser.next()? {
+        match argument {
+            Short('h') | Long("help") => return Ok(None),
+            Value(value) if path.is_none() => path = Some(value.string()?),
+            other => return Err(other.unexpected()),
+        }
+    }
+    Ok(Some(path.ok_or("missing argument FILE")?))
 }
 
 fn write_secret(path: &str) -> Result<(), Box<dyn Error>> {

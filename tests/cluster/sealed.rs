@@ -395,6 +395,17 @@ fn keygen_creates_valid_secrets() {
 }
 
 #[test]
+fn keygen_does_not_use_an_option_as_a_file_name() {
+    let folder = TempDir::new();
+    for (option, is_valid) in [("--help", true), ("-h", true), ("--force", false)] {
+        let mut keygen = Command::new(common::program::example("keygen"));
+        let output = keygen.arg(option).current_dir(folder.path()).output().expect("keygen runs");
+        assert!(!folder.path().join(option).exists(), "keygen created the file {option}");
+        assert_eq!(output.status.success(), is_valid, "{output:?}");
+    }
+}
+
+#[test]
 fn members_can_be_added_to_an_encrypted_cluster() {
     let mut cluster: Cluster = ClusterBuilder::voters(1).keys(json!({ "secret": SECRET })).start();
     ask(cluster.node(0), json!(1));
