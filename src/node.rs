@@ -111,7 +111,8 @@ impl RaftNode {
     ///   because another process uses it), the disk is full, or no thread can be created.
     /// - [`Error::Storage`]: The log is damaged, or belongs to another node or cluster.
     ///   [`inspect`](crate::inspect) shows details.
-    /// - [`Error::Machine`]: The state machine cannot be created.
+    /// - [`Error::Machine`]: The state machine cannot be created. Or it has applied more entries
+    ///   than the log contains, and the cluster has no other member.
     ///
     /// ```
     /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
