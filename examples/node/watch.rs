@@ -2,7 +2,9 @@
 //!
 //! The first line contains the role, liveness, term, commit index and commit rate of the local
 //! node. The lines of the other members contain their role, their liveness and the time of the last
-//! contact. If the output is not a terminal, only changed lines are printed.
+//! contact. A follower that has a leader shows this time only for the leader.
+//!
+//! If the output is not a terminal, only changed lines are printed.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -89,17 +91,23 @@ fn lines(status: &Status, rate: u64) -> Vec<String> {
         status.commit_index
     )];
     for member in status.members.iter().filter(|member| !own(member)) {
-        let role = match (status.leader.as_ref() == Some(&member.name), member.is_voter()) {
+        let is_leader = status.leader.as_ref() == Some(&member.name);
+        let role = match (is_leader, member.is_voter()) {
             (true, _) => "leader",
             (false, true) => "voter",
             (false, false) => "learner",
         };
+        // Followers rarely communicate with each other while they have a leader.
+        let expects_contact =
+            is_leader || status.leader.as_ref().is_none_or(|it| *it == status.node);
         let heard = match member.heard_ago {
+            _ if !expects_contact => String::new(),
             Some(ago) => format!("contact {} ago", format_ago(ago)),
             None => "no contact".to_string(),
         };
         let liveness = up_or_down(member);
-        lines.push(format!("{:width$}  {role:9}  {liveness:9}  {heard}", member.name));
+        let line = format!("{:width$}  {role:9}  {liveness:9}  {heard}", member.name);
+        lines.push(line.trim_end().to_string());
     }
     match status.quorum_ago {
         _ if !status.waiting_for.is_empty() => {

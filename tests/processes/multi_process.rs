@@ -330,7 +330,9 @@ fn watch_mode_prints_one_line_per_member() {
     let others = ["node1", "node2"].map(|name| cluster.start(name));
     for name in ["node1", "node2"] {
         watched.wait_for(0, "the line of each member", |line| {
-            line.starts_with(name) && line.contains("  up  ") && line.ends_with("ago")
+            let is_other_follower = line.split_whitespace().eq([name, "voter", "up"]);
+            let has_contact = line.contains("  up  ") && line.ends_with("ago");
+            line.starts_with(name) && (has_contact || is_other_follower)
         });
     }
     watched.ask(r#"{"val": 1}"#, "ok ");
@@ -341,7 +343,7 @@ fn watch_mode_prints_one_line_per_member() {
     });
     others[1].signal("KILL");
     watched.wait_for(0, "the member that is down", |line| {
-        line.starts_with("node2") && line.contains("  down  ")
+        line.starts_with("node2") && line.split_whitespace().nth(2) == Some("down")
     });
     let is_event = |line: &String| {
         line.contains("follows") || line.contains("committed ") && line.contains(':')
@@ -356,6 +358,27 @@ fn watch_mode_prints_one_line_per_member() {
             watched.last_output()
         );
     }
+}
+
+/// Followers rarely communicate with each other, so the time of their last contact would only grow.
+#[test]
+fn watch_mode_shows_the_contact_between_followers_only_without_a_leader() {
+    let cluster = Cluster::new(json!({"bootstrap": "majority"}));
+    let others = ["node1", "node2"].map(|name| cluster.start(name));
+    let leader = leader(&others);
+    let mut command = Command::new(program());
+    let watched = Node::spawn("node0", command.arg("--watch").args(cluster.arguments("node0")));
+    watched.wait_for(0, "the contact with the leader", |line| {
+        line.contains("  leader  ") && line.ends_with("ago")
+    });
+    watched.wait_for(0, "a follower without a contact", |line| {
+        line.contains("  voter  ") && line.ends_with("  up")
+    });
+    let from = watched.line_count();
+    others.iter().for_each(|node| node.signal("KILL"));
+    watched.wait_for(from, "the contact with the follower", |line| {
+        line.starts_with(others[1 - leader].name) && line.contains("contact")
+    });
 }
 
 /// In a terminal, the lines are updated in place: the cursor moves up, each line is cleared and
