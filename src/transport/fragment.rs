@@ -33,6 +33,7 @@
 //! `FragmentSender` sends and `FragmentReceiver` receives. Each pair serves one instance of a peer.
 //! Both limit the number, total length and age of their messages, whatever the peer sends.
 
+mod arrival_order;
 pub mod parity;
 mod queue_room;
 mod queued_message;

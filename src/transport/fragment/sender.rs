@@ -4,9 +4,7 @@
 //! only its own message. The congestion window of the path limits the number of unacknowledged
 //! bytes (`congestion`).
 //!
-//! Losses are detected as in QUIC (RFC 9002, section 6). A fragment counts as lost if it is late
-//! and a later one has arrived. On a path that has recently kept the order of all fragments, three
-//! later ones are enough, without any waiting time (RFC 8985, section 6.2).
+//! A fragment can count as lost as soon as a later one has arrived (`arrival_order`).
 //!
 //! If nothing arrives any more, the receiver may only be busy. The oldest fragment is then
 //! repeated, and its acknowledgement shows which others are missing. If several such probes remain
@@ -23,6 +21,7 @@ use super::super::bypass::{Bypass, BypassPath};
 use super::super::congestion::{CongestionWindow, QueueLimit};
 use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::super::round_trip::RoundTrip;
+use super::arrival_order::ArrivalOrder;
 use super::parity::Restored;
 use super::queue_room::{MAX_QUEUE, ProposalQueue, QueueRoom};
 use super::queued_message::{Proposal, QueuedMessage, SentFragment, Transmission};
@@ -36,10 +35,6 @@ const MAX_IN_FLIGHT_MESSAGES: usize = 144;
 const PACED_MESSAGES_PER_ROUND_TRIP: usize = MAX_IN_FLIGHT_MESSAGES / 2;
 /// Number of unanswered probes after which all fragments count as lost.
 const MAX_PROBES: u32 = 3;
-/// On a path that keeps the order, a fragment is lost if this many later ones have arrived.
-const REORDER_THRESHOLD: u64 = 3;
-/// A path keeps the order if this many fragments in a row have arrived in order.
-const IN_ORDER_FRAGMENTS: u64 = 1_000;
 /// After a loss, messages get parities until this many further fragments have been sent.
 const PARITY_FRAGMENTS: u64 = 1_000;
 /// Time after the arrival of a message during which the same message need not be sent again.
@@ -57,13 +52,7 @@ pub struct FragmentSender {
     queued_bytes: usize,
     next_id: u64,
     next_order: u64,
-    /// The latest transmission that is known to have arrived.
-    newest_arrived: u64,
-    /// The value of `newest_arrived` at the last poll. Acknowledgements that arrive together are
-    /// sorted by message, so their order does not show that the path has reordered fragments.
-    newest_arrived_at_poll: u64,
-    /// Until this transmission has arrived, a missing fragment may only be late.
-    expects_reordering_until: u64,
+    arrival_order: ArrivalOrder,
     /// Messages get parities until this transmission.
     sends_parities_until: u64,
     last_sent_at: Time,
@@ -108,9 +97,7 @@ impl FragmentSender {
             queued_bytes: 0,
             next_id: 1,
             next_order: 1,
-            newest_arrived: 0,
-            newest_arrived_at_poll: 0,
-            expects_reordering_until: IN_ORDER_FRAGMENTS,
+            arrival_order: ArrivalOrder::new(),
             sends_parities_until: 0,
             last_sent_at: Time(0),
             probes: 0,
@@ -421,7 +408,7 @@ impl FragmentSender {
             self.remove(position);
         }
         self.probes = 0;
-        self.newest_arrived = self.newest_arrived.max(newest_order);
+        self.arrival_order.on_arrived(newest_order);
         // A repeated acknowledgement has no order, and does not show when the fragments arrived.
         if newest_order > 0 {
             for fragment in arrived.iter().filter(|fragment| !fragment.is_restored) {
@@ -435,10 +422,9 @@ impl FragmentSender {
     /// Measures the round trip and detects reordering with a fragment that has just arrived.
     /// `newest_order` is that of its acknowledgement.
     fn measure_path(&mut self, fragment: &SentFragment, newest_order: u64, now: Time) {
-        let was_overtaken = fragment.order < self.newest_arrived_at_poll;
         let was_repeated_needlessly = fragment.order > newest_order;
-        if was_overtaken || was_repeated_needlessly {
-            self.expects_reordering_until = self.next_order + IN_ORDER_FRAGMENTS;
+        if self.arrival_order.was_overtaken(fragment.order) || was_repeated_needlessly {
+            self.arrival_order.on_reordered(self.next_order);
         }
         let transmissions =
             [(fragment.first_order, fragment.first_sent_at), (fragment.order, fragment.sent_at)];
@@ -464,7 +450,7 @@ impl FragmentSender {
         let has_due = messages().any(QueuedMessage::has_due);
         let send = self.window.ready_at(self.bytes_in_flight).filter(|_| has_due);
         let parity = self.next_parity().and_then(|(_, bytes)| self.window.ready_at(bytes));
-        let loss = self.first_in_flight().and_then(|(_, fragment)| self.lost_at(&fragment));
+        let loss = self.next_loss().map(|(_, lost_at)| lost_at);
         let ends =
             messages().filter_map(|message| Some(message.progress_at?.plus(self.timeout_us)));
         [send, parity, loss, self.probe_at(), self.paused_until]
@@ -496,17 +482,11 @@ impl FragmentSender {
         Some((first, self.queue[self.position(first.message)?].in_transit(first)?))
     }
 
-    /// Returns when a fragment in flight counts as lost, if a later one has arrived.
-    fn lost_at(&self, fragment: &SentFragment) -> Option<Time> {
-        let overtaken_by = self.newest_arrived.saturating_sub(fragment.order);
-        let is_lost_at_once = overtaken_by >= REORDER_THRESHOLD
-            && fragment.overtaken_count == 0
-            && self.newest_arrived >= self.expects_reordering_until;
-        let wait_us = match is_lost_at_once {
-            true => 0,
-            false => self.round_trip.overtaken_us(fragment.overtaken_count),
-        };
-        (overtaken_by > 0).then(|| fragment.sent_at.plus(wait_us))
+    /// Returns the oldest transmission in flight and when it counts as lost, if a later one has
+    /// arrived.
+    fn next_loss(&self) -> Option<(Transmission, Time)> {
+        let (first, fragment) = self.first_in_flight()?;
+        Some((first, self.arrival_order.lost_at(&fragment, &self.round_trip)?))
     }
 
     /// Returns when to send a probe, if fragments are in flight.
@@ -524,10 +504,10 @@ impl FragmentSender {
 
     /// Marks the fragments as lost that are late although later ones have arrived.
     fn find_lost(&mut self, now: Time) {
-        self.newest_arrived_at_poll = self.newest_arrived;
+        self.arrival_order.on_poll();
         let (mut lost, mut newest_lost) = (0, 0);
-        while let Some((first, fragment)) = self.first_in_flight()
-            && self.lost_at(&fragment).is_some_and(|lost_at| lost_at <= now)
+        while let Some((first, lost_at)) = self.next_loss()
+            && lost_at <= now
         {
             // Short proposals do not enlarge the window unless it is full. If their losses reduced
             // it nevertheless, it would be tiny when a long message needs it.
