@@ -78,6 +78,25 @@ fn only_peers_that_send_nothing_are_silent() {
     assert_eq!(silent_peers(&world), 0);
 }
 
+/// A node under load may never find its socket empty. Its peers are active nevertheless.
+#[test]
+fn a_peer_is_not_silent_while_this_node_cannot_empty_its_socket() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let follower = (leader + 1) % 3;
+    let (from, cluster) =
+        (world.protocol(leader).me(), world.protocol(leader).hard_state().cluster);
+    let mut peers = world.protocol(follower).peers().iter();
+    let address = peers.find(|peer| peer.verified == Some(from)).and_then(|peer| peer.address);
+    let (address, now) = (address.expect("an address"), world.clock(follower).plus(1_000 * MS));
+    let mut protocol = world.nodes[follower].protocol.take().expect("it runs");
+    assert!(protocol.is_silent(address, now));
+    let beat = Heartbeat { term: protocol.term(), seq: 1_000, ..Default::default() };
+    let (to, message) = (protocol.me(), Message::Raft(RaftMessage::Heartbeat(beat)));
+    let cluster = cluster.expect("it belongs to a cluster");
+    protocol.receive(Envelope { cluster, from, to, message }, now).expect("it is taken");
+    assert!(!protocol.is_silent(address, now));
+}
+
 /// Found by a review: the silence of all members started again with each new node id.
 #[test]
 fn a_new_member_does_not_end_the_silence_of_another_learner() {
