@@ -180,9 +180,10 @@ impl Request {
     /// other nodes. It also works if there is no leader, but the state can be old. [`Reply::age`]
     /// limits the age of the state.
     ///
-    /// There is one exception: after a restart, a state machine that stores its own state
+    /// After a restart, a state machine that stores its own state
     /// ([`StateMachine::applied`]) may be ahead of the entries that the node knows to be committed.
-    /// Local queries then wait until the node has heard from a leader.
+    /// Local queries then wait until the node has heard from a leader. Like all queries, they also
+    /// wait for their turn in a [slow state machine](StateMachine#slow-state-machines).
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};

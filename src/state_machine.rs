@@ -55,8 +55,8 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// Snapshots are the exception: the log grows until the next one is complete. If this takes more
 /// than 30 seconds, the node logs a warning.
 ///
-/// Queries and commands take turns: after 200 ms of queries, the node applies all entries that wait
-/// at this moment, and drops the queries that have timed out. Then it continues with the queries.
+/// Queries and commands take turns: after 200 ms of queries, the node applies the waiting entries
+/// for up to about half a second. Then it continues with the queries that have not timed out.
 ///
 /// If a function of the leader has not returned for three seconds and this blocks new commands or
 /// ticks, another voter takes over, unless its own state machine hangs, too. This takes longer if
@@ -291,10 +291,11 @@ pub trait StateMachine: Any + Send {
     /// state machine that was restored from its storage must return at least this index from
     /// [`applied`](StateMachine::applied). State and index must be saved atomically.
     ///
-    /// Called instead of `snapshot`, after at most `snapshot_every` entries. The node saves the
-    /// request ids and their replies each time, so the calls are less frequent if these are large.
-    /// The size of the state has no influence. Also called after a snapshot was restored, and once
-    /// after a start if the state machine was ahead of the last snapshot.
+    /// Called instead of `snapshot`, normally after `snapshot_every` entries at the latest. The node
+    /// saves the request ids and their replies each time, so the calls are less frequent if these
+    /// are large. The size of the state has no influence. Also called after a snapshot was restored,
+    /// and once after a start if the state machine was ahead of the last snapshot.
+    ///
     /// The clients of this node wait in the meantime. The node still calls
     /// [`state_view`](StateMachine::state_view) or [`snapshot`](StateMachine::snapshot) if another
     /// member needs the whole state, for example a new one. It calls `persist` immediately before, so

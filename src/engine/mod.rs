@@ -483,7 +483,8 @@ impl<T> Engine<T> {
         }
         self.requests.queries.postpone(result.postponed_queries);
         if result.has_used_query_time {
-            self.requests.queries.pause_until(self.raft.applicable());
+            let turn_end = Index(self.applying_index.0.saturating_add(self.pace.turn()));
+            self.requests.queries.pause_until(self.raft.applicable().min(turn_end));
         }
         unwanted
     }

@@ -13,6 +13,8 @@ const MIN_ROOM: u64 = 64;
 /// Maximum time to apply the entries of a job, in microseconds. Queries that arrive in the meantime
 /// wait until the job ends.
 const JOB_US: u64 = 200_000;
+/// Maximum time for entries between two turns of slow queries, in microseconds.
+const TURN_US: u64 = 500_000;
 /// Time after which older measurements count half, in microseconds.
 const WINDOW_US: u64 = 1_000_000;
 /// Assumed speed at the start: number of entries, and their duration in microseconds.
@@ -79,6 +81,11 @@ impl ApplyPace {
     pub(super) fn job(&self) -> u64 {
         let at_last_speed = entries_within(JOB_US, self.last_measured);
         entries_within(JOB_US, self.measured).min(at_last_speed).max(1)
+    }
+
+    /// Returns the maximum number of entries between two turns of slow queries.
+    pub(super) fn turn(&self) -> u64 {
+        entries_within(TURN_US, self.measured)
     }
 
     /// Checks the number of committed entries that have not been applied yet. Returns a change to

@@ -14,8 +14,8 @@
 //!
 //! A job spends only `JOB_QUERIES_US` on queries, so that they do not block commands. The remaining
 //! queries are postponed. All queries except conditions then pause until the entries that wait at
-//! this moment are applied, which can take several jobs. Later entries do not extend the pause.
-//! Queries that expire in the meantime are dropped.
+//! this moment are applied, which can take several jobs. The pause lasts at most about half a
+//! second (`pace`). Queries that expire in the meantime are dropped.
 //!
 //! A condition is a local query that may have no answer yet (`conditions`).
 

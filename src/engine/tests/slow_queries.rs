@@ -64,22 +64,33 @@ impl SlowNode {
 #[test]
 fn all_waiting_entries_are_applied_between_two_turns_of_slow_queries() {
     let mut node = SlowNode::start();
-    node.send_commands(800);
+    node.send_commands(300);
     (0..20).for_each(|_| node.send_query());
     node.run_until("two queries", |node| node.answered_queries() == 2);
-    assert_eq!(node.answered_commands(), 801);
+    assert_eq!(node.answered_commands(), 301);
+}
+
+/// Found by a review: a follower with a long backlog answered no local queries for minutes.
+#[test]
+fn a_long_backlog_delays_queries_by_only_half_a_second() {
+    let mut node = SlowNode::start();
+    node.send_commands(900);
+    (0..2).for_each(|_| node.send_query());
+    node.run_until("two queries", |node| node.answered_queries() == 2);
+    // The first job, 250 entries in the pause, and the rest of the job in which it ends.
+    assert!(node.answered_commands() <= 451, "{}", node.answered_commands());
 }
 
 /// No query is postponed, because the next one arrives only after the job.
 #[test]
 fn a_single_slow_query_ends_the_turn_of_queries() {
     let mut node = SlowNode::start();
-    node.send_commands(800);
+    node.send_commands(300);
     node.run_until("two queries", |node| {
         node.send_query();
         node.answered_queries() == 2
     });
-    assert_eq!(node.answered_commands(), 801);
+    assert_eq!(node.answered_commands(), 301);
 }
 
 #[test]
