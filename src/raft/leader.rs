@@ -30,9 +30,9 @@ const SILENT_AFTER_US: u64 = 5_000_000;
 const SILENT_HEARTBEAT_US: u64 = 1_000_000;
 /// Number of heartbeats that reduce a needlessly long `max_silence_us` to about a third.
 const SILENCE_DECAY: u64 = 64;
-/// Replies that take this number of longest election timeouts do not keep a leader in its role.
-/// Another node may have a better link.
-const MAX_REPLY_TIMEOUTS: u64 = 5;
+/// Replies that take this long do not extend the time for which a leader keeps its role, in
+/// microseconds. Another node may have a better link, and the health checks fail after two seconds.
+const MAX_LATE_REPLY_US: u64 = 1_500_000;
 
 /// Finds out when new replies of a majority last arrived. If a queue grows in the network, they keep
 /// arriving, although they answer older and older messages.
@@ -70,6 +70,8 @@ pub struct Leader {
     pub(super) max_silence_us: u64,
     /// It does not step down while the replies of a majority keep arriving.
     pub(super) quorum_replies: QuorumReplies,
+    /// The longest election timeout plus the time that these replies took, in microseconds.
+    pub(super) late_contact_us: u64,
     /// The index of the first entry in its term.
     pub(super) term_start: Index,
     /// The number of the last message that it sent.
@@ -164,10 +166,11 @@ impl Leader {
         let silent_since = quorum_at.max(self.silence_counts_from);
         let replied_at = self.quorum_replies.check(self.quorum_seq(members), now);
         let gets_replies = now.since(replied_at) + heartbeat_us <= longest_timeout_us
-            && now.since(silent_since) < MAX_REPLY_TIMEOUTS * longest_timeout_us;
+            && now.since(silent_since) < MAX_LATE_REPLY_US;
         if now.since(silent_since) + heartbeat_us > self.max_silence_us && !gets_replies {
             return false;
         }
+        self.late_contact_us = longest_timeout_us + replied_at.since(silent_since);
         if quorum_at > self.silence_counts_from {
             // The limit decreases slowly, because some answers may take longer.
             let needed_us = longest_timeout_us + 2 * now.since(quorum_at);
@@ -369,13 +372,13 @@ impl Leader {
 
     /// Returns for how long a member may be silent and still be in contact, in microseconds.
     pub fn max_silence_us(&self) -> u64 {
-        self.max_silence_us
+        self.max_silence_us.max(self.late_contact_us)
     }
 
     /// Returns whether this member has recently answered the leader.
     pub fn is_in_contact(&self, member: NodeId, now: Time) -> bool {
         let progress = self.progress.get(&member);
-        progress.is_some_and(|progress| now.since(progress.contact_at) <= self.max_silence_us)
+        progress.is_some_and(|progress| now.since(progress.contact_at) <= self.max_silence_us())
     }
 
     /// Returns whether this leader is in contact with a majority that can acknowledge new entries.

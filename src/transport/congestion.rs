@@ -146,7 +146,7 @@ pub(super) struct CongestionWindow {
     epoch: Option<Epoch>,
     /// When a datagram last arrived.
     acked_at: Time,
-    /// The highest value of `round_trip_us` since the path was last idle.
+    /// The highest value of `round_trip_us` with a full window since the path was last idle.
     longest_round_trip_us: u64,
     /// The size at the last loss, or less if another sender needs a part of the path.
     previous_max: f64,
@@ -413,7 +413,9 @@ impl CongestionWindow {
     pub(super) fn on_acked(&mut self, acked_bytes: usize, was_full: bool, now: Time) {
         let acked = acked_bytes as f64;
         self.acked_at = now;
-        self.longest_round_trip_us = self.longest_round_trip_us.max(self.round_trip_us);
+        if was_full {
+            self.longest_round_trip_us = self.longest_round_trip_us.max(self.round_trip_us);
+        }
         self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now);
         self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
         self.shortest_round_trip.add(self.round_trip_us);

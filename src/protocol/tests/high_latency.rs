@@ -139,7 +139,21 @@ fn a_leader_with_late_replies_steps_down_when_they_end() {
 }
 
 #[test]
-fn a_leader_steps_down_if_replies_take_five_election_timeouts() {
+fn a_leader_steps_down_if_replies_take_more_than_one_and_a_half_seconds() {
     let (mut world, _) = behind_growing_queue(800);
     world.run_until(2 * SECOND, "no leader", |world| !has_leader(world));
+}
+
+/// Found by a review: all followers counted as unreachable, so both changes were refused.
+#[test]
+fn a_leader_with_late_replies_can_transfer_its_role_and_remove_a_voter() {
+    let (mut world, leader) = behind_growing_queue(400);
+    world.run_for(2 * SECOND);
+    let next = (leader + 1) % 3;
+    world.request_transfer(leader, next);
+    world.run_until(5 * SECOND, "the next leader", |world| world.leaders() == [next]);
+
+    let (mut world, leader) = behind_growing_queue(400);
+    world.run_for(2 * SECOND);
+    world.remove(leader, (leader + 1) % 3);
 }

@@ -445,17 +445,18 @@ fn a_late_datagram_does_not_starve_the_sender() {
 
 #[test]
 fn an_idle_period_reduces_the_window_only_after_a_long_queue() {
-    let after_pause = |round_trip_us, idle_us| {
+    let after_pause = |round_trip_us, was_full, idle_us| {
         let (mut window, mut now) = (window(), Time(0));
         window.set_queue_limit(QueueLimit::new(150_000, 2));
         grow(&mut window, &mut now, 3);
         window.set_round_trip(round_trip_us);
-        window.on_acked(DATAGRAM, false, now);
+        window.on_acked(0, was_full, now);
         window.set_round_trip(ROUND_TRIP_US);
         window.restart_if_idle(now.plus(idle_us));
         (window.datagrams(), grow(&mut window, &mut now, 2)[1])
     };
-    assert_eq!(after_pause(80_000, 1_000_000), (80, 320));
-    assert_eq!(after_pause(330_000, 80_000), (80, 320));
-    assert_eq!(after_pause(330_000, 1_000_000), (20, 80));
+    assert_eq!(after_pause(80_000, true, 1_000_000), (80, 320));
+    assert_eq!(after_pause(330_000, true, 80_000), (80, 320));
+    assert_eq!(after_pause(330_000, true, 1_000_000), (20, 80));
+    assert_eq!(after_pause(330_000, false, 1_000_000), (80, 320), "the queue of other senders");
 }
