@@ -39,6 +39,8 @@ const FRAGMENT_TIMEOUT_US: u64 = 10_000_000;
 /// A message that fits into a datagram uses the `MessageEncoder` if it has at least this much
 /// client data, in bytes. Otherwise, encoding it for each receiver is faster.
 const MIN_SHARED_MESSAGE_BYTES: usize = 4_096;
+/// A link needs no share of a queue if its peer has been silent for this time, in microseconds.
+const UNUSED_AFTER_US: u64 = 10_000_000;
 /// Maximum number of probes that are answered in one flush.
 const MAX_PROBE_ANSWERS: usize = 16;
 
@@ -141,15 +143,17 @@ impl Transport {
     fn link_to(&mut self, address: SocketAddr) -> usize {
         self.find_link(address).unwrap_or_else(|| {
             self.links.push(Link::new(self.own_address, address, self.limits));
-            self.update_queue_limits();
+            self.update_queue_limits(self.context.now);
             self.links.len() - 1
         })
     }
 
-    /// Recalculates the queue limit of each link. It depends on the number of links, because they
-    /// may share one queue in the network.
-    fn update_queue_limits(&mut self) {
-        let limit = QueueLimit::new(self.election_timeout_us, self.links.len());
+    /// Recalculates the queue limit of each link. It depends on the number of peers that answer,
+    /// because their links may share one queue in the network.
+    fn update_queue_limits(&mut self, now: Time) {
+        let answers = |link: &&Link| link.fragment_sender.silence_us(now) < UNUSED_AFTER_US;
+        let paths = self.links.iter().filter(answers).count();
+        let limit = QueueLimit::new(self.election_timeout_us, paths);
         self.links.iter_mut().for_each(|link| link.fragment_sender.set_queue_limit(limit));
     }
 
@@ -349,13 +353,13 @@ impl Transport {
             self.next_number = self.next_number.max(link.next_number());
             self.path_events.push(PathEvent::Removed(link.writer.address));
         }
-        self.update_queue_limits();
     }
 
-    /// Drops the incomplete messages of which no new fragments arrive any more, and frees unused
-    /// buffers.
+    /// Drops the incomplete messages of which no new fragments arrive any more, frees unused
+    /// buffers, and adapts the queue limits.
     pub fn tick(&mut self, now: Time) {
         self.encoder.tick(now);
+        self.update_queue_limits(now);
         for link in &mut self.links {
             link.fragment_receiver.expire(now);
         }
@@ -681,6 +685,26 @@ mod tests {
             assert_eq!(bypassed_kib("127.0.0.1:1", "10.0.0.2:1", bytes, 16 << 20), 128);
             assert_eq!(bypassed_kib("127.0.0.1:1", "127.0.0.1:2", bytes, 16 << 20), 2_048);
             assert_eq!(bypassed_kib("127.0.0.1:1", "127.0.0.1:2", bytes, 1 << 20), 256);
+        }
+    }
+
+    /// Found by a review: the links to former members reduced the minimum windows for good.
+    #[test]
+    fn only_peers_that_answer_share_the_queue() {
+        let mut leader = transport("10.0.0.1:1");
+        let links = (2..10).map(|host| leader.link_to(address(&format!("10.0.0.{host}:1"))));
+        assert_eq!(links.count(), 8);
+        let bypassed_kib = |leader: &mut Transport, link: usize, now| {
+            let sender = &mut leader.links[link].fragment_sender;
+            sender.set_peer_buffer(8 << 20);
+            (0..1_024).filter(|_| sender.try_bypass(1_024, now)).count()
+        };
+        for (now, answering, kib) in [(Time(60_000_000), 8, 32), (Time(120_000_000), 4, 64)] {
+            for link in &mut leader.links[..answering] {
+                link.fragment_sender.on_peer_heard(now);
+            }
+            leader.tick(now);
+            assert_eq!(bypassed_kib(&mut leader, answering - 1, now), kib);
         }
     }
 

@@ -270,6 +270,11 @@ impl FragmentSender {
         self.bypass.on_peer_heard(self.bypass_path(), now);
     }
 
+    /// Returns the time since the last short message from the peer, in microseconds.
+    pub fn silence_us(&self, now: Time) -> u64 {
+        self.silence.duration_us(now)
+    }
+
     fn bypass_path(&self) -> BypassPath {
         BypassPath {
             buffer_bytes: self.window.buffer_bytes(),
