@@ -217,7 +217,7 @@ impl SnapshotSender {
     pub fn next_chunk(&self, limit: usize) -> (u64, usize) {
         let (offset, length) = match self.lost.first_key_value() {
             Some((offset, length)) => (*offset, *length),
-            None => (self.next, (self.id.length - self.next) as usize),
+            None => (self.next, usize::try_from(self.id.length - self.next).unwrap_or(usize::MAX)),
         };
         (offset, length.min(message_bytes(limit.max(1), length)))
     }
