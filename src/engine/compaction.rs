@@ -46,6 +46,8 @@ const SLOW_SAVE_US: u64 = 30_000_000;
 const RETRY_US: u64 = 2_000_000;
 /// The time doubles at most this many times, up to about four minutes.
 const MAX_RETRY_SHIFT: u32 = 7;
+/// After this time without an unreadable snapshot, earlier ones no longer count, in microseconds.
+const FORGET_UNREADABLE_US: u64 = 3_600_000_000;
 
 /// A message with the data of a snapshot, or the snapshot that could not be read and the reason.
 pub(crate) type ChunkResult = Result<OutboundMessage, (SnapshotMeta, io::Error)>;
@@ -99,8 +101,9 @@ pub(super) struct Snapshotter {
     trimmed: Option<Index>,
     /// A received snapshot that could not be decoded.
     undecodable: Option<SnapshotMeta>,
-    /// Number of snapshots that could not be read from the disk.
+    /// Number of snapshots that could not be read from the disk, and when this last happened.
     unreadable_count: u32,
+    unreadable_at: Time,
 }
 
 #[derive(Debug)]
@@ -145,6 +148,7 @@ impl Snapshotter {
             trimmed: None,
             undecodable: None,
             unreadable_count: 0,
+            unreadable_at: Time(0),
         }
     }
 
@@ -245,6 +249,9 @@ impl Snapshotter {
     /// Records that the latest snapshot cannot be read. Returns the time until it is replaced, in
     /// microseconds. This time grows, because the disk may damage every snapshot.
     fn on_unreadable(&mut self, now: Time) -> u64 {
+        if now.since(std::mem::replace(&mut self.unreadable_at, now)) > FORGET_UNREADABLE_US {
+            self.unreadable_count = 0;
+        }
         let pause_us = RETRY_US << self.unreadable_count.min(MAX_RETRY_SHIFT);
         self.unreadable_count += 1;
         self.complete_at = self.complete_at.max(now.plus(pause_us));
@@ -580,6 +587,14 @@ mod tests {
         assert!(!large.is_due(Index(50_000), false, Time(0)));
         large.on_applying(10 << 20);
         assert!(large.is_due(Index(50_000), false, Time(0)));
+    }
+
+    #[test]
+    fn unreadable_snapshots_delay_the_next_one_more_only_if_they_are_frequent() {
+        let mut snapshotter = snapshotter(100, 1_000, 0);
+        let pauses_us =
+            [0, 1, 2, 200].map(|minute| snapshotter.on_unreadable(Time(minute * 60_000_000)));
+        assert_eq!(pauses_us, [RETRY_US, 2 * RETRY_US, 4 * RETRY_US, RETRY_US]);
     }
 
     /// The snapshot still contains the request ids and their replies.

@@ -56,6 +56,9 @@ impl Protocol {
             HelloOutcome::Verified { peer, is_new } => {
                 self.update_links();
                 self.on_verified(peer, is_new);
+                if is_new {
+                    self.reported.incompatible.retain(|name| *name != hello.name);
+                }
                 self.report_different_settings(peer, &hello.settings);
                 self.on_elected_in(from.node_id, hello.led, now);
                 (peer, true)

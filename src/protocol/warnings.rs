@@ -260,7 +260,7 @@ impl Protocol {
         }
     }
 
-    /// Warns once about each peer that can never communicate with this node.
+    /// Warns about a peer that cannot communicate with this node, once until it has been verified.
     pub(super) fn report_incompatible(&mut self, name: &str, reason: impl FnOnce() -> String) {
         let reported = &mut self.reported.incompatible;
         if self.peers.by_name(name).is_some() && !reported.iter().any(|known| known == name) {
@@ -269,17 +269,20 @@ impl Protocol {
         }
     }
 
-    /// Warns once about each peer whose settings cannot work together with those of this node.
+    /// Warns about a peer whose settings cannot work together with those of this node, once until
+    /// they are corrected.
     pub(super) fn report_different_settings(&mut self, peer_index: usize, theirs: &Settings) {
         let peer = &self.peers.peers()[peer_index];
         let name = &peer.node.name;
         let uninitialized = peer.is_uninitialized && self.hard_state().cluster.is_none();
-        if self.is_foreign(peer.cluster) || self.reported.different_settings.contains(name) {
+        if self.is_foreign(peer.cluster) {
             return;
         }
         let conflicts =
             self.settings().conflicts(&self.config.own.name, theirs, name, uninitialized);
-        if !conflicts.is_empty() {
+        if conflicts.is_empty() {
+            self.reported.different_settings.retain(|other| other != name);
+        } else if !self.reported.different_settings.contains(name) {
             let name = name.clone();
             self.warn(format!(
                 "settings of this node and {name} cannot work together: {}. Give all nodes the \

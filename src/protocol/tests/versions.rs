@@ -225,6 +225,23 @@ fn both_sides_warn_about_a_member_without_a_common_protocol_version() {
     );
 }
 
+/// Found by a review: after a mistake was corrected, the same one caused no warning any more.
+#[test]
+fn a_member_that_becomes_incompatible_again_causes_another_warning() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let member = (leader + 1) % 3;
+    let (compatible, newer) =
+        (world.nodes[member].versions.protocol, VersionRange { oldest: 9, newest: 10 });
+    let warnings = [newer, newer, compatible, newer].map(|protocol| {
+        world.crash(member);
+        world.nodes[member].versions.protocol = protocol;
+        world.start(member);
+        world.run_for(3_000 * MS);
+        world.warnings(leader).iter().filter(|text| text.starts_with("ignores")).count()
+    });
+    assert_eq!(warnings, [1, 1, 1, 2]);
+}
+
 /// An address can be reassigned to a node of another cluster that has the same node names.
 #[test]
 fn nodes_of_clusters_with_different_names_ignore_each_other() {
