@@ -21,7 +21,8 @@
 //! after a number of other ids.
 //!
 //! A command of an expired session is not applied. Entries are applied in log order, so a command
-//! that was not applied before its session expired is never applied.
+//! that was not applied before its session expired is never applied. A node that applies the expiry
+//! itself knows these commands, and sends them again in a new session.
 //!
 //! # Local data
 //!
@@ -150,9 +151,15 @@ pub(crate) enum SessionOutcome {
         seq: u64,
     },
     /// The session has expired. Its commands without an earlier `Replied` are not applied any more.
-    /// If a snapshot was restored, they may have been applied before the session expired. Reported
-    /// when the session expires, and again for each later command of it.
-    Expired { session: Index },
+    /// Reported when the session expires, and again for each later command of it.
+    Expired {
+        session: Index,
+        /// Whether each applied command of the session, from its floor on, was reported as
+        /// `Replied`. All others then have no effect, now or later. This is true if the session has
+        /// expired in the entry that was just applied. Earlier snapshots hide no command, because
+        /// they contain the replies of the session.
+        has_all_replies: bool,
+    },
 }
 
 /// A cached reply. The value is stored separately.
@@ -332,7 +339,7 @@ impl ReplicatedState {
         }
         let AgreedState { sessions, values, .. } = &mut self.state;
         for session in sessions.expire(client_entry, values) {
-            self.report_expired(session, outcomes);
+            self.report_expired(session, true, outcomes);
         }
     }
 
@@ -492,7 +499,7 @@ impl ReplicatedState {
             None => closed_session = sessions.open(session, instance, *client_entry, values),
         }
         if let Some(session) = closed_session {
-            self.report_expired(session, outcomes);
+            self.report_expired(session, true, outcomes);
         }
         if instance == self.own_instance {
             self.report_opened(session, outcomes);
@@ -508,9 +515,14 @@ impl ReplicatedState {
         outcomes.push(SessionOutcome::Opened { session });
     }
 
-    fn report_expired(&self, session: Index, outcomes: &mut Vec<SessionOutcome>) {
+    fn report_expired(
+        &self,
+        session: Index,
+        has_all_replies: bool,
+        outcomes: &mut Vec<SessionOutcome>,
+    ) {
         if self.own_sessions.contains(&session) {
-            outcomes.push(SessionOutcome::Expired { session });
+            outcomes.push(SessionOutcome::Expired { session, has_all_replies });
         }
     }
 
@@ -524,7 +536,8 @@ impl ReplicatedState {
         let AgreedState { sessions, values, client_entries: client_entry, .. } = &mut self.state;
         // An unknown session has expired. A command never creates a session (thesis §6.3).
         let Some(slot) = sessions.renew(session, command.floor, *client_entry, values) else {
-            self.report_expired(session, outcomes);
+            // The session may have expired in the entries that a snapshot has replaced.
+            self.report_expired(session, false, outcomes);
             return;
         };
         let is_own = sessions.instance(slot) == self.own_instance;

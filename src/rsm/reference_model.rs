@@ -112,7 +112,8 @@ impl ReferenceModel {
     fn close(&mut self, session: u64, outcomes: &mut Vec<SessionOutcome>) {
         self.sessions.remove(&session);
         if self.own_sessions.contains(&session) {
-            outcomes.push(SessionOutcome::Expired { session: Index(session) });
+            outcomes
+                .push(SessionOutcome::Expired { session: Index(session), has_all_replies: true });
         }
     }
 
@@ -146,8 +147,9 @@ impl ReferenceModel {
     /// contains its known sessions, newest first.
     pub(super) fn restored(&self, own: NodeInstance, known: &[Index]) -> Vec<SessionOutcome> {
         let ended = known.iter().rev().filter(|session| !self.sessions.contains_key(&session.0));
-        let mut outcomes: Vec<_> =
-            ended.map(|session| SessionOutcome::Expired { session: *session }).collect();
+        let mut outcomes: Vec<_> = ended
+            .map(|session| SessionOutcome::Expired { session: *session, has_all_replies: false })
+            .collect();
         for (id, live) in self.sessions.iter().filter(|(_, live)| live.instance == own) {
             let session = Index(*id);
             outcomes.push(SessionOutcome::Opened { session });
@@ -205,7 +207,8 @@ impl ReferenceModel {
         let reply_slots = self.reply_slots();
         let Some(live) = self.sessions.get(&session) else {
             let is_own = self.own_sessions.contains(&session);
-            return is_own.then_some(SessionOutcome::Expired { session: name });
+            let expired = SessionOutcome::Expired { session: name, has_all_replies: false };
+            return is_own.then_some(expired);
         };
         let is_own = live.instance == self.own;
         if seq < live.floor || live.replies.contains_key(&seq) {

@@ -199,7 +199,7 @@ impl ReplicatedState {
     fn report_own_outcomes(&mut self, outcomes: &mut Vec<SessionOutcome>) {
         for &session in self.own_sessions.iter().rev() {
             if self.state.sessions.last_used(session).is_none() {
-                outcomes.push(SessionOutcome::Expired { session });
+                outcomes.push(SessionOutcome::Expired { session, has_all_replies: false });
             }
         }
         let Some(session) = self.state.sessions.find_by_instance(self.own_instance) else {

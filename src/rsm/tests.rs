@@ -140,7 +140,11 @@ fn opened(session: u64) -> Vec<SessionOutcome> {
 }
 
 fn expired(session: u64) -> Vec<SessionOutcome> {
-    vec![SessionOutcome::Expired { session: Index(session) }]
+    vec![SessionOutcome::Expired { session: Index(session), has_all_replies: true }]
+}
+
+fn expired_earlier(session: u64) -> Vec<SessionOutcome> {
+    vec![SessionOutcome::Expired { session: Index(session), has_all_replies: false }]
 }
 
 fn refused(session: u64, seq: u64) -> Vec<SessionOutcome> {

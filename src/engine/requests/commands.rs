@@ -14,7 +14,7 @@ use crate::client::{Reply, RequestResult};
 use crate::encoding::command_buf::CommandBuf;
 use crate::error::RequestError;
 use crate::ids::{Index, NodeInstance, Time};
-use crate::operation;
+use crate::operation::{self, Operation};
 use crate::protocol::Protocol;
 use crate::raft::message::Propose;
 use crate::raft::message_size::LONG_MESSAGE_BYTES;
@@ -245,8 +245,10 @@ impl<T> Commands<T> {
                     self.must_renew = true;
                 }
             }
-            SessionOutcome::Expired { session } if self.session == Some(session) => {
-                self.on_expired_session(results);
+            SessionOutcome::Expired { session, has_all_replies }
+                if self.session == Some(session) =>
+            {
+                self.on_expired_session(has_all_replies, results);
             }
             // The outcome belongs to an earlier session.
             _ => {}
@@ -254,10 +256,11 @@ impl<T> Commands<T> {
         None
     }
 
-    /// Ends the commands that were encoded for an expired session. A command that was sent ends
-    /// with `Unknown`: it may have been applied, so it must not be sent again. Commands that were
-    /// not encoded move to a new session.
-    fn on_expired_session(&mut self, results: &mut Vec<(T, RequestResult)>) {
+    /// Moves the commands of an expired session to a new one, in the same order.
+    ///
+    /// Without `has_all_replies`, a command that was sent may have been applied, so it must not be
+    /// sent again. It ends with `Unknown`, and only commands that were not encoded move.
+    fn on_expired_session(&mut self, has_all_replies: bool, results: &mut Vec<(T, RequestResult)>) {
         self.session = None;
         self.must_renew = false;
         // Do not reuse sequence numbers of the old session.
@@ -267,6 +270,11 @@ impl<T> Commands<T> {
         self.own_deadlines.clear();
         for command in std::mem::take(&mut self.commands).into_iter().flatten() {
             match command.content.body {
+                CommandBody::Encoded(bytes) if has_all_replies => {
+                    // The command was not applied, and all nodes skip its remaining copies.
+                    let (buf, id) = decode_command(&bytes);
+                    self.add(command.ticket, command.deadline, buf, id);
+                }
                 CommandBody::Encoded(_) => {
                     let reason = "the session of this node has expired".to_string();
                     results.push(command.fail(|| RequestError::Unavailable { reason }));
@@ -529,6 +537,14 @@ impl CommandProgress {
             }
         }
     }
+}
+
+/// Returns the value and the request id of a command that this node has encoded.
+fn decode_command(bytes: &[u8]) -> (CommandBuf, Option<Box<str>>) {
+    let Some(Operation::Command(command)) = Operation::decode(bytes) else {
+        panic!("this node has encoded an invalid command");
+    };
+    (CommandBuf::new(&bytes[command.value_range]), command.id.map(Box::from))
 }
 
 /// Collects commands for one message.

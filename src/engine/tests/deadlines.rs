@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::super::*;
-use super::cluster::Cluster;
+use super::cluster::{Cluster, TRIP};
 use crate::client::{Reply, Request, StateReader};
 use crate::ids::NodeInstance;
 use crate::sim::harness::{MILLISECOND, SECOND};
@@ -214,9 +214,9 @@ fn many_conditions_end_at_their_own_deadlines() {
     }
 }
 
-/// Pitfalls session-expires-by-clock and reused-request-number: when a session expires, the
-/// commands that were sent end with `Unknown` and are not repeated. Commands that were not sent use
-/// a new session and new sequence numbers.
+/// Pitfalls session-expires-by-clock and reused-request-number: when a session expires in a
+/// snapshot, the commands that were sent end with `Unknown` and are not repeated. Commands that
+/// were not sent use a new session and new sequence numbers.
 #[test]
 fn an_expired_session_ends_only_commands_that_were_sent() {
     use crate::rsm::SessionOutcome;
@@ -231,7 +231,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
     requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
     requests.drive(raft, Some(0), false, ProposalQueue::EMPTY, now);
     requests.add(2, json!("not sent").into(), now);
-    requests.on_outcome(SessionOutcome::Expired { session: Index(4) });
+    requests.on_outcome(SessionOutcome::Expired { session: Index(4), has_all_replies: false });
     let mut results = Vec::new();
     requests.take_results(&mut results);
     assert_eq!(results, [(1, Err(RequestError::Unknown))]);
@@ -250,6 +250,65 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
     );
 }
 
+/// Lets the leader append so many new sessions that all earlier ones expire.
+fn expire_sessions(cluster: &mut Cluster, leader: usize) {
+    for number in 1..=crate::rsm::MAX_SESSIONS as u64 {
+        let instance = NodeInstance { node_id: NodeId(number), boot_id: BootId(number) };
+        cluster.raft_mut(leader).propose(crate::operation::open(instance)).expect("it has room");
+    }
+    cluster.flush(leader);
+}
+
+#[test]
+fn commands_that_arrive_after_their_session_has_expired_are_sent_in_a_new_session() {
+    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    let follower = (leader + 1) % 3;
+    cluster.command(follower, json!("opens the session"));
+    cluster.wait_for_answers(SECOND);
+    let in_time = cluster.command(follower, json!("in time"));
+    cluster.run_for(TRIP + 1);
+    expire_sessions(&mut cluster, leader);
+    let expired_at = cluster.raft(leader).log().last_index().0;
+    let late = cluster.command(follower, json!("late"));
+    let with_id = cluster.request(follower, Request::from("with an id").id("a"));
+    cluster.wait_for_answers(SECOND);
+
+    let index = |ticket| cluster.answer(ticket).expect("the command is applied").index;
+    let (in_time, late, with_id) = (index(in_time), index(late), index(with_id));
+    assert!(in_time < expired_at && expired_at < late && late < with_id);
+    assert_eq!(cluster.value_at(leader, late).as_deref(), Some(r#""late""#));
+    assert_eq!(cluster.value_at(leader, with_id).as_deref(), Some(r#""with an id""#));
+    let committed = cluster.committed(leader);
+    assert_eq!(committed.iter().filter(|value| value.contains("in time")).count(), 1);
+    let lookup = cluster.request(leader, Request::lookup("a"));
+    assert_eq!(cluster.answer_within(SECOND, lookup).map(|reply| reply.index), Ok(with_id));
+}
+
+/// The command was applied, but the snapshot contains neither its session nor its reply.
+#[test]
+fn a_command_is_not_sent_again_if_its_session_has_expired_in_a_snapshot() {
+    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    let follower = (leader + 1) % 3;
+    cluster.command(follower, json!("opens the session"));
+    cluster.wait_for_answers(SECOND);
+    let patient = Request::from("applied").id("a").within(Duration::from_secs(3600));
+    let applied = cluster.request(follower, patient);
+    cluster.run_for(TRIP / 2);
+    cluster.isolate(follower);
+    cluster.run_for(SECOND);
+    expire_sessions(&mut cluster, leader);
+    for _ in 0..25 {
+        cluster.request_together(leader, (0..1_000).map(|number| json!(number)));
+        cluster.run_for(SECOND);
+    }
+    let lookup = cluster.request(leader, Request::lookup("a"));
+    let index = cluster.answer_within(SECOND, lookup).expect("the command was applied").index;
+    assert_eq!(cluster.value_at(leader, index), None, "a snapshot has replaced the entry");
+    assert!(!cluster.is_answered(applied));
+    cluster.heal();
+    assert_eq!(cluster.answer_within(10 * SECOND, applied), Err(RequestError::Unknown));
+}
+
 /// The command is encoded, but waits for room in the queue to the leader.
 #[test]
 fn an_expired_session_refuses_a_command_that_never_left_the_node() {
@@ -266,7 +325,10 @@ fn an_expired_session_refuses_a_command_that_never_left_the_node() {
     requests.add(2, json!("not encoded").into(), now);
     let room = QueueRoom { messages: 0, bytes: 1_000 };
     requests.drive(raft, Some(0), false, ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
-    requests.on_outcome(crate::rsm::SessionOutcome::Expired { session: Index(4) });
+    requests.on_outcome(crate::rsm::SessionOutcome::Expired {
+        session: Index(4),
+        has_all_replies: false,
+    });
     let mut results = Vec::new();
     requests.take_results(&mut results);
     assert!(matches!(results[..], [(1, Err(RequestError::Unavailable { .. }))]), "{results:?}");

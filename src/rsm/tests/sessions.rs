@@ -80,7 +80,7 @@ fn a_session_expires_after_a_number_of_client_entries() {
     );
     assert_eq!(rsm.session_age(Index(1)), None);
 
-    assert_eq!(step(&mut rsm, 1, &command(1, 0, 1)), expired(1));
+    assert_eq!(step(&mut rsm, 1, &command(1, 0, 1)), expired_earlier(1));
     assert_eq!(step(&mut other, 1, &command(1, 0, 1)), []);
     assert_eq!(newest(&rsm), Some(6), "the command was not applied");
     assert_eq!(rsm.digest(), other.digest());
@@ -123,7 +123,7 @@ fn the_least_recently_named_session_is_closed_at_the_limit() {
     assert_eq!(step(&mut rsm, 1, &open(3)), []);
     assert_eq!(rsm.session_age(Index(2)), None);
     assert_eq!(step(&mut rsm, 1, &open(4)), expired(1));
-    assert_eq!(step(&mut rsm, 1, &command(1, 0, 1)), expired(1));
+    assert_eq!(step(&mut rsm, 1, &command(1, 0, 1)), expired_earlier(1));
 }
 
 /// Pitfall reused-request-number: a session belongs to one boot id. After a restart, a new session

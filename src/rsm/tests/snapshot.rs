@@ -12,8 +12,8 @@ use super::super::reference_model::{ReferenceModel, limits, log};
 use super::super::value_cache::VALUE_COST_BYTES;
 use super::super::{AgreedState, ReplicatedState, ReplyLimits, SessionOutcome};
 use super::{
-    TestEntry, TextMachine, instance, newest, open, opened, plain, replied, step, with_floor,
-    with_id,
+    TestEntry, TextMachine, expired, expired_earlier, instance, newest, open, opened, plain,
+    replied, step, with_floor, with_id,
 };
 use crate::callback_guard;
 use crate::client::Reply;
@@ -196,7 +196,7 @@ fn an_own_session_that_is_not_in_the_snapshot_has_expired() {
     for _ in 0..4 {
         step(&mut origin, 1, &TestEntry::Undecodable);
     }
-    let ended = vec![SessionOutcome::Expired { session: Index(1) }];
+    let ended = expired_earlier(1);
     let mut second = with_hash_machine(instance(1), &limits);
     step(&mut second, 1, &open(1));
     assert_eq!(restore(&mut second, &snapshot(&origin)), ended);
@@ -210,6 +210,22 @@ fn an_own_session_that_is_not_in_the_snapshot_has_expired() {
     step(&mut origin, 1, &open(1));
     assert_eq!(restore(&mut behind, &snapshot(&origin)), [ended, opened(6)].concat());
     assert_eq!(behind.own_session_age(), Some(0));
+}
+
+/// A snapshot in which the session is live hides none of its commands.
+#[test]
+fn a_session_that_expires_after_a_restore_has_all_replies() {
+    let limits = ReplyLimits { session_span: 1, ..ReplyLimits::default() };
+    let mut behind = with_hash_machine(instance(1), &limits);
+    let mut origin = with_hash_machine(instance(2), &limits);
+    for node in [&mut behind, &mut origin] {
+        step(node, 1, &open(1));
+    }
+    step(&mut origin, 1, &with_floor(1, 5, 4));
+    let outcomes = restore(&mut behind, &snapshot(&origin));
+    assert_eq!(outcomes, [opened(1), replied(1, 5, 2, 1, json!("x"))].concat());
+    assert_eq!(step(&mut behind, 1, &TestEntry::Undecodable), []);
+    assert_eq!(step(&mut behind, 1, &TestEntry::Undecodable), expired(1));
 }
 
 #[test]
@@ -406,7 +422,7 @@ proptest! {
             // that the snapshot covers.
             let mut expected = step(&mut origin, *term, entry);
             expected.retain(|outcome| match outcome {
-                SessionOutcome::Expired { session } => follower.own_sessions.contains(session),
+                SessionOutcome::Expired { session, .. } => follower.own_sessions.contains(session),
                 _ => true,
             });
             prop_assert_eq!(step(&mut follower, *term, entry), expected);
