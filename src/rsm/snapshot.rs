@@ -7,13 +7,14 @@
 //! little endian.
 //!
 //! ```text
-//!   1 version (6)
+//!   1 version (7)
 //!   n applied, n its term, n program version, n cluster time in microseconds
 //!   n client entries, n client entries that could not be decoded
 //!   newest     n index (0: no command yet, and no further fields), n term, n program version,
 //!              n length (0: no id), id, n length, value
-//!   values     n number of the first, n count, then each value in order:
-//!              n length (0: the value has no holder), value
+//!   values     n number of the first, n count of numbers, then the values and gaps in order:
+//!              a value   n length (never 0), value
+//!              a gap     0, n count of removed values (never 0). No gap follows another one
 //!   sessions   n count, then each session ordered by id:
 //!              n id, 8 node_id, 8 boot_id, n last client entry that used it, n floor,
 //!              n slots, then for each slot from the floor on: 0 if it is free, or a reply
@@ -30,6 +31,8 @@
 //!
 //! Values are JSON text or any bytes (`encoding::content`). The values of replies can also be errors
 //! (`value_cache`).
+//!
+//! Version 6 can still be read. It has no gaps, but a 0 for each removed value.
 //!
 //! A snapshot contains no data that is local to a node, and each state has exactly one encoding.
 //! Nodes in the same state produce the same bytes if their state machines do.
@@ -58,7 +61,9 @@ use super::sessions::Sessions;
 use super::value_cache::{ValueCache, ValueRef};
 use super::{AgreedState, CachedReply, ReplicatedState, ReplyLimits, SessionOutcome};
 
-const VERSION: u8 = 6;
+const VERSION: u8 = 7;
+/// The oldest version that can be read.
+const VERSION_WITHOUT_GAPS: u8 = 6;
 
 /// Higher than the index of any real log. Calculations with smaller numbers cannot overflow.
 const MAX_INDEX: u64 = 1 << 62;
@@ -80,7 +85,6 @@ impl ReplicatedState {
     /// Appends a snapshot of the current state to `out`, without that of the state machine.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.reserve(self.state.size_bytes());
-        out.push(VERSION);
         self.state.encode(out);
         out.push(u8::from(self.state_machine.is_some()));
     }
@@ -140,7 +144,7 @@ impl ReplicatedState {
         outcomes: &mut Vec<SessionOutcome>,
     ) -> Result<(), BoxError> {
         let mut reader = Reader::over(bytes);
-        let state = reader.u8().is_ok() && AgreedState::decode(&mut reader, &self.limits).is_ok();
+        let state = AgreedState::decode(&mut reader, &self.limits).is_ok();
         let has_machine = state && reader.flag() == Ok(true);
         let machine_bytes = if has_machine { reader.left() } else { 0 };
         let (state, mut machine_state) = bytes.split_at(bytes.len() - machine_bytes);
@@ -216,9 +220,6 @@ impl ReplicatedState {
 /// Decodes the replicated state. Also returns whether there is a state machine.
 fn decode(bytes: &[u8], limits: &ReplyLimits) -> Result<(AgreedState, bool), CorruptSnapshot> {
     let mut reader = Reader::over(bytes);
-    if reader.u8()? != VERSION {
-        return Err(DecodeError::Version.into());
-    }
     let state = AgreedState::decode(&mut reader, limits)?;
     let has_machine = reader.flag()?;
     reader.finish()?;
@@ -246,6 +247,7 @@ impl AgreedState {
             ids,
             values,
         } = self;
+        out.push(VERSION);
         let program_version = u64::from(*program_version);
         let numbers = [applied.0, term.0, program_version, *time_us, *client_entries, *undecodable];
         for number in numbers {
@@ -261,6 +263,11 @@ impl AgreedState {
         reader: &mut Reader<'_>,
         limits: &ReplyLimits,
     ) -> Result<AgreedState, CorruptSnapshot> {
+        let has_gaps = match reader.u8()? {
+            VERSION => true,
+            VERSION_WITHOUT_GAPS => false,
+            _ => return Err(DecodeError::Version.into()),
+        };
         let mut state = AgreedState::new(limits);
         state.applied = Index(reader.varint()?);
         state.term = Term(reader.varint()?);
@@ -281,7 +288,7 @@ impl AgreedState {
         })?;
         state.newest = take_newest(reader, applied, term)?;
         // Sessions and ids refer to values, so the values come first.
-        state.values = ValueCache::decode(reader, client_entries, limits.max_kept_bytes)?;
+        state.values = ValueCache::decode(reader, has_gaps, client_entries, limits.max_kept_bytes)?;
         state.sessions = Sessions::decode(reader, &mut state, limits)?;
         state.ids = RequestIds::decode(reader, &mut state, limits.max_ids)?;
         state.values.check_holders()?;

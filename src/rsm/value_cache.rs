@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use serde_json::Value;
 
+use crate::encoding::DecodeError;
 use crate::encoding::content::{BYTES_MARK, Content};
 use crate::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::entry::Output;
@@ -184,32 +185,42 @@ impl ValueCache {
         }
     }
 
-    /// Encodes the values for a snapshot, without their holders.
+    /// Encodes the values for a snapshot, without their holders. Consecutive empty slots are
+    /// encoded as one gap.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.first);
         put_varint(out, self.slots() as u64);
-        for number in self.first..self.next {
-            put_bytes(self.get(number).map_or(&[], |cached| &cached.encoded), out);
+        let mut next = self.first;
+        for (number, cached) in self.values() {
+            put_gap(number - next, out);
+            put_bytes(&cached.encoded, out);
+            next = number + 1;
         }
+        put_gap(self.next - next, out);
     }
 
     /// Returns the approximate number of bytes that `encode` writes.
     pub fn size_bytes(&self) -> usize {
         let values: usize = self.blocks.iter().map(|block| block.values).sum();
-        self.slots() + self.bytes - values * (VALUE_COST_BYTES - 4)
+        self.bytes - values * (VALUE_COST_BYTES - 8)
     }
 
     /// Decodes the values that `client_entries` entries produced. They have no holders at first:
     /// the caller calls `claim` for each reference to a value, then `check_holders`.
+    /// `has_gaps` is false for the previous format, in which each empty slot is one byte.
     pub fn decode(
         reader: &mut Reader<'_>,
+        has_gaps: bool,
         client_entries: u64,
         max_bytes: usize,
     ) -> Result<ValueCache, CorruptSnapshot> {
         let first = reader.varint()?;
-        let count = reader.count(max_slots(max_bytes))?;
+        let count = reader.varint()?;
+        if count > max_slots(max_bytes) as u64 {
+            return Err(DecodeError::TooMany.into());
+        }
         // A client entry produces at most one value.
-        let numbers = 1..=(client_entries + 1).saturating_sub(count as u64);
+        let numbers = 1..=(client_entries + 1).saturating_sub(count);
         ensure(numbers.contains(&first), || {
             format!(
                 "{count} values from number {first} on, but only {client_entries} client entries"
@@ -217,9 +228,20 @@ impl ValueCache {
         })?;
         let mut values = ValueCache::new(max_bytes);
         (values.first, values.next, values.base) = (first, first, first);
-        for _ in 0..count {
+        let (end, mut follows_gap) = (first + count, false);
+        while values.next < end {
             let length = reader.length()?;
-            values.push(CachedValue { encoded: reader.take(length)?.into(), holders: 0 });
+            let is_gap = length == 0 && has_gaps;
+            if is_gap {
+                let gap = reader.varint()?;
+                ensure(!follows_gap && (1..=end - values.next).contains(&gap), || {
+                    format!("a gap of {gap} values at number {}", values.next)
+                })?;
+                values.push_gap(gap);
+            } else {
+                values.push(CachedValue { encoded: reader.take(length)?.into(), holders: 0 });
+            }
+            follows_gap = is_gap;
         }
         ensure(values.bytes <= max_bytes, || format!("values of {} bytes", values.bytes))?;
         Ok(values)
@@ -235,9 +257,8 @@ impl ValueCache {
     pub fn check_holders(&self) -> Result<(), CorruptSnapshot> {
         let first_is_kept = self.first == self.next || self.get(self.first).is_some();
         ensure(first_is_kept, || format!("the first value, number {}, is empty", self.first))?;
-        for number in self.first..self.next {
-            let has_holder = self.get(number).is_none_or(|cached| cached.holders > 0);
-            ensure(has_holder, || format!("value {number} has no holder"))?;
+        for (number, cached) in self.values() {
+            ensure(cached.holders > 0, || format!("value {number} has no holder"))?;
         }
         Ok(())
     }
@@ -257,6 +278,13 @@ impl ValueCache {
     /// Returns the number of slots from the oldest value on, including empty ones.
     fn slots(&self) -> usize {
         (self.next - self.first) as usize
+    }
+
+    /// Returns the values with their numbers, in order. A freed block takes one step.
+    fn values(&self) -> impl Iterator<Item = (u64, &CachedValue)> {
+        let blocks = (self.base..).step_by(BLOCK_VALUES).zip(&self.blocks);
+        let slots = blocks.flat_map(|(start, block)| (start..).zip(&block.slots));
+        slots.filter(|(_, cached)| !cached.encoded.is_empty())
     }
 
     /// Returns the block and the slot of a number. The block may not exist.
@@ -290,6 +318,20 @@ impl ValueCache {
         self.next += 1;
     }
 
+    /// Gives the next `count` numbers to empty slots. Allocates no slots for whole blocks.
+    fn push_gap(&mut self, count: u64) {
+        let (end, block_values) = (self.next + count, BLOCK_VALUES as u64);
+        while self.next < end {
+            let starts_block = (self.next - self.base).is_multiple_of(block_values);
+            if starts_block && end - self.next >= block_values {
+                self.blocks.push_back(ValueBlock::default());
+                self.next += block_values;
+            } else {
+                self.push(CachedValue::default());
+            }
+        }
+    }
+
     /// Removes the value with this number, if there is one, and empty slots at the front.
     fn remove(&mut self, number: u64) {
         if self.get(number).is_some()
@@ -312,6 +354,14 @@ impl ValueCache {
         let cached: Vec<_> =
             cached.map(|cached| cached.map(|cached| (&cached.encoded, cached.holders))).collect();
         format!("{} {cached:?} {}", self.first, self.bytes)
+    }
+}
+
+/// Encodes `count` consecutive empty slots, if there are any.
+fn put_gap(count: u64, out: &mut Vec<u8>) {
+    if count > 0 {
+        put_varint(out, 0);
+        put_varint(out, count);
     }
 }
 
@@ -407,5 +457,61 @@ mod tests {
             values.release(value);
         }
         assert!((values.bytes(), values.capacity()) <= (0, BLOCK_VALUES));
+    }
+
+    #[test]
+    fn removed_values_need_no_space_in_a_snapshot() {
+        let mut values = ValueCache::new(64 << 20);
+        let mut held = Vec::new();
+        // The runs of empty slots start and end at various positions in their blocks.
+        for removed in [0, 1, 60, 63, 64, 65, 128, 10_000, 200] {
+            held.push(values.keep(&output(7)));
+            for _ in 0..removed {
+                let value = values.keep(&output(8));
+                values.release(value);
+            }
+        }
+        let mut bytes = Vec::new();
+        values.encode(&mut bytes);
+        assert!(bytes.len() < 50, "{} bytes for {} values", bytes.len(), held.len());
+
+        let mut restored = decode(&bytes).expect("valid values");
+        held.iter().for_each(|value| assert!(restored.claim(*value)));
+        restored.check_holders().expect("each value has a holder");
+        assert!(restored.capacity() <= values.capacity(), "{} slots", restored.capacity());
+        for value in held {
+            assert_eq!(restored.digest(), values.digest());
+            for cache in [&mut values, &mut restored] {
+                cache.release(value);
+                cache.keep(&output(9));
+            }
+            // Decoding starts the blocks at the first value, so their boundaries move.
+            bytes.clear();
+            values.encode(&mut bytes);
+            let mut again = Vec::new();
+            decode(&bytes).expect("valid values").encode(&mut again);
+            assert_eq!(again, bytes);
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<ValueCache, CorruptSnapshot> {
+        ValueCache::decode(&mut Reader::over(bytes), true, 1 << 40, 64 << 20)
+    }
+
+    #[test]
+    fn impossible_gaps_are_refused() {
+        // One value and the given gaps, in a total of three slots.
+        let with_gaps = |gaps: &[u64]| {
+            let mut bytes = vec![1, 3, 1, b'7'];
+            for gap in gaps {
+                bytes.push(0);
+                put_varint(&mut bytes, *gap);
+            }
+            decode(&bytes)
+        };
+        assert!(with_gaps(&[2]).is_ok());
+        for gaps in [&[][..], &[1], &[0, 2], &[1, 1], &[3], &[u64::MAX]] {
+            assert!(with_gaps(gaps).is_err(), "{gaps:?}");
+        }
     }
 }

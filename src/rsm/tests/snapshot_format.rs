@@ -65,7 +65,12 @@ impl SnapshotFields {
             None => out.push(0),
         }
         numbers(&mut out, &[self.values.0, self.values.1.len() as u64]);
-        self.values.1.iter().for_each(|json| text(&mut out, json));
+        for run in self.values.1.chunk_by(|a, b| a.is_empty() == b.is_empty()) {
+            match run[0].is_empty() && self.version >= 7 {
+                true => numbers(&mut out, &[0, run.len() as u64]),
+                false => run.iter().for_each(|json| text(&mut out, json)),
+            }
+        }
         put_varint(&mut out, self.sessions.len() as u64);
         for SessionFields { id, instance, last_used, floor, reply_slots } in &self.sessions {
             put_varint(&mut out, *id);
@@ -101,7 +106,7 @@ fn fields() -> SnapshotFields {
     let (first, null) = ((4, 2, 2), (8, 3, 0));
     let reply_slots = vec![FREE, FREE, first, null];
     SnapshotFields {
-        version: 6,
+        version: 7,
         applied: 9,
         term: 3,
         program_version: 5,
@@ -153,8 +158,18 @@ fn the_encoding_matches_the_documented_format() {
     step(&mut rsm, 3, &TestEntry::Undecodable);
     assert_eq!(snapshot(&rsm), fields().bytes());
 
-    let empty = [6, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0];
+    let empty = [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0];
     assert_eq!(snapshot(&plain()), empty);
+}
+
+#[test]
+fn a_snapshot_of_version_6_can_be_restored() {
+    let mut fields = fields();
+    fields.values.1.push(vec![]);
+    let old = SnapshotFields { version: 6, ..fields.clone() };
+    let mut rsm = with_hash_machine(instance(1), &limits());
+    rsm.restore_bytes(&old.bytes(), &mut Vec::new()).expect("a valid snapshot");
+    assert_eq!(snapshot(&rsm), fields.bytes());
 }
 
 type Change = fn(&mut SnapshotFields);
@@ -230,7 +245,7 @@ fn impossible_headers_are_refused() {
         }),
         ("an invalid flag for the state machine", "malformed", |fields| fields.machine.0 = 2),
     ]);
-    let empty = |term| [6, 0, term, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0];
+    let empty = |term| [7, 0, term, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0];
     assert!(plain().restore_bytes(&empty(0), &mut Vec::new()).is_ok());
     assert!(refusal(&mut plain(), &empty(1)).contains("up to entry 0 of term 1"));
     let longer = [&empty(0)[..], &[0]].concat();
