@@ -29,7 +29,7 @@
 //!   after losses have made the window tiny (`starvation`).
 //!
 //! Even without losses, the window shrinks if a queue delays the heartbeats (`queue_limit`), and
-//! when it becomes idle after such a queue.
+//! when such a queue has emptied (`queue_growth`).
 //!
 //! A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
@@ -39,6 +39,7 @@
 //! a snapshot as `send_window` allows. Small amounts may exceed the window (`bypass`).
 
 mod jitter;
+mod queue_growth;
 mod queue_limit;
 mod shortest_round_trip;
 mod starvation;
@@ -49,6 +50,7 @@ use crate::ids::Time;
 use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 
 use jitter::Jitter;
+use queue_growth::QueueGrowth;
 use shortest_round_trip::ShortestRoundTrip;
 use starvation::Starvation;
 
@@ -135,6 +137,7 @@ pub(super) struct CongestionWindow {
     round_trip_us: u64,
     shortest_round_trip: ShortestRoundTrip,
     jitter: Jitter,
+    queue_growth: QueueGrowth,
     arrivals: ArrivalRate,
     losses: LossRate,
     starvation: Starvation,
@@ -144,10 +147,6 @@ pub(super) struct CongestionWindow {
     /// The cubic growth of the window. `None` during slow start, and after a loss until the window
     /// grows again.
     epoch: Option<Epoch>,
-    /// When a datagram last arrived.
-    acked_at: Time,
-    /// The highest value of `round_trip_us` with a full window since the path was last idle.
-    longest_round_trip_us: u64,
     /// The size at the last loss, or less if another sender needs a part of the path.
     previous_max: f64,
     /// The state before the last losses.
@@ -273,14 +272,13 @@ impl CongestionWindow {
             round_trip_us: 0,
             shortest_round_trip: ShortestRoundTrip::default(),
             jitter: Jitter::default(),
+            queue_growth: QueueGrowth::default(),
             arrivals: ArrivalRate::default(),
             losses: LossRate::default(),
             starvation: Starvation::default(),
             bytes: (INITIAL_DATAGRAMS * datagram_bytes) as f64,
             slow_start_below: f64::MAX,
             epoch: None,
-            acked_at: Time(0),
-            longest_round_trip_us: 0,
             previous_max: 0.0,
             before_losses: None,
             burst_left: 0.0,
@@ -319,6 +317,7 @@ impl CongestionWindow {
     /// Records the round trip of a single datagram.
     pub(super) fn on_answered(&mut self, sent_at: Time, now: Time) {
         self.jitter.add(now.since(sent_at), self.round_trip_us.max(MIN_MEASUREMENT_US), now);
+        self.queue_growth.add(now.since(sent_at));
         let before_us = self.shortest_round_trip.recent_us();
         self.shortest_round_trip.on_answered(sent_at, now);
         if self.shortest_round_trip.recent_us() > before_us + self.queue_limit.delay_us {
@@ -412,10 +411,6 @@ impl CongestionWindow {
     /// Otherwise the acknowledgement does not show that the path supports more.
     pub(super) fn on_acked(&mut self, acked_bytes: usize, was_full: bool, now: Time) {
         let acked = acked_bytes as f64;
-        self.acked_at = now;
-        if was_full {
-            self.longest_round_trip_us = self.longest_round_trip_us.max(self.round_trip_us);
-        }
         self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now);
         self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
         self.shortest_round_trip.add(self.round_trip_us);
@@ -461,23 +456,16 @@ impl CongestionWindow {
         self.limit();
     }
 
-    /// Reduces the window after an idle period if its data has waited in a long queue. Otherwise,
-    /// the whole window would enter this queue at once, and the members would get no heartbeats
-    /// while it empties. Slow start then restores the window (RFC 5681, section 4.1). Must be called
-    /// while nothing is in flight.
-    pub(super) fn restart_if_idle(&mut self, now: Time) {
+    /// Records that nothing is in flight. Reduces the window if it has built a long queue. Slow
+    /// start then restores it.
+    pub(super) fn on_drained(&mut self) {
         let shortest_us = self.shortest_round_trip.recent_us();
-        let allowed_us = shortest_us + self.queue_limit.slow_start_delay_us(shortest_us);
-        if now.since(self.acked_at) <= allowed_us {
-            return;
-        }
-        let longest_us = std::mem::take(&mut self.longest_round_trip_us);
-        if longest_us > allowed_us {
-            let initial = self.bytes.min((INITIAL_DATAGRAMS * self.datagram_bytes) as f64);
-            self.slow_start_below = self.slow_start_below.max(self.bytes);
-            self.bytes = (self.bytes * allowed_us as f64 / longest_us as f64).max(initial);
-            self.epoch = None;
-        }
+        let allowed_us = self.queue_limit.slow_start_delay_us(shortest_us);
+        let Some(share) = self.queue_growth.take_share(shortest_us, allowed_us) else { return };
+        let initial = self.bytes.min((INITIAL_DATAGRAMS * self.datagram_bytes) as f64);
+        self.slow_start_below = self.slow_start_below.max(self.bytes);
+        self.bytes = (share * self.bytes).max(initial);
+        self.epoch = None;
     }
 
     /// Delays the next burst until the shortest round trip can be measured again.

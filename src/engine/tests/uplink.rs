@@ -295,3 +295,18 @@ fn a_stream_of_small_commands_does_not_fill_the_queue() {
     assert!(longest_wait_ms < 150, "{longest_wait_ms} ms");
     assert_eq!(load.leader_term(), Some(term));
 }
+
+/// Found with real processes: the queue emptied after each command, and then all windows entered it
+/// at once. This caused an election every two seconds.
+#[test]
+fn a_client_that_waits_for_each_large_command_causes_no_election() {
+    for (size, megabits, bytes) in [(3, 10, 140_000), (5, 10, 70_000), (3, 5, 500_000)] {
+        let mut load = Load::on_slow_links(size, megabits, 1);
+        let term = load.leader_term().expect("a leader");
+        for number in 0..10 {
+            let ticket = load.cluster.request(load.leader, Request::bytes(vec![b'x'; bytes]));
+            load.cluster.answer_within(10 * SECOND, ticket).expect("a commit");
+            assert_eq!(load.leader_term(), Some(term), "{size} nodes, command {number}");
+        }
+    }
+}

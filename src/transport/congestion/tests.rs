@@ -444,19 +444,17 @@ fn a_late_datagram_does_not_starve_the_sender() {
 }
 
 #[test]
-fn an_idle_period_reduces_the_window_only_after_a_long_queue() {
-    let after_pause = |round_trip_us, was_full, idle_us| {
+fn a_window_restarts_smaller_only_if_it_has_built_a_long_queue() {
+    let after_round_trips = |round_trips_ms: [u64; 3]| {
         let (mut window, mut now) = (window(), Time(0));
         window.set_queue_limit(QueueLimit::new(150_000, 2));
         grow(&mut window, &mut now, 3);
-        window.set_round_trip(round_trip_us);
-        window.on_acked(0, was_full, now);
-        window.set_round_trip(ROUND_TRIP_US);
-        window.restart_if_idle(now.plus(idle_us));
+        round_trips_ms.iter().for_each(|ms| window.on_answered(now, now.plus(ms * 1_000)));
+        window.on_drained();
+        window.on_drained();
         (window.datagrams(), grow(&mut window, &mut now, 2)[1])
     };
-    assert_eq!(after_pause(80_000, true, 1_000_000), (80, 320));
-    assert_eq!(after_pause(330_000, true, 80_000), (80, 320));
-    assert_eq!(after_pause(330_000, true, 1_000_000), (20, 80));
-    assert_eq!(after_pause(330_000, false, 1_000_000), (80, 320), "the queue of other senders");
+    assert_eq!(after_round_trips([50, 80, 60]), (80, 320));
+    assert_eq!(after_round_trips([50, 330, 60]), (20, 80));
+    assert_eq!(after_round_trips([310, 330, 50]), (80, 320), "the queue of other senders");
 }

@@ -317,7 +317,7 @@ impl FragmentSender {
         // Later messages may have longer fragments.
         self.window.set_datagram_bytes(first.part_bytes);
         if self.bytes_in_flight == 0 {
-            self.window.restart_if_idle(now);
+            self.window.on_drained();
         }
         self.detect_suspension(now);
         self.give_up(now);

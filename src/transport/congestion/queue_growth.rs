@@ -1,0 +1,32 @@
+//! Finds out whether a window was large enough to build a long queue.
+//!
+//! While data is in flight, acknowledgements pace the sender. When nothing is in flight any more,
+//! the whole window can enter the queue at once. The members then get no heartbeats until it has
+//! left the queue. So a window that has built a long queue restarts with a smaller size, like that
+//! of an idle TCP stream (RFC 5681, section 4.1).
+//!
+//! Only the growth of the round trips counts. The queue of other senders delays all datagrams alike.
+
+/// The round trips since the last time that nothing was in flight. All times are in microseconds.
+#[derive(Debug, Default)]
+pub(super) struct QueueGrowth {
+    /// The first and the longest round trip.
+    round_trips_us: Option<(u64, u64)>,
+}
+
+impl QueueGrowth {
+    /// Records the round trip of a datagram.
+    pub(super) fn add(&mut self, round_trip_us: u64) {
+        let (_, longest_us) = self.round_trips_us.get_or_insert((round_trip_us, round_trip_us));
+        *longest_us = round_trip_us.max(*longest_us);
+    }
+
+    /// Starts a new measurement. If the round trips have grown by more than `allowed_us`, returns
+    /// the share of the window that causes only this delay on a path with the round trip time
+    /// `shortest_us`.
+    pub(super) fn take_share(&mut self, shortest_us: u64, allowed_us: u64) -> Option<f64> {
+        let (first_us, longest_us) = self.round_trips_us.take()?;
+        let share = (shortest_us + allowed_us) as f64 / longest_us as f64;
+        (longest_us - first_us > allowed_us).then_some(share.min(1.0))
+    }
+}
