@@ -293,7 +293,8 @@ impl ReplicatedState {
         )
     }
 
-    fn with_limits(
+    /// Like `new`, with other limits for tests and simulations.
+    pub fn with_limits(
         node_name: &str,
         own_instance: NodeInstance,
         state_machine: Option<Box<dyn StateMachine>>,

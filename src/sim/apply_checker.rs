@@ -17,7 +17,7 @@ use crate::checker::{Property, PropertyResult, broken, ensure};
 use crate::entry::Entry;
 use crate::entry::Output;
 use crate::error::BoxError;
-use crate::ids::{Index, Term};
+use crate::ids::{Index, NodeInstance, Term};
 use crate::operation::Operation;
 use crate::raft::types::{LogEntry, Payload};
 use crate::state_machine::sealed::Internal;
@@ -77,6 +77,10 @@ pub(super) struct ApplyHistory {
     ids: BTreeSet<String>,
     /// Floor of each session: the lowest sequence number for which its client still waits.
     floors: BTreeMap<Index, u64>,
+    /// The live sessions, each with its node instance and the last client entry that used it.
+    sessions: BTreeMap<Index, (NodeInstance, u64)>,
+    /// Number of committed client entries.
+    client_entries: u64,
     /// Number of committed entries that have been processed.
     processed: usize,
     /// The applied entries by index, each with its result and the first node that applied it.
@@ -117,13 +121,23 @@ const REPEATED_QUERIES: usize = 24;
 impl ApplyHistory {
     /// Processes newly committed entries, and determines which commands must be applied. A command
     /// must be applied if it is the first one with its session and sequence number, is not below
-    /// the floor of the session, and is the first one with its id.
-    pub(super) fn committed(&mut self, entries: &[(LogEntry, Term)]) {
+    /// the floor of a live session, and is the first one with its id.
+    pub(super) fn committed(&mut self, entries: &[(LogEntry, Term)], session_span: u64) {
         for (entry, _) in entries.iter().skip(self.processed) {
             self.processed += 1;
             let Payload::Client(bytes) = &entry.payload else { continue };
+            self.sessions.retain(|_, (_, used)| self.client_entries - *used <= session_span);
+            self.client_entries += 1;
             match Operation::decode(bytes) {
+                Some(Operation::Open(instance)) => {
+                    let live = self.sessions.iter().find(|(_, (owner, _))| *owner == instance);
+                    let session = live.map_or(Index(self.processed as u64), |(id, _)| *id);
+                    self.sessions.insert(session, (instance, self.client_entries));
+                }
                 Some(Operation::Command(command)) => {
+                    if !self.renew(command.session) {
+                        continue;
+                    }
                     let floor = self.raise_floor(command.session, command.floor);
                     let is_first = self.commands.insert((command.session, command.seq));
                     let is_new = is_first && command.seq >= floor;
@@ -132,11 +146,22 @@ impl ApplyHistory {
                     }
                 }
                 Some(Operation::Renew { session, floor }) => {
+                    self.renew(session);
                     self.raise_floor(session, floor);
                 }
                 _ => {}
             }
         }
+    }
+
+    /// Renews a session. Returns false if it has expired.
+    fn renew(&mut self, session: Index) -> bool {
+        self.sessions.get_mut(&session).map(|(_, used)| *used = self.client_entries).is_some()
+    }
+
+    /// Returns the applied commands in log order.
+    pub(super) fn applied_commands(&self) -> impl Iterator<Item = &Entry> {
+        self.applied.values().map(|(entry, ..)| entry)
     }
 
     /// Raises the floor of a session and returns the previous floor. The client no longer waits for

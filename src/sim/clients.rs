@@ -6,12 +6,14 @@ use serde_json::{Value, json};
 
 use crate::checker::{Property, PropertyResult, PropertyViolation, broken, ensure};
 use crate::client::{Reply, Request, RequestKind, RequestResult};
+use crate::entry::Entry;
 use crate::error::RequestError;
 use crate::ids::Term;
 use crate::operation::Operation;
 use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 use super::SimRng;
+use super::apply_checker::APPLIED_ONCE;
 use super::linearizability::{self, Call, CellAnswer, CellOperation};
 use super::scenario::Load;
 use super::trace::shortened;
@@ -96,6 +98,8 @@ pub(super) struct SimClients {
     rng: SimRng,
     open: BTreeMap<u64, OpenRequest>,
     completed: Vec<CompletedRequest>,
+    /// Number of commands with each JSON text, without those that certainly had no effect.
+    commands: BTreeMap<String, u64>,
     /// The operations on each cell, for the linearizability check.
     history: Vec<(String, Call<CellOperation, CellAnswer>)>,
     /// Last known value of each cell. Swaps expect this value.
@@ -122,6 +126,7 @@ impl SimClients {
             rng,
             open: BTreeMap::new(),
             completed: Vec::new(),
+            commands: BTreeMap::new(),
             history: Vec::new(),
             known_values: BTreeMap::new(),
             request_count: 0,
@@ -298,6 +303,9 @@ impl SimClients {
     /// Records that a request was sent, and returns its ticket.
     pub(super) fn on_sent(&mut self, request: OpenRequest, node: usize, now: u64) -> u64 {
         self.request_count += 1;
+        if request.kind == OperationKind::Command {
+            *self.commands.entry(request.json.clone()).or_default() += 1;
+        }
         self.open.insert(self.request_count, OpenRequest { node, sent_at: now, ..request });
         self.request_count
     }
@@ -336,7 +344,12 @@ impl SimClients {
                 self.record_answer(&request, CellAnswer::Missing, now);
             }
             Err(RequestError::Unknown) => self.record_unknown(&request),
-            Err(_) => self.refused += 1,
+            Err(_) => {
+                self.refused += 1;
+                if request.kind == OperationKind::Command {
+                    self.commands.entry(request.json.clone()).and_modify(|count| *count -= 1);
+                }
+            }
         }
         Ok(request)
     }
@@ -411,6 +424,24 @@ impl SimClients {
             return broken(&LINEARIZABLE, report);
         }
         Ok(())
+    }
+
+    /// Checks that no command was applied twice, even in different sessions, or although it ended
+    /// with an error that excludes an effect.
+    pub(super) fn check_applied<'a>(
+        &self,
+        mut applied: impl Iterator<Item = &'a Entry>,
+    ) -> PropertyResult {
+        let mut counts = BTreeMap::new();
+        applied.try_for_each(|entry| {
+            let count = counts.entry(entry.json()).or_insert(0);
+            *count += 1;
+            let allowed = self.commands.get(entry.json()).copied().unwrap_or(0);
+            ensure(&APPLIED_ONCE, *count <= allowed, || {
+                let (json, index) = (shortened(entry.json()), entry.index);
+                format!("{json} was applied {count} times up to entry {index}, limit {allowed}")
+            })
+        })
     }
 
     /// Checks the indexes of commands and queries against those of earlier answers.

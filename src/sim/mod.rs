@@ -126,6 +126,7 @@ use crate::callback_guard;
 use crate::checker::{Property, PropertyViolation};
 use crate::client::Request;
 use crate::raft::backlog::BacklogLimit;
+use crate::rsm::SESSION_SPAN;
 use crate::state_machine::sealed::IntoStateMachine;
 
 pub use self::false_positives::{FalsePositiveReport, FalsePositiveRun, OneWay};
@@ -222,6 +223,7 @@ impl Simulation {
             max_client_pause_us: *rng.pick(&[2_000, 20_000, 100_000]),
             load: if rng.permille(200) { Load::Newest } else { Load::Cells },
             snapshot_every: *rng.pick(&[4, 20, 100, 10_000]),
+            session_span: SESSION_SPAN,
             tick_us: seed.is_multiple_of(2).then_some(100_000),
             // A snapshot of more than 60 KB is sent in several messages.
             constant_bytes: *SimRng::new(seed ^ 0x57a7_1c00).pick(&[0, 0, 0, 70_000]),
@@ -239,6 +241,7 @@ impl Simulation {
         let faults = Faults::of_seed(seed);
         let spares = if faults.additions > 0 { rng.between(0, 2) as usize } else { 0 };
         let scenario = Scenario { spares, ..scenario };
+        let scenario = if seed % 11 == 10 { scenario.with_expiring_sessions() } else { scenario };
         Simulation { scenario, faults, sink: None }
     }
 

@@ -72,6 +72,9 @@ pub(super) struct Scenario {
     pub(super) request_timeout_us: u64,
     /// Number of entries after which a node takes a snapshot.
     pub(super) snapshot_every: u64,
+    /// Number of client entries after which an unused session expires. Nodes do not renew their
+    /// sessions earlier because of a short span.
+    pub(super) session_span: u64,
     /// Interval between ticks, if there are any.
     pub(super) tick_us: Option<u64>,
     /// Length of the constant text in the state of the default state machine.
@@ -90,6 +93,18 @@ pub(super) struct Scenario {
 }
 
 impl Scenario {
+    /// Lets sessions expire while commands are pending, both in the log and in snapshots.
+    pub(super) fn with_expiring_sessions(self) -> Scenario {
+        Scenario {
+            session_span: 40,
+            snapshot_every: 4,
+            request_timeout_us: 10_000_000,
+            clients: 24,
+            max_client_pause_us: 100_000,
+            ..self
+        }
+    }
+
     /// Returns the number of nodes.
     pub(super) fn size(&self) -> usize {
         self.voters + self.learners + self.spares

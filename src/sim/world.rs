@@ -382,7 +382,8 @@ impl SimWorld {
         let result = self.clients.check();
         self.verify(None, result)?;
         if let (Some(apply_history), Some(make)) = (&self.apply_history, &self.make) {
-            let result = apply_history.lock().check_queries(make);
+            let result = self.clients.check_applied(apply_history.lock().applied_commands());
+            let result = result.and_then(|()| apply_history.lock().check_queries(make));
             self.verify(None, result)?;
         }
         Ok(())

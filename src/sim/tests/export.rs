@@ -160,6 +160,7 @@ fn world(seed: u64, faults: Faults) -> SimWorld {
         request_timeout_us: 1_000_000,
         max_client_pause_us: 50_000,
         snapshot_every: 10_000,
+        session_span: SESSION_SPAN, // both clusters apply the same entries
         starts_without_faults: true,
         bootstrap_by_majority: false,
         persistent_machines: false,

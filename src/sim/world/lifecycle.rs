@@ -8,7 +8,7 @@ use crate::ids::NodeInstance;
 use crate::protocol::ProtocolConfig;
 use crate::raft::backlog::BacklogLimit;
 use crate::raft::{PersistedState, RaftConfig};
-use crate::rsm::ReplicatedState;
+use crate::rsm::{ReplicatedState, ReplyLimits};
 use crate::state_machine::StateMachine;
 
 use super::super::apply_checker::RecordingStateMachine;
@@ -42,7 +42,9 @@ impl SimWorld {
         let instance = NodeInstance { node_id, boot_id };
         let clock = Clock::starting(self.now, node.clock_rate);
         let machine = self.make.as_ref().map(|make| self.recording_state_machine(node_index, make));
-        let rsm = ReplicatedState::new(&self.nodes[node_index].name, instance, machine, Vec::new());
+        let limits = ReplyLimits { session_span: self.scenario.session_span, ..Default::default() };
+        let name = &self.nodes[node_index].name;
+        let rsm = ReplicatedState::with_limits(name, instance, machine, Vec::new(), &limits);
         let (applier, apply_thread) = match self.make.is_some() {
             true => (Applier::elsewhere(&rsm), Some(SimApplyThread { rsm, job: None })),
             false => (Applier::here(rsm), None),

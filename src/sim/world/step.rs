@@ -58,7 +58,7 @@ impl SimWorld {
         self.verify(Some(node_index), sleep_result)?;
         if let Some(apply_history) = &self.apply_history {
             let mut apply_history = apply_history.lock();
-            apply_history.committed(self.history.committed_entries());
+            apply_history.committed(self.history.committed_entries(), self.scenario.session_span);
             let result = apply_history.take_result();
             drop(apply_history);
             self.verify(Some(node_index), result)?;
