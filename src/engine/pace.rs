@@ -76,16 +76,22 @@ impl ApplyPace {
         entries_within(ROOM_US, self.measured).max(MIN_ROOM)
     }
 
-    /// Returns the maximum number of entries in a job. After a stall, many entries wait, and each of
-    /// them may take long. So the last report counts as well if it was slower than the average.
+    /// Returns the maximum number of entries in a job.
     pub(super) fn job(&self) -> u64 {
-        let at_last_speed = entries_within(JOB_US, self.last_measured);
-        entries_within(JOB_US, self.measured).min(at_last_speed).max(1)
+        self.at_lowest_speed(JOB_US)
     }
 
     /// Returns the maximum number of entries between two turns of slow queries.
     pub(super) fn turn(&self) -> u64 {
-        entries_within(TURN_US, self.measured)
+        self.at_lowest_speed(TURN_US)
+    }
+
+    /// Returns how many entries can be applied within `micros`, at least one. After a stall, many
+    /// entries wait, and each of them may take long. So the last report counts as well if it was
+    /// slower than the average.
+    fn at_lowest_speed(&self, micros: u64) -> u64 {
+        let at_last_speed = entries_within(micros, self.last_measured);
+        entries_within(micros, self.measured).min(at_last_speed).max(1)
     }
 
     /// Checks the number of committed entries that have not been applied yet. Returns a change to
@@ -179,5 +185,13 @@ mod tests {
         assert_eq!(at(6, 0), Some(PaceChange::CaughtUp));
         assert_eq!(at(7, room), None);
         assert_eq!(at(7, 0), None, "a short burst is not reported");
+    }
+
+    #[test]
+    fn a_turn_is_short_after_the_entries_have_become_slow() {
+        let mut pace = ApplyPace::new();
+        pace.report(100_000, 100_000);
+        pace.report(10, 100_000);
+        assert_eq!((pace.job(), pace.turn()), (20, 50));
     }
 }
