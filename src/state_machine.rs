@@ -291,10 +291,10 @@ pub trait StateMachine: Any + Send {
     /// state machine that was restored from its storage must return at least this index from
     /// [`applied`](StateMachine::applied). State and index must be saved atomically.
     ///
-    /// Called instead of `snapshot`, normally after `snapshot_every` entries at the latest. The node
-    /// saves the request ids and their replies each time, so the calls are less frequent if these
-    /// are large. The size of the state has no influence. Also called after a snapshot was restored,
-    /// and once after a start if the state machine was ahead of the last snapshot.
+    /// Called instead of `snapshot`, normally after `snapshot_every` entries at the latest. The
+    /// node saves the request ids and their replies each time, so the calls are less frequent if
+    /// these are large. The size of the state has no influence. Also called after a snapshot was
+    /// restored, and once after a start if the state machine was ahead of the last snapshot.
     ///
     /// The clients of this node wait in the meantime. The node still calls
     /// [`state_view`](StateMachine::state_view) or [`snapshot`](StateMachine::snapshot) if another

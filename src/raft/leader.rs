@@ -34,8 +34,8 @@ const SILENCE_DECAY: u64 = 64;
 /// microseconds. Another node may have a better link, and the health checks fail after two seconds.
 const MAX_LATE_REPLY_US: u64 = 1_500_000;
 
-/// Finds out when new replies of a majority last arrived. If a queue grows in the network, they keep
-/// arriving, although they answer older and older messages.
+/// Finds out when new replies of a majority last arrived. If a queue grows in the network, they
+/// keep arriving, although they answer older and older messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QuorumReplies {
     /// The time of the previous check, and the last message that a majority had answered by then.

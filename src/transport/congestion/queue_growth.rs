@@ -5,7 +5,7 @@
 //! left the queue. So a window that has built a long queue restarts with a smaller size, like that
 //! of an idle TCP stream (RFC 5681, section 4.1).
 //!
-//! Only the growth of the round trips counts. The queue of other senders delays all datagrams alike.
+//! Only the growth of the round trips counts. Queues of other senders delay all datagrams alike.
 
 /// The round trips since the last time that nothing was in flight. All times are in microseconds.
 #[derive(Debug, Default)]
