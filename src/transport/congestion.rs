@@ -375,6 +375,7 @@ impl CongestionWindow {
             self.next_burst_at = now.plus(BURST_INTERVAL_US);
             self.burst_left = self.burst((late_us / BURST_INTERVAL_US).min(MAX_MISSED_BURSTS));
         }
+        self.queue_growth.on_in_flight(bytes_in_flight);
         let has_room = self.has_room(bytes_in_flight);
         self.awaits_burst = has_room && self.is_burst_over();
         has_room && !self.is_burst_over()
@@ -456,16 +457,17 @@ impl CongestionWindow {
         self.limit();
     }
 
-    /// Records that nothing is in flight. Reduces the window if it has built a long queue. Slow
-    /// start then restores it.
+    /// Records that nothing is in flight. Reduces the window if it has built a long queue. It grows
+    /// again in slow start, unless the average round trip still shows a queue.
     pub(super) fn on_drained(&mut self) {
         let shortest_us = self.shortest_round_trip.recent_us();
         let allowed_us = self.queue_limit.slow_start_delay_us(shortest_us);
-        let Some(share) = self.queue_growth.take_share(shortest_us, allowed_us) else { return };
-        let initial = self.bytes.min((INITIAL_DATAGRAMS * self.datagram_bytes) as f64);
-        self.slow_start_below = self.slow_start_below.max(self.bytes);
-        self.bytes = (share * self.bytes).max(initial);
-        self.epoch = None;
+        let initial_bytes = INITIAL_DATAGRAMS * self.datagram_bytes;
+        if let Some(share) = self.queue_growth.take_share(shortest_us, allowed_us, initial_bytes) {
+            self.slow_start_below = self.slow_start_below.max(self.bytes);
+            self.bytes = (share * self.bytes).max(self.bytes.min(initial_bytes as f64));
+            (self.epoch, self.before_losses) = (None, None);
+        }
     }
 
     /// Delays the next burst until the shortest round trip can be measured again.

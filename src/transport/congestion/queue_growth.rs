@@ -5,13 +5,16 @@
 //! left the queue. So a window that has built a long queue restarts with a smaller size, like that
 //! of an idle TCP stream (RFC 5681, section 4.1).
 //!
-//! Only the growth of the round trips counts. Queues of other senders delay all datagrams alike.
+//! Only growing round trips cause a restart, because the queue of other senders delays all
+//! datagrams alike. The new size also depends on such a queue.
 
 /// The round trips since the last time that nothing was in flight. All times are in microseconds.
 #[derive(Debug, Default)]
 pub(super) struct QueueGrowth {
     /// The first and the longest round trip.
     round_trips_us: Option<(u64, u64)>,
+    /// The highest number of bytes in flight.
+    peak_bytes: usize,
 }
 
 impl QueueGrowth {
@@ -21,11 +24,22 @@ impl QueueGrowth {
         *longest_us = round_trip_us.max(*longest_us);
     }
 
+    /// Records that this number of bytes is in flight.
+    pub(super) fn on_in_flight(&mut self, bytes: usize) {
+        self.peak_bytes = self.peak_bytes.max(bytes);
+    }
+
     /// Starts a new measurement. If the round trips have grown by more than `allowed_us`, returns
     /// the share of the window that causes only this delay on a path with the round trip time
-    /// `shortest_us`.
-    pub(super) fn take_share(&mut self, shortest_us: u64, allowed_us: u64) -> Option<f64> {
-        let (first_us, longest_us) = self.round_trips_us.take()?;
+    /// `shortest_us`. If fewer than `min_bytes` were in flight, the growth counts as jitter.
+    pub(super) fn take_share(
+        &mut self,
+        shortest_us: u64,
+        allowed_us: u64,
+        min_bytes: usize,
+    ) -> Option<f64> {
+        let QueueGrowth { round_trips_us, peak_bytes } = std::mem::take(self);
+        let (first_us, longest_us) = round_trips_us.filter(|_| peak_bytes >= min_bytes)?;
         let share = (shortest_us + allowed_us) as f64 / longest_us as f64;
         (longest_us - first_us > allowed_us).then_some(share.min(1.0))
     }

@@ -445,16 +445,18 @@ fn a_late_datagram_does_not_starve_the_sender() {
 
 #[test]
 fn a_window_restarts_smaller_only_if_it_has_built_a_long_queue() {
-    let after_round_trips = |round_trips_ms: [u64; 3]| {
+    let after_round_trips = |datagrams: usize, round_trips_ms: [u64; 3]| {
         let (mut window, mut now) = (window(), Time(0));
         window.set_queue_limit(QueueLimit::new(150_000, 2));
         grow(&mut window, &mut now, 3);
+        window.may_send(datagrams * DATAGRAM, now);
         round_trips_ms.iter().for_each(|ms| window.on_answered(now, now.plus(ms * 1_000)));
         window.on_drained();
         window.on_drained();
         (window.datagrams(), grow(&mut window, &mut now, 2)[1])
     };
-    assert_eq!(after_round_trips([50, 80, 60]), (80, 320));
-    assert_eq!(after_round_trips([50, 330, 60]), (20, 80));
-    assert_eq!(after_round_trips([310, 330, 50]), (80, 320), "the queue of other senders");
+    assert_eq!(after_round_trips(70, [50, 80, 60]), (80, 320));
+    assert_eq!(after_round_trips(70, [50, 330, 60]), (20, 80));
+    assert_eq!(after_round_trips(70, [310, 330, 50]), (80, 320), "the queue of other senders");
+    assert_eq!(after_round_trips(5, [50, 330, 60]), (80, 320), "jitter under a light load");
 }
