@@ -517,4 +517,12 @@ mod tests {
         let progress = leader.progress.get_mut(&follower).expect("the follower");
         assert!(progress.commit_notifier.is_due(Index(1), Index(1), now));
     }
+
+    /// Otherwise, old replies in the socket would keep a leader in its role after a suspension.
+    #[test]
+    fn new_replies_count_from_the_previous_check() {
+        let mut replies = QuorumReplies::default();
+        let checks = [(0, 30), (1, 60), (1, 90), (2, 1_000)];
+        assert_eq!(checks.map(|(seq, now)| replies.check(seq, Time(now)).0), [0, 30, 30, 90]);
+    }
 }

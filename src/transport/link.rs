@@ -688,6 +688,31 @@ mod tests {
         }
     }
 
+    #[test]
+    fn an_acknowledged_fragment_opens_the_bypass_again() {
+        let limits = DatagramLimits::WHOLE;
+        let mut sender =
+            Link::new(address("10.0.0.1:1"), address("10.0.0.2:1"), limits).fragment_sender;
+        sender.set_peer_buffer(8 << 20);
+        let bypassed_kib = |sender: &mut FragmentSender, now| {
+            (0..1_024).filter(|_| sender.try_bypass(1_024, Time(now))).count()
+        };
+        assert_eq!([0, 100_000].map(|now| bypassed_kib(&mut sender, now)), [128, 0]);
+        let mut receiver = FragmentReceiver::new(MAX_LONG_BYTES, FRAGMENT_TIMEOUT_US);
+        sender.push(1, Bytes::from_static(b"append"));
+        sender.poll(Time(100_000), &mut |part| {
+            if let Ok(DatagramPart::Fragment(fragment)) = decode_part(part, PROTOCOL_VERSION) {
+                receiver.on_fragment(Time(0), &fragment).expect("it is accepted");
+            }
+        });
+        receiver.poll_acks(&mut |part| {
+            if let Ok(DatagramPart::FragmentAck(ack)) = decode_part(part, PROTOCOL_VERSION) {
+                sender.on_ack(Time(101_000), &ack);
+            }
+        });
+        assert_eq!(bypassed_kib(&mut sender, 200_000), 64);
+    }
+
     /// Found by a review: the links to former members reduced the minimum windows for good.
     #[test]
     fn only_peers_that_answer_share_the_queue() {

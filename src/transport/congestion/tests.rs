@@ -460,3 +460,16 @@ fn a_window_restarts_smaller_only_if_it_has_built_a_long_queue() {
     assert_eq!(after_round_trips(70, [310, 330, 50]), (80, 320), "the queue of other senders");
     assert_eq!(after_round_trips(5, [50, 330, 60]), (80, 320), "jitter under a light load");
 }
+
+#[test]
+fn a_late_datagram_does_not_undo_a_restart() {
+    let (mut window, mut now) = (window(), Time(0));
+    window.set_queue_limit(QueueLimit::new(150_000, 2));
+    grow(&mut window, &mut now, 3);
+    window.may_send(70 * DATAGRAM, now);
+    window.on_lost(now);
+    [50_000, 330_000].iter().for_each(|us| window.on_answered(now, now.plus(*us)));
+    window.on_drained();
+    window.undo_losses();
+    assert_eq!(window.datagrams(), 14);
+}
