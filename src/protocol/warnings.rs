@@ -260,7 +260,8 @@ impl Protocol {
         }
     }
 
-    /// Warns about a peer that cannot communicate with this node, once until it has been verified.
+    /// Warns once about a peer that cannot communicate with this node. It warns again if the peer
+    /// has been verified in the meantime.
     pub(super) fn report_incompatible(&mut self, name: &str, reason: impl FnOnce() -> String) {
         let reported = &mut self.reported.incompatible;
         if self.peers.by_name(name).is_some() && !reported.iter().any(|known| known == name) {
@@ -269,8 +270,8 @@ impl Protocol {
         }
     }
 
-    /// Warns about a peer whose settings cannot work together with those of this node, once until
-    /// they are corrected.
+    /// Warns once about a peer whose settings cannot work together with those of this node. It
+    /// warns again if they have been correct in the meantime.
     pub(super) fn report_different_settings(&mut self, peer_index: usize, theirs: &Settings) {
         let peer = &self.peers.peers()[peer_index];
         let name = &peer.node.name;

@@ -30,7 +30,7 @@ const SILENT_AFTER_US: u64 = 5_000_000;
 const SILENT_HEARTBEAT_US: u64 = 1_000_000;
 /// Number of heartbeats that reduce a needlessly long `max_silence_us` to about a third.
 const SILENCE_DECAY: u64 = 64;
-/// Replies that take this long do not extend the time for which a leader keeps its role, in
+/// Only replies that take less than this keep a leader in its role beyond `max_silence_us`, in
 /// microseconds. Another node may have a better link, and the health checks fail after two seconds.
 const MAX_LATE_REPLY_US: u64 = 1_500_000;
 
@@ -68,10 +68,11 @@ pub struct Leader {
     /// is the longest election timeout plus the time that the votes took to arrive. It decreases if
     /// a majority answers faster now: one of the nodes may have been suspended during the election.
     pub(super) max_silence_us: u64,
-    /// It does not step down while the replies of a majority keep arriving.
+    /// When the replies of a majority last arrived. The leader stays while they keep arriving.
     pub(super) quorum_replies: QuorumReplies,
-    /// The longest election timeout plus the time that these replies took, in microseconds.
-    pub(super) late_contact_us: u64,
+    /// A member is in contact if it has answered a heartbeat that is at most this old, in
+    /// microseconds. It is the longest election timeout plus the delay of the last replies.
+    pub(super) max_heartbeat_age_us: u64,
     /// The index of the first entry in its term.
     pub(super) term_start: Index,
     /// The number of the last message that it sent.
@@ -170,7 +171,7 @@ impl Leader {
         if now.since(silent_since) + heartbeat_us > self.max_silence_us && !gets_replies {
             return false;
         }
-        self.late_contact_us = longest_timeout_us + replied_at.since(silent_since);
+        self.max_heartbeat_age_us = longest_timeout_us + replied_at.since(silent_since);
         if quorum_at > self.silence_counts_from {
             // The limit decreases slowly, because some answers may take longer.
             let needed_us = longest_timeout_us + 2 * now.since(quorum_at);
@@ -372,7 +373,7 @@ impl Leader {
 
     /// Returns for how long a member may be silent and still be in contact, in microseconds.
     pub fn max_silence_us(&self) -> u64 {
-        self.max_silence_us.max(self.late_contact_us)
+        self.max_silence_us.max(self.max_heartbeat_age_us)
     }
 
     /// Returns whether this member has recently answered the leader.

@@ -60,7 +60,7 @@ impl Leader {
             silent_heartbeat_at: _,
             max_silence_us: _,
             quorum_replies: _,
-            late_contact_us: _,
+            max_heartbeat_age_us: _,
             term_start,
             seq,
             progress,

@@ -6,7 +6,7 @@
 //! of an idle TCP stream (RFC 5681, section 4.1).
 //!
 //! Only growing round trips cause a restart, because the queue of other senders delays all
-//! datagrams alike. The new size also depends on such a queue.
+//! datagrams alike. But such a queue makes the new window smaller.
 
 /// The round trips since the last time that nothing was in flight. All times are in microseconds.
 #[derive(Debug, Default)]
@@ -29,9 +29,9 @@ impl QueueGrowth {
         self.peak_bytes = self.peak_bytes.max(bytes);
     }
 
-    /// Starts a new measurement. If the round trips have grown by more than `allowed_us`, returns
-    /// the share of the window that causes only this delay on a path with the round trip time
-    /// `shortest_us`. If fewer than `min_bytes` were in flight, the growth counts as jitter.
+    /// Ends the measurement. Returns the share of the window that shortens the longest round trip
+    /// to `shortest_us` plus `allowed_us`. Returns `None` if the round trips have grown by at most
+    /// `allowed_us`, or if fewer than `min_bytes` were in flight: so little data builds no queue.
     pub(super) fn take_share(
         &mut self,
         shortest_us: u64,
