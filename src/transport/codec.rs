@@ -63,7 +63,7 @@ use crate::encoding::entry::{
     MAX_RESERVED_COUNT, put_address, put_entries, put_membership, put_name, take_address,
     take_entries, take_membership, take_name, take_operation, take_term,
 };
-use crate::encoding::reader::{Reader, put_bytes, put_varint};
+use crate::encoding::reader::{MAX_VARINT_BYTES, Reader, put_bytes, put_varint};
 use crate::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
 use crate::ids::{Index, NodeId};
 use crate::membership::message::{
@@ -79,14 +79,11 @@ use crate::raft::message::{
 };
 
 use super::DecodeError;
-#[cfg(test)]
-use crate::encoding::reader::MAX_VARINT_BYTES;
 
 /// Maximum number of entries or operations in a message. No datagram has room for more. The limit
 /// bounds the memory for a long message of empty entries, which take 1 byte each in the message and
 /// 40 bytes in memory.
 pub const MAX_ENTRIES: usize = 65_536;
-#[cfg(test)]
 /// Maximum length of an `AppendEntries` message without its entries.
 pub const MAX_APPEND_BYTES: usize = 1 + 6 * MAX_VARINT_BYTES;
 

@@ -36,8 +36,8 @@ use super::{DatagramPart, DecodeError, codec, decode_part};
 
 /// A long message is dropped if none of its fragments arrives within this time.
 const FRAGMENT_TIMEOUT_US: u64 = 10_000_000;
-/// A message that fits into a datagram uses the `MessageEncoder` if it has at least this much
-/// client data, in bytes. Otherwise, encoding it for each receiver is faster.
+/// A message that fits into a datagram shares its values with the log if it has at least this much
+/// client data, in bytes. Otherwise, copying them is faster.
 const MIN_SHARED_MESSAGE_BYTES: usize = 4_096;
 /// A link needs no share of a queue if its peer has been silent for this time, in microseconds.
 const UNUSED_AFTER_US: u64 = 10_000_000;
@@ -56,8 +56,6 @@ pub struct Transport {
     /// Greater than all message and acknowledgement numbers of removed links.
     next_number: u64,
     context: SendContext,
-    /// Buffer for encoding messages with little client data.
-    scratch: Vec<u8>,
     encoder: MessageEncoder,
     path_events: Vec<PathEvent>,
 }
@@ -128,7 +126,6 @@ impl Transport {
             links: Vec::new(),
             next_number: 0,
             context: SendContext::new(sealer, receive_buffer_bytes),
-            scratch: Vec::new(),
             encoder: MessageEncoder::default(),
             path_events: Vec::new(),
         }
@@ -280,12 +277,11 @@ impl Transport {
             link.writer.make_room(client_bytes, &mut self.context);
         }
         let bytes = if tag.is_none() && client_bytes < MIN_SHARED_MESSAGE_BYTES {
-            self.scratch.clear();
-            codec::encode_message(&envelope.message, &mut self.scratch);
-            if self.scratch.len() <= link.writer.part_limit() {
-                return link.writer.push(&header, &self.scratch, &mut self.context);
+            let short = self.encoder.encode_short(&envelope.message);
+            if short.len() <= link.writer.part_limit() {
+                return link.writer.push(&header, short, &mut self.context);
             }
-            Bytes::copy_from_slice(&self.scratch).into()
+            Bytes::copy_from_slice(short).into()
         } else {
             self.encoder.encode(envelope.message, now)
         };

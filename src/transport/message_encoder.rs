@@ -1,12 +1,15 @@
-//! Encodes messages with much client data, without copying long values or snapshot data.
+//! Encodes the messages of a flush.
 //!
 //! A leader usually sends the same entries to all followers in one flush. They are encoded once.
+//! Short messages are encoded into a reused buffer. Long ones share their values and their snapshot
+//! data with the log, and may outlive the flush.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::encoding::entry::put_entry_head;
+use crate::encoding::entry::{put_entries, put_entry_head};
 use crate::ids::{Index, Term, Time};
 use crate::protocol::message::Message;
 use crate::raft::message::{AppendEntries, RaftMessage};
@@ -28,14 +31,36 @@ type EntriesKey = (Term, Index, usize);
 
 #[derive(Debug, Default)]
 pub(super) struct MessageEncoder {
-    /// The entries that were encoded in this flush.
+    /// The entries of the long appends of this flush.
     encoded: Vec<(EntriesKey, Arc<MessageBody>)>,
     buffers: EntryBuffers,
+    short_appends: ShortAppends,
     head: Vec<u8>,
 }
 
+/// The entries of the short appends of a flush.
+#[derive(Debug, Default)]
+struct ShortAppends {
+    /// The entries of each append, after free space for its head.
+    bytes: Vec<u8>,
+    /// The position of the entries in `bytes`.
+    ranges: Vec<(EntriesKey, Range<usize>)>,
+}
+
 impl MessageEncoder {
-    /// Returns the same bytes as `codec::encode_message`.
+    /// Returns the same bytes as `codec::encode_message`. This is the fastest way for a message
+    /// with little client data, because it needs no allocation.
+    pub(super) fn encode_short(&mut self, message: &Message) -> &[u8] {
+        self.head.clear();
+        let Some(append) = message.append() else {
+            codec::encode_message(message, &mut self.head);
+            return &self.head;
+        };
+        codec::put_append_head(append, &mut self.head);
+        self.short_appends.join(&self.head, append)
+    }
+
+    /// Returns the same bytes as `codec::encode_message`, without copying long values.
     pub(super) fn encode(&mut self, message: Message, now: Time) -> MessageBytes {
         self.head.clear();
         let body = match message {
@@ -58,7 +83,7 @@ impl MessageEncoder {
 
     /// Returns the encoded entries of an append. They do not depend on its receiver.
     fn entries_of(&mut self, append: AppendEntries, now: Time) -> Arc<MessageBody> {
-        let key = (append.term, append.prev_log_index, append.entries.len());
+        let key = key_of(&append);
         if let Some((_, body)) = self.encoded.iter().find(|(known, _)| *known == key) {
             return Arc::clone(body);
         }
@@ -93,12 +118,48 @@ impl MessageEncoder {
     /// Forgets the encoded entries at the end of a flush.
     pub(super) fn finish(&mut self) {
         self.encoded.clear();
+        self.short_appends.clear();
     }
 
     /// Frees the buffers if they are not needed any more.
     pub(super) fn tick(&mut self, now: Time) {
         self.buffers.tick(now);
     }
+}
+
+impl ShortAppends {
+    /// Returns `head`, followed by the encoded entries of an append.
+    fn join(&mut self, head: &[u8], append: &AppendEntries) -> &[u8] {
+        let key = key_of(append);
+        let Range { start, end } = match self.ranges.iter().find(|(known, _)| *known == key) {
+            Some((_, range)) => range.clone(),
+            None => self.add(append),
+        };
+        let message = &mut self.bytes[start - head.len()..end];
+        message[..head.len()].copy_from_slice(head);
+        message
+    }
+
+    /// Encodes the entries of an append, and returns their position.
+    fn add(&mut self, append: &AppendEntries) -> Range<usize> {
+        if self.ranges.len() == MAX_KEPT {
+            self.clear();
+        }
+        self.bytes.extend_from_slice(&[0; codec::MAX_APPEND_BYTES]);
+        let start = self.bytes.len();
+        put_entries(&append.entries, append.term, &mut self.bytes);
+        self.ranges.push((key_of(append), start..self.bytes.len()));
+        start..self.bytes.len()
+    }
+
+    fn clear(&mut self) {
+        self.bytes.clear();
+        self.ranges.clear();
+    }
+}
+
+fn key_of(append: &AppendEntries) -> EntriesKey {
+    (append.term, append.prev_log_index, append.entries.len())
 }
 
 fn is_shared(value: &[u8]) -> bool {
@@ -139,5 +200,35 @@ mod tests {
             assert_eq!(found, expected);
         }
         assert_eq!(encoder.encoded.len(), 3);
+    }
+
+    fn assert_short_encoding(encoder: &mut MessageEncoder, message: &Message) {
+        let mut expected = Vec::new();
+        codec::encode_message(message, &mut expected);
+        assert_eq!(encoder.encode_short(message), expected);
+    }
+
+    #[test]
+    fn short_appends_are_encoded_once_for_all_followers() {
+        let mut encoder = MessageEncoder::default();
+        // The heads have different lengths.
+        for seq in [1, u64::MAX, 300] {
+            for prev_log_index in [1, 5, 9] {
+                assert_short_encoding(&mut encoder, &append(seq, prev_log_index));
+            }
+            assert_short_encoding(&mut encoder, &Message::Stopping);
+        }
+        assert_eq!(encoder.short_appends.ranges.len(), 3);
+        encoder.finish();
+        assert!(encoder.short_appends.bytes.is_empty());
+    }
+
+    #[test]
+    fn the_number_of_kept_short_appends_is_limited() {
+        let mut encoder = MessageEncoder::default();
+        for prev_log_index in 0..=MAX_KEPT as u64 {
+            assert_short_encoding(&mut encoder, &append(1, prev_log_index));
+        }
+        assert_eq!(encoder.short_appends.ranges.len(), 1);
     }
 }
