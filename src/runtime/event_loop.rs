@@ -364,8 +364,7 @@ impl<'a> EventLoop<'a> {
             RunInput::Shortage(work, reason) => self.logger.log_shortage(work, reason),
             RunInput::DiskFailed(reason) => {
                 return Err(StopReason::Failed(format!(
-                    "disk failed: {reason}; all acknowledged writes are safe. Fix the problem, \
-                     then start the node again"
+                    "disk failed: {reason}. Fix the problem, then start the node again"
                 )));
             }
         }

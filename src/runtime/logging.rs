@@ -432,8 +432,7 @@ pub(super) fn log_obsolete_log(mailbox: &Mailbox, reason: &str) {
 
 /// Logs that the disk failed after the node had stopped.
 pub(super) fn log_late_disk_failure(mailbox: &Mailbox, reason: &str) {
-    let text =
-        format!("the last writes are not on disk: {reason}; all acknowledged writes are safe");
+    let text = format!("the last writes are not on disk: {reason}");
     log_while_stopped(mailbox, Level::Warn, &text);
 }
 

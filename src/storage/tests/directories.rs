@@ -367,6 +367,24 @@ fn only_one_node_can_use_a_directory() {
     assert_eq!(refused(), None);
 }
 
+/// The system still writes and syncs open files that were deleted. The node must not acknowledge
+/// these writes, because a restart does not find them.
+#[cfg(unix)]
+#[test]
+fn a_sync_fails_after_the_directory_was_deleted() {
+    let temporary = TempDir::new("deleted");
+    let files = OsFiles::new(&temporary.0).unwrap();
+    let (mut wal, _) = Wal::open_sized(files, NAME, NODE_ID, 64 * 1024).unwrap();
+    let mut generator = RecordGenerator::new(21, 100);
+    wal.append(&[generator.next()]).unwrap();
+    wal.sync().unwrap();
+
+    fs::remove_dir_all(&temporary.0).unwrap();
+    wal.append(&[generator.next()]).unwrap();
+    let text = wal.sync().expect_err("the log is gone").to_string();
+    assert!(text.contains("was deleted or moved while the node was running"), "{text}");
+}
+
 #[test]
 fn the_log_works_with_real_files() {
     let temporary = TempDir::new("real");
