@@ -217,7 +217,12 @@ fn path_in(keys: &RawConfig, key: &str, remedy: &str) -> Result<Option<PathBuf>,
         let problem = format!("{} contains a zero byte", show(&keys[key]));
         return Err(Error::config(key, problem, remedy));
     }
-    Ok(Some(PathBuf::from(text)))
+    let path = PathBuf::from(text);
+    if path.starts_with("~") {
+        let problem = format!("{} does not refer to the home directory", show(&keys[key]));
+        return Err(Error::config(key, problem, "write the full path instead of ~"));
+    }
+    Ok(Some(path))
 }
 
 fn election_timeout(keys: &RawConfig, heartbeat_ms: u64) -> Result<(u64, u64), Error> {

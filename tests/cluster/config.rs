@@ -357,6 +357,10 @@ fn invalid_data_dirs_are_rejected() {
         at,
         &[&["\"a\\u0000b\"", "zero byte"], &remedy[..]].concat(),
     );
+    // Only a shell expands `~`. The node would create a directory with this name.
+    for bad in ["~", "~/data"] {
+        assert_rejected(file(json!({at: bad})), at, &[bad, "home directory", "full path"]);
+    }
     // Parsing a config does not create the folder, and does not require that it exists.
     let missing = TempFile::new("").0.join("there/is/none");
     for good in ["data", ".", "..", "a b/ä", "/", missing.to_str().unwrap()] {
