@@ -212,7 +212,8 @@ impl Protocol {
             let add = if node.voter { "add_member" } else { "add_learner" };
             let Some(member) = members.named(name) else {
                 differences.push(format!(
-                    "{name} is not a member: Request::{add}({name:?}, {address}) adds it"
+                    "{name} is not a member: remove it from the file, or add it with \
+                     Request::{add}({name:?}, \"{address}\")"
                 ));
                 continue;
             };
@@ -226,13 +227,13 @@ impl Protocol {
             }
             if node.voter && member.role == MemberRole::Learner {
                 differences.push(format!(
-                    "{name} is a learner: Request::add_member({name:?}, {}) makes it a voter",
+                    "{name} is a learner: Request::add_member({name:?}, \"{}\") makes it a voter",
                     member.address
                 ));
             } else if !node.voter && member.is_voter() {
                 differences.push(format!(
                     "{name} is a voter: Request::remove_member({name:?}), then \
-                     Request::add_learner({name:?}, {address}) makes it a learner"
+                     Request::add_learner({name:?}, \"{address}\") makes it a learner"
                 ));
             }
         }

@@ -535,7 +535,8 @@ fn config_that_differs_from_the_members_is_logged_once() {
     cluster.restart(0);
     let line = until_some("the warning", || warnings("filed0").get(count_before).cloned());
     for part in [
-        format!("filed9 is not a member: Request::add_member(\"filed9\", {fourth})"),
+        "filed9 is not a member: remove it from the file, or add it".to_string(),
+        format!("Request::add_member(\"filed9\", \"{fourth}\")"),
         format!("filed1 is a member at {}, and the file says {elsewhere}", cluster.addresses[1]),
         "nodes that know both addresses use the one at which it answers".to_string(),
         format!("filed2 at {} is a member, but not in the file", cluster.addresses[2]),

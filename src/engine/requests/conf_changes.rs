@@ -209,7 +209,7 @@ fn describe(change: &ConfChange, error: ConfChangeError) -> String {
         ),
         ConfChangeError::Unreachable => format!(
             "{name} does not answer at {address}; start it first, with a config file that \
-             contains it and the members"
+             contains it and the members. If it runs, check its name, address and secret"
         ),
         ConfChangeError::Foreign => format!(
             "{name} at {address} belongs to another cluster; start it with an empty data \
