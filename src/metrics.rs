@@ -208,6 +208,11 @@ fn recorded_metrics(recorder: &Recorder) -> Vec<Metric> {
             load(&recorder.snapshot_failures),
         ),
         metric(
+            "kontiki_codec_failures_total",
+            "Commands that could not be decoded, and replies that could not be encoded.",
+            load(&recorder.codec_failures),
+        ),
+        metric(
             "kontiki_write_seconds",
             "Time to write and sync a batch of the log.",
             MetricValue::Histogram(recorder.write_time.read()),

@@ -92,6 +92,7 @@ pub(crate) struct Recorder {
     /// The last term that `leader_changes` includes.
     leader_term: AtomicU64,
     pub(crate) snapshot_failures: AtomicU64,
+    pub(crate) codec_failures: AtomicU64,
     pub(crate) datagrams: [AtomicU64; DATAGRAMS.len()],
     /// The directory with the files of the node.
     directory: Option<PathBuf>,
@@ -148,6 +149,11 @@ impl Recorder {
     /// Records that a snapshot of the state could not be created.
     pub(crate) fn record_snapshot_failure(&self) {
         add(&self.snapshot_failures, 1);
+    }
+
+    /// Records commands that could not be decoded, and replies that could not be encoded.
+    pub(crate) fn record_codec_failures(&self, count: u64) {
+        add(&self.codec_failures, count);
     }
 
     /// Records datagrams or messages.

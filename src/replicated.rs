@@ -60,8 +60,9 @@ use crate::status::Liveness;
 /// # New versions of your program
 ///
 /// A command that this version of the program cannot decode is skipped, and the node logs a
-/// warning. Nodes with a newer version apply it, so their state would differ. Only send new kinds
-/// of commands when all nodes run the new version. See
+/// warning. The metric `kontiki_codec_failures_total` counts it. Nodes with a newer version apply
+/// it, so their state would differ. Only send new kinds of commands when all nodes run the new
+/// version. See
 /// [`guide::state_machines`](crate::guide::state_machines#new-versions-of-your-program).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a replicated type",

@@ -187,6 +187,8 @@ pub(crate) struct ReplicatedState {
     commit_hooks: Vec<CommitHook>,
     /// The callback that is currently running, if any.
     callback_monitor: Arc<CallbackMonitor>,
+    /// Number of commands with an `Output::Error` since the last call of `take_codec_failures`.
+    codec_failures: u64,
     limits: ReplyLimits,
 }
 
@@ -313,6 +315,7 @@ impl ReplicatedState {
             failure: None,
             commit_hooks,
             callback_monitor: Arc::default(),
+            codec_failures: 0,
             limits: limits.clone(),
         }
     }
@@ -419,6 +422,12 @@ impl ReplicatedState {
     /// Returns the monitor of the callback that is currently running.
     pub fn callback_monitor(&self) -> &Arc<CallbackMonitor> {
         &self.callback_monitor
+    }
+
+    /// Returns how many commands a typed state machine could not decode since the last call, plus
+    /// the number of replies that it could not encode.
+    pub fn take_codec_failures(&mut self) -> u64 {
+        std::mem::take(&mut self.codec_failures)
     }
 
     /// Returns the last command that was applied, or on which the state machine has failed.
@@ -600,7 +609,10 @@ impl ReplicatedState {
         }
         let _call = self.callback_monitor.enter(Callback::Apply, entry.index);
         match state_machine.apply_entry(entry, Internal(())) {
-            Ok(output) => Some(output),
+            Ok(output) => {
+                self.codec_failures += u64::from(matches!(output, Output::Error(_)));
+                Some(output)
+            }
             Err(error) => {
                 let (index, excerpt) = (entry.index, entry.content().excerpt());
                 let callback = Callback::Apply;

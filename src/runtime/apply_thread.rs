@@ -165,6 +165,7 @@ fn run(
                 if !job.entries.is_empty() {
                     let duration_us = started_at.elapsed().as_micros() as u64;
                     mailbox.recorder.apply_time.record(duration_us);
+                    mailbox.recorder.record_codec_failures(rsm.take_codec_failures());
                 }
                 mailbox.enqueue(NodeInput::Done(Box::new(result)));
             }

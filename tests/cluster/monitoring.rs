@@ -168,6 +168,16 @@ fn metrics_show_that_the_state_cannot_be_saved() {
     until("a failed snapshot", || sum(&node, "kontiki_snapshot_failures_total") > 0.0);
 }
 
+/// A node that skips a command stays ready, although its state may differ from the other nodes.
+#[test]
+fn metrics_count_skipped_commands() {
+    let node = start_node(&single_node_config().state_machine(|_| Pairs::default()), "single");
+    for command in [json!(1), json!("no number"), json!(2), json!(-1), json!(3)] {
+        ask(&node, command);
+    }
+    assert_eq!(sum(&node, "kontiki_codec_failures_total"), 2.0);
+}
+
 /// The health of a node without a quorum contains the names of the missing nodes.
 #[test]
 fn health_names_the_missing_nodes() {
