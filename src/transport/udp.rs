@@ -2,7 +2,8 @@
 //!
 //! Where the system supports it, one system call sends up to 64 datagrams to the same address
 //! (segmentation offload), and receives as many (receive coalescing). The network sees ordinary
-//! datagrams.
+//! datagrams. If the system refuses one of the socket options of `quinn-udp`, the node uses a plain
+//! socket, and one system call for each datagram.
 //!
 //! An error during a send counts as a lost datagram, as if a router had dropped it. This covers
 //! full buffers, unreachable peers, missing routes and firewalls. Such errors are only counted,
@@ -50,7 +51,8 @@ const MAX_SKIPPED_ERRORS: usize = 64;
 pub struct DatagramSocket {
     socket: UdpSocket,
     families: AddressFamilies,
-    offload: UdpSocketState,
+    /// `None` for a plain socket.
+    offload: Option<UdpSocketState>,
     received: Vec<u8>,
 }
 
@@ -126,7 +128,7 @@ pub fn bind_all(port: u16, buffer_bytes: usize) -> io::Result<BoundSocket> {
 pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket> {
     let started_at = Instant::now();
     loop {
-        match bind_socket(address, buffer_bytes) {
+        match bind_socket(address, buffer_bytes, enable_offload) {
             Err(error)
                 if error.kind() == ErrorKind::AddrInUse
                     && started_at.elapsed() < ADDRESS_IN_USE_TIMEOUT =>
@@ -142,29 +144,48 @@ pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket>
     }
 }
 
-fn bind_socket(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket> {
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    socket.set_nonblocking(true)?;
-    // A smaller buffer also works. Its actual size is returned in `BoundSocket`.
-    let _ = socket.set_recv_buffer_size(buffer_bytes);
-    let _ = socket.set_send_buffer_size(buffer_bytes);
-    let families = AddressFamilies::of(address);
-    if families == AddressFamilies::Both {
-        socket.set_only_v6(false)?;
+/// Sets the socket options of `quinn-udp`. They also tell the system to send each datagram whole or
+/// not at all. An answered probe then shows that the path supports its length.
+fn enable_offload(socket: &Socket) -> io::Result<UdpSocketState> {
+    UdpSocketState::new(socket.into())
+}
+
+/// Tests pass their own `enable_offload`.
+fn bind_socket(
+    address: SocketAddr,
+    buffer_bytes: usize,
+    enable_offload: fn(&Socket) -> io::Result<UdpSocketState>,
+) -> io::Result<BoundSocket> {
+    let mut socket = bind_plain(address, buffer_bytes)?;
+    let offload = enable_offload(&socket).ok();
+    if offload.is_none() {
+        // Some options may be set. With receive coalescing, datagrams would lose their boundaries.
+        drop(socket);
+        socket = bind_plain(address, buffer_bytes)?;
     }
-    socket.bind(&address.into())?;
     let receive_buffer_bytes = socket.recv_buffer_size()?;
     let send_buffer_bytes = socket.send_buffer_size()?;
-    // This also tells the system to send each datagram whole or not at all. An answered probe then
-    // shows that the path supports its length.
-    let offload = UdpSocketState::new((&socket).into())?;
-    let may_fragment =
-        offload.may_fragment() || MAY_FRAGMENT_MAPPED && families == AddressFamilies::Both;
+    let families = AddressFamilies::of(address);
+    let may_fragment = offload.as_ref().is_none_or(UdpSocketState::may_fragment)
+        || MAY_FRAGMENT_MAPPED && families == AddressFamilies::Both;
     let socket = UdpSocket::from_std(socket.into());
     let address = socket.local_addr()?;
     let received = vec![0; RECEIVE_BUFFERS * MAX_DATAGRAM_BYTES];
     let socket = DatagramSocket { socket, families, offload, received };
     Ok(BoundSocket { socket, address, receive_buffer_bytes, send_buffer_bytes, may_fragment })
+}
+
+fn bind_plain(address: SocketAddr, buffer_bytes: usize) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    socket.set_nonblocking(true)?;
+    // A smaller buffer also works. Its actual size is returned in `BoundSocket`.
+    let _ = socket.set_recv_buffer_size(buffer_bytes);
+    let _ = socket.set_send_buffer_size(buffer_bytes);
+    if AddressFamilies::of(address) == AddressFamilies::Both {
+        socket.set_only_v6(false)?;
+    }
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
 /// The reason why a datagram could not be sent.
@@ -232,8 +253,7 @@ impl DatagramSocket {
         mut on_lost: impl FnMut(SocketAddr, usize, SendError),
     ) {
         for batch in batches {
-            let max_datagrams = self.offload.max_gso_segments();
-            for (group, length) in batch.groups(max_datagrams, MAX_GROUP_BYTES) {
+            for (group, length) in batch.groups(self.max_group_len(), MAX_GROUP_BYTES) {
                 let result = if batch.has_silent_receiver && self.is_half_full() {
                     Err(SendError::Full)
                 } else if group.len() > length {
@@ -256,6 +276,11 @@ impl DatagramSocket {
         }
     }
 
+    /// Returns the number of datagrams that one system call can send.
+    fn max_group_len(&self) -> usize {
+        self.offload.as_ref().map_or(1, UdpSocketState::max_gso_segments)
+    }
+
     /// Returns whether half of the send buffer is in use. Linux then reports that the socket is not
     /// writable, although it accepts further datagrams. Returns `false` if this is unknown.
     fn is_half_full(&self) -> bool {
@@ -267,10 +292,11 @@ impl DatagramSocket {
     /// of a group are too long, or if the node's address is missing for a moment, Linux can return the
     /// same error as if offload were not supported, and `quinn-udp` disables it.
     fn restore_offload(&mut self) {
-        if self.offload.max_gso_segments() == 1
-            && let Ok(offload) = UdpSocketState::new((&self.socket).into())
+        if let Some(offload) = &mut self.offload
+            && offload.max_gso_segments() == 1
+            && let Ok(restored) = UdpSocketState::new((&self.socket).into())
         {
-            self.offload = offload;
+            *offload = restored;
         }
     }
 
@@ -278,6 +304,7 @@ impl DatagramSocket {
     /// last one, which may be shorter. Returns `false` if they must be sent one by one: the network
     /// interface may not support groups, or the datagrams are too long for it.
     fn send_group(&self, group: &[u8], length: usize, to: SocketAddr) -> Result<bool, SendError> {
+        let Some(offload) = &self.offload else { return Ok(false) };
         let transmit = Transmit {
             destination: self.families.mapped(to),
             ecn: None,
@@ -285,7 +312,7 @@ impl DatagramSocket {
             segment_size: Some(length),
             src_ip: None,
         };
-        match self.offload.try_send((&self.socket).into(), &transmit) {
+        match offload.try_send((&self.socket).into(), &transmit) {
             Ok(()) => Ok(true),
             Err(error) => match SendError::of(&error) {
                 SendError::TooLong | SendError::Other => Ok(false),
@@ -310,22 +337,8 @@ impl DatagramSocket {
     /// occur again.
     pub fn receive(&mut self, mut process: impl FnMut(&mut [u8])) -> io::Result<bool> {
         for _ in 0..MAX_SKIPPED_ERRORS {
-            let mut metas = [RecvMeta::default(); RECEIVE_BUFFERS];
-            let mut buffers = self.received.chunks_exact_mut(MAX_DATAGRAM_BYTES);
-            let mut buffers: [IoSliceMut<'_>; RECEIVE_BUFFERS] =
-                std::array::from_fn(|_| IoSliceMut::new(buffers.next().unwrap_or_default()));
-            let receive = || self.offload.recv((&self.socket).into(), &mut buffers, &mut metas);
-            match self.socket.try_io(receive) {
-                Ok(filled) => {
-                    let buffers = self.received.chunks_exact_mut(MAX_DATAGRAM_BYTES);
-                    for (buffer, meta) in buffers.zip(&metas[..filled]) {
-                        match &mut buffer[..meta.len] {
-                            [] => process(&mut []), // it has no chunks
-                            datagrams => datagrams.chunks_mut(meta.stride).for_each(&mut process),
-                        }
-                    }
-                    return Ok(filled == RECEIVE_BUFFERS || !FILLS_ALL_BUFFERS);
-                }
+            match self.receive_once(&mut process) {
+                Ok(has_more) => return Ok(has_more),
                 Err(error) if is_ignorable(&error) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
                 Err(error) => return Err(error),
@@ -334,6 +347,29 @@ impl DatagramSocket {
         // More datagrams may be available. With `Ok(false)` the caller would wait for a readiness
         // event that may never come.
         Err(ErrorKind::Interrupted.into())
+    }
+
+    /// Like `receive`, with one system call. Returns all errors.
+    fn receive_once(&mut self, mut process: impl FnMut(&mut [u8])) -> io::Result<bool> {
+        let Some(offload) = &self.offload else {
+            let (length, _) = self.socket.recv_from(&mut self.received)?;
+            process(&mut self.received[..length]);
+            return Ok(true);
+        };
+        let mut metas = [RecvMeta::default(); RECEIVE_BUFFERS];
+        let mut buffers = self.received.chunks_exact_mut(MAX_DATAGRAM_BYTES);
+        let mut buffers: [IoSliceMut<'_>; RECEIVE_BUFFERS] =
+            std::array::from_fn(|_| IoSliceMut::new(buffers.next().unwrap_or_default()));
+        let receive = || offload.recv((&self.socket).into(), &mut buffers, &mut metas);
+        let filled = self.socket.try_io(receive)?;
+        let buffers = self.received.chunks_exact_mut(MAX_DATAGRAM_BYTES);
+        for (buffer, meta) in buffers.zip(&metas[..filled]) {
+            match &mut buffer[..meta.len] {
+                [] => process(&mut []), // it has no chunks
+                datagrams => datagrams.chunks_mut(meta.stride).for_each(&mut process),
+            }
+        }
+        Ok(filled == RECEIVE_BUFFERS || !FILLS_ALL_BUFFERS)
     }
 }
 
@@ -443,7 +479,7 @@ mod tests {
     #[test]
     fn datagrams_of_one_length_share_a_system_call() {
         let [mut a, mut b] = [bind(any_port()).unwrap(), bind(any_port()).unwrap()];
-        if a.socket.offload.max_gso_segments() == 1 {
+        if a.socket.max_group_len() == 1 {
             return; // not supported by this system
         }
         assert!(send(&mut a, b.address, &vec![vec![7; 1_200]; 50]).is_empty());
@@ -454,18 +490,33 @@ mod tests {
         assert_eq!(received, 50);
     }
 
+    /// Wine refuses one of the options. Here, the earlier ones are already set at that point.
+    #[test]
+    fn a_plain_socket_is_used_if_the_system_refuses_an_option() {
+        let refuse = |socket: &Socket| enable_offload(socket).and(Err(ErrorKind::Other.into()));
+        let mut plain = bind_socket(any_port(), 200_000, refuse).unwrap();
+        assert!(plain.may_fragment);
+        let mut other = bind(any_port()).unwrap();
+        let datagrams: Vec<Vec<u8>> = (0..10).map(|number| vec![number; 1_200]).collect();
+        assert!(send(&mut plain, other.address, &datagrams).is_empty());
+        assert!(received(&mut other, 10) == datagrams);
+        assert!(send(&mut other, plain.address, &datagrams).is_empty());
+        assert!(received(&mut plain, 10) == datagrams);
+        assert!(is_drained(&mut plain));
+    }
+
     /// Linux can refuse such a group like one that the interface does not support.
     #[test]
     fn datagrams_that_cannot_be_sent_do_not_disable_offload() {
         let [mut a, b] = [bind(any_port()).unwrap(), bind(any_port()).unwrap()];
-        let supported = a.socket.offload.max_gso_segments();
+        let supported = a.socket.max_group_len();
         // No system can send to port 0.
         let nowhere = "127.0.0.1:0".parse().unwrap();
         assert_eq!(send(&mut a, nowhere, &vec![vec![7; 1_200]; 2]).len(), 2);
-        assert_eq!(a.socket.offload.max_gso_segments(), supported);
+        assert_eq!(a.socket.max_group_len(), supported);
         let too_long = vec![vec![0; 70_000]; 2];
         assert_eq!(send(&mut a, b.address, &too_long), [SendError::TooLong; 2]);
-        assert_eq!(a.socket.offload.max_gso_segments(), supported);
+        assert_eq!(a.socket.max_group_len(), supported);
     }
 
     #[test]
