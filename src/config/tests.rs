@@ -105,7 +105,8 @@ fn keys_are_converted_to_settings() {
     assert_eq!(settings.datagram_bytes, Some(1_300));
     assert!(settings.bootstrap_by_majority);
     let shown = format!("{config:?}");
-    for part in ["x at [::1]:7 (learner)", "majority", "some/where", "snapshot_every: 3"] {
+    let data_dir = if cfg!(windows) { r"some\\where" } else { "some/where" };
+    for part in ["x at [::1]:7 (learner)", "majority", data_dir, "snapshot_every: 3"] {
         assert!(shown.contains(part), "{shown}");
     }
 }
@@ -140,7 +141,9 @@ fn relative_data_dir_is_resolved_against_its_file() {
     };
     assert_eq!(dir(loaded("cluster.json", "x")), Some(here.join("x")));
     assert_eq!(dir(loaded("etc/cluster.json", "x/y")), Some(here.join("etc/x/y")));
-    assert_eq!(dir(loaded("etc/cluster.json", "../x")), Some(here.join("etc/../x")));
+    // Windows removes `..` without regard to symbolic links.
+    let beside_etc = if cfg!(windows) { "x" } else { "etc/../x" };
+    assert_eq!(dir(loaded("etc/cluster.json", "../x")), Some(here.join(beside_etc)));
     assert_eq!(dir(Config::try_from(keys("x"))), Some(here.join("x")));
     assert_eq!(dir(Config::try_from(keys("./x/"))), Some(here.join("x")));
     let absolute = here.join("absolute");

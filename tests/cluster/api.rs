@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Wake, Waker};
 use std::thread::{self};
 
-use crate::common;
 use crate::common::single::{
     FnStateMachine, Handle, single_node_config, start_node, without_deadlock,
 };
@@ -237,7 +236,7 @@ fn threads_are_named_after_the_node_and_end_with_it() {
     let config = Config::new([(name, address())]).expect("valid config");
     let config = config.on_commit(|_, _| {});
     let node = RaftNode::new(&config, name).expect("the node is created");
-    let thread_count = || common::threads("a-name-longer-t").len();
+    let thread_count = || crate::common::threads("a-name-longer-t").len();
     until("the node's thread", || thread_count() == 1);
     node.start().expect("the node starts");
     until("the thread of the state machine", || thread_count() == 2);

@@ -472,6 +472,7 @@ impl Outage {
 /// Each outage changes the health and a metric in time, and all nodes are ready when it is over.
 #[test]
 fn outages_are_visible_within_ten_seconds() {
+    #[cfg_attr(not(target_os = "linux"), expect(unused_mut))]
     let mut outages: Vec<&Outage> = OUTAGES.iter().collect();
     #[cfg(target_os = "linux")]
     match SmallDisk::suspendable(&TempDir::new().path().join("disk"), 1) {

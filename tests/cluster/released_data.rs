@@ -4,7 +4,7 @@
 
 use std::env;
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
@@ -49,8 +49,9 @@ fn create_files(directory: &Path, text: &str) {
         let (first, second) = line.split_once(' ').expect("two words");
         if let Ok(position) = first.parse() {
             let block = HEXLOWER.decode(second.as_bytes()).expect("hexadecimal digits");
-            let file = file.as_ref().expect("the name of the file comes first");
-            FileExt::write_all_at(file, &block, position).expect("written");
+            let mut file: &File = file.as_ref().expect("the name of the file comes first");
+            file.seek(SeekFrom::Start(position)).expect("a valid position");
+            file.write_all(&block).expect("written");
         } else {
             let created = File::create(directory.join(first)).expect("a new file");
             created.set_len(second.parse().expect("a length")).expect("a sparse file");

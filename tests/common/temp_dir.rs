@@ -36,16 +36,18 @@ impl Drop for TempDir {
 
 /// Returns the sorted names of the files in a folder, and the number of bytes allocated for them.
 /// This can be less or more than the sum of their lengths.
-#[cfg(unix)]
 pub fn disk_usage(folder: &Path) -> (Vec<String>, u64) {
-    use std::os::unix::fs::MetadataExt;
+    #[cfg(unix)]
+    let allocated = |meta: fs::Metadata| std::os::unix::fs::MetadataExt::blocks(&meta) * 512;
+    #[cfg(not(unix))]
+    let allocated = |meta: fs::Metadata| meta.len();
     let mut names = Vec::new();
     let mut bytes = 0;
     for item in fs::read_dir(folder).expect("the folder exists").flatten() {
         // A running node may have removed the file.
         let Ok(meta) = item.metadata() else { continue };
         names.push(item.file_name().to_string_lossy().into_owned());
-        bytes += meta.blocks() * 512;
+        bytes += allocated(meta);
     }
     names.sort();
     (names, bytes)
