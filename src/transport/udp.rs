@@ -178,14 +178,21 @@ fn bind_socket(
 fn bind_plain(address: SocketAddr, buffer_bytes: usize) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_nonblocking(true)?;
-    // A smaller buffer also works. Its actual size is returned in `BoundSocket`.
-    let _ = socket.set_recv_buffer_size(buffer_bytes);
-    let _ = socket.set_send_buffer_size(buffer_bytes);
+    request_buffer(buffer_bytes, |bytes| socket.set_recv_buffer_size(bytes));
+    request_buffer(buffer_bytes, |bytes| socket.set_send_buffer_size(bytes));
     if AddressFamilies::of(address) == AddressFamilies::Both {
         socket.set_only_v6(false)?;
     }
     socket.bind(&address.into())?;
     Ok(socket)
+}
+
+/// Requests a buffer of this size, or a smaller one. Linux reduces a size above its limit. macOS
+/// and the BSDs can refuse it, and keep a default that is too small for long datagrams.
+fn request_buffer(mut bytes: usize, mut set_size: impl FnMut(usize) -> io::Result<()>) {
+    while set_size(bytes).is_err() && bytes / 2 >= MAX_DATAGRAM_BYTES {
+        bytes /= 2;
+    }
 }
 
 /// The reason why a datagram could not be sent.
@@ -542,6 +549,25 @@ mod tests {
         for bytes in [bound.receive_buffer_bytes, bound.send_buffer_bytes] {
             assert!((100_000..=200_000).contains(&bytes), "{bytes}");
         }
+    }
+
+    #[test]
+    fn a_smaller_buffer_is_requested_if_the_system_refuses_the_size() {
+        const DEFAULT_BYTES: usize = 9_216;
+        let granted = |limit: usize| {
+            let mut size = DEFAULT_BYTES;
+            request_buffer(4 << 20, |bytes| {
+                if bytes > limit {
+                    return Err(ErrorKind::OutOfMemory.into());
+                }
+                size = bytes;
+                Ok(())
+            });
+            size
+        };
+        assert_eq!(granted(8 << 20), 4 << 20);
+        assert_eq!(granted(1_800_000), 1 << 20);
+        assert_eq!(granted(0), DEFAULT_BYTES);
     }
 
     /// The congestion window relies on this estimate.
