@@ -131,7 +131,6 @@ fn create_dirs(dir: &Path) -> io::Result<()> {
 }
 
 /// Makes the name of a directory durable, if the file system supports it.
-#[cfg(unix)]
 pub(crate) fn sync_parent(dir: &Path) -> io::Result<()> {
     let parent = match dir.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -140,19 +139,27 @@ pub(crate) fn sync_parent(dir: &Path) -> io::Result<()> {
     sync_dir(&open_dir(parent)?).map(drop)
 }
 
-/// Other systems cannot sync directories, and do not need to.
-#[cfg(not(unix))]
-pub(crate) fn sync_parent(_: &Path) -> io::Result<()> {
-    Ok(())
-}
-
 #[cfg(unix)]
 fn open_dir(dir: &Path) -> io::Result<File> {
     File::open(dir)
 }
 
+/// Windows syncs only handles with a right to write. The right to add a subdirectory is enough, and
+/// the program has it even in a parent directory in which it may create no files.
+#[cfg(windows)]
+fn open_dir(dir: &Path) -> io::Result<File> {
+    use std::os::windows::fs::OpenOptionsExt;
+
+    const FILE_ADD_SUBDIRECTORY: u32 = 4;
+    /// Required for directories.
+    const FILE_FLAG_BACKUP_SEMANTICS: u32 = 0x0200_0000;
+    OpenOptions::new()
+        .access_mode(FILE_ADD_SUBDIRECTORY)
+        .custom_flags(FILE_FLAG_BACKUP_SEMANTICS)
+        .open(dir)
+}
+
 /// Syncs the names in a directory. Returns false if the file system cannot do that.
-#[cfg(unix)]
 fn sync_dir(dir: &File) -> io::Result<bool> {
     match dir.sync_all() {
         Err(error) if is_unsupported(&error) => Ok(false),
@@ -169,16 +176,14 @@ fn is_unsupported(error: &io::Error) -> bool {
         || error.raw_os_error() == Some(EBADF)
 }
 
-/// Opens the lock file instead. On other systems, a directory cannot be opened as a file, and does
-/// not need to be synced.
-#[cfg(not(unix))]
-fn open_dir(dir: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))
-}
-
-#[cfg(not(unix))]
-fn sync_dir(_: &File) -> io::Result<bool> {
-    Ok(true)
+/// Returns whether this error means that the file system cannot sync directories, as on some
+/// network shares.
+#[cfg(windows)]
+fn is_unsupported(error: &io::Error) -> bool {
+    const INVALID_FUNCTION: i32 = 1;
+    const NOT_SUPPORTED: i32 = 50;
+    matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::PermissionDenied)
+        || matches!(error.raw_os_error(), Some(INVALID_FUNCTION | NOT_SUPPORTED))
 }
 
 /// Sets the length of a new file and allocates its disk space.
