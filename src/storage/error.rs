@@ -15,8 +15,8 @@ pub(crate) enum StorageError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// There is not enough disk space or memory, or there are too many open files. Nothing was
-    /// lost, and the same call may succeed later.
+    /// There is not enough disk space or memory, there are too many open files, or another program
+    /// blocks a file. Nothing was lost, and the same call may succeed later.
     Shortage {
         /// The operation, with the path.
         doing: String,
@@ -93,9 +93,12 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     let too_many_files = cfg!(unix) && matches!(error.raw_os_error(), Some(ENFILE | EMFILE));
+    // Windows returns this while another program blocks the file, such as a virus scanner.
+    const SHARING_VIOLATION: i32 = 32;
+    let is_in_use = cfg!(windows) && error.raw_os_error() == Some(SHARING_VIOLATION);
     let is_temporary =
         matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::WouldBlock);
-    is_full(error) || too_many_files || is_temporary
+    is_full(error) || too_many_files || is_in_use || is_temporary
 }
 
 /// Returns advice for a full disk, which the error of the operating system does not contain.

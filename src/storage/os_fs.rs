@@ -110,6 +110,16 @@ fn retry_interrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T
     }
 }
 
+/// Windows can deny the replacement or removal of a file while it is open. Turns this error into a
+/// shortage, so that the node tries again.
+fn retryable_if_open(error: io::Error, path: &Path) -> io::Error {
+    if cfg!(windows) && error.kind() == ErrorKind::PermissionDenied && !path.is_dir() {
+        let text = format!("{error}; another program may have the file open");
+        return io::Error::new(ErrorKind::WouldBlock, text);
+    }
+    error
+}
+
 /// Creates the directory and its parents. Syncs the parent of each new directory, because a power
 /// failure could otherwise remove the directory with the log. If there is no log yet, an existing
 /// directory counts as new: the previous start may have ended before it synced the parent.
@@ -302,14 +312,14 @@ impl FileSystem for OsFiles {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let (from, to) = (self.path(from), self.path(to));
-        retry_interrupted(|| fs::rename(&from, &to))
+        retry_interrupted(|| fs::rename(&from, &to)).map_err(|error| retryable_if_open(error, &to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
         match retry_interrupted(|| fs::remove_file(&path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result,
+            result => result.map_err(|error| retryable_if_open(error, &path)),
         }
     }
 

@@ -385,6 +385,35 @@ fn a_sync_fails_after_the_directory_was_deleted() {
     assert!(text.contains("was deleted or moved while the node was running"), "{text}");
 }
 
+/// On Windows, virus scanners and backup programs can block a file while they read it.
+#[test]
+#[cfg(windows)]
+fn a_file_that_another_program_has_opened_causes_only_a_shortage() {
+    use std::os::windows::fs::OpenOptionsExt;
+
+    const FILE_SHARE_READ: u32 = 1;
+    let temporary = TempDir::new("in-use");
+    let files = OsFiles::new(&temporary.0).unwrap();
+    let (mut wal, _) = Wal::open_sized(files, NAME, NODE_ID, SMALL_SEGMENT_BYTES).unwrap();
+    wal.append(&[vote(1, 0)]).unwrap();
+    for index in 1..=40 {
+        wal.append(&[append(index, vec![entry(1, &[3; 50])])]).unwrap();
+    }
+    wal.sync().unwrap();
+    wal.snapshot_writer().save(&snapshot(Index(40), Term(1))).unwrap();
+    // The first file must be replaced, and the second one removed.
+    let open = |name| {
+        fs::File::options().read(true).share_mode(FILE_SHARE_READ).open(temporary.0.join(name))
+    };
+    for reader in [open(NODE_FILE).unwrap(), open("log-1").unwrap()] {
+        let error = wal.trim(Index(40)).unwrap_err();
+        assert!(error.is_shortage(), "{error}");
+        drop(reader);
+    }
+    wal.trim(Index(40)).unwrap();
+    assert!(!temporary.0.join("log-1").exists());
+}
+
 #[test]
 fn the_log_works_with_real_files() {
     let temporary = TempDir::new("real");
