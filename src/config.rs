@@ -101,7 +101,8 @@ use self::state_machine_factory::StateMachineFactory;
 /// directory, and `data_dir` does not have to exist.
 ///
 /// With `data_dir`, the names of the nodes are also names of directories: they must not contain `/`
-/// or `\`, start with a dot, or differ only in upper and lower case.
+/// or `\`, start with a dot, or differ only in upper and lower case. On Windows, they must not
+/// contain `:` either.
 #[derive(Clone)]
 pub struct Config {
     inner: Arc<SharedConfig>,

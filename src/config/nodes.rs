@@ -281,6 +281,8 @@ pub(crate) fn directory_problem(name: &str) -> Option<&'static str> {
         _ if name.starts_with('.') => Some("starts with a dot"),
         _ if name.contains('/') => Some("contains a /"),
         _ if name.contains('\\') => Some("contains a \\"),
+        // The directory "c:1" would be on drive C.
+        _ if cfg!(windows) && name.contains(':') => Some("contains a colon"),
         _ => None,
     }
 }

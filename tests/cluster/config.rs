@@ -400,6 +400,8 @@ fn with_data_dir_names_must_be_valid_folder_names() {
         assert_error(good.with(named(&["n", bad])), at, &[why]);
     }
     assert_rejected(kept(&["a\0b"]), r#"nodes."a\u0000b""#, &["control character"]);
+    // On Windows, the directory "c:1" would be on drive C instead of in data_dir.
+    assert_eq!(Config::try_from(kept(&["c:1"])).is_err(), cfg!(windows));
     assert!(Config::try_from(kept(&["a.b", "a b", "ä", "-", "a.", "~"])).is_ok());
     for (one, other, at) in [
         ("NODE", "node", "nodes.node"),
