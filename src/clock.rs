@@ -1,4 +1,4 @@
-//! The clock of a node. On Linux and Android, it continues while the machine is suspended.
+//! The clock of a node. On Linux, Android and macOS, it continues while the machine is suspended.
 
 use std::time::Duration;
 
@@ -6,33 +6,37 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(Raw);
 
-/// On Linux, `Instant` stops while the machine is suspended, but `CLOCK_BOOTTIME` does not. Neither
-/// clock needs a system call.
-#[cfg(any(target_os = "linux", target_os = "android"))]
+/// On Linux and macOS, `Instant` stops while the machine is suspended. `CLOCK_BOOTTIME` of Linux
+/// and `CLOCK_MONOTONIC` of macOS continue. Reading them needs no system call.
+#[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
 type Raw = Duration;
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
+#[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 type Raw = std::time::Instant;
 
 impl Moment {
     /// Returns the current time.
-    #[cfg(any(target_os = "linux", target_os = "android"))]
+    #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
     pub(crate) fn now() -> Moment {
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+        #[cfg(not(target_vendor = "apple"))]
+        let clock = rustix::time::ClockId::Boottime;
+        #[cfg(target_vendor = "apple")]
+        let clock = rustix::time::ClockId::Monotonic;
+        let now = rustix::time::clock_gettime(clock);
         // The time since boot is never negative.
         Moment(Duration::try_from(now).unwrap_or_default())
     }
 
     /// Returns the current time.
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
     pub(crate) fn now() -> Moment {
         Moment(std::time::Instant::now())
     }
 
     /// Returns the time since `earlier`, or zero if `earlier` is later.
     pub(crate) fn since(self, earlier: Moment) -> Duration {
-        #[cfg(any(target_os = "linux", target_os = "android"))]
+        #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
         return self.0.saturating_sub(earlier.0);
-        #[cfg(not(any(target_os = "linux", target_os = "android")))]
+        #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
         return self.0.saturating_duration_since(earlier.0);
     }
 
