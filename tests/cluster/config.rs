@@ -505,10 +505,7 @@ fn unreadable_file_is_reported_with_its_path() {
     let text = format!("{error:?}");
     assert!(matches!(error, Error::Io { .. }), "{text}");
     let here = std::env::current_dir().unwrap();
-    assert!(
-        text.contains("no-such-cluster.json") && text.contains(here.to_str().unwrap()),
-        "{text}"
-    );
+    assert!(text.contains("no-such-cluster.json") && text.contains(&format!("{here:?}")), "{text}");
     assert!(matches!(Config::load(std::env::temp_dir()), Err(Error::Io { .. })));
     let json_text = file(json!({})).to_string();
     assert_error(

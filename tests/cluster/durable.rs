@@ -558,7 +558,8 @@ fn node_with_a_failed_disk_stops_and_can_be_restarted() {
     for request in [Request::from(json!(1)), Request::query(&()), Request::lookup("id")] {
         let error = request_error(cluster.node(1), request);
         let RequestError::Failed { reason, .. } = &error else { panic!("{error}") };
-        assert!(reason.contains("log-2") && reason.contains("directory"), "{reason}");
+        let cause = if cfg!(windows) { "os error 5" } else { "directory" };
+        assert!(reason.contains("log-2") && reason.contains(cause), "{reason}");
     }
     let errors = || -> Vec<String> {
         let lines = captured_log().into_iter();

@@ -200,7 +200,9 @@ fn assert_invalid_file(path: &Path, words: &[&str]) {
     let error = RaftNode::new(config, "a").expect_err("no secret");
     let text = format!("{error:?}");
     assert!(words.iter().all(|word| text.contains(word)), "{text}");
-    assert!(text.contains(&path.display().to_string()), "{text}");
+    // In quotes, the backslashes of Windows are doubled.
+    let quoted = format!("{path:?}");
+    assert!(text.contains(&path.display().to_string()) || text.contains(&quoted), "{text}");
     assert!(!contains_secret(&text), "the error contains the secret: {text}");
 }
 
