@@ -157,7 +157,7 @@
 //! # Requirements
 //!
 //! Rust 1.89 or later. The library is tested on Linux. It also compiles for Windows and macOS, but
-//! was not run there yet.
+//! has never run there. Some tests of the Windows build pass under Wine.
 //!
 //! Panics must unwind, which is the default. With `panic = "abort"`, the program ends if a state
 //! machine, a query or a callback panics, also where this documentation says that it continues.
