@@ -39,6 +39,10 @@ pub(crate) trait FileSystem: ReadFiles + Clone + Send + 'static {
     /// Makes the contents and the length of the file durable, but not its name.
     fn sync(&self, file: &Self::File) -> io::Result<()>;
 
+    /// Returns whether `name` still leads to this open file, and the file has at least `len` bytes.
+    /// The system also writes and syncs a file that another program has deleted or replaced.
+    fn is_in_place(&self, file: &Self::File, name: &str, len: u64) -> bool;
+
     /// Renames a file atomically. Replaces a file that already has the new name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 

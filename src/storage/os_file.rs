@@ -54,6 +54,44 @@ impl OsFile {
         }
         OsFile { file: Some(file), inode, closer: closer.clone() }
     }
+
+    /// Returns whether `path` leads to this file, and the file has at least `len` bytes.
+    pub(super) fn is_at(&self, path: &Path, len: u64) -> bool {
+        match len_if_same(self, path) {
+            Ok(found) => found.is_some_and(|found| found >= len),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            // Other errors, such as a lack of permissions, do not show that the file is gone.
+            Err(_) => self.inode.is_none() || !is_removed(self),
+        }
+    }
+}
+
+/// Returns the length of the file at `path`, or `None` if that is another file than `file`.
+///
+/// Does not use `metadata`, which also reads the timestamps. Linux then updates them at the next
+/// write, and this slows down the next sync.
+#[cfg(target_os = "linux")]
+fn len_if_same(file: &File, path: &Path) -> io::Result<Option<u64>> {
+    use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, statx};
+
+    let own = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::INO)?;
+    let found = statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::SIZE)?;
+    let id = |stat: &Statx| (stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino);
+    Ok((id(&own) == id(&found)).then_some(found.stx_size))
+}
+
+/// Without inodes, a file cannot be distinguished from its copy.
+#[cfg(not(target_os = "linux"))]
+fn len_if_same(file: &File, path: &Path) -> io::Result<Option<u64>> {
+    let (own, found) = (file.metadata()?, path.metadata()?);
+    #[cfg(unix)]
+    let id = |metadata: &std::fs::Metadata| {
+        use std::os::unix::fs::MetadataExt;
+        (metadata.dev(), metadata.ino())
+    };
+    #[cfg(not(unix))]
+    let id = std::fs::Metadata::len;
+    Ok((id(&own) == id(&found)).then_some(found.len()))
 }
 
 /// Locks a snapshot file, so that its node does not shorten it while the caller reads it. Returns

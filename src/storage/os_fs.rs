@@ -84,19 +84,6 @@ impl OsFiles {
     fn path(&self, name: &str) -> PathBuf {
         self.0.path.join(name)
     }
-
-    /// Fails if the directory or its contents were deleted. The system still writes and syncs the
-    /// open files, but a restart would not find them. The lock file stands for all files, because
-    /// the node never renames or removes it.
-    fn check_not_deleted(&self) -> io::Result<()> {
-        let lock = self.path(LOCK_FILE);
-        if matches!(lock.try_exists(), Ok(false)) {
-            let reason =
-                format!("{} was deleted or moved while the node was running", lock.display());
-            return Err(io::Error::other(reason));
-        }
-        Ok(())
-    }
 }
 
 /// Repeats a system call that was interrupted by a signal. The standard library does this when it
@@ -306,8 +293,11 @@ impl FileSystem for OsFiles {
 
     /// Also makes the length and the block allocation durable, but not the timestamps.
     fn sync(&self, file: &OsFile) -> io::Result<()> {
-        file.sync_data()?;
-        self.check_not_deleted()
+        file.sync_data()
+    }
+
+    fn is_in_place(&self, file: &OsFile, name: &str, len: u64) -> bool {
+        file.is_at(&self.path(name), len)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -60,6 +60,10 @@ impl<F: FileSystem> FileSystem for PrefixedFiles<F> {
         self.files.sync(file)
     }
 
+    fn is_in_place(&self, file: &F::File, name: &str, len: u64) -> bool {
+        self.files.is_in_place(file, &self.full_name(name), len)
+    }
+
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.files.rename(&self.full_name(from), &self.full_name(to))
     }

@@ -495,6 +495,11 @@ impl FileSystem for SimFiles {
         Ok(())
     }
 
+    /// No other program uses a simulated disk.
+    fn is_in_place(&self, _: &SimFile, _: &str, _: u64) -> bool {
+        true
+    }
+
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut disk = self.disk();
         let is_alive = disk.start_operation(FileOperation::Rename)?;

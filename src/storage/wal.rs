@@ -399,13 +399,21 @@ impl<F: FileSystem> Wal<F> {
         Ok(())
     }
 
-    /// Syncs the active segment. Needs no disk space, unlike `sync_active`.
+    /// Syncs the active segment. Needs no disk space, unlike `sync_active`. Fails if a restart
+    /// would not find the segment. This is checked even without new records, because the caller may
+    /// next change a directory that now belongs to another process.
     fn sync_segment(&mut self) -> Result<(), StorageError> {
-        if self.active.is_dirty {
-            let Wal { files, manifest, active, .. } = self;
-            let doing = || format!("sync {}", newest_segment_path(files, manifest));
+        let Wal { files, manifest, active, .. } = self;
+        let name = file_names::segment(manifest.newest_segment);
+        let doing = || format!("sync {}", files.describe(&name));
+        if active.is_dirty {
             files.sync(&active.file).doing(doing)?;
             (active.synced, active.is_dirty) = (active.end.at, false);
+        }
+        if !files.is_in_place(&active.file, &name, active.len) {
+            let reason = "it was deleted, moved, replaced or truncated while the node was running, \
+                          or its directory or volume has changed";
+            return Err(io::Error::other(reason)).doing(doing);
         }
         Ok(())
     }

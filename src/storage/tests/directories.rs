@@ -367,22 +367,64 @@ fn only_one_node_can_use_a_directory() {
     assert_eq!(refused(), None);
 }
 
-/// The system still writes and syncs open files that were deleted. The node must not acknowledge
-/// these writes, because a restart does not find them.
+/// Opens a log with one durable record in a real directory.
+#[cfg(unix)]
+fn real_log(dir: &std::path::Path) -> Wal<OsFiles> {
+    let files = OsFiles::new(dir).unwrap();
+    let (mut wal, _) = Wal::open_sized(files, NAME, NODE_ID, SMALL_SEGMENT_BYTES).unwrap();
+    wal.append(&[vote(1, 0)]).and_then(|()| wal.sync()).unwrap();
+    wal
+}
+
+/// The system still writes and syncs an open file that has lost its name. The node must not
+/// acknowledge these writes, because a restart does not find them.
 #[cfg(unix)]
 #[test]
-fn a_sync_fails_after_the_directory_was_deleted() {
-    let temporary = TempDir::new("deleted");
-    let files = OsFiles::new(&temporary.0).unwrap();
-    let (mut wal, _) = Wal::open_sized(files, NAME, NODE_ID, 64 * 1024).unwrap();
-    let mut generator = RecordGenerator::new(21, 100);
-    wal.append(&[generator.next()]).unwrap();
-    wal.sync().unwrap();
+fn a_sync_fails_if_a_restart_would_not_find_the_records() {
+    for command in [
+        "rm -r data",
+        "rm data/log-1",
+        "cp data/log-1 copy && mv copy data/log-1",
+        "mv data/log-1 old && cp old data/log-1",
+        "mv data old && cp -R old data",
+        ": > data/log-1",
+    ] {
+        let temporary = TempDir::new("deleted");
+        let mut wal = real_log(&temporary.0.join("data"));
+        let mut shell = std::process::Command::new("sh");
+        assert!(shell.args(["-c", command]).current_dir(&temporary.0).status().unwrap().success());
+        wal.append(&[vote(2, 0)]).unwrap();
+        let text = wal.sync().expect_err(command).to_string();
+        assert!(text.contains("log-1: it was deleted, moved, replaced or truncated"), "{text}");
+    }
+}
 
+#[cfg(unix)]
+#[test]
+fn no_segment_is_created_in_the_new_directory_of_another_process() {
+    let temporary = TempDir::new("recreated");
+    let mut first = real_log(&temporary.0);
     fs::remove_dir_all(&temporary.0).unwrap();
-    wal.append(&[generator.next()]).unwrap();
-    let text = wal.sync().expect_err("the log is gone").to_string();
-    assert!(text.contains("was deleted or moved while the node was running"), "{text}");
+    let _second = real_log(&temporary.0);
+    let long = append(1, vec![entry(1, &[3; SMALL_SEGMENT_BYTES as usize])]);
+    assert!(first.append(&[long]).is_err());
+    assert!(!temporary.0.join("log-2").exists());
+}
+
+/// A deployment may switch a link to another one that leads to the same directory.
+#[cfg(unix)]
+#[test]
+fn a_symbolic_link_to_the_directory_can_be_replaced() {
+    let temporary = TempDir::new("link");
+    let path = |name: &str| temporary.0.join(name);
+    let link = |target, name| std::os::unix::fs::symlink(path(target), path(name)).unwrap();
+    fs::create_dir_all(path("data")).unwrap();
+    link("data", "current");
+    let mut wal = real_log(&path("current"));
+    link("data", "release");
+    link("release", "next");
+    fs::rename(path("next"), path("current")).unwrap();
+    wal.append(&[vote(2, 0)]).and_then(|()| wal.sync()).unwrap();
 }
 
 /// On Windows, virus scanners and backup programs can block a file while they read it.
