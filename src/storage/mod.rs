@@ -16,7 +16,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `lock` | locked while a node uses the directory |
+//! | `lock` | locked while a node uses the directory; on Unix, the directory is locked, too |
 //! | `node` | name and id of the node, the range of segments, whether the newest one has records, and whether the node must not start again |
 //! | `node.contradicted` | the file `node`, renamed so that the node does not start again |
 //! | `log-<number>` | a segment of the write-ahead log (WAL) |

@@ -20,7 +20,7 @@ pub(crate) struct OsFiles(Arc<LockedDir>);
 
 struct LockedDir {
     path: PathBuf,
-    /// The open directory, for syncing it.
+    /// The open directory, for syncing and locking it.
     dir: File,
     /// Kept open, because the system releases the lock when the file is closed.
     lock: File,
@@ -34,6 +34,7 @@ struct LockedDir {
 impl Drop for LockedDir {
     fn drop(&mut self) {
         self.closer.wait();
+        let _ = self.dir.unlock();
         let _ = self.lock.unlock();
     }
 }
@@ -47,7 +48,7 @@ impl OsFiles {
         let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
         let lock = opened.doing(|| format!("open {}", path.display()))?;
         let try_lock = || {
-            lock.try_lock().map_err(|error| match error {
+            lock.try_lock().and_then(|()| lock_dir(&dir_handle)).map_err(|error| match error {
                 TryLockError::WouldBlock => {
                     let reason =
                         "it is used by another process, or by another node in this process";
@@ -83,6 +84,15 @@ impl OsFiles {
 
     fn path(&self, name: &str) -> PathBuf {
         self.0.path.join(name)
+    }
+}
+
+/// Locks the directory itself, if the system supports it. Otherwise a second process could start
+/// after somebody has deleted the lock file. That file is still needed on network file systems.
+fn lock_dir(dir: &File) -> Result<(), TryLockError> {
+    match cfg!(unix) && matches!(dir.try_lock(), Err(TryLockError::WouldBlock)) {
+        true => Err(TryLockError::WouldBlock),
+        false => Ok(()),
     }
 }
 

@@ -456,6 +456,18 @@ fn a_file_that_another_program_has_opened_causes_only_a_shortage() {
     assert!(!temporary.0.join("log-1").exists());
 }
 
+/// Operators delete lock files that they consider stale, and cleaners delete old files.
+#[cfg(unix)]
+#[test]
+fn the_directory_stays_locked_if_the_lock_file_is_deleted() {
+    let temporary = TempDir::new("unlocked");
+    let mut wal = real_log(&temporary.0);
+    fs::remove_file(temporary.0.join(file_names::LOCK_FILE)).unwrap();
+    let text = OsFiles::new(&temporary.0).err().expect("the directory is locked").to_string();
+    assert!(text.contains("it is used by another process"), "{text}");
+    wal.append(&[vote(2, 0)]).and_then(|()| wal.sync()).unwrap();
+}
+
 #[test]
 fn the_log_works_with_real_files() {
     let temporary = TempDir::new("real");
