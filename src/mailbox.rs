@@ -69,6 +69,8 @@ pub(crate) enum RunInput {
     Resolved(NodeAddress, Vec<SocketAddr>),
     /// A shortage delays this work. Contains the reason, or `None` if the shortage is over.
     Shortage(DelayedWork, Option<String>),
+    /// Another program has deleted this file, which a restart needs.
+    FileMissing(String),
     /// The disk has failed. Contains the reason.
     DiskFailed(String),
 }

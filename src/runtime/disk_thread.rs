@@ -57,6 +57,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which the disk usage is measured.
 const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which the log thread looks for files that another program has deleted.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A task for the log thread.
 enum DiskRequest {
@@ -310,6 +312,28 @@ impl ShortageReporter<'_> {
     }
 }
 
+/// Reports files that another program has deleted. The node continues, because its memory may hold
+/// the last copy of their contents, and later snapshots make them unnecessary.
+struct FileCheck<'a> {
+    mailbox: &'a Mailbox,
+    run: u64,
+    due_at: Instant,
+    reported: Option<String>,
+}
+
+impl FileCheck<'_> {
+    fn run_if_due<F: FileSystem>(&mut self, wal: &Wal<F>) {
+        if Instant::now() < self.due_at {
+            return;
+        }
+        let missing = wal.missing_file();
+        if let Some(path) = missing.clone().filter(|_| missing != self.reported) {
+            self.mailbox.enqueue(NodeInput::OfRun(self.run, RunInput::FileMissing(path)));
+        }
+        (self.reported, self.due_at) = (missing, Instant::now() + FILE_CHECK_INTERVAL);
+    }
+}
+
 fn size(batches: &[WriteBatch]) -> usize {
     batches.iter().map(WriteBatch::size_bytes).sum()
 }
@@ -343,7 +367,9 @@ fn write_log<F: FileSystem>(
     let mut shortage =
         ShortageReporter { mailbox, run, delayed_work: DelayedWork::Log, is_reported: false };
     let mut last_mark = Instant::now();
-    while let Some(first) = next_request(wal, queue)? {
+    let due_at = Instant::now() + FILE_CHECK_INTERVAL;
+    let mut file_check = FileCheck { mailbox, run, due_at, reported: None };
+    while let Some(first) = next_request(wal, queue, &mut file_check)? {
         pending.add(first);
         pending.add_waiting(queue);
         let written = |number| mailbox.enqueue(NodeInput::OfRun(run, RunInput::Written(number)));
@@ -422,7 +448,9 @@ fn run_snapshot_thread<F: FileSystem>(
 fn next_request<F: FileSystem>(
     wal: &mut Wal<F>,
     queue: &Receiver<DiskRequest>,
+    file_check: &mut FileCheck,
 ) -> Result<Option<DiskRequest>, StorageError> {
+    file_check.run_if_due(wal);
     if wal.lacks_mark() {
         match queue.recv_timeout(MARK_DELAY) {
             Err(RecvTimeoutError::Timeout) => wal.mark()?,
@@ -435,7 +463,12 @@ fn next_request<F: FileSystem>(
             done => return Ok(done.ok()),
         }
     }
-    Ok(queue.recv().ok())
+    loop {
+        match queue.recv_deadline(file_check.due_at) {
+            Err(RecvTimeoutError::Timeout) => file_check.run_if_due(wal),
+            done => return Ok(done.ok()),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -362,6 +362,7 @@ impl<'a> EventLoop<'a> {
                 self.engine.raft_mut().resolved(&name, addresses);
             }
             RunInput::Shortage(work, reason) => self.logger.log_shortage(work, reason),
+            RunInput::FileMissing(path) => self.logger.log_missing_file(&path),
             RunInput::DiskFailed(reason) => {
                 return Err(StopReason::Failed(format!(
                     "disk failed: {reason}. Fix the problem, then start the node again"

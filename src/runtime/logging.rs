@@ -210,6 +210,16 @@ impl<'a> EventLogger<'a> {
         }
     }
 
+    /// Logs that another program has deleted a file that a restart needs.
+    pub(super) fn log_missing_file(&self, path: &str) {
+        let text = format!(
+            "{path} was deleted while the node was running, so the node cannot restart with this \
+             directory. Stop the program that deletes the files. Before you stop this node, check \
+             that a majority has intact directories"
+        );
+        self.log_text(Level::Warn, &text);
+    }
+
     /// Logs that a shortage delays this work, or that the shortage is over if `reason` is `None`.
     pub(super) fn log_shortage(&mut self, work: DelayedWork, reason: Option<String>) {
         match reason {

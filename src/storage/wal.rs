@@ -248,6 +248,23 @@ impl<F: FileSystem> Wal<F> {
         self.unless_failed(|wal| wal.trim_to(base))
     }
 
+    /// Returns the path of a file that a restart needs, but that another program has deleted.
+    /// Returns `None` if there is none, or if the directory cannot be listed.
+    pub(crate) fn missing_file(&self) -> Option<String> {
+        let listing = recovery::list(&self.files).ok()?;
+        let mut segments = self.manifest.first_segment..=self.manifest.newest_segment;
+        let needs_snapshot = self.segments.first().is_some_and(|info| info.index_before > Index(0))
+            || self.segments.iter().any(|info| info.installs_snapshot);
+        let name = if !listing.has_node && !listing.is_contradicted {
+            file_names::NODE_FILE.to_string()
+        } else if needs_snapshot && listing.snapshots.is_empty() {
+            "snapshot-*".to_string()
+        } else {
+            file_names::segment(segments.find(|number| !listing.segments.contains(number))?)
+        };
+        Some(self.files.describe(&name))
+    }
+
     /// Records durably that the node must not start with this directory again. Also works after a
     /// failure of the log, and without disk space and file descriptors.
     pub(crate) fn record_contradiction(

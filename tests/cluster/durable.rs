@@ -582,3 +582,16 @@ fn node_with_a_failed_disk_stops_and_can_be_restarted() {
     assert!(cluster.status_of(1).is_voter(), "the node has lost its vote");
     assert_eq!(cluster.status_of(1).node_id, node_id);
 }
+
+/// A cleaner deletes old files. Without a warning, the operator would notice this at a restart.
+#[test]
+fn node_warns_about_a_deleted_file_and_continues() {
+    captured_log();
+    let cluster = ClusterBuilder::voters(1).named("cleaned").durable().start();
+    ask(cluster.node(0), json!(1));
+    let file = cluster.folder(0).join("node");
+    fs::remove_file(&file).expect("the file exists");
+    let expected = format!("{} was deleted while the node was running", file.display());
+    until("the warning", || captured_log().iter().any(|(_, line)| line.contains(&expected)));
+    ask(cluster.node(0), json!(2));
+}

@@ -266,6 +266,22 @@ fn trimming_keeps_the_snapshot_that_is_in_use() {
     assert_eq!((snapshot.id.index, recovered.saved.log.last_index()), (Index(20), Index(30)));
 }
 
+#[test]
+fn a_deleted_file_is_reported_if_a_restart_needs_it() {
+    for is_trimmed in [false, true] {
+        for name in example_dir(NODE_ID).list().unwrap() {
+            let files = example_dir(NODE_ID);
+            let (mut wal, _) = open(&files).unwrap();
+            if is_trimmed {
+                wal.trim(Index(20)).unwrap();
+            }
+            assert_eq!(wal.missing_file(), None);
+            files.remove(&name).unwrap();
+            assert_eq!(wal.missing_file().is_some(), open(&files.copy()).is_err(), "{name}");
+        }
+    }
+}
+
 /// An operator may have deleted an old segment to free disk space.
 #[test]
 fn trimming_ignores_files_that_are_already_deleted() {
