@@ -163,6 +163,7 @@ impl fmt::Display for TraceEvent {
                 f,
                 "there is no log on {}, and the other voters are not a majority: this cluster \
                  cannot elect a leader any more, unless an unreachable node knows other members. \
+                 First check whether a volume is not mounted there, or data_dir is wrong. \
                  This node still has its data: if no node leads, copy it with kontiki::export to \
                  start a new cluster, or keep the node running if it has no data_dir. If several \
                  nodes log this, use the newest copy",

@@ -51,11 +51,13 @@ pub(super) fn open(
     }
     let PersistedState { hard, snapshot, log, .. } = &recovered.saved;
     let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.id.index.0);
+    let is_new = recovered.saved.node_id == new_node_id;
+    let action = if is_new { "found no log, and created one in" } else { "recovered the log from" };
     program_log::write(
         Level::Info,
         name,
         format_args!(
-            "recovered the log from {} last_index={} snapshot_index={snapshot_index}",
+            "{action} {} last_index={} snapshot_index={snapshot_index}",
             dir.display(),
             log.last_index(),
         ),

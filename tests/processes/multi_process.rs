@@ -404,3 +404,15 @@ fn watch_mode_updates_its_lines_in_place() {
     node.write_line("hello");
     node.wait_for(0, "the error message", |line| line.contains("\u{1b}[Jline 2: invalid JSON"));
 }
+
+/// The folder is also empty if its volume is not mounted yet.
+#[test]
+fn node_logs_whether_it_has_found_a_log() {
+    let cluster = Cluster::new(json!({})).durable();
+    for expected in ["found no log, and created one in", "recovered the log from"] {
+        let mut node = Command::new(example("node"));
+        let output = node.args(cluster.arguments("node0")).env("RUST_LOG", "info").output();
+        let logged = String::from_utf8(output.unwrap().stderr).unwrap();
+        assert!(logged.contains(expected), "no {expected:?} in:\n{logged}");
+    }
+}
