@@ -867,7 +867,7 @@ impl<T> Engine<T> {
     }
 
     /// Returns the protocol, for the inputs that concern no other part of the engine: `written`,
-    /// `caught_up`, `resolved` and the trace level.
+    /// `set_log_syncs`, `caught_up`, `resolved` and the trace level.
     pub(crate) fn raft_mut(&mut self) -> &mut Protocol {
         &mut self.raft
     }

@@ -4,7 +4,8 @@
 //!
 //! A disk that is only slow or busy is not stalled, because the next leader may have the same disk
 //! and the same load. So the timeout grows with the duration of the last write, and with the size
-//! of the current batch.
+//! of the current batch. It starts again after each sync, because a write needs eight syncs if it
+//! starts a segment of the log.
 //!
 //! A suspension of the whole process is no stall, so the timeouts start again after it.
 
@@ -13,10 +14,10 @@ use crate::raft::environment::Stalls;
 
 use super::Protocol;
 
-/// A disk has at least this many times the longest election timeout to complete a write.
+/// A disk has at least this many times the longest election timeout to complete a sync.
 const DISK_STALL_TIMEOUTS: u64 = 5;
-/// A write may take this many times as long as the previous one. Most writes need one sync. A write
-/// needs eight if it starts a segment, and can wait for four more if the log is trimmed.
+/// A sync may take this many times as long as the previous write, because the speed of a busy disk
+/// varies.
 const MAX_WRITE_SLOWDOWN: u64 = 16;
 /// The lowest speed of a disk that works, in bytes per microsecond (MB/s). At this speed, a batch
 /// of 32 MiB takes less than `MAX_DISK_STALL_TIMEOUT_US`.
@@ -44,6 +45,9 @@ pub(super) struct StallDetector {
     active_at: Time,
     /// Since when the state machine has been working without a result.
     machine_busy_since: Option<Time>,
+    /// The number of syncs of the log, and when it last changed.
+    log_syncs: u64,
+    synced_at: Time,
     /// Whether a stall of the disk was logged, and its end was not.
     is_disk_reported: bool,
 }
@@ -55,6 +59,8 @@ impl StallDetector {
             running_since: now,
             active_at: now,
             machine_busy_since: None,
+            log_syncs: 0,
+            synced_at: now,
             is_disk_reported: false,
         }
     }
@@ -75,6 +81,13 @@ impl Protocol {
     #[cfg(test)]
     pub fn machine_busy_since(&self) -> Option<Time> {
         self.stalls.machine_busy_since
+    }
+
+    /// Records the number of syncs that the log has completed since the start.
+    pub fn set_log_syncs(&mut self, count: u64, now: Time) {
+        if count != self.stalls.log_syncs {
+            (self.stalls.log_syncs, self.stalls.synced_at) = (count, now);
+        }
     }
 
     /// Returns for how long the disk has completed no write, in microseconds. Returns `None` if the
@@ -123,7 +136,7 @@ impl Protocol {
         self.stalls.machine_busy_us(now) >= LEADER_STALL_US.max(until_reported_us)
     }
 
-    /// Returns when the disk will count as stalled if it does not complete a write before.
+    /// Returns when the disk will count as stalled if it does not complete a sync before.
     pub(super) fn disk_stall_deadline(&self) -> Option<Time> {
         let since = self.disk_silent_since().filter(|_| !self.stalls.is_disk_reported)?;
         Some(since.plus(self.disk_stall_timeout_us() + 1))
@@ -145,18 +158,18 @@ impl Protocol {
         });
     }
 
-    /// Returns since when the disk has completed nothing although a write is pending. A suspension
-    /// of this node does not count, unless the disk was stalled before.
+    /// Returns since when the disk has completed nothing although a write is pending. A sync or a
+    /// suspension of this node restarts this time. But only a complete write ends a stall.
     fn disk_silent_since(&self) -> Option<Time> {
         let since = self.writes().waiting_since()?;
         Some(if self.stalls.is_disk_reported {
             since
         } else {
-            since.max(self.stalls.running_since)
+            since.max(self.stalls.running_since).max(self.stalls.synced_at)
         })
     }
 
-    /// Returns the time without a completed write after which the disk is stalled, in microseconds.
+    /// Returns the time without a completed sync after which the disk is stalled, in microseconds.
     /// It does not change while the node waits for a write.
     fn disk_stall_timeout_us(&self) -> u64 {
         let least_us = self.config.raft.election_timeout_us.1 * DISK_STALL_TIMEOUTS;

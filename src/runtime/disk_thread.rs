@@ -38,7 +38,9 @@ use crate::raft::WriteBatch;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::recorder::DurationRecorder;
-use crate::storage::{Contradiction, FileSystem, OsFiles, SnapshotStore, StorageError, Wal};
+use crate::storage::{
+    Contradiction, FileSystem, OsFiles, SnapshotStore, StorageError, SyncCounter, Wal,
+};
 
 /// A batch is complete when its entries have this size, in bytes. This limits the memory for
 /// encoding a batch.
@@ -84,6 +86,7 @@ pub(super) struct DiskThread {
     sender: Option<Sender<DiskRequest>>,
     snapshots: Option<Sender<SnapshotTask>>,
     threads: Vec<JoinHandle<()>>,
+    log_syncs: SyncCounter,
 }
 
 impl DiskThread {
@@ -97,8 +100,12 @@ impl DiskThread {
         let (sender, queue) = crossbeam_channel::unbounded();
         let (snapshots, snapshot_queue) = crossbeam_channel::unbounded();
         // If spawning the second thread fails, dropping the senders ends the first one.
-        let mut disk =
-            DiskThread { sender: Some(sender), snapshots: Some(snapshots), threads: Vec::new() };
+        let mut disk = DiskThread {
+            sender: Some(sender),
+            snapshots: Some(snapshots),
+            threads: Vec::new(),
+            log_syncs: wal.sync_counter(),
+        };
         let name = format!("{}-disk", mailbox.name);
         let log_thread = move |mailbox: &_| run_log_thread(mailbox, run, wal, &queue);
         disk.threads.push(spawn(name, mailbox, run, log_thread)?);
@@ -115,6 +122,11 @@ impl DiskThread {
         if !batches.is_empty() {
             self.send(DiskRequest::Write(std::mem::take(batches)));
         }
+    }
+
+    /// Returns the number of syncs that the log thread has completed, except during shortages.
+    pub(super) fn log_syncs(&self) -> u64 {
+        self.log_syncs.get()
     }
 
     /// Queues the removal of the log up to `base`.
@@ -375,6 +387,8 @@ fn write_log<F: FileSystem>(
         let written = |number| mailbox.enqueue(NodeInput::OfRun(run, RunInput::Written(number)));
         let write_time = &mailbox.recorder.write_time;
         while !shortage.check(pending.finish(wal, write_time, written))? {
+            // Each failed attempt can sync. This must not hide that no write completes.
+            wal.pause_sync_counter(true);
             if pending.appended.is_none() {
                 // The last batch was acknowledged, and the shortage can last for a long time. The
                 // sync makes the mark of the previous attempt durable.
@@ -387,6 +401,7 @@ fn write_log<F: FileSystem>(
                 break;
             }
         }
+        wal.pause_sync_counter(false);
         if last_mark.elapsed() >= MARK_INTERVAL {
             wal.mark()?;
             last_mark = Instant::now();
@@ -482,6 +497,7 @@ mod tests {
     use crate::ids::{ClusterId, NodeId, Term};
     use crate::membership::Membership;
     use crate::raft::HardState;
+    use crate::raft::types::{LogEntry, Payload};
     use crate::runtime::WAKER;
     use crate::storage::inspect;
     use crate::storage::sim_fs::{FileOperation, SimFiles};
@@ -492,11 +508,19 @@ mod tests {
         (poll, Arc::new(Mailbox::new("node0", waker, None)))
     }
 
+    fn snapshot_at(index: u64) -> Snapshot {
+        let members = Membership::new(ClusterId(9), Vec::new());
+        snapshot::make((Index(index), Term(1)), (Index(1), &members), &Default::default(), b"state")
+    }
+
+    fn used_bytes(files: &SimFiles) -> u64 {
+        let names = crate::storage::ReadFiles::list(files).expect("no error");
+        names.iter().map(|name| files.content(name).expect("a file").len() as u64).sum()
+    }
+
     /// Leaves no space for new files. Existing ones can still be overwritten.
     fn fill_disk(files: &SimFiles) {
-        let names = crate::storage::ReadFiles::list(files).expect("no error");
-        let used = names.iter().map(|name| files.content(name).expect("a file").len() as u64);
-        files.set_size_limit(Some(used.sum()));
+        files.set_size_limit(Some(used_bytes(files)));
     }
 
     fn damage_last_frame(files: &SimFiles, segment: &str) {
@@ -522,8 +546,6 @@ mod tests {
     /// an unfinished write. Either a trim or the next write has no space.
     #[test]
     fn the_last_write_is_marked_during_a_shortage() {
-        use crate::raft::types::{LogEntry, Payload};
-
         let write = |term, index, bytes: usize| WriteBatch {
             hard: Some(HardState { term: Term(term), ..HardState::default() }),
             from: Some(Index(index)),
@@ -544,10 +566,7 @@ mod tests {
                 append(write(1, 2, 1)).expect("no error");
             }
             append(write(2, 3, 1)).expect("no error");
-            let members = Membership::new(ClusterId(9), Vec::new());
-            let at = (Index(2), Term(1));
-            let snapshot = snapshot::make(at, (Index(1), &members), &Default::default(), b"state");
-            wal.snapshot_writer().save(&snapshot).expect("no error");
+            wal.snapshot_writer().save(&snapshot_at(2)).expect("no error");
             fill_disk(&files);
 
             let (_poll, mailbox) = mailbox();
@@ -602,6 +621,54 @@ mod tests {
         });
     }
 
+    /// A snapshot of another thread says nothing about the progress of the log.
+    #[test]
+    fn all_syncs_of_the_log_are_counted_and_no_others() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+        let (mut wal, _) = opened.expect("a new log");
+        let counter = wal.sync_counter();
+        let mut syncs = Vec::new();
+        while files.content("log-2").is_none() {
+            let before = counter.get();
+            let hard = Some(HardState { term: Term(1), ..HardState::default() });
+            wal.append(&[WriteBatch { hard, ..WriteBatch::default() }]).expect("no error");
+            wal.sync().and_then(|()| wal.mark()).expect("no error");
+            syncs.push(counter.get() - before);
+        }
+        assert!(matches!(syncs[..], [3, 1, .., 1, 8]), "a new segment needs eight: {syncs:?}");
+
+        let before = counter.get();
+        wal.snapshot_writer().save(&snapshot_at(5)).expect("no error");
+        assert_eq!(counter.get(), before);
+    }
+
+    /// Each attempt syncs a new segment and the directory, but the file `node` has no space. The
+    /// leader must still step down.
+    #[test]
+    fn repeated_attempts_during_a_shortage_are_no_progress() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+        let (mut wal, _) = opened.expect("a new log");
+        let entry = LogEntry { term: Term(1), payload: Payload::Client(vec![7; 600].into()) };
+        let write = || WriteBatch {
+            hard: Some(HardState { term: Term(1), ..HardState::default() }),
+            from: Some(Index(1)),
+            entries: vec![entry.clone()],
+            ..WriteBatch::default()
+        };
+        wal.append(&[write()]).and_then(|()| wal.sync()).expect("no error");
+        files.set_size_limit(Some(used_bytes(&files) + 13_312));
+        let before = wal.sync_counter().get();
+
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        sender.send(DiskRequest::Write(vec![write()])).expect("a queue");
+        drop(sender);
+        assert!(write_log(&mailbox, 1, &mut wal, &queue).is_err_and(|it| it.is_shortage()));
+        assert_eq!(wal.sync_counter().get() - before, 2, "only the first attempt counts");
+    }
+
     /// The event loop can detect a contradiction before it learns that the disk has failed.
     #[test]
     fn a_contradiction_is_recorded_after_the_disk_has_failed() {
@@ -632,9 +699,7 @@ mod tests {
         let files = SimFiles::new();
         let opened = Wal::open(files.clone(), "node0", NodeId(7), |_| Ok(()));
         let mut snapshot_store = opened.expect("a new log").0.take_snapshot_store();
-        let members = Membership::new(ClusterId(9), Vec::new());
-        let at = (Index(5), Term(1));
-        let snapshot = snapshot::make(at, (Index(1), &members), &Default::default(), b"state");
+        let snapshot = snapshot_at(5);
         let (_poll, mailbox) = mailbox();
         let (sender, queue) = crossbeam_channel::unbounded();
         let id = snapshot.id;

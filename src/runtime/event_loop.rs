@@ -177,6 +177,9 @@ impl<'a> EventLoop<'a> {
             }
             self.socket_ready |= std::mem::take(&mut self.retry_receive);
             let now = self.now();
+            if let Some(disk) = &self.disk {
+                self.engine.raft_mut().set_log_syncs(disk.log_syncs(), now);
+            }
             self.take_datagrams(now);
             if let Err(reason) = gatherer.gather(|| self.take_inputs(now)) {
                 return reason;

@@ -90,9 +90,10 @@
 //! of the log for the writer. `snapshots` reads, saves and chooses snapshots, and `snapshot_file`
 //! writes their files. `inspect` describes all files as text. `node_file` reads and writes the file
 //! `node`. All modules access the files through `fs`, with implementations for the operating system
-//! (`os_fs`) and for a simulated disk (`sim_fs`).
+//! (`os_fs`) and for a simulated disk (`sim_fs`). `counting_fs` counts the syncs of the WAL.
 
 mod checked_file;
+mod counting_fs;
 mod error;
 mod exported;
 mod file_error;
@@ -122,6 +123,7 @@ use std::path::Path;
 
 use crate::raft::PersistedState;
 
+pub(crate) use self::counting_fs::SyncCounter;
 pub(crate) use self::error::{StorageError, is_shortage};
 pub(crate) use self::exported::{mark_export, replace_export};
 pub(crate) use self::format::Contradiction;

@@ -6,13 +6,14 @@ use crate::ids::{Index, NodeId, Term};
 use crate::raft::snapshot::Snapshot;
 use crate::raft::{HardState, PersistedState, WriteBatch};
 
+use super::counting_fs::{CountingFiles, SyncCounter};
 use super::error::{IoContext, StorageError};
 use super::file_names::{self, FileKind};
 use super::format::{
     Checkpoint, Contradiction, FRAMES_AT, Manifest, Origin, Salt, SegmentEnd, SegmentHead,
     encode_mark, frames_end, initial_chain, mark_positions, segment_len,
 };
-use super::fs::{FileSystem, free_space_after, write_new};
+use super::fs::{FileSystem, ReadFiles, free_space_after, write_new};
 use super::node_file;
 use super::obsolete;
 use super::record::put_record;
@@ -48,7 +49,7 @@ pub(crate) struct Recovered {
 
 /// The open log of a node.
 pub(crate) struct Wal<F: FileSystem> {
-    files: F,
+    files: CountingFiles<F>,
     manifest: Manifest,
     /// All segments. The last one is the active segment.
     segments: Vec<SegmentInfo>,
@@ -196,7 +197,7 @@ impl<F: FileSystem> Wal<F> {
         let terms = TermIndex::from_log(&saved.log);
         let (batch, failure) = (FrameBatch::default(), None);
         let wal = Wal {
-            files,
+            files: CountingFiles::new(files),
             manifest,
             segments,
             active,
@@ -277,10 +278,24 @@ impl<F: FileSystem> Wal<F> {
         recorded.or_else(|_| node_file::rename_contradicted(&self.files))
     }
 
+    /// Returns a handle that lets another thread count the syncs of this log. The syncs of other
+    /// threads do not count, because they can succeed while a write of the log hangs.
+    pub(crate) fn sync_counter(&self) -> SyncCounter {
+        self.files.syncs.clone()
+    }
+
+    /// Stops or continues counting the syncs.
+    pub(crate) fn pause_sync_counter(&mut self, is_paused: bool) {
+        self.files.is_paused = is_paused;
+    }
+
     /// Returns a handle that lets another thread save the snapshots of this node.
     pub(crate) fn snapshot_writer(&self) -> SnapshotWriter<F> {
-        let block_bytes = block_bytes(self.segment_bytes);
-        SnapshotWriter::new(self.files.clone(), self.manifest.node_id, block_bytes)
+        self.snapshot_writer_for(self.files.inner.clone())
+    }
+
+    fn snapshot_writer_for<G: FileSystem>(&self, files: G) -> SnapshotWriter<G> {
+        SnapshotWriter::new(files, self.manifest.node_id, block_bytes(self.segment_bytes))
     }
 
     /// Returns a handle that lets another thread also receive snapshots. Must be called only once,
@@ -324,7 +339,7 @@ impl<F: FileSystem> Wal<F> {
         }
         for snapshot in records.iter().filter_map(|record| record.install.as_ref()) {
             self.installing.get_or_insert(snapshot.id.index);
-            self.snapshot_writer().save_as(Origin::Received, snapshot)?;
+            self.snapshot_writer_for(self.files.clone()).save_as(Origin::Received, snapshot)?;
         }
         let checkpoint = self.checkpoint();
         let state_before = (self.hard.clone(), self.terms.clone());

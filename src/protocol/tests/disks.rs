@@ -166,6 +166,38 @@ fn a_write_that_needs_many_syncs_does_not_depose_the_leader() {
     assert!(leads_after_write(&mut world, leader, "twelve syncs", 12 * 190 * MS));
 }
 
+/// Lets the disk of a node complete several syncs, but no write.
+fn sync_slowly(world: &mut World, node_index: usize, syncs: u64, sync_us: u64) {
+    for count in 1..=syncs {
+        world.run_for(sync_us);
+        world.step(node_index, |protocol, now| protocol.set_log_syncs(count, now));
+    }
+}
+
+/// The write takes longer than the longest timeout. The disk is stalled only when a sync hangs.
+#[test]
+fn each_sync_of_a_long_write_restarts_the_timeout() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    assert!(leads_after_write(&mut world, leader, "slow", 1_000 * MS));
+    world.nodes[leader].holds_writes = true;
+    assert!(world.propose(leader, "starts a segment"));
+    sync_slowly(&mut world, leader, 7, 2_000 * MS);
+    world.run_for(9_900 * MS);
+    assert_eq!((world.leaders(), world.warnings(leader)), (vec![leader], Vec::new()));
+    world.run_for(200 * MS);
+    assert_ne!(world.role(leader), Some(Role::Leader));
+}
+
+/// Otherwise the node would warn once for each sync, and start elections in between.
+#[test]
+fn a_sync_does_not_end_a_stall() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(1));
+    world.nodes[leader].holds_writes = true;
+    assert!(world.propose(leader, "starts a segment"));
+    sync_slowly(&mut world, leader, 7, 2_000 * MS);
+    assert_eq!((world.role(leader), world.warnings(leader).len()), (Some(Role::Follower), 1));
+}
+
 /// The disk writes 5 MB/s. The second write arrives while the disk is busy with a short one.
 #[test]
 fn a_large_write_does_not_depose_the_leader() {
