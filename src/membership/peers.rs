@@ -831,6 +831,8 @@ impl PeerTable {
 #[derive(Clone, Copy, Debug)]
 pub struct ChallengePolicy {
     pub uninitialized: bool,
+    /// Whether it has no leader, and was not removed.
+    pub lacks_leader: bool,
     /// Whether it has no leader, and elections are impossible or fail.
     pub outside: bool,
     /// Whether it is a voter, according to the membership or else to the config file.
@@ -843,7 +845,7 @@ pub struct ChallengePolicy {
     pub leaderless_since: Time,
 }
 
-/// The times at which a learner without a leader challenges one other learner.
+/// The times at which a node without a leader challenges one peer.
 #[derive(Clone, Copy, Debug)]
 struct Turn {
     /// Time from the loss of the leader to the first challenge, in microseconds.
@@ -851,6 +853,11 @@ struct Turn {
     /// Time between two challenges, in microseconds.
     interval_us: u64,
 }
+
+/// A node without a leader challenges the voters even if it starts no elections, for example
+/// because it waits for its disk. Otherwise it could warn that they do not answer, without having
+/// asked them. Most elections end before the first challenge.
+const VOTER_TURN: Turn = Turn { delay_us: 2_000_000, interval_us: MAX_HELLO_INTERVAL_US };
 
 impl Peer {
     fn new(node: PeerConfig, now: Time) -> Peer {
@@ -984,14 +991,20 @@ impl Peer {
             self.is_uninitialized || unknown || self.not_in_membership || self.is_unconfirmed();
         match (asker.votes || self.becomes_voter, asker.outside) {
             (true, outside) if outside || wanted => Some(self.challenge_at),
-            (true, _) => self.silent_at(asker, moved_after_us),
-            (false, true) => {
-                let first_at = asker.leaderless_since.plus(turn.delay_us);
-                let next_at = self.challenged_at.map(|at| at.plus(turn.interval_us));
-                Some(next_at.map_or(first_at, |at| at.max(first_at)))
+            (true, _) => {
+                let is_asked = asker.lacks_leader && self.becomes_voter && !self.is_removed;
+                let turn_at = is_asked.then(|| self.turn_at(asker, VOTER_TURN));
+                turn_at.into_iter().chain(self.silent_at(asker, moved_after_us)).min()
             }
+            (false, true) => Some(self.turn_at(asker, turn)),
             (false, false) => None,
         }
+    }
+
+    /// Returns when a node without a leader challenges this peer next.
+    fn turn_at(&self, asker: ChallengePolicy, turn: Turn) -> Time {
+        let first_at = asker.leaderless_since.plus(turn.delay_us);
+        self.challenged_at.map_or(first_at, |at| at.plus(turn.interval_us).max(first_at))
     }
 
     /// Returns whether an event requires a challenge, independent of the roles of the two nodes.

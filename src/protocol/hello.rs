@@ -230,6 +230,7 @@ impl Protocol {
         let timed_out_at = quorum_at.map(|at| at.plus(self.config.raft.election_timeout_us.1));
         ChallengePolicy {
             uninitialized: self.hard_state().cluster.is_none(),
+            lacks_leader: self.lacks_leader(),
             outside: self.is_outside(),
             votes: self.members().map_or(self.config.own.voter, |members| members.is_voter(me)),
             leads_with_host_name: self.leads() && self.config.own.address.socket_addr().is_none(),
@@ -241,9 +242,12 @@ impl Protocol {
     /// not start elections, or has lost several. It then sends `Hello` messages to all peers, to be
     /// added to the cluster or to be notified of its removal. Returns false after this notice.
     fn is_outside(&self) -> bool {
-        let lacks_leader = || self.leader().is_none() && !self.is_removed();
         self.hard_state().cluster.is_none()
-            || lacks_leader() && (!self.may_campaign() || self.are_elections_failing())
+            || self.lacks_leader() && (!self.may_campaign() || self.are_elections_failing())
+    }
+
+    fn lacks_leader(&self) -> bool {
+        self.leader().is_none() && !self.is_removed()
     }
 
     /// Returns whether this node has lost several elections since it last knew a leader.

@@ -2,7 +2,8 @@
 //!
 //! A message may only be sent when the term, vote and cluster that it depends on are durable (Raft
 //! Figure 2). Otherwise a node that crashes too early could vote for two candidates in one term.
-//! The outbox holds back such messages. Only replies to heartbeats can overtake them.
+//! The outbox holds back such messages. Only replies to heartbeats and `Hello` messages can
+//! overtake them.
 
 use std::collections::VecDeque;
 
@@ -104,14 +105,19 @@ impl Protocol {
         true
     }
 
-    /// Sends a message to a node instance that may not be verified.
+    /// Sends a message to a node instance that may not be verified. A `Hello` depends on neither
+    /// the current term nor the vote, so a node that is writing them does not look unreachable.
     pub(super) fn send_to_address(
         &mut self,
         address: SocketAddr,
         to: NodeInstance,
         message: Message,
     ) {
-        self.post(address, to, message, self.raft.writes().hard_gate());
+        let write = match message {
+            Message::Hello(_) => self.raft.writes().cluster_gate(),
+            _ => self.raft.writes().hard_gate(),
+        };
+        self.post(address, to, message, write);
     }
 
     fn post(

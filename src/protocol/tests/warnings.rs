@@ -33,6 +33,37 @@ fn a_node_without_a_majority_warns_once_and_names_the_others() {
     }
 }
 
+/// A node whose disk hangs starts no election, so it has to ask the others before it blames them.
+#[test]
+fn nodes_whose_disks_hang_name_only_the_voter_that_is_down() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let (other, down) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.nodes.iter_mut().for_each(|node| node.holds_writes = true);
+    world.propose(leader, "x");
+    world.crash(down);
+    world.run_for(15_000 * MS);
+    let expected = format!("from {} (at {}).", world.nodes[down].name, world.address_of(down));
+    for warnings in [warnings(&world, leader), warnings(&world, other)] {
+        assert!(matches!(&warnings[..], [text] if text.contains(&expected)), "{warnings:?}");
+    }
+}
+
+/// The candidate's requests and its replies to pre-votes wait until its vote is durable.
+#[test]
+fn a_voter_that_writes_its_vote_still_answers() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let (slow, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.crash(leader);
+    world.nodes[slow].holds_writes = true;
+    world.forget_leader_contact();
+    world.expire_election_timer(slow);
+    world.run_for(15_000 * MS);
+    let expected = format!("from {} (at {}).", world.nodes[leader].name, world.address_of(leader));
+    for warnings in [warnings(&world, other), warnings(&world, slow)] {
+        assert!(matches!(&warnings[..], [text] if text.contains(&expected)), "{warnings:?}");
+    }
+}
+
 /// Two of three nodes lose their logs. All nodes answer, but no leader can be elected. Another
 /// election timeout would not help, and a restart of node a could destroy the last copy.
 #[test]
