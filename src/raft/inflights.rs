@@ -14,6 +14,10 @@
 //! until the gap is filled. So after a loss, the leader sends only the lost appends again. Safety
 //! does not depend on the buffer. If the follower has dropped an append, a heartbeat reply or a
 //! timeout shows this, and the append is sent again.
+//!
+//! An append stays in flight until the follower has synced it. But it leaves the window as soon as
+//! the reply to a heartbeat shows that it has arrived. So a follower with slow syncs receives one
+//! window per heartbeat, and not only one per sync.
 
 use std::collections::VecDeque;
 
@@ -21,6 +25,9 @@ use crate::ids::{Index, Time};
 
 /// Maximum number of appends in flight to one follower.
 const MAX_APPENDS: usize = 1024;
+/// Maximum size of these appends in bytes, unless the window is larger. It includes those that
+/// wait for the follower's disk. A higher limit would delay the follower's replies and votes.
+const MAX_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -63,12 +70,46 @@ pub struct Inflights {
     bytes: usize,
     /// Number of lost appends. It is usually 0, and then no search for them is necessary.
     lost: usize,
+    received: Received,
+}
+
+/// The first appends in flight, which the follower has received, but not synced.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Received {
+    count: usize,
+    bytes: usize,
+    /// When the follower last reported that the first append waits for its disk.
+    reported_at: Time,
+}
+
+/// The exploration fills no window and does not model time, so it ignores these values.
+#[cfg(test)]
+impl std::hash::Hash for Received {
+    fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
 }
 
 impl Inflights {
     /// Returns whether another append fits into a window of this number of bytes.
     pub fn has_room(&self, window: usize) -> bool {
-        self.slots.len() < MAX_APPENDS && (self.bytes < window || self.slots.is_empty())
+        let fits = self.bytes - self.received.bytes < window && self.bytes < MAX_BYTES.max(window);
+        self.slots.len() < MAX_APPENDS && (fits || self.slots.is_empty())
+    }
+
+    /// Records that the follower has received the entries up to `index`.
+    pub fn on_received(&mut self, index: Index, now: Time) {
+        let is_received = |one: &&InflightSlot| one.sent.last <= index;
+        while let Some(one) = self.slots.get(self.received.count).filter(is_received) {
+            self.received.count += 1;
+            self.received.bytes += one.sent.bytes;
+        }
+        if self.slots.front().filter(is_received).is_some() {
+            self.received.reported_at = now;
+        }
+    }
+
+    /// Returns when the follower last reported that the first append waits for its disk.
+    pub fn received_at(&self) -> Option<Time> {
+        (self.received.count > 0).then_some(self.received.reported_at)
     }
 
     /// Returns the first append, which starts after the last matching entry.
@@ -188,6 +229,10 @@ impl Inflights {
                 break;
             }
             self.bytes -= sent.bytes;
+            if self.received.count > 0 {
+                self.received.count -= 1;
+                self.received.bytes -= sent.bytes;
+            }
             self.lost -= usize::from(state == InflightState::Lost);
             if sent.seq == seq && state != InflightState::Rejected {
                 left_at = Some(sent.at);

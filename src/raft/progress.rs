@@ -33,7 +33,8 @@
 //! the leader probes again, starting after the last entry that is known to match.
 //!
 //! The transport repeats the lost parts of a message that is longer than a datagram. The leader
-//! therefore waits at least two seconds for the reply to such a message.
+//! therefore waits at least two seconds for the reply to such a message. The timeout starts again
+//! whenever the reply to a heartbeat shows that the append waits for the follower's disk.
 //!
 //! After two timeouts in a row, the leader sends no more entries until the follower replies to a
 //! heartbeat. So a dead follower costs only heartbeats.
@@ -461,6 +462,7 @@ impl Progress {
                 false
             }
             ProgressState::Replicate(inflights) => {
+                inflights.on_received(verified, now);
                 let front = inflights.front();
                 let lost = front.is_some_and(|sent| sent.seq < seq && sent.last > verified);
                 // The follower was a candidate in the meantime and has to verify its log again.
@@ -527,7 +529,18 @@ impl Progress {
     pub fn deadline(&self) -> Option<Time> {
         let (_, sent_at, bytes) = self.oldest_in_flight()?;
         let least_us = if bytes > self.datagram_bytes { LONG_REPLY_TIMEOUT_US } else { 0 };
-        Some(sent_at.plus(self.reply_timeout_us().max(least_us)))
+        // An append that waits for the follower's disk is not lost.
+        let received_at = match &self.state {
+            ProgressState::Replicate(inflights) => inflights.received_at(),
+            ProgressState::Probe { .. } | ProgressState::Snapshot(_) | ProgressState::Lost(..) => {
+                None
+            }
+        };
+        Some(
+            sent_at
+                .max(received_at.unwrap_or_default())
+                .plus(self.reply_timeout_us().max(least_us)),
+        )
     }
 
     /// Handles a timeout if one is due. Returns whether there was one.

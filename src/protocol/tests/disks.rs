@@ -235,25 +235,47 @@ fn a_slow_disk_that_hangs_is_detected_after_ten_seconds() {
     assert_ne!(world.role(leader), Some(Role::Leader));
 }
 
-/// Only durable acknowledgements make room in the send window. `performance.md` states this limit.
-#[test]
-fn a_follower_receives_one_send_window_per_sync() {
-    for (window, sync_ms) in [(256 << 10, 50), (1 << 20, 50), (1 << 20, 10)] {
-        let (mut world, leader) = World::bootstrapped(Plan::voters(2));
-        let follower = world.nodes[1 - leader].node_id;
-        world.write_us = (sync_ms * MS, sync_ms * MS);
-        let command = "x".repeat(window / 16);
-        world.step(leader, |protocol, _| {
-            protocol.environment_mut().send_windows = vec![(follower, window)];
-        });
-        for _ in 0..10 * 16 {
-            assert!(world.propose(leader, &command));
-        }
-        let took_us = world.run_until(2_000 * MS, "ten windows", World::has_committed_all);
-        // Each sync also costs a round trip of 2 ms. The last append may exceed the window.
-        let syncs = took_us / ((sync_ms + 2) * MS);
-        assert!((9..=10).contains(&syncs), "{syncs} syncs with a window of {window} bytes");
+/// Creates two voters with this send window and these syncs, and proposes `windows` times the size
+/// of the window. Returns the follower.
+fn fill_windows(window: usize, sync_ms: u64, windows: usize) -> (World, usize) {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(2));
+    let follower = world.nodes[1 - leader].node_id;
+    world.write_us = (sync_ms * MS, sync_ms * MS);
+    let command = "x".repeat(window / 16);
+    world.step(leader, |protocol, _| {
+        protocol.environment_mut().send_windows = vec![(follower, window)];
+    });
+    for _ in 0..windows * 16 {
+        assert!(world.propose(leader, &command));
     }
+    (world, 1 - leader)
+}
+
+/// Durable acknowledgements and replies to heartbeats make room in the send window.
+/// `performance.md` states this limit.
+#[test]
+fn a_follower_receives_one_send_window_per_sync_or_heartbeat() {
+    for (window, sync_ms) in [(256 << 10, 300), (1 << 20, 50), (1 << 20, 10)] {
+        let (mut world, _) = fill_windows(window, sync_ms, 10);
+        let took_ms = world.run_until(5_000 * MS, "ten windows", World::has_committed_all) / MS;
+        // Each sync also costs a round trip of 2 ms. There is a heartbeat every 30 ms.
+        let max_ms = 9 * (sync_ms + 2).min(30) + sync_ms + 2;
+        assert!(took_ms <= max_ms, "{took_ms} ms with syncs of {sync_ms} ms");
+    }
+}
+
+/// The leader neither fills the memory of the follower, nor sends the same entries again.
+#[test]
+fn at_most_4_mib_wait_for_the_disk_of_a_follower() {
+    let (mut world, follower) = fill_windows(1 << 20, 1_000, 6);
+    world.nodes[follower].holds_writes = true;
+    world.run_for(300 * MS);
+    world.sent = Some(Vec::new());
+    world.run_for(700 * MS);
+    let protocol = world.protocol(follower);
+    assert_eq!(protocol.log().last_index().0 - protocol.writes().durable().0, 4 * 16);
+    let mut sent = world.sent.iter().flatten().filter_map(|it| it.envelope.message.raft());
+    assert!(!sent.any(|message| matches!(message, RaftMessage::AppendEntries(_))));
 }
 
 /// A follower receives heartbeats, so none of its other deadlines expires. It must still warn once
