@@ -483,10 +483,7 @@ fn check_name(name: &str) -> Result<(), String> {
 
 /// Checks an address with the rules of the config file.
 fn check_address(address: &NodeAddress) -> Result<(), String> {
-    match config::address_problem(address) {
-        Some(problem) => Err(format!("{address} {problem}")),
-        None => Ok(()),
-    }
+    config::address_problem(address).map_or(Ok(()), Err)
 }
 
 /// The answer to a successful request. See [`Pending`] for an example.

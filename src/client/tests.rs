@@ -127,6 +127,14 @@ fn only_commands_accept_ids_and_ids_have_1_to_256_bytes() {
 }
 
 #[test]
+fn an_address_without_a_port_is_reported_as_it_was_written() {
+    for address in ["127.0.0.1", "node3.example", "node3.example:70000", "fd00::5", "[::1]"] {
+        let reason = reason_of(Request::add_member("x", address));
+        assert!(reason.starts_with(&format!("the port of {address} is missing")), "{reason}");
+    }
+}
+
+#[test]
 fn debug_shows_the_request() {
     let shown = |request: Request| format!("{request:?}");
     assert_eq!(shown(Request::from(json!([1]))), "Request::command([1])");

@@ -94,16 +94,27 @@ pub(crate) fn name_problem(name: &str) -> Option<String> {
     }
 }
 
-/// Returns why this is not a valid address for a node.
-pub(crate) fn address_problem(address: &NodeAddress) -> Option<&'static str> {
-    match address {
-        _ if address.port() == 0 => Some("has no valid port"),
+/// Returns why this is not a valid address for a node. The text contains the address.
+pub(crate) fn address_problem(address: &NodeAddress) -> Option<String> {
+    // A text without a valid port is converted to port 0, which the caller has not written.
+    if address.port() == 0 {
+        let host = match address {
+            NodeAddress::Ip(address) => address.ip().to_string(),
+            NodeAddress::Host(name, _) => name.clone(),
+        };
+        return Some(format!(
+            "the port of {host} is missing or invalid; write an address such as \"10.0.0.1:5565\" \
+             or \"[::1]:5565\""
+        ));
+    }
+    let problem = match address {
         NodeAddress::Host(name, _) => host_problem(name),
         NodeAddress::Ip(SocketAddr::V6(v6)) if v6.scope_id() != 0 => {
             Some("has a zone, which is only valid on one machine")
         }
         NodeAddress::Ip(address) => ip_problem(address.ip().to_canonical()),
-    }
+    };
+    problem.map(|problem| format!("{address} {problem}"))
 }
 
 /// Returns why this is not a valid host name.

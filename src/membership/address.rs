@@ -115,6 +115,10 @@ impl From<&str> for NodeAddress {
         if let Ok(address) = text.parse::<SocketAddr>() {
             return address.into();
         }
+        // The end of an IPv6 address is not a port.
+        if let Ok(ip) = text.parse::<IpAddr>() {
+            return (ip, 0).into();
+        }
         let parts = text.rsplit_once(':').and_then(|(name, port)| Some((name, port.parse().ok()?)));
         parts.unwrap_or((text, 0)).into()
     }
