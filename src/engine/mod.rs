@@ -293,20 +293,23 @@ impl<T> Engine<T> {
     }
 
     /// Processes a received datagram. Invalid contents are counted and ignored. The bytes may be
-    /// modified.
-    pub(crate) fn datagram(&mut self, bytes: &mut [u8], now: Time) {
+    /// modified. Returns the reason if the datagram is refused as a whole.
+    pub(crate) fn datagram(&mut self, bytes: &mut [u8], now: Time) -> Option<DecodeError> {
         self.counts.received += 1;
         let verified = self.raft.peers().iter().filter_map(|peer| peer.verified);
         let mut frame = match self.transport.open(bytes, verified) {
             Ok(frame) => frame,
-            Err(error) => return self.counts.refuse(error),
+            Err(error) => {
+                self.counts.refuse(error);
+                return Some(error);
+            }
         };
         let Header { cluster, from, to, .. } = frame.header;
         while !frame.parts.is_empty() {
             // The previous message may have verified the sender.
             let sender = self.raft.find_sender(cluster, from, to);
             match self.transport.next_message(&mut frame, sender.address, now) {
-                None => return,
+                None => break,
                 Some(Ok(message)) => {
                     self.receive(sender, Envelope { cluster, from, to, message }, now);
                 }
@@ -316,6 +319,7 @@ impl<T> Engine<T> {
                 }
             }
         }
+        None
     }
 
     /// Passes a message to the protocol. Buffers an append that arrives before its predecessor.

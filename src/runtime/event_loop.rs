@@ -270,9 +270,11 @@ impl<'a> EventLoop<'a> {
         }
         let mut count = 0;
         while count < MAX_DATAGRAMS_PER_ITERATION {
-            let received = self.socket.receive(|datagram| {
+            let received = self.socket.receive(|datagram, from| {
                 count += 1;
-                self.engine.datagram(datagram, now);
+                if let Some(error) = self.engine.datagram(datagram, now) {
+                    self.logger.log_refused_datagram(error, *from, now);
+                }
             });
             match received {
                 Ok(true) => {}
@@ -428,7 +430,6 @@ impl<'a> EventLoop<'a> {
         // report.
         self.publisher.publish(&mut self.engine, !self.output.trace.is_empty(), now);
         self.logger.log(&self.engine, &mut self.output.trace);
-        self.logger.log_encryption(self.engine.counts(), now);
         self.logger.log_counters(&self.engine, self.send_errors, now);
         Ok(())
     }

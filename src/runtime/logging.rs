@@ -61,24 +61,20 @@ pub(super) struct EventLogger<'a> {
     receive_failed: bool,
     /// Work that a shortage delays.
     delayed_work: Vec<DelayedWork>,
-    /// The problems in `log_encryption`.
-    encryption_problems: [ProblemCounter; 3],
+    /// The problems in `log_refused_datagram`.
+    encryption_problems: [RecurringProblem; 3],
 }
 
-/// Counts how often a problem has occurred.
+/// A problem that is reported only once while it lasts.
 #[derive(Clone, Copy, Default)]
-struct ProblemCounter {
-    count: u64,
+struct RecurringProblem {
     last_at: Option<Time>,
 }
 
-impl ProblemCounter {
-    /// Updates the count. Returns whether to report the problem: it has occurred for the first
-    /// time, or again after a pause.
-    fn update(&mut self, count: u64, now: Time) -> bool {
-        if std::mem::replace(&mut self.count, count) == count {
-            return false;
-        }
+impl RecurringProblem {
+    /// Records that the problem has occurred. Returns whether to report it: it has occurred for the
+    /// first time, or again after a pause.
+    fn record(&mut self, now: Time) -> bool {
         let previous_at = self.last_at.replace(now);
         previous_at.is_none_or(|at| now.since(at) >= PROBLEM_PAUSE_US)
     }
@@ -160,27 +156,26 @@ impl<'a> EventLogger<'a> {
 
     /// Warns of each problem with the encryption of received datagrams, once until it is solved. The
     /// most likely cause is a wrong `secret_file` on one of the nodes.
-    pub(super) fn log_encryption(&mut self, counts: &DatagramCounters, now: Time) {
-        let is_encrypted = self.config.settings().secret.is_some();
-        let reasons = [
-            (DecodeError::Integrity, "received datagrams that are not encrypted"),
-            (DecodeError::Secret, "received datagrams that are encrypted with an unknown secret"),
-            (DecodeError::Forged, "received datagrams with a wrong authentication tag"),
-        ];
-        for ((error, problem), counter) in reasons.into_iter().zip(&mut self.encryption_problems) {
-            if !counter.update(counts.refused(error), now) {
-                continue;
-            }
-            let problem = if is_encrypted {
-                problem
-            } else {
-                "received encrypted datagrams, but this node has no secret"
-            };
-            let text = format!(
-                "{problem}; they are dropped. Check that all nodes use the same secret_file"
-            );
-            log_published(self.mailbox, Level::Warn, &text, None);
+    pub(super) fn log_refused_datagram(&mut self, error: DecodeError, from: SocketAddr, now: Time) {
+        let [plain, unknown_secret, forged] = &mut self.encryption_problems;
+        let (problem, description) = match error {
+            DecodeError::Integrity => (plain, "are not encrypted"),
+            DecodeError::Secret => (unknown_secret, "are encrypted with an unknown secret"),
+            DecodeError::Forged => (forged, "have a wrong authentication tag"),
+            _ => return,
+        };
+        if !problem.record(now) {
+            return;
         }
+        let description = match self.config.settings().secret {
+            Some(_) => description,
+            None => "are encrypted, but this node has no secret",
+        };
+        let text = format!(
+            "received datagrams from {from} that {description}; they are dropped. Check that all \
+             nodes use the same secret_file"
+        );
+        self.log_text(Level::Warn, &text);
     }
 
     /// Warns of a callback that delays the replies of this node.
@@ -482,10 +477,9 @@ mod tests {
     #[test]
     fn problem_is_reported_again_after_a_pause() {
         let minute = |minute: u64| Time(minute * 60_000_000);
-        let mut counter = ProblemCounter::default();
-        let counts = [(0, 0), (1, 1), (2, 2), (3, 6), (3, 30), (4, 31), (5, 32)];
-        let reported = counts.map(|(count, at)| counter.update(count, minute(at)));
-        assert_eq!(reported, [false, true, false, false, false, true, false]);
+        let mut problem = RecurringProblem::default();
+        let reported = [1, 2, 6, 31, 32].map(|at| problem.record(minute(at)));
+        assert_eq!(reported, [true, false, false, true, false]);
     }
 
     /// Reports a shortage that delays this work, calls `body`, and returns the reasons in all

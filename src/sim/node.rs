@@ -150,7 +150,7 @@ impl RunningNode {
         self.queued_bytes = 0;
         for input in self.inputs.drain(..) {
             match input {
-                NodeEvent::Datagram(mut bytes) => self.engine.datagram(&mut bytes, time),
+                NodeEvent::Datagram(mut bytes) => _ = self.engine.datagram(&mut bytes, time),
                 NodeEvent::Request(ticket, request) => self.engine.request(ticket, request, time),
                 NodeEvent::Written(number) => self.engine.raft_mut().written(number, time),
                 NodeEvent::Saved => self.engine.saved(time),

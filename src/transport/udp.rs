@@ -338,11 +338,13 @@ impl DatagramSocket {
         }
     }
 
-    /// Receives the next datagrams and calls `process` for each. Returns whether there may be more.
+    /// Receives the next datagrams and calls `process` for each, with its source address. Returns
+    /// whether there may be more.
+    ///
     /// `ErrorKind::Interrupted` means that the socket reported too many errors of earlier sends,
     /// and that there may be more datagrams. Any other error concerns the socket itself and may
     /// occur again.
-    pub fn receive(&mut self, mut process: impl FnMut(&mut [u8])) -> io::Result<bool> {
+    pub fn receive(&mut self, mut process: impl FnMut(&mut [u8], &SocketAddr)) -> io::Result<bool> {
         for _ in 0..MAX_SKIPPED_ERRORS {
             match self.receive_once(&mut process) {
                 Ok(has_more) => return Ok(has_more),
@@ -357,10 +359,13 @@ impl DatagramSocket {
     }
 
     /// Like `receive`, with one system call. Returns all errors.
-    fn receive_once(&mut self, mut process: impl FnMut(&mut [u8])) -> io::Result<bool> {
+    fn receive_once(
+        &mut self,
+        mut process: impl FnMut(&mut [u8], &SocketAddr),
+    ) -> io::Result<bool> {
         let Some(offload) = &self.offload else {
-            let (length, _) = self.socket.recv_from(&mut self.received)?;
-            process(&mut self.received[..length]);
+            let (length, from) = self.socket.recv_from(&mut self.received)?;
+            process(&mut self.received[..length], &from);
             return Ok(true);
         };
         let mut metas = [RecvMeta::default(); RECEIVE_BUFFERS];
@@ -372,8 +377,10 @@ impl DatagramSocket {
         let buffers = self.received.chunks_exact_mut(MAX_DATAGRAM_BYTES);
         for (buffer, meta) in buffers.zip(&metas[..filled]) {
             match &mut buffer[..meta.len] {
-                [] => process(&mut []), // it has no chunks
-                datagrams => datagrams.chunks_mut(meta.stride).for_each(&mut process),
+                [] => process(&mut [], &meta.addr), // it has no chunks
+                datagrams => datagrams
+                    .chunks_mut(meta.stride)
+                    .for_each(|datagram| process(datagram, &meta.addr)),
             }
         }
         Ok(filled == RECEIVE_BUFFERS || !FILLS_ALL_BUFFERS)
@@ -439,14 +446,14 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(10);
         while datagrams.len() < count {
             assert!(Instant::now() < deadline, "only {} datagrams in 10 s", datagrams.len());
-            socket.socket.receive(|datagram| datagrams.push(datagram.to_vec())).unwrap();
+            socket.socket.receive(|datagram, _| datagrams.push(datagram.to_vec())).unwrap();
             std::thread::yield_now();
         }
         datagrams
     }
 
     fn is_drained(socket: &mut BoundSocket) -> bool {
-        !socket.socket.receive(|datagram| panic!("received {datagram:?}")).unwrap()
+        !socket.socket.receive(|datagram, _| panic!("received {datagram:?}")).unwrap()
     }
 
     #[test]
@@ -492,7 +499,7 @@ mod tests {
         assert!(send(&mut a, b.address, &vec![vec![7; 1_200]; 50]).is_empty());
         let mut received = 0;
         while received == 0 {
-            b.socket.receive(|_| received += 1).unwrap();
+            b.socket.receive(|_, _| received += 1).unwrap();
         }
         assert_eq!(received, 50);
     }

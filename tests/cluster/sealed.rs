@@ -102,6 +102,8 @@ fn node_with_another_secret_is_ignored() {
     until("warnings on both sides", || {
         warned("odd2:", what) && (warned("odd0:", what) || warned("odd1:", what))
     });
+    let sender = format!("from {} ", cluster.addresses[2]);
+    assert!(warned("odd0:", &sender) || warned("odd1:", &sender), "{:?}", captured_log());
     // The node keeps receiving datagrams that it cannot decrypt, but logs only one warning.
     std::thread::sleep(ms(500));
     assert_eq!(warnings("odd2:", what), 1);
