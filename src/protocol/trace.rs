@@ -152,7 +152,9 @@ impl fmt::Display for TraceEvent {
             TraceEvent::Leader(Some(_)) => write!(f, "follows a leader"),
             TraceEvent::Leader(None) => write!(f, "knows no leader"),
             TraceEvent::Members(_) => write!(f, "the members changed"),
-            TraceEvent::Removed(_) => write!(f, "is no longer a member of its cluster"),
+            TraceEvent::Removed(_) => {
+                write!(f, "is no longer a member of its cluster: stop it, or add it again")
+            }
             TraceEvent::ConfigDrift(differences) => write!(
                 f,
                 "the config file differs from the members of the cluster, and does not change them: \

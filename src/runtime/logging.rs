@@ -280,6 +280,7 @@ impl<'a> EventLogger<'a> {
             let level = match &record.event {
                 TraceEvent::Warning(_)
                 | TraceEvent::Foreign { .. }
+                | TraceEvent::Removed(_)
                 | TraceEvent::ConfigDrift(_)
                 | TraceEvent::NoFirstStart(_)
                 | TraceEvent::NoMajority(_)

@@ -446,6 +446,18 @@ fn removed_member_does_not_report_itself_as_a_member() {
     assert_eq!((status.members.len(), status.fencing_token), (3, None), "{status:?}");
 }
 
+/// A removed node refuses all requests until a person acts.
+#[test]
+fn removed_member_logs_a_warning() {
+    captured_log(); // starts to collect log messages
+    let cluster = ClusterBuilder::voters(1).learners(1).named("leaving").start();
+    cluster.commit_everywhere(0, json!("before"));
+    ask(cluster.node(0), Request::remove_member("leaving1"));
+    until("the warning", || {
+        captured_log().iter().any(|(_, line)| line.starts_with("leaving1: is no longer a member"))
+    });
+}
+
 /// A member without a disk was removed and then restarted without its log. The cluster does not
 /// know the new node id. The node does not return to its old role automatically, but it can be
 /// added.
