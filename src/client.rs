@@ -285,7 +285,9 @@ impl Request {
     ///
     /// Each request is carried out at most once. After [`RequestError::Unknown`], it may have been
     /// carried out, or this may still happen. Check
-    /// [`Status::members`](crate::Status::members) before you repeat the request.
+    /// [`Status::members`](crate::Status::members) before you repeat the request. The leader waits
+    /// 2 s for a new node, and up to 7 s more for the lookup of its host name. With a shorter
+    /// `request_timeout_ms`, the error for a node that does not answer is therefore `Unknown`.
     ///
     /// ```no_run
     /// # let node = kontiki::RaftNode::new("cluster.json", "node0")?;

@@ -326,7 +326,8 @@ impl fmt::Display for RequestError {
             Self::Unknown => f.write_str(
                 "the outcome is unknown: the request may or may not be committed, now or later; if \
                  it has an id, look it up or send it again with the same id; without an id, \
-                 sending it again can commit it twice",
+                 sending it again can commit it twice. Possible causes: no majority, a short \
+                 request_timeout_ms, or a node to be added that does not answer",
             ),
         }
     }

@@ -265,6 +265,17 @@ fn rejected_changes_report_the_reason_and_change_nothing() {
     assert_eq!((after.leader, after.term), (before.leader, before.term));
 }
 
+/// The leader waits 2 s for a new node. Until then the node can still answer and be added.
+#[test]
+fn timeout_while_a_new_node_is_silent_hints_at_the_cause() {
+    let cluster = ClusterBuilder::voters(1).keys(json!({"request_timeout_ms": 1_500})).start();
+    let error = request_error(cluster.node(0), Request::add_member("silent", address()));
+    let text = error.to_string();
+    // On a busy machine, the leader's refusal can arrive first.
+    assert!(error == RequestError::Unknown || error.is_retryable(), "{text}");
+    assert!(text.contains("does not answer"), "{text}");
+}
+
 /// At least one of many simultaneous changes succeeds. Each of the others succeeds or is rejected
 /// with a reason.
 #[test]
