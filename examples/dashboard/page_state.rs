@@ -49,8 +49,8 @@ struct Inner {
     new_entries: VecDeque<Value>,
     /// Last reported role and term of each node.
     roles: Vec<Option<(Role, u64)>>,
-    /// Node id of each node. A new node id means that the node has lost its log.
-    node_ids: Vec<u64>,
+    /// Nodes that have started without a log since the last update.
+    cleared_logs: Vec<usize>,
     /// Changes that are reported by all nodes, but shown only once.
     seen_changes: BTreeSet<(u64, String)>,
 }
@@ -61,7 +61,6 @@ impl PageState {
         let inner = Inner {
             logs: vec![BTreeMap::new(); count],
             roles: vec![None; count],
-            node_ids: vec![0; count],
             ..Inner::default()
         };
         PageState { names: names.to_vec(), pace, began: Instant::now(), inner: Mutex::new(inner) }
@@ -100,9 +99,6 @@ impl PageState {
         let mut inner = self.inner.lock();
         updates.events.try_iter().for_each(|event| self.on_event(&mut inner, now, &event));
         let statuses = cluster.statuses();
-        for (node, status) in statuses.iter().enumerate() {
-            inner.on_status(node, status);
-        }
         for (name, entry) in updates.entries.try_iter() {
             if let Some(node) = self.index_of(&name) {
                 inner.on_entry(node, entry.index, value(node, &entry));
@@ -126,6 +122,7 @@ impl PageState {
             "cuts": cuts,
             "loss": cluster.network.loss_percent(),
             "datagrams": count_datagrams(&updates.datagrams),
+            "cleared": std::mem::take(&mut inner.cleared_logs),
             "entries": std::mem::take(&mut inner.new_entries),
             "events": events,
         });
@@ -227,12 +224,19 @@ impl Inner {
                 json!({"role": role.to_string(), "term": term}),
             );
         }
+        if role == Role::Uninitialized {
+            self.clear_log(node);
+        }
     }
 
-    /// Detects that a node has lost its log, because no event reports this.
-    fn on_status(&mut self, node: usize, status: &Status) {
-        if std::mem::replace(&mut self.node_ids[node], status.node_id) != status.node_id {
-            self.logs[node].retain(|index, _| *index <= status.commit_index);
+    /// Forgets the entries of a node that has no log. If no node has one, a new cluster will use
+    /// the same indexes for other changes.
+    fn clear_log(&mut self, node: usize) {
+        self.logs[node].clear();
+        self.new_entries.retain(|entry| entry[0] != node);
+        self.cleared_logs.push(node);
+        if self.roles.iter().all(|role| matches!(role, Some((Role::Uninitialized, _)))) {
+            self.seen_changes.clear();
         }
     }
 

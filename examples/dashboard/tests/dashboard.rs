@@ -187,6 +187,35 @@ fn node_without_its_log_is_shown_as_a_learner() {
     assert_eq!(browser.problems(), [""; 0]);
 }
 
+/// If all nodes lose their logs, they bootstrap a new cluster, which uses the same indexes again.
+#[test]
+fn new_cluster_is_shown_without_the_old_entries() {
+    let Some((_alone, mut browser, dashboard)) = page(1200, 900) else { return };
+    browser.run("document.querySelector('#send10').click()");
+    browser.until("ten entries", &committed(10, 5));
+    let send = |command: Value| {
+        let origin = format!("Origin: {}\r\n", dashboard.url);
+        assert_eq!(dashboard.send_command(dashboard.host(), &origin, &command), "HTTP/1.1 200 OK");
+    };
+    for action in ["isolate", "restart_without_log"] {
+        (0..5).for_each(|node| send(json!({"do": action, "node": node})));
+    }
+    browser.until("empty logs", "frame.nodes.every(node => node.last === 0)");
+    browser.run("document.querySelector('#events').replaceChildren()");
+    send(json!({"do": "heal"}));
+    let all_up = "frame?.nodes.every(node => node.up.every(up => up))";
+    browser.until("the new cluster", all_up);
+    let values = "logs.flatMap(log => [...log.values()]).filter(e => e.what === 'value').length";
+    assert_eq!(browser.run(values), json!(0));
+    browser.until(
+        "the liveness changes of the new cluster",
+        "document.querySelector('#events').textContent.match(/ is up since/g)?.length >= 5",
+    );
+    browser.open(&dashboard.url, 1200, 900);
+    browser.until("the new page", &format!("typeof logs === 'object' && {all_up}"));
+    assert_eq!(browser.run(values), json!(0));
+}
+
 /// On a phone, the page does not scroll horizontally, every control has a name, and every button is
 /// large enough for a finger.
 #[test]
