@@ -9,6 +9,10 @@ use kontiki::{Replicated, RequestError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+/// Maximum nesting depth of an item. The JSON of the state has at most 127 levels, and an item is
+/// nested more deeply there than in its command. Without a limit, one item can prevent snapshots.
+const MAX_ITEM_DEPTH: usize = 100;
+
 /// The replicated structures.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Shared {
@@ -38,7 +42,7 @@ pub(crate) enum Command {
     CompareAndSet { key: String, expected: Value, new: Value },
     /// Adds a number to a counter, and returns the sum.
     Add(String, i64),
-    /// Appends an item to a queue, and returns its length.
+    /// Appends an item to a queue, and returns its length, or `null` if the item is too deep.
     Push(String, Value),
     /// Takes the first item of a queue. Returns it with a token, or `null` if the queue is empty or
     /// `up_since` is outdated. A worker has one item of a queue at a time, and receives it again
@@ -74,6 +78,7 @@ impl Replicated for Shared {
                 *counter = counter.saturating_add(amount);
                 json!(counter)
             }
+            Command::Push(_, item) if depth(&item) > MAX_ITEM_DEPTH => Value::Null,
             Command::Push(name, item) => {
                 let queue = self.queues.entry(name).or_default();
                 queue.push_back(item);
@@ -123,6 +128,15 @@ impl Replicated for Shared {
         if liveness.up {
             self.up.insert(member.to_string(), liveness.index);
         }
+    }
+}
+
+/// Returns the number of nested arrays and objects.
+fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+        _ => 0,
     }
 }
 

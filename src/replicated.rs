@@ -249,7 +249,8 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 /// # Limits of JSON
 ///
 /// - The keys of maps must be strings or numbers.
-/// - Arrays and objects can be nested up to 127 levels deep.
+/// - Arrays and objects can be nested up to 127 levels deep. A `Value` of a valid command can
+///   exceed this limit as a part of the state, so check its depth in `apply`.
 /// - `f64` and `f32` must be finite. An infinite number or NaN becomes `null`, which only an
 ///   `Option` accepts: `Some(NaN)` becomes `None`.
 /// - `Some(None)`, `Some(())` and `Some(Value::Null)` become `None`, because `Some` adds nothing to

@@ -91,6 +91,22 @@ fn structures_are_shared_by_all_nodes() {
     }
 }
 
+/// An item is nested more deeply in the state than in its command.
+#[test]
+fn deeply_nested_values_do_not_prevent_snapshots() {
+    let [a, _b, _c] = clients::<Shared>();
+    for depth in [100, 101, 124, 125, 126] {
+        let value = (0..depth).fold(Value::Null, |inner, _| json!([inner]));
+        let (key, expected, new) = (depth.to_string(), Value::Null, value.clone());
+        let _ = a.command(Command::CompareAndSet { key, expected, new }).wait();
+        let _ = a.command(Command::Push("jobs".to_string(), value)).wait();
+    }
+    let snapshot = a.query(kontiki::StateMachine::snapshot).wait().expect("an answer");
+    snapshot.expect("a snapshot that can be restored");
+    let length = a.command(Command::Push("jobs".to_string(), json!(1))).wait();
+    assert_eq!(length, Ok(json!(2)), "only the first nested item is accepted");
+}
+
 /// Takes an item for this node, and returns it with its token.
 fn take(client: &Client<Shared>) -> Option<(Value, u64)> {
     let status = client.node().check_committed_entry();
