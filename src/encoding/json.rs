@@ -312,6 +312,15 @@ mod tests {
         check_json(br#"{"not $serde_json::private::RawValue": 1.5}"#).unwrap();
     }
 
+    /// With the feature `arbitrary_precision`, `serde_json` presents a number as this map. The key
+    /// ignores the requested type, as it does here.
+    #[test]
+    fn numbers_of_arbitrary_precision_are_accepted() {
+        let number = [("$serde_json::private::Number", "1.5")].into_iter();
+        let number = de::value::MapDeserializer::<_, de::value::Error>::new(number);
+        JsonChecker::deserialize(number).expect("the key is not a part of the text");
+    }
+
     fn assert_encoded_as_by_serde_json(value: &impl Serialize) {
         let json = encode(value, |json| String::from_utf8(json.to_vec()).unwrap()).unwrap();
         assert_eq!(json, serde_json::to_string(value).unwrap());

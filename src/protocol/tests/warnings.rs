@@ -1,5 +1,5 @@
 //! Warnings of nodes that have no contact with a majority, or wait for a voter at the first start,
-//! and the names in trace events.
+//! warnings about settings, and the names in trace events.
 
 use super::world::{MS, Plan, World};
 use crate::protocol::trace::{TraceEvent, TraceLevel};
@@ -143,4 +143,20 @@ fn trace_events_of_the_algorithm_contain_names() {
     assert!(events.contains(&TraceEvent::Role("c has a newer term".into())), "{events:?}");
     let step = TraceEvent::Step("refuses a pre-vote to b for term 0".into());
     assert!(events.contains(&step), "{events:?}");
+}
+
+/// Pitfall incompatible-settings: a node warns once each time that the settings become wrong.
+#[test]
+fn the_warning_about_settings_is_repeated_after_they_were_correct() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let restarted = (leader + 1) % 3;
+    let (wrong, correct) = (Some(100 * MS), None);
+    for (heartbeat_us, expected) in [(wrong, 1), (wrong, 1), (correct, 1), (wrong, 2)] {
+        world.nodes[restarted].heartbeat_us = heartbeat_us;
+        world.restart(restarted);
+        world.run_for(1_000 * MS);
+        let warnings = world.warnings(leader);
+        let about_settings = warnings.iter().filter(|text| text.contains("cannot work together"));
+        assert_eq!(about_settings.count(), expected, "{warnings:?}");
+    }
 }
