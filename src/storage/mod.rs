@@ -90,8 +90,10 @@
 //! of the log for the writer. `snapshots` reads, saves and chooses snapshots, and `snapshot_file`
 //! writes their files. `inspect` describes all files as text. `node_file` reads and writes the file
 //! `node`. All modules access the files through `fs`, with implementations for the operating system
-//! (`os_fs`) and for a simulated disk (`sim_fs`). `counting_fs` counts the syncs of the WAL.
+//! (`os_fs`) and for a simulated disk (`sim_fs`). `active_segment` writes the newest segment for
+//! `wal`, and `counting_fs` counts its syncs.
 
+mod active_segment;
 mod checked_file;
 mod counting_fs;
 mod error;

@@ -6,18 +6,18 @@ use crate::ids::{Index, NodeId, Term};
 use crate::raft::snapshot::Snapshot;
 use crate::raft::{HardState, PersistedState, WriteBatch};
 
+use super::active_segment::{ActiveSegment, rewrite_unsynced};
 use super::counting_fs::{CountingFiles, SyncCounter};
 use super::error::{IoContext, StorageError};
 use super::file_names::{self, FileKind};
 use super::format::{
-    Checkpoint, Contradiction, FRAMES_AT, Manifest, Origin, Salt, SegmentEnd, SegmentHead,
-    encode_mark, frames_end, initial_chain, mark_positions, segment_len,
+    Checkpoint, Contradiction, FRAMES_AT, Manifest, Origin, SegmentEnd, frames_end, segment_len,
 };
-use super::fs::{FileSystem, ReadFiles, free_space_after, write_new};
+use super::fs::{FileSystem, ReadFiles, free_space_after};
 use super::node_file;
 use super::obsolete;
 use super::record::put_record;
-use super::recovery::{self, LastSegment, RecoveredDir, SegmentInfo};
+use super::recovery::{self, RecoveredDir, SegmentInfo};
 use super::segment::FrameBatch;
 use super::snapshot_file::IncomingSnapshot;
 use super::snapshots::{SnapshotStore, SnapshotWriter};
@@ -26,14 +26,6 @@ use super::term_index::TermIndex;
 /// Length of a segment, unless one batch of records needs more. Disk space is freed in whole
 /// segments.
 pub(super) const SEGMENT_BYTES: u64 = 16 << 20;
-
-/// New blocks are written in units of this size, in bytes, padded with zeros.
-///
-/// A file system updates its metadata when a block is written for the first time, which can cost a
-/// sync as much as the data itself. This constant reduces the number of such syncs. Writing zeros
-/// to the whole segment when it is created would write everything twice, while requests are
-/// waiting.
-const ZERO_FILL_BYTES: u64 = 64 << 10;
 
 /// Returns the size of the blocks in which snapshots are written.
 fn block_bytes(segment_bytes: u64) -> usize {
@@ -64,29 +56,6 @@ pub(crate) struct Wal<F: FileSystem> {
     /// Index of a snapshot of the leader whose file may exist, but whose record is not written yet.
     installing: Option<Index>,
     failure: Option<String>,
-}
-
-struct ActiveSegment<File> {
-    file: File,
-    salt: Salt,
-    len: u64,
-    end: SegmentEnd,
-    /// Everything up to this position was written at least once, possibly as zeros.
-    written: u64,
-    /// Everything up to this position is durable.
-    synced: u64,
-    /// Whether records or marks were written since the last sync.
-    is_dirty: bool,
-    /// The durable position that the last marks contain.
-    marked: u64,
-}
-
-impl<File> ActiveSegment<File> {
-    /// Creates a segment without records. `end` is the position of its first frame.
-    fn new(file: File, salt: Salt, len: u64, end: SegmentEnd) -> ActiveSegment<File> {
-        let (written, synced, marked) = (end.at, end.at, end.at);
-        ActiveSegment { file, salt, len, end, written, synced, is_dirty: false, marked }
-    }
 }
 
 impl<F: FileSystem> Wal<F> {
@@ -179,12 +148,13 @@ impl<F: FileSystem> Wal<F> {
         }
         let active = match &last_segment {
             Some(last_segment) if last_segment.is_clean && orphans.is_empty() => {
-                continue_segment(&files, &mut manifest, last_segment)?
+                ActiveSegment::reopen(&files, &mut manifest, last_segment)?
             }
             _ => {
                 let end =
                     last_segment.map_or(SegmentEnd::default(), |last_segment| last_segment.end);
-                let active = create_segment(&files, &mut manifest, end, checkpoint, segment_bytes)?;
+                let active =
+                    ActiveSegment::create(&files, &mut manifest, end, checkpoint, segment_bytes)?;
                 if old_number > 0 {
                     free_space_after(&files, &file_names::segment(old_number), end.at);
                 }
@@ -228,18 +198,18 @@ impl<F: FileSystem> Wal<F> {
 
     /// Returns whether there is no evidence yet that the last batch is durable.
     pub(crate) fn lacks_mark(&self) -> bool {
-        self.active.marked < self.active.synced && self.failure.is_none()
+        self.active.lacks_mark() && self.failure.is_none()
     }
 
     /// Returns whether records or marks were written that are not durable yet.
     pub(crate) fn has_unsynced(&self) -> bool {
-        self.active.is_dirty && self.failure.is_none()
+        self.active.is_dirty() && self.failure.is_none()
     }
 
     /// Writes the marks for the last batch if they are missing. Should not be called for every
     /// batch, because the next sync then has to write to three disk locations instead of one.
     pub(crate) fn mark(&mut self) -> Result<(), StorageError> {
-        self.unless_failed(Wal::mark_active)
+        self.unless_failed(|wal| wal.active.mark(&wal.files))
     }
 
     /// Removes the files that are no longer needed when the log up to `base` is covered by a
@@ -361,31 +331,10 @@ impl<F: FileSystem> Wal<F> {
     /// Writes the batch to the active segment, or to a new one if it does not fit. `checkpoint` is
     /// the state before the batch.
     fn write_batch(&mut self, checkpoint: Checkpoint) -> Result<(), StorageError> {
-        if self.active.end.at + self.batch.len() > frames_end(self.active.len) {
+        if !self.active.has_room_for(&self.batch) {
             self.rotate(checkpoint, self.batch.len())?;
         }
-        let Wal { files, manifest, active, batch, .. } = self;
-        let (start, mut written) = (active.end, active.written);
-        let end = start.at + batch.len();
-        if end > written {
-            written = end.next_multiple_of(ZERO_FILL_BYTES).min(frames_end(active.len));
-            batch.extend_by_zeros(written - start.at);
-        }
-        let (bytes, end) = batch.seal(&active.salt, start, active.synced);
-        let result = files.write_at(&active.file, start.at, bytes);
-        active.is_dirty = true;
-        let doing = || format!("write {}", newest_segment_path(files, manifest));
-        if start.at > active.synced {
-            // The error may mean that the previous batch is lost.
-            result.doing(doing)?;
-        } else if let Err(error) = result {
-            // Copy-on-write file systems need space even for reserved blocks. All records are
-            // durable, but the system may have lost the marks.
-            active.marked = 0;
-            return Err(error).retryable(doing);
-        }
-        (active.end, active.written) = (end, written);
-        Ok(())
+        self.active.write(&self.files, &mut self.batch)
     }
 
     /// Adds a record to the batch. Panics if the record does not match the log, which would be a
@@ -420,66 +369,29 @@ impl<F: FileSystem> Wal<F> {
         self.sync_active()?;
         let Wal { files, manifest, active, .. } = self;
         let (number, end, last_index) =
-            (manifest.newest_segment, active.end, checkpoint.last_index);
+            (manifest.newest_segment, active.end(), checkpoint.last_index);
         let bytes = match FRAMES_AT + need <= frames_end(self.segment_bytes) {
             true => self.segment_bytes,
             false => segment_len(need),
         };
-        *active = create_segment(files, manifest, end, checkpoint, bytes)?;
+        *active = ActiveSegment::create(files, manifest, end, checkpoint, bytes)?;
         self.segments.push(SegmentInfo::new(manifest.newest_segment, last_index));
         free_space_after(files, &file_names::segment(number), end.at);
         Ok(())
     }
 
-    /// Syncs the active segment. Needs no disk space, unlike `sync_active`. Fails if a restart
-    /// would not find the segment. This is checked even without new records, because the caller may
-    /// next change a directory that now belongs to another process.
-    fn sync_segment(&mut self) -> Result<(), StorageError> {
-        let Wal { files, manifest, active, .. } = self;
-        let name = file_names::segment(manifest.newest_segment);
-        let doing = || format!("sync {}", files.describe(&name));
-        if active.is_dirty {
-            files.sync(&active.file).doing(doing)?;
-            (active.synced, active.is_dirty) = (active.end.at, false);
-        }
-        if !files.is_in_place(&active.file, &name, active.len) {
-            let reason = "it was deleted, moved, replaced or truncated while the node was running, \
-                          or its directory or volume has changed";
-            return Err(io::Error::other(reason)).doing(doing);
-        }
-        Ok(())
-    }
-
+    /// Syncs the active segment. Can need disk space, to replace the file `node`.
     fn sync_active(&mut self) -> Result<(), StorageError> {
-        self.sync_segment()?;
-        if self.manifest.synced <= FRAMES_AT && self.active.synced > FRAMES_AT {
+        self.active.sync(&self.files)?;
+        if self.manifest.synced <= FRAMES_AT && self.active.synced() > FRAMES_AT {
             // The file `node` must state that the segment has records before the first one is
             // acknowledged. Otherwise a segment that lost all its records could be mistaken for an
             // unused one.
             self.replace_manifest(Manifest {
-                synced: self.active.synced,
+                synced: self.active.synced(),
                 ..self.manifest.clone()
             })?;
         }
-        Ok(())
-    }
-
-    /// Writes the marks. They are durable after the next sync.
-    fn mark_active(&mut self) -> Result<(), StorageError> {
-        if !self.lacks_mark() {
-            return Ok(());
-        }
-        let Wal { files, manifest, active, .. } = self;
-        let doing = || format!("write {}", newest_segment_path(files, manifest));
-        for offset in mark_positions(active.len) {
-            let mark = encode_mark(&active.salt, offset, active.synced);
-            match files.write_at(&active.file, offset, &mark).retryable(doing) {
-                // The mark is not necessary. The next call tries again.
-                Err(error) if error.is_shortage() => return Ok(()),
-                done => done?,
-            }
-        }
-        (active.marked, active.is_dirty) = (active.synced, true);
         Ok(())
     }
 
@@ -514,7 +426,7 @@ impl<F: FileSystem> Wal<F> {
         }
         // The installed snapshot and the names of the listed snapshots must be durable before the
         // files that they replace are removed.
-        self.sync_segment()?;
+        self.active.sync(&self.files)?;
         let files = self.files.clone();
         files.sync_dir().doing(|| format!("sync the directory {}", files.describe("")))?;
         let remove = |name: &str| {
@@ -530,7 +442,7 @@ impl<F: FileSystem> Wal<F> {
         if first > self.manifest.first_segment {
             // Update the file `node` before removing the segments, because a crash may undo the
             // removal of some of them.
-            let synced = self.active.synced;
+            let synced = self.active.synced();
             self.replace_manifest(Manifest {
                 first_segment: first,
                 synced,
@@ -544,10 +456,6 @@ impl<F: FileSystem> Wal<F> {
         self.terms.remove_before(base);
         Ok(())
     }
-}
-
-fn newest_segment_path<F: FileSystem>(files: &F, manifest: &Manifest) -> String {
-    files.describe(&file_names::segment(manifest.newest_segment))
 }
 
 /// Creates the file `node` in a new directory. After a crash, the next start repeats this or
@@ -575,74 +483,4 @@ fn create_log<F: FileSystem>(
         orphans: Vec::new(),
         messages: Vec::new(),
     })
-}
-
-/// Creates the next segment durably, then names it in the file `node`. From then on, the segment
-/// must exist.
-fn create_segment<F: FileSystem>(
-    files: &F,
-    manifest: &mut Manifest,
-    previous_end: SegmentEnd,
-    checkpoint: Checkpoint,
-    len: u64,
-) -> Result<ActiveSegment<F::File>, StorageError> {
-    let number = manifest.newest_segment + 1;
-    let name = file_names::segment(number);
-    let head = SegmentHead { node_id: manifest.node_id, number, len, previous_end, checkpoint };
-    let bytes = head.encode();
-    let doing = || format!("create {} ({len} bytes)", files.describe(&name));
-    let new_manifest = Manifest { newest_segment: number, synced: 0, ..manifest.clone() };
-    let create = || {
-        let file = write_new(files, &name, len, &bytes).retryable(doing)?;
-        files.sync_dir().doing(doing)?;
-        node_file::write(files, &new_manifest).map(|()| file)
-    };
-    let file = create().inspect_err(|error| {
-        if error.is_shortage() {
-            // The file `node` is unchanged. Space for it is needed to remove the old segments.
-            let _ = files.remove(&name);
-        }
-    })?;
-    *manifest = new_manifest;
-    let end = SegmentEnd { at: FRAMES_AT, chain: initial_chain(&bytes) };
-    Ok(ActiveSegment::new(file, head.salt(), len, end))
-}
-
-/// Opens the newest segment for further records. Its records must be durable.
-fn continue_segment<F: FileSystem>(
-    files: &F,
-    manifest: &mut Manifest,
-    last_segment: &LastSegment,
-) -> Result<ActiveSegment<F::File>, StorageError> {
-    if last_segment.end.at > manifest.synced.max(FRAMES_AT) {
-        // The node relies on the recovered records, so there must be evidence that they are durable.
-        manifest.synced = last_segment.end.at;
-        node_file::write(files, manifest)?;
-    }
-    let name = file_names::segment(manifest.newest_segment);
-    let file = files.open(&name).doing(|| format!("open {}", files.describe(&name)))?;
-    let LastSegment { len, end, .. } = *last_segment;
-    let salt = Salt::new(manifest.node_id, manifest.newest_segment);
-    Ok(ActiveSegment::new(file, salt, len, end))
-}
-
-/// Makes the recovered records durable by writing them again. They may exist only in the page
-/// cache: if a sync of the previous process failed, the system may consider these bytes as written,
-/// and no later sync would write them.
-fn rewrite_unsynced<F: FileSystem>(
-    files: &F,
-    number: u64,
-    last_segment: &LastSegment,
-) -> Result<(), StorageError> {
-    let name = file_names::segment(number);
-    let (from, bytes) = &last_segment.unsynced;
-    if bytes.is_empty() {
-        return Ok(());
-    }
-    let rewrite_unsynced = || -> io::Result<()> {
-        let file = files.open(&name)?;
-        files.write_at(&file, *from, bytes)?;
-        files.sync(&file)
-    };
-    rewrite_unsynced().doing(|| format!("rewrite {} from byte {from} on", files.describe(&name)))
 }
