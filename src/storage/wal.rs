@@ -220,9 +220,14 @@ impl<F: FileSystem> Wal<F> {
     }
 
     /// Returns the path of a file that a restart needs, but that another program has deleted.
-    /// Returns `None` if there is none, or if the directory cannot be listed.
+    /// Returns `None` if there is none, or if the directory exists but cannot be listed.
     pub(crate) fn missing_file(&self) -> Option<String> {
-        let listing = recovery::list(&self.files).ok()?;
+        let listing = match recovery::list(&self.files) {
+            Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                return Some(self.files.describe(""));
+            }
+            listing => listing.ok()?,
+        };
         let mut segments = self.manifest.first_segment..=self.manifest.newest_segment;
         let needs_snapshot = self.segments.first().is_some_and(|info| info.index_before > Index(0))
             || self.segments.iter().any(|info| info.installs_snapshot);

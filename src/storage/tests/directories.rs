@@ -415,6 +415,16 @@ fn a_sync_fails_if_a_restart_would_not_find_the_records() {
     }
 }
 
+/// An idle node does not sync, so only this check notices the loss.
+#[cfg(unix)]
+#[test]
+fn a_deleted_directory_is_reported() {
+    let temporary = TempDir::new("gone");
+    let wal = real_log(&temporary.0);
+    fs::remove_dir_all(&temporary.0).unwrap();
+    assert_eq!(wal.missing_file(), Some(temporary.0.display().to_string()));
+}
+
 #[cfg(unix)]
 #[test]
 fn no_segment_is_created_in_the_new_directory_of_another_process() {
