@@ -119,10 +119,14 @@ impl<'a> EventLogger<'a> {
 
     pub(super) fn log_started(&self, socket: &BoundSocket) {
         let BoundSocket { address, receive_buffer_bytes, send_buffer_bytes, .. } = socket;
-        let text = format!(
+        let mut text = format!(
             "listening on {address}, receive buffer {receive_buffer_bytes} bytes, send buffer \
-             {send_buffer_bytes} bytes"
+             {send_buffer_bytes} bytes, datagrams per send: {}",
+            socket.socket.max_group_len()
         );
+        if let Some(error) = &socket.offload_error {
+            text += &format!("; the system refused a socket option: {error}");
+        }
         log_while_stopped(self.mailbox, Level::Info, &text);
     }
 

@@ -110,6 +110,8 @@ pub struct BoundSocket {
     pub send_buffer_bytes: usize,
     /// Whether the system may split a datagram into IP fragments.
     pub may_fragment: bool,
+    /// The reason why this is a plain socket, if it is one.
+    pub offload_error: Option<io::Error>,
 }
 
 /// Binds a socket to this port on all interfaces, for IPv4 and, if the system supports it, IPv6.
@@ -157,12 +159,16 @@ fn bind_socket(
     enable_offload: fn(&Socket) -> io::Result<UdpSocketState>,
 ) -> io::Result<BoundSocket> {
     let mut socket = bind_plain(address, buffer_bytes)?;
-    let offload = enable_offload(&socket).ok();
-    if offload.is_none() {
-        // Some options may be set. With receive coalescing, datagrams would lose their boundaries.
-        drop(socket);
-        socket = bind_plain(address, buffer_bytes)?;
-    }
+    let (offload, offload_error) = match enable_offload(&socket) {
+        Ok(offload) => (Some(offload), None),
+        Err(error) => {
+            // Some options may be set. With receive coalescing, datagrams would lose their
+            // boundaries.
+            drop(socket);
+            socket = bind_plain(address, buffer_bytes)?;
+            (None, Some(error))
+        }
+    };
     let receive_buffer_bytes = socket.recv_buffer_size()?;
     let send_buffer_bytes = socket.send_buffer_size()?;
     let families = AddressFamilies::of(address);
@@ -172,7 +178,14 @@ fn bind_socket(
     let address = socket.local_addr()?;
     let received = vec![0; RECEIVE_BUFFERS * MAX_DATAGRAM_BYTES];
     let socket = DatagramSocket { socket, families, offload, received };
-    Ok(BoundSocket { socket, address, receive_buffer_bytes, send_buffer_bytes, may_fragment })
+    Ok(BoundSocket {
+        socket,
+        address,
+        receive_buffer_bytes,
+        send_buffer_bytes,
+        may_fragment,
+        offload_error,
+    })
 }
 
 fn bind_plain(address: SocketAddr, buffer_bytes: usize) -> io::Result<Socket> {
@@ -284,7 +297,7 @@ impl DatagramSocket {
     }
 
     /// Returns the number of datagrams that one system call can send.
-    fn max_group_len(&self) -> usize {
+    pub fn max_group_len(&self) -> usize {
         self.offload.as_ref().map_or(1, UdpSocketState::max_gso_segments)
     }
 

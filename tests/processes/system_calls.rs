@@ -2,15 +2,18 @@
 //! injects these errors into a node in a separate process.
 
 use std::env;
-use std::process::Command;
+use std::io::Write;
+use std::process::{Command, Stdio};
 
 use crate::common::captured_log::captured_log;
+use crate::common::processes::Cluster;
+use crate::common::program::example;
 use crate::common::single::{single_node_config, start_node};
 use crate::common::skipped::skipped;
 use crate::common::temp_dir::TempDir;
 use crate::common::{ask, until};
 use kontiki::Event;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Environment variable with the data folder of the traced node.
 const DATA_DIR: &str = "KONTIKI_SYSTEM_CALLS_DATA_DIR";
@@ -42,16 +45,42 @@ fn a_traced_node() {
     }
 }
 
-/// Runs `a_traced_node` with this fault. Returns what it printed, or `None` without `strace`.
-fn traced_node_with(fault: &str) -> Option<String> {
-    let folder = TempDir::new();
+/// Returns a command that runs its arguments with this fault, or `None` without `strace`.
+fn strace(fault: &str) -> Option<Command> {
     let probe = Command::new("strace").args(["--output=/dev/null", "--", "true"]).output();
     if !probe.is_ok_and(|probe| probe.status.success()) {
         skipped("strace is not installed or cannot trace processes here");
         return None;
     }
-    let output = Command::new("strace")
-        .args(["--follow-forks", "--quiet=all", "--output=/dev/null", "--inject", fault, "--"])
+    let mut strace = Command::new("strace");
+    strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "--inject", fault, "--"]);
+    Some(strace)
+}
+
+/// Commits one value with the example `node`, these config keys and this fault. Returns its log at
+/// level `info`, or `None` without `strace`.
+fn log_of_example_with(keys: Value, fault: &str) -> Option<String> {
+    let cluster = Cluster::with_names(&["single"], keys).durable();
+    let mut node = strace(fault)?
+        .arg(example("node"))
+        .args(cluster.arguments("single"))
+        .env("RUST_LOG", "info")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("strace is installed");
+    writeln!(node.stdin.take().expect("a pipe"), "1").expect("the node runs");
+    let output = node.wait_with_output().expect("the node ends");
+    let logged = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok "), "no reply: {logged}");
+    Some(logged)
+}
+
+/// Runs `a_traced_node` with this fault. Returns what it printed, or `None` without `strace`.
+fn traced_node_with(fault: &str) -> Option<String> {
+    let folder = TempDir::new();
+    let output = strace(fault)?
         .arg(env::current_exe().expect("the path of this program"))
         .args(["--exact", "system_calls::a_traced_node", "--nocapture"])
         .env(DATA_DIR, folder.path().join("data"))
@@ -81,6 +110,14 @@ fn node_warns_if_directories_cannot_be_synced() {
         let warnings = printed.lines().filter(|line| line.contains("cannot sync directories"));
         assert_eq!(warnings.count(), 2, "expected one warning per start: {printed}");
     }
+}
+
+/// A sandbox can refuse socket options. The node is then slower, so the operator must see why.
+#[test]
+fn node_logs_why_it_uses_a_plain_socket() {
+    let Some(logged) = log_of_example_with(json!({}), "setsockopt:error=EPERM") else { return };
+    let expected = "datagrams per send: 1; the system refused a socket option: ";
+    assert!(logged.contains(expected), "{logged}");
 }
 
 /// Pitfall temporary-shortage: a program that has too many threads may be unable to create another
