@@ -641,6 +641,10 @@ mod tests {
         let before = counter.get();
         wal.snapshot_writer().save(&snapshot_at(5)).expect("no error");
         assert_eq!(counter.get(), before);
+
+        let install = Some(snapshot_at(6));
+        wal.append(&[WriteBatch { install, ..WriteBatch::default() }]).expect("no error");
+        assert!(counter.get() > before, "the log thread saves the snapshot of a leader");
     }
 
     /// Each attempt syncs a new segment and the directory, but the file `node` has no space. The
@@ -667,6 +671,50 @@ mod tests {
         drop(sender);
         assert!(write_log(&mailbox, 1, &mut wal, &queue).is_err_and(|it| it.is_shortage()));
         assert_eq!(wal.sync_counter().get() - before, 2, "only the first attempt counts");
+    }
+
+    #[test]
+    fn syncs_are_counted_again_after_a_shortage() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+        let (mut wal, _) = opened.expect("a new log");
+        // The first write must replace the file `node`.
+        fill_disk(&files);
+        let hard = Some(HardState { term: Term(1), ..HardState::default() });
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        let write = WriteBatch { hard, ..WriteBatch::default() };
+        sender.send(DiskRequest::Write(vec![write.clone()])).expect("a queue");
+        std::thread::scope(|scope| {
+            scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue).expect("no error"));
+            let (_sender, input) = (sender, mailbox.inputs().recv_timeout(Duration::from_secs(20)));
+            assert!(matches!(input, Ok(NodeInput::OfRun(_, RunInput::Shortage(..)))));
+            files.set_size_limit(None);
+        });
+        let before = wal.sync_counter().get();
+        wal.append(&[write]).and_then(|()| wal.sync()).expect("no error");
+        assert_eq!(wal.sync_counter().get(), before + 1);
+    }
+
+    /// The queue of a busy node is never empty.
+    #[test]
+    fn a_busy_log_thread_reports_a_deleted_file_once() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+        let (mut wal, _) = opened.expect("a new log");
+        files.remove("node").expect("no error");
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        let mut check =
+            FileCheck { mailbox: &mailbox, run: 1, due_at: Instant::now(), reported: None };
+        for _ in 0..2 {
+            let now = Instant::now();
+            check.due_at = now;
+            sender.send(DiskRequest::Trim(Index(1))).expect("a queue");
+            next_request(&mut wal, &queue, &mut check).expect("no error");
+            assert!(check.due_at >= now + FILE_CHECK_INTERVAL, "the next check is too early");
+        }
+        assert_eq!(mailbox.inputs().len(), 1);
     }
 
     /// The event loop can detect a contradiction before it learns that the disk has failed.

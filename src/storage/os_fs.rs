@@ -395,6 +395,17 @@ mod tests {
         fs::remove_dir_all(&dir).unwrap();
     }
 
+    /// A child process has copies of all open files until it starts its program.
+    #[test]
+    fn copies_of_the_handles_do_not_keep_the_directory_locked() {
+        let dir = std::env::temp_dir().join(format!("kontiki-{}-copies", std::process::id()));
+        let files = OsFiles::new(&dir).unwrap();
+        let _copies = [&files.0.dir, &files.0.lock].map(|file| file.try_clone().unwrap());
+        drop(files);
+        drop(OsFiles::new(&dir).unwrap());
+        fs::remove_dir_all(&dir).unwrap();
+    }
+
     /// Pitfall directory-sync-unsupported: a disk error during the sync of a directory is not
     /// mistaken for an unsupported operation.
     #[test]

@@ -532,6 +532,19 @@ mod tests {
         assert!(is_drained(&mut plain));
     }
 
+    /// After `false`, the event loop waits for an event, which only a new datagram causes.
+    #[test]
+    fn a_plain_socket_is_not_drained_after_one_datagram() {
+        let refuse = |_: &Socket| Err(ErrorKind::Other.into());
+        let mut plain = bind_socket(any_port(), 200_000, refuse).unwrap();
+        let mut other = bind(any_port()).unwrap();
+        assert!(send(&mut other, plain.address, &[vec![1], vec![2]]).is_empty());
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while !plain.socket.receive(|datagram, _| assert_eq!(datagram, [1])).unwrap() {
+            assert!(Instant::now() < deadline, "no datagram in 10 s");
+        }
+    }
+
     /// Linux can refuse such a group like one that the interface does not support.
     #[test]
     fn datagrams_that_cannot_be_sent_do_not_disable_offload() {

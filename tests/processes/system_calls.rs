@@ -112,6 +112,31 @@ fn node_warns_if_directories_cannot_be_synced() {
     }
 }
 
+/// Old kernels lack `statx`, and some sandboxes deny it. This does not show that a file is gone.
+#[test]
+fn node_continues_without_statx() {
+    for error in ["ENOSYS", "EPERM"] {
+        traced_node_with(&format!("statx:error={error}"));
+    }
+}
+
+/// The lock file is enough on a file system that cannot lock directories.
+#[test]
+fn node_starts_if_only_files_can_be_locked() {
+    // The first call locks the file, and the second one the directory.
+    traced_node_with("flock:error=ENOLCK:when=2");
+}
+
+/// The first write needs three syncs. Together they take longer than the timeout of one second.
+#[test]
+fn disk_is_not_stalled_while_its_syncs_complete() {
+    let keys = json!({"heartbeat_ms": 20, "election_timeout_ms": [100, 200]});
+    // The real syncs are skipped, so that their duration does not matter.
+    let fault = "fsync,fdatasync:retval=0:delay_enter=450ms";
+    let Some(logged) = log_of_example_with(keys, fault) else { return };
+    assert!(!logged.contains("has not completed a write"), "{logged}");
+}
+
 /// A sandbox can refuse socket options. The node is then slower, so the operator must see why.
 #[test]
 fn node_logs_why_it_uses_a_plain_socket() {

@@ -282,6 +282,24 @@ fn a_deleted_file_is_reported_if_a_restart_needs_it() {
     }
 }
 
+/// The snapshot of a leader replaces the log, even if the first segment still exists.
+#[test]
+fn a_deleted_snapshot_of_the_leader_is_reported() {
+    let (files, mut wal) = new_log();
+    let install = Some(snapshot(Index(5), Term(1)));
+    wal.append(&[WriteBatch { install, ..WriteBatch::default() }]).unwrap();
+    assert_eq!(wal.missing_file(), None);
+    files.remove(&file_names::snapshot(Index(5), Term(1))).unwrap();
+    assert_eq!(wal.missing_file(), Some(files.describe("snapshot-*")));
+}
+
+#[test]
+fn the_renamed_file_of_a_contradicted_node_is_not_reported_as_deleted() {
+    let (files, wal) = new_log();
+    node_file::rename_contradicted(&files).unwrap();
+    assert_eq!(wal.missing_file(), None);
+}
+
 /// An operator may have deleted an old segment to free disk space.
 #[test]
 fn trimming_ignores_files_that_are_already_deleted() {
@@ -435,6 +453,20 @@ fn no_segment_is_created_in_the_new_directory_of_another_process() {
     let long = append(1, vec![entry(1, &[3; SMALL_SEGMENT_BYTES as usize])]);
     assert!(first.append(&[long]).is_err());
     assert!(!temporary.0.join("log-2").exists());
+}
+
+/// An error other than "not found" says nothing about the file. Here, the path is a loop of links.
+#[cfg(unix)]
+#[test]
+fn a_sync_fails_after_another_error_only_if_the_segment_has_no_name() {
+    let temporary = TempDir::new("loop");
+    let (dir, moved) = (temporary.0.join("data"), temporary.0.join("moved"));
+    let mut wal = real_log(&dir);
+    fs::rename(&dir, &moved).and_then(|()| std::os::unix::fs::symlink(&dir, &dir)).unwrap();
+    wal.sync().unwrap();
+    assert_eq!(wal.missing_file(), None);
+    fs::remove_dir_all(&moved).unwrap();
+    assert!(wal.sync().is_err());
 }
 
 /// A deployment may switch a link to another one that leads to the same directory.
