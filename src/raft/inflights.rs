@@ -76,9 +76,9 @@ pub struct Inflights {
 /// The first appends in flight, which the follower has received, but not synced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Received {
-    count: usize,
+    /// Their size, according to the last reply to a heartbeat.
     bytes: usize,
-    /// When the follower last reported that the first append waits for its disk.
+    /// When the follower last reported that an append waits for its disk.
     reported_at: Time,
 }
 
@@ -95,21 +95,19 @@ impl Inflights {
         self.slots.len() < MAX_APPENDS && (fits || self.slots.is_empty())
     }
 
-    /// Records that the follower has received the entries up to `index`.
+    /// Records that the follower has received the entries up to `index`. This replaces earlier
+    /// reports: a follower that was a candidate in the meantime needs the appends again.
     pub fn on_received(&mut self, index: Index, now: Time) {
-        let is_received = |one: &&InflightSlot| one.sent.last <= index;
-        while let Some(one) = self.slots.get(self.received.count).filter(is_received) {
-            self.received.count += 1;
-            self.received.bytes += one.sent.bytes;
-        }
-        if self.slots.front().filter(is_received).is_some() {
+        let received = self.slots.iter().take_while(|one| one.sent.last <= index);
+        self.received.bytes = received.map(|one| one.sent.bytes).sum();
+        if self.received.bytes > 0 {
             self.received.reported_at = now;
         }
     }
 
-    /// Returns when the follower last reported that the first append waits for its disk.
-    pub fn received_at(&self) -> Option<Time> {
-        (self.received.count > 0).then_some(self.received.reported_at)
+    /// Returns when the follower last reported that an append waits for its disk.
+    pub fn received_at(&self) -> Time {
+        self.received.reported_at
     }
 
     /// Returns the first append, which starts after the last matching entry.
@@ -229,10 +227,7 @@ impl Inflights {
                 break;
             }
             self.bytes -= sent.bytes;
-            if self.received.count > 0 {
-                self.received.count -= 1;
-                self.received.bytes -= sent.bytes;
-            }
+            self.received.bytes = self.received.bytes.saturating_sub(sent.bytes);
             self.lost -= usize::from(state == InflightState::Lost);
             if sent.seq == seq && state != InflightState::Rejected {
                 left_at = Some(sent.at);

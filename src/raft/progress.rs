@@ -34,7 +34,7 @@
 //!
 //! The transport repeats the lost parts of a message that is longer than a datagram. The leader
 //! therefore waits at least two seconds for the reply to such a message. The timeout starts again
-//! whenever the reply to a heartbeat shows that the append waits for the follower's disk.
+//! whenever the reply to a heartbeat shows that an append waits for the follower's disk.
 //!
 //! After two timeouts in a row, the leader sends no more entries until the follower replies to a
 //! heartbeat. So a dead follower costs only heartbeats.
@@ -530,17 +530,11 @@ impl Progress {
         let (_, sent_at, bytes) = self.oldest_in_flight()?;
         let least_us = if bytes > self.datagram_bytes { LONG_REPLY_TIMEOUT_US } else { 0 };
         // An append that waits for the follower's disk is not lost.
-        let received_at = match &self.state {
-            ProgressState::Replicate(inflights) => inflights.received_at(),
-            ProgressState::Probe { .. } | ProgressState::Snapshot(_) | ProgressState::Lost(..) => {
-                None
-            }
+        let since = match &self.state {
+            ProgressState::Replicate(inflights) => sent_at.max(inflights.received_at()),
+            _ => sent_at,
         };
-        Some(
-            sent_at
-                .max(received_at.unwrap_or_default())
-                .plus(self.reply_timeout_us().max(least_us)),
-        )
+        Some(since.plus(self.reply_timeout_us().max(least_us)))
     }
 
     /// Handles a timeout if one is due. Returns whether there was one.

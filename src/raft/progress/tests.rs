@@ -502,3 +502,51 @@ fn a_suspension_does_not_change_the_round_trip_time() {
     progress.on_matched(4, Index(3), Time(3_600_000_000));
     assert_eq!(progress.round_trip, measured);
 }
+
+/// Returns a follower that has received, but not synced, a whole window in the appends 2 and 3.
+fn waiting_for_its_disk() -> Progress {
+    let mut progress = replicating();
+    progress.on_sent(2, Index(1), MIN_WINDOW / 2, Time(2_000));
+    progress.on_sent(3, Index(2), MIN_WINDOW / 2, Time(2_000));
+    assert!(!progress.may_send(true), "the window is full");
+    progress.on_heartbeat_reply(4, Index(2), Time(3_000));
+    assert!(progress.may_send(true), "the window is empty");
+    progress
+}
+
+/// The follower was a candidate in the meantime, so it has to verify the entries again.
+#[test]
+fn received_appends_fill_the_window_if_they_are_sent_again() {
+    let mut progress = waiting_for_its_disk();
+    progress.on_heartbeat_reply(5, Index(0), Time(4_000));
+    assert_eq!(resend_lost(&mut progress, 6, Time(4_000)), [(1, 1), (2, 2)]);
+    assert!(!progress.may_send(true));
+}
+
+#[test]
+fn a_received_append_makes_no_more_room_when_it_is_synced() {
+    let mut progress = waiting_for_its_disk();
+    progress.on_sent(5, Index(3), MIN_WINDOW - 1, Time(3_000));
+    progress.on_matched(2, Index(1), Time(4_000));
+    assert!(progress.may_send(true));
+    progress.on_sent(6, Index(4), 1, Time(4_000));
+    assert!(!progress.may_send(true));
+}
+
+#[test]
+fn the_largest_window_can_be_filled() {
+    let mut progress = replicating();
+    progress.set_window(MAX_WINDOW);
+    progress.on_sent(2, Index(1), MAX_WINDOW - 1, Time(2_000));
+    assert!(progress.may_send(true));
+}
+
+#[test]
+fn only_replies_that_confirm_the_first_append_restart_the_timeout() {
+    let mut progress = waiting_for_its_disk();
+    progress.on_heartbeat_reply(5, Index(1), Time(9_000));
+    assert_eq!(progress.deadline(), Some(Time(9_000 + MIN_REPLY_TIMEOUT_US)));
+    // This heartbeat is older than the appends.
+    progress.on_heartbeat_reply(1, Index(0), Time(10_000));
+    assert_eq!(progress.deadline(), Some(Time(9_000 + MIN_REPLY_TIMEOUT_US)));
+}
