@@ -90,7 +90,12 @@ impl Protocol {
         }
     }
 
-    /// Returns for how long the disk has completed no write, in microseconds. Returns `None` if the
+    #[cfg(test)]
+    pub fn log_syncs(&self) -> u64 {
+        self.stalls.log_syncs
+    }
+
+    /// Returns for how long the disk has made no progress, in microseconds. Returns `None` if the
     /// disk is not stalled.
     pub fn disk_stalled_for(&self, now: Time) -> Option<u64> {
         let waiting_us = now.since(self.disk_silent_since()?);

@@ -223,6 +223,19 @@ mod tests {
         assert!(encoder.short_appends.bytes.is_empty());
     }
 
+    /// Followers can have datagrams of different sizes, and a node can lead twice in one flush.
+    #[test]
+    fn appends_at_the_same_index_can_have_different_entries() {
+        let mut encoder = MessageEncoder::default();
+        for (term, count) in [(2, 4), (2, 3), (3, 3)] {
+            let mut append = append(1, 1).append().expect("an append").clone();
+            append.term = Term(term);
+            append.entries.to_mut().truncate(count);
+            append.entries.to_mut()[count - 1].term = append.term;
+            assert_short_encoding(&mut encoder, &RaftMessage::AppendEntries(append).into());
+        }
+    }
+
     #[test]
     fn the_number_of_kept_short_appends_is_limited() {
         let mut encoder = MessageEncoder::default();

@@ -125,3 +125,41 @@ fn a_node_id_is_not_verified_under_a_second_name() {
         assert_eq!(peer.expect("it is in the config").verified, None, "owner {owner}");
     }
 }
+
+/// The disks of the voters hang, so they start no elections. A cluster can have many learners and
+/// former members, and their answers would not help.
+#[test]
+fn a_voter_without_a_leader_challenges_only_the_voters_once_per_second() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(1));
+    let (voter, former) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.remove(leader, former);
+    world.run_for(5_000 * MS);
+    assert_eq!(challenged_in(&mut world, leader, 3_000 * MS), [0; 0], "there is a leader");
+    world.nodes.iter_mut().for_each(|node| node.holds_writes = true);
+    world.propose(leader, "x");
+    world.run_until(2_000 * MS, "no leader", |world| world.leaders().is_empty());
+    assert_eq!(challenged_in(&mut world, voter, 2_000 * MS), [0; 0], "most elections are shorter");
+    assert_eq!(challenged_in(&mut world, voter, 5_000 * MS), [leader; 5]);
+}
+
+/// Runs the world for this time. Returns the receivers of the challenges of a node.
+fn challenged_in(world: &mut World, node_index: usize, duration_us: u64) -> Vec<usize> {
+    world.sent = Some(Vec::new());
+    world.run_for(duration_us);
+    let sent = world.sent.iter().flatten().filter(|flight| flight.from == node_index);
+    sent.filter(|flight| flight.envelope.to == Envelope::ANYONE).map(|flight| flight.to).collect()
+}
+
+/// After a crash, the node could join another cluster with the same node id.
+#[test]
+fn a_node_sends_no_hello_until_its_cluster_is_durable() {
+    let mut world = World::new(Plan::voters(2));
+    world.nodes[0].holds_writes = true;
+    world.start_nodes(0..2);
+    let has_cluster = |world: &World| world.protocol(0).hard_state().cluster.is_some();
+    world.run_until(2_000 * MS, "the bootstrap", has_cluster);
+    world.sent = Some(Vec::new());
+    world.run_for(1_000 * MS);
+    let senders: Vec<_> = world.sent.iter().flatten().map(|flight| flight.from).collect();
+    assert!(senders.contains(&1) && !senders.contains(&0), "{senders:?}");
+}

@@ -188,6 +188,19 @@ fn each_sync_of_a_long_write_restarts_the_timeout() {
     assert_ne!(world.role(leader), Some(Role::Leader));
 }
 
+/// The event loop reports the number of syncs in each iteration.
+#[test]
+fn an_unchanged_number_of_syncs_does_not_restart_the_timeout() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(1));
+    world.nodes[leader].holds_writes = true;
+    assert!(world.propose(leader, "hangs"));
+    for _ in 0..3 {
+        world.step(leader, |protocol, now| protocol.set_log_syncs(1, now));
+        world.run_for(DISK_STALL_TIMEOUT_US / 2);
+    }
+    assert_eq!(world.role(leader), Some(Role::Follower));
+}
+
 /// Otherwise the node would warn once for each sync, and start elections in between.
 #[test]
 fn a_sync_does_not_end_a_stall() {
@@ -276,6 +289,19 @@ fn at_most_4_mib_wait_for_the_disk_of_a_follower() {
     assert_eq!(protocol.log().last_index().0 - protocol.writes().durable().0, 4 * 16);
     let mut sent = world.sent.iter().flatten().filter_map(|it| it.envelope.message.raft());
     assert!(!sent.any(|message| matches!(message, RaftMessage::AppendEntries(_))));
+}
+
+/// The append does not time out, because each reply to a heartbeat shows that it has arrived.
+#[test]
+fn a_heartbeat_replaces_the_lost_acknowledgement_of_a_slow_disk() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(2));
+    let follower = 1 - leader;
+    world.nodes[follower].holds_writes = true;
+    assert!(world.propose(leader, &"x".repeat(10_000)));
+    world.run_for(3_000 * MS);
+    assert!(world.complete(follower));
+    assert!(!world.take_messages(|flight| flight.from == follower).is_empty());
+    world.run_until(40 * MS, "the commit", World::has_committed_all);
 }
 
 /// A follower receives heartbeats, so none of its other deadlines expires. It must still warn once

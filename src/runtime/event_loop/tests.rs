@@ -46,15 +46,42 @@ fn replies_that_no_client_waits_for_are_returned() {
     assert_eq!(reply_to_clients(&mut output, &Recorder::default(), Time(0)), [answer]);
 }
 
+/// Returns the config, the poll and the mailbox of "a", the only node of a cluster.
+fn single_node() -> (Config, Poll, Arc<Mailbox>) {
+    let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let poll = Poll::new().unwrap();
+    let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
+    (Config::new([("a", free)]).unwrap(), poll, Arc::new(Mailbox::new("a", waker, None)))
+}
+
+#[test]
+fn the_syncs_of_the_log_reach_the_protocol() {
+    let dir = std::env::temp_dir().join(format!("kontiki-{}-syncs", std::process::id()));
+    let _ = std::fs::remove_dir_all(&dir);
+    let (config, mut poll, mailbox) = single_node();
+    let config = config.with(serde_json::json!({ "data_dir": dir })).unwrap();
+    let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
+    let mut event_loop = EventLoop::new(&mailbox, &config, resources, &mut None, 1).unwrap();
+    mailbox.mark_running(1);
+    // The only voter bootstraps the cluster.
+    event_loop.engine.tick(Time(0));
+    event_loop.engine.flush(&mut event_loop.output, Time(0));
+    assert!(event_loop.process_output(Time(0)).is_ok());
+    let input = mailbox.inputs().recv_timeout(Duration::from_secs(20));
+    assert!(matches!(input, Ok(NodeInput::OfRun(1, RunInput::Written(_)))), "no write in 20 s");
+    mailbox.request_stop();
+
+    let reason = event_loop.run(&mut poll);
+    assert!(event_loop.engine.raft().log_syncs() > 0);
+    event_loop.shut_down(reason);
+    let _ = std::fs::remove_dir_all(&dir);
+}
+
 /// The event loop takes both inputs in one iteration, so it ends before it checks for failures.
 #[test]
 fn an_error_of_the_state_machine_just_before_a_stop_is_reported() {
-    let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let nodes = serde_json::json!({"nodes": {"a": {"ip": free.ip(), "port": free.port()}}});
-    let config = Config::try_from(nodes).unwrap().on_commit(|_, _| {});
-    let mut poll = Poll::new().unwrap();
-    let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
-    let mailbox = Arc::new(Mailbox::new("a", waker, None));
+    let (config, mut poll, mailbox) = single_node();
+    let config = config.on_commit(|_, _| {});
     let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
     let mut event_loop = EventLoop::new(&mailbox, &config, resources, &mut None, 1).unwrap();
     mailbox.mark_running(1);
