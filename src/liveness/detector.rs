@@ -22,6 +22,10 @@
 //!
 //! - The suspected member does not count for the majority. So a leader that was suspended, or that
 //!   is cut off, reports nobody.
+//! - A queue on the leader's link delays the replies of all members. So a member is suspected only
+//!   if it is *behind*: a majority has answered a message that is more than one heartbeat newer.
+//!   A learner must also be behind to be probed, because the probes to many learners would keep the
+//!   queue full. Voters are always probed, because the leader needs their replies to keep its role.
 //! - If the leader itself runs late, or if most members become silent at the same time, the problem
 //!   is probably on its side. It then reports no silent member as down for one `failure_timeout`.
 //!   At least the same time must pass before it can suspend its reports again.
@@ -118,6 +122,8 @@ pub struct ClusterView<'a> {
     pub acked: Vec<(NodeId, u64)>,
     /// The number of voters in a majority.
     pub majority: usize,
+    /// When the leader sent the last round of messages that a majority has answered.
+    pub quorum_at: Time,
     /// The number of the last message that the leader has sent.
     pub last_seq: u64,
     pub commit_index: Index,
@@ -133,6 +139,7 @@ pub struct MemberView<'a> {
     pub node_id: NodeId,
     /// The boot id of its verified instance.
     pub boot_id: Option<BootId>,
+    pub is_voter: bool,
     /// Its last reply.
     pub contact: Contact,
     /// The agreed liveness of the member with this name. If the member was replaced and the
@@ -162,6 +169,9 @@ struct Context<'a> {
     now: Time,
     timeout_us: u64,
     overdue_after_us: u64,
+    /// A member is behind if a majority has answered a message that is this much newer than the last
+    /// one that the member has answered, in microseconds.
+    behind_after_us: u64,
     /// Time that a suspected member has to answer the confirming round, in microseconds.
     grace_us: u64,
     is_suspended: bool,
@@ -259,6 +269,7 @@ impl FailureDetector {
             now,
             timeout_us,
             overdue_after_us: overdue_after_us(self.heartbeat_us),
+            behind_after_us: overdue_after_us(self.heartbeat_us) - self.heartbeat_us,
             grace_us: self.heartbeat_us.min(timeout_us / 2),
             is_suspended,
         };
@@ -420,15 +431,18 @@ impl Context<'_> {
             assessment.entries.extend(Some(down).filter(|_| may_propose));
             return None;
         }
+        let is_behind =
+            self.view.quorum_at.since(health.silent_since(contact)) >= self.behind_after_us;
         let next_at = if silence_us >= self.overdue_after_us {
-            let is_probed = silence_us - self.overdue_after_us < PROBED_FOR_US;
+            let is_probed = (is_behind || member.is_voter)
+                && silence_us - self.overdue_after_us < PROBED_FOR_US;
             assessment.probes.extend(is_probed.then_some(node_id));
             let left_us = self.timeout_us.saturating_sub(silence_us);
             (!is_probed && left_us > 0).then(|| self.now.plus(left_us))
         } else {
             Some(self.now.plus(self.overdue_after_us - silence_us))
         };
-        if silence_us < self.timeout_us || self.is_suspended || !may_propose {
+        if silence_us < self.timeout_us || !is_behind || self.is_suspended || !may_propose {
             health.confirming_round = None;
             return next_at;
         }
@@ -463,6 +477,35 @@ impl Context<'_> {
 mod tests {
     use super::*;
 
+    /// Without probes, the last reply of a learner can be one heartbeat older than those of voters.
+    #[test]
+    fn a_learner_that_is_as_late_as_the_majority_is_not_suspected() {
+        let now = Time(210_000);
+        for (quorum_at, is_suspected) in [(Time(30_000), false), (Time(60_000), true)] {
+            let mut detector = FailureDetector::new(Some(200_000), 30_000, now);
+            detector.set_silent_since(NodeId(2), Time(0));
+            let learner = MemberView {
+                node_id: NodeId(2),
+                boot_id: Some(BootId(5)),
+                is_voter: false,
+                contact: Contact { seq: 1, at: Time(0) },
+                agreed: None,
+                up_since: None,
+            };
+            let view = ClusterView {
+                members: vec![learner],
+                acked: vec![(NodeId(1), u64::MAX), (NodeId(3), 2)],
+                majority: 2,
+                quorum_at,
+                last_seq: 8,
+                commit_index: Index(1),
+                may_propose: true,
+                heartbeat_at: now.plus(30_000),
+            };
+            assert_eq!(!detector.assess(&view, now).suspected.is_empty(), is_suspected);
+        }
+    }
+
     /// The member answers while the leader may not append liveness entries yet, and is silent
     /// afterwards.
     #[test]
@@ -478,6 +521,7 @@ mod tests {
                 let member = MemberView {
                     node_id: instance.node_id,
                     boot_id: Some(instance.boot_id),
+                    is_voter: true,
                     contact: Contact { seq: seq.min(1), at: Time(0) },
                     agreed: None,
                     up_since: None,
@@ -486,6 +530,7 @@ mod tests {
                     members: vec![member],
                     acked: vec![(NodeId(1), u64::MAX), (NodeId(3), u64::MAX)],
                     majority: 2,
+                    quorum_at: now,
                     last_seq: seq,
                     commit_index: Index(1),
                     may_propose,

@@ -55,6 +55,7 @@ impl Protocol {
             Some(MemberView {
                 node_id,
                 boot_id: verified.map(|instance| instance.boot_id),
+                is_voter: member.is_voter(),
                 contact: contact(leader, node_id),
                 agreed: self.liveness.table.get(&member.name),
                 up_since: self.liveness.up_since(&member.name),
@@ -66,6 +67,7 @@ impl Protocol {
             members: followers.collect(),
             acked: voters.map(|voter| (voter, leader.acked_seq(voter))).collect(),
             majority: members.majority(),
+            quorum_at: leader.quorum_at(members, now),
             last_seq: leader.seq(),
             commit_index,
             may_propose: commit_index >= leader.term_start() && !is_transferring,

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use crate::client::Request;
 use crate::engine::EngineConfig;
-use crate::ids::{Term, Time};
+use crate::ids::{Index, Term, Time};
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::{Arrival, SimNetwork};
@@ -28,6 +28,26 @@ struct Uplinks {
     hosts: BusyHosts,
     /// Whether the nodes use the default timeouts. With the others, no queue causes an election.
     has_default_timeouts: bool,
+    /// Number of voters. The other nodes are learners.
+    voters: usize,
+    failure_timeout_us: Option<u64>,
+}
+
+impl Uplinks {
+    /// Creates the network of a cluster that has only voters, and no failure detector.
+    fn new(size: usize, has_default_timeouts: bool) -> Uplinks {
+        Uplinks {
+            bytes_per_second: 1_000_000,
+            free_at: vec![0; size],
+            longest_wait_us: 0,
+            routes: SimNetwork::new(SimRng::new(1)),
+            faults: Faults::NONE,
+            hosts: BusyHosts { max_stall_us: 0, runs_at: vec![0; size], rng: SimRng::new(2) },
+            has_default_timeouts,
+            voters: size,
+            failure_timeout_us: None,
+        }
+    }
 }
 
 /// Hosts that run their nodes only at random times.
@@ -54,7 +74,10 @@ impl BusyHosts {
 
 impl Network for Uplinks {
     fn configure(&self, config: &mut EngineConfig) {
-        config.protocol.failure_timeout_us = None;
+        for peer in config.protocol.others.iter_mut().chain([&mut config.protocol.own]) {
+            peer.voter = (0..self.voters).any(|node| peer.name == format!("node{node}"));
+        }
+        config.protocol.failure_timeout_us = self.failure_timeout_us;
         config.request_timeout_us = 300 * SECOND;
         if !self.has_default_timeouts {
             config.protocol.raft.heartbeat_us = SECOND;
@@ -100,16 +123,26 @@ impl Load {
     }
 
     fn with_timeouts(size: usize, has_default_timeouts: bool) -> Load {
-        let network = Uplinks {
-            bytes_per_second: 1_000_000,
-            free_at: vec![0; size],
-            longest_wait_us: 0,
-            routes: SimNetwork::new(SimRng::new(1)),
-            faults: Faults::NONE,
-            hosts: BusyHosts { max_stall_us: 0, runs_at: vec![0; size], rng: SimRng::new(2) },
-            has_default_timeouts,
-        };
-        let mut cluster = EngineCluster::new(size, 1, network);
+        Load::start(Uplinks::new(size, has_default_timeouts))
+    }
+
+    /// Returns three voters and some learners that are all up. Their uplinks carry this many
+    /// Mbit/s.
+    fn with_learners(learners: usize, megabits: u64) -> Load {
+        let mut load = Load::start(Uplinks {
+            bytes_per_second: 100_000_000,
+            voters: 3,
+            failure_timeout_us: Some(200 * MILLISECOND),
+            ..Uplinks::new(3 + learners, true)
+        });
+        load.set_routes(1, 0);
+        load.wait(SECOND);
+        load.cluster.network.bytes_per_second = megabits * 125_000;
+        load
+    }
+
+    fn start(network: Uplinks) -> Load {
+        let mut cluster = EngineCluster::new(network.free_at.len(), 1, network);
         let leader = cluster.wait_for_leader(None);
         Load { cluster, leader, tickets: VecDeque::new() }
     }
@@ -141,6 +174,11 @@ impl Load {
     fn leader_term(&self) -> Option<Term> {
         let raft = self.cluster.raft(self.leader);
         raft.leads().then(|| raft.term())
+    }
+
+    /// Returns the index of the last entry that has declared a member up or down.
+    fn last_liveness_change(&self) -> Option<Index> {
+        self.cluster.raft(self.leader).liveness().iter().map(|(_, member)| member.index).max()
     }
 
     fn run(&mut self, seconds: u64) -> Usage {
@@ -309,4 +347,17 @@ fn a_client_that_waits_for_each_large_command_causes_no_election() {
             assert_eq!(load.leader_term(), Some(term), "{size} nodes, command {number}");
         }
     }
+}
+
+/// All learners were overdue, and their probes kept the queue full. Pitfall: probes-fill-queue.
+#[test]
+fn a_queue_empties_although_it_delays_the_replies_of_many_learners() {
+    let mut load = Load::with_learners(20, 1);
+    let before = (load.leader_term(), load.last_liveness_change());
+    // Another program sends a burst.
+    load.cluster.network.free_at[load.leader] = load.cluster.now + 110 * MILLISECOND;
+    load.wait(SECOND);
+    let wait_us = load.cluster.network.free_at[load.leader].saturating_sub(load.cluster.now);
+    assert!(wait_us < 30 * MILLISECOND, "a queue of {wait_us} us");
+    assert_eq!((load.leader_term(), load.last_liveness_change()), before);
 }
