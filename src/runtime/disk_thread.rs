@@ -59,6 +59,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which the disk usage is measured.
 const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum interval at which a sync checks that the active segment is still there. If each sync did
+/// this, a commit on a fast disk would take about 4 % longer. No check can save the earlier records
+/// of a deleted segment, so this only limits the time until the node stops.
+const SEGMENT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval at which the log thread looks for files that another program has deleted.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -198,6 +202,8 @@ struct PendingWork {
     appended: Option<WriteNumber>,
     trim: Option<Index>,
     contradiction: Option<Contradiction>,
+    /// When a sync last checked that the active segment is still there.
+    segment_checked_at: Option<Instant>,
 }
 
 impl PendingWork {
@@ -272,7 +278,7 @@ impl PendingWork {
         let mut started_at = Instant::now();
         loop {
             if self.appended.is_some() {
-                wal.sync()?;
+                self.sync(wal, started_at)?;
                 write_time.record(started_at.elapsed().as_micros() as u64);
                 started_at = Instant::now();
                 self.appended.take().into_iter().for_each(&mut written);
@@ -292,6 +298,14 @@ impl PendingWork {
             self.bytes -= size(&self.records[..batch]);
             self.records.drain(..batch);
         }
+    }
+
+    fn sync<F: FileSystem>(&mut self, wal: &mut Wal<F>, now: Instant) -> Result<(), StorageError> {
+        if self.segment_checked_at.is_some_and(|at| now < at + SEGMENT_CHECK_INTERVAL) {
+            return wal.sync_unchecked();
+        }
+        self.segment_checked_at = Some(now);
+        wal.sync()
     }
 }
 
@@ -694,6 +708,23 @@ mod tests {
         let before = wal.sync_counter().get();
         wal.append(&[write]).and_then(|()| wal.sync()).expect("no error");
         assert_eq!(wal.sync_counter().get(), before + 1);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_busy_log_thread_notices_a_deleted_segment_after_an_interval() {
+        let dir = std::env::temp_dir().join(format!("kontiki-{}-interval", std::process::id()));
+        let files = OsFiles::new(&dir).expect("a directory");
+        let (mut wal, _) = Wal::open_sized(files, "node0", NodeId(7), 13_312).expect("a new log");
+        let (mut pending, start) = (PendingWork::default(), Instant::now());
+        let mut write_at = |ms| {
+            let hard = Some(HardState { term: Term(1), ..HardState::default() });
+            wal.append(&[WriteBatch { hard, ..WriteBatch::default() }]).expect("no error");
+            pending.sync(&mut wal, start + Duration::from_millis(ms)).is_ok()
+        };
+        assert!(write_at(0));
+        std::fs::remove_dir_all(&dir).expect("no error");
+        assert_eq!([5, 9, 10].map(write_at), [true, true, false]);
     }
 
     /// The queue of a busy node is never empty.

@@ -154,15 +154,24 @@ impl<File> ActiveSegment<File> {
         &mut self,
         files: &F,
     ) -> Result<(), StorageError> {
-        let doing = || format!("sync {}", files.describe(&self.name));
-        if self.is_dirty {
-            files.sync(&self.file).doing(doing)?;
-            (self.synced, self.is_dirty) = (self.end.at, false);
-        }
+        self.sync_unchecked(files)?;
         if !files.is_in_place(&self.file, &self.name, self.len) {
             let reason = "it was deleted, moved, replaced or truncated while the node was running, \
                           or its directory or volume has changed";
+            let doing = || format!("sync {}", files.describe(&self.name));
             return Err(io::Error::other(reason)).doing(doing);
+        }
+        Ok(())
+    }
+
+    /// Like `sync`, but does not check whether a restart would find the segment.
+    pub(super) fn sync_unchecked<F: FileSystem<File = File>>(
+        &mut self,
+        files: &F,
+    ) -> Result<(), StorageError> {
+        if self.is_dirty {
+            files.sync(&self.file).doing(|| format!("sync {}", files.describe(&self.name)))?;
+            (self.synced, self.is_dirty) = (self.end.at, false);
         }
         Ok(())
     }

@@ -196,6 +196,16 @@ impl<F: FileSystem> Wal<F> {
         self.unless_failed(Wal::sync_active)
     }
 
+    /// Like `sync`, but usually does not check whether another program has deleted or replaced the
+    /// active segment. This saves two system calls.
+    pub(crate) fn sync_unchecked(&mut self) -> Result<(), StorageError> {
+        // The first records of a segment also change the file `node`.
+        if self.manifest.synced <= FRAMES_AT {
+            return self.sync();
+        }
+        self.unless_failed(|wal| wal.active.sync_unchecked(&wal.files))
+    }
+
     /// Returns whether there is no evidence yet that the last batch is durable.
     pub(crate) fn lacks_mark(&self) -> bool {
         self.active.lacks_mark() && self.failure.is_none()

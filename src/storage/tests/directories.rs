@@ -433,6 +433,19 @@ fn a_sync_fails_if_a_restart_would_not_find_the_records() {
     }
 }
 
+/// The file `node` must state that the segment has records.
+#[test]
+fn the_first_sync_of_a_segment_is_complete_without_the_check() {
+    let files = SimFiles::new();
+    let (mut wal, _) = Wal::open_sized(files.clone(), NAME, NODE_ID, SMALL_SEGMENT_BYTES).unwrap();
+    let before = files.content(NODE_FILE);
+    for term in 1..=2 {
+        wal.append(&[vote(term, 0)]).and_then(|()| wal.sync_unchecked()).unwrap();
+        assert!(!wal.has_unsynced());
+        assert_ne!(files.content(NODE_FILE), before);
+    }
+}
+
 /// An idle node does not sync, so only this check notices the loss.
 #[cfg(unix)]
 #[test]
