@@ -477,33 +477,44 @@ impl Context<'_> {
 mod tests {
     use super::*;
 
+    /// Assesses a member that last answered at time 0, which is more than the timeout ago.
+    fn assess_silent_member(is_voter: bool, quorum_at: Time) -> Assessment {
+        let now = Time(210_000);
+        let mut detector = FailureDetector::new(Some(200_000), 30_000, now);
+        detector.set_silent_since(NodeId(2), Time(0));
+        let member = MemberView {
+            node_id: NodeId(2),
+            boot_id: Some(BootId(5)),
+            is_voter,
+            contact: Contact { seq: 1, at: Time(0) },
+            agreed: None,
+            up_since: None,
+        };
+        let view = ClusterView {
+            members: vec![member],
+            acked: vec![(NodeId(1), u64::MAX), (NodeId(3), 2)],
+            majority: 2,
+            quorum_at,
+            last_seq: 8,
+            commit_index: Index(1),
+            may_propose: true,
+            heartbeat_at: now.plus(30_000),
+        };
+        detector.assess(&view, now)
+    }
+
     /// Without probes, the last reply of a learner can be one heartbeat older than those of voters.
     #[test]
     fn a_learner_that_is_as_late_as_the_majority_is_not_suspected() {
-        let now = Time(210_000);
-        for (quorum_at, is_suspected) in [(Time(30_000), false), (Time(60_000), true)] {
-            let mut detector = FailureDetector::new(Some(200_000), 30_000, now);
-            detector.set_silent_since(NodeId(2), Time(0));
-            let learner = MemberView {
-                node_id: NodeId(2),
-                boot_id: Some(BootId(5)),
-                is_voter: false,
-                contact: Contact { seq: 1, at: Time(0) },
-                agreed: None,
-                up_since: None,
-            };
-            let view = ClusterView {
-                members: vec![learner],
-                acked: vec![(NodeId(1), u64::MAX), (NodeId(3), 2)],
-                majority: 2,
-                quorum_at,
-                last_seq: 8,
-                commit_index: Index(1),
-                may_propose: true,
-                heartbeat_at: now.plus(30_000),
-            };
-            assert_eq!(!detector.assess(&view, now).suspected.is_empty(), is_suspected);
-        }
+        assert_eq!(assess_silent_member(false, Time(30_000)).suspected, []);
+        assert_eq!(assess_silent_member(false, Time(60_000)).suspected, [NodeId(2)]);
+    }
+
+    /// The leader needs the replies of the voters to keep its role.
+    #[test]
+    fn only_voters_are_probed_while_the_majority_is_late() {
+        assert_eq!(assess_silent_member(true, Time(0)).probes, [NodeId(2)]);
+        assert_eq!(assess_silent_member(false, Time(0)).probes, []);
     }
 
     /// The member answers while the leader may not append liveness entries yet, and is silent

@@ -710,16 +710,40 @@ mod tests {
         assert_eq!(wal.sync_counter().get(), before + 1);
     }
 
+    /// Returns a log with one durable record in a new directory of the operating system.
+    #[cfg(unix)]
+    fn real_log(name: &str) -> (Wal<OsFiles>, std::path::PathBuf) {
+        let dir = std::env::temp_dir().join(format!("kontiki-{}-{name}", std::process::id()));
+        let files = OsFiles::new(&dir).expect("a directory");
+        let (mut wal, _) = Wal::open_sized(files, "node0", NodeId(7), 13_312).expect("a new log");
+        wal.append(&[new_term()]).and_then(|()| wal.sync()).expect("no error");
+        (wal, dir)
+    }
+
+    #[cfg(unix)]
+    fn new_term() -> WriteBatch {
+        let hard = Some(HardState { term: Term(1), ..HardState::default() });
+        WriteBatch { hard, ..WriteBatch::default() }
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn the_first_write_to_a_deleted_segment_is_not_reported_as_complete() {
+        let (mut wal, dir) = real_log("first-write");
+        std::fs::remove_dir_all(&dir).expect("no error");
+        let mut pending = PendingWork::default();
+        pending.add(DiskRequest::Write(vec![new_term()]));
+        let written = |number| panic!("{number:?} is complete");
+        assert!(pending.finish(&mut wal, &DurationRecorder::default(), written).is_err());
+    }
+
     #[cfg(unix)]
     #[test]
     fn a_busy_log_thread_notices_a_deleted_segment_after_an_interval() {
-        let dir = std::env::temp_dir().join(format!("kontiki-{}-interval", std::process::id()));
-        let files = OsFiles::new(&dir).expect("a directory");
-        let (mut wal, _) = Wal::open_sized(files, "node0", NodeId(7), 13_312).expect("a new log");
+        let (mut wal, dir) = real_log("interval");
         let (mut pending, start) = (PendingWork::default(), Instant::now());
         let mut write_at = |ms| {
-            let hard = Some(HardState { term: Term(1), ..HardState::default() });
-            wal.append(&[WriteBatch { hard, ..WriteBatch::default() }]).expect("no error");
+            wal.append(&[new_term()]).expect("no error");
             pending.sync(&mut wal, start + Duration::from_millis(ms)).is_ok()
         };
         assert!(write_at(0));
