@@ -169,8 +169,8 @@ struct Context<'a> {
     now: Time,
     timeout_us: u64,
     overdue_after_us: u64,
-    /// A member is behind if a majority has answered a message that is this much newer than the last
-    /// one that the member has answered, in microseconds.
+    /// A member is behind if a majority has answered a message that is this much newer than the
+    /// last one that the member has answered, in microseconds.
     behind_after_us: u64,
     /// Time that a suspected member has to answer the confirming round, in microseconds.
     grace_us: u64,
