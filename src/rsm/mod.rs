@@ -424,8 +424,8 @@ impl ReplicatedState {
         &self.callback_monitor
     }
 
-    /// Returns how many commands a typed state machine could not decode since the last call, plus
-    /// the number of replies that it could not encode.
+    /// Returns the number of codec failures since the last call. These are commands that a typed
+    /// state machine could not decode, and replies that it could not encode.
     pub fn take_codec_failures(&mut self) -> u64 {
         std::mem::take(&mut self.codec_failures)
     }

@@ -59,9 +59,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which the disk usage is measured.
 const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum interval at which a sync checks that the active segment is still there. If each sync did
-/// this, a commit on a fast disk would take about 4 % longer. No check can save the earlier records
-/// of a deleted segment, so this only limits the time until the node stops.
+/// Minimum time between two checks that the active segment is still there. A check after each sync
+/// would make a commit on a fast disk about 4 % slower. It would save little, because the earlier
+/// records of a deleted segment are lost in any case.
 const SEGMENT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval at which the log thread looks for files that another program has deleted.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -300,6 +300,7 @@ impl PendingWork {
         }
     }
 
+    /// Syncs the log. Also checks the active segment if this is due.
     fn sync<F: FileSystem>(&mut self, wal: &mut Wal<F>, now: Instant) -> Result<(), StorageError> {
         if self.segment_checked_at.is_some_and(|at| now < at + SEGMENT_CHECK_INTERVAL) {
             return wal.sync_unchecked();
@@ -515,6 +516,8 @@ mod tests {
     use crate::runtime::WAKER;
     use crate::storage::inspect;
     use crate::storage::sim_fs::{FileOperation, SimFiles};
+    #[cfg(unix)]
+    use crate::storage::tests::directories::TempDir;
 
     fn mailbox() -> (Poll, Arc<Mailbox>) {
         let poll = Poll::new().expect("a poll");
@@ -525,6 +528,11 @@ mod tests {
     fn snapshot_at(index: u64) -> Snapshot {
         let members = Membership::new(ClusterId(9), Vec::new());
         snapshot::make((Index(index), Term(1)), (Index(1), &members), &Default::default(), b"state")
+    }
+
+    fn new_term() -> WriteBatch {
+        let hard = Some(HardState { term: Term(1), ..HardState::default() });
+        WriteBatch { hard, ..WriteBatch::default() }
     }
 
     fn used_bytes(files: &SimFiles) -> u64 {
@@ -645,8 +653,7 @@ mod tests {
         let mut syncs = Vec::new();
         while files.content("log-2").is_none() {
             let before = counter.get();
-            let hard = Some(HardState { term: Term(1), ..HardState::default() });
-            wal.append(&[WriteBatch { hard, ..WriteBatch::default() }]).expect("no error");
+            wal.append(&[new_term()]).expect("no error");
             wal.sync().and_then(|()| wal.mark()).expect("no error");
             syncs.push(counter.get() - before);
         }
@@ -694,10 +701,9 @@ mod tests {
         let (mut wal, _) = opened.expect("a new log");
         // The first write must replace the file `node`.
         fill_disk(&files);
-        let hard = Some(HardState { term: Term(1), ..HardState::default() });
         let (_poll, mailbox) = mailbox();
         let (sender, queue) = crossbeam_channel::unbounded();
-        let write = WriteBatch { hard, ..WriteBatch::default() };
+        let write = new_term();
         sender.send(DiskRequest::Write(vec![write.clone()])).expect("a queue");
         std::thread::scope(|scope| {
             scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue).expect("no error"));
@@ -712,25 +718,19 @@ mod tests {
 
     /// Returns a log with one durable record in a new directory of the operating system.
     #[cfg(unix)]
-    fn real_log(name: &str) -> (Wal<OsFiles>, std::path::PathBuf) {
-        let dir = std::env::temp_dir().join(format!("kontiki-{}-{name}", std::process::id()));
-        let files = OsFiles::new(&dir).expect("a directory");
+    fn real_log(name: &str) -> (Wal<OsFiles>, TempDir) {
+        let dir = TempDir::new(name);
+        let files = OsFiles::new(&dir.0).expect("a directory");
         let (mut wal, _) = Wal::open_sized(files, "node0", NodeId(7), 13_312).expect("a new log");
         wal.append(&[new_term()]).and_then(|()| wal.sync()).expect("no error");
         (wal, dir)
     }
 
     #[cfg(unix)]
-    fn new_term() -> WriteBatch {
-        let hard = Some(HardState { term: Term(1), ..HardState::default() });
-        WriteBatch { hard, ..WriteBatch::default() }
-    }
-
-    #[cfg(unix)]
     #[test]
     fn the_first_write_to_a_deleted_segment_is_not_reported_as_complete() {
         let (mut wal, dir) = real_log("first-write");
-        std::fs::remove_dir_all(&dir).expect("no error");
+        std::fs::remove_dir_all(&dir.0).expect("no error");
         let mut pending = PendingWork::default();
         pending.add(DiskRequest::Write(vec![new_term()]));
         let written = |number| panic!("{number:?} is complete");
@@ -747,7 +747,7 @@ mod tests {
             pending.sync(&mut wal, start + Duration::from_millis(ms)).is_ok()
         };
         assert!(write_at(0));
-        std::fs::remove_dir_all(&dir).expect("no error");
+        std::fs::remove_dir_all(&dir.0).expect("no error");
         assert_eq!([5, 9, 10].map(write_at), [true, true, false]);
     }
 

@@ -118,7 +118,7 @@ mod snapshot_file;
 mod snapshots;
 mod term_index;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod wal;
 
 use std::path::Path;

@@ -35,6 +35,7 @@ pub(super) struct MessageEncoder {
     encoded: Vec<(EntriesKey, Arc<MessageBody>)>,
     buffers: EntryBuffers,
     short_appends: ShortAppends,
+    /// The current message, without entries and without shared snapshot data.
     head: Vec<u8>,
 }
 

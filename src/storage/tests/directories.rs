@@ -365,10 +365,10 @@ fn remains_of_a_crash_are_removed_and_other_files_are_kept() {
 }
 
 /// A temporary directory of the operating system, which is removed at the end.
-pub(super) struct TempDir(pub(super) PathBuf);
+pub(crate) struct TempDir(pub(crate) PathBuf);
 
 impl TempDir {
-    pub(super) fn new(name: &str) -> TempDir {
+    pub(crate) fn new(name: &str) -> TempDir {
         let path = std::env::temp_dir().join(format!("kontiki-{}-{name}", std::process::id()));
         let _ = fs::remove_dir_all(&path);
         TempDir(path)

@@ -4,7 +4,7 @@
 mod blocks;
 mod crashes;
 mod damage;
-mod directories;
+pub(crate) mod directories;
 mod failures;
 mod inspection;
 mod obsolete;
