@@ -5,40 +5,33 @@
 //! that becomes the log entry (`command_buf`). If the encoding fails, the request stores the
 //! reason, and `client_request` returns it as `RequestError::Invalid`.
 
+mod pending;
+mod reply;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
-use std::time::{Duration, Instant};
-use std::{future::Future, pin::Pin};
+use std::time::Duration;
 
-use bytes::Bytes;
-use oneshot::AsyncReceiver;
-use parking_lot::Mutex;
-use serde_core::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_core::Serialize;
 use smallvec::SmallVec;
 
-use crate::callback_guard::{self, Process};
 use crate::config;
 use crate::encoding::command_buf::CommandBuf;
 use crate::encoding::content::Content;
 use crate::encoding::json::encode;
-use crate::entry::Output;
+#[cfg(doc)]
 use crate::error::RequestError;
 use crate::membership::address::NodeAddress;
 use crate::membership::message::ConfChange;
 use crate::operation::MAX_ID_BYTES;
 use crate::recorder::RequestLabel;
-use crate::spin_wait::SpinWait;
 use crate::state_machine::StateMachine;
 
-/// Maximum time for which a thread checks for its answer before it sleeps. Commits on a single
-/// machine usually take less. Commits that need a network or a disk usually take more.
-const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
+pub use self::pending::Pending;
+pub use self::reply::Reply;
+pub(crate) use self::reply::RequestResult;
 
 /// A request to the cluster: a command, a query, a lookup, a membership change or a leadership
 /// transfer.
@@ -486,320 +479,4 @@ fn check_name(name: &str) -> Result<(), String> {
 /// Checks an address with the rules of the config file.
 fn check_address(address: &NodeAddress) -> Result<(), String> {
     config::address_problem(address).map_or(Ok(()), Err)
-}
-
-/// The answer to a successful request. See [`Pending`] for an example.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct Reply {
-    /// For a command, the index of its log entry. For a query, the index of the last entry that its
-    /// result reflects. For a lookup, the index of the command. For a membership change, the index
-    /// of the entry with the new membership.
-    pub index: u64,
-    /// The term of the entry at `index`. For a membership change or a leadership transfer, the
-    /// current term of the leader.
-    pub term: u64,
-    /// The result of the state machine. For a lookup, this is the result of the original command.
-    /// For a membership change, it is the new membership. Without a state machine, it is `Null` for
-    /// a command, and the newest committed value for a query (`Null` if there is none).
-    pub value: Value,
-    /// Whether `value` is available. If it is `false`, the command is committed, but this node does
-    /// not have its result, and `value` is `Null`. This is possible only if the command was applied
-    /// earlier: the result may no longer be stored, or a state machine with its own storage applied
-    /// the command before the node was restarted ([`StateMachine::applied`]).
-    pub value_kept: bool,
-    /// For a [local query](Request::local), how old the state may be: it contains everything that
-    /// was committed this long ago. `None` if this is unknown, for example because the node has had
-    /// no contact with a majority since its start. Also `None` for all other requests.
-    ///
-    /// On a follower, the age does not include the time that the leader's last heartbeat spent in
-    /// the network. The state can be older by this time.
-    pub age: Option<Duration>,
-    /// Boxed, because few replies have bytes, and a reply is moved several times. Empty bytes are
-    /// `None`, so that they need no allocation and equal replies compare as equal.
-    bytes: Option<Box<Bytes>>,
-    /// Whether a typed state machine has no reply to the command. `value` contains the reason.
-    pub(crate) is_error: bool,
-}
-
-impl Reply {
-    /// Creates a reply. `output` is `None` if the node does not have the result.
-    #[inline(always)] // builds the reply in its final place instead of copying it
-    pub(crate) fn new(index: u64, term: u64, output: Option<Output>) -> Reply {
-        let value_kept = output.is_some();
-        let is_error = matches!(output, Some(Output::Error(_)));
-        let (value, bytes) = match output {
-            Some(Output::Json(value)) => (value, None),
-            Some(Output::Bytes(bytes)) => {
-                (Value::Null, (!bytes.is_empty()).then(|| Box::new(bytes)))
-            }
-            Some(Output::Error(reason)) => (json!({ "error": reason }), None),
-            None => (Value::Null, None),
-        };
-        Reply { index, term, value, value_kept, age: None, bytes, is_error }
-    }
-
-    /// Sets the age of the state that has answered a local query, in microseconds.
-    pub(crate) fn set_age_us(&mut self, age_us: u64) {
-        self.age = Some(Duration::from_micros(age_us));
-    }
-
-    /// Returns the result if it consists of bytes. Otherwise, the result is in `value`, and this
-    /// function returns an empty slice. The following results consist of bytes:
-    ///
-    /// - Replies with their own [`Codec`](crate::Codec).
-    /// - Replies of a [`Replicated`](crate::Replicated) type that contain an integer of more than
-    ///   64 bits. The bytes are JSON text.
-    /// - The result of a query without a state machine, if the newest command was created with
-    ///   [`Request::bytes`].
-    pub fn bytes(&self) -> &[u8] {
-        self.bytes.as_deref().map_or(&[], |bytes| bytes)
-    }
-
-    /// Parses the value as `T`, which can borrow from the reply.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the value is not a valid `T`.
-    ///
-    /// ```
-    /// # use kontiki::{Config, RaftNode, Request};
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
-    /// # node.start()?;
-    /// node.client_request(("ann", 10))?.wait()?;
-    /// let newest = node.client_request(Request::query(&()))?.wait()?;
-    /// let (name, amount): (&str, u32) = newest.parse()?;
-    /// assert_eq!((name, amount), ("ann", 10));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
-        T::deserialize(&self.value)
-    }
-}
-
-/// The result of a request.
-pub(crate) type RequestResult = Result<Reply, RequestError>;
-
-/// A pending request. You can block on it, poll it or await it. If you drop it, the request
-/// continues.
-///
-/// `Pending` is a `Future` and works with every async runtime. It stores the answer, so all methods
-/// return the same result when they are called again. Every request ends after the config's
-/// `request_timeout_ms` at the latest, or after the time set with [`Request::within`]. If its node
-/// is stopped or dropped, it ends with [`RequestError::Unknown`] if it may have taken effect, and
-/// otherwise with [`RequestError::Stopped`].
-///
-/// ```
-/// use kontiki::{Config, RaftNode};
-/// use serde_json::json;
-/// use std::time::Duration;
-///
-/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-/// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
-/// # node.start()?;
-/// // Block until the answer arrives.
-/// let reply = node.client_request(json!(1))?.wait()?;
-/// println!("committed at {} in term {}", reply.index, reply.term);
-///
-/// // Check repeatedly, and do other work in between.
-/// let mut pending = node.client_request(json!(2))?;
-/// while pending.try_reply()?.is_none() {
-///     std::thread::yield_now();
-/// }
-///
-/// // Block for a limited time.
-/// let mut pending = node.client_request(json!(3))?;
-/// match pending.wait_timeout(Duration::from_secs(5))? {
-///     Some(reply) => println!("committed at {}", reply.index),
-///     None => println!("still pending"),
-/// }
-///
-/// // Await the answer, with any runtime.
-/// async fn commit(node: &RaftNode) -> Result<u64, kontiki::RequestError> {
-///     Ok(node.client_request(json!(4))?.await?.index)
-/// }
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-#[must_use = "the request may have failed"]
-pub struct Pending {
-    state: PendingState,
-    /// The process that receives the answer.
-    process: Process,
-}
-
-enum PendingState {
-    /// The mutex is necessary only because `AsyncReceiver` is not `Sync`. It is never locked,
-    /// because all methods have exclusive access.
-    Waiting(Mutex<AsyncReceiver<RequestResult>>),
-    Answered(RequestResult),
-}
-
-impl Pending {
-    /// Creates a pending request whose answer arrives through `receiver`, in `process`. If the
-    /// sender is dropped, the result is `Unknown`.
-    pub(crate) fn new(receiver: AsyncReceiver<RequestResult>, process: Process) -> Pending {
-        Pending { state: PendingState::Waiting(Mutex::new(receiver)), process }
-    }
-
-    /// Blocks until the answer arrives. See [`Pending`] for an example.
-    ///
-    /// In a callback of a node (`apply`, `query`, `on_commit`), this method never blocks, because
-    /// the answer could not arrive. It returns the answer if there is one, and otherwise
-    /// [`RequestError::InCallback`]. The request itself continues.
-    ///
-    /// # Errors
-    ///
-    /// If the request was refused or has failed. Its outcome can also be unknown. Each variant of
-    /// [`RequestError`] describes how to react.
-    pub fn wait(mut self) -> Result<Reply, RequestError> {
-        self.block(None)?;
-        match self.state {
-            PendingState::Answered(answer) => answer,
-            PendingState::Waiting(_) => unreachable!("`block` returned without an answer"),
-        }
-    }
-
-    /// Blocks until the answer arrives or the time limit has passed. Returns `None` if there is no
-    /// answer yet. The request then continues, and you can wait for it again.
-    ///
-    /// In a callback of a node, this method never blocks, like [`wait`](Pending::wait).
-    ///
-    /// # Errors
-    ///
-    /// Like [`wait`](Pending::wait). The end of the time limit is no error.
-    pub fn wait_timeout(&mut self, limit: Duration) -> Result<Option<Reply>, RequestError> {
-        if limit.is_zero() {
-            return self.try_reply();
-        }
-        // If the deadline is not representable, wait without a limit.
-        self.block(Instant::now().checked_add(limit))?;
-        self.answer().cloned().transpose()
-    }
-
-    /// Returns the answer, or `None` if there is none yet. Never blocks.
-    ///
-    /// # Errors
-    ///
-    /// Like [`wait`](Pending::wait).
-    pub fn try_reply(&mut self) -> Result<Option<Reply>, RequestError> {
-        if !self.has_answer() {
-            self.check_process()?;
-        }
-        self.answer().cloned().transpose()
-    }
-
-    /// Returns an error in a forked process, which never receives an answer. Needs a system call,
-    /// so it is only called while there is no answer.
-    fn check_process(&self) -> Result<(), RequestError> {
-        if self.process.is_current() { Ok(()) } else { Err(RequestError::Forked) }
-    }
-
-    fn answer(&self) -> Option<&RequestResult> {
-        match &self.state {
-            PendingState::Answered(answer) => Some(answer),
-            PendingState::Waiting(_) => None,
-        }
-    }
-
-    /// Returns whether there is an answer. Does not replace the waker of a task that awaits it.
-    fn has_answer(&mut self) -> bool {
-        let PendingState::Waiting(receiver) = &mut self.state else {
-            return true;
-        };
-        let receiver = receiver.get_mut();
-        let is_complete = receiver.has_message() || receiver.is_closed();
-        is_complete && self.poll_answer(&mut Context::from_waker(Waker::noop()))
-    }
-
-    /// Returns whether there is an answer. If not, the context's waker is woken when the answer
-    /// arrives.
-    fn poll_answer(&mut self, context: &mut Context<'_>) -> bool {
-        let PendingState::Waiting(receiver) = &mut self.state else {
-            return true;
-        };
-        match Pin::new(receiver.get_mut()).poll(context) {
-            Poll::Ready(answer) => {
-                self.state = PendingState::Answered(answer.unwrap_or(Err(RequestError::Unknown)));
-                true
-            }
-            Poll::Pending => false,
-        }
-    }
-
-    /// Blocks until there is an answer or the deadline has passed.
-    fn block(&mut self, deadline: Option<Instant>) -> Result<(), RequestError> {
-        if self.has_answer() {
-            return Ok(());
-        }
-        if callback_guard::inside_node() {
-            callback_guard::warn_about_wait();
-            return Err(RequestError::InCallback);
-        }
-        let mut spin = SpinWait::start(MAX_SPIN_TIME);
-        while spin.spin(deadline) {
-            if self.has_answer() {
-                return Ok(());
-            }
-        }
-        self.check_process()?;
-        let waker = thread_waker();
-        let mut context = Context::from_waker(&waker);
-        while !self.poll_answer(&mut context) {
-            let Some(deadline) = deadline else {
-                thread::park();
-                continue;
-            };
-            let time_left = deadline.saturating_duration_since(Instant::now());
-            if time_left.is_zero() {
-                break;
-            }
-            thread::park_timeout(time_left);
-        }
-        spin.finish();
-        Ok(())
-    }
-}
-
-/// Can be polled again after it was ready, and then returns the same answer.
-impl Future for Pending {
-    type Output = Result<Reply, RequestError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if !self.poll_answer(context) {
-            self.check_process()?;
-        }
-        self.answer().cloned().map_or(Poll::Pending, Poll::Ready)
-    }
-}
-
-impl fmt::Debug for Pending {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pending").field("answer", &self.answer()).finish()
-    }
-}
-
-/// Unparks a waiting thread.
-struct ThreadWaker(Thread);
-
-impl Wake for ThreadWaker {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-thread_local! {
-    /// Created for the first wait of a thread, and reused afterwards. A late wake-up for an earlier
-    /// wait only causes one more check for an answer.
-    static THIS_THREAD: Waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
-}
-
-/// Returns this thread's waker. If the thread is ending, creates a new one.
-fn thread_waker() -> Waker {
-    let new_waker = || Waker::from(Arc::new(ThreadWaker(thread::current())));
-    THIS_THREAD.try_with(Waker::clone).unwrap_or_else(|_| new_waker())
 }

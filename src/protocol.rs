@@ -19,6 +19,8 @@
 //!
 //! # Modules
 //!
+//! - `config` contains the settings, `view` the functions that read the state, and `snapshots` the
+//!   inputs that concern snapshots.
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
 //!   describes the end and the members of a log.
 //! - `membership_changes` and `removal` carry out what `membership` decides.
@@ -41,6 +43,7 @@ pub mod ready;
 pub mod trace;
 
 mod bootstrap;
+mod config;
 mod disputes;
 mod failure;
 mod failure_detection;
@@ -53,10 +56,12 @@ mod membership_changes;
 #[cfg(test)]
 mod mutations;
 mod removal;
+mod snapshots;
 mod stalls;
 #[cfg(test)]
 mod tests;
 mod versions;
+mod view;
 mod warnings;
 
 use std::ops::Deref;
@@ -66,24 +71,20 @@ use ::core::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
+use crate::liveness::LivenessTracker;
 use crate::liveness::detector::FailureDetector;
-use crate::liveness::{LivenessChange, LivenessTable, LivenessTracker};
-use crate::membership::Membership;
 use crate::membership::address::NodeAddress;
 use crate::membership::autopilot::Autopilot;
 use crate::membership::conf_change::LeaderConfChanges;
-use crate::membership::message::LogSummary;
-use crate::membership::peers::{BootstrapStatus, Peer, PeerConfig, PeerTable};
-use crate::membership::versions::{ClusterVersions, SupportedVersions};
+use crate::membership::peers::{BootstrapStatus, Peer, PeerTable};
+use crate::membership::versions::ClusterVersions;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::environment::Environment;
 use crate::raft::event::{RaftEvent, Recipient};
 use crate::raft::message::{Propose, RaftMessage};
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::snapshot_transfer::SnapshotReceiver;
 use crate::raft::types::InternalEntry;
 use crate::raft::write_tracker::WriteRequest;
-use crate::raft::{PersistedState, Raft, RaftConfig, RaftReady, StepError, WriteBatch};
+use crate::raft::{PersistedState, Raft, RaftReady, StepError, WriteBatch};
 use crate::rng::{Generators, Seed};
 
 use self::disputes::Disputes;
@@ -95,60 +96,13 @@ use self::stalls::StallDetector;
 use self::trace::{TraceEvent, TraceLevel};
 use self::warnings::ReportedProblems;
 
+pub use self::config::ProtocolConfig;
 pub use self::failure::{Failure, ObsoleteLog};
 pub use self::log_summary::summarize_lost_log;
 
 /// Time without contact after which a peer may have moved to another address, as a multiple of the
 /// longest election timeout.
 const MOVED_AFTER_TIMEOUTS: u64 = 10;
-
-/// The validated configuration of a node.
-#[derive(Clone, Debug)]
-pub struct ProtocolConfig {
-    /// This node.
-    pub own: PeerConfig,
-    pub others: Vec<PeerConfig>,
-    /// The log that this node has lost, if it is known. The node waits for the members in this log.
-    /// If they were added later, its config file may name none of them.
-    pub lost_log: Option<LogSummary>,
-    /// The name of the cluster. Nodes whose configs contain different names ignore each other.
-    pub cluster_name: Option<String>,
-    pub versions: SupportedVersions,
-    /// The feature level that the cluster must not exceed while this node leads, if there is a
-    /// limit.
-    pub max_feature_level: Option<u32>,
-    /// Time without contact after which a member is declared down, in microseconds. `None` disables
-    /// the failure detector.
-    pub failure_timeout_us: Option<u64>,
-    /// Whether a majority of the voters may bootstrap the cluster.
-    pub bootstrap_by_majority: bool,
-    pub raft: RaftConfig,
-}
-
-#[cfg(any(test, fuzzing, feature = "sim"))]
-impl ProtocolConfig {
-    /// Returns the settings of a node with the default config, for tests and simulations.
-    pub fn with_defaults(own: PeerConfig, others: Vec<PeerConfig>) -> ProtocolConfig {
-        ProtocolConfig {
-            own,
-            others,
-            lost_log: None,
-            cluster_name: None,
-            versions: SupportedVersions::default(),
-            max_feature_level: None,
-            failure_timeout_us: Some(200_000),
-            bootstrap_by_majority: false,
-            raft: RaftConfig {
-                heartbeat_us: 30_000,
-                election_timeout_us: (150_000, 300_000),
-                tail_entries: 10_000,
-                snapshot_bytes_per_second: None,
-                append_bytes: 1_000,
-                unapplied: crate::raft::backlog::BacklogLimit::DEFAULT,
-            },
-        }
-    }
-}
 
 /// The protocol state of one node.
 ///
@@ -674,16 +628,6 @@ impl Protocol {
         self.raft.applied(index);
     }
 
-    /// See [`Raft::incoming_snapshot`].
-    pub fn incoming_snapshot(&mut self) -> &mut Option<SnapshotReceiver> {
-        self.raft.incoming_snapshot()
-    }
-
-    /// See [`Raft::on_unreadable_snapshot`].
-    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
-        self.raft.on_unreadable_snapshot(id)
-    }
-
     /// See [`Raft::environment_mut`].
     pub fn environment_mut(&mut self) -> &mut Environment {
         self.raft.environment_mut()
@@ -720,35 +664,6 @@ impl Protocol {
         self.failure.is_none() && self.send_after(write, Recipient::Node(leader), Message::Stopping)
     }
 
-    /// Uses a snapshot that this node has written to compact the log.
-    pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
-        self.raft.compact(snapshot, now);
-        self.process_events(now);
-    }
-
-    /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).
-    pub fn install(&mut self, snapshot: Snapshot, now: Time) -> Result<(), StepError> {
-        if self.failure.is_some() {
-            return Err(StepError::Failed);
-        }
-        let result = self.raft.install(snapshot);
-        self.process_events(now);
-        result
-    }
-
-    /// Returns whether a complete snapshot waits for the next flush that returns no write.
-    pub fn has_assembled(&self) -> bool {
-        self.failure.is_none() && self.snapshots().assembled.is_some()
-    }
-
-    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
-    /// it.
-    pub fn needs_complete_snapshot(&self) -> bool {
-        let is_requested =
-            self.leader_state().is_some_and(|leader| leader.needs_complete_snapshot());
-        is_requested || self.snapshots().is_unreadable()
-    }
-
     /// Returns the state that a restart would find if all writes were complete.
     pub fn into_saved(self) -> PersistedState {
         let term_start = self.leader_state().map(|leader| leader.term_start());
@@ -761,89 +676,6 @@ impl Protocol {
             saved.log.truncate_from(new_entry);
         }
         saved
-    }
-
-    /// Returns the committed membership and the index of its entry, as far as this node knows.
-    pub fn members_agreed(&self) -> Option<&(Index, Membership)> {
-        self.memberships().agreed(self.commit_index())
-    }
-
-    /// Returns the liveness of all members, as of the commit index.
-    pub fn liveness(&self) -> &LivenessTable {
-        &self.liveness.table
-    }
-
-    /// Returns the liveness changes that were committed since the last call, in order. Does not
-    /// include changes that a snapshot contains.
-    pub fn take_liveness_changes(&mut self) -> Vec<LivenessChange> {
-        std::mem::take(&mut self.liveness.changes)
-    }
-
-    /// Returns the number of liveness changes since this node started.
-    pub fn liveness_version(&self) -> u64 {
-        self.liveness.version
-    }
-
-    /// Returns the index of the entry that reports this node instance as up. Returns `None` if the
-    /// instance is not up according to the liveness table, or if the node was removed.
-    pub fn fencing_token(&self) -> Option<Index> {
-        if self.is_removed() {
-            return None;
-        }
-        let agreed = self.liveness.table.get(&self.config.own.name)?;
-        (agreed.up && agreed.instance == self.me()).then_some(agreed.index)
-    }
-
-    /// Returns the liveness of all members at `index`. The entry must be committed, and not before
-    /// the end of the latest snapshot.
-    pub fn liveness_at(&self, index: Index) -> LivenessTable {
-        assert!(index <= self.raft.commit_index(), "the liveness at {index} is not committed");
-        if index == self.commit_index() {
-            return self.liveness.table.clone();
-        }
-        let snapshot = self.snapshots().latest();
-        let mut table = snapshot.map(|snapshot| snapshot.liveness.clone()).unwrap_or_default();
-        let covered = snapshot.map_or(Index(0), |snapshot| snapshot.id.index);
-        assert!(covered <= index, "the liveness at {index} is compacted up to {covered}");
-        for (at, update) in failure_detection::liveness_updates(&self.raft, covered, index) {
-            table.apply(at, update);
-        }
-        table
-    }
-
-    pub fn peers(&self) -> &[Peer] {
-        self.peers.peers()
-    }
-
-    /// Returns the address of the current leader, if another node leads.
-    pub fn leader_address(&self) -> Option<SocketAddr> {
-        self.peers.by_node_id(self.leader()?)?.address
-    }
-
-    /// Returns when this node last heard from a peer. Returns `None` if the node id of the peer is
-    /// not verified.
-    pub fn heard_at(&self, node_id: NodeId) -> Option<Time> {
-        self.peers.by_node_id(node_id).and_then(|peer| peer.heard_at)
-    }
-
-    /// Returns whether no peer at this address has sent a message for the longest election timeout.
-    pub fn is_silent(&self, address: SocketAddr, now: Time) -> bool {
-        let timeout_us = self.config.raft.election_timeout_us.1;
-        !self.peers().iter().any(|peer| peer.is_active_at(address, timeout_us, now))
-    }
-
-    /// Returns the reason why this node has stopped.
-    pub fn failure(&self) -> Option<&Failure> {
-        self.failure.as_ref()
-    }
-
-    /// Returns the reason why the log of this node is obsolete. The node then has to continue with
-    /// an empty log and a new node id.
-    pub fn obsolete_log(&self) -> Option<&ObsoleteLog> {
-        match &self.failure {
-            Some(Failure::LogObsolete(reason)) => Some(reason),
-            _ => None,
-        }
     }
 
     /// Records the IP addresses of a host name that `Ready::lookups` contained. An empty list means
@@ -876,30 +708,9 @@ impl Protocol {
         self.raft.environment_mut().append_bytes = self.peers.links();
     }
 
-    /// Returns the name of the node with this node id, if it is known.
-    pub fn known_name(&self, node_id: NodeId) -> Option<&str> {
-        if node_id == self.me().node_id {
-            return Some(&self.config.own.name);
-        }
-        let peer = self.peers.by_node_id(node_id).map(|peer| peer.node.name.as_str());
-        let member = self.members().and_then(|members| members.member(node_id));
-        peer.or(member.map(|member| member.name.as_str()))
-    }
-
-    /// Returns the name of a node for log lines, or its node id if the name is unknown.
-    pub fn name_of(&self, node_id: NodeId) -> String {
-        self.known_name(node_id).map_or_else(|| node_id.to_string(), str::to_string)
-    }
-
     /// Stops this node and logs the reason.
     fn fail(&mut self, failure: Failure) {
         self.warn(failure.to_string());
         self.failure.get_or_insert(failure);
-    }
-
-    /// Returns the number of messages that wait for a write.
-    #[cfg(any(test, feature = "sim"))]
-    pub fn awaiting_write_len(&self) -> usize {
-        self.outbox.awaiting_write.len()
     }
 }

@@ -1,10 +1,19 @@
 //! Tests the encoding and validation of commands and queries, and all ways to wait for an answer.
 
-use super::*;
-use crate::encoding::json::MAX_DEPTH;
-use serde_json::json;
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread;
+
+use serde_json::{Value, json};
+
+use super::pending::thread_waker;
+use super::*;
+use crate::callback_guard::{self, Process};
+use crate::encoding::json::MAX_DEPTH;
+use crate::entry::Output;
+use crate::error::RequestError;
 
 fn deep(levels: usize) -> String {
     "[".repeat(levels) + &"]".repeat(levels)

@@ -13,14 +13,20 @@
 //! A node without a disk keeps its log in memory, so each write is complete immediately. With a
 //! disk, the writes are part of the output, and the caller calls `written` when they are durable.
 //! In both cases, snapshots replace the beginning of the log (`compaction`).
+//!
+//! `receive` handles datagrams, `requests` the requests of clients, and `jobs` the committed
+//! entries.
 
 mod applier;
 #[cfg(any(test, feature = "sim"))]
 mod bounds;
 mod compaction;
+mod config;
 mod datagram_counters;
 mod freshness;
+mod jobs;
 mod pace;
+mod receive;
 mod requests;
 #[cfg(test)]
 mod tests;
@@ -29,43 +35,30 @@ mod ticks;
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::client::{Request, RequestResult, StateQuery};
+use crate::client::{Request, RequestResult};
 use crate::config::MAX_VALUE_BYTES;
 use crate::entry::Entry;
 use crate::error::RequestError;
 use crate::ids::{BootId, Index, NodeId, Term, Time};
-use crate::keyring::Keyring;
 use crate::liveness::LivenessChange;
 use crate::membership::MemberRole;
 use crate::membership::address::NodeAddress;
-#[cfg(any(test, fuzzing, feature = "sim"))]
-use crate::membership::peers::PeerConfig;
-use crate::operation::Operation;
-use crate::protocol;
-use crate::protocol::message::{Envelope, Message};
+use crate::protocol::Protocol;
 use crate::protocol::ready::{OutboundMessage, Ready};
 use crate::protocol::trace::{TraceEvent, TraceRecord};
-use crate::protocol::{Protocol, Sender};
-use crate::raft::log::Log;
-use crate::raft::message::RaftMessage;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
-use crate::raft::types::LogEntry;
-use crate::raft::{PersistedState, StepError, WriteBatch};
+use crate::raft::{PersistedState, WriteBatch};
 use crate::rng::Seed;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::fragment::ProposalQueue;
-use crate::transport::frame::Header;
-use crate::transport::path::DatagramLimits;
 use crate::transport::reorder::ReorderBuffer;
-use crate::transport::{DecodeError, MAX_LONG_BYTES, PartError, PathEvent, Transport};
+use crate::transport::{MAX_LONG_BYTES, PathEvent, Transport};
 
 use self::compaction::Snapshotter;
 use self::freshness::{Freshness, LeaderCommit};
-
-pub(crate) use self::freshness::StateFreshness;
-use self::pace::{ApplyPace, PaceChange};
+use self::pace::ApplyPace;
 use self::requests::PendingRequests;
 use self::ticks::{LeaderView, Ticks};
 
@@ -74,7 +67,9 @@ pub(crate) use self::applier::{
     UnreportedResults, perform,
 };
 pub(crate) use self::compaction::{ChunkResult, read_chunk};
+pub(crate) use self::config::{EngineConfig, FIRST_APPEND_BYTES, Persistence, SNAPSHOT_PART_BYTES};
 pub(crate) use self::datagram_counters::DatagramCounters;
+pub(crate) use self::freshness::StateFreshness;
 pub(crate) use self::requests::JOB_QUERIES_US;
 
 /// The result of a flush. Callers reuse it for the next one.
@@ -125,56 +120,6 @@ impl<T> Default for EngineOutput<T> {
     }
 }
 
-/// The settings of an engine.
-pub(crate) struct EngineConfig {
-    pub(crate) protocol: protocol::ProtocolConfig,
-    pub(crate) request_timeout_us: u64,
-    /// Number of entries between two snapshots.
-    pub(crate) snapshot_every: u64,
-    /// Size of the entries between two snapshots, in bytes. `None`: it depends on the state.
-    pub(crate) snapshot_every_bytes: Option<u64>,
-    /// Time between two ticks, in microseconds. `None` if there are none.
-    pub(crate) tick_us: Option<u64>,
-    /// Size of the parts in which a received snapshot is stored, in bytes. Only nodes with a disk
-    /// store parts, and only if the snapshot is larger.
-    pub(crate) snapshot_part_bytes: usize,
-    pub(crate) persistence: Persistence,
-    /// The secrets of the cluster, if datagrams are sealed.
-    pub(crate) secrets: Option<Keyring>,
-    /// Maximum length of datagrams.
-    pub(crate) datagram_limits: DatagramLimits,
-    /// Size of the receive buffer of the socket, in bytes.
-    pub(crate) receive_buffer_bytes: usize,
-}
-
-#[cfg(any(test, fuzzing, feature = "sim"))]
-impl EngineConfig {
-    /// Returns the default settings of a node that keeps its log in memory and uses no secret.
-    pub(crate) fn in_memory(own: PeerConfig, others: Vec<PeerConfig>) -> EngineConfig {
-        EngineConfig {
-            protocol: protocol::ProtocolConfig::with_defaults(own, others),
-            request_timeout_us: 10_000_000,
-            snapshot_every: 10_000,
-            snapshot_every_bytes: None,
-            tick_us: None,
-            snapshot_part_bytes: SNAPSHOT_PART_BYTES,
-            persistence: Persistence::Memory,
-            secrets: None,
-            datagram_limits: DatagramLimits::WHOLE,
-            receive_buffer_bytes: 4 << 20,
-        }
-    }
-}
-
-/// Where a node stores its log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Persistence {
-    /// In memory. Each write is complete immediately.
-    Memory,
-    /// On disk. The caller reports which writes are durable.
-    Disk,
-}
-
 /// A node.
 pub(crate) struct Engine<T> {
     raft: Protocol,
@@ -215,19 +160,10 @@ pub(crate) struct Engine<T> {
     has_announced_stop: bool,
 }
 
-/// Maximum length of the entries in an append before the path to the peer is known, in bytes.
-pub(crate) const FIRST_APPEND_BYTES: usize = 1_000;
 // Two values of the maximum length, with the messages around them, can be in transit to a node.
 const _: () = assert!(MAX_LONG_BYTES >= 2 * (MAX_VALUE_BYTES + 4096));
-/// Size of the parts in which a received snapshot is stored, in bytes.
-pub(crate) const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 /// Maximum number of rounds in a flush. After that, the datagrams must be sent.
 const MAX_FLUSH_ROUNDS: usize = 8;
-/// Maximum number of entries in a job. More of them would delay heartbeats.
-const MAX_JOB_ENTRIES: u64 = 4096;
-/// Maximum number of bytes that the event loop decodes in a job for local queries, and again for
-/// all others. Without a state machine, it decodes the newest value for each query.
-const MAX_JOB_QUERY_BYTES: usize = 1 << 20;
 
 impl<T> Engine<T> {
     /// Creates a node that continues with the persisted `state`.
@@ -290,81 +226,6 @@ impl<T> Engine<T> {
             stops_at: None,
             has_announced_stop: false,
         }
-    }
-
-    /// Processes a received datagram. Invalid contents are counted and ignored. The bytes may be
-    /// modified. Returns the reason if the datagram is refused as a whole.
-    pub(crate) fn datagram(&mut self, bytes: &mut [u8], now: Time) -> Option<DecodeError> {
-        self.counts.received += 1;
-        let verified = self.raft.peers().iter().filter_map(|peer| peer.verified);
-        let mut frame = match self.transport.open(bytes, verified) {
-            Ok(frame) => frame,
-            Err(error) => {
-                self.counts.refuse(error);
-                return Some(error);
-            }
-        };
-        let Header { cluster, from, to, .. } = frame.header;
-        while !frame.parts.is_empty() {
-            // The previous message may have verified the sender.
-            let sender = self.raft.find_sender(cluster, from, to);
-            match self.transport.next_message(&mut frame, sender.address, now) {
-                None => break,
-                Some(Ok(message)) => {
-                    self.receive(sender, Envelope { cluster, from, to, message }, now);
-                }
-                Some(Err(PartError::Invalid(error))) => self.counts.refuse(error),
-                Some(Err(PartError::UnverifiedSender)) => {
-                    self.counts.drop_message(StepError::NotVerified);
-                }
-            }
-        }
-        None
-    }
-
-    /// Passes a message to the protocol. Buffers an append that arrives before its predecessor.
-    /// After any other append, also passes the buffered appends that continue it.
-    fn receive(&mut self, sender: Sender, envelope: Envelope, now: Time) {
-        let is_append = envelope.message.append().is_some();
-        let is_early = ReorderBuffer::is_early(&envelope.message, self.raft.log().last_index());
-        let early = is_early.then(|| envelope.clone());
-        if !self.step(sender, envelope, now) || !is_append {
-            return;
-        }
-        if let Some(envelope) = early {
-            return self.reorder_buffer.insert(envelope, self.raft.term());
-        }
-        while let Some(next) =
-            self.reorder_buffer.next(self.raft.term(), self.raft.log().last_index())
-        {
-            let sender = self.raft.find_sender(next.cluster, next.from, next.to);
-            self.step(sender, next, now);
-        }
-    }
-
-    /// Passes a message to the protocol. Returns whether it was accepted. Invalid operations are
-    /// rejected here, so that they never enter a log.
-    fn step(&mut self, sender: Sender, envelope: Envelope, now: Time) -> bool {
-        if let Message::Raft(RaftMessage::Propose(propose)) = &envelope.message
-            && propose.operations.iter().any(|operation| Operation::decode(operation).is_none())
-        {
-            self.counts.refuse(DecodeError::Malformed);
-            return false;
-        }
-        let heartbeat = match &envelope.message {
-            Message::Raft(RaftMessage::Heartbeat(heartbeat)) => {
-                Some((heartbeat.term, heartbeat.leader_commit))
-            }
-            _ => None,
-        };
-        if let Err(error) = self.raft.receive_from(sender, envelope, now) {
-            self.counts.drop_message(error);
-            return false;
-        }
-        if let Some((term, index)) = heartbeat.filter(|(term, _)| *term == self.raft.term()) {
-            self.record_leader_commit(term, index, now);
-        }
-        true
     }
 
     /// Records the commit index of the leader, which may be this node.
@@ -432,65 +293,9 @@ impl<T> Engine<T> {
         self.requests.add(ticket, request, now);
     }
 
-    /// Processes the results of a job, or of a part of it. Returns the results of requests that have
-    /// already ended, because it can take long to free them.
-    pub(crate) fn done(&mut self, result: ApplyResult, now: Time) -> Vec<RequestResult> {
-        if result.is_finished {
-            self.applier.mark_idle();
-        }
-        self.machine_active_at = now;
-        // Internal entries take almost no time.
-        let entries =
-            result.state.client_entries.saturating_sub(self.applier.state().client_entries);
-        self.pace.report(entries, result.duration_us);
-        self.raft.environment_mut().pace = self.pace.room();
-        self.process_applied(result, now)
-    }
-
     /// Records the snapshot that a job has started, or why it could not be written.
     pub(crate) fn snapshot_written(&mut self, snapshot: Result<Snapshot, SnapshotFailure>) {
         self.snapshotter.on_created(snapshot);
-    }
-
-    /// Processes the results of a job. Returns the results of requests that have already ended.
-    fn process_applied(&mut self, mut result: ApplyResult, now: Time) -> Vec<RequestResult> {
-        let applied = result.state.index;
-        assert!(
-            result.failure.is_some() || applied <= self.applying_index,
-            "entry {applied} was applied, but only entries up to {} may be",
-            self.applying_index
-        );
-        if result.is_persistent {
-            self.snapshotter.on_persisted();
-        }
-        self.applier.record_applied(result.state);
-        self.freshness.on_applied(applied, self.raft.log());
-        self.raft.applied(applied);
-        if let Some(snapshot) = result.snapshot {
-            let written = snapshot.and_then(|pending| pending.write(|_| Ok(Vec::new()), || false));
-            self.snapshotter.on_created(written);
-        }
-        if let Some(failure) = result.failure {
-            self.fatal_error.get_or_insert(failure);
-        }
-        let mut unwanted = Vec::new();
-        for outcome in result.outcomes.drain(..) {
-            if let Some(reply) = self.requests.on_outcome(outcome) {
-                unwanted.push(Ok(reply));
-            }
-        }
-        self.applier.recycle(result.outcomes);
-        for (number, result) in result.query_results {
-            if let Some(result) = self.requests.on_query_result(number, result, now) {
-                unwanted.push(result);
-            }
-        }
-        self.requests.queries.postpone(result.postponed_queries);
-        if result.has_used_query_time {
-            let turn_end = Index(self.applying_index.0.saturating_add(self.pace.turn()));
-            self.requests.queries.pause_until(self.raft.applicable().min(turn_end));
-        }
-        unwanted
     }
 
     /// Processes expired timers.
@@ -671,117 +476,6 @@ impl<T> Engine<T> {
         true
     }
 
-    /// Passes entries that are committed and durable to the applier, together with the queries that
-    /// can be answered after them. Returns whether the engine has performed a job itself.
-    fn apply(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
-        // A node that has failed must not apply further entries. For example, it may not support
-        // their program version.
-        let has_failed = self.fatal_error.is_some() || self.raft.failure().is_some();
-        if self.applier.is_busy() || has_failed || self.waits_for_snapshot() {
-            return false;
-        }
-        // Ask the protocol again, because more entries may have been committed since its output was
-        // processed.
-        self.liveness_changes.extend(self.raft.take_liveness_changes());
-        let restore = self.snapshot_to_restore().cloned().map(Box::new);
-        if let Some(snapshot) = &restore {
-            // Commands covered by the snapshot are answered after the restore. All others were
-            // never applied, and are sent again.
-            self.requests.commands.on_truncated(self.applying_index.next());
-            self.applying_index = snapshot.id.index;
-            self.take_liveness_changes(snapshot.id.index);
-            self.snapshotter.on_restored(snapshot.id);
-        }
-        let max_entries = match self.applier.is_elsewhere() {
-            true => self.pace.job().min(MAX_JOB_ENTRIES),
-            false => MAX_JOB_ENTRIES,
-        };
-        let before = self.applying_index;
-        let last = Index(self.raft.applicable().0.min(before.0 + max_entries)).max(before);
-        // After a restart, the user's state machine may be ahead of the log. Its replies would then
-        // contain entries that are not known to be committed. A removed node refuses all requests.
-        let may_answer = last >= self.applier.machine_applied_index() && !self.raft.is_removed();
-        let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
-        let bytes = entries(self.raft.log(), before, last).map(|(_, entry)| entry.memory_bytes());
-        self.snapshotter.on_applying(bytes.sum());
-        let snapshot = self.request_snapshot(last, now).map(Box::new);
-        if last == before && queries.is_empty() && restore.is_none() && snapshot.is_none() {
-            return false;
-        }
-        self.applying_index = last;
-        let liveness_changes = self.take_liveness_changes(last);
-        self.pace.begin(restore.is_some());
-        let job = ApplyJob { restore, entries: Vec::new(), liveness_changes, queries, snapshot };
-        match self.applier.run(job, entries(self.raft.log(), before, last)) {
-            Ok(result) => {
-                self.process_applied(result, now);
-                true
-            }
-            Err(job) => {
-                self.machine_active_at = now;
-                output.job = Some(job);
-                false
-            }
-        }
-    }
-
-    /// Returns the queries that can be answered when all entries up to `last` are applied.
-    fn take_ready_queries(&mut self, last: Index, now: Time) -> Vec<(u64, StateQuery)> {
-        if !self.requests.queries.waits_for_state() {
-            return Vec::new();
-        }
-        if self.raft.leads() && self.requests.queries.has_local() {
-            self.record_leader_commit(self.raft.term(), self.raft.commit_index(), now);
-        }
-        let fresh_at = self.freshness.fresh_at(last, self.raft.log());
-        self.requests.queries.take_ready(last, fresh_at, self.max_job_queries(last), now)
-    }
-
-    /// Returns the maximum number of queries in the job that applies the entries up to `last`.
-    fn max_job_queries(&self, last: Index) -> usize {
-        if self.applier.is_elsewhere() {
-            return usize::MAX;
-        }
-        // The newest value may come from a snapshot to restore, this job, or an earlier job.
-        let snapshot = self.raft.snapshots().latest().filter(|it| it.id.index > self.applied());
-        let entries = entries(self.raft.log(), self.applying_index, last);
-        let sizes = entries.map(|(_, entry)| entry.size_bytes());
-        let sizes = sizes.chain(snapshot.map(|snapshot| snapshot.id.length as usize));
-        let largest = sizes.chain(self.newest().map(|entry| entry.encoded_value().len())).max();
-        (MAX_JOB_QUERY_BYTES / largest.unwrap_or(0).max(1)).max(1)
-    }
-
-    /// Reports to the protocol since when the state machine is busy. Logs a warning when it falls
-    /// behind, and another one when it has caught up.
-    fn watch_state_machine(&mut self, now: Time) {
-        if !self.applier.is_elsewhere() {
-            return;
-        }
-        // Another leader would have to start this snapshot again, and would hand over, too.
-        let is_exempt =
-            self.raft.leads() && self.snapshotter.is_creating_for_member(self.applied());
-        let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
-        self.raft.set_machine_busy_since(busy_since);
-        let waiting = self.raft.backlog().unapplied_commits;
-        match self.pace.watch(waiting, now) {
-            Some(PaceChange::Behind) => self.raft.warn(format!(
-                "the state machine is behind: {waiting} committed entries have not been applied \
-                 yet, which delays new commands"
-            )),
-            Some(PaceChange::CaughtUp) => {
-                self.raft.warn("the state machine has caught up".to_string());
-            }
-            None => {}
-        }
-    }
-
-    /// Removes and returns the liveness changes up to `last`.
-    fn take_liveness_changes(&mut self, last: Index) -> Vec<LivenessChange> {
-        let changes = self.liveness_changes.iter();
-        let count = changes.take_while(|change| change.index <= last).count();
-        self.liveness_changes.drain(..count).collect()
-    }
-
     /// Takes back the buffers of sent datagrams.
     pub(crate) fn recycle(&mut self, datagrams: &mut Vec<DatagramBatch>) {
         self.transport.recycle(datagrams);
@@ -876,11 +570,6 @@ impl<T> Engine<T> {
         &mut self.raft
     }
 
-    /// Returns since when the thread of the state machine has been working without a result.
-    pub(crate) fn machine_busy_at(&self) -> Option<Time> {
-        self.applier.is_busy().then_some(self.machine_active_at)
-    }
-
     /// Returns the index of the last applied entry.
     pub(crate) fn applied(&self) -> Index {
         self.applier.applied()
@@ -890,9 +579,4 @@ impl<T> Engine<T> {
     pub(crate) fn newest(&self) -> Option<&Entry> {
         self.applier.state().newest.as_ref()
     }
-}
-
-/// Returns the entries after `before` up to `last`.
-fn entries(log: &Log, before: Index, last: Index) -> impl Iterator<Item = (Index, &LogEntry)> {
-    log.from(before.next()).take_while(move |(index, _)| *index <= last)
 }

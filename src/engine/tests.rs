@@ -22,6 +22,7 @@ use crate::client::{Request, RequestResult};
 use crate::encoding::snapshot;
 use crate::ids::{Index, NodeInstance};
 use crate::membership::message::{ConfChangeOutcome, ConfChangeReply};
+use crate::membership::peers::PeerConfig;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
 use crate::rng::seed_from;

@@ -24,7 +24,9 @@
 //! A voter counts as *lost* from the moment when it loses its log until its new node id is a voter
 //! in the committed membership. As long as the lost voters are a minority, no committed entry is
 //! lost: a lost voter can neither vote nor acknowledge entries, so every majority that elects a
-//! leader contains a voter that still has the entry. This depends on the assumptions in `peers`.
+//! leader contains a voter that still has the entry. This depends on the assumptions in
+//! `peers::bootstrap`.
+//!
 //! The tests explore all orders of such losses for three nodes (`protocol/tests/explore`), and the
 //! simulator tests random ones in larger clusters.
 //!

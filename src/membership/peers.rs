@@ -66,112 +66,20 @@
 //! A node can verify only nodes that its config file, its log or a reachable peer names. It does
 //! not trust an unknown sender, even if this sender needs its vote.
 //!
-//! # Bootstrap
+//! # Modules
 //!
-//! The config file defines the first members. After the bootstrap it only adds peers.
-//!
-//! The voter whose name sorts first creates the cluster as soon as all of these conditions hold:
-//!
-//! 1. It is uninitialized, and so are all peers that it has verified.
-//! 2. Every other voter has answered a challenge within the last second, and its config file names
-//!    the same voters.
-//! 3. Each of these challenges was generated after all *other* voters had been verified.
-//! 4. Every learner has been verified, or 0.3 seconds have passed since the start. A learner may
-//!    remember a cluster that all voters have lost.
-//! 5. If it still knows the log that it has lost, the voters in that log have lost theirs as well.
-//!    The file may not name these voters.
-//!
-//! The bootstrap record has index 1 and term 0. It contains the names and addresses of all nodes in
-//! the file, and the node ids of the voters. Every node that has the record sends it to the
-//! uninitialized voters in it. Voters that were missing at the bootstrap receive the current
-//! membership instead.
-//!
-//! An uninitialized node joins a cluster when a verified peer sends it a record with its node id,
-//! or any other Raft message except a pre-vote or a notice of its removal. It stores the cluster id
-//! before it replies. It never joins another cluster with the same node id.
-//!
-//! # Why a second cluster cannot replace the first
-//!
-//! **Claim.** If two clusters are bootstrapped and both elect a leader, then a majority of the
-//! voters had lost their logs before the second bootstrap.
-//!
-//! **Assumptions.**
-//!
-//! - Random 64-bit numbers do not repeat.
-//! - A log is never copied or restored from a backup. Once a node has started with a new log, the
-//!   previous log of this name is not used again, unless it is empty.
-//! - The config files of all nodes name the same voters at the first start. Condition 2 checks
-//!   this, so it is only assumed that no file changes during the bootstrap.
-//!
-//! **Proof.** Let A be the cluster that was bootstrapped first, and B the other one. Votes are
-//! counted by node id. A voter is *lost* if A and B have different node ids for it, and *kept*
-//! otherwise.
-//!
-//! 1. The same voter bootstraps both clusters, because its name sorts first. A node id belongs to
-//!    only one cluster, so this voter is lost. Its old log was gone before it verified any peer for
-//!    B.
-//! 2. The old log of every other lost voter was gone when its new node id was verified for B.
-//! 3. Every kept voter was uninitialized when it answered its challenge for B. By condition 3, this
-//!    challenge was generated after all other voters had been verified. A kept voter that joined A
-//!    therefore did so after the old logs of all lost voters were gone.
-//! 4. Consider the first leader of A. If it is a lost voter, its log was gone before any kept voter
-//!    joined A. Only lost voters can have elected it, so they are a majority. If it is a kept
-//!    voter, it requested votes after the old logs of all lost voters were gone. Only kept voters
-//!    can have elected it, so they are a majority. They belong to A and never vote in B, so B does
-//!    not elect a leader.
-//!
-//! The proof does not need the time limit in condition 2, nor the conditions 4 and 5.
-//!
-//! # Bootstrap by a majority
-//!
-//! With `"bootstrap": "majority"` in the config file, a majority of the voters is enough if nothing
-//! was received from the others for two seconds. The first voter of this majority creates the
-//! cluster. The missing voters are recorded without a node id. They cannot vote until the leader
-//! has verified them. The other conditions stay the same.
-//!
-//! If two voters cannot reach each other, each of them may be the first voter of a majority. Two
-//! measures make it unlikely that both create a cluster: a voter waits another half second for each
-//! missing voter whose name sorts before its own, and it challenges all peers once more, at a
-//! random time, before it creates the cluster.
-//!
-//! The proof does not cover this mode, because a voter that lost its log looks like one that has
-//! never started. Use it only if you are certain that no cluster exists yet.
-//!
-//! # Clusters that cannot elect a leader
-//!
-//! Two bootstrap records can be in use at once: two voters that cannot reach each other create a
-//! cluster each, or a record is delivered late, after its creator has lost its log. Each node joins
-//! the first cluster whose record it receives, so some nodes may join a cluster that has no
-//! majority.
-//!
-//! Such a node leaves its cluster and starts over with an empty log and a new node id. It can then
-//! join the other cluster, or take part in a new bootstrap. A node leaves only if its log contains
-//! nothing but the bootstrap record and both of these conditions hold:
-//!
-//! 1. The voters that can still vote are no majority. A voter cannot vote if the record contains no
-//!    node id for it, if it belongs to another cluster, or if another node id has replaced it.
-//! 2. The voters that may ever have voted are no majority. Only these have certainly never voted:
-//!    the ones without a node id in the record, the ones that belong to another cluster, and this
-//!    node while its term is 0, because a vote raises the term.
-//!
-//! **Claim.** This cluster never had a leader, and never will have one.
-//!
-//! **Proof.** Only a leader changes the membership, so the first leader needs the votes of a
-//! majority of the voters in the bootstrap record. Voters without a node id cannot vote before a
-//! leader has verified them. A node id belongs to only one cluster, so the voters that belong to
-//! another cluster never vote in this one. This node does not vote after it has left. If it voted
-//! before, it is counted in condition 2. By condition 2, all other voters are no majority.
-//!
-//! So a node never leaves a cluster that has or had a leader, and the first proof remains valid.
-//! Condition 1 keeps a node from leaving a cluster that is about to elect its first leader. If only
-//! condition 1 holds, a majority may have elected a leader and lost its logs since. Then the node
-//! stays and logs a warning.
+//! - `table` keeps the set of peers up to date, and `addresses` and `host_names` their addresses.
+//! - `challenges` decides which peers to challenge, and when.
+//! - `bootstrap` decides when the cluster is created. It contains the conditions and the proofs.
+//! - `replacement` finds the members that a new instance has to replace.
 
 mod addresses;
 mod bootstrap;
 #[cfg(test)]
 mod canonical;
+mod challenges;
 mod host_names;
+mod replacement;
 mod table;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -179,51 +87,21 @@ use std::collections::{BTreeMap, VecDeque};
 use ::core::net::SocketAddr;
 
 use crate::ids::{ClusterId, Index, NodeId, NodeInstance, Time};
-use crate::rng::Rng;
 
+use super::Membership;
 use super::address::NodeAddress;
 use super::message::{Hello, LogSummary};
 use super::versions::{ClusterVersions, SupportedVersions};
-use super::{Member, MemberRole, Membership};
 
 use self::addresses::Challenge;
 use self::host_names::HostNames;
 
 pub use self::bootstrap::{BootstrapStatus, Prospect, fingerprint};
+pub use self::challenges::ChallengePolicy;
 
-/// Interval between two `Hello` messages to a peer, in microseconds, if this node is uninitialized
-/// or has to add the peer.
-const BOOTSTRAP_HELLO_INTERVAL_US: u64 = 200_000;
-/// In all other cases, the interval doubles with each attempt, up to the maximum. It starts with
-/// `BOOTSTRAP_HELLO_INTERVAL_US` if one of the two nodes does not take part in the cluster, and
-/// otherwise with the minimum.
-const MIN_HELLO_INTERVAL_US: u64 = 50_000;
-const MAX_HELLO_INTERVAL_US: u64 = 1_000_000;
-/// Minimum interval between two `Hello` messages if neither node votes, and minimum delay of the
-/// first one after the start or the loss of the leader, in microseconds. Such nodes need each other
-/// only if all voters have lost their logs. Without the delay, all learners would challenge each
-/// other during each election.
-const LEARNER_HELLO_INTERVAL_US: u64 = 8_000_000;
-const LEARNER_HELLO_DELAY_US: u64 = 2_000_000;
-/// Time between such messages to two different peers, in microseconds. So a learner does not send
-/// more of them per second if the cluster is larger.
-const LEARNER_HELLO_GAP_US: u64 = 200_000;
-/// Minimum time between two `Hello` messages to the same peer, in microseconds.
-const HELLO_GAP_US: u64 = 10_000;
-/// Number of unanswered challenges after which this node gives up on an unverified instance, or on
-/// an inquiry about an unknown node.
-const MAX_CLAIM_HELLOS: u32 = 12;
 /// The bootstrap requires an answer from each voter that is not older than this, in microseconds.
 /// So does the replacement of a member, for the new node id.
 const ANSWER_MAX_AGE_US: u64 = 1_000_000;
-/// A majority creates the cluster if the other voters have been silent for this time, in
-/// microseconds.
-const MISSING_VOTER_TIMEOUT_US: u64 = 2_000_000;
-/// Additional time for each missing voter whose name sorts before that of this node, in
-/// microseconds.
-const MISSING_VOTER_STEP_US: u64 = 500_000;
-/// Time after the start in which the bootstrap waits for the learners, in microseconds.
-const LEARNER_WAIT_US: u64 = 300_000;
 /// The time of a challenge that is due at once.
 const IMMEDIATELY: Time = Time(0);
 /// Number of replaced node ids that are remembered for each name.
@@ -590,81 +468,6 @@ impl PeerTable {
         Some(HelloOutcome::Verified { peer: position, is_new })
     }
 
-    /// Sends a new challenge to a verified peer.
-    pub fn challenge_again(&mut self, node_id: NodeId, now: Time) {
-        if let Some(&position) = self.verified.get(&node_id) {
-            let peer = &mut self.peers[position];
-            peer.challenges.clear();
-            peer.is_challenge_needed = true;
-            peer.challenge_soon(now);
-        }
-    }
-
-    /// Challenges a peer that can never communicate with this node, so that it logs the reason, too.
-    /// If it does not answer, its host name is resolved again.
-    pub fn challenge_incompatible(&mut self, name: &str, now: Time) {
-        if let Some(peer) = self.by_name_mut(name).filter(|peer| !peer.is_challenge_needed) {
-            peer.is_challenge_needed = true;
-            peer.challenge_soon(now);
-        }
-    }
-
-    /// Returns the peers to challenge now, with the address to use.
-    pub fn peers_to_challenge(
-        &mut self,
-        asker: ChallengePolicy,
-        now: Time,
-    ) -> Vec<(usize, SocketAddr)> {
-        let ChallengePolicy { uninitialized, outside, .. } = asker;
-        let moved_after_us = self.moved_after_us;
-        let mut due = Vec::new();
-        let turns = self.turns();
-        for ((position, peer), turn) in self.peers.iter_mut().enumerate().zip(turns) {
-            if peer.challenge_attempts >= MAX_CLAIM_HELLOS {
-                peer.is_challenge_needed = false;
-                if peer.verified.is_some() || peer.is_removed {
-                    peer.claimed = None;
-                }
-            }
-            if peer.due_at(asker, turn, moved_after_us).is_none_or(|at| now < at) {
-                continue;
-            }
-            // A request to add a node does not wait long, so the node is challenged often.
-            // Otherwise a few lost datagrams would make it look unreachable.
-            let wait = match (
-                uninitialized || peer.pending_join,
-                outside || peer.is_uninitialized || peer.not_in_membership,
-            ) {
-                (true, _) => BOOTSTRAP_HELLO_INTERVAL_US,
-                (false, true) => BOOTSTRAP_HELLO_INTERVAL_US << peer.challenge_attempts.min(3),
-                (false, false) => MIN_HELLO_INTERVAL_US << peer.challenge_attempts.min(5),
-            };
-            peer.challenge_at = now.plus(wait.min(MAX_HELLO_INTERVAL_US));
-            peer.challenged_at = Some(now);
-            peer.challenge_attempts = peer.challenge_attempts.saturating_add(1);
-            due.extend(peer.next_address(moved_after_us, now).map(|address| (position, address)));
-        }
-        due
-    }
-
-    /// Finds peers whose verified node id is not in the membership. The leader keeps challenging
-    /// these, because they may have to be added again, or notified of their removal. On other
-    /// nodes, `members` is `None`.
-    pub fn update_unlisted(&mut self, members: Option<&Membership>) {
-        for peer in &mut self.peers {
-            peer.not_in_membership = match (members, peer.verified) {
-                (Some(members), Some(NodeInstance { node_id: verified, .. })) => {
-                    let former = members.was_removed(verified);
-                    let member = members.named(&peer.node.name);
-                    let superseded = former && member.is_some_and(|m| m.node_id.is_some());
-                    let ours = peer.cluster == members.cluster;
-                    !members.names(verified) && (superseded || ours && !former)
-                }
-                _ => false,
-            };
-        }
-    }
-
     /// Returns the highest versions that this node and all members support. Returns `None` if a
     /// member with a node id has not been heard recently or was restarted, because it may return
     /// with another version.
@@ -702,162 +505,11 @@ impl PeerTable {
         Some(lowest)
     }
 
-    /// Asks the verified peers, except for former members, about an unknown node.
-    pub fn inquire(&mut self, now: Time) {
-        self.inquire_of(|peer| peer.verified.is_some() && !peer.is_removed, now);
-    }
-
-    /// Asks all peers about an unknown node. It may be one of them, with a new node id.
-    pub fn inquire_of_all(&mut self, now: Time) {
-        self.inquire_of(|_| true, now);
-    }
-
-    fn inquire_of(&mut self, is_asked: impl Fn(&Peer) -> bool, now: Time) {
-        if self.inquired_at.is_some_and(|at| now.since(at) < MAX_HELLO_INTERVAL_US) {
-            return;
-        }
-        self.inquired_at = Some(now);
-        for peer in &mut self.peers {
-            if is_asked(peer) && !peer.is_challenge_needed {
-                peer.is_challenge_needed = true;
-                peer.challenge_soon(now);
-            }
-        }
-    }
-
-    /// Returns when the next challenge or the next lookup of a host name is due.
-    pub fn deadline(&self, asker: ChallengePolicy) -> Option<Time> {
-        let due_at = |(peer, turn): (&Peer, Turn)| peer.due_at(asker, turn, self.moved_after_us);
-        let challenges = self.peers.iter().zip(self.turns()).filter_map(due_at);
-        challenges.min().into_iter().chain([self.lookup_deadline()]).min()
-    }
-
-    /// Returns the turn of each peer. The name after the own one comes first, so that not all
-    /// learners challenge the same peer at once.
-    fn turns(&self) -> impl Iterator<Item = Turn> + use<> {
-        let count = self.peers.len() as u64;
-        let earlier = self.peers.partition_point(|peer| peer.node.name < self.own_name) as u64;
-        let interval_us = LEARNER_HELLO_INTERVAL_US.max(count * LEARNER_HELLO_GAP_US);
-        (count - earlier..count).chain(0..count - earlier).map(move |number| Turn {
-            delay_us: LEARNER_HELLO_DELAY_US + number * LEARNER_HELLO_GAP_US,
-            interval_us,
-        })
-    }
-
-    /// Challenges these peers once more before the bootstrap.
-    pub fn challenge_named(&mut self, names: &[String], now: Time) {
-        for peer in self.peers.iter_mut().filter(|peer| names.contains(&peer.node.name)) {
-            peer.challenge_soon(now);
-        }
-    }
-
-    /// Challenges all peers once more before this node creates the cluster without the missing
-    /// voters. The delay is random, so that two nodes that cannot reach each other rarely do this
-    /// at the same time. The second one then learns from a third node that a cluster exists.
-    pub fn begin_round(&mut self, rng: &mut Rng, now: Time) {
-        if self.round == 0 {
-            self.last_event += 1;
-            self.round = self.last_event;
-            let ask_at = now.plus(rng.between(0, BOOTSTRAP_HELLO_INTERVAL_US));
-            self.peers.iter_mut().for_each(|peer| peer.challenge_at = ask_at);
-        }
-    }
-
-    /// Cancels a bootstrap without the missing voters.
-    pub fn end_round(&mut self) {
-        self.round = 0;
-    }
-
     /// Returns the names of the matching peers, in order.
     pub fn names(&self, which: impl Fn(&Peer) -> bool) -> Vec<String> {
         self.peers.iter().filter(|peer| which(peer)).map(|peer| peer.node.name.clone()).collect()
     }
-
-    /// Returns the membership after verified instances have replaced the members of the same names,
-    /// or `None` if no member has to be replaced.
-    ///
-    /// Voters and future voters come first, one at a time. Learners do not affect any majority, so
-    /// all of them are replaced at once. Each entry contains the whole membership, so one entry
-    /// per learner would take megabytes in a large cluster.
-    pub fn with_replacements(&self, members: &Membership, now: Time) -> Option<Membership> {
-        let replacements =
-            self.peers.iter().filter_map(|peer| self.replacement(peer, members, now));
-        let (learners, voters): (Vec<Member>, Vec<Member>) =
-            replacements.partition(|member| member.role == MemberRole::Learner);
-        if let Some(next) = voters.into_iter().find_map(|voter| members.with(voter)) {
-            return Some(next);
-        }
-        let mut next: Option<Membership> = None;
-        for learner in learners {
-            if let Some(with_learner) = next.as_ref().unwrap_or(members).with(learner) {
-                next = Some(with_learner);
-            }
-        }
-        next
-    }
-
-    /// Returns the member that the verified instance of a peer has to become, if there is one.
-    ///
-    /// The instance must be uninitialized, or already belong to this cluster: the entry that added
-    /// it may have been lost with a leader. A voter that was missing at the bootstrap gets its
-    /// planned role. A voter that lost its log has to catch up first.
-    fn replacement(&self, peer: &Peer, members: &Membership, now: Time) -> Option<Member> {
-        let instance = peer.verified?;
-        // An older answer may come from an instance that was itself replaced by the current
-        // member. The current member would then be excluded for good.
-        let recent = peer.answered_seq > peer.membership_seq
-            && peer.answered_at.is_some_and(|at| now.since(at) <= ANSWER_MAX_AGE_US);
-        let ours = peer.is_uninitialized || peer.cluster == members.cluster;
-        // This is called after each commit, so the cheap conditions come first.
-        if !ours
-            || !recent
-            || !peer.supports(members.versions)
-            || members.names(instance.node_id)
-            || members.was_removed(instance.node_id)
-        {
-            return None;
-        }
-        let was = members.named(&peer.node.name)?;
-        let role = match (was.role, was.node_id) {
-            (MemberRole::Voter, Some(_)) => MemberRole::PromotingLearner,
-            (role, _) => role,
-        };
-        let (node_id, address) = (Some(instance.node_id), self.address_in_use(peer));
-        Some(Member { name: was.name.clone(), address, node_id, role })
-    }
 }
-
-/// The properties of this node that determine which peers it challenges.
-#[derive(Clone, Copy, Debug)]
-pub struct ChallengePolicy {
-    pub uninitialized: bool,
-    /// Whether it has no leader, and was not removed.
-    pub lacks_leader: bool,
-    /// Whether it has no leader, and elections are impossible or fail.
-    pub outside: bool,
-    /// Whether it is a voter, according to the membership or else to the config file.
-    pub votes: bool,
-    /// Whether it leads and has a host name. Its IP address may then have changed since a member
-    /// verified it.
-    pub leads_with_host_name: bool,
-    /// Since when it counts as having no leader: one election timeout after its last contact with a
-    /// majority. The time before its start, or before the end of a suspension, does not count.
-    pub leaderless_since: Time,
-}
-
-/// The times at which a node without a leader challenges one peer.
-#[derive(Clone, Copy, Debug)]
-struct Turn {
-    /// Time from the loss of the leader to the first challenge, in microseconds.
-    delay_us: u64,
-    /// Time between two challenges, in microseconds.
-    interval_us: u64,
-}
-
-/// A node without a leader challenges the voters even if it starts no elections, for example
-/// because it waits for its disk. Otherwise it could warn that they do not answer, without having
-/// asked them. Most elections end before the first challenge.
-const VOTER_TURN: Turn = Turn { delay_us: 2_000_000, interval_us: MAX_HELLO_INTERVAL_US };
 
 impl Peer {
     fn new(node: PeerConfig, now: Time) -> Peer {
@@ -971,47 +623,5 @@ impl Peer {
             self.claimed = Some(instance);
             self.challenge_soon(now);
         }
-    }
-
-    fn challenge_soon(&mut self, now: Time) {
-        let soonest = self.challenged_at.map_or(now, |at| now.max(at.plus(HELLO_GAP_US)));
-        self.challenge_at = self.challenge_at.min(soonest);
-        self.challenge_attempts = 0;
-    }
-
-    /// Returns when to challenge this peer next, if at all. An uninitialized node challenges all
-    /// peers, because the bootstrap needs recent answers, and so does a node that has no leader and
-    /// cannot be elected. Other nodes challenge an uninitialized peer only if one of the two votes.
-    fn due_at(&self, asker: ChallengePolicy, turn: Turn, moved_after_us: u64) -> Option<Time> {
-        if self.is_pressing() {
-            return Some(self.challenge_at);
-        }
-        let unknown = self.verified.is_none() && !self.is_removed;
-        let wanted =
-            self.is_uninitialized || unknown || self.not_in_membership || self.is_unconfirmed();
-        match (asker.votes || self.becomes_voter, asker.outside) {
-            (true, outside) if outside || wanted => Some(self.challenge_at),
-            (true, _) => {
-                let is_asked = asker.lacks_leader && self.becomes_voter && !self.is_removed;
-                let turn_at = is_asked.then(|| self.turn_at(asker, VOTER_TURN));
-                turn_at.into_iter().chain(self.silent_at(asker, moved_after_us)).min()
-            }
-            (false, true) => Some(self.turn_at(asker, turn)),
-            (false, false) => None,
-        }
-    }
-
-    /// Returns when a node without a leader challenges this peer next.
-    fn turn_at(&self, asker: ChallengePolicy, turn: Turn) -> Time {
-        let first_at = asker.leaderless_since.plus(turn.delay_us);
-        self.challenged_at.map_or(first_at, |at| at.plus(turn.interval_us).max(first_at))
-    }
-
-    /// Returns whether an event requires a challenge, independent of the roles of the two nodes.
-    fn is_pressing(&self) -> bool {
-        self.pending_join
-            || self.is_challenge_needed
-            || self.claimed.is_some()
-            || self.has_stale_boot_id
     }
 }

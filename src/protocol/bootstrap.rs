@@ -1,5 +1,5 @@
 //! Bootstraps or joins a cluster, or leaves one that cannot elect a leader. The rules are in
-//! `membership::peers`.
+//! `membership::peers::bootstrap`.
 
 use crate::ids::{ClusterId, Index, Term, Time};
 use crate::membership::message::Bootstrapped;
@@ -221,7 +221,7 @@ impl Protocol {
 
     /// Leaves a cluster that never had a leader and cannot elect one. If the cluster may have had a
     /// leader, only logs a warning. See the section "Clusters that cannot elect a leader" in
-    /// `membership::peers`.
+    /// `membership::peers::bootstrap`.
     pub(super) fn leave_hopeless_cluster(&mut self) {
         match self.prospect() {
             Prospect::Open => {}

@@ -7,7 +7,7 @@ use crate::ids::{Index, NodeId, Time};
 use crate::liveness::detector::{
     ClusterView, Contact, FailureDetector, MemberView, overdue_after_us,
 };
-use crate::liveness::{LivenessChange, LivenessUpdate};
+use crate::liveness::{LivenessChange, LivenessTable, LivenessUpdate};
 use crate::membership::{Member, Membership};
 use crate::protocol::trace::{TraceEvent, TraceLevel};
 use crate::raft::Raft;
@@ -15,6 +15,52 @@ use crate::raft::leader::Leader;
 use crate::raft::types::{InternalEntry, Payload};
 
 use super::Protocol;
+
+/// The agreed liveness of the members.
+impl Protocol {
+    /// Returns the liveness of all members, as of the commit index.
+    pub fn liveness(&self) -> &LivenessTable {
+        &self.liveness.table
+    }
+
+    /// Returns the liveness changes that were committed since the last call, in order. Does not
+    /// include changes that a snapshot contains.
+    pub fn take_liveness_changes(&mut self) -> Vec<LivenessChange> {
+        std::mem::take(&mut self.liveness.changes)
+    }
+
+    /// Returns the number of liveness changes since this node started.
+    pub fn liveness_version(&self) -> u64 {
+        self.liveness.version
+    }
+
+    /// Returns the index of the entry that reports this node instance as up. Returns `None` if the
+    /// instance is not up according to the liveness table, or if the node was removed.
+    pub fn fencing_token(&self) -> Option<Index> {
+        if self.is_removed() {
+            return None;
+        }
+        let agreed = self.liveness.table.get(&self.config.own.name)?;
+        (agreed.up && agreed.instance == self.me()).then_some(agreed.index)
+    }
+
+    /// Returns the liveness of all members at `index`. The entry must be committed, and not before
+    /// the end of the latest snapshot.
+    pub fn liveness_at(&self, index: Index) -> LivenessTable {
+        assert!(index <= self.raft.commit_index(), "the liveness at {index} is not committed");
+        if index == self.commit_index() {
+            return self.liveness.table.clone();
+        }
+        let snapshot = self.snapshots().latest();
+        let mut table = snapshot.map(|snapshot| snapshot.liveness.clone()).unwrap_or_default();
+        let covered = snapshot.map_or(Index(0), |snapshot| snapshot.id.index);
+        assert!(covered <= index, "the liveness at {index} is compacted up to {covered}");
+        for (at, update) in liveness_updates(&self.raft, covered, index) {
+            table.apply(at, update);
+        }
+        table
+    }
+}
 
 impl Protocol {
     /// Creates the detector of a new leader. The silence of the previous leader starts when this
@@ -184,7 +230,7 @@ fn contact(leader: &Leader, member: NodeId) -> Contact {
 }
 
 /// Returns the entries after `before` up to `index` that can change the liveness of members.
-pub(super) fn liveness_updates(
+fn liveness_updates(
     raft: &Raft,
     before: Index,
     index: Index,

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::super::*;
 use super::cluster::{Cluster, TRIP};
-use crate::client::{Reply, Request, StateReader};
+use crate::client::{Reply, Request, StateQuery, StateReader};
 use crate::ids::NodeInstance;
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::state_machine::StateMachine;

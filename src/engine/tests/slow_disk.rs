@@ -5,6 +5,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::*;
+use crate::raft::StepError;
 use crate::raft::snapshot::SnapshotMeta;
 
 const MIB: u64 = 1 << 20;

@@ -1,14 +1,120 @@
 //! Decides which node bootstraps the cluster, and with which members. After the bootstrap, decides
-//! whether the cluster can still elect its first leader. The introduction of `peers` has the
-//! conditions and the proofs.
+//! whether the cluster can still elect its first leader.
+//!
+//! # Conditions
+//!
+//! The config file defines the first members. After the bootstrap it only adds peers.
+//!
+//! The voter whose name sorts first creates the cluster as soon as all of these conditions hold:
+//!
+//! 1. It is uninitialized, and so are all peers that it has verified.
+//! 2. Every other voter has answered a challenge within the last second, and its config file names
+//!    the same voters.
+//! 3. Each of these challenges was generated after all *other* voters had been verified.
+//! 4. Every learner has been verified, or 0.3 seconds have passed since the start. A learner may
+//!    remember a cluster that all voters have lost.
+//! 5. If it still knows the log that it has lost, the voters in that log have lost theirs as well.
+//!    The file may not name these voters.
+//!
+//! The bootstrap record has index 1 and term 0. It contains the names and addresses of all nodes in
+//! the file, and the node ids of the voters. Every node that has the record sends it to the
+//! uninitialized voters in it. Voters that were missing at the bootstrap receive the current
+//! membership instead.
+//!
+//! An uninitialized node joins a cluster when a verified peer sends it a record with its node id,
+//! or any other Raft message except a pre-vote or a notice of its removal. It stores the cluster id
+//! before it replies. It never joins another cluster with the same node id.
+//!
+//! # Why a second cluster cannot replace the first
+//!
+//! **Claim.** If two clusters are bootstrapped and both elect a leader, then a majority of the
+//! voters had lost their logs before the second bootstrap.
+//!
+//! **Assumptions.**
+//!
+//! - Random 64-bit numbers do not repeat.
+//! - A log is never copied or restored from a backup. Once a node has started with a new log, the
+//!   previous log of this name is not used again, unless it is empty.
+//! - The config files of all nodes name the same voters at the first start. Condition 2 checks
+//!   this, so it is only assumed that no file changes during the bootstrap.
+//!
+//! **Proof.** Let A be the cluster that was bootstrapped first, and B the other one. Votes are
+//! counted by node id. A voter is *lost* if A and B have different node ids for it, and *kept*
+//! otherwise.
+//!
+//! 1. The same voter bootstraps both clusters, because its name sorts first. A node id belongs to
+//!    only one cluster, so this voter is lost. Its old log was gone before it verified any peer for
+//!    B.
+//! 2. The old log of every other lost voter was gone when its new node id was verified for B.
+//! 3. Every kept voter was uninitialized when it answered its challenge for B. By condition 3, this
+//!    challenge was generated after all other voters had been verified. A kept voter that joined A
+//!    therefore did so after the old logs of all lost voters were gone.
+//! 4. Consider the first leader of A. If it is a lost voter, its log was gone before any kept voter
+//!    joined A. Only lost voters can have elected it, so they are a majority. If it is a kept
+//!    voter, it requested votes after the old logs of all lost voters were gone. Only kept voters
+//!    can have elected it, so they are a majority. They belong to A and never vote in B, so B does
+//!    not elect a leader.
+//!
+//! The proof does not need the time limit in condition 2, nor the conditions 4 and 5.
+//!
+//! # Bootstrap by a majority
+//!
+//! With `"bootstrap": "majority"` in the config file, a majority of the voters is enough if nothing
+//! was received from the others for two seconds. The first voter of this majority creates the
+//! cluster. The missing voters are recorded without a node id. They cannot vote until the leader
+//! has verified them. The other conditions stay the same.
+//!
+//! If two voters cannot reach each other, each of them may be the first voter of a majority. Two
+//! measures make it unlikely that both create a cluster: a voter waits another half second for each
+//! missing voter whose name sorts before its own, and it challenges all peers once more, at a
+//! random time, before it creates the cluster.
+//!
+//! The proof does not cover this mode, because a voter that lost its log looks like one that has
+//! never started. Use it only if you are certain that no cluster exists yet.
+//!
+//! # Clusters that cannot elect a leader
+//!
+//! Two bootstrap records can be in use at once: two voters that cannot reach each other create a
+//! cluster each, or a record is delivered late, after its creator has lost its log. Each node joins
+//! the first cluster whose record it receives, so some nodes may join a cluster that has no
+//! majority.
+//!
+//! Such a node leaves its cluster and starts over with an empty log and a new node id. It can then
+//! join the other cluster, or take part in a new bootstrap. A node leaves only if its log contains
+//! nothing but the bootstrap record and both of these conditions hold:
+//!
+//! 1. The voters that can still vote are no majority. A voter cannot vote if the record contains no
+//!    node id for it, if it belongs to another cluster, or if another node id has replaced it.
+//! 2. The voters that may ever have voted are no majority. Only these have certainly never voted:
+//!    the ones without a node id in the record, the ones that belong to another cluster, and this
+//!    node while its term is 0, because a vote raises the term.
+//!
+//! **Claim.** This cluster never had a leader, and never will have one.
+//!
+//! **Proof.** Only a leader changes the membership, so the first leader needs the votes of a
+//! majority of the voters in the bootstrap record. Voters without a node id cannot vote before a
+//! leader has verified them. A node id belongs to only one cluster, so the voters that belong to
+//! another cluster never vote in this one. This node does not vote after it has left. If it voted
+//! before, it is counted in condition 2. By condition 2, all other voters are no majority.
+//!
+//! So a node never leaves a cluster that has or had a leader, and the first proof remains valid.
+//! Condition 1 keeps a node from leaving a cluster that is about to elect its first leader. If only
+//! condition 1 holds, a majority may have elected a leader and lost its logs since. Then the node
+//! stays and logs a warning.
 
 use crate::ids::{NodeId, Time};
 
 use super::super::{Member, MemberRole, Membership};
-use super::{
-    ANSWER_MAX_AGE_US, LEARNER_WAIT_US, MISSING_VOTER_STEP_US, MISSING_VOTER_TIMEOUT_US, Peer,
-    PeerConfig, PeerTable,
-};
+use super::{ANSWER_MAX_AGE_US, Peer, PeerConfig, PeerTable};
+
+/// A majority creates the cluster if the other voters have been silent for this time, in
+/// microseconds.
+const MISSING_VOTER_TIMEOUT_US: u64 = 2_000_000;
+/// Additional time for each missing voter whose name sorts before that of this node, in
+/// microseconds.
+const MISSING_VOTER_STEP_US: u64 = 500_000;
+/// Time after the start in which the bootstrap waits for the learners, in microseconds.
+const LEARNER_WAIT_US: u64 = 300_000;
 
 /// Returns a stable hash (FNV-1a, 64 bits) of the names of all voters among these nodes, in any
 /// order. It ignores addresses, which may differ between the files, and learners, which take no
@@ -143,7 +249,7 @@ impl PeerTable {
 
     /// Returns whether the cluster of this bootstrap record can still elect its first leader. `own`
     /// is the node id of this node, which is a voter. `voted` is true if this node may have voted
-    /// in this cluster. The introduction of `peers` has the proof.
+    /// in this cluster. The introduction of this module has the proof.
     pub fn prospect(&self, record: &Membership, own: NodeId, voted: bool) -> Prospect {
         let (mut may_vote, mut may_have_voted) = (1, usize::from(voted));
         let mut elsewhere = Vec::new();

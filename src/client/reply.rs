@@ -1,0 +1,105 @@
+//! The answer to a successful request.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_core::Deserialize;
+use serde_json::{Value, json};
+
+use crate::entry::Output;
+use crate::error::RequestError;
+
+/// The answer to a successful request. See [`Pending`](crate::Pending) for an example.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Reply {
+    /// For a command, the index of its log entry. For a query, the index of the last entry that its
+    /// result reflects. For a lookup, the index of the command. For a membership change, the index
+    /// of the entry with the new membership.
+    pub index: u64,
+    /// The term of the entry at `index`. For a membership change or a leadership transfer, the
+    /// current term of the leader.
+    pub term: u64,
+    /// The result of the state machine. For a lookup, this is the result of the original command.
+    /// For a membership change, it is the new membership. Without a state machine, it is `Null` for
+    /// a command, and the newest committed value for a query (`Null` if there is none).
+    pub value: Value,
+    /// Whether `value` is available. If it is `false`, the command is committed, but this node does
+    /// not have its result, and `value` is `Null`. This is possible only if the command was applied
+    /// earlier: the result may no longer be stored, or a state machine with its own storage applied
+    /// the command before the node was restarted
+    /// ([`StateMachine::applied`](crate::StateMachine::applied)).
+    pub value_kept: bool,
+    /// For a [local query](crate::Request::local), how old the state may be: it contains
+    /// everything that was committed this long ago. `None` if this is unknown, for example because
+    /// the node has had no contact with a majority since its start. Also `None` for all other
+    /// requests.
+    ///
+    /// On a follower, the age does not include the time that the leader's last heartbeat spent in
+    /// the network. The state can be older by this time.
+    pub age: Option<Duration>,
+    /// Boxed, because few replies have bytes, and a reply is moved several times. Empty bytes are
+    /// `None`, so that they need no allocation and equal replies compare as equal.
+    pub(super) bytes: Option<Box<Bytes>>,
+    /// Whether a typed state machine has no reply to the command. `value` contains the reason.
+    pub(crate) is_error: bool,
+}
+
+impl Reply {
+    /// Creates a reply. `output` is `None` if the node does not have the result.
+    #[inline(always)] // builds the reply in its final place instead of copying it
+    pub(crate) fn new(index: u64, term: u64, output: Option<Output>) -> Reply {
+        let value_kept = output.is_some();
+        let is_error = matches!(output, Some(Output::Error(_)));
+        let (value, bytes) = match output {
+            Some(Output::Json(value)) => (value, None),
+            Some(Output::Bytes(bytes)) => {
+                (Value::Null, (!bytes.is_empty()).then(|| Box::new(bytes)))
+            }
+            Some(Output::Error(reason)) => (json!({ "error": reason }), None),
+            None => (Value::Null, None),
+        };
+        Reply { index, term, value, value_kept, age: None, bytes, is_error }
+    }
+
+    /// Sets the age of the state that has answered a local query, in microseconds.
+    pub(crate) fn set_age_us(&mut self, age_us: u64) {
+        self.age = Some(Duration::from_micros(age_us));
+    }
+
+    /// Returns the result if it consists of bytes. Otherwise, the result is in `value`, and this
+    /// function returns an empty slice. The following results consist of bytes:
+    ///
+    /// - Replies with their own [`Codec`](crate::Codec).
+    /// - Replies of a [`Replicated`](crate::Replicated) type that contain an integer of more than
+    ///   64 bits. The bytes are JSON text.
+    /// - The result of a query without a state machine, if the newest command was created with
+    ///   [`Request::bytes`](crate::Request::bytes).
+    pub fn bytes(&self) -> &[u8] {
+        self.bytes.as_deref().map_or(&[], |bytes| bytes)
+    }
+
+    /// Parses the value as `T`, which can borrow from the reply.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the value is not a valid `T`.
+    ///
+    /// ```
+    /// # use kontiki::{Config, RaftNode, Request};
+    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
+    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # node.start()?;
+    /// node.client_request(("ann", 10))?.wait()?;
+    /// let newest = node.client_request(Request::query(&()))?.wait()?;
+    /// let (name, amount): (&str, u32) = newest.parse()?;
+    /// assert_eq!((name, amount), ("ann", 10));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
+        T::deserialize(&self.value)
+    }
+}
+
+/// The result of a request.
+pub(crate) type RequestResult = Result<Reply, RequestError>;

@@ -1,0 +1,54 @@
+//! The settings of the protocol.
+
+use crate::membership::message::LogSummary;
+use crate::membership::peers::PeerConfig;
+use crate::membership::versions::SupportedVersions;
+use crate::raft::RaftConfig;
+
+/// The validated configuration of a node.
+#[derive(Clone, Debug)]
+pub struct ProtocolConfig {
+    /// This node.
+    pub own: PeerConfig,
+    pub others: Vec<PeerConfig>,
+    /// The log that this node has lost, if it is known. The node waits for the members in this log.
+    /// If they were added later, its config file may name none of them.
+    pub lost_log: Option<LogSummary>,
+    /// The name of the cluster. Nodes whose configs contain different names ignore each other.
+    pub cluster_name: Option<String>,
+    pub versions: SupportedVersions,
+    /// The feature level that the cluster must not exceed while this node leads, if there is a
+    /// limit.
+    pub max_feature_level: Option<u32>,
+    /// Time without contact after which a member is declared down, in microseconds. `None` disables
+    /// the failure detector.
+    pub failure_timeout_us: Option<u64>,
+    /// Whether a majority of the voters may bootstrap the cluster.
+    pub bootstrap_by_majority: bool,
+    pub raft: RaftConfig,
+}
+
+#[cfg(any(test, fuzzing, feature = "sim"))]
+impl ProtocolConfig {
+    /// Returns the settings of a node with the default config, for tests and simulations.
+    pub fn with_defaults(own: PeerConfig, others: Vec<PeerConfig>) -> ProtocolConfig {
+        ProtocolConfig {
+            own,
+            others,
+            lost_log: None,
+            cluster_name: None,
+            versions: SupportedVersions::default(),
+            max_feature_level: None,
+            failure_timeout_us: Some(200_000),
+            bootstrap_by_majority: false,
+            raft: RaftConfig {
+                heartbeat_us: 30_000,
+                election_timeout_us: (150_000, 300_000),
+                tail_entries: 10_000,
+                snapshot_bytes_per_second: None,
+                append_bytes: 1_000,
+                unapplied: crate::raft::backlog::BacklogLimit::DEFAULT,
+            },
+        }
+    }
+}

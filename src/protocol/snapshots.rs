@@ -1,0 +1,50 @@
+//! The inputs and states that concern snapshots. The engine creates, stores and decodes them
+//! (`engine/compaction.rs`).
+
+use crate::ids::Time;
+use crate::raft::StepError;
+use crate::raft::snapshot::{Snapshot, SnapshotMeta};
+use crate::raft::snapshot_transfer::SnapshotReceiver;
+
+use super::Protocol;
+
+impl Protocol {
+    /// Uses a snapshot that this node has written to compact the log.
+    pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
+        self.raft.compact(snapshot, now);
+        self.process_events(now);
+    }
+
+    /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).
+    pub fn install(&mut self, snapshot: Snapshot, now: Time) -> Result<(), StepError> {
+        if self.failure.is_some() {
+            return Err(StepError::Failed);
+        }
+        let result = self.raft.install(snapshot);
+        self.process_events(now);
+        result
+    }
+
+    /// See [`Raft::incoming_snapshot`].
+    pub fn incoming_snapshot(&mut self) -> &mut Option<SnapshotReceiver> {
+        self.raft.incoming_snapshot()
+    }
+
+    /// See [`Raft::on_unreadable_snapshot`].
+    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
+        self.raft.on_unreadable_snapshot(id)
+    }
+
+    /// Returns whether a complete snapshot waits for the next flush that returns no write.
+    pub fn has_assembled(&self) -> bool {
+        self.failure.is_none() && self.snapshots().assembled.is_some()
+    }
+
+    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
+    /// it.
+    pub fn needs_complete_snapshot(&self) -> bool {
+        let is_requested =
+            self.leader_state().is_some_and(|leader| leader.needs_complete_snapshot());
+        is_requested || self.snapshots().is_unreadable()
+    }
+}

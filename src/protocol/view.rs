@@ -1,0 +1,74 @@
+//! Functions that read the state of the protocol. For the state of the algorithm, see
+//! `raft/view.rs`.
+
+use ::core::net::SocketAddr;
+
+use crate::ids::{Index, NodeId, Time};
+use crate::membership::Membership;
+use crate::membership::peers::Peer;
+
+use super::Protocol;
+use super::failure::{Failure, ObsoleteLog};
+
+impl Protocol {
+    /// Returns the committed membership and the index of its entry, as far as this node knows.
+    pub fn members_agreed(&self) -> Option<&(Index, Membership)> {
+        self.memberships().agreed(self.commit_index())
+    }
+
+    pub fn peers(&self) -> &[Peer] {
+        self.peers.peers()
+    }
+
+    /// Returns the address of the current leader, if another node leads.
+    pub fn leader_address(&self) -> Option<SocketAddr> {
+        self.peers.by_node_id(self.leader()?)?.address
+    }
+
+    /// Returns when this node last heard from a peer. Returns `None` if the node id of the peer is
+    /// not verified.
+    pub fn heard_at(&self, node_id: NodeId) -> Option<Time> {
+        self.peers.by_node_id(node_id).and_then(|peer| peer.heard_at)
+    }
+
+    /// Returns whether no peer at this address has sent a message for the longest election timeout.
+    pub fn is_silent(&self, address: SocketAddr, now: Time) -> bool {
+        let timeout_us = self.config.raft.election_timeout_us.1;
+        !self.peers().iter().any(|peer| peer.is_active_at(address, timeout_us, now))
+    }
+
+    /// Returns the name of the node with this node id, if it is known.
+    pub fn known_name(&self, node_id: NodeId) -> Option<&str> {
+        if node_id == self.me().node_id {
+            return Some(&self.config.own.name);
+        }
+        let peer = self.peers.by_node_id(node_id).map(|peer| peer.node.name.as_str());
+        let member = self.members().and_then(|members| members.member(node_id));
+        peer.or(member.map(|member| member.name.as_str()))
+    }
+
+    /// Returns the name of a node for log lines, or its node id if the name is unknown.
+    pub fn name_of(&self, node_id: NodeId) -> String {
+        self.known_name(node_id).map_or_else(|| node_id.to_string(), str::to_string)
+    }
+
+    /// Returns the reason why this node has stopped.
+    pub fn failure(&self) -> Option<&Failure> {
+        self.failure.as_ref()
+    }
+
+    /// Returns the reason why the log of this node is obsolete. The node then has to continue with
+    /// an empty log and a new node id.
+    pub fn obsolete_log(&self) -> Option<&ObsoleteLog> {
+        match &self.failure {
+            Some(Failure::LogObsolete(reason)) => Some(reason),
+            _ => None,
+        }
+    }
+
+    /// Returns the number of messages that wait for a write.
+    #[cfg(any(test, feature = "sim"))]
+    pub fn awaiting_write_len(&self) -> usize {
+        self.outbox.awaiting_write.len()
+    }
+}
