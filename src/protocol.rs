@@ -610,14 +610,15 @@ impl Protocol {
         self.raft.propose(command)
     }
 
-    /// See [`Raft::propose_all`].
+    /// Like [`Raft::propose_all`], but returns false if this node has failed. Its clients then know
+    /// that their commands have no effect.
     pub fn propose_all(&mut self, propose: Propose) -> bool {
-        self.raft.propose_all(propose)
+        self.failure.is_none() && self.raft.propose_all(propose)
     }
 
-    /// See [`Raft::read`].
+    /// Like [`Raft::read`], but returns false if this node has failed.
     pub fn read(&mut self, id: u64) -> bool {
-        self.raft.read(id)
+        self.failure.is_none() && self.raft.read(id)
     }
 
     /// Records that the state machine has applied the log up to `index`.

@@ -1,8 +1,11 @@
 //! A node stops if its state machine has kept the state of another log.
 
+use bytes::Bytes;
+
 use super::world::{MS, Plan, World};
 use crate::ids::Index;
 use crate::protocol::Failure;
+use crate::raft::message::Propose;
 
 /// Restarts a node with a state machine that has applied the entries up to `applied`.
 fn restart_with_state(world: &mut World, node_index: usize, applied: Index) {
@@ -42,4 +45,19 @@ fn a_follower_stops_if_its_state_machine_is_ahead_of_the_entry_that_reports_it_a
     assert_eq!(restart_follower(Index(up.0 - 1)), (up, None));
     let failure = Failure::MachineAhead { applied: up, new_entry: up };
     assert_eq!(restart_follower(up), (up, Some(failure)));
+}
+
+/// Otherwise the clients would have to assume that their commands may have taken effect.
+#[test]
+fn a_leader_that_has_failed_accepts_no_requests() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(1));
+    let applied = world.protocol(0).log().last_index().next();
+    restart_with_state(&mut world, 0, applied);
+    world.run_for(1_000 * MS);
+    assert!(world.protocol(0).leads() && world.protocol(0).failure().is_some());
+
+    let propose = Propose { retry: false, operations: vec![Bytes::from("command")] };
+    assert_eq!(world.step(0, |protocol, _| protocol.propose_all(propose)), Some(false));
+    assert!(!world.propose(0, "command"));
+    assert_eq!(world.read(0), None);
 }
