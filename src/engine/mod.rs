@@ -306,10 +306,9 @@ impl<T> Engine<T> {
 
     /// Returns when to call `tick` and `flush` next. Earlier calls do no harm.
     pub(crate) fn deadline(&self) -> Time {
-        let requests = match self.stops_at {
-            Some(stops_at) => stops_at,
-            None => self.requests.deadline(),
-        };
+        // A node that is about to stop sends no more requests.
+        let requests = self.stops_at.unwrap_or_else(|| self.requests.send_at());
+        let requests = requests.min(self.requests.end_at());
         // Entries and queries that did not fit into the last flush follow immediately after its
         // datagrams have been sent.
         let can_apply = !self.applier.is_busy()
@@ -338,14 +337,8 @@ impl<T> Engine<T> {
             // finds the requests that are already in the log. Otherwise they would be sent twice. A
             // removed node that is added again hears from the leader before it learns of its
             // admission. Until then, it refuses all requests below, and must not send them.
-            let may_send = self.stops_at.is_none() && !self.raft.is_removed();
-            if may_send && self.leader() == self.known_leader {
-                let leader = self.raft.leader_address();
-                let queue = leader.map(|leader| self.transport.proposal_queue(leader, now));
-                let queue = queue.unwrap_or(ProposalQueue::EMPTY);
-                let (session_age, is_busy) =
-                    (self.applier.state().session_age, self.applier.is_busy());
-                self.requests.drive(&mut self.raft, session_age, is_busy, queue, now);
+            if self.leader() == self.known_leader && !self.raft.is_removed() {
+                self.drive_requests(now);
             }
             let has_new_input = self.process_ready(output, now);
             let has_new_leader = self.detect_leader_change();
@@ -373,6 +366,18 @@ impl<T> Engine<T> {
             self.requests.end_all(&RequestError::Refused { reason });
         }
         self.requests.take_results(&mut output.results);
+    }
+
+    /// Ends the requests that have timed out. Sends those that are due, unless this node is about
+    /// to stop.
+    fn drive_requests(&mut self, now: Time) {
+        self.requests.end_due(&self.raft, self.applier.is_busy(), now);
+        if self.stops_at.is_none() {
+            let leader = self.raft.leader_address();
+            let queue = leader.map(|leader| self.transport.proposal_queue(leader, now));
+            let queue = queue.unwrap_or(ProposalQueue::EMPTY);
+            self.requests.send(&mut self.raft, self.applier.state().session_age, queue, now);
+        }
     }
 
     /// Appends a tick if this node leads and a tick is due.

@@ -165,18 +165,9 @@ impl<T> PendingRequests<T> {
         }
     }
 
-    /// Ends the requests whose deadlines have passed and the configuration changes that can be
-    /// answered. Then sends all requests that are due. `session_age` is the number of client
-    /// entries since the last one that belongs to this node's session. `is_machine_busy` is true if
-    /// a thread is working for the state machine.
-    pub(super) fn drive(
-        &mut self,
-        raft: &mut Protocol,
-        session_age: Option<u64>,
-        is_machine_busy: bool,
-        queue: ProposalQueue,
-        now: Time,
-    ) {
+    /// Ends the requests whose deadlines have passed, and the configuration changes that can be
+    /// answered. `is_machine_busy` is true if a thread is working for the state machine.
+    pub(super) fn end_due(&mut self, raft: &Protocol, is_machine_busy: bool, now: Time) {
         let late = |missing: &str, deadline| deadline_error(raft, missing, deadline, now);
         while let Some(command) = self.commands.take_expired(now) {
             let deadline = command.deadline;
@@ -198,14 +189,31 @@ impl<T> PendingRequests<T> {
             let deadline = change.deadline;
             self.results.push(change.end(|| late("carried out", deadline)));
         }
+    }
+
+    /// Sends all requests that are due. `session_age` is the number of client entries since the
+    /// last one that belongs to this node's session.
+    pub(super) fn send(
+        &mut self,
+        raft: &mut Protocol,
+        session_age: Option<u64>,
+        queue: ProposalQueue,
+        now: Time,
+    ) {
         self.queries.send(raft, now);
         self.commands.send(raft, session_age, queue, now);
         self.conf_changes.send(raft, now);
     }
 
-    /// Returns when to call `drive` next.
-    pub(super) fn deadline(&self) -> Time {
-        self.commands.deadline().min(self.queries.deadline()).min(self.conf_changes.deadline())
+    /// Returns when to call `end_due` next.
+    pub(super) fn end_at(&self) -> Time {
+        self.commands.end_at().min(self.queries.end_at()).min(self.conf_changes.end_at())
+    }
+
+    /// Returns when to call `send` next.
+    pub(super) fn send_at(&self) -> Time {
+        let times = [self.commands.send_at(), self.queries.retry_at(), self.conf_changes.send_at()];
+        times.into_iter().flatten().fold(Time(u64::MAX), Time::min)
     }
 
     /// Queues all requests again that the previous leader has not accepted.

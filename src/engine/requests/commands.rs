@@ -503,9 +503,14 @@ impl<T> Commands<T> {
         default.into_iter().chain(self.own_deadlines.first().copied()).min()
     }
 
-    pub(super) fn deadline(&self) -> Time {
-        let first = self.first_deadline(self.first_default());
-        first.map_or(Time(u64::MAX), |(at, _)| at.min(self.check_at))
+    /// Returns when the next command times out.
+    pub(super) fn end_at(&self) -> Time {
+        self.first_deadline(self.first_default()).map_or(Time(u64::MAX), |(at, _)| at)
+    }
+
+    /// Returns when to look for commands that must be sent again.
+    pub(super) fn send_at(&self) -> Option<Time> {
+        (!self.commands.is_empty()).then_some(self.check_at)
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = PendingCommand<T>> {

@@ -121,13 +121,16 @@ impl<T> ConfChanges<T> {
         }
     }
 
-    /// Returns when the next change has to be sent or times out.
-    pub(super) fn deadline(&self) -> Time {
+    /// Returns when the next change has to be sent.
+    pub(super) fn send_at(&self) -> Option<Time> {
         let undecided = self.pending.iter().filter(|change| change.content.outcome.is_none());
         let in_flight = undecided.take(MAX_CHANGES_PER_NODE);
-        let attempts = in_flight.filter_map(|change| change.content.delivery.due_at());
-        let timeouts = self.pending.iter().map(|change| change.deadline.at);
-        attempts.chain(timeouts).min().unwrap_or(Time(u64::MAX))
+        in_flight.filter_map(|change| change.content.delivery.due_at()).min()
+    }
+
+    /// Returns when the next change times out.
+    pub(super) fn end_at(&self) -> Time {
+        self.pending.iter().map(|change| change.deadline.at).fold(Time(u64::MAX), Time::min)
     }
 
     pub(super) fn take_all(

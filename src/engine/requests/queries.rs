@@ -178,7 +178,7 @@ impl<T> Queries<T> {
     }
 
     /// Returns when to repeat the last request, if any is in flight.
-    fn retry_at(&self) -> Option<Time> {
+    pub(super) fn retry_at(&self) -> Option<Time> {
         self.delivery.due_at().filter(|_| !self.in_flight.is_empty())
     }
 
@@ -372,11 +372,9 @@ impl<T> Queries<T> {
         expired
     }
 
-    pub(super) fn deadline(&self) -> Time {
-        self.retry_at()
-            .into_iter()
-            .chain(self.conditions.deadline())
-            .fold(self.first_deadline, Time::min)
+    /// Returns when to call `take_expired` next.
+    pub(super) fn end_at(&self) -> Time {
+        self.conditions.deadline().into_iter().fold(self.first_deadline, Time::min)
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = T> {

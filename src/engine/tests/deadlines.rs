@@ -104,6 +104,30 @@ fn requests_end_at_their_own_deadlines() {
     }
 }
 
+#[test]
+fn requests_end_at_their_deadlines_while_the_leader_hands_over() {
+    let (mut cluster, leader) = Cluster::with_leader(3, false, 11);
+    cluster.run_for(SECOND);
+    cluster.isolate_leader();
+    let now = cluster.now();
+    assert!(cluster.nodes[leader].resign(now));
+    let requests = [
+        (5, Request::from(json!(1))),
+        (10, Request::query(&())),
+        (15, Request::remove_member("node0")),
+    ];
+    let tickets = requests.map(|(millis, request)| {
+        (millis, cluster.request(leader, request.within(Duration::from_millis(millis))))
+    });
+    cluster.run_for(20 * MILLISECOND);
+    assert!(!cluster.nodes[leader].may_stop(cluster.now()));
+    for (millis, ticket) in tickets {
+        assert!(cluster.is_answered(ticket), "no answer to the request with {millis} ms");
+        assert!(cluster.answer(ticket).is_err_and(|error| error.is_retryable()));
+        assert_eq!(cluster.latency(ticket) / MILLISECOND, millis);
+    }
+}
+
 /// A condition that is never met. It is abandoned when the client drops its `Arc`.
 struct Never(Weak<()>);
 
@@ -152,15 +176,15 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
     assert!(matches!(&job[3].1, StateQuery::Json(json) if **json == *b"3"), "{job:?}");
 
     let later = now.plus(2 * SECOND);
-    requests.drive(cluster.raft_mut(0), None, true, ProposalQueue::EMPTY, later);
-    assert_eq!(requests.deadline(), later.plus(SECOND), "conditions are cleaned up each second");
+    requests.end_due(cluster.raft(0), true, later);
+    assert_eq!(requests.end_at(), later.plus(SECOND), "conditions are cleaned up each second");
     // The index of each reply is the ticket of its query.
     let reply = |ticket| Ok(Reply::new(ticket, 1, None));
     for ticket in [1, 2, 4, 0] {
         let unwanted = requests.on_query_result(ticket + 1, reply(ticket), later);
         assert_eq!(unwanted, (ticket == 2).then(|| reply(ticket)));
     }
-    assert_eq!(requests.deadline(), now.plus(5 * SECOND));
+    assert_eq!(requests.end_at(), now.plus(5 * SECOND));
     let mut results = Vec::new();
     requests.take_results(&mut results);
     requests.end_all(&RequestError::Stopped);
@@ -179,8 +203,8 @@ fn abandoned_conditions_end_although_the_state_does_not_change() {
     let (mut requests, mut conditions) = with_conditions(3, now);
     conditions.truncate(1);
     let soon = now.plus(2 * SECOND);
-    assert!(requests.deadline() < soon);
-    requests.drive(cluster.raft_mut(0), None, false, ProposalQueue::EMPTY, soon);
+    assert!(requests.end_at() < soon);
+    requests.end_due(cluster.raft(0), false, soon);
     requests.end_all(&RequestError::Stopped);
     let mut results = Vec::new();
     requests.take_results(&mut results);
@@ -193,8 +217,8 @@ fn an_abandoned_condition_leaves_no_deadline_behind() {
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _) = with_conditions(1, now);
-    requests.drive(cluster.raft_mut(0), None, false, ProposalQueue::EMPTY, now.plus(7200 * SECOND));
-    assert_eq!(requests.deadline(), Time(u64::MAX));
+    requests.end_due(cluster.raft(0), false, now.plus(7200 * SECOND));
+    assert_eq!(requests.end_at(), Time(u64::MAX));
 }
 
 /// This test takes minutes if each expired condition needs time for all others.
@@ -207,7 +231,7 @@ fn many_conditions_end_at_their_own_deadlines() {
     let mut results = Vec::new();
     for ticket in 0..30_000 {
         let deadline = now.plus(3600 * SECOND + ticket);
-        requests.drive(cluster.raft_mut(0), None, false, ProposalQueue::EMPTY, deadline);
+        requests.end_due(cluster.raft(0), false, deadline);
         requests.take_results(&mut results);
         assert_eq!(results.pop().map(|(ticket, _)| ticket), Some(ticket));
         assert!(results.is_empty());
@@ -229,7 +253,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
     let now = Time(5 * SECOND);
     requests.add(1, json!("sent").into(), now);
     requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
-    requests.drive(raft, Some(0), false, ProposalQueue::EMPTY, now);
+    requests.send(raft, Some(0), ProposalQueue::EMPTY, now);
     requests.add(2, json!("not sent").into(), now);
     requests.on_outcome(SessionOutcome::Expired { session: Index(4), has_all_replies: false });
     let mut results = Vec::new();
@@ -238,7 +262,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
 
     requests.on_outcome(SessionOutcome::Opened { session: Index(9) });
     let before = raft.log().last_index();
-    requests.drive(raft, Some(0), false, ProposalQueue::EMPTY, now);
+    requests.send(raft, Some(0), ProposalQueue::EMPTY, now);
     let entry = raft.log().entry(before.next()).expect("the command is sent in the new session");
     let crate::raft::types::Payload::Client(operation) = &entry.payload else {
         panic!("{entry:?}")
@@ -320,11 +344,11 @@ fn an_expired_session_refuses_a_command_that_never_left_the_node() {
     requests.add(1, json!("not sent").into(), now);
     requests.on_outcome(crate::rsm::SessionOutcome::Opened { session: Index(4) });
     let room = QueueRoom { messages: 1, bytes: 0 };
-    requests.drive(raft, Some(0), false, ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
+    requests.send(raft, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
     // Without room for a message, this command is not encoded, and moves to the next session.
     requests.add(2, json!("not encoded").into(), now);
     let room = QueueRoom { messages: 0, bytes: 1_000 };
-    requests.drive(raft, Some(0), false, ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
+    requests.send(raft, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
     requests.on_outcome(crate::rsm::SessionOutcome::Expired {
         session: Index(4),
         has_all_replies: false,
@@ -403,7 +427,7 @@ fn a_new_condition_ends_if_it_is_abandoned() {
     let (mut requests, _) = with_conditions(0, now);
     let abandoned = || Request::wait_until(Arc::new(Never(Weak::new())));
     requests.add(1, abandoned(), now);
-    requests.drive(cluster.raft_mut(0), None, true, ProposalQueue::EMPTY, now.plus(SECOND));
+    requests.end_due(cluster.raft(0), true, now.plus(SECOND));
     assert!(!requests.queries.waits_for_state());
     requests.add(2, abandoned(), now);
     assert!(requests.queries.take_ready(Index(1), None, usize::MAX, Time(0)).is_empty());
