@@ -4,7 +4,7 @@
 //!
 //! A disk that is only slow or busy is not stalled, because the next leader may have the same disk
 //! and the same load. So the timeout grows with the duration of the last write, and with the size
-//! of the current batch. It starts again after each sync, because a write needs eight syncs if it
+//! of the current batch. It starts again after each sync, because a write needs seven syncs if it
 //! starts a segment of the log.
 //!
 //! A suspension of the whole process is no stall, so the timeouts start again after it.

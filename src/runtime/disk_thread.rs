@@ -657,7 +657,7 @@ mod tests {
             wal.sync().and_then(|()| wal.mark()).expect("no error");
             syncs.push(counter.get() - before);
         }
-        assert!(matches!(syncs[..], [3, 1, .., 1, 8]), "a new segment needs eight: {syncs:?}");
+        assert!(matches!(syncs[..], [3, 1, .., 1, 7]), "a new segment needs seven: {syncs:?}");
 
         let before = counter.get();
         wal.snapshot_writer().save(&snapshot_at(5)).expect("no error");

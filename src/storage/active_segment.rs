@@ -155,6 +155,18 @@ impl<File> ActiveSegment<File> {
         files: &F,
     ) -> Result<(), StorageError> {
         self.sync_unchecked(files)?;
+        self.check_in_place(files)
+    }
+
+    /// Like `sync`, but does not spend a sync on marks alone.
+    pub(super) fn sync_records<F: FileSystem<File = File>>(
+        &mut self,
+        files: &F,
+    ) -> Result<(), StorageError> {
+        if self.synced < self.end.at { self.sync(files) } else { self.check_in_place(files) }
+    }
+
+    fn check_in_place<F: FileSystem<File = File>>(&self, files: &F) -> Result<(), StorageError> {
         if !files.is_in_place(&self.file, &self.name, self.len) {
             let reason = "it was deleted, moved, replaced or truncated while the node was running, \
                           or its directory or volume has changed";

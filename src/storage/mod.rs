@@ -57,6 +57,17 @@
 //! double the cost of a write. If the last blocks of the log are damaged, records since the last
 //! mark can be lost without an error. `tests::blocks` verifies this limit.
 //!
+//! # Syncs for a new segment
+//!
+//! The write that starts a segment needs seven syncs. Each step must be durable before the next:
+//!
+//! | step | syncs | without them, a power failure could leave |
+//! |---|---|---|
+//! | create the segment with its header | the file, the directory | a `node` that names a missing segment |
+//! | name it in `node` | `node.new`, the directory | records in a segment that `node` does not name, as if `node` were an old copy |
+//! | write the records | the segment | a `node` that states that lost records are durable |
+//! | state in `node` that they are durable | `node.new`, the directory | acknowledged records whose loss would not be detected |
+//!
 //! # Recovery after a crash
 //!
 //! | crash during | files afterwards | next start |

@@ -381,7 +381,8 @@ impl<F: FileSystem> Wal<F> {
     /// Continues in a new segment with space for at least `need` bytes. `checkpoint` is the state
     /// at the end of the current segment.
     fn rotate(&mut self, checkpoint: Checkpoint, need: u64) -> Result<(), StorageError> {
-        self.sync_active()?;
+        // A finished segment needs no marks, because the next one contains its end.
+        self.active.sync_records(&self.files)?;
         let Wal { files, manifest, active, .. } = self;
         let (number, end, last_index) =
             (manifest.newest_segment, active.end(), checkpoint.last_index);
@@ -441,7 +442,7 @@ impl<F: FileSystem> Wal<F> {
         }
         // The installed snapshot and the names of the listed snapshots must be durable before the
         // files that they replace are removed.
-        self.active.sync(&self.files)?;
+        self.active.sync_records(&self.files)?;
         let files = self.files.clone();
         files.sync_dir().doing(|| format!("sync the directory {}", files.describe("")))?;
         let remove = |name: &str| {

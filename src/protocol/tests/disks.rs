@@ -158,7 +158,7 @@ fn leads_after_write(world: &mut World, leader: usize, command: &str, write_us: 
     world.leaders() == [leader] && world.protocol(leader).term() == term
 }
 
-/// A write needs eight syncs if it starts a segment, and can wait for four syncs of a trim.
+/// A write needs seven syncs if it starts a segment, and can wait for three syncs of a trim.
 #[test]
 fn a_write_that_needs_many_syncs_does_not_depose_the_leader() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));

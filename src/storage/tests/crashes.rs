@@ -247,3 +247,75 @@ fn records_recovered_after_a_failed_sync_are_durable() {
         assert_eq!(recovered.saved.log.last_index(), Index(1), "image {image}");
     }
 }
+
+/// Calls `check` with each disk that a power failure can leave.
+fn for_each_crash(files: &SimFiles, mut check: impl FnMut(&SimFiles)) {
+    // The chosen number and the number of alternatives, for each decision of the crash.
+    let mut choices: Vec<(u64, u64)> = Vec::new();
+    loop {
+        let (crashed, mut position) = (files.copy(), 0);
+        crashed.crash(&mut |count| {
+            if position == choices.len() {
+                choices.push((0, count));
+            }
+            position += 1;
+            choices[position - 1].0
+        });
+        check(&crashed);
+        while choices.pop_if(|(chosen, count)| *chosen + 1 == *count).is_some() {}
+        let Some((chosen, _)) = choices.last_mut() else { return };
+        *chosen += 1;
+    }
+}
+
+/// Writes three records, of which the last one starts the second segment. The first one has marks
+/// that are not durable. The second one is synced only if `syncs_second`. The process dies during
+/// this operation of the last record. Returns the result of that record.
+fn start_segment(
+    operation: u64,
+    syncs_second: bool,
+) -> (SimFiles, PossibleStates, Result<(), StorageError>) {
+    let (files, mut wal) = empty_log();
+    let records = [vote(1, 0), vote(2, 0), append(1, vec![entry(2, &[7; 900])])];
+    let (mut possible, mut model) = (PossibleStates::default(), DiskImage::default());
+    possible.states.push(model.clone());
+    for record in &records {
+        model.write(record);
+        possible.states.push(model.clone());
+    }
+    wal.append(&records[..1]).and_then(|()| wal.sync()).unwrap();
+    wal.append(&records[1..2]).unwrap();
+    if syncs_second {
+        wal.sync().unwrap();
+    }
+    wal.mark().unwrap();
+    files.crash_at(files.operations() + operation);
+    let result = wal.append(&records[2..]).and_then(|()| wal.sync());
+    possible.acknowledged = if result.is_ok() { 3 } else { 1 + usize::from(syncs_second) };
+    (files, possible, result)
+}
+
+/// Tries all combinations of lost, kept and torn changes. Fails without any one of the syncs that
+/// the module introduction lists for a new segment.
+#[test]
+fn each_crash_at_the_start_of_a_segment_keeps_the_acknowledged_records() {
+    let mut seed = 0;
+    for syncs_second in [true, false] {
+        for operation in 0.. {
+            let (files, possible, result) = start_segment(operation, syncs_second);
+            for_each_crash(&files, |files| {
+                seed += 1;
+                let when = format!("operation {operation}, {syncs_second}, crash {seed}");
+                if result.is_ok() {
+                    let damaged = files.copy();
+                    damaged.damage("log-2", |bytes| bytes[BLOCK_BYTES as usize..].fill(0));
+                    assert!(read(&damaged).is_err(), "{when}: the loss of a record is silent");
+                }
+                check_recovery(files, &possible, &when, seed);
+            });
+            if result.is_ok() {
+                break;
+            }
+        }
+    }
+}

@@ -322,6 +322,23 @@ fn marks_are_written_once_and_only_on_request() {
     assert_eq!(read(&files).unwrap().unwrap().hard, hard(4, 0));
 }
 
+/// Writes wait for a trim, so it does not spend a sync on marks.
+#[test]
+fn a_trim_leaves_the_marks_to_the_next_sync() {
+    let (files, mut wal) = new_log();
+    for index in 1..=2 {
+        wal.append(&[append(index, vec![entry(1, &[7; 600])])]).unwrap();
+        wal.sync().unwrap();
+    }
+    wal.snapshot_writer().save(&snapshot(Index(2), Term(1))).unwrap();
+    wal.mark().unwrap();
+    let before = wal.sync_counter().get();
+    wal.trim(Index(2)).unwrap();
+    assert!(files.content("log-1").is_none());
+    assert_eq!(wal.sync_counter().get() - before, 3, "the directory, and two for the file `node`");
+    assert!(wal.has_unsynced());
+}
+
 /// The checksums are valid. The node could not create a snapshot with this membership.
 #[test]
 fn a_membership_that_names_a_later_change_is_damage() {
