@@ -46,6 +46,10 @@ pub(super) fn open(
     let new_node_id = NodeId(random_nonzero()?);
     let (wal, recovered) =
         Wal::open(files, name, new_node_id, |saved| check_members(saved, settings, name, &dir))?;
+    for path in &recovered.temporary_files {
+        let text = format_args!("removed the temporary file {path}");
+        program_log::write(Level::Info, name, text, Fields::default());
+    }
     for message in &recovered.messages {
         program_log::write(Level::Warn, name, format_args!("{message}"), Fields::default());
     }

@@ -17,7 +17,7 @@ use super::fs::{FileSystem, ReadFiles, free_space_after};
 use super::node_file;
 use super::obsolete;
 use super::record::put_record;
-use super::recovery::{self, RecoveredDir, SegmentInfo};
+use super::recovery::{self, OrphanFile, RecoveredDir, SegmentInfo};
 use super::segment::FrameBatch;
 use super::snapshot_file::IncomingSnapshot;
 use super::snapshots::{SnapshotStore, SnapshotWriter};
@@ -35,8 +35,11 @@ fn block_bytes(segment_bytes: u64) -> usize {
 /// The result of opening a log.
 pub(crate) struct Recovered {
     pub(crate) saved: PersistedState,
-    /// Messages for the operator about data that was removed.
+    /// Warnings for the operator about data that was removed.
     pub(crate) messages: Vec<String>,
+    /// Paths of the temporary files that were removed. They are no sign of a crash: a node that
+    /// stops does not wait until its snapshots are saved or installed.
+    pub(crate) temporary_files: Vec<String>,
 }
 
 /// The open log of a node.
@@ -100,23 +103,21 @@ impl<F: FileSystem> Wal<F> {
             let writer = SnapshotWriter::new(files.clone(), node_id, block_bytes(segment_bytes));
             writer.resume(&listing.temporary_files, log)
         });
-        let mut messages = Vec::new();
-        let mut orphans: Vec<(&str, &str)> = Vec::new();
-        let reason = "a file that was not completely written";
         let is_incoming =
             |name: &str| incoming.as_ref().is_some_and(|incoming| incoming.file_name() == name);
-        let temporary_files = listing.temporary_files.iter().map(String::as_str);
-        orphans
-            .extend(temporary_files.filter(|name| !is_incoming(name)).map(|name| (name, reason)));
-        let known_orphans = recovered.iter().flat_map(|recovered| &recovered.orphans);
-        orphans.extend(known_orphans.map(|orphan| (orphan.name.as_str(), orphan.reason)));
         // A previous process may have died before it synced the directory. Its files must be
         // durable before the ones that they replace are removed.
         files.sync_dir().doing(|| format!("sync the directory {}", files.describe("")))?;
-        for (name, reason) in orphans {
+        let remove = |name: &str, reason: &str| {
             let path = files.describe(name);
-            files.remove(name).doing(|| format!("remove {path}, {reason}"))?;
-            messages.push(format!("{path}: removed: {reason}"));
+            files.remove(name).doing(|| format!("remove {path}, {reason}")).map(|()| path)
+        };
+        let (mut temporary_files, mut messages) = (Vec::new(), Vec::new());
+        for name in listing.temporary_files.iter().filter(|name| !is_incoming(name)) {
+            temporary_files.push(remove(name, "a temporary file")?);
+        }
+        for OrphanFile { name, reason } in recovered.iter().flat_map(|it| &it.orphans) {
+            messages.push(format!("{}: removed: {reason}", remove(name, reason)?));
         }
         let recovered = match recovered {
             Some(recovered) => recovered,
@@ -125,7 +126,7 @@ impl<F: FileSystem> Wal<F> {
         messages.extend(recovered.messages.iter().cloned());
         let (wal, saved) = Wal::continue_log(files, recovered, segment_bytes)?;
         let wal = Wal { incoming, ..wal };
-        Ok((wal, Recovered { saved, messages }))
+        Ok((wal, Recovered { saved, messages, temporary_files }))
     }
 
     /// Continues the recovered log in its last segment. If that contains the remains of a crash,

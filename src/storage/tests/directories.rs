@@ -355,11 +355,10 @@ fn remains_of_a_crash_are_removed_and_other_files_are_kept() {
     for name in &leftovers[..3] {
         assert!(files.content(name).is_none(), "{name}");
     }
-    for name in leftovers {
-        let start = format!("disk/{name}: removed: ");
-        assert!(recovered.messages.iter().any(|note| note.starts_with(&start)), "{name}");
-    }
-    assert_eq!(recovered.messages.len(), 4, "{:?}", recovered.messages);
+    let paths = leftovers.map(|name| files.describe(name));
+    assert_eq!(recovered.temporary_files, paths[..3]);
+    let [note] = &recovered.messages[..] else { panic!("{:?}", recovered.messages) };
+    assert!(note.starts_with(&format!("disk/{created}: removed: ")), "{note}");
     assert!(files.content("README").is_some() && files.content("notes.new").is_some());
     assert!(open(&files).unwrap().1.messages.is_empty(), "reported again");
 }

@@ -41,11 +41,11 @@ const NODE_ID: NodeId = NodeId(0xfeed);
 const SMALL_SEGMENT_BYTES: u64 = FRAMES_AT + 1024 + BLOCK_BYTES;
 
 fn open(files: &SimFiles) -> Result<(Wal<SimFiles>, Recovered), StorageError> {
-    let (wal, Recovered { saved, messages }) =
-        Wal::open_sized(files.clone(), NAME, NODE_ID, SMALL_SEGMENT_BYTES)?;
+    let (wal, mut recovered) = Wal::open_sized(files.clone(), NAME, NODE_ID, SMALL_SEGMENT_BYTES)?;
     // The tests compare the snapshot later, when the simulated process may have died.
-    let snapshot = loaded(saved.snapshot).doing(|| "read the snapshot".to_string())?;
-    Ok((wal, Recovered { saved: PersistedState { snapshot, ..saved }, messages }))
+    let snapshot = loaded(recovered.saved.snapshot);
+    recovered.saved.snapshot = snapshot.doing(|| "read the snapshot".to_string())?;
+    Ok((wal, recovered))
 }
 
 /// Creates a log without records.

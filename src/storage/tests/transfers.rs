@@ -64,6 +64,25 @@ fn a_transfer_continues_after_a_restart() {
     }
 }
 
+/// A node can stop after it has written a snapshot and before it saves or installs it, or before
+/// the first block of a transfer is complete.
+#[test]
+fn snapshots_that_a_clean_stop_leaves_cause_no_warning() {
+    let (id, data) = large_snapshot();
+    for received in [100, data.len()] {
+        let (files, mut wal) = new_log();
+        let mut file = wal.snapshot_writer().create(AT).expect("there is no error");
+        file.append(&data).and_then(|()| file.finish(id)).expect("there is no error");
+        wal.take_snapshot_store().store(&part(id, &data, 0..received)).expect("there is no error");
+        drop(wal);
+        let temporary_files = || recovery::list(&files).expect("there is no error").temporary_files;
+        assert_eq!(temporary_files().len(), 2);
+        let (_, recovered) = open(&files).expect("the log is valid");
+        assert!(recovered.messages.is_empty(), "{:?}", recovered.messages);
+        assert!(temporary_files().is_empty());
+    }
+}
+
 /// A crash may keep any subset of the blocks that were not synced.
 #[test]
 fn damaged_blocks_are_received_again() {
@@ -78,7 +97,7 @@ fn damaged_blocks_are_received_again() {
     files.damage(&name, |bytes| bytes[100] ^= 1);
     files.restart();
     let (mut wal, recovered) = open(&files).expect("the log is valid");
-    assert_eq!(recovered.messages.len(), 1, "{:?}", recovered.messages);
+    assert_eq!(recovered.temporary_files, [files.describe(&name)]);
     assert!(wal.take_snapshot_store().incoming().is_none() && files.content(&name).is_none());
     complete(&files, &mut wal, 0);
 }
