@@ -2,11 +2,13 @@
 
 use std::io;
 
+use crate::snapshot_data::ReadAt;
+
 use super::error::{IoContext, StorageError};
 use super::file_names;
 use super::format::{
-    Checkpoint, FRAMES_AT, Manifest, Salt, SegmentEnd, SegmentHead, encode_mark, frames_end,
-    initial_chain, mark_positions,
+    Checkpoint, FRAME_HEAD_BYTES, FRAMES_AT, Manifest, Salt, SegmentEnd, SegmentHead, encode_mark,
+    frames_end, initial_chain, mark_positions,
 };
 use super::fs::{FileSystem, write_new};
 use super::node_file;
@@ -20,6 +22,9 @@ use super::segment::FrameBatch;
 /// to the whole segment when it is created would write everything twice, while requests are
 /// waiting.
 const ZERO_FILL_BYTES: u64 = 64 << 10;
+
+/// The position and the header of the first frame of a batch.
+type BatchHead = (u64, [u8; FRAME_HEAD_BYTES]);
 
 /// The segment to which records are appended.
 pub(super) struct ActiveSegment<File> {
@@ -36,13 +41,29 @@ pub(super) struct ActiveSegment<File> {
     is_dirty: bool,
     /// The durable position that the last marks contain.
     marked: u64,
+    last_batch: Option<BatchHead>,
+    /// `last_batch` at the time of the previous check. Later batches may have been written after
+    /// another program overwrote the file, so they would not show this.
+    batch_to_check: Option<BatchHead>,
 }
 
-impl<File> ActiveSegment<File> {
+impl<File: ReadAt> ActiveSegment<File> {
     /// `end` is the position of the next frame. Everything before it must be durable.
     fn new(file: File, name: String, salt: Salt, len: u64, end: SegmentEnd) -> ActiveSegment<File> {
         let (written, synced, marked) = (end.at, end.at, end.at);
-        ActiveSegment { file, name, salt, len, end, written, synced, is_dirty: false, marked }
+        ActiveSegment {
+            file,
+            name,
+            salt,
+            len,
+            end,
+            written,
+            synced,
+            is_dirty: false,
+            marked,
+            last_batch: None,
+            batch_to_check: None,
+        }
     }
 
     /// Creates the next segment durably, then names it in the file `node`. From then on, the
@@ -144,6 +165,7 @@ impl<File> ActiveSegment<File> {
             return Err(error).retryable(doing);
         }
         (self.end, self.written) = (end, written);
+        self.last_batch = bytes.first_chunk().map(|head| (start.at, *head));
         Ok(())
     }
 
@@ -166,9 +188,19 @@ impl<File> ActiveSegment<File> {
         if self.synced < self.end.at { self.sync(files) } else { self.check_in_place(files) }
     }
 
-    fn check_in_place<F: FileSystem<File = File>>(&self, files: &F) -> Result<(), StorageError> {
-        if !files.is_in_place(&self.file, &self.name, self.len) {
-            let reason = "it was deleted, moved, replaced or truncated while the node was running, \
+    fn check_in_place<F: FileSystem<File = File>>(
+        &mut self,
+        files: &F,
+    ) -> Result<(), StorageError> {
+        // An error of the read does not show that the file has changed.
+        let has_changed = |(position, head): BatchHead| {
+            let mut found = [0; FRAME_HEAD_BYTES];
+            self.file.read_exact_at(position, &mut found).is_ok() && found != head
+        };
+        let is_overwritten = self.batch_to_check.is_some_and(has_changed);
+        self.batch_to_check = self.last_batch;
+        if is_overwritten || !files.is_in_place(&self.file, &self.name, self.len) {
+            let reason = "it was deleted, moved, replaced or modified while the node was running, \
                           or its directory or volume has changed";
             let doing = || format!("sync {}", files.describe(&self.name));
             return Err(io::Error::other(reason)).doing(doing);

@@ -197,8 +197,8 @@ impl<F: FileSystem> Wal<F> {
         self.unless_failed(Wal::sync_active)
     }
 
-    /// Like `sync`, but usually does not check whether another program has deleted or replaced the
-    /// active segment. This saves two system calls.
+    /// Like `sync`, but usually does not check whether another program has deleted, replaced or
+    /// overwritten the active segment. This saves three system calls.
     pub(crate) fn sync_unchecked(&mut self) -> Result<(), StorageError> {
         // The first records of a segment also change the file `node`.
         if self.manifest.synced <= FRAMES_AT {

@@ -428,7 +428,29 @@ fn a_sync_fails_if_a_restart_would_not_find_the_records() {
         assert!(shell.args(["-c", command]).current_dir(&temporary.0).status().unwrap().success());
         wal.append(&[vote(2, 0)]).unwrap();
         let text = wal.sync().expect_err(command).to_string();
-        assert!(text.contains("log-1: it was deleted, moved, replaced or truncated"), "{text}");
+        assert!(text.contains("log-1: it was deleted, moved, replaced or modified"), "{text}");
+    }
+}
+
+/// The commands change the segment in place, or only read it or change its attributes. The file
+/// `old` is a copy without the last record.
+#[cfg(unix)]
+#[test]
+fn a_sync_fails_only_if_the_last_records_were_overwritten() {
+    for (command, is_harmless) in [
+        ("cp old log-1", false),
+        ("dd if=/dev/zero of=log-1 bs=1024 count=13 conv=notrunc 2> /dev/null", false),
+        ("touch log-1 && chmod 400 log-1 && cp -p log-1 copy && ln log-1 link", true),
+    ] {
+        let temporary = TempDir::new("overwritten");
+        let mut wal = real_log(&temporary.0);
+        fs::copy(temporary.0.join("log-1"), temporary.0.join("old")).unwrap();
+        wal.append(&[vote(2, 0)]).and_then(|()| wal.sync()).unwrap();
+        let mut shell = std::process::Command::new("sh");
+        assert!(shell.args(["-c", command]).current_dir(&temporary.0).status().unwrap().success());
+        wal.append(&[vote(3, 0)]).and_then(|()| wal.sync_unchecked()).unwrap();
+        wal.append(&[vote(4, 0)]).unwrap();
+        assert_eq!(wal.sync().is_ok(), is_harmless, "{command}");
     }
 }
 

@@ -235,7 +235,8 @@ impl AppendingNode {
     fn append_record(&self) -> u64 {
         let mut wal = self.wal.lock();
         wal.append(&[vote(3, 7)]).unwrap();
-        wal.sync().unwrap();
+        // The node itself must not notice the damage of a test.
+        wal.sync_unchecked().unwrap();
         let segment = self.files.content("log-1").unwrap();
         written_len(&segment[..segment.len() - BLOCK_BYTES as usize]) as u64
     }
