@@ -2,8 +2,8 @@
 //!
 //! A message may only be sent when the term, vote and cluster that it depends on are durable (Raft
 //! Figure 2). Otherwise a node that crashes too early could vote for two candidates in one term.
-//! The outbox holds back such messages. Only replies to heartbeats and `Hello` messages can
-//! overtake them.
+//! The outbox holds back such messages. Only replies to heartbeats and the messages of
+//! `send_to_address` can overtake them.
 
 use std::collections::VecDeque;
 
@@ -105,19 +105,16 @@ impl Protocol {
         true
     }
 
-    /// Sends a message to a node instance that may not be verified. A `Hello` depends on neither
-    /// the current term nor the vote, so a node that is writing them does not look unreachable.
+    /// Sends a message to a node instance that may not be verified. The message must depend on
+    /// neither the current term nor the vote, like a `Hello` or a notice of a committed removal. It
+    /// waits only until the cluster is durable, so a node that writes its vote stays reachable.
     pub(super) fn send_to_address(
         &mut self,
         address: SocketAddr,
         to: NodeInstance,
         message: Message,
     ) {
-        let write = match message {
-            Message::Hello(_) => self.raft.writes().cluster_gate(),
-            _ => self.raft.writes().hard_gate(),
-        };
-        self.post(address, to, message, write);
+        self.post(address, to, message, self.raft.writes().cluster_gate());
     }
 
     fn post(
