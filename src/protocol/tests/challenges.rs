@@ -3,7 +3,7 @@
 //! challenged.
 
 use super::world::{Flight, MS, Plan, World};
-use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::ids::{BootId, ClusterId, NodeId, NodeInstance, Time};
 use crate::membership::message::Hello;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
@@ -140,6 +140,19 @@ fn a_voter_without_a_leader_challenges_only_the_voters_once_per_second() {
     world.run_until(2_000 * MS, "no leader", |world| world.leaders().is_empty());
     assert_eq!(challenged_in(&mut world, voter, 2_000 * MS), [0; 0], "most elections are shorter");
     assert_eq!(challenged_in(&mut world, voter, 5_000 * MS), [leader; 5]);
+}
+
+/// A removed node has no leader, but must not keep waking up for challenges that it does not send.
+#[test]
+fn a_removed_node_schedules_no_challenges() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let former = (leader + 1) % 3;
+    world.run_for(5_000 * MS);
+    world.remove(leader, former);
+    world.run_for(5_000 * MS);
+    let protocol = world.protocol(former);
+    assert!(protocol.is_removed());
+    assert_eq!(protocol.peers.deadline(protocol.challenge_policy()), Some(Time(u64::MAX)));
 }
 
 /// Runs the world for this time. Returns the receivers of the challenges of a node.
