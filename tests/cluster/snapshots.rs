@@ -606,17 +606,26 @@ fn transfer_of_a_snapshot_continues_with_another_leader() {
 }
 
 /// A new member stores a large snapshot while it arrives. The member is restarted in the meantime.
+/// There is only one voter, because a leader keeps its log for slow followers and after an
+/// election. It would then send no snapshot.
 #[test]
 fn large_snapshot_arrives_in_parts_despite_a_restart() {
-    let keys = json!({"snapshot_every": 10, "snapshot_bytes_per_second": 3_000_000});
-    let mut cluster = ClusterBuilder::voters(3)
+    let keys = json!({
+        "snapshot_every_bytes": 100_000, "snapshot_every": 10,
+        "snapshot_bytes_per_second": 1_000_000,
+    });
+    let mut cluster = ClusterBuilder::voters(1)
         .durable()
         .keys(keys)
         .configure(|config| config.state_machine(|_| Pages::default()))
-        .start();
-    for n in 0..60 {
-        ask(cluster.node(n % 3), n);
-    }
+        .build();
+    let events = cluster.configs[0].events();
+    cluster.node(0).start().expect("the node starts");
+    cluster.commit_all(0, 1, (0..40).map(|_| json!("x".repeat(15_000))));
+    // The partial file exists only from the first MiB to the end of the transfer.
+    until("a snapshot of at least 3 MB", || {
+        events.try_iter().any(|event| matches!(event, Event::Snapshot { index: 33.., .. }))
+    });
     let added = cluster.new_member();
     let request = cluster.add_request(added);
     let pending = cluster.node(0).client_request(request).expect("it is accepted");
