@@ -26,6 +26,7 @@
 //!   if it is *behind*: a majority has answered a message that is more than one heartbeat newer.
 //!   A learner must also be behind to be probed, because the probes to many learners would keep the
 //!   queue full. Voters are always probed, because the leader needs their replies to keep its role.
+//!   A single voter is a majority by itself, so this rule does not protect its learners.
 //! - If the leader itself runs late, or if most members become silent at the same time, the problem
 //!   is probably on its side. It then reports no silent member as down for one `failure_timeout`.
 //!   At least the same time must pass before it can suspend its reports again.
