@@ -20,7 +20,9 @@ const STUCK_AFTER: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Health {
-    /// The node has contact with a majority, and is up to date.
+    /// The node has contact with a majority, and is up to date. It stays ready if it skips a
+    /// command that it cannot decode: see
+    /// [metrics and alerts](crate::guide::operations#metrics-and-alerts).
     Ready,
     /// The program has not started the node, or has stopped it.
     Stopped,
