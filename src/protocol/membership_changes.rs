@@ -143,9 +143,12 @@ impl Protocol {
     }
 
     /// Requests a change on behalf of a client of this node. The reply is returned in `Ready`.
-    /// Returns false if no leader is known or if it cannot be reached.
+    /// Returns false if this node has failed, or if the leader is unknown or cannot be reached.
     pub fn change(&mut self, request: ConfChangeRequest, now: Time) -> bool {
         self.process_events(now);
+        if self.failure.is_some() {
+            return false;
+        }
         if self.leads() {
             self.receive_conf_change(self.me(), request, now);
             self.process_events(now);

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::world::{MS, Plan, World};
 use crate::ids::Index;
+use crate::membership::message::ConfChange;
 use crate::protocol::Failure;
 use crate::raft::message::Propose;
 
@@ -60,4 +61,5 @@ fn a_leader_that_has_failed_accepts_no_requests() {
     assert_eq!(world.step(0, |protocol, _| protocol.propose_all(propose)), Some(false));
     assert!(!world.propose(0, "command"));
     assert_eq!(world.read(0), None);
+    assert!(!world.request_change(0, ConfChange::Remove { name: "node1".to_string() }));
 }
