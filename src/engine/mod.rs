@@ -493,6 +493,9 @@ impl<T> Engine<T> {
         if self.stops_at.is_none() {
             let has_leader = self.raft.leader_address().is_some();
             self.stops_at = self.raft.resign(now).or(has_leader.then_some(now));
+            if self.stops_at.is_some() {
+                self.requests.on_stopping();
+            }
         }
         self.stops_at.is_some()
     }

@@ -129,6 +129,8 @@ pub(super) struct PendingRequests<T> {
     pub(super) conf_changes: ConfChanges<T>,
     /// The results of requests that have ended.
     results: Vec<(T, RequestResult)>,
+    /// Whether the node is about to stop, and therefore does not call `send` any more.
+    is_stopping: bool,
 }
 
 impl<T> PendingRequests<T> {
@@ -146,6 +148,7 @@ impl<T> PendingRequests<T> {
             queries: Queries::new(retry_interval_us),
             conf_changes: ConfChanges::new(retry_interval_us),
             results: Vec::new(),
+            is_stopping: false,
         }
     }
 
@@ -168,7 +171,10 @@ impl<T> PendingRequests<T> {
     /// Ends the requests whose deadlines have passed, and the configuration changes that can be
     /// answered. `is_machine_busy` is true if a thread is working for the state machine.
     pub(super) fn end_due(&mut self, raft: &Protocol, is_machine_busy: bool, now: Time) {
-        let late = |missing: &str, deadline| deadline_error(raft, missing, deadline, now);
+        let late = |missing: &str, deadline| match self.is_stopping {
+            true => timeout_error(missing, deadline, "this node is stopping"),
+            false => deadline_error(raft, missing, deadline, now),
+        };
         while let Some(command) = self.commands.take_expired(now) {
             let deadline = command.deadline;
             self.results.push(command.fail(|| late("sent", deadline)));
@@ -214,6 +220,11 @@ impl<T> PendingRequests<T> {
     pub(super) fn send_at(&self) -> Time {
         let times = [self.commands.send_at(), self.queries.retry_at(), self.conf_changes.send_at()];
         times.into_iter().flatten().fold(Time(u64::MAX), Time::min)
+    }
+
+    /// Records that the node is about to stop. Later timeouts name this as their reason.
+    pub(super) fn on_stopping(&mut self) {
+        self.is_stopping = true;
     }
 
     /// Queues all requests again that the previous leader has not accepted.

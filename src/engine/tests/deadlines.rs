@@ -123,7 +123,9 @@ fn requests_end_at_their_deadlines_while_the_leader_hands_over() {
     assert!(!cluster.nodes[leader].may_stop(cluster.now()));
     for (millis, ticket) in tickets {
         assert!(cluster.is_answered(ticket), "no answer to the request with {millis} ms");
-        assert!(cluster.answer(ticket).is_err_and(|error| error.is_retryable()));
+        let error = cluster.answer(ticket).unwrap_err();
+        assert!(error.is_retryable(), "{error}");
+        assert!(error.to_string().contains("this node is stopping"), "{error}");
         assert_eq!(cluster.latency(ticket) / MILLISECOND, millis);
     }
 }
