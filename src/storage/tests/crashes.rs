@@ -2,6 +2,8 @@
 //! synced. All acknowledged records must be recovered, possibly with some of the records that were
 //! being written.
 
+use super::super::format::FRAME_ALIGNMENT;
+use super::super::segment::written_len;
 use super::super::sim_fs::FileOperation;
 use super::*;
 
@@ -314,6 +316,40 @@ fn each_crash_at_the_start_of_a_segment_keeps_the_acknowledged_records() {
                 check_recovery(files, &possible, &when, seed);
             });
             if result.is_ok() {
+                break;
+            }
+        }
+    }
+}
+
+/// Pitfall full-disk: a write fails after a part of its bytes. The next attempt has more records,
+/// and starts a new segment. Neither that part nor the marks of the old segment are synced.
+#[test]
+fn each_crash_after_a_partial_write_and_a_new_segment_is_recovered() {
+    let records = [vote(2, 0), append(1, vec![entry(2, &[7; 900])])];
+    let (complete, mut wal) = new_log();
+    let start = written_len(&complete.content("log-1").unwrap());
+    let start = start.next_multiple_of(FRAME_ALIGNMENT);
+    wal.append(&records[..1]).unwrap();
+    let bytes = complete.content("log-1").unwrap();
+    for end in [start + 8, written_len(&bytes)] {
+        for operation in 0.. {
+            let (files, mut wal) = new_log();
+            files.fail_next(FileOperation::Write, io::ErrorKind::StorageFull);
+            assert!(wal.append(&records[..1]).is_err_and(|error| error.is_shortage()));
+            let segment = files.open("log-1").unwrap();
+            files.write_at(&segment, start as u64, &bytes[start..end]).unwrap();
+            wal.mark().unwrap();
+            files.crash_at(files.operations() + operation);
+            let is_acknowledged = wal.append(&records).and_then(|()| wal.sync()).is_ok();
+            for_each_crash(&files, |files| {
+                let when = format!("{end} bytes, operation {operation}");
+                let saved = open(files).expect(&when).1.saved;
+                assert!(saved.hard.term >= Term(1), "{when}");
+                assert!(!is_acknowledged || saved.log.last_index() == Index(1), "{when}");
+            });
+            if is_acknowledged {
+                assert!(files.content("log-2").is_some());
                 break;
             }
         }

@@ -339,6 +339,21 @@ fn a_trim_leaves_the_marks_to_the_next_sync() {
     assert!(wal.has_unsynced());
 }
 
+/// The older files may be all that is left to repair the log.
+#[test]
+fn a_trim_removes_nothing_if_the_active_segment_was_overwritten() {
+    let (files, mut wal) = new_log();
+    for index in 1..=2 {
+        wal.append(&[append(index, vec![entry(1, &[7; 600])])]).unwrap();
+        wal.sync().unwrap();
+    }
+    wal.snapshot_writer().save(&snapshot(Index(2), Term(1))).unwrap();
+    files.damage("log-2", |bytes| bytes.fill(0));
+    let text = wal.trim(Index(2)).unwrap_err().to_string();
+    assert!(text.contains("log-2: it was deleted, moved, replaced or modified"), "{text}");
+    assert!(files.content("log-1").is_some());
+}
+
 /// The checksums are valid. The node could not create a snapshot with this membership.
 #[test]
 fn a_membership_that_names_a_later_change_is_damage() {

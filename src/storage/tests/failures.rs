@@ -155,6 +155,17 @@ fn a_write_can_be_repeated_when_the_disk_was_full() {
     assert_eq!(recovered.saved.log.last_index(), Index(1));
 }
 
+/// Pitfall full-disk: the missing records must not look like the work of another program.
+#[test]
+fn a_log_can_be_synced_while_a_write_waits_for_space() {
+    let (files, mut wal) = new_log();
+    for _ in 0..3 {
+        files.fail_next(FileOperation::Write, ErrorKind::StorageFull);
+        assert!(wal.append(&[vote(2, 9)]).is_err_and(|error| error.is_shortage()));
+        wal.sync().unwrap();
+    }
+}
+
 /// Pitfall full-disk: the disk is full when a new segment gets its first records, which need space
 /// in another file. Removing an old snapshot frees this space.
 #[test]
