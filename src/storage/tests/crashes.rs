@@ -355,3 +355,21 @@ fn each_crash_after_a_partial_write_and_a_new_segment_is_recovered() {
         }
     }
 }
+
+/// The log needs its old snapshot until the record that installs the new one is durable.
+#[test]
+fn a_trim_syncs_the_installation_of_a_snapshot_before_it_removes_the_old_one() {
+    let (files, mut wal) = new_log();
+    for index in 1..=2 {
+        wal.append(&[append(index, vec![entry(1, &[7; 600])])]).and_then(|()| wal.sync()).unwrap();
+    }
+    wal.snapshot_writer().save(&snapshot(Index(2), Term(1))).unwrap();
+    wal.trim(Index(2)).unwrap();
+    let install = Some(snapshot(Index(10), Term(1)));
+    wal.append(&[WriteBatch { install, ..WriteBatch::default() }]).unwrap();
+    wal.trim(Index(10)).unwrap();
+    assert!(files.content("log-1").is_none() && files.content("snapshot-2-1").is_none());
+    for_each_crash(&files, |files| {
+        assert_eq!(read(files).unwrap().unwrap().log.last_index(), Index(10));
+    });
+}
