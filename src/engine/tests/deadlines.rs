@@ -119,6 +119,7 @@ fn requests_end_at_their_deadlines_while_the_leader_hands_over() {
     let tickets = requests.map(|(millis, request)| {
         (millis, cluster.request(leader, request.within(Duration::from_millis(millis))))
     });
+    assert!(cluster.nodes[leader].deadline() > cluster.now(), "the node would never sleep");
     cluster.run_for(20 * MILLISECOND);
     assert!(!cluster.nodes[leader].may_stop(cluster.now()));
     for (millis, ticket) in tickets {
@@ -128,6 +129,20 @@ fn requests_end_at_their_deadlines_while_the_leader_hands_over() {
         assert!(error.to_string().contains("this node is stopping"), "{error}");
         assert_eq!(cluster.latency(ticket) / MILLISECOND, millis);
     }
+}
+
+/// A removed node does not call `send` any more. It would never sleep again if the time remained.
+#[test]
+fn only_pending_commands_have_a_time_for_the_next_attempt() {
+    let (mut cluster, leader) = Cluster::with_leader(1, false, 11);
+    let now = cluster.now();
+    let raft = cluster.raft_mut(leader);
+    let mut requests = PendingRequests::new(raft.me(), 10 * SECOND, 60 * MILLISECOND);
+    requests.add(1, json!("pending").into(), now);
+    requests.send(raft, None, ProposalQueue::EMPTY, now);
+    assert_eq!(requests.send_at(), now.plus(60 * MILLISECOND));
+    requests.end_all(&RequestError::Stopped);
+    assert_eq!(requests.send_at(), Time(u64::MAX));
 }
 
 /// A condition that is never met. It is abandoned when the client drops its `Arc`.
