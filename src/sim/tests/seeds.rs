@@ -75,6 +75,13 @@ fn a_voter_may_need_the_newest_config_file_to_find_a_new_member() {
     run_all(45_103_999..45_104_000, Simulation::of_members);
 }
 
+/// This seed gave a false alarm. Both voters that had the bootstrap record lost their logs. The
+/// third one had voted, so the cluster had to stop, although no remaining log named its members.
+#[test]
+fn a_cluster_may_stop_after_all_copies_of_its_bootstrap_record_are_lost() {
+    run_all(51_105_548..51_105_549, Simulation::of_members);
+}
+
 /// Only one of about 200 seeds interrupts a transfer, so this test selects the promising ones.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]

@@ -315,7 +315,13 @@ fn is_passive(raft: &Protocol) -> bool {
 /// Returns whether the cluster has stopped correctly because the voters have lost too many logs.
 fn is_stopped(world: &SimWorld, nodes: &[&Protocol]) -> bool {
     let clusters: BTreeSet<_> = nodes.iter().filter_map(|raft| raft.hard_state().cluster).collect();
-    let memberships = logged_memberships(world);
+    let mut memberships = logged_memberships(world);
+    if memberships.is_empty() {
+        // A node can join and vote without the bootstrap record, and the others can then lose it.
+        let first_entries = world.disk_images.values().filter_map(|image| image.entries.first());
+        let records = first_entries.filter_map(|entry| membership_in(&entry.payload));
+        memberships.extend(records.filter(|record| clusters.contains(&record.cluster)).cloned());
+    }
     let majority_is_lost = memberships.iter().any(|members| {
         count_lost_voters(members, &world.lost_logs) * 2 >= members.voters().count()
     });
