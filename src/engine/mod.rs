@@ -59,7 +59,7 @@ use crate::transport::{MAX_LONG_BYTES, PathEvent, Transport};
 use self::compaction::Snapshotter;
 use self::freshness::{Freshness, LeaderCommit};
 use self::pace::ApplyPace;
-use self::requests::PendingRequests;
+use self::requests::{PendingRequests, TimeoutCauses};
 use self::ticks::{LeaderView, Ticks};
 
 pub(crate) use self::applier::{
@@ -307,8 +307,8 @@ impl<T> Engine<T> {
     /// Returns when to call `tick` and `flush` next. Earlier calls do no harm.
     pub(crate) fn deadline(&self) -> Time {
         // A node that is about to stop sends no more requests.
-        let requests = self.stops_at.unwrap_or_else(|| self.requests.send_at());
-        let requests = requests.min(self.requests.end_at());
+        let requests = self.stops_at.unwrap_or_else(|| self.requests.next_attempt_at());
+        let requests = requests.min(self.requests.next_timeout_at());
         // Entries and queries that did not fit into the last flush follow immediately after its
         // datagrams have been sent.
         let can_apply = !self.applier.is_busy()
@@ -371,8 +371,10 @@ impl<T> Engine<T> {
     /// Ends the requests that have timed out. Sends those that are due, unless this node is about
     /// to stop.
     fn drive_requests(&mut self, now: Time) {
-        self.requests.end_due(&self.raft, self.applier.is_busy(), now);
-        if self.stops_at.is_none() {
+        let is_stopping = self.stops_at.is_some();
+        let causes = TimeoutCauses { is_machine_busy: self.applier.is_busy(), is_stopping };
+        self.requests.end_due(&self.raft, causes, now);
+        if !is_stopping {
             let leader = self.raft.leader_address();
             let queue = leader.map(|leader| self.transport.proposal_queue(leader, now));
             let queue = queue.unwrap_or(ProposalQueue::EMPTY);
@@ -493,9 +495,6 @@ impl<T> Engine<T> {
         if self.stops_at.is_none() {
             let has_leader = self.raft.leader_address().is_some();
             self.stops_at = self.raft.resign(now).or(has_leader.then_some(now));
-            if self.stops_at.is_some() {
-                self.requests.on_stopping();
-            }
         }
         self.stops_at.is_some()
     }

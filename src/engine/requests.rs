@@ -120,6 +120,15 @@ impl Delivery {
     }
 }
 
+/// The state of the node, as far as it explains why a request has timed out.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct TimeoutCauses {
+    /// A thread is working for the state machine.
+    pub(super) is_machine_busy: bool,
+    /// The node is about to stop, and sends no more requests.
+    pub(super) is_stopping: bool,
+}
+
 /// All requests that have not been answered yet. `T` identifies a request.
 #[derive(Debug)]
 pub(super) struct PendingRequests<T> {
@@ -129,8 +138,6 @@ pub(super) struct PendingRequests<T> {
     pub(super) conf_changes: ConfChanges<T>,
     /// The results of requests that have ended.
     results: Vec<(T, RequestResult)>,
-    /// Whether the node is about to stop, and therefore does not call `send` any more.
-    is_stopping: bool,
 }
 
 impl<T> PendingRequests<T> {
@@ -148,7 +155,6 @@ impl<T> PendingRequests<T> {
             queries: Queries::new(retry_interval_us),
             conf_changes: ConfChanges::new(retry_interval_us),
             results: Vec::new(),
-            is_stopping: false,
         }
     }
 
@@ -169,9 +175,10 @@ impl<T> PendingRequests<T> {
     }
 
     /// Ends the requests whose deadlines have passed, and the configuration changes that can be
-    /// answered. `is_machine_busy` is true if a thread is working for the state machine.
-    pub(super) fn end_due(&mut self, raft: &Protocol, is_machine_busy: bool, now: Time) {
-        let late = |missing: &str, deadline| match self.is_stopping {
+    /// answered.
+    pub(super) fn end_due(&mut self, raft: &Protocol, causes: TimeoutCauses, now: Time) {
+        let TimeoutCauses { is_machine_busy, is_stopping } = causes;
+        let late = |missing: &str, deadline| match is_stopping {
             true => timeout_error(missing, deadline, "this node is stopping"),
             false => deadline_error(raft, missing, deadline, now),
         };
@@ -212,19 +219,21 @@ impl<T> PendingRequests<T> {
     }
 
     /// Returns when to call `end_due` next.
-    pub(super) fn end_at(&self) -> Time {
-        self.commands.end_at().min(self.queries.end_at()).min(self.conf_changes.end_at())
+    pub(super) fn next_timeout_at(&self) -> Time {
+        self.commands
+            .next_timeout_at()
+            .min(self.queries.next_timeout_at())
+            .min(self.conf_changes.next_timeout_at())
     }
 
     /// Returns when to call `send` next.
-    pub(super) fn send_at(&self) -> Time {
-        let times = [self.commands.send_at(), self.queries.retry_at(), self.conf_changes.send_at()];
+    pub(super) fn next_attempt_at(&self) -> Time {
+        let times = [
+            self.commands.next_attempt_at(),
+            self.queries.retry_at(),
+            self.conf_changes.next_attempt_at(),
+        ];
         times.into_iter().flatten().fold(Time(u64::MAX), Time::min)
-    }
-
-    /// Records that the node is about to stop. Later timeouts name this as their reason.
-    pub(super) fn on_stopping(&mut self) {
-        self.is_stopping = true;
     }
 
     /// Queues all requests again that the previous leader has not accepted.

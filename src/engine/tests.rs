@@ -356,7 +356,7 @@ fn a_removed_node_forgets_the_deadlines_of_refused_requests() {
     cluster.command(removed, json!("refused"));
     assert_eq!(cluster.open_requests(), 0);
     let requests = &cluster.nodes[removed].requests;
-    assert_eq!(requests.end_at().min(requests.send_at()), Time(u64::MAX));
+    assert_eq!(requests.next_timeout_at().min(requests.next_attempt_at()), Time(u64::MAX));
 }
 
 /// If the leader's answer arrives before the commit notice, the client must wait until `Status`
@@ -371,7 +371,7 @@ fn a_change_is_answered_after_its_local_commit() {
     let mut requests = PendingRequests::new(raft.me(), SECOND, 50 * MILLISECOND);
     let results_at = |requests: &mut PendingRequests<u64>, raft: &mut Protocol, now| {
         let mut results = Vec::new();
-        requests.end_due(raft, false, now);
+        requests.end_due(raft, TimeoutCauses::default(), now);
         requests.send(raft, None, ProposalQueue::EMPTY, now);
         requests.take_results(&mut results);
         results

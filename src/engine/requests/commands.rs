@@ -504,12 +504,12 @@ impl<T> Commands<T> {
     }
 
     /// Returns when the next command times out.
-    pub(super) fn end_at(&self) -> Time {
+    pub(super) fn next_timeout_at(&self) -> Time {
         self.first_deadline(self.first_default()).map_or(Time(u64::MAX), |(at, _)| at)
     }
 
     /// Returns when to look for commands that must be sent again.
-    pub(super) fn send_at(&self) -> Option<Time> {
+    pub(super) fn next_attempt_at(&self) -> Option<Time> {
         (!self.commands.is_empty()).then_some(self.check_at)
     }
 

@@ -122,14 +122,14 @@ impl<T> ConfChanges<T> {
     }
 
     /// Returns when the next change has to be sent.
-    pub(super) fn send_at(&self) -> Option<Time> {
+    pub(super) fn next_attempt_at(&self) -> Option<Time> {
         let undecided = self.pending.iter().filter(|change| change.content.outcome.is_none());
         let in_flight = undecided.take(MAX_CHANGES_PER_NODE);
         in_flight.filter_map(|change| change.content.delivery.due_at()).min()
     }
 
     /// Returns when the next change times out.
-    pub(super) fn end_at(&self) -> Time {
+    pub(super) fn next_timeout_at(&self) -> Time {
         self.pending.iter().map(|change| change.deadline.at).fold(Time(u64::MAX), Time::min)
     }
 

@@ -373,7 +373,7 @@ impl<T> Queries<T> {
     }
 
     /// Returns when to call `take_expired` next.
-    pub(super) fn end_at(&self) -> Time {
+    pub(super) fn next_timeout_at(&self) -> Time {
         self.conditions.deadline().into_iter().fold(self.first_deadline, Time::min)
     }
 

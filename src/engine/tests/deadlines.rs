@@ -14,6 +14,8 @@ use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::state_machine::StateMachine;
 use crate::transport::fragment::{ProposalQueue, QueueRoom};
 
+const BUSY_MACHINE: TimeoutCauses = TimeoutCauses { is_machine_busy: true, is_stopping: false };
+
 #[test]
 fn requests_without_a_majority_end_at_their_deadline() {
     let (mut cluster, leader) = Cluster::with_leader(3, false, 9);
@@ -140,9 +142,9 @@ fn only_pending_commands_have_a_time_for_the_next_attempt() {
     let mut requests = PendingRequests::new(raft.me(), 10 * SECOND, 60 * MILLISECOND);
     requests.add(1, json!("pending").into(), now);
     requests.send(raft, None, ProposalQueue::EMPTY, now);
-    assert_eq!(requests.send_at(), now.plus(60 * MILLISECOND));
+    assert_eq!(requests.next_attempt_at(), now.plus(60 * MILLISECOND));
     requests.end_all(&RequestError::Stopped);
-    assert_eq!(requests.send_at(), Time(u64::MAX));
+    assert_eq!(requests.next_attempt_at(), Time(u64::MAX));
 }
 
 /// A condition that is never met. It is abandoned when the client drops its `Arc`.
@@ -193,15 +195,19 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
     assert!(matches!(&job[3].1, StateQuery::Json(json) if **json == *b"3"), "{job:?}");
 
     let later = now.plus(2 * SECOND);
-    requests.end_due(cluster.raft(0), true, later);
-    assert_eq!(requests.end_at(), later.plus(SECOND), "conditions are cleaned up each second");
+    requests.end_due(cluster.raft(0), BUSY_MACHINE, later);
+    assert_eq!(
+        requests.next_timeout_at(),
+        later.plus(SECOND),
+        "conditions are cleaned up each second"
+    );
     // The index of each reply is the ticket of its query.
     let reply = |ticket| Ok(Reply::new(ticket, 1, None));
     for ticket in [1, 2, 4, 0] {
         let unwanted = requests.on_query_result(ticket + 1, reply(ticket), later);
         assert_eq!(unwanted, (ticket == 2).then(|| reply(ticket)));
     }
-    assert_eq!(requests.end_at(), now.plus(5 * SECOND));
+    assert_eq!(requests.next_timeout_at(), now.plus(5 * SECOND));
     let mut results = Vec::new();
     requests.take_results(&mut results);
     requests.end_all(&RequestError::Stopped);
@@ -220,8 +226,8 @@ fn abandoned_conditions_end_although_the_state_does_not_change() {
     let (mut requests, mut conditions) = with_conditions(3, now);
     conditions.truncate(1);
     let soon = now.plus(2 * SECOND);
-    assert!(requests.end_at() < soon);
-    requests.end_due(cluster.raft(0), false, soon);
+    assert!(requests.next_timeout_at() < soon);
+    requests.end_due(cluster.raft(0), TimeoutCauses::default(), soon);
     requests.end_all(&RequestError::Stopped);
     let mut results = Vec::new();
     requests.take_results(&mut results);
@@ -234,8 +240,8 @@ fn an_abandoned_condition_leaves_no_deadline_behind() {
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _) = with_conditions(1, now);
-    requests.end_due(cluster.raft(0), false, now.plus(7200 * SECOND));
-    assert_eq!(requests.end_at(), Time(u64::MAX));
+    requests.end_due(cluster.raft(0), TimeoutCauses::default(), now.plus(7200 * SECOND));
+    assert_eq!(requests.next_timeout_at(), Time(u64::MAX));
 }
 
 /// This test takes minutes if each expired condition needs time for all others.
@@ -248,7 +254,7 @@ fn many_conditions_end_at_their_own_deadlines() {
     let mut results = Vec::new();
     for ticket in 0..30_000 {
         let deadline = now.plus(3600 * SECOND + ticket);
-        requests.end_due(cluster.raft(0), false, deadline);
+        requests.end_due(cluster.raft(0), TimeoutCauses::default(), deadline);
         requests.take_results(&mut results);
         assert_eq!(results.pop().map(|(ticket, _)| ticket), Some(ticket));
         assert!(results.is_empty());
@@ -444,7 +450,7 @@ fn a_new_condition_ends_if_it_is_abandoned() {
     let (mut requests, _) = with_conditions(0, now);
     let abandoned = || Request::wait_until(Arc::new(Never(Weak::new())));
     requests.add(1, abandoned(), now);
-    requests.end_due(cluster.raft(0), true, now.plus(SECOND));
+    requests.end_due(cluster.raft(0), BUSY_MACHINE, now.plus(SECOND));
     assert!(!requests.queries.waits_for_state());
     requests.add(2, abandoned(), now);
     assert!(requests.queries.take_ready(Index(1), None, usize::MAX, Time(0)).is_empty());
