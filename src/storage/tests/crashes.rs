@@ -271,8 +271,9 @@ fn for_each_crash(files: &SimFiles, mut check: impl FnMut(&SimFiles)) {
 }
 
 /// Writes three records, of which the last one starts the second segment. The first one has marks
-/// that are not durable. The second one is synced only if `syncs_second`. The process dies during
-/// this operation of the last record. Returns the result of that record.
+/// that are not durable. The second one is synced only if `syncs_second`. While it writes the last
+/// record, the process dies at the disk operation with the number `operation`. Returns the disk,
+/// the states that a restart may find, and the result of that write.
 fn start_segment(
     operation: u64,
     syncs_second: bool,
@@ -359,11 +360,7 @@ fn each_crash_after_a_partial_write_and_a_new_segment_is_recovered() {
 /// The log needs its old snapshot until the record that installs the new one is durable.
 #[test]
 fn a_trim_syncs_the_installation_of_a_snapshot_before_it_removes_the_old_one() {
-    let (files, mut wal) = new_log();
-    for index in 1..=2 {
-        wal.append(&[append(index, vec![entry(1, &[7; 600])])]).and_then(|()| wal.sync()).unwrap();
-    }
-    wal.snapshot_writer().save(&snapshot(Index(2), Term(1))).unwrap();
+    let (files, mut wal) = two_segments_and_a_snapshot();
     wal.trim(Index(2)).unwrap();
     let install = Some(snapshot(Index(10), Term(1)));
     wal.append(&[WriteBatch { install, ..WriteBatch::default() }]).unwrap();

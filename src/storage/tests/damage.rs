@@ -325,12 +325,7 @@ fn marks_are_written_once_and_only_on_request() {
 /// Writes wait for a trim, so it does not spend a sync on marks.
 #[test]
 fn a_trim_leaves_the_marks_to_the_next_sync() {
-    let (files, mut wal) = new_log();
-    for index in 1..=2 {
-        wal.append(&[append(index, vec![entry(1, &[7; 600])])]).unwrap();
-        wal.sync().unwrap();
-    }
-    wal.snapshot_writer().save(&snapshot(Index(2), Term(1))).unwrap();
+    let (files, mut wal) = two_segments_and_a_snapshot();
     wal.mark().unwrap();
     let before = wal.sync_counter().get();
     wal.trim(Index(2)).unwrap();
@@ -342,12 +337,7 @@ fn a_trim_leaves_the_marks_to_the_next_sync() {
 /// The older files may be all that is left to repair the log.
 #[test]
 fn a_trim_removes_nothing_if_the_active_segment_was_overwritten() {
-    let (files, mut wal) = new_log();
-    for index in 1..=2 {
-        wal.append(&[append(index, vec![entry(1, &[7; 600])])]).unwrap();
-        wal.sync().unwrap();
-    }
-    wal.snapshot_writer().save(&snapshot(Index(2), Term(1))).unwrap();
+    let (files, mut wal) = two_segments_and_a_snapshot();
     files.damage("log-2", |bytes| bytes.fill(0));
     let text = wal.trim(Index(2)).unwrap_err().to_string();
     assert!(text.contains("log-2: it was deleted, moved, replaced or modified"), "{text}");

@@ -63,6 +63,17 @@ fn new_log() -> (SimFiles, Wal<SimFiles>) {
     (files, wal)
 }
 
+/// Returns a log with two entries in two segments, and a snapshot that covers both.
+fn two_segments_and_a_snapshot() -> (SimFiles, Wal<SimFiles>) {
+    let (files, mut wal) = new_log();
+    for index in 1..=2 {
+        wal.append(&[append(index, vec![entry(1, &[7; 600])])]).unwrap();
+        wal.sync().unwrap();
+    }
+    wal.snapshot_writer().save(&snapshot(Index(2), Term(1))).unwrap();
+    (files, wal)
+}
+
 /// Returns the state that a start would recover. Changes nothing.
 fn read(files: &SimFiles) -> Result<Option<PersistedState>, StorageError> {
     let listing = recovery::list(files)?;
