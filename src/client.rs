@@ -252,7 +252,8 @@ impl Request {
     /// The new node must already be running, with a config file that contains it and the members.
     /// It first joins as a learner, and becomes a voter when it has caught up. The reply arrives
     /// when the promotion to a voter is committed. If this takes longer than the request timeout,
-    /// the request ends with [`RequestError::Unknown`], but the node continues to join.
+    /// the request ends with [`RequestError::Unknown`], but the node continues to join. The
+    /// [guide](crate::guide::membership#add-a-member) describes nodes that cannot catch up.
     ///
     /// # Membership changes
     ///

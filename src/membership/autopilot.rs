@@ -19,6 +19,16 @@
 //! after it (thesis §4.1). In the meantime the cluster has one voter less, so the loss never
 //! increases the number of votes that a majority needs.
 //!
+//! # Promotion
+//!
+//! A future voter receives the log in rounds, and is promoted when a round takes at most an election
+//! timeout (thesis §4.2.1). A voter that is further behind could delay commits.
+//!
+//! If the load fills the leader's link, or the member is far away, the rounds never become that
+//! short. The member is then promoted anyway if a majority needs no more votes than before, as with
+//! three voters instead of two. It cannot delay a commit, but it lets the cluster survive one more
+//! failure.
+//!
 //! # Guarantees
 //!
 //! A voter counts as *lost* from the moment when it loses its log until its new node id is a voter
@@ -60,6 +70,8 @@ struct CatchUpRound {
     /// The leader's commit index when the round started.
     target: Index,
     started_at: Time,
+    /// Duration of the previous round in microseconds, if that round was too slow.
+    slow_round_us: Option<u64>,
 }
 
 /// The nodes that join or leave, as seen by the leader.
@@ -82,8 +94,9 @@ pub struct FollowerLog {
 }
 
 impl Autopilot {
-    /// Returns the membership with one more voter, if a learner that becomes a voter has caught up:
-    /// it received a round of the log within `max_round_us`, and has recently replied.
+    /// Returns the membership with one more voter, if a future voter is ready: it has recently
+    /// replied, and received a round of the log within `max_round_us`. If the majority does not
+    /// grow, it is also ready when a round takes more than half as long as the previous one.
     ///
     /// A round ends at the commit index of the leader. Under load, the leader's log grows all the
     /// time, so a follower may never reach its end. `follower` returns `None` for a node that is
@@ -103,14 +116,18 @@ impl Autopilot {
         for member in members.members.iter().filter(is_joining) {
             let Some(node_id) = member.node_id else { continue };
             let Some(follower) = follower(node_id) else { continue };
-            let next_round = CatchUpRound { target: commit_index, started_at: now };
+            let next_round =
+                CatchUpRound { target: commit_index, started_at: now, slow_round_us: None };
             let round = self.catch_up_rounds.entry(node_id).or_insert(next_round);
             if follower.match_index < round.target {
                 continue;
             }
-            let is_fast = now.since(round.started_at) <= max_round_us;
-            *round = next_round;
-            if is_fast && follower.is_in_contact {
+            let round_us = now.since(round.started_at);
+            let is_fast = round_us <= max_round_us;
+            let stays_behind = round.slow_round_us.is_some_and(|before| round_us > before / 2);
+            *round = CatchUpRound { slow_round_us: (!is_fast).then_some(round_us), ..next_round };
+            let keeps_majority = members.voters().count().is_multiple_of(2);
+            if follower.is_in_contact && (is_fast || stays_behind && keeps_majority) {
                 return members.with(Member { role: MemberRole::Voter, ..member.clone() });
             }
         }
@@ -136,5 +153,46 @@ impl Autopilot {
     #[cfg(test)]
     pub fn drop_removed_notices(&mut self) {
         self.removed_notices.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::ClusterId;
+
+    const MAX_ROUND_US: u64 = 300;
+
+    /// Returns after how many rounds a future voter joins this number of voters. The rounds take
+    /// `rounds_us`.
+    fn rounds_until_promotion(voters: u64, rounds_us: &[u64]) -> Option<usize> {
+        let member = |node_id: u64| Member {
+            name: format!("node{node_id}"),
+            node_id: Some(NodeId(node_id)),
+            role: if node_id <= voters { MemberRole::Voter } else { MemberRole::PromotingLearner },
+            address: ([127, 0, 0, 1], node_id as u16).into(),
+        };
+        let members = Membership::new(ClusterId(1), (1..=voters + 1).map(member).collect());
+        let (mut autopilot, mut now) = (Autopilot::default(), Time(0));
+        // The first call starts the first round. The follower is always one round behind.
+        [0].iter().chain(rounds_us).zip(0..).position(|(round_us, index)| {
+            now = Time(now.0 + round_us);
+            let log = |_| Some(FollowerLog { match_index: Index(index), is_in_contact: true });
+            autopilot.promotion(&members, Index(index + 1), MAX_ROUND_US, log, now).is_some()
+        })
+    }
+
+    #[test]
+    fn a_member_that_catches_up_is_promoted_after_its_first_fast_round() {
+        for voters in 1..=4 {
+            assert_eq!(rounds_until_promotion(voters, &[4_000, 2_000, 900, 300, 10]), Some(4));
+        }
+    }
+
+    #[test]
+    fn a_member_that_stays_behind_is_promoted_only_if_the_majority_does_not_grow() {
+        let rounds_us = [4_000, 1_000, 600, 600, 900];
+        let rounds = [1, 2, 3, 4].map(|voters| rounds_until_promotion(voters, &rounds_us));
+        assert_eq!(rounds, [None, Some(3), None, Some(3)]);
     }
 }

@@ -52,7 +52,7 @@ impl Protocol {
         self.may_change_members() && !self.is_transferring_leadership()
     }
 
-    /// Returns the membership in which a learner that has caught up becomes a voter.
+    /// Returns the membership in which a future voter that is ready becomes a voter.
     fn promotion(&mut self, now: Time) -> Option<Membership> {
         let leader = self.raft.leader_state()?;
         let follower = |node_id: NodeId| {

@@ -361,3 +361,17 @@ fn a_queue_empties_although_it_delays_the_replies_of_many_learners() {
     assert!(wait_us < 30 * MILLISECOND, "a queue of {wait_us} us");
     assert_eq!((load.leader_term(), load.last_liveness_change()), before);
 }
+
+/// Found by a review: the node got no more of the uplink than the other follower, so it never caught
+/// up and remained a learner. The next failure then stopped the cluster forever.
+#[test]
+fn a_cluster_survives_the_loss_of_two_logs_in_a_row_although_the_uplink_is_full() {
+    let mut load = Load::on_slow_links(3, 20, 1);
+    load.wait(SECOND);
+    load.run(1);
+    load.cluster.restart((load.leader + 1) % 3, false);
+    // Each commit takes more than two seconds, because it waits behind the pending commands.
+    load.run(10);
+    load.cluster.restart(load.leader, false);
+    load.cluster.wait_for_leader(Some(load.leader));
+}
