@@ -342,8 +342,9 @@ impl<T> Engine<T> {
             }
             let has_new_input = self.process_ready(output, now);
             let has_new_leader = self.detect_leader_change();
+            let has_retries = self.requeue_late_commands(now);
             let has_more_work = self.apply(output, now) && self.has_more();
-            if !has_new_input && !has_new_leader && !has_more_work {
+            if !has_new_input && !has_new_leader && !has_retries && !has_more_work {
                 break;
             }
         }
@@ -375,11 +376,26 @@ impl<T> Engine<T> {
         let causes = TimeoutCauses { is_machine_busy: self.applier.is_busy(), is_stopping };
         self.requests.end_due(&self.raft, causes, now);
         if !is_stopping {
-            let leader = self.raft.leader_address();
-            let queue = leader.map(|leader| self.transport.proposal_queue(leader, now));
-            let queue = queue.unwrap_or(ProposalQueue::EMPTY);
+            let queue = self.proposal_queue(now);
             self.requests.send(&mut self.raft, self.applier.state().session_age, queue, now);
         }
+    }
+
+    fn proposal_queue(&self, now: Time) -> ProposalQueue {
+        let leader = self.raft.leader_address();
+        leader.map_or(ProposalQueue::EMPTY, |leader| self.transport.proposal_queue(leader, now))
+    }
+
+    /// Queues the commands again that are missing in the log. `process_ready` must have searched
+    /// the new entries before. Returns whether another round is needed.
+    fn requeue_late_commands(&mut self, now: Time) -> bool {
+        if !self.requests.commands.is_check_due(now) {
+            return false;
+        }
+        let leader = self.raft.leader_address();
+        let receiving_since = leader.and_then(|leader| self.transport.receiving_since(leader, now));
+        let queue = self.proposal_queue(now);
+        self.requests.commands.requeue_late(queue, receiving_since, now)
     }
 
     /// Appends a tick if this node leads and a tick is due.

@@ -160,6 +160,11 @@ impl Transport {
         link.map_or(ProposalQueue::EMPTY, |link| link.fragment_sender.proposal_queue(now))
     }
 
+    /// Returns when the oldest long message started that is still arriving from this address.
+    pub fn receiving_since(&self, address: SocketAddr, now: Time) -> Option<Time> {
+        self.links[self.find_link(address)?].fragment_receiver.receiving_since(now)
+    }
+
     /// Returns how many bytes of entries or snapshot data may be in flight to each node.
     pub fn send_windows(&self, now: Time) -> impl Iterator<Item = (NodeId, usize)> {
         self.links

@@ -98,6 +98,8 @@ pub(in crate::engine) struct Commands<T> {
     found_at: Time,
     /// When to look for commands that must be sent again.
     check_at: Time,
+    /// When the check became due that waits for messages from the leader.
+    check_due_at: Option<Time>,
 }
 
 impl<T> Commands<T> {
@@ -124,6 +126,7 @@ impl<T> Commands<T> {
             highest_found: 0,
             found_at: Time(0),
             check_at: Time(u64::MAX),
+            check_due_at: None,
         }
     }
 
@@ -316,12 +319,8 @@ impl<T> Commands<T> {
         if self.commands.is_empty() {
             assert!(self.own_deadlines.is_empty(), "a deadline belongs to no command");
             assert!(self.encoded == 0, "{} encoded commands are missing", self.encoded);
-            self.check_at = Time(u64::MAX);
+            (self.check_at, self.check_due_at) = (Time(u64::MAX), None);
             return;
-        }
-        if now >= self.check_at {
-            self.requeue_late(queue, now);
-            self.check_at = now.plus(self.retry_interval_us);
         }
         match self.session {
             Some(session) => self.send_queued(raft, session, queue.room, now),
@@ -351,14 +350,35 @@ impl<T> Commands<T> {
         }
     }
 
+    /// Returns whether to call `requeue_late`.
+    pub(in crate::engine) fn is_check_due(&self, now: Time) -> bool {
+        now >= self.check_at || self.check_due_at.is_some()
+    }
+
     /// Queues the commands again that are due for a repetition. Commands in transit are not due:
     ///
     /// - The time in the `queue` to the leader does not count as a delay.
     /// - While the leader's entries contain commands of this node, the later commands probably wait
     ///   in the leader's queue. Only the earlier ones are missing (compare RFC 6298, section 5.3).
-    fn requeue_late(&mut self, queue: ProposalQueue, now: Time) {
-        let delivered_until = queue.oldest_at.unwrap_or(now);
-        let has_progress = now.since(self.found_at) < self.retry_interval_us + queue.round_trip_us;
+    /// - A long message from the leader may contain the commands. The check waits for the messages
+    ///   that were arriving when it became due. The oldest one started at `receiving_since`.
+    ///
+    /// Returns whether it has checked the commands.
+    pub(in crate::engine) fn requeue_late(
+        &mut self,
+        queue: ProposalQueue,
+        receiving_since: Option<Time>,
+        now: Time,
+    ) -> bool {
+        if now >= self.check_at {
+            self.check_at = now.plus(self.retry_interval_us);
+            self.check_due_at.get_or_insert(now);
+        }
+        let have_arrived = |due_at: &mut Time| receiving_since.is_none_or(|since| since > *due_at);
+        let Some(due_at) = self.check_due_at.take_if(have_arrived) else { return false };
+        let delivered_until = queue.oldest_at.map_or(due_at, |oldest_at| oldest_at.min(due_at));
+        let has_progress =
+            due_at.since(self.found_at) < self.retry_interval_us + queue.round_trip_us;
         let overtaken_count = self.highest_found.saturating_sub(self.first_seq - 1) as usize;
         let checked_count = if has_progress { overtaken_count } else { self.commands.len() };
         for command in self.commands.iter_mut().take(checked_count).flatten() {
@@ -368,6 +388,7 @@ impl<T> Commands<T> {
                 self.queued_from = self.first_seq;
             }
         }
+        true
     }
 
     /// Sends the queued commands until the leader accepts no more. If this node is the leader, it

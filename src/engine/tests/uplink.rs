@@ -22,6 +22,8 @@ struct Uplinks {
     free_at: Vec<u64>,
     /// The longest time that a datagram has waited, in microseconds.
     longest_wait_us: u64,
+    /// Total length of the datagrams that each node has sent.
+    sent_bytes: Vec<u64>,
     /// The routes behind the uplinks.
     routes: SimNetwork,
     faults: Faults,
@@ -40,6 +42,7 @@ impl Uplinks {
             bytes_per_second: 1_000_000,
             free_at: vec![0; size],
             longest_wait_us: 0,
+            sent_bytes: vec![0; size],
             routes: SimNetwork::new(SimRng::new(1)),
             faults: Faults::NONE,
             hosts: BusyHosts { max_stall_us: 0, runs_at: vec![0; size], rng: SimRng::new(2) },
@@ -91,6 +94,7 @@ impl Network for Uplinks {
 
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
         let Some(to) = to.filter(|_| bytes.len() <= MAX_DATAGRAM_BYTES) else { return Vec::new() };
+        self.sent_bytes[from] += bytes.len() as u64;
         let starts_at = self.free_at[from].max(now.0);
         self.longest_wait_us = self.longest_wait_us.max(starts_at - now.0);
         self.free_at[from] = starts_at + bytes.len() as u64 * SECOND / self.bytes_per_second;
@@ -374,4 +378,64 @@ fn a_cluster_survives_the_loss_of_two_logs_in_a_row_although_the_uplink_is_full(
     load.run(10);
     load.cluster.restart(load.leader, false);
     load.cluster.wait_for_leader(Some(load.leader));
+}
+
+/// Returns a cluster whose uplinks carry 10 Mbit/s, and a follower whose session is open.
+fn with_forwarding_follower(size: usize) -> (Load, usize) {
+    let mut load = Load::on_slow_links(size, 10, 1);
+    let follower = (load.leader + 1) % size;
+    load.cluster.request(follower, Request::from("first"));
+    load.wait(SECOND);
+    (load, follower)
+}
+
+/// The follower sent a command again while its entry was arriving. The copy reached the leader
+/// after the commit, so the leader appended it again.
+#[test]
+fn a_long_command_is_not_repeated_while_it_returns_in_the_log() {
+    for (size, commands) in [(3, 1), (3, 2), (5, 1)] {
+        let (mut load, follower) = with_forwarding_follower(size);
+        let last_index = load.cluster.raft(load.leader).log().last_index();
+        for _ in 0..commands {
+            load.cluster.request(follower, Request::bytes(vec![b'x'; 1_000_000]));
+        }
+        load.wait(6 * SECOND);
+        let entries = load.cluster.raft(load.leader).log().last_index().0 - last_index.0;
+        let megabytes = load.cluster.network.sent_bytes[follower] as f64 / 1e6;
+        let case = format!("{size} nodes, {commands} commands: sent {megabytes} MB");
+        assert_eq!((entries, load.cluster.open_requests()), (commands, 0), "{case}");
+        assert!(megabytes < 1.25 * commands as f64, "{case}");
+    }
+}
+
+/// Returns after how many milliseconds the leader appends a command that it has dropped, while it
+/// sends 3 MB of other commands with this length.
+fn retry_delay_ms(value_bytes: usize) -> u64 {
+    let (mut load, follower) = with_forwarding_follower(3);
+    let Load { cluster, leader, .. } = &mut load;
+    for _ in 0..3_000_000 / value_bytes {
+        cluster.request(*leader, Request::bytes(vec![b'x'; value_bytes]));
+    }
+    cluster.run_for(500 * MILLISECOND);
+    let (last_index, sent_at) = (cluster.raft(*leader).log().last_index(), cluster.now);
+    let pause = |cluster: &mut EngineCluster<Uplinks>, pauses| {
+        let state = cluster.nodes[*leader].raft_mut().leader_state_mut();
+        state.expect("it leads").pause_proposals(pauses);
+    };
+    pause(cluster, true);
+    cluster.request(follower, Request::from("dropped"));
+    cluster.run_for(10 * MILLISECOND);
+    pause(cluster, false);
+    cluster.run_until(10 * SECOND, |it| it.raft(*leader).log().last_index() > last_index);
+    (cluster.now - sent_at) / MILLISECOND
+}
+
+/// Each check waits only for the messages that have started to arrive.
+#[test]
+fn a_dropped_command_is_repeated_while_the_entries_of_other_nodes_arrive() {
+    // A value of 1 MB takes 1.7 seconds to reach both followers.
+    for (value_bytes, max_delay_ms) in [(VALUE_BYTES, 300), (1_000_000, 1_700)] {
+        let delay_ms = retry_delay_ms(value_bytes);
+        assert!(delay_ms < max_delay_ms, "{delay_ms} ms with values of {value_bytes} bytes");
+    }
 }

@@ -27,6 +27,9 @@ const MAX_COMPLETED: usize = 192;
 /// Maximum number of messages that wait for an acknowledgement. Further messages are acknowledged
 /// when their fragments are sent again.
 pub(super) const MAX_TO_ACKNOWLEDGE: usize = 192;
+/// A message without a new fragment for this time no longer counts as arriving, in microseconds. On
+/// a slow link, the windows of other receivers cause pauses of several hundred milliseconds.
+const MAX_PAUSE_US: u64 = 1_000_000;
 
 /// The received fragments of one message.
 #[derive(Debug)]
@@ -41,6 +44,8 @@ struct Reassembly {
     prefix: Vec<u8>,
     /// Fragments after the first missing one, by index.
     ahead: BTreeMap<u64, Box<[u8]>>,
+    /// When the first fragment arrived.
+    started_at: Time,
     /// When the last new fragment arrived.
     progress_at: Time,
 }
@@ -54,6 +59,7 @@ impl Reassembly {
             prefix_count: 0,
             prefix: Vec::new(),
             ahead: BTreeMap::new(),
+            started_at: now,
             progress_at: now,
         }
     }
@@ -323,6 +329,13 @@ impl FragmentReceiver {
     /// greater.
     pub fn number_from(&mut self, first: u64) {
         self.ack_number = self.ack_number.max(first.saturating_sub(1));
+    }
+
+    /// Returns when the oldest incomplete message started to arrive. Ignores messages that the
+    /// sender may have dropped.
+    pub fn receiving_since(&self, now: Time) -> Option<Time> {
+        let is_arriving = |assembly: &&Reassembly| now.since(assembly.progress_at) < MAX_PAUSE_US;
+        self.messages.values().filter(is_arriving).map(|assembly| assembly.started_at).min()
     }
 
     /// Returns when `expire` has to be called next.

@@ -84,3 +84,14 @@ fn a_proposal_that_is_split_again_is_still_in_transit() {
     sender.set_part_bytes(1_100);
     assert_eq!(sender.proposal_queue(Time(9)).oldest_at, Some(Time(7)));
 }
+
+/// Otherwise, a message that the sender has dropped would delay the repetition of commands.
+#[test]
+fn a_message_counts_as_arriving_until_a_second_after_its_last_fragment() {
+    let mut incoming = FragmentReceiver::new(10_000, TIMEOUT_US);
+    let first = first_fragment(1, 9_000, &[0; 3_000]);
+    incoming.on_fragment(Time(5), &first).unwrap();
+    incoming.on_fragment(Time(500_000), &Fragment { index: 1, ..first }).unwrap();
+    assert_eq!(incoming.receiving_since(Time(1_499_999)), Some(Time(5)));
+    assert_eq!(incoming.receiving_since(Time(1_500_000)), None);
+}
