@@ -154,6 +154,9 @@ pub struct LeaderView<'a> {
     pub is_in_contact: &'a dyn Fn(NodeId) -> bool,
     /// Returns whether this node has the leader's whole log, and has recently answered the leader.
     pub can_take_over: &'a dyn Fn(NodeId) -> bool,
+    /// Returns from when this node may be asked to start an election: now, or later if the leader
+    /// has just asked another voter.
+    pub earliest_transfer_at: &'a dyn Fn(NodeId) -> Time,
     /// Returns the round trip time to this node in microseconds, if it is known.
     pub round_trip_us: &'a dyn Fn(NodeId) -> Option<u64>,
     /// The interval between heartbeats in microseconds.
@@ -267,7 +270,7 @@ impl LeaderConfChanges {
             (_, Stage::Reviewing(_)) if !may_change_members => ConfChangeStep::Wait,
             (_, Stage::Reviewing(permit)) => pending.review(permit, leader),
             (_, Stage::Waiting) if leader.is_transferring => ConfChangeStep::Wait,
-            (ConfChange::Transfer { to }, Stage::Waiting) => begin_transfer(to, leader, now),
+            (ConfChange::Transfer { to }, Stage::Waiting) => begin_transfer(to, leader),
             (ConfChange::Transfer { .. }, Stage::Transferring(transfer)) => {
                 continue_transfer(transfer, leader, now)
             }
@@ -467,7 +470,7 @@ fn append_or_refuse(members: &Membership, member: Member) -> ConfChangeStep {
     }
 }
 
-fn begin_transfer(to: &str, leader: &LeaderView<'_>, now: Time) -> ConfChangeStep {
+fn begin_transfer(to: &str, leader: &LeaderView<'_>) -> ConfChangeStep {
     if to == leader.name {
         return ConfChangeStep::End(Err(ConfChangeError::LeadsAlready));
     }
@@ -482,8 +485,8 @@ fn begin_transfer(to: &str, leader: &LeaderView<'_>, now: Time) -> ConfChangeSte
         Some(to) => {
             // The estimate may be outdated. A member that is in contact answers within the limit.
             let round_trip_us = (leader.round_trip_us)(to).unwrap_or(0).min(leader.max_silence_us);
-            let ends_at =
-                now.plus(leader.election_timeout_us + TRANSFER_ROUND_TRIPS * round_trip_us);
+            let timeout_us = leader.election_timeout_us + TRANSFER_ROUND_TRIPS * round_trip_us;
+            let ends_at = (leader.earliest_transfer_at)(to).plus(timeout_us);
             ConfChangeStep::Transfer(Transfer { to, asked_at: None, ends_at })
         }
         None => ConfChangeStep::End(Err(ConfChangeError::NotAVoter)),
@@ -502,7 +505,8 @@ fn continue_transfer(transfer: Transfer, leader: &LeaderView<'_>, now: Time) -> 
         };
     }
     let was_asked = transfer.asked_at.is_some_and(|at| now.since(at) < leader.heartbeat_us);
-    match (leader.can_take_over)(transfer.to) && !was_asked {
+    let is_due = !was_asked && now >= (leader.earliest_transfer_at)(transfer.to);
+    match (leader.can_take_over)(transfer.to) && is_due {
         true => ConfChangeStep::AskToLead(Transfer { asked_at: Some(now), ..transfer }),
         false => ConfChangeStep::Wait,
     }

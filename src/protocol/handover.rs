@@ -23,7 +23,8 @@ use super::Protocol;
 
 /// The handovers that a leader has started. Two voters that are asked at the same time could split
 /// the votes. A resignation therefore continues a requested transfer, and delays a later one. Both
-/// end the handover for a stalled state machine.
+/// end the handover for a stalled state machine. A requested transfer also waits if that handover
+/// has just asked another voter.
 #[derive(Clone, Debug)]
 pub(super) struct Handovers {
     /// The next leader, if a client has requested a leadership transfer.
@@ -77,6 +78,12 @@ impl Protocol {
             assert!(leader.progress().contains_key(&to), "{to} is no follower");
         }
         self.change_handovers(|handovers| handovers.requested = to);
+    }
+
+    /// Returns the earliest time, from now on, at which a requested transfer may ask this voter.
+    pub(super) fn earliest_transfer_at(&self, to: NodeId, now: Time) -> Time {
+        let until = self.handovers().and_then(|handovers| handovers.stall.has_rival_until(to));
+        until.map_or(now, |until| until.max(now))
     }
 
     /// Returns the next leader, if this node is the leader: the one that a resignation has asked or
@@ -163,7 +170,7 @@ impl Protocol {
                     let text = "its state machine is stalled, so it asks another voter to lead";
                     self.warn(text.to_string());
                 }
-                if stall.try_ask(self.has_whole_log(successor), max_silence_us, now) {
+                if stall.try_ask(successor, self.has_whole_log(successor), max_silence_us, now) {
                     self.raft.ask_to_lead(successor);
                 }
             }

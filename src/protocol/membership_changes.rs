@@ -267,6 +267,7 @@ impl Protocol {
             can_take_over: &|node_id| {
                 self.has_whole_log(node_id) && leader.is_in_contact(node_id, now)
             },
+            earliest_transfer_at: &|node_id| self.earliest_transfer_at(node_id, now),
             round_trip_us: &|node_id| leader.progress().get(&node_id)?.round_trip_us(),
             heartbeat_us: self.config.raft.heartbeat_us,
             election_timeout_us: self.config.raft.election_timeout_us.0,

@@ -6,7 +6,7 @@
 //! a stall in their heartbeat replies. If a voter reports none, the leader pauses proposals, and
 //! asks this voter to start an election (thesis §3.10).
 
-use crate::ids::{Index, Time};
+use crate::ids::{Index, NodeId, Time};
 
 /// Time for which a node leads after a transfer, even if its state machine stalls, in microseconds.
 /// Otherwise, slow calls on all nodes would change the leader every few seconds.
@@ -17,8 +17,10 @@ const MIN_TERM_US: u64 = 30_000_000;
 pub(super) struct StallHandover {
     /// No handover starts before this time.
     pub(super) earliest_at: Time,
-    /// When a voter may be asked next. `None` if no handover is in progress.
-    ask_at: Option<Time>,
+    is_in_progress: bool,
+    /// The voter that was asked last, and until when it may be starting its election. This outlasts
+    /// the handover, because the request cannot be withdrawn.
+    asked: Option<(NodeId, Time)>,
     /// A recent commit index, and when it was recorded.
     recent_commit: (Index, Time),
 }
@@ -28,11 +30,12 @@ impl StallHandover {
     /// at least `MIN_TERM_US`.
     pub(super) fn new(has_to_wait: bool, commit_index: Index, now: Time) -> StallHandover {
         let earliest_at = if has_to_wait { now.plus(MIN_TERM_US) } else { now };
-        StallHandover { earliest_at, ask_at: None, recent_commit: (commit_index, now) }
+        let recent_commit = (commit_index, now);
+        StallHandover { earliest_at, is_in_progress: false, asked: None, recent_commit }
     }
 
     pub(super) fn is_in_progress(&self) -> bool {
-        self.ask_at.is_some()
+        self.is_in_progress
     }
 
     /// Returns the index that a successor must have reached: a commit index that is at most
@@ -47,16 +50,27 @@ impl StallHandover {
 
     /// Starts or continues the handover. Returns whether to ask the successor now. Two voters that
     /// are asked within `interval_us` could split the votes.
-    pub(super) fn try_ask(&mut self, has_whole_log: bool, interval_us: u64, now: Time) -> bool {
-        let ask_at = self.ask_at.get_or_insert(now);
-        let is_due = has_whole_log && now >= *ask_at;
+    pub(super) fn try_ask(
+        &mut self,
+        successor: NodeId,
+        has_whole_log: bool,
+        interval_us: u64,
+        now: Time,
+    ) -> bool {
+        self.is_in_progress = true;
+        let is_due = has_whole_log && self.asked.is_none_or(|(_, until)| now >= until);
         if is_due {
-            *ask_at = now.plus(interval_us);
+            self.asked = Some((successor, now.plus(interval_us)));
         }
         is_due
     }
 
+    /// Returns until when an election of this voter could compete with that of the asked one.
+    pub(super) fn has_rival_until(&self, voter: NodeId) -> Option<Time> {
+        self.asked.filter(|(asked, _)| *asked != voter).map(|(_, until)| until)
+    }
+
     pub(super) fn end(&mut self) {
-        self.ask_at = None;
+        self.is_in_progress = false;
     }
 }

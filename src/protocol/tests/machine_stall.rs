@@ -1,6 +1,6 @@
 //! A leader whose state machine hangs lets another voter lead.
 
-use super::resign::lose_requests_to_lead;
+use super::resign::{is_timeout_now, lose_requests_to_lead};
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::Index;
 use crate::protocol::message::Message;
@@ -222,6 +222,37 @@ fn a_stalled_leader_asks_no_second_voter_during_a_requested_transfer() {
         let asked = lose_requests_to_lead(&mut world, 140 * MS);
         assert!(!asked.is_empty() && asked.iter().all(|to| *to == target), "asked: {asked:?}");
     }
+}
+
+/// Returns a cluster whose stalled leader has just asked a voter to lead, and this voter. The
+/// request is lost.
+fn after_first_request_to_lead() -> (World, usize) {
+    let mut world = world(3, 0);
+    set_hanging(&mut world, 0, true);
+    fill(&mut world);
+    world.run_until(4_000 * MS, "a request to lead", |it| it.events.values().any(is_timeout_now));
+    let asked = lose_requests_to_lead(&mut world, MS)[0];
+    (world, asked)
+}
+
+/// The first voter may have started its election, even if the state machine continues.
+#[test]
+fn a_requested_transfer_waits_for_the_voter_that_a_stalled_leader_has_asked() {
+    for keeps_hanging in [true, false] {
+        let (mut world, asked) = after_first_request_to_lead();
+        set_hanging(&mut world, 0, keeps_hanging);
+        let target = 3 - asked;
+        world.request_transfer(0, target);
+        assert_eq!(lose_requests_to_lead(&mut world, 250 * MS), [0; 0]);
+        world.run_until(150 * MS, "the target to lead", |world| world.leaders() == [target]);
+    }
+}
+
+#[test]
+fn a_requested_transfer_to_the_voter_that_a_stalled_leader_has_asked_does_not_wait() {
+    let (mut world, asked) = after_first_request_to_lead();
+    world.request_transfer(0, asked);
+    world.run_until(20 * MS, "the target to lead", |world| world.leaders() == [asked]);
 }
 
 #[test]

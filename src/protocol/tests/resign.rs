@@ -6,7 +6,7 @@ use crate::protocol::message::Message;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 
-fn is_timeout_now(flight: &Flight) -> bool {
+pub(super) fn is_timeout_now(flight: &Flight) -> bool {
     matches!(flight.envelope.message, Message::Raft(RaftMessage::TimeoutNow(_)))
 }
 
