@@ -63,9 +63,9 @@ pub(super) fn stage<F: ReadFiles>(files: &F) -> Result<Option<ExportStage>, Stor
     }
 }
 
-/// Fails if the directory contains files of both an export and its copy.
+/// Fails if the directory contains files of both an export and its copy, or if this is unknown.
 pub(super) fn check_not_replacing<F: ReadFiles>(files: &F) -> Result<(), StorageError> {
-    let Ok(Some(ExportStage::Copied(_))) = stage(files) else { return Ok(()) };
+    let Some(ExportStage::Copied(_)) = stage(files)? else { return Ok(()) };
     Err(StorageError::Unusable {
         file: files.describe(""),
         problem: "the restore of this export is not complete".to_string(),
@@ -141,47 +141,11 @@ fn read_export<F: ReadFiles>(
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
     use std::io;
 
     use super::super::Wal;
     use super::super::sim_fs::SimFiles;
     use super::*;
-
-    /// A directory in which one call of `list` or `open` fails.
-    struct FailingRead<'a> {
-        files: &'a SimFiles,
-        /// Number of calls before the failure. It is negative afterwards.
-        calls_left: Cell<i32>,
-        kind: io::ErrorKind,
-    }
-
-    impl FailingRead<'_> {
-        fn count_call(&self) -> io::Result<()> {
-            let calls_left = self.calls_left.replace(self.calls_left.get() - 1);
-            if calls_left == 0 { Err(self.kind.into()) } else { Ok(()) }
-        }
-    }
-
-    impl ReadFiles for FailingRead<'_> {
-        type File = <SimFiles as ReadFiles>::File;
-
-        fn list(&self) -> io::Result<Vec<String>> {
-            self.count_call().and_then(|()| self.files.list())
-        }
-
-        fn open(&self, name: &str) -> io::Result<Self::File> {
-            self.count_call().and_then(|()| self.files.open(name))
-        }
-
-        fn len(&self, file: &Self::File) -> io::Result<u64> {
-            self.files.len(file)
-        }
-
-        fn describe(&self, name: &str) -> String {
-            self.files.describe(name)
-        }
-    }
 
     /// Otherwise, the file `node` of an earlier copy could be combined with an intact export.
     #[test]
@@ -192,9 +156,10 @@ mod tests {
         files.write_durably(&restored_name(NodeId(3)), b"");
         for kind in [io::ErrorKind::PermissionDenied, io::ErrorKind::OutOfMemory] {
             for call in 0.. {
-                let failing = FailingRead { files: &files, calls_left: Cell::new(call), kind };
-                let result = stage(&failing);
-                if failing.calls_left.get() >= 0 {
+                let failing = files.reads() + call;
+                files.fail_reads(failing..failing + 1, kind);
+                let result = stage(&files);
+                if files.reads() <= failing {
                     break;
                 }
                 assert!(result.is_err(), "{kind} in call {call}: {result:?}");

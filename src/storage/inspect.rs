@@ -87,8 +87,8 @@ pub(super) fn describe_files<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -
             let result = "a start would complete the replacement of this export";
             return writeln!(out, "{result}").map(|()| true);
         }
-        // The next line reports an error.
-        Ok(None) | Err(_) => {}
+        Ok(None) => {}
+        Err(error) => return write_failed_start(&error, out),
     }
     write_start_result(files, out)
 }
@@ -329,6 +329,10 @@ fn write_snapshot<F: ReadFiles>(
     }
 }
 
+fn write_failed_start(error: &StorageError, out: &mut dyn io::Write) -> io::Result<bool> {
+    writeln!(out, "a start would fail: {error}").map(|()| false)
+}
+
 /// Describes the result that a start of the node would have.
 fn write_start_result<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -> io::Result<bool> {
     let recovered = recovery::read_running(files).and_then(|recovered| {
@@ -339,7 +343,7 @@ fn write_start_result<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -> io::R
     let recovered = match recovered {
         Ok(Some(recovered)) => recovered,
         Ok(None) => return writeln!(out, "a start would create a new log").map(|()| true),
-        Err(error) => return writeln!(out, "a start would fail: {error}").map(|()| false),
+        Err(error) => return write_failed_start(&error, out),
     };
     let RecoveredDir { saved, orphans, messages, .. } = &recovered;
     let log = &saved.log;

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::snapshot_data::ReadAt;
@@ -55,6 +56,10 @@ struct DiskState {
     operations: u64,
     crash_at: Option<u64>,
     fault: Option<(FaultTrigger, io::ErrorKind)>,
+    /// Number of calls of `list`, `open`, `len` and `read_exact_at`.
+    reads: u64,
+    /// The numbers of the reads that fail, and their error.
+    read_fault: Option<(Range<u64>, io::ErrorKind)>,
     size_limit: Option<u64>,
 }
 
@@ -211,7 +216,18 @@ impl DiskState {
         Ok(self.crash_at.is_none_or(|last| self.operations <= last))
     }
 
-    fn check_alive_for_read(&self) -> io::Result<()> {
+    /// Counts a read. Returns an error if it fails.
+    fn start_read(&mut self) -> io::Result<()> {
+        self.check_running()?;
+        let number = self.reads;
+        self.reads += 1;
+        match &self.read_fault {
+            Some((numbers, kind)) if numbers.contains(&number) => Err(failed(*kind)),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_running(&self) -> io::Result<()> {
         match self.crash_at {
             Some(last) if self.operations > last => Err(crashed()),
             _ => Ok(()),
@@ -370,6 +386,17 @@ impl SimFiles {
         self.disk().fault = Some((FaultTrigger::At(operations), kind));
     }
 
+    /// Returns the number of reads so far, including failed ones. Listing the directory, opening a
+    /// file and getting its length count as reads.
+    pub(crate) fn reads(&self) -> u64 {
+        self.disk().reads
+    }
+
+    /// Makes the reads with these numbers fail.
+    pub(crate) fn fail_reads(&self, numbers: Range<u64>, kind: io::ErrorKind) {
+        self.disk().read_fault = Some((numbers, kind));
+    }
+
     /// Changes the contents of a file durably, as damage would. Panics if the file does not exist.
     pub(crate) fn damage(&self, name: &str, damage: impl FnOnce(&mut Vec<u8>)) {
         let mut disk = self.disk();
@@ -402,6 +429,7 @@ impl DiskState {
     fn reset_faults(&mut self) {
         self.crash_at = None;
         self.fault = None;
+        self.read_fault = None;
         self.size_limit = None;
     }
 }
@@ -409,7 +437,7 @@ impl DiskState {
 impl ReadAt for SimFile {
     fn read_exact_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let mut disk = self.disk.disk();
-        disk.check_alive_for_read()?;
+        disk.start_read()?;
         let content = disk.file_mut(self)?.content.get(offset as usize..);
         let bytes = content.and_then(|rest| rest.get(..buffer.len()));
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
@@ -421,20 +449,20 @@ impl ReadFiles for SimFiles {
     type File = SimFile;
 
     fn list(&self) -> io::Result<Vec<String>> {
-        let disk = self.disk();
-        disk.check_alive_for_read()?;
+        let mut disk = self.disk();
+        disk.start_read()?;
         Ok(disk.names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<SimFile> {
-        let disk = self.disk();
-        disk.check_alive_for_read()?;
+        let mut disk = self.disk();
+        disk.start_read()?;
         Ok(disk.open(self, disk.file_number(name)?))
     }
 
     fn len(&self, file: &SimFile) -> io::Result<u64> {
         let mut disk = self.disk();
-        disk.check_alive_for_read()?;
+        disk.start_read()?;
         Ok(disk.file_mut(file)?.content.len() as u64)
     }
 
@@ -483,7 +511,7 @@ impl FileSystem for SimFiles {
 
     fn sync(&self, file: &SimFile) -> io::Result<()> {
         let mut disk = self.disk();
-        disk.check_alive_for_read()?;
+        disk.check_running()?;
         let started = disk.start_operation(FileOperation::Sync);
         if started.is_err() {
             disk.file_mut(file)?.fail_sync();

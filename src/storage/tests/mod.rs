@@ -8,6 +8,7 @@ pub(crate) mod directories;
 mod failures;
 mod inspection;
 mod obsolete;
+mod read_errors;
 mod round_trips;
 mod transfers;
 
