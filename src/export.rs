@@ -86,7 +86,8 @@ impl fmt::Display for Export {
 ///
 /// - [`Error::Config`]: `to` exists, its last part is not a valid name, or the temporary directory
 ///   `.<name>.incomplete` next to it is a symbolic link.
-/// - [`Error::Io`]: A directory cannot be read or written.
+/// - [`Error::Io`]: A directory cannot be read or written. Or a running node replaces its files
+///   faster than they can be read: try again when the cluster has less load.
 /// - [`Error::Storage`]: The data of the node is damaged or cannot be used, or the node never
 ///   belonged to a cluster.
 ///

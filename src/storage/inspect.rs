@@ -39,7 +39,8 @@ use super::snapshots;
 ///
 /// The text is meant for people and may change between versions. The function only reads and takes
 /// no lock, so it can be used for damaged directories and for running nodes. The log of a running
-/// node may seem to end with an unfinished write.
+/// node may seem to end with an unfinished write. If the node replaces its files faster than they
+/// can be read, the result is `false`.
 ///
 /// # Errors
 ///

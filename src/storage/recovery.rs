@@ -107,8 +107,8 @@ pub(super) struct RecoveredDir {
     pub(super) messages: Vec<String>,
 }
 
-/// Reads a directory whose node may be running. Returns an error only if it occurs twice in a row
-/// with the same files: the node may be creating or removing files at the same time.
+/// Reads a directory whose node may be running. The node may be creating or removing files at the
+/// same time. So an error counts only if the files have stayed the same during two attempts.
 pub(super) fn read_running<F: ReadFiles>(files: &F) -> Result<Option<RecoveredDir>, StorageError> {
     let mut previous = None;
     let mut attempts = 0;
@@ -117,7 +117,7 @@ pub(super) fn read_running<F: ReadFiles>(files: &F) -> Result<Option<RecoveredDi
         let listing = list(files)?;
         let result = read_with(files, &listing, None, read_growing_segment);
         let is_repeated = previous.as_ref() == Some(&listing);
-        if result.is_ok() || is_repeated || attempts == MAX_ATTEMPTS {
+        if result.is_ok() || attempts == MAX_ATTEMPTS || is_repeated && list(files)? == listing {
             return result;
         }
         previous = Some(listing);

@@ -1,6 +1,6 @@
 //! Tests of the text that `inspect` writes.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -165,42 +165,27 @@ fn a_node_that_creates_files_during_the_inspection_is_not_called_damaged() {
     assert!(files.list().unwrap().len() > before, "the node has created no files");
 }
 
-/// The files of a node that starts a new segment whenever its first segment is read.
-struct BusyNode {
-    files: SimFiles,
-    wal: RefCell<Wal<SimFiles>>,
-    last_index: Cell<u64>,
-}
+/// The files of a running node. The function is called before a file is opened.
+struct BusyNode<'a, F>(&'a SimFiles, RefCell<F>);
 
-impl BusyNode {
-    /// Appends an entry that does not fit into the current segment.
-    fn start_segment(&self) {
-        self.last_index.set(self.last_index.get() + 1);
-        let record = append(self.last_index.get(), vec![entry(3, &[0; 3000])]);
-        self.wal.borrow_mut().append(&[record]).unwrap();
-    }
-}
-
-impl ReadFiles for BusyNode {
+impl<F: FnMut(&str) -> io::Result<()>> ReadFiles for BusyNode<'_, F> {
     type File = SimFile;
 
     fn list(&self) -> io::Result<Vec<String>> {
-        self.files.list()
+        self.0.list()
     }
 
     fn open(&self, name: &str) -> io::Result<SimFile> {
-        if name == "log-1" {
-            self.start_segment();
-        }
-        self.files.open(name)
+        self.1.borrow_mut()(name)?;
+        self.0.open(name)
     }
 
     fn len(&self, file: &SimFile) -> io::Result<u64> {
-        self.files.len(file)
+        self.0.len(file)
     }
 
     fn describe(&self, name: &str) -> String {
-        self.files.describe(name)
+        self.0.describe(name)
     }
 }
 
@@ -208,11 +193,39 @@ impl ReadFiles for BusyNode {
 fn a_log_can_be_read_although_the_node_keeps_starting_new_segments() {
     let (files, mut wal) = empty_log();
     wal.append(&[vote(3, 7)]).unwrap();
-    let node = BusyNode { files, wal: RefCell::new(wal), last_index: Cell::new(0) };
-    node.start_segment();
-    let recovered = recovery::read_running(&node).unwrap().unwrap();
-    assert_eq!(recovered.saved.log.last_index(), Index(1));
-    assert!(node.files.list().unwrap().len() > 3, "the node has started no segment");
+    let mut last_index = 0;
+    let mut start_segment = |name: &str| {
+        if name == "log-1" {
+            last_index += 1;
+            // The entry does not fit into the current segment.
+            wal.append(&[append(last_index, vec![entry(3, &[0; 3000])])]).unwrap();
+        }
+        Ok(())
+    };
+    start_segment("log-1").unwrap();
+    let recovered = recovery::read_running(&BusyNode(&files, RefCell::new(start_segment)));
+    assert_eq!(recovered.unwrap().unwrap().saved.log.last_index(), Index(1));
+    assert!(files.list().unwrap().len() > 3, "the node has started no segment");
+}
+
+/// The node shortens a finished segment during the first attempt, and removes one during the second
+/// attempt. Both attempts start with the same files.
+#[test]
+fn a_log_can_be_read_although_the_node_disturbs_two_attempts() {
+    let (files, mut wal) = two_segments_and_a_snapshot();
+    let mut is_first = true;
+    let disturb = |name: &str| {
+        if name == "log-1" {
+            if std::mem::take(&mut is_first) {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            wal.trim(Index(2)).unwrap();
+        }
+        Ok(())
+    };
+    let recovered = recovery::read_running(&BusyNode(&files, RefCell::new(disturb)));
+    assert_eq!(recovered.unwrap().unwrap().saved.log.last_index(), Index(2));
+    assert!(files.content("log-1").is_none(), "the node has removed no segment");
 }
 
 /// The files of a node that appends and syncs two records during each read of its segment.
