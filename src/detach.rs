@@ -18,6 +18,7 @@ use std::slice;
 use crate::encoding::snapshot::{self, SnapshotDraft};
 use crate::error::Error;
 use crate::ids::{ClusterId, Index, NodeId, Term};
+use crate::membership::address::NodeAddress;
 use crate::membership::{MAX_VOTERS, Member, MemberRole, Membership};
 use crate::raft::log::Log;
 use crate::raft::snapshot::Snapshot;
@@ -30,12 +31,18 @@ const BATCH_BYTES: usize = 16 << 20;
 
 /// Turns the state of a member into that of the only member of a new cluster. Returns `None` if the
 /// node never belonged to a cluster. `ids` are random numbers for the new cluster and the node. The
-/// bytes of the snapshot still contain the old members.
-pub(crate) fn detach(state: PersistedState, name: &str, ids: [u64; 2]) -> Option<PersistedState> {
+/// bytes of the snapshot still contain the old members. Without an `address`, the new member gets
+/// that of the old one.
+pub(crate) fn detach(
+    state: PersistedState,
+    name: &str,
+    address: Option<&NodeAddress>,
+    ids: [u64; 2],
+) -> Option<PersistedState> {
     let (cluster, node_id) = (ClusterId(ids[0]), NodeId(ids[1]));
     let old_members = state.members()?;
-    let address =
-        old_members.member(state.node_id).or(old_members.members.first())?.address.clone();
+    let old_member = old_members.member(state.node_id).or(old_members.members.first())?;
+    let address = address.unwrap_or(&old_member.address).clone();
     let member =
         Member { name: name.to_string(), address, node_id: Some(node_id), role: MemberRole::Voter };
     // State machines depend on which members were up. So the old members stay in the log up to its
@@ -131,13 +138,17 @@ pub(crate) fn write_export<F: FileSystem>(
 
 /// Replaces the ids in a directory that contains an export, before the node `name` first uses it.
 /// Returns whether there was one. After an error or a crash, call it again.
+///
+/// The member gets this `address`, because another new member may need the one in the export.
 pub(crate) fn renew_ids<F: FileSystem>(
     files: &F,
     name: &str,
+    address: Option<&NodeAddress>,
     ids: [u64; 2],
 ) -> Result<bool, Error> {
     storage::replace_export(files, name, |copy, state| {
-        write_state(copy, name, detach(state, name, ids).expect("an export contains a membership"))
+        let state = detach(state, name, address, ids).expect("an export contains a membership");
+        write_state(copy, name, state)
     })
 }
 
@@ -236,7 +247,7 @@ mod tests {
             entries.collect()
         };
         let before = commands(&state.log);
-        let new = detach(state, "copy", [77, 88]).expect("the node was a member");
+        let new = detach(state, "copy", None, [77, 88]).expect("the node was a member");
         assert_eq!(commands(&new.log), before);
         assert_eq!((new.node_id, new.hard.cluster), (NodeId(88), Some(ClusterId(77))));
         let members = new.members().expect("the new members");
@@ -248,7 +259,7 @@ mod tests {
             _ => None,
         });
         assert_eq!(clusters.collect::<Vec<_>>(), [ClusterId(77); 2 + 5]);
-        assert!(detach(PersistedState::empty(NodeId(3)), "copy", [77, 88]).is_none());
+        assert!(detach(PersistedState::empty(NodeId(3)), "copy", None, [77, 88]).is_none());
     }
 
     /// Returns the state of a single member, with a snapshot and 50 entries.
@@ -286,7 +297,7 @@ mod tests {
         assert_eq!(old_log_end(&state), None);
         // An export, an export of this export, and its first start.
         for ids in [[10, 11], [20, 21], [30, 31]] {
-            state = detach(state, "copy", ids).expect("a member");
+            state = detach(state, "copy", None, ids).expect("a member");
             assert_eq!(old_log_end(&state), Some(end));
             assert_eq!(last_entry(&state), (end, Term(1)));
         }
@@ -302,10 +313,10 @@ mod tests {
     /// The log of a new member can end with the replacements after it has applied them.
     #[test]
     fn an_export_of_a_new_member_ends_after_the_replacements_that_it_has_received() {
-        let first_node = detach(small_state(), "copy", [10, 11]).expect("a member");
+        let first_node = detach(small_state(), "copy", None, [10, 11]).expect("a member");
         let new_member = PersistedState { node_id: NodeId(12), ..first_node };
         let end = new_member.log.last_index();
-        let export = detach(new_member, "copy", [20, 21]).expect("a membership");
+        let export = detach(new_member, "copy", None, [20, 21]).expect("a membership");
         assert_eq!(old_log_end(&export), Some(end));
     }
 
@@ -331,7 +342,7 @@ mod tests {
 
     /// Starts like a node. Returns its cluster, and checks that the commands are complete.
     fn start(files: &SimFiles, ids: [u64; 2]) -> ClusterId {
-        renew_ids(files, "copy", ids).expect("the disk works");
+        renew_ids(files, "copy", None, ids).expect("the disk works");
         let saved = Wal::open(files.clone(), "copy", NodeId(4), |_| Ok(())).expect("a log").1.saved;
         let is_command = |(_, it): &(Index, &LogEntry)| matches!(it.payload, Payload::Client(_));
         assert_eq!(saved.log.from(Index(6)).filter(is_command).count(), 50);
@@ -353,7 +364,7 @@ mod tests {
             let operation = seed / seeds_per_operation;
             let (files, mut rng) = (export.copy(), Rng::new(seed));
             files.crash_at(files.operations() + operation);
-            let is_done = renew_ids(&files, "copy", [10, 11]).is_ok();
+            let is_done = renew_ids(&files, "copy", None, [10, 11]).is_ok();
             files.crash(&mut |choices| rng.between(0, choices - 1));
             let cluster = start(&files, [20, 21]);
             assert!(cluster == ClusterId(10) || cluster == ClusterId(20) && !is_done, "{cluster}");
@@ -378,7 +389,7 @@ mod tests {
         let before = contents();
         let used: usize = before.iter().flat_map(|(bytes, _)| bytes).map(Vec::len).sum();
         files.set_size_limit(Some(used as u64 + 10_000));
-        renew_ids(&files, "copy", [10, 11]).expect_err("the disk is full");
+        renew_ids(&files, "copy", None, [10, 11]).expect_err("the disk is full");
         assert!(contents() == before, "{:?}", files.list());
         files.set_size_limit(None);
         assert_eq!(start(&files, [20, 21]), ClusterId(20));
@@ -408,7 +419,7 @@ mod tests {
         let files = SimFiles::new();
         write_export(files.clone(), "copy", small_state()).expect("written");
         let before = files.list().expect("the disk works");
-        let error = renew_ids(&files, "other", [10, 11]).expect_err("another name");
+        let error = renew_ids(&files, "other", None, [10, 11]).expect_err("another name");
         assert!(error.to_string().contains(r#"not of "other""#), "{error}");
         assert_eq!(files.list().expect("the disk works"), before);
     }
@@ -421,7 +432,7 @@ mod tests {
         for operation in 0.. {
             let files = export.copy();
             files.crash_at(files.operations() + operation);
-            if renew_ids(&files, "copy", [10, 11]).is_ok() {
+            if renew_ids(&files, "copy", None, [10, 11]).is_ok() {
                 break;
             }
             files.restart();
@@ -462,7 +473,7 @@ mod tests {
             for operation in 0..9 {
                 let files = killed.copy();
                 files.crash_at(files.operations() + operation);
-                let _ = renew_ids(&files, "copy", [20, 21]);
+                let _ = renew_ids(&files, "copy", None, [20, 21]);
                 files.crash(&mut |choices| rng.between(0, choices - 1));
                 assert_ne!(start(&files, [30, 31]), ClusterId(1));
             }
@@ -481,10 +492,10 @@ mod tests {
             let (files, mut rng) = (killed.copy(), Rng::new(seed));
             files.sync_dir().expect("the disk works");
             files.crash_at(files.operations() + operation);
-            renew_ids(&files, "copy", [20, 21]).expect_err("the power fails");
+            renew_ids(&files, "copy", None, [20, 21]).expect_err("the power fails");
             files.crash(&mut |choices| rng.between(0, choices - 1));
             files.remove_durably("log-1");
-            let _ = renew_ids(&files, "copy", [30, 31]);
+            let _ = renew_ids(&files, "copy", None, [30, 31]);
             copy_again(&export, &files, false);
             assert_ne!(start(&files, [40, 41]), ClusterId(1));
         }

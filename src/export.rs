@@ -115,8 +115,8 @@ pub fn export(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Export, Er
     let name = check_destination(to)?;
     let state = storage::read_state(from)?;
     let (last_index, last_term) = detach::last_entry(&state);
-    let new_state = detach(state, &name, [runtime::random_nonzero()?, runtime::random_nonzero()?]);
-    let new_state = new_state.ok_or_else(|| Error::Storage {
+    let ids = [runtime::random_nonzero()?, runtime::random_nonzero()?];
+    let new_state = detach(state, &name, None, ids).ok_or_else(|| Error::Storage {
         file: from.display().to_string(),
         offset: 0,
         problem: "the node never belonged to a cluster".to_string(),

@@ -389,3 +389,15 @@ fn the_export_of_a_backup_reports_the_last_entry_of_the_old_cluster() {
     let of_node = export(cluster.folder(0), backup.with_file_name("node")).expect("exported");
     assert_eq!(export(&backup, backup.with_file_name("again")).expect("exported"), of_node);
 }
+
+/// The first node of the new cluster had the address of `node1` until it had recorded its own one.
+#[test]
+fn a_member_can_be_added_at_the_address_of_the_exported_node() {
+    let mut cluster = ClusterBuilder::voters(2).durable().start();
+    cluster.commit_everywhere(0, json!(1));
+    let new_data = cluster.folder(1).with_file_name("new");
+    export(cluster.folder(1), new_data.join("node0")).expect("exported");
+    (0..2).for_each(|node_index| cluster.drop_node(node_index));
+    let [_node1, node0] = [1, 0].map(|node_index| start(&cluster, node_index, &new_data));
+    ask(&node0, cluster.add_request(1));
+}

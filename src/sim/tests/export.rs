@@ -78,7 +78,7 @@ fn run(seed: u64) -> Result<Outcome, Box<Violation>> {
     let (returning, lost) = ([leader, others[0]], &others[1..]);
 
     let ids = [old.rng.nonzero(), old.rng.nonzero()];
-    let exported = detach(states[exporting].clone(), &old.nodes[exporting].name, ids);
+    let exported = detach(states[exporting].clone(), &old.nodes[exporting].name, None, ids);
     let exported = exported.expect("the node was a member");
 
     let mut new = world(seed + 1_000, Faults { additions: 4, ..Faults::of_seed(seed + 1_000) });
