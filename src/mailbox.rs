@@ -263,7 +263,7 @@ impl PublishedStatus {
             members: mem::take(&mut self.members),
             members_index: self.members_index,
             liveness_version: self.liveness_version,
-            program_version: self.program_version,
+            program_version: if keeps_log { self.program_version } else { 0 },
             ..PublishedStatus::empty()
         };
         for member in &mut self.members {

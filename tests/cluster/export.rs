@@ -401,3 +401,17 @@ fn a_member_can_be_added_at_the_address_of_the_exported_node() {
     let [_node1, node0] = [1, 0].map(|node_index| start(&cluster, node_index, &new_data));
     ask(&node0, cluster.add_request(1));
 }
+
+/// A program would send new commands, which a member with the old program would skip.
+#[test]
+fn the_program_version_after_a_restore_in_place_is_that_of_the_backup() {
+    let (_old_cluster, backup) = single_node_backup();
+    let configure = |config: Config| config.program_version(2);
+    let cluster = ClusterBuilder::voters(1).durable().configure(configure).start();
+    until("version 2", || cluster.status_of(0).program_version == 2);
+    cluster.node(0).stop();
+    std::fs::remove_dir_all(cluster.folder(0)).unwrap();
+    std::fs::rename(&backup, cluster.folder(0)).unwrap();
+    cluster.node(0).start().expect("the node starts");
+    assert_eq!(cluster.status_of(0).program_version, 0);
+}
