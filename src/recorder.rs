@@ -148,7 +148,8 @@ impl Recorder {
 
     /// Records that a snapshot of the state could not be created.
     pub(crate) fn record_snapshot_failure(&self) {
-        add(&self.snapshot_failures, 1);
+        // Both the event loop and the disk thread count failures.
+        self.snapshot_failures.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records commands that could not be decoded, and replies that could not be encoded.
