@@ -68,6 +68,9 @@ impl Status {
     /// Returns whether this node has all duties of a voter again after a restart: it votes, is
     /// connected to a majority, and has heard from all voters that are up. When you restart nodes one
     /// after the other, wait for this before you stop the next one.
+    ///
+    /// The node may still be marked down, for `failure_timeout_ms` or longer. If your program assigns
+    /// work to the members that are up, also wait for [`MemberStatus::is_up`].
     pub fn has_rejoined(&self) -> bool {
         let mut expected = self.members.iter().filter(|member| member.is_voter() && member.is_up());
         self.is_voter()
