@@ -167,21 +167,30 @@ mod tests {
 
     const MAX_ROUND_US: u64 = 300;
 
-    /// Returns after how many rounds a future voter joins this number of voters. The rounds take
-    /// `rounds_us`.
-    fn rounds_until_promotion(voters: u64, rounds_us: &[u64]) -> Option<usize> {
+    /// Returns after how many rounds a future voter joins this number of voters and a learner. The
+    /// rounds take `rounds_us`. The future voter is out of contact at the end of `silent_round`.
+    fn rounds_until_promotion(
+        voters: u64,
+        rounds_us: &[u64],
+        silent_round: Option<u64>,
+    ) -> Option<usize> {
         let member = |node_id: u64| Member {
             name: format!("node{node_id}"),
             node_id: Some(NodeId(node_id)),
-            role: if node_id <= voters { MemberRole::Voter } else { MemberRole::PromotingLearner },
+            role: match node_id {
+                1 => MemberRole::Learner,
+                2 => MemberRole::PromotingLearner,
+                _ => MemberRole::Voter,
+            },
             address: ([127, 0, 0, 1], node_id as u16).into(),
         };
-        let members = Membership::new(ClusterId(1), (1..=voters + 1).map(member).collect());
+        let members = Membership::new(ClusterId(1), (1..=voters + 2).map(member).collect());
         let (mut autopilot, mut now) = (Autopilot::default(), Time(0));
         // The first call starts the first round. The follower is always one round behind.
         [0].iter().chain(rounds_us).zip(0..).position(|(round_us, index)| {
             now = Time(now.0 + round_us);
-            let log = |_| Some(FollowerLog { match_index: Index(index), is_in_contact: true });
+            let is_in_contact = silent_round != Some(index);
+            let log = |_| Some(FollowerLog { match_index: Index(index), is_in_contact });
             autopilot.promotion(&members, Index(index + 1), MAX_ROUND_US, log, now).is_some()
         })
     }
@@ -189,14 +198,28 @@ mod tests {
     #[test]
     fn a_member_that_catches_up_is_promoted_after_its_first_fast_round() {
         for voters in 1..=4 {
-            assert_eq!(rounds_until_promotion(voters, &[4_000, 2_000, 900, 300, 10]), Some(4));
+            assert_eq!(
+                rounds_until_promotion(voters, &[4_000, 2_000, 900, 300, 10], None),
+                Some(4)
+            );
         }
     }
 
     #[test]
     fn a_member_that_stays_behind_is_promoted_only_if_the_majority_does_not_grow() {
         let rounds_us = [4_000, 1_000, 600, 600, 900];
-        let rounds = [1, 2, 3, 4].map(|voters| rounds_until_promotion(voters, &rounds_us));
+        let rounds = [1, 2, 3, 4].map(|voters| rounds_until_promotion(voters, &rounds_us, None));
         assert_eq!(rounds, [None, Some(3), None, Some(3)]);
+    }
+
+    #[test]
+    fn a_member_that_stays_behind_is_not_promoted_while_it_is_silent() {
+        assert_eq!(rounds_until_promotion(2, &[600, 600, 600], Some(2)), Some(3));
+    }
+
+    /// The rounds of a stopped member are fast while nothing is committed.
+    #[test]
+    fn a_member_that_returns_gets_time_to_catch_up() {
+        assert_eq!(rounds_until_promotion(2, &[10, 4_000, 900, 10], Some(1)), Some(4));
     }
 }

@@ -92,6 +92,7 @@ fn a_message_counts_as_arriving_until_a_second_after_its_last_fragment() {
     let first = first_fragment(1, 9_000, &[0; 3_000]);
     incoming.on_fragment(Time(5), &first).unwrap();
     incoming.on_fragment(Time(500_000), &Fragment { index: 1, ..first }).unwrap();
+    incoming.on_fragment(Time(500_000), &first_fragment(2, 9_000, &[0; 3_000])).unwrap();
     assert_eq!(incoming.receiving_since(Time(1_499_999)), Some(Time(5)));
     assert_eq!(incoming.receiving_since(Time(1_500_000)), None);
 }
