@@ -284,7 +284,7 @@ impl<T> Engine<T> {
                 self.snapshotter.record_size(snapshot.id.length, snapshot.is_complete);
                 self.snapshotter.failures = 0;
                 match self.persistence {
-                    Persistence::Memory => self.raft.compact(*snapshot, now),
+                    Persistence::Memory => self.protocol.compact(*snapshot, now),
                     Persistence::Disk => {
                         output.save = Some((*snapshot).clone());
                         self.snapshotter.stage = SnapshotStage::Saving(snapshot);
@@ -298,7 +298,7 @@ impl<T> Engine<T> {
                 self.snapshotter.complete_at = now.plus(retry_us);
                 if let SnapshotFailure::Machine(reason) = failure {
                     let seconds = retry_us / 1_000_000;
-                    self.raft.warn(format!(
+                    self.protocol.warn(format!(
                         "the state machine failed to create the snapshot that another member \
                          needs; the next attempt follows after {seconds} s: {reason}"
                     ));
@@ -306,7 +306,7 @@ impl<T> Engine<T> {
             }
             SnapshotStage::Created(Err(SnapshotFailure::Machine(reason))) => {
                 let interval_entries = self.snapshotter.interval_entries;
-                self.raft.warn(format!(
+                self.protocol.warn(format!(
                     "the state machine failed to create a snapshot; the next attempt follows after \
                      {interval_entries} entries: {reason}"
                 ));
@@ -321,13 +321,13 @@ impl<T> Engine<T> {
             other => self.snapshotter.stage = other,
         }
         if let Some(index) = self.snapshotter.take_slow(now) {
-            self.raft.warn(format!(
+            self.protocol.warn(format!(
                 "saving the snapshot at {index} takes more than {} s, and the log keeps growing",
                 SLOW_SAVE_US / 1_000_000
             ));
         }
-        let base = self.raft.log().base_index();
-        let is_durable = base <= self.raft.applicable();
+        let base = self.protocol.log().base_index();
+        let is_durable = base <= self.protocol.applicable();
         let is_new = self.snapshotter.trimmed.is_none_or(|trimmed| base > trimmed);
         if self.persistence == Persistence::Disk && is_new && is_durable {
             self.snapshotter.trimmed = Some(base);
@@ -338,14 +338,14 @@ impl<T> Engine<T> {
     /// Returns whether this node is creating or saving a snapshot, or will try again after a
     /// failure.
     pub(crate) fn has_pending_snapshot(&self) -> bool {
-        self.snapshotter.is_pending(self.raft.needs_complete_snapshot())
+        self.snapshotter.is_pending(self.protocol.needs_complete_snapshot())
     }
 
     /// Records that the snapshot is durable.
     pub(crate) fn saved(&mut self, now: Time) {
         let stage = std::mem::replace(&mut self.snapshotter.stage, SnapshotStage::Idle);
         if let SnapshotStage::Saving(snapshot) = stage {
-            self.raft.compact(*snapshot, now);
+            self.protocol.compact(*snapshot, now);
             // The disk can delete older snapshots now, even if the log still starts at the same
             // index.
             self.snapshotter.trimmed = None;
@@ -354,11 +354,11 @@ impl<T> Engine<T> {
 
     /// Returns the request for a snapshot after `last` has been applied, if one is due.
     pub(super) fn request_snapshot(&mut self, last: Index, now: Time) -> Option<SnapshotRequest> {
-        let is_needed = self.raft.needs_complete_snapshot();
+        let is_needed = self.protocol.needs_complete_snapshot();
         if !self.snapshotter.is_due(last, is_needed, now) {
             return None;
         }
-        if self.raft.snapshots().is_latest_in_transit() && self.snapshotter.can_postpone() {
+        if self.protocol.snapshots().is_latest_in_transit() && self.snapshotter.can_postpone() {
             return None;
         }
         let is_complete = is_needed && now >= self.snapshotter.complete_at;
@@ -367,10 +367,10 @@ impl<T> Engine<T> {
             // Only relevant if the request fails below. `on_requested` resets it.
             self.snapshotter.retry_at = Some(now.plus(RETRY_US));
         }
-        let members = self.raft.memberships().at(last)?.clone();
-        let term = self.raft.log().term_at(last)?;
+        let members = self.protocol.memberships().at(last)?.clone();
+        let term = self.protocol.log().term_at(last)?;
         self.snapshotter.on_requested(last, now);
-        let liveness = self.raft.liveness_at(last);
+        let liveness = self.protocol.liveness_at(last);
         Some(SnapshotRequest { at: (last, term), members, liveness, is_complete })
     }
 
@@ -378,7 +378,7 @@ impl<T> Engine<T> {
     pub(super) fn install(&mut self, id: SnapshotMeta, data: Bytes, now: Time) {
         match snapshot::open_bytes(id, data) {
             Ok(snapshot) => {
-                if let Err(error) = self.raft.install(snapshot, now) {
+                if let Err(error) = self.protocol.install(snapshot, now) {
                     self.counts.drop_message(error);
                 }
             }
@@ -393,7 +393,7 @@ impl<T> Engine<T> {
     /// logged once.
     fn report_undecodable(&mut self, id: SnapshotMeta, reason: &str) {
         if self.snapshotter.undecodable.replace(id) != Some(id) {
-            self.raft.warn(format!(
+            self.protocol.warn(format!(
                 "cannot decode the leader's snapshot at {} ({reason}), so this node does not catch \
                  up",
                 id.index
@@ -404,7 +404,7 @@ impl<T> Engine<T> {
     /// Continues a transfer that was interrupted by a restart. The first `stored` bytes of the
     /// snapshot are on the disk.
     pub(crate) fn resume_snapshot(&mut self, id: SnapshotMeta, stored: u64) {
-        *self.raft.incoming_snapshot() = Some(SnapshotReceiver::resumed(id, stored));
+        *self.protocol.incoming_snapshot() = Some(SnapshotReceiver::resumed(id, stored));
         self.stored_snapshot = Some(id);
     }
 
@@ -412,19 +412,19 @@ impl<T> Engine<T> {
     /// part, in order, even if the snapshot was discarded.
     pub(crate) fn part_stored(&mut self, id: SnapshotMeta, result: io::Result<StoredPart>) {
         let bytes = self.unstored_parts.pop_front().expect("a part waits for the disk");
-        self.raft.environment_mut().unstored_bytes -= bytes;
-        if self.raft.incoming_snapshot().as_ref().is_none_or(|receiver| receiver.id() != id) {
+        self.protocol.environment_mut().unstored_bytes -= bytes;
+        if self.protocol.incoming_snapshot().as_ref().is_none_or(|receiver| receiver.id() != id) {
             return;
         }
         match result {
             Ok(StoredPart::Incomplete) => {}
             Ok(StoredPart::Complete(snapshot)) => self.received_snapshot = Some(*snapshot),
             Ok(StoredPart::Invalid(reason)) => {
-                *self.raft.incoming_snapshot() = None;
+                *self.protocol.incoming_snapshot() = None;
                 self.report_undecodable(id, reason);
             }
             // The caller reports the error.
-            Err(_) => *self.raft.incoming_snapshot() = None,
+            Err(_) => *self.protocol.incoming_snapshot() = None,
         }
     }
 
@@ -435,29 +435,29 @@ impl<T> Engine<T> {
         let was_complete = complete.is_some();
         if let Some(snapshot) = complete {
             let id = snapshot.id;
-            if let Err(error) = self.raft.install(snapshot, now) {
+            if let Err(error) = self.protocol.install(snapshot, now) {
                 self.counts.drop_message(error);
             }
-            self.raft.incoming_snapshot().take_if(|incoming| incoming.id() == id);
+            self.protocol.incoming_snapshot().take_if(|incoming| incoming.id() == id);
             // The log thread uses the file of an installed snapshot, so this file must not be
             // discarded.
-            if self.raft.snapshots().latest().is_some_and(|latest| latest.id == id) {
+            if self.protocol.snapshots().latest().is_some_and(|latest| latest.id == id) {
                 self.stored_snapshot = None;
             }
         }
-        let current = self.raft.incoming_snapshot().as_ref().map(SnapshotReceiver::id);
+        let current = self.protocol.incoming_snapshot().as_ref().map(SnapshotReceiver::id);
         let is_pending = self.received_snapshot.is_some();
         let is_unused = |id: &mut SnapshotMeta| Some(*id) != current && !is_pending;
         if let Some(id) = self.stored_snapshot.take_if(is_unused) {
             output.discard = Some(id);
         } else if output.part.is_none() {
             let part_bytes = self.snapshot_part_bytes;
-            let receiver = self.raft.incoming_snapshot().as_mut();
+            let receiver = self.protocol.incoming_snapshot().as_mut();
             output.part = receiver.and_then(|receiver| receiver.take_part(part_bytes));
             if let Some(part) = &output.part {
                 self.stored_snapshot = Some(part.id);
                 self.unstored_parts.push_back(part.data.len());
-                self.raft.environment_mut().unstored_bytes += part.data.len();
+                self.protocol.environment_mut().unstored_bytes += part.data.len();
             }
         }
         was_complete
@@ -483,9 +483,9 @@ impl<T> Engine<T> {
         match result {
             Ok(message) => self.transport.send(message, now),
             Err((id, error)) => {
-                if self.raft.on_unreadable_snapshot(id) {
+                if self.protocol.on_unreadable_snapshot(id) {
                     let seconds = self.snapshotter.on_unreadable(now) / 1_000_000;
-                    self.raft.warn(format!(
+                    self.protocol.warn(format!(
                         "cannot read the snapshot at {} ({error}), so a new one is created after \
                          {seconds} s; check the disk",
                         id.index
@@ -499,16 +499,16 @@ impl<T> Engine<T> {
     /// it covers entries that have not been applied and are no longer in the log, and after each
     /// restart.
     pub(super) fn snapshot_to_restore(&self) -> Option<&Snapshot> {
-        let is_compacted =
-            self.applying_index < self.raft.log().base_index() || self.applying_index == Index(0);
+        let is_compacted = self.applying_index < self.protocol.log().base_index()
+            || self.applying_index == Index(0);
         let covers_more = |snapshot: &&Snapshot| snapshot.id.index > self.applying_index;
-        self.raft.snapshots().latest().filter(|_| is_compacted).filter(covers_more)
+        self.protocol.snapshots().latest().filter(|_| is_compacted).filter(covers_more)
     }
 
     /// Returns whether the next entries have been replaced by a snapshot that is not durable yet.
     pub(super) fn waits_for_snapshot(&self) -> bool {
         self.snapshot_to_restore()
-            .is_some_and(|snapshot| snapshot.id.index > self.raft.applicable())
+            .is_some_and(|snapshot| snapshot.id.index > self.protocol.applicable())
     }
 }
 

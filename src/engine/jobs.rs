@@ -26,13 +26,13 @@ impl<T> Engine<T> {
     pub(super) fn apply(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
         // A node that has failed must not apply further entries. For example, it may not support
         // their program version.
-        let has_failed = self.fatal_error.is_some() || self.raft.failure().is_some();
+        let has_failed = self.fatal_error.is_some() || self.protocol.failure().is_some();
         if self.applier.is_busy() || has_failed || self.waits_for_snapshot() {
             return false;
         }
         // Ask the protocol again, because more entries may have been committed since its output was
         // processed.
-        self.liveness_changes.extend(self.raft.take_liveness_changes());
+        self.liveness_changes.extend(self.protocol.take_liveness_changes());
         let restore = self.snapshot_to_restore().cloned().map(Box::new);
         if let Some(snapshot) = &restore {
             // Commands covered by the snapshot are answered after the restore. All others were
@@ -47,12 +47,14 @@ impl<T> Engine<T> {
             false => MAX_JOB_ENTRIES,
         };
         let before = self.applying_index;
-        let last = Index(self.raft.applicable().0.min(before.0 + max_entries)).max(before);
+        let last = Index(self.protocol.applicable().0.min(before.0 + max_entries)).max(before);
         // After a restart, the user's state machine may be ahead of the log. Its replies would then
         // contain entries that are not known to be committed. A removed node refuses all requests.
-        let may_answer = last >= self.applier.machine_applied_index() && !self.raft.is_removed();
+        let may_answer =
+            last >= self.applier.machine_applied_index() && !self.protocol.is_removed();
         let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
-        let bytes = entries(self.raft.log(), before, last).map(|(_, entry)| entry.memory_bytes());
+        let bytes =
+            entries(self.protocol.log(), before, last).map(|(_, entry)| entry.memory_bytes());
         self.snapshotter.on_applying(bytes.sum());
         let snapshot = self.request_snapshot(last, now).map(Box::new);
         if last == before && queries.is_empty() && restore.is_none() && snapshot.is_none() {
@@ -62,7 +64,7 @@ impl<T> Engine<T> {
         let liveness_changes = self.take_liveness_changes(last);
         self.pace.begin(restore.is_some());
         let job = ApplyJob { restore, entries: Vec::new(), liveness_changes, queries, snapshot };
-        match self.applier.run(job, entries(self.raft.log(), before, last)) {
+        match self.applier.run(job, entries(self.protocol.log(), before, last)) {
             Ok(result) => {
                 self.process_applied(result, now);
                 true
@@ -80,10 +82,10 @@ impl<T> Engine<T> {
         if !self.requests.queries.waits_for_state() {
             return Vec::new();
         }
-        if self.raft.leads() && self.requests.queries.has_local() {
-            self.record_leader_commit(self.raft.term(), self.raft.commit_index(), now);
+        if self.protocol.leads() && self.requests.queries.has_local() {
+            self.record_leader_commit(self.protocol.term(), self.protocol.commit_index(), now);
         }
-        let fresh_at = self.freshness.fresh_at(last, self.raft.log());
+        let fresh_at = self.freshness.fresh_at(last, self.protocol.log());
         self.requests.queries.take_ready(last, fresh_at, self.max_job_queries(last), now)
     }
 
@@ -93,8 +95,8 @@ impl<T> Engine<T> {
             return usize::MAX;
         }
         // The newest value may come from a snapshot to restore, this job, or an earlier job.
-        let snapshot = self.raft.snapshots().latest().filter(|it| it.id.index > self.applied());
-        let entries = entries(self.raft.log(), self.applying_index, last);
+        let snapshot = self.protocol.snapshots().latest().filter(|it| it.id.index > self.applied());
+        let entries = entries(self.protocol.log(), self.applying_index, last);
         let sizes = entries.map(|(_, entry)| entry.size_bytes());
         let sizes = sizes.chain(snapshot.map(|snapshot| snapshot.id.length as usize));
         let largest = sizes.chain(self.newest().map(|entry| entry.encoded_value().len())).max();
@@ -119,7 +121,7 @@ impl<T> Engine<T> {
         let entries =
             result.state.client_entries.saturating_sub(self.applier.state().client_entries);
         self.pace.report(entries, result.duration_us);
-        self.raft.environment_mut().pace = self.pace.room();
+        self.protocol.environment_mut().pace = self.pace.room();
         self.process_applied(result, now)
     }
 
@@ -135,8 +137,8 @@ impl<T> Engine<T> {
             self.snapshotter.on_persisted();
         }
         self.applier.record_applied(result.state);
-        self.freshness.on_applied(applied, self.raft.log());
-        self.raft.applied(applied);
+        self.freshness.on_applied(applied, self.protocol.log());
+        self.protocol.applied(applied);
         if let Some(snapshot) = result.snapshot {
             let written = snapshot.and_then(|pending| pending.write(|_| Ok(Vec::new()), || false));
             self.snapshotter.on_created(written);
@@ -159,7 +161,7 @@ impl<T> Engine<T> {
         self.requests.queries.postpone(result.postponed_queries);
         if result.has_used_query_time {
             let turn_end = Index(self.applying_index.0.saturating_add(self.pace.turn()));
-            self.requests.queries.pause_until(self.raft.applicable().min(turn_end));
+            self.requests.queries.pause_until(self.protocol.applicable().min(turn_end));
         }
         unwanted
     }
@@ -172,17 +174,17 @@ impl<T> Engine<T> {
         }
         // Another leader would have to start this snapshot again, and would hand over, too.
         let is_exempt =
-            self.raft.leads() && self.snapshotter.is_creating_for_member(self.applied());
+            self.protocol.leads() && self.snapshotter.is_creating_for_member(self.applied());
         let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
-        self.raft.set_machine_busy_since(busy_since);
-        let waiting = self.raft.backlog().unapplied_commits;
+        self.protocol.set_machine_busy_since(busy_since);
+        let waiting = self.protocol.backlog().unapplied_commits;
         match self.pace.watch(waiting, now) {
-            Some(PaceChange::Behind) => self.raft.warn(format!(
+            Some(PaceChange::Behind) => self.protocol.warn(format!(
                 "the state machine is behind: {waiting} committed entries have not been applied \
                  yet, which delays new commands"
             )),
             Some(PaceChange::CaughtUp) => {
-                self.raft.warn("the state machine has caught up".to_string());
+                self.protocol.warn("the state machine has caught up".to_string());
             }
             None => {}
         }

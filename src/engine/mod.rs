@@ -1,9 +1,9 @@
 //! Runs a node without I/O and threads: protocol, transport, requests and replicated state.
 //!
 //! ```text
-//!   datagram ─► transport ─┐         ┌─► messages ─► transport ─► datagrams
-//!   request ──► requests ──┼─► raft ─┼─► writes
-//!   completed write ───────┘         └─► committed entries ─► applier ─► requests ─► results
+//!   datagram ─► transport ─┐             ┌─► messages ─► transport ─► datagrams
+//!   request ──► requests ──┼─► protocol ─┼─► writes
+//!   completed write ───────┘             └─► committed entries ─► applier ─► requests ─► results
 //! ```
 //!
 //! The engine has no socket and reads no clock. The caller passes in everything that has arrived,
@@ -122,7 +122,7 @@ impl<T> Default for EngineOutput<T> {
 
 /// A node.
 pub(crate) struct Engine<T> {
-    raft: Protocol,
+    protocol: Protocol,
     ready: Ready,
     transport: Transport,
     reorder_buffer: ReorderBuffer,
@@ -180,11 +180,11 @@ impl<T> Engine<T> {
         let own_address = own_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
         let retry_interval_us = config.protocol.raft.heartbeat_us * 2;
         let election_timeout_us = config.protocol.raft.election_timeout_us.0;
-        let mut raft = Protocol::new(config.protocol, state, boot_id, seed, now);
-        raft.environment_mut().machine_index = applier.machine_applied_index();
-        let sealer = DatagramSealer::new(config.secrets.as_ref(), raft.me());
+        let mut protocol = Protocol::new(config.protocol, state, boot_id, seed, now);
+        protocol.environment_mut().machine_index = applier.machine_applied_index();
+        let sealer = DatagramSealer::new(config.secrets.as_ref(), protocol.me());
         let transport = Transport::new(
-            raft.me(),
+            protocol.me(),
             own_address,
             config.datagram_limits,
             config.receive_buffer_bytes,
@@ -193,15 +193,19 @@ impl<T> Engine<T> {
         );
         let pace = ApplyPace::new();
         if applier.is_elsewhere() {
-            raft.environment_mut().pace = pace.room();
+            protocol.environment_mut().pace = pace.room();
         }
         Engine {
-            requests: PendingRequests::new(raft.me(), config.request_timeout_us, retry_interval_us),
+            requests: PendingRequests::new(
+                protocol.me(),
+                config.request_timeout_us,
+                retry_interval_us,
+            ),
             snapshotter: Snapshotter::new(
                 config.snapshot_every,
                 config.snapshot_every_bytes,
-                raft.me().node_id,
-                raft.snapshots().latest(),
+                protocol.me().node_id,
+                protocol.snapshots().latest(),
             ),
             snapshot_part_bytes: config.snapshot_part_bytes,
             unstored_parts: VecDeque::new(),
@@ -210,7 +214,7 @@ impl<T> Engine<T> {
             freshness: Freshness::default(),
             ticks: Ticks::new(config.tick_us),
             fatal_error: None,
-            raft,
+            protocol,
             ready: Ready::default(),
             transport,
             reorder_buffer: ReorderBuffer::default(),
@@ -230,32 +234,32 @@ impl<T> Engine<T> {
 
     /// Records the commit index of the leader, which may be this node.
     fn record_leader_commit(&mut self, term: Term, index: Index, now: Time) {
-        if let Some(quorum_at) = self.raft.quorum_at(now).filter(|at| at.0 > 0) {
+        if let Some(quorum_at) = self.protocol.quorum_at(now).filter(|at| at.0 > 0) {
             let commit = LeaderCommit { index, term, quorum_at };
-            self.freshness.record(commit, self.applier.applied(), self.raft.log());
+            self.freshness.record(commit, self.applier.applied(), self.protocol.log());
         }
     }
 
     /// Returns the highest commit index that this node knows, even if it lacks these entries.
     fn known_commit_index(&self) -> Index {
-        self.raft.commit_index().max(self.freshness.newest_commit())
+        self.protocol.commit_index().max(self.freshness.newest_commit())
     }
 
     /// Returns whether the log has entries that the cluster has not committed. If this node is far
     /// behind, its own commit index says nothing about the cluster.
     pub(crate) fn waits_for_commit(&self) -> bool {
-        self.known_commit_index() < self.raft.log().last_index()
+        self.known_commit_index() < self.protocol.log().last_index()
     }
 
     /// Returns how up to date the applied state is.
     pub(crate) fn state_freshness(&mut self, now: Time) -> StateFreshness {
-        if self.raft.leads() {
-            self.record_leader_commit(self.raft.term(), self.raft.commit_index(), now);
+        if self.protocol.leads() {
+            self.record_leader_commit(self.protocol.term(), self.protocol.commit_index(), now);
         }
         let applied = self.applier.applied();
         let committed = self.known_commit_index();
         StateFreshness {
-            fresh_at: self.freshness.fresh_at(applied, self.raft.log()),
+            fresh_at: self.freshness.fresh_at(applied, self.protocol.log()),
             unapplied_commits: committed.0.saturating_sub(applied.0),
         }
     }
@@ -265,14 +269,14 @@ impl<T> Engine<T> {
         for event in self.transport.take_path_events() {
             match event {
                 PathEvent::AppendLimit { address, bytes } => {
-                    self.raft.set_append_bytes(address, Some(bytes));
+                    self.protocol.set_append_bytes(address, Some(bytes));
                 }
-                PathEvent::Removed(address) => self.raft.set_append_bytes(address, None),
+                PathEvent::Removed(address) => self.protocol.set_append_bytes(address, None),
                 PathEvent::Reduced { address, from_bytes, to_bytes } => {
-                    let mut peers = self.raft.peers().iter();
+                    let mut peers = self.protocol.peers().iter();
                     let peer = peers.find(|peer| peer.address == Some(address));
                     let name = peer.map_or("a former peer", |peer| &peer.node.name);
-                    self.raft.warn(format!(
+                    self.protocol.warn(format!(
                         "datagrams to {name} ({address}) are limited to {to_bytes} bytes now, \
                          because longer ones are lost; datagrams of up to {from_bytes} bytes \
                          arrived before"
@@ -300,7 +304,7 @@ impl<T> Engine<T> {
 
     /// Processes expired timers.
     pub(crate) fn tick(&mut self, now: Time) {
-        self.raft.tick(now);
+        self.protocol.tick(now);
         self.transport.tick(now);
     }
 
@@ -313,14 +317,14 @@ impl<T> Engine<T> {
         // datagrams have been sent.
         let can_apply = !self.applier.is_busy()
             && self.fatal_error.is_none()
-            && self.raft.failure().is_none()
+            && self.protocol.failure().is_none()
             && !self.waits_for_snapshot();
-        let has_entries = self.applying_index < self.raft.applicable();
+        let has_entries = self.applying_index < self.protocol.applicable();
         if can_apply && (has_entries || self.requests.queries.has_more_ready()) {
             return Time(0);
         }
-        let snapshot_at = self.snapshotter.due_at(self.raft.needs_complete_snapshot());
-        let deadline = self.raft.deadline().min(requests).min(self.transport.deadline());
+        let snapshot_at = self.snapshotter.due_at(self.protocol.needs_complete_snapshot());
+        let deadline = self.protocol.deadline().min(requests).min(self.transport.deadline());
         let others = [snapshot_at.filter(|_| can_apply), self.ticks.deadline()];
         others.into_iter().flatten().fold(deadline, Time::min)
     }
@@ -330,14 +334,14 @@ impl<T> Engine<T> {
         self.drive_compaction(output, now);
         self.append_tick(now);
         if self.stops_at.is_some() && !self.has_announced_stop {
-            self.has_announced_stop = self.raft.announce_stop(now);
+            self.has_announced_stop = self.protocol.announce_stop(now);
         }
         for _ in 0..MAX_FLUSH_ROUNDS {
             // After a leader change, send nothing before the next round. `process_ready` first
             // finds the requests that are already in the log. Otherwise they would be sent twice. A
             // removed node that is added again hears from the leader before it learns of its
             // admission. Until then, it refuses all requests below, and must not send them.
-            if self.leader() == self.known_leader && !self.raft.is_removed() {
+            if self.leader() == self.known_leader && !self.protocol.is_removed() {
                 self.drive_requests(now);
             }
             let has_new_input = self.process_ready(output, now);
@@ -349,20 +353,20 @@ impl<T> Engine<T> {
             }
         }
         self.watch_state_machine(now);
-        self.reorder_buffer.clear_other_terms(self.raft.term());
-        let cluster = self.raft.hard_state().cluster.unwrap_or_default();
-        let peers = self.raft.peers().iter();
+        self.reorder_buffer.clear_other_terms(self.protocol.term());
+        let cluster = self.protocol.hard_state().cluster.unwrap_or_default();
+        let peers = self.protocol.peers().iter();
         let peers = peers.filter_map(|peer| Some((peer.address?, peer.verified)));
         self.transport.finish(cluster, peers, now, &mut output.datagrams);
         for batch in &mut output.datagrams {
-            batch.has_silent_receiver = self.raft.is_silent(batch.to, now);
+            batch.has_silent_receiver = self.protocol.is_silent(batch.to, now);
         }
         self.process_path_events();
-        if let Some(reason) = self.raft.obsolete_log() {
+        if let Some(reason) = self.protocol.obsolete_log() {
             self.requests.end_all(&RequestError::Unavailable { reason: reason.to_string() });
         } else if let Some(reason) = self.failure() {
             self.requests.end_all(&RequestError::Failed { reason });
-        } else if self.raft.is_removed() {
+        } else if self.protocol.is_removed() {
             let reason = "this node was removed from its cluster".to_string();
             self.requests.end_all(&RequestError::Refused { reason });
         }
@@ -374,15 +378,15 @@ impl<T> Engine<T> {
     fn drive_requests(&mut self, now: Time) {
         let is_stopping = self.stops_at.is_some();
         let causes = TimeoutCauses { is_machine_busy: self.applier.is_busy(), is_stopping };
-        self.requests.end_due(&self.raft, causes, now);
+        self.requests.end_due(&self.protocol, causes, now);
         if !is_stopping {
             let queue = self.proposal_queue(now);
-            self.requests.send(&mut self.raft, self.applier.state().session_age, queue, now);
+            self.requests.send(&mut self.protocol, self.applier.state().session_age, queue, now);
         }
     }
 
     fn proposal_queue(&self, now: Time) -> ProposalQueue {
-        let leader = self.raft.leader_address();
+        let leader = self.protocol.leader_address();
         leader.map_or(ProposalQueue::EMPTY, |leader| self.transport.proposal_queue(leader, now))
     }
 
@@ -392,7 +396,7 @@ impl<T> Engine<T> {
         if !self.requests.commands.is_check_due(now) {
             return false;
         }
-        let leader = self.raft.leader_address();
+        let leader = self.protocol.leader_address();
         let receiving_since = leader.and_then(|leader| self.transport.receiving_since(leader, now));
         let queue = self.proposal_queue(now);
         self.requests.commands.requeue_late(queue, receiving_since, now)
@@ -400,28 +404,28 @@ impl<T> Engine<T> {
 
     /// Appends a tick if this node leads and a tick is due.
     fn append_tick(&mut self, now: Time) {
-        if self.ticks.take_warning(self.raft.leads(), self.applier.state().time_us) {
+        if self.ticks.take_warning(self.protocol.leads(), self.applier.state().time_us) {
             let text = "the cluster time stops while this node leads, because its config has no \
                         tick_ms; set this key on all voters";
-            self.raft.warn(text.to_string());
+            self.protocol.warn(text.to_string());
         }
         let leader = || {
-            let leader = self.raft.leader_state()?;
+            let leader = self.protocol.leader_state()?;
             let has_applied = self.applier.applied() >= leader.term_start();
             has_applied.then(|| LeaderView {
-                term: self.raft.term(),
+                term: self.protocol.term(),
                 applied_us: self.applier.state().time_us,
                 may_append: !leader.pauses_proposals(),
             })
         };
         if let Some(time_us) = self.ticks.next(leader, now) {
-            self.raft.tick_cluster_time(time_us);
+            self.protocol.tick_cluster_time(time_us);
         }
     }
 
     /// Returns whether there is more work now that entries have been applied.
     fn has_more(&self) -> bool {
-        self.requests.commands.has_queued() || self.applying_index < self.raft.applicable()
+        self.requests.commands.has_queued() || self.applying_index < self.protocol.applicable()
     }
 
     /// Processes the output of the protocol. Returns whether another round is needed. Datagrams are
@@ -429,16 +433,16 @@ impl<T> Engine<T> {
     /// events have no influence on the behaviour.
     fn process_ready(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
         // `flush_in_memory` may make this node the leader.
-        let was_leader = self.raft.leads();
+        let was_leader = self.protocol.leads();
         if was_leader {
-            let windows = &mut self.raft.environment_mut().send_windows;
+            let windows = &mut self.protocol.environment_mut().send_windows;
             windows.clear();
             windows.extend(self.transport.send_windows(now));
         }
         let appended = match self.persistence {
-            Persistence::Memory => self.raft.flush_in_memory(now, &mut self.ready),
+            Persistence::Memory => self.protocol.flush_in_memory(now, &mut self.ready),
             Persistence::Disk => {
-                self.raft.flush(now, &mut self.ready);
+                self.protocol.flush(now, &mut self.ready);
                 self.ready.write.and_then(|write| write.from)
             }
         };
@@ -455,10 +459,10 @@ impl<T> Engine<T> {
             more = true;
         }
         if let Some(from) = appended.filter(|_| !was_leader) {
-            self.requests.commands.on_appended(&self.raft, from, now);
+            self.requests.commands.on_appended(&self.protocol, from, now);
         }
         if let Some(write) = self.ready.write.take() {
-            output.writes.push(self.raft.record(&write));
+            output.writes.push(self.protocol.record(&write));
         }
         for reply in self.ready.changes.drain(..) {
             self.requests.conf_changes.on_reply(reply);
@@ -477,11 +481,11 @@ impl<T> Engine<T> {
             more |= self.receive_snapshot(output, now);
         }
         // A received snapshot may be waiting for a flush without a write.
-        more || self.raft.has_assembled()
+        more || self.protocol.has_assembled()
     }
 
     fn leader(&self) -> (Term, Option<NodeId>) {
-        (self.raft.term(), self.raft.leader())
+        (self.protocol.term(), self.protocol.leader())
     }
 
     /// Notifies the pending requests if the leader has changed. Returns whether it has.
@@ -492,8 +496,8 @@ impl<T> Engine<T> {
         }
         self.known_leader = leader;
         self.counts_at_leader_change.clone_from(&self.counts);
-        if self.raft.leader().is_some() {
-            self.transport.drop_proposals(self.raft.leader_address());
+        if self.protocol.leader().is_some() {
+            self.transport.drop_proposals(self.protocol.leader_address());
         }
         self.requests.on_leader_change();
         true
@@ -509,8 +513,8 @@ impl<T> Engine<T> {
     /// not sent any more.
     pub(crate) fn resign(&mut self, now: Time) -> bool {
         if self.stops_at.is_none() {
-            let has_leader = self.raft.leader_address().is_some();
-            self.stops_at = self.raft.resign(now).or(has_leader.then_some(now));
+            let has_leader = self.protocol.leader_address().is_some();
+            self.stops_at = self.protocol.resign(now).or(has_leader.then_some(now));
         }
         self.stops_at.is_some()
     }
@@ -524,8 +528,8 @@ impl<T> Engine<T> {
     /// Returns whether this node has resigned and can stop now: it has a successor, has waited long
     /// enough for one, or has failed.
     pub(crate) fn may_stop(&self, now: Time) -> bool {
-        let has_successor = self.raft.leader().is_some() && !self.raft.leads();
-        let is_ready = has_successor || self.raft.failure().is_some();
+        let has_successor = self.protocol.leader().is_some() && !self.protocol.leads();
+        let is_ready = has_successor || self.protocol.failure().is_some();
         self.stops_at.is_some_and(|at| is_ready || now >= at)
     }
 
@@ -538,7 +542,7 @@ impl<T> Engine<T> {
     ) -> PersistedState {
         self.requests.end_all(error);
         self.requests.take_results(&mut output.results);
-        self.raft.into_saved()
+        self.protocol.into_saved()
     }
 
     /// Returns the numbers of received datagrams, rejected datagrams and dropped messages.
@@ -553,17 +557,19 @@ impl<T> Engine<T> {
 
     /// Returns why this node has failed, if it has.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.raft.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())
+        self.protocol.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())
     }
 
     /// Formats a trace event without its index, with names instead of node ids.
     pub(crate) fn in_words(&self, event: &TraceEvent) -> String {
         match event {
-            TraceEvent::Leader(Some(leader)) => format!("follows {}", self.raft.name_of(*leader)),
+            TraceEvent::Leader(Some(leader)) => {
+                format!("follows {}", self.protocol.name_of(*leader))
+            }
             TraceEvent::Members(index) => {
                 // If the entry is already compacted, only later members are known.
-                let members = self.raft.memberships().at(*index).map(|(_, members)| members);
-                let members = members.or(self.raft.members());
+                let members = self.protocol.memberships().at(*index).map(|(_, members)| members);
+                let members = members.or(self.protocol.members());
                 let members = members.into_iter().flat_map(|members| &members.members);
                 let names: Vec<String> = members
                     .map(|member| match (member.role, member.node_id) {
@@ -583,14 +589,14 @@ impl<T> Engine<T> {
     }
 
     /// Returns the protocol.
-    pub(crate) fn raft(&self) -> &Protocol {
-        &self.raft
+    pub(crate) fn protocol(&self) -> &Protocol {
+        &self.protocol
     }
 
     /// Returns the protocol, for the inputs that concern no other part of the engine: `written`,
     /// `set_log_syncs`, `caught_up`, `resolved` and the trace level.
-    pub(crate) fn raft_mut(&mut self) -> &mut Protocol {
-        &mut self.raft
+    pub(crate) fn protocol_mut(&mut self) -> &mut Protocol {
+        &mut self.protocol
     }
 
     /// Returns the index of the last applied entry.

@@ -18,7 +18,7 @@ impl<T> Engine<T> {
     /// modified. Returns the reason if the datagram is refused as a whole.
     pub(crate) fn datagram(&mut self, bytes: &mut [u8], now: Time) -> Option<DecodeError> {
         self.counts.received += 1;
-        let verified = self.raft.peers().iter().filter_map(|peer| peer.verified);
+        let verified = self.protocol.peers().iter().filter_map(|peer| peer.verified);
         let mut frame = match self.transport.open(bytes, verified) {
             Ok(frame) => frame,
             Err(error) => {
@@ -29,7 +29,7 @@ impl<T> Engine<T> {
         let Header { cluster, from, to, .. } = frame.header;
         while !frame.parts.is_empty() {
             // The previous message may have verified the sender.
-            let sender = self.raft.find_sender(cluster, from, to);
+            let sender = self.protocol.find_sender(cluster, from, to);
             match self.transport.next_message(&mut frame, sender.address, now) {
                 None => break,
                 Some(Ok(message)) => {
@@ -48,18 +48,18 @@ impl<T> Engine<T> {
     /// After any other append, also passes the buffered appends that continue it.
     fn receive(&mut self, sender: Sender, envelope: Envelope, now: Time) {
         let is_append = envelope.message.append().is_some();
-        let is_early = ReorderBuffer::is_early(&envelope.message, self.raft.log().last_index());
+        let is_early = ReorderBuffer::is_early(&envelope.message, self.protocol.log().last_index());
         let early = is_early.then(|| envelope.clone());
         if !self.step(sender, envelope, now) || !is_append {
             return;
         }
         if let Some(envelope) = early {
-            return self.reorder_buffer.insert(envelope, self.raft.term());
+            return self.reorder_buffer.insert(envelope, self.protocol.term());
         }
         while let Some(next) =
-            self.reorder_buffer.next(self.raft.term(), self.raft.log().last_index())
+            self.reorder_buffer.next(self.protocol.term(), self.protocol.log().last_index())
         {
-            let sender = self.raft.find_sender(next.cluster, next.from, next.to);
+            let sender = self.protocol.find_sender(next.cluster, next.from, next.to);
             self.step(sender, next, now);
         }
     }
@@ -79,11 +79,11 @@ impl<T> Engine<T> {
             }
             _ => None,
         };
-        if let Err(error) = self.raft.receive_from(sender, envelope, now) {
+        if let Err(error) = self.protocol.receive_from(sender, envelope, now) {
             self.counts.drop_message(error);
             return false;
         }
-        if let Some((term, index)) = heartbeat.filter(|(term, _)| *term == self.raft.term()) {
+        if let Some((term, index)) = heartbeat.filter(|(term, _)| *term == self.protocol.term()) {
             self.record_leader_commit(term, index, now);
         }
         true

@@ -176,11 +176,11 @@ impl<T> PendingRequests<T> {
 
     /// Ends the requests whose deadlines have passed, and the configuration changes that can be
     /// answered.
-    pub(super) fn end_due(&mut self, raft: &Protocol, causes: TimeoutCauses, now: Time) {
+    pub(super) fn end_due(&mut self, protocol: &Protocol, causes: TimeoutCauses, now: Time) {
         let TimeoutCauses { is_machine_busy, is_stopping } = causes;
         let late = |missing: &str, deadline| match is_stopping {
             true => timeout_error(missing, deadline, "this node is stopping"),
-            false => deadline_error(raft, missing, deadline, now),
+            false => deadline_error(protocol, missing, deadline, now),
         };
         while let Some(command) = self.commands.take_expired(now) {
             let deadline = command.deadline;
@@ -189,7 +189,9 @@ impl<T> PendingRequests<T> {
         for ExpiredQuery { ticket, deadline, waits_for } in self.queries.take_expired(now) {
             let reason = match waits_for {
                 WaitsFor::StateMachine if is_machine_busy => Some("the state machine is busy"),
-                WaitsFor::Condition if raft.leader().is_some() => Some("its condition was not met"),
+                WaitsFor::Condition if protocol.leader().is_some() => {
+                    Some("its condition was not met")
+                }
                 _ => None,
             };
             let error = match reason {
@@ -198,7 +200,7 @@ impl<T> PendingRequests<T> {
             };
             self.results.push((ticket, Err(error)));
         }
-        for change in self.conf_changes.take_finished(raft, now) {
+        for change in self.conf_changes.take_finished(protocol, now) {
             let deadline = change.deadline;
             self.results.push(change.end(|| late("carried out", deadline)));
         }
@@ -208,14 +210,14 @@ impl<T> PendingRequests<T> {
     /// last one that belongs to this node's session.
     pub(super) fn send(
         &mut self,
-        raft: &mut Protocol,
+        protocol: &mut Protocol,
         session_age: Option<u64>,
         queue: ProposalQueue,
         now: Time,
     ) {
-        self.queries.send(raft, now);
-        self.commands.send(raft, session_age, queue, now);
-        self.conf_changes.send(raft, now);
+        self.queries.send(protocol, now);
+        self.commands.send(protocol, session_age, queue, now);
+        self.conf_changes.send(protocol, now);
     }
 
     /// Returns when to call `end_due` next.
@@ -285,14 +287,23 @@ impl<T> PendingRequests<T> {
 
 /// Returns the error for a request that has reached its deadline and has had no effect. `missing`
 /// is the participle that completes "timed out and was not ...".
-fn deadline_error(raft: &Protocol, missing: &str, deadline: Deadline, now: Time) -> RequestError {
-    let why = if let Some(stalled_us) = raft.disk_stalled_for(now) {
+fn deadline_error(
+    protocol: &Protocol,
+    missing: &str,
+    deadline: Deadline,
+    now: Time,
+) -> RequestError {
+    let why = if let Some(stalled_us) = protocol.disk_stalled_for(now) {
         format!("this node's disk has not finished a write for {} ms", stalled_us / 1000)
-    } else if let Some(names) = raft.majority_lost() {
+    } else if let Some(names) = protocol.majority_lost() {
         let names = names.join(", ");
         format!("there is no log on {names}, and the other voters are not a majority")
     } else {
-        match (raft.bootstrap_wait(now), raft.leader(), raft.backlog().unapplied_commits) {
+        match (
+            protocol.bootstrap_wait(now),
+            protocol.leader(),
+            protocol.backlog().unapplied_commits,
+        ) {
             (Some(BootstrapWait::ForVoters(names)), ..) => format!(
                 "the cluster is not bootstrapped yet, waiting for {} (if it already exists, ask \
                  one of its members to add this node)",

@@ -154,34 +154,37 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
     cluster.isolate(behind);
     let ticket = cluster.command(leader, json!(1));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(ticket));
-    let (raft, follower) = (cluster.raft(leader), cluster.raft(behind));
-    let (index, term) = (raft.commit_index(), raft.term());
+    let (protocol, follower) = (cluster.protocol(leader), cluster.protocol(behind));
+    let (index, term) = (protocol.commit_index(), protocol.term());
     let (members_index, members) =
-        raft.memberships().at(index).expect("the members are known").clone();
-    let made = snapshot::make((index, term), (members_index, &members), raft.liveness(), b"state");
+        protocol.memberships().at(index).expect("the members are known").clone();
+    let made =
+        snapshot::make((index, term), (members_index, &members), protocol.liveness(), b"state");
     let (id, data) = (made.id, made.data);
-    let (last, from, to) = (follower.log().last_index(), raft.me(), follower.me());
+    let (last, from, to) = (follower.log().last_index(), protocol.me(), follower.me());
     let append = AppendEntries {
         term,
         seq: 1,
         prev_log_index: last,
         prev_log_term: follower.log().last_term(),
         leader_commit: Index(0),
-        entries: vec![raft.log().entry(last.next()).expect("the follower lacks entries").clone()]
-            .into(),
+        entries: vec![
+            protocol.log().entry(last.next()).expect("the follower lacks entries").clone(),
+        ]
+        .into(),
     };
     let chunk = InstallSnapshot { term, seq: 1, id, offset: 0, data };
     let messages = [
         Message::Raft(RaftMessage::AppendEntries(append)),
         Message::Raft(RaftMessage::InstallSnapshot(chunk)),
     ];
-    let cluster_id = raft.hard_state().cluster.expect("the cluster was bootstrapped");
+    let cluster_id = protocol.hard_state().cluster.expect("the cluster was bootstrapped");
     let now = cluster.now();
     let engine = &mut cluster.nodes[behind];
     engine.persistence = Persistence::Disk;
     for message in messages {
         let envelope = Envelope { cluster: cluster_id, from, to, message };
-        engine.raft.receive(envelope, now).expect("the leader sent it");
+        engine.protocol.receive(envelope, now).expect("the leader sent it");
     }
     let mut output = EngineOutput::default();
     engine.flush(&mut output, now);
@@ -266,14 +269,14 @@ fn a_node_that_lost_its_log_votes_again() {
     cluster.wait_for_answers(5 * SECOND);
     let lost = (leader + 1) % 3;
     cluster.restart(lost, false);
-    let new_node_id = cluster.raft(lost).me().node_id;
+    let new_node_id = cluster.protocol(lost).me().node_id;
     let write = cluster.command(lost, json!("from a new instance"));
     let read = cluster.request(lost, Request::query(&()));
     cluster.wait_for_answers(5 * SECOND);
     assert!(cluster.answer(write).is_ok() && cluster.answer(read).is_ok());
-    cluster.run_until(SECOND, |cluster| cluster.raft(lost).test_is_voter());
-    assert_eq!(cluster.raft(lost).role(), crate::status::Role::Follower);
-    assert_eq!(cluster.raft(lost).me().node_id, new_node_id);
+    cluster.run_until(SECOND, |cluster| cluster.protocol(lost).test_is_voter());
+    assert_eq!(cluster.protocol(lost).role(), crate::status::Role::Follower);
+    assert_eq!(cluster.protocol(lost).me().node_id, new_node_id);
     assert_eq!(cluster.committed(lost).len(), 21);
 }
 
@@ -313,7 +316,7 @@ fn with_removed_node(seed: u64) -> (Cluster, usize, usize) {
     cluster.wait_for_answers(SECOND);
     let remove = cluster.request(other, Request::remove_member(format!("node{removed}")));
     cluster.answer_within(2 * SECOND, remove).expect("the node is removed");
-    cluster.run_until(2 * SECOND, |cluster| cluster.raft(removed).is_removed());
+    cluster.run_until(2 * SECOND, |cluster| cluster.protocol(removed).is_removed());
     (cluster, removed, other)
 }
 
@@ -333,7 +336,7 @@ fn a_removed_node_sends_no_requests_while_it_is_added_again() {
     let address = cluster.network.address(removed);
     let add = cluster.request(other, Request::add_member(format!("node{removed}"), address));
     let mut commands = Vec::new();
-    while cluster.raft(removed).is_removed() {
+    while cluster.protocol(removed).is_removed() {
         cluster.run_one();
         commands.push(cluster.command(removed, json!(commands.len())));
         assert!(commands.len() < 10_000, "the node is not added again");
@@ -367,28 +370,28 @@ fn a_change_is_answered_after_its_local_commit() {
     cluster.run_for(200 * MILLISECOND);
     let (other, removed) = ((leader + 1) % 3, (leader + 2) % 3);
     let now = cluster.now();
-    let raft = cluster.raft_mut(other);
-    let mut requests = PendingRequests::new(raft.me(), SECOND, 50 * MILLISECOND);
-    let results_at = |requests: &mut PendingRequests<u64>, raft: &mut Protocol, now| {
+    let protocol = cluster.protocol_mut(other);
+    let mut requests = PendingRequests::new(protocol.me(), SECOND, 50 * MILLISECOND);
+    let results_at = |requests: &mut PendingRequests<u64>, protocol: &mut Protocol, now| {
         let mut results = Vec::new();
-        requests.end_due(raft, TimeoutCauses::default(), now);
-        requests.send(raft, None, ProposalQueue::EMPTY, now);
+        requests.end_due(protocol, TimeoutCauses::default(), now);
+        requests.send(protocol, None, ProposalQueue::EMPTY, now);
         requests.take_results(&mut results);
         results
     };
     let remove = Request::remove_member(format!("node{removed}"));
     requests.add(7, remove, now);
-    assert_eq!(results_at(&mut requests, raft, now), []);
-    let members = raft.members().unwrap().clone();
-    let (index, term) = (raft.commit_index().next(), raft.term());
+    assert_eq!(results_at(&mut requests, protocol, now), []);
+    let members = protocol.members().unwrap().clone();
+    let (index, term) = (protocol.commit_index().next(), protocol.term());
     let outcome = ConfChangeOutcome::Done { index, term, members };
     requests.conf_changes.on_reply(ConfChangeReply { id: 1, permit: None, outcome });
-    assert_eq!(results_at(&mut requests, raft, now), [], "not committed at this node yet");
+    assert_eq!(results_at(&mut requests, protocol, now), [], "not committed at this node yet");
     let value = cluster.command(leader, json!("one more"));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(value));
     cluster.run_for(50 * MILLISECOND);
     let now = cluster.now();
-    let results = results_at(&mut requests, cluster.raft_mut(other), now);
+    let results = results_at(&mut requests, cluster.protocol_mut(other), now);
     assert!(matches!(&results[..], [(7, Ok(reply))] if reply.index == index.0), "{results:?}");
 }
 
@@ -437,7 +440,7 @@ fn a_snapshot_that_is_due_starts_when_the_previous_one_is_saved() {
             now = now.plus(MILLISECOND);
             engine.tick(now);
             engine.flush(&mut output, now);
-            output.writes.drain(..).for_each(|write| engine.raft.written(write.number, now));
+            output.writes.drain(..).for_each(|write| engine.protocol.written(write.number, now));
         }
         assert_eq!(output.results.len(), results);
         (output.save.take().map(|snapshot| snapshot.id.index), now)
@@ -513,9 +516,9 @@ fn a_state_machine_whose_thread_starts_late_is_not_slow() {
         }
     }
     assert!(
-        engine.raft().backlog().unapplied_commits <= 60,
+        engine.protocol().backlog().unapplied_commits <= 60,
         "{}",
-        engine.raft().backlog().unapplied_commits
+        engine.protocol().backlog().unapplied_commits
     );
     assert!(output.results.len() > 900, "{}", output.results.len());
 }
@@ -545,17 +548,17 @@ fn a_leader_whose_state_machine_hangs_appends_no_ticks_while_it_hands_over() {
     // The cluster performs no jobs, so the state machine hangs in the first tick.
     let engine = &mut cluster.nodes[leader];
     let state = applier::AppliedState { index: engine.applied(), ..Default::default() };
-    let rsm = ReplicatedState::new("hanging", engine.raft.me(), None, Vec::new());
+    let rsm = ReplicatedState::new("hanging", engine.protocol.me(), None, Vec::new());
     engine.applier = Applier::elsewhere(&rsm);
     engine.applier.record_applied(state);
     engine.ticks = Ticks::new(Some(MILLISECOND));
-    engine.raft.environment_mut().pace = 10;
+    engine.protocol.environment_mut().pace = 10;
     cluster.run_until(4 * SECOND, |cluster| {
-        cluster.raft(leader).leader_state().is_some_and(|it| it.pauses_proposals())
+        cluster.protocol(leader).leader_state().is_some_and(|it| it.pauses_proposals())
     });
-    let last_index = cluster.raft(leader).log().last_index();
-    cluster.run_until(SECOND, |cluster| !cluster.raft(leader).leads());
-    assert_eq!(cluster.raft(leader).log().last_index(), last_index);
+    let last_index = cluster.protocol(leader).log().last_index();
+    cluster.run_until(SECOND, |cluster| !cluster.protocol(leader).leads());
+    assert_eq!(cluster.protocol(leader).log().last_index(), last_index);
 }
 
 /// Otherwise, the next leader with a stalled state machine could hand over to this node.
@@ -566,7 +569,7 @@ fn a_snapshot_for_a_member_counts_as_a_stall_when_the_node_no_longer_leads() {
     let mut cluster = Cluster::new(3, 5, network);
     let leader = cluster.wait_for_leader(None);
     cluster.isolate((leader + 1) % 3);
-    while cluster.raft(leader).log().entry(Index(1)).is_some() {
+    while cluster.protocol(leader).log().entry(Index(1)).is_some() {
         cluster.request_together(leader, (0..100).map(|number| json!(number)));
         cluster.wait_for_answers(SECOND);
     }
@@ -574,16 +577,16 @@ fn a_snapshot_for_a_member_counts_as_a_stall_when_the_node_no_longer_leads() {
     // The cluster performs no jobs, so the state machine hangs in the next snapshot.
     let engine = &mut cluster.nodes[leader];
     let state = applier::AppliedState { index: engine.applied(), ..Default::default() };
-    let rsm = ReplicatedState::new("hanging", engine.raft.me(), None, Vec::new());
+    let rsm = ReplicatedState::new("hanging", engine.protocol.me(), None, Vec::new());
     engine.applier = Applier::elsewhere(&rsm);
     engine.applier.record_applied(state);
-    let id = engine.raft.snapshots().latest().expect("the log is compacted").id;
-    engine.raft.on_unreadable_snapshot(id);
+    let id = engine.protocol.snapshots().latest().expect("the log is compacted").id;
+    engine.protocol.on_unreadable_snapshot(id);
     cluster.heal();
     cluster.run_until(5 * SECOND, |cluster| cluster.nodes[leader].machine_busy_at().is_some());
-    let is_busy = |cluster: &Cluster| cluster.raft(leader).machine_busy_since().is_some();
+    let is_busy = |cluster: &Cluster| cluster.protocol(leader).machine_busy_since().is_some();
     assert!(!is_busy(&cluster), "the leader is exempt");
     cluster.isolate(leader);
-    cluster.run_until(5 * SECOND, |cluster| !cluster.raft(leader).leads());
+    cluster.run_until(5 * SECOND, |cluster| !cluster.protocol(leader).leads());
     assert!(is_busy(&cluster));
 }

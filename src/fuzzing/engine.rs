@@ -265,7 +265,7 @@ impl Attack {
     fn header(&self, feed: &mut Feed<'_>, to: usize) -> Header {
         let mut from = self.cluster.instance((to + 1 + feed.below(2)) % NODES);
         let mut to = self.cluster.instance(to);
-        let mut cluster = self.cluster.raft(0).hard_state().cluster;
+        let mut cluster = self.cluster.protocol(0).hard_state().cluster;
         match feed.below(8) {
             0 => from.node_id.0 ^= 1 + u64::from(feed.byte()),
             1 => from.boot_id.0 ^= 1 + u64::from(feed.byte()),
@@ -277,7 +277,7 @@ impl Attack {
     }
 
     fn some_cluster(&self, feed: &mut Feed<'_>) -> ClusterId {
-        let own = self.cluster.raft(0).hard_state().cluster.unwrap_or_default();
+        let own = self.cluster.protocol(0).hard_state().cluster.unwrap_or_default();
         match feed.below(4) {
             0 => ClusterId(0),
             1 => ClusterId(feed.u64()),
@@ -286,24 +286,28 @@ impl Attack {
     }
 
     fn known(&self, node: usize) -> Known {
-        let raft = self.cluster.raft(node);
+        let protocol = self.cluster.protocol(node);
         Known {
-            numbers: vec![raft.term().0, raft.log().last_index().0, raft.commit_index().0],
-            cluster: raft.hard_state().cluster.unwrap_or_default(),
-            members: raft.members().map(|members| members.members.clone()).unwrap_or_default(),
+            numbers: vec![
+                protocol.term().0,
+                protocol.log().last_index().0,
+                protocol.commit_index().0,
+            ],
+            cluster: protocol.hard_state().cluster.unwrap_or_default(),
+            members: protocol.members().map(|members| members.members.clone()).unwrap_or_default(),
         }
     }
 
     fn state(&self, node: usize) -> ProtectedState {
-        let raft = self.cluster.raft(node);
+        let protocol = self.cluster.protocol(node);
         ProtectedState {
-            hard: raft.hard_state().clone(),
-            last_index: raft.log().last_index(),
-            commit_index: raft.commit_index(),
-            role: raft.role(),
-            leader: raft.leader(),
-            members: raft.members().cloned(),
-            failure: raft.failure().cloned(),
+            hard: protocol.hard_state().clone(),
+            last_index: protocol.log().last_index(),
+            commit_index: protocol.commit_index(),
+            role: protocol.role(),
+            leader: protocol.leader(),
+            members: protocol.members().cloned(),
+            failure: protocol.failure().cloned(),
         }
     }
 
@@ -319,7 +323,7 @@ impl Attack {
         if self.cluster.network.sent.contains(datagram) || is_earlier() {
             return DatagramClass::Replayed;
         }
-        let raft = self.cluster.raft(to);
+        let protocol = self.cluster.protocol(to);
         let Header { version, cluster, from, to } = frame.header;
         // An encrypted datagram with a high counter makes the node reject the next datagrams of the
         // real sender as too old, whatever it contains.
@@ -333,11 +337,11 @@ impl Attack {
         }
         // A part that cannot be decoded contains no message in the name of a member.
         let has_message = frame.parts.clone().any(|part| decode_part(part, version).is_ok());
-        let is_verified = raft.peers().iter().any(|peer| peer.verified == Some(from));
+        let is_verified = protocol.peers().iter().any(|peer| peer.verified == Some(from));
         // A node that has not joined the cluster yet sends the cluster id 0.
         let is_same_cluster =
-            cluster.0 == 0 || raft.hard_state().cluster.is_none_or(|own| own == cluster);
-        if is_verified && to == raft.me() && is_same_cluster && has_message {
+            cluster.0 == 0 || protocol.hard_state().cluster.is_none_or(|own| own == cluster);
+        if is_verified && to == protocol.me() && is_same_cluster && has_message {
             DatagramClass::Forged
         } else {
             DatagramClass::Foreign
@@ -401,7 +405,7 @@ impl Attack {
 
     /// Returns the debug output of all peers of a node.
     fn shown_peers(&self, node: usize) -> String {
-        format!("{:?}", self.cluster.raft(node).peers())
+        format!("{:?}", self.cluster.protocol(node).peers())
     }
 
     /// Returns whether the datagram contains a `Hello` for this node instance or for any instance.

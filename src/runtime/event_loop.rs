@@ -170,7 +170,7 @@ impl<'a> EventLoop<'a> {
         let mut events = Events::with_capacity(16);
         let mut gatherer = BatchGatherer::default();
         loop {
-            self.engine.raft_mut().environment_mut().trace_level = self.logger.trace_level();
+            self.engine.protocol_mut().environment_mut().trace_level = self.logger.trace_level();
             let deadline = self.engine.deadline();
             if let Err(error) = self.wait(poll, &mut events, deadline) {
                 return StopReason::Failed(format!("cannot wait for datagrams: {error}"));
@@ -178,7 +178,7 @@ impl<'a> EventLoop<'a> {
             self.socket_ready |= std::mem::take(&mut self.retry_receive);
             let now = self.now();
             if let Some(disk) = &self.disk {
-                self.engine.raft_mut().set_log_syncs(disk.log_syncs(), now);
+                self.engine.protocol_mut().set_log_syncs(disk.log_syncs(), now);
             }
             self.take_datagrams(now);
             if let Err(reason) = gatherer.gather(|| self.take_inputs(now)) {
@@ -196,7 +196,7 @@ impl<'a> EventLoop<'a> {
             if self.engine.may_stop(now) {
                 return StopReason::Stopped;
             }
-            if let Some(reason) = self.engine.raft().obsolete_log() {
+            if let Some(reason) = self.engine.protocol().obsolete_log() {
                 return StopReason::LogObsolete(reason.to_string());
             }
             if let Some(failure) = self.engine.failure() {
@@ -218,7 +218,7 @@ impl<'a> EventLoop<'a> {
         if self.has_work(deadline) {
             return self.sleep(poll, events, deadline);
         }
-        let writing_since = self.engine.raft().writes().waiting_since();
+        let writing_since = self.engine.protocol().writes().waiting_since();
         let waited_us = writing_since.map(|since| self.now().since(since));
         let mut spin = SpinWait::start(self.spin_limit.max_time(waited_us));
         while spin.spin(None) {
@@ -280,7 +280,7 @@ impl<'a> EventLoop<'a> {
                 Ok(true) => {}
                 Ok(false) => {
                     self.socket_ready = false;
-                    self.engine.raft_mut().caught_up(now);
+                    self.engine.protocol_mut().caught_up(now);
                     return;
                 }
                 // The socket reported many errors of earlier sends. There may be more datagrams.
@@ -341,10 +341,10 @@ impl<'a> EventLoop<'a> {
     fn take_run_input(&mut self, input: RunInput, now: Time) -> Result<(), StopReason> {
         match input {
             RunInput::Written(number) => {
-                if let Some(since) = self.engine.raft().writes().waiting_since() {
+                if let Some(since) = self.engine.protocol().writes().waiting_since() {
                     self.spin_limit.on_written(now.since(since));
                 }
-                self.engine.raft_mut().written(number, now);
+                self.engine.protocol_mut().written(number, now);
             }
             RunInput::Saved => {
                 self.logger.log_snapshot_saved(DelayedWork::Snapshot);
@@ -364,7 +364,7 @@ impl<'a> EventLoop<'a> {
             }
             RunInput::Resolved(name, addresses) => {
                 self.resolver.on_resolved(&name);
-                self.engine.raft_mut().resolved(&name, addresses);
+                self.engine.protocol_mut().resolved(&name, addresses);
             }
             RunInput::Shortage(work, reason) => self.logger.log_shortage(work, reason),
             RunInput::FileMissing(path) => self.logger.log_missing_file(&path),
@@ -442,7 +442,7 @@ impl<'a> EventLoop<'a> {
     ) -> (PersistedState, Option<Contradiction>) {
         // After a restart, the commit index is that of the snapshot. Without this record the leader
         // could then overwrite committed entries.
-        let mut contradiction = match self.engine.raft().failure() {
+        let mut contradiction = match self.engine.protocol().failure() {
             Some(Failure::CommittedContradicted { leader, index }) => {
                 Some(Contradiction { leader: leader.clone(), index: *index })
             }

@@ -307,15 +307,15 @@ impl<'a> EventLogger<'a> {
                 TraceEvent::Installed(index) => self.on_snapshot(*index, true),
                 TraceEvent::Liveness(change) => {
                     // The member may be new.
-                    self.on_members(engine.raft(), change.index);
+                    self.on_members(engine.protocol(), change.index);
                     self.on_liveness_change(change);
                 }
                 _ => {}
             }
         }
-        let raft = engine.raft();
-        self.on_role(raft.role(), raft.term().0);
-        self.on_members(raft, raft.commit_index());
+        let protocol = engine.protocol();
+        self.on_role(protocol.role(), protocol.term().0);
+        self.on_members(protocol, protocol.commit_index());
         // The node does not repeat a snapshot that is no longer needed, for example because the
         // leader has sent a newer one.
         if !engine.has_pending_snapshot() {
@@ -325,10 +325,10 @@ impl<'a> EventLogger<'a> {
 
     /// Reports the membership at this index if it is new. Does nothing while the node does not know
     /// whether the latest membership in its log is committed: the one before may be years old.
-    fn on_members(&mut self, raft: &Protocol, index: Index) {
+    fn on_members(&mut self, protocol: &Protocol, index: Index) {
         let is_up_to_date =
-            raft.members_agreed().is_some_and(|(agreed, _)| *agreed <= raft.commit_index());
-        let committed = raft.memberships().at(index).filter(|_| is_up_to_date);
+            protocol.members_agreed().is_some_and(|(agreed, _)| *agreed <= protocol.commit_index());
+        let committed = protocol.memberships().at(index).filter(|_| is_up_to_date);
         let Some((index, members)) = committed.filter(|(index, _)| *index > self.members_index)
         else {
             return;
@@ -374,7 +374,7 @@ impl<'a> EventLogger<'a> {
         record: &TraceRecord,
         leader: Option<crate::ids::NodeId>,
     ) {
-        let leader = leader.map(|leader| engine.raft().name_of(leader));
+        let leader = leader.map(|leader| engine.protocol().name_of(leader));
         let term = record.term.0;
         if self.leader.as_ref() == Some(&(leader.clone(), term)) {
             return;

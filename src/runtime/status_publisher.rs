@@ -7,7 +7,7 @@ use crate::clock::Moment;
 use crate::engine::{DatagramCounters, Engine};
 use crate::ids::{NodeId, Time};
 use crate::mailbox::{LastContact, Mailbox, PublishedMember, PublishedStatus, Responder};
-use crate::protocol;
+use crate::protocol::Protocol;
 use crate::recorder::DatagramLabel;
 use crate::status::{Liveness, MemberStatus, Role};
 
@@ -44,14 +44,14 @@ impl<'a> StatusPublisher<'a> {
     /// one is recent.
     pub(super) fn publish(&mut self, engine: &mut Engine<Responder>, force: bool, now: Time) {
         let freshness = engine.state_freshness(now);
-        let raft = engine.raft();
-        let role = raft.role();
+        let protocol = engine.protocol();
+        let role = protocol.role();
         let moment = |time: Time| self.started_at.plus(Duration::from_micros(time.0));
         let mut published = self.mailbox.published.lock();
         published.publish_entry(engine.newest());
-        published.quorum_at = raft.quorum_at(now).filter(|time| time.0 > 0).map(moment);
-        published.heartbeat = Duration::from_micros(raft.expected_heartbeat_us());
-        let (commit_index, last_index) = (raft.commit_index().0, raft.log().last_index().0);
+        published.quorum_at = protocol.quorum_at(now).filter(|time| time.0 > 0).map(moment);
+        published.heartbeat = Duration::from_micros(protocol.expected_heartbeat_us());
+        let (commit_index, last_index) = (protocol.commit_index().0, protocol.log().last_index().0);
         if !engine.waits_for_commit() {
             published.commit_stalled_at = None;
         } else if commit_index > published.commit_index || published.commit_stalled_at.is_none() {
@@ -63,17 +63,17 @@ impl<'a> StatusPublisher<'a> {
         published.unapplied_commits = freshness.unapplied_commits;
         published.machine_busy_at = engine.machine_busy_at().map(moment);
         published.last_index = last_index;
-        published.election_at = raft.timers().campaigns_at.map(moment);
-        let members_index = raft.members_agreed().map_or(0, |(index, _)| index.0);
+        published.election_at = protocol.timers().campaigns_at.map(moment);
+        let members_index = protocol.members_agreed().map_or(0, |(index, _)| index.0);
         let members_committed = members_index <= commit_index;
-        let is_new_term = published.term != raft.term().0;
+        let is_new_term = published.term != protocol.term().0;
         let force = force || published.role != role || is_new_term;
         let removal_changed = (role == Role::Removed) != (published.role == Role::Removed);
         let members_changed = removal_changed
             || published.members_index != members_index
             || self.members_committed != members_committed
-            || published.liveness_version != raft.liveness_version();
-        let vote = raft.hard_state().voted_for;
+            || published.liveness_version != protocol.liveness_version();
+        let vote = protocol.hard_state().voted_for;
         let force = force || members_changed || published.vote != vote;
         let is_due = self.last_update.is_none_or(|last| now.since(last) >= CONTACTS_INTERVAL_US);
         if !force && !is_due {
@@ -81,22 +81,22 @@ impl<'a> StatusPublisher<'a> {
         }
         self.last_update = Some(now);
         published.role = role;
-        published.term = raft.term().0;
-        published.node_id = raft.me().node_id.0;
+        published.term = protocol.term().0;
+        published.node_id = protocol.me().node_id.0;
         // The members are copied only if they have changed, because each copy allocates their
         // names.
         if members_changed {
-            publish_members(raft, &mut published);
+            publish_members(protocol, &mut published);
         }
         self.members_committed = members_committed;
         // Programs use new commands when this version has risen, so it must be committed.
-        if let Some((_, members)) = raft.memberships().at(raft.commit_index()) {
+        if let Some((_, members)) = protocol.memberships().at(protocol.commit_index()) {
             published.program_version = members.versions.program;
         }
         published.members_index = members_index;
-        published.liveness_version = raft.liveness_version();
-        published.fencing_token = raft.fencing_token().map(|index| index.0);
-        let leader = raft.leader().and_then(|leader| raft.known_name(leader));
+        published.liveness_version = protocol.liveness_version();
+        published.fencing_token = protocol.fencing_token().map(|index| index.0);
+        let leader = protocol.leader().and_then(|leader| protocol.known_name(leader));
         if published.leader.as_deref() != leader || is_new_term {
             published.leader = leader.map(str::to_string);
             if leader.is_some() {
@@ -104,12 +104,13 @@ impl<'a> StatusPublisher<'a> {
             }
         }
         published.vote = vote;
-        let voted_for = vote.and_then(|vote| raft.known_name(vote));
+        let voted_for = vote.and_then(|vote| protocol.known_name(vote));
         if published.voted_for.as_deref() != voted_for {
             published.voted_for = voted_for.map(str::to_string);
         }
-        published.waiting_for = raft.bootstrap_wait(now).map_or_else(Vec::new, |wait| wait.names());
-        publish_contacts(raft, &mut published, now, moment);
+        published.waiting_for =
+            protocol.bootstrap_wait(now).map_or_else(Vec::new, |wait| wait.names());
+        publish_contacts(protocol, &mut published, now, moment);
         drop(published);
         self.record_datagrams(engine.counts());
     }
@@ -131,10 +132,10 @@ impl<'a> StatusPublisher<'a> {
 
 /// Publishes the committed members. A removed node leaves itself out, because its log may end
 /// before the entry that removed it.
-fn publish_members(raft: &protocol::Protocol, published: &mut PublishedStatus) {
+fn publish_members(protocol: &Protocol, published: &mut PublishedStatus) {
     published.members.clear();
-    let removed = (raft.role() == Role::Removed).then_some(raft.me().node_id);
-    for member in raft.members_agreed().into_iter().flat_map(|(_, members)| &members.members) {
+    let removed = (protocol.role() == Role::Removed).then_some(protocol.me().node_id);
+    for member in protocol.members_agreed().into_iter().flat_map(|(_, members)| &members.members) {
         if removed.is_some() && member.node_id == removed {
             continue;
         }
@@ -143,7 +144,7 @@ fn publish_members(raft: &protocol::Protocol, published: &mut PublishedStatus) {
             address: member.address.clone(),
             role: member.role,
             node_id: member.node_id.map(|node_id| node_id.0),
-            liveness: raft
+            liveness: protocol
                 .liveness()
                 .get(&member.name)
                 .map(|liveness| Liveness { up: liveness.up, index: liveness.index.0 }),
@@ -160,23 +161,23 @@ fn publish_members(raft: &protocol::Protocol, published: &mut PublishedStatus) {
 /// Publishes when this node last heard from each member, and which members it suspects. A leader
 /// also publishes the lag and the round trip time of each member.
 fn publish_contacts(
-    raft: &protocol::Protocol,
+    protocol: &Protocol,
     published: &mut PublishedStatus,
     now: Time,
     moment: impl Fn(Time) -> Moment,
 ) {
-    let (own_id, suspicions) = (raft.me().node_id, raft.suspicions(now));
+    let (own_id, suspicions) = (protocol.me().node_id, protocol.suspicions(now));
     for member in &mut published.members {
         let Some(node_id) = member.status.node_id.map(NodeId) else { continue };
-        member.last_contact = match raft.heard_at(node_id) {
+        member.last_contact = match protocol.heard_at(node_id) {
             _ if node_id == own_id => LastContact::Own,
             Some(time) => LastContact::At(moment(time)),
             None => LastContact::Never,
         };
         member.suspicion =
             suspicions(node_id).map(|period| moment(period.start)..moment(period.end));
-        let progress = raft.leader_state().and_then(|leader| leader.progress().get(&node_id));
-        let last_index = raft.log().last_index().0;
+        let progress = protocol.leader_state().and_then(|leader| leader.progress().get(&node_id));
+        let last_index = protocol.log().last_index().0;
         // After an election, the log of a follower is unknown until it answers.
         let known_progress = progress.filter(|progress| progress.needed_after().is_some());
         member.status.lag_entries =

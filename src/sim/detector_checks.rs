@@ -53,7 +53,7 @@ pub(super) fn check_detectors(world: &mut SimWorld) -> StepResult {
 }
 
 fn leader(world: &SimWorld) -> Option<&Protocol> {
-    world.leader().and_then(|leader| world.raft(leader))
+    world.leader().and_then(|leader| world.protocol(leader))
 }
 
 /// Returns whether the other voters have a majority without this member.
@@ -71,34 +71,35 @@ fn all_agree(world: &SimWorld) -> bool {
     let Some(members) = leader(world).and_then(|protocol| protocol.members()) else { return false };
     let mut nodes = (0..world.nodes.len())
         .filter(|node_index| members::is_member(world, *node_index))
-        .filter_map(|node_index| world.raft(node_index));
-    let is_correct = |raft: &Protocol, member: &Member| {
+        .filter_map(|node_index| world.protocol(node_index));
+    let is_correct = |protocol: &Protocol, member: &Member| {
         let node_index = world.nodes.iter().position(|node| node.name == member.name);
-        let instance =
-            node_index.and_then(|node_index| world.raft(node_index)).map(|protocol| protocol.me());
-        let liveness = raft.liveness().get(&member.name);
+        let instance = node_index
+            .and_then(|node_index| world.protocol(node_index))
+            .map(|protocol| protocol.me());
+        let liveness = protocol.liveness().get(&member.name);
         match instance {
             Some(instance) => liveness.is_some_and(|known| known.up && known.instance == instance),
             None => liveness.is_none_or(|known| !known.up),
         }
     };
-    nodes.all(|raft| members.members.iter().all(|member| is_correct(raft, member)))
+    nodes.all(|protocol| members.members.iter().all(|member| is_correct(protocol, member)))
 }
 
 fn describe(world: &SimWorld) -> String {
-    let describe_node = |raft: &Protocol| {
-        let members = raft.liveness().iter().map(|(name, known)| {
+    let describe_node = |protocol: &Protocol| {
+        let members = protocol.liveness().iter().map(|(name, known)| {
             let state = if known.up { "up" } else { "down" };
             format!("{name} {state} boot_id={:x} index={}", known.instance.boot_id.0, known.index)
         });
         let members: Vec<String> = members.collect();
-        format!("boot_id={:x}; its members: {}", raft.me().boot_id.0, members.join(", "))
+        format!("boot_id={:x}; its members: {}", protocol.me().boot_id.0, members.join(", "))
     };
     let lines = (0..world.nodes.len()).filter_map(|node_index| {
         Some(format!(
             "{}: {}",
             world.nodes[node_index].name,
-            describe_node(world.raft(node_index)?)
+            describe_node(world.protocol(node_index)?)
         ))
     });
     lines.chain([world.describe()]).collect::<Vec<_>>().join("\n")

@@ -89,7 +89,7 @@ impl<N: Network> Environment for Engines<N> {
     type Error = Infallible;
 
     fn protocol(engine: &Engine<u64>) -> Option<&Protocol> {
-        Some(engine.raft())
+        Some(engine.protocol())
     }
 
     fn next_step_at(engine: &Engine<u64>, now: u64) -> Option<u64> {
@@ -103,7 +103,7 @@ impl<N: Network> Environment for Engines<N> {
     }
 
     fn handle(cluster: &mut Harness<Self>, (to, mut bytes): Self::Event) -> Result<(), Infallible> {
-        cluster.nodes[to].raft_mut().caught_up(Time(cluster.now));
+        cluster.nodes[to].protocol_mut().caught_up(Time(cluster.now));
         cluster.nodes[to].datagram(&mut bytes, Time(cluster.now));
         cluster.flush(to);
         Ok(())
@@ -193,8 +193,8 @@ impl<N: Network> EngineCluster<N> {
         Time(self.now)
     }
 
-    pub(crate) fn raft(&self, node: usize) -> &Protocol {
-        self.nodes[node].raft()
+    pub(crate) fn protocol(&self, node: usize) -> &Protocol {
+        self.nodes[node].protocol()
     }
 
     /// Runs until the condition is true. Panics if this takes longer than `micros`.
@@ -223,7 +223,9 @@ impl<N: Network> EngineCluster<N> {
         let leader = |cluster: &Self| {
             let mut leaders = cluster.running_leaders().filter(|(node, _)| Some(*node) != old);
             leaders
-                .find(|(_, raft)| raft.log().term_at(raft.commit_index()) == Some(raft.term()))
+                .find(|(_, protocol)| {
+                    protocol.log().term_at(protocol.commit_index()) == Some(protocol.term())
+                })
                 .map(|(node, _)| node)
         };
         self.run_until(60 * SECOND, |cluster| leader(cluster).is_some());

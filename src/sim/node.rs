@@ -152,7 +152,7 @@ impl RunningNode {
             match input {
                 NodeEvent::Datagram(mut bytes) => _ = self.engine.datagram(&mut bytes, time),
                 NodeEvent::Request(ticket, request) => self.engine.request(ticket, request, time),
-                NodeEvent::Written(number) => self.engine.raft_mut().written(number, time),
+                NodeEvent::Written(number) => self.engine.protocol_mut().written(number, time),
                 NodeEvent::Saved => self.engine.saved(time),
                 NodeEvent::Done(done) => drop(self.engine.done(*done, time)),
                 NodeEvent::ChunkRead(result) => self.engine.chunk_read(*result, time),
@@ -160,7 +160,7 @@ impl RunningNode {
                 NodeEvent::SnapshotWritten(result) => self.engine.snapshot_written(*result),
             }
         }
-        self.engine.raft_mut().caught_up(time);
+        self.engine.protocol_mut().caught_up(time);
         if time >= self.engine.deadline() {
             self.engine.tick(time);
         }
@@ -170,10 +170,10 @@ impl RunningNode {
     /// Checks that the node reports no contact that is more recent than the last datagram it
     /// received.
     pub(super) fn check_contact(&self, now: u64) -> PropertyResult {
-        let raft = self.engine.raft();
-        let is_only_voter = raft.members().is_none_or(|members| members.voters().count() < 2);
-        let quorum_at = raft.quorum_at(self.clock.shows(now)).filter(|_| !is_only_voter);
-        let peer_contacts = raft.peers().iter().filter_map(|peer| peer.heard_at);
+        let protocol = self.engine.protocol();
+        let is_only_voter = protocol.members().is_none_or(|members| members.voters().count() < 2);
+        let quorum_at = protocol.quorum_at(self.clock.shows(now)).filter(|_| !is_only_voter);
+        let peer_contacts = protocol.peers().iter().filter_map(|peer| peer.heard_at);
         let last_contact = quorum_at.into_iter().chain(peer_contacts).max().unwrap_or_default();
         ensure(&CONTACT, last_contact <= self.last_arrival, || {
             format!(

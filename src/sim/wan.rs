@@ -121,7 +121,7 @@ impl WanRun {
         };
         let mut cluster = WanCluster::new(NODES, self.seed, network);
         let leader = cluster.wait_for_leader(None);
-        let first_term = cluster.raft(leader).term();
+        let first_term = cluster.protocol(leader).term();
         cluster.network.loss_permille = self.loss_permille;
         let mut pending: Vec<u64> =
             (0..self.outstanding).map(|_| self.send_command(&mut cluster, leader)).collect();
@@ -139,7 +139,7 @@ impl WanRun {
             failed: (ended.len() - latencies.len()) as u64,
             latencies,
             datagrams: cluster.network.datagrams,
-            elections: cluster.raft(leader).term().0 - first_term.0,
+            elections: cluster.protocol(leader).term().0 - first_term.0,
         }
     }
 

@@ -123,7 +123,7 @@ impl Environment for Simulator {
     type Error = Box<Violation>;
 
     fn protocol(node: &SimNode) -> Option<&Protocol> {
-        node.running.as_ref().map(|running| running.engine.raft())
+        node.running.as_ref().map(|running| running.engine.protocol())
     }
 
     fn next_step_at(node: &SimNode, _now: u64) -> Option<u64> {
@@ -224,7 +224,7 @@ impl SimWorld {
         self.nodes[node_index].running.as_ref()
     }
 
-    pub(super) fn raft(&self, node_index: usize) -> Option<&Protocol> {
+    pub(super) fn protocol(&self, node_index: usize) -> Option<&Protocol> {
         Simulator::protocol(&self.nodes[node_index])
     }
 
@@ -405,18 +405,18 @@ impl SimWorld {
         let line = |node: &SimNode| match &node.running {
             None => format!("{}: not running", node.name),
             Some(running) => {
-                let raft = running.engine.raft();
+                let protocol = running.engine.protocol();
                 format!(
                     "{}: {}, leader={} last_index={} commit_index={} applicable={} \
                      applied_index={} term={}",
                     node.name,
-                    raft.role(),
-                    raft.leader().map_or("none".to_string(), |id| raft.name_of(id)),
-                    raft.log().last_index(),
-                    raft.commit_index(),
-                    raft.applicable(),
+                    protocol.role(),
+                    protocol.leader().map_or("none".to_string(), |id| protocol.name_of(id)),
+                    protocol.log().last_index(),
+                    protocol.commit_index(),
+                    protocol.applicable(),
                     running.engine.applied(),
-                    raft.term(),
+                    protocol.term(),
                 )
             }
         };

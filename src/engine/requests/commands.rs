@@ -189,9 +189,9 @@ impl<T> Commands<T> {
     }
 
     /// Marks the commands as accepted that are in the entries from the leader, starting at `from`.
-    pub(in crate::engine) fn on_appended(&mut self, raft: &Protocol, from: Index, now: Time) {
+    pub(in crate::engine) fn on_appended(&mut self, protocol: &Protocol, from: Index, now: Time) {
         let Some(own_session) = self.session.filter(|_| !self.commands.is_empty()) else { return };
-        for (index, entry) in raft.log().from(from) {
+        for (index, entry) in protocol.log().from(from) {
             if let Payload::Client(bytes) = &entry.payload
                 && let Some((session, seq)) = operation::session_and_seq(bytes)
                 && session == own_session
@@ -308,13 +308,13 @@ impl<T> Commands<T> {
     /// Sends only as much as there is room for in the `queue` to the leader.
     pub(super) fn send(
         &mut self,
-        raft: &mut Protocol,
+        protocol: &mut Protocol,
         session_age: Option<u64>,
         queue: ProposalQueue,
         now: Time,
     ) {
         if let Some(session) = self.session {
-            self.renew(raft, session, session_age, now);
+            self.renew(protocol, session, session_age, now);
         }
         if self.commands.is_empty() {
             assert!(self.own_deadlines.is_empty(), "a deadline belongs to no command");
@@ -323,30 +323,30 @@ impl<T> Commands<T> {
             return;
         }
         match self.session {
-            Some(session) => self.send_queued(raft, session, queue.room, now),
-            None => self.open(raft, now),
+            Some(session) => self.send_queued(protocol, session, queue.room, now),
+            None => self.open(protocol, now),
         }
         self.check_at = self.check_at.min(now.plus(self.retry_interval_us));
     }
 
-    fn open(&mut self, raft: &mut Protocol, now: Time) {
+    fn open(&mut self, protocol: &mut Protocol, now: Time) {
         if self.opening.is_due(now) {
             let retry = self.opening.state != RequestState::Queued;
             let operations = vec![operation::open(self.own)];
-            if raft.propose_all(Propose { retry, operations }) {
+            if protocol.propose_all(Propose { retry, operations }) {
                 self.opening.on_attempt(true, self.retry_interval_us, now);
             }
         }
     }
 
     /// Renews the session if it might expire, or if its floor must be raised.
-    fn renew(&mut self, raft: &mut Protocol, session: Index, age: Option<u64>, now: Time) {
+    fn renew(&mut self, protocol: &mut Protocol, session: Index, age: Option<u64>, now: Time) {
         let recently = self.renewed_at.is_some_and(|at| now.since(at) < self.retry_interval_us);
         self.must_renew |= age.is_some_and(|age| age > RENEW_AFTER);
         if self.must_renew && !recently {
             self.renewed_at = Some(now);
             let operations = vec![operation::renew(session, self.first_seq)];
-            self.must_renew = !raft.propose_all(Propose { retry: false, operations });
+            self.must_renew = !protocol.propose_all(Propose { retry: false, operations });
         }
     }
 
@@ -393,9 +393,15 @@ impl<T> Commands<T> {
 
     /// Sends the queued commands until the leader accepts no more. If this node is the leader, it
     /// appends new commands to its own log. Other commands are sent in batches.
-    fn send_queued(&mut self, raft: &mut Protocol, session: Index, mut room: QueueRoom, now: Time) {
-        let leads = raft.leads();
-        let forwards = !leads && raft.leader().is_some() && room.messages > 0;
+    fn send_queued(
+        &mut self,
+        protocol: &mut Protocol,
+        session: Index,
+        mut room: QueueRoom,
+        now: Time,
+    ) {
+        let leads = protocol.leads();
+        let forwards = !leads && protocol.leader().is_some() && room.messages > 0;
         let floor = self.first_seq;
         // The session accepts a limited number of sequence numbers above its floor.
         let end = self.next_seq().min(floor + SESSION_WINDOW);
@@ -412,7 +418,7 @@ impl<T> Commands<T> {
             };
             let is_draft = command.content.is_draft();
             let has_room = match leads {
-                true => raft.has_room(),
+                true => protocol.has_room(),
                 false => forwards && (!is_draft || self.encoded < MAX_FORWARDED),
             };
             if !has_room {
@@ -422,12 +428,12 @@ impl<T> Commands<T> {
             let bytes = command.content.encode(session, seq, floor);
             self.encoded += usize::from(is_draft);
             if leads && !retry {
-                let Ok(index) = raft.propose(bytes) else { break };
+                let Ok(index) = protocol.propose(bytes) else { break };
                 command.may_have_taken_effect = true;
                 self.accept(seq, index);
             } else {
                 if !batch.has_room(&bytes, retry)
-                    && !self.send_batch(raft, &mut batch, &mut room, now)
+                    && !self.send_batch(protocol, &mut batch, &mut room, now)
                 {
                     return;
                 }
@@ -435,7 +441,7 @@ impl<T> Commands<T> {
             }
             seq += 1;
         }
-        if self.send_batch(raft, &mut batch, &mut room, now) {
+        if self.send_batch(protocol, &mut batch, &mut room, now) {
             self.queued_from = self.queued_from.max(seq);
         }
     }
@@ -444,7 +450,7 @@ impl<T> Commands<T> {
     /// stay queued.
     fn send_batch(
         &mut self,
-        raft: &mut Protocol,
+        protocol: &mut Protocol,
         batch: &mut ProposalBatch,
         room: &mut QueueRoom,
         now: Time,
@@ -453,12 +459,12 @@ impl<T> Commands<T> {
         if operations.is_empty() {
             return true;
         }
-        let has_room = raft.leads() || room.take(size_bytes + MESSAGE_OVERHEAD_BYTES);
-        let next_index = raft.log().last_index().next();
-        if !has_room || !raft.propose_all(Propose { retry, operations }) {
+        let has_room = protocol.leads() || room.take(size_bytes + MESSAGE_OVERHEAD_BYTES);
+        let next_index = protocol.log().last_index().next();
+        if !has_room || !protocol.propose_all(Propose { retry, operations }) {
             self.queued_from = commands.first().map_or(self.queued_from, |(seq, _)| *seq);
             // If this node leads, its log may contain a part of the batch.
-            self.on_appended(raft, next_index, now);
+            self.on_appended(protocol, next_index, now);
             return false;
         }
         let retry_interval_us = self.retry_interval_us;
@@ -470,7 +476,7 @@ impl<T> Commands<T> {
                 command.content.delivery.on_attempt(true, retry_interval_us, arrives_at);
             }
         }
-        self.on_appended(raft, next_index, now);
+        self.on_appended(protocol, next_index, now);
         true
     }
 

@@ -156,14 +156,14 @@ impl<T> Queries<T> {
     }
 
     /// Sends a request for all queued queries, or repeats the last request if this is due.
-    pub(super) fn send(&mut self, raft: &mut Protocol, now: Time) {
+    pub(super) fn send(&mut self, protocol: &mut Protocol, now: Time) {
         let has_new = !self.queued.is_empty() && self.in_flight.len() < MAX_IN_FLIGHT;
         let is_late = self.retry_at().is_some_and(|at| at <= now);
         if !has_new && !is_late {
             return;
         }
         let id = self.last_read_id + 1;
-        let sent = raft.read(id);
+        let sent = protocol.read(id);
         if sent {
             self.last_read_id = id;
         }

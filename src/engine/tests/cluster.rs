@@ -153,8 +153,8 @@ impl Cluster {
         self.result(ticket).is_some()
     }
 
-    pub(super) fn raft_mut(&mut self, node: usize) -> &mut Protocol {
-        &mut self.nodes[node].raft
+    pub(super) fn protocol_mut(&mut self, node: usize) -> &mut Protocol {
+        &mut self.nodes[node].protocol
     }
 
     /// Sets the probability, in percent, that a datagram is lost. Duplicates and delays have the
@@ -189,7 +189,7 @@ impl Cluster {
     pub(super) fn committed(&self, node: usize) -> Vec<String> {
         let engine = &self.nodes[node];
         let (mut seen, mut ids) = (BTreeSet::new(), BTreeSet::new());
-        let log = engine.raft.log().from(Index(1));
+        let log = engine.protocol.log().from(Index(1));
         let mut values = Vec::new();
         for (_, entry) in log.take_while(|(index, _)| *index <= engine.applied()) {
             let Payload::Client(operation) = &entry.payload else { continue };
@@ -202,7 +202,7 @@ impl Cluster {
     }
 
     pub(super) fn value_at(&self, node: usize, index: u64) -> Option<String> {
-        value_of(self.raft(node).log().entry(Index(index))?)
+        value_of(self.protocol(node).log().entry(Index(index))?)
     }
 
     /// Processes the next event.

@@ -53,7 +53,7 @@ fn values_are_committed_after_a_path_starts_to_drop_long_datagrams() {
         cluster.wait_for_answers(4 * SECOND);
         commit_all_sizes(&mut cluster, leader, 2 * SECOND);
         cluster.run_for(SECOND);
-        assert!(cluster.raft(leader).leads(), "the leader must not change");
+        assert!(cluster.protocol(leader).leads(), "the leader must not change");
         let address = cluster.network.address((leader + 1) % 3).to_string();
         let is_named = |text: &&String| text.contains(&address) && text.contains("1200 bytes");
         let warned = cluster.network.warnings.iter().filter(is_named).count();
@@ -87,7 +87,7 @@ fn long_values_are_committed_with_a_secret() {
             let write = cluster.command(node, json!("x".repeat(220_000)));
             cluster.run_until(SECOND, |cluster| cluster.is_answered(write));
         }
-        assert!(cluster.raft(leader).leads());
+        assert!(cluster.protocol(leader).leads());
     }
 }
 
@@ -95,7 +95,7 @@ fn long_values_are_committed_with_a_secret() {
 fn a_hello_verifies_the_sender_of_the_next_message_in_its_datagram() {
     let (mut cluster, leader) = Cluster::with_leader(2, true, 1);
     cluster.run_for(SECOND);
-    let (follower, term, now) = (1 - leader, cluster.raft(leader).term(), cluster.now());
+    let (follower, term, now) = (1 - leader, cluster.protocol(leader).term(), cluster.now());
     cluster.restart(follower, true);
     let first_datagram = |engine: &mut Engine<u64>, now| {
         let mut output = EngineOutput::default();
@@ -113,5 +113,5 @@ fn a_hello_verifies_the_sender_of_the_next_message_in_its_datagram() {
     writer.begin(&reply.header, 1_200, Integrity::Checksum);
     assert!(writer.push(reply.parts.next().expect("a hello")) && writer.push(&encoded));
     cluster.nodes[follower].datagram(&mut writer.finish().to_vec(), now.plus(SECOND / 10));
-    assert_eq!(cluster.raft(follower).leader(), Some(cluster.raft(leader).me().node_id));
+    assert_eq!(cluster.protocol(follower).leader(), Some(cluster.protocol(leader).me().node_id));
 }

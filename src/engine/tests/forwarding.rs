@@ -24,13 +24,13 @@ fn with_forwarding_follower(is_remote: bool) -> (Cluster, usize, usize) {
 #[test]
 fn a_node_forwards_a_limited_number_of_commands_at_once() {
     let (mut cluster, leader, follower) = with_forwarding_follower(false);
-    let before = cluster.raft_mut(leader).log().last_index().0;
+    let before = cluster.protocol_mut(leader).log().last_index().0;
     (0..3).for_each(|node| cluster.network.links.cut(leader, node));
     cluster.request_together(follower, (0..20_000).map(|number| json!(number)));
     // A command that times out before it was sent makes no room for another one.
     let unsent = cluster.request(follower, Request::from(0).within(Duration::from_millis(5)));
     cluster.run_for(20 * MILLISECOND);
-    assert_eq!(cluster.raft_mut(leader).log().last_index().0 - before, 16_384);
+    assert_eq!(cluster.protocol_mut(leader).log().last_index().0 - before, 16_384);
     cluster.heal();
     cluster.wait_for_answers(SECOND);
     assert!((0..unsent).all(|ticket| cluster.answer(ticket).is_ok()));
@@ -39,7 +39,7 @@ fn a_node_forwards_a_limited_number_of_commands_at_once() {
 /// Sends commands that the leader drops. Returns the ticket of the first one.
 fn drop_commands(cluster: &mut Cluster, leader: usize, follower: usize, count: usize) -> u64 {
     let pause = |cluster: &mut Cluster, pauses| {
-        cluster.raft_mut(leader).leader_state_mut().expect("it leads").pause_proposals(pauses);
+        cluster.protocol_mut(leader).leader_state_mut().expect("it leads").pause_proposals(pauses);
     };
     pause(cluster, true);
     let ticket = cluster.sent_requests();

@@ -91,7 +91,7 @@ impl Cluster {
             let now = self.now;
             let ended = self.network.lookups.extract_if(.., |lookup| lookup.ends_at <= now);
             for Lookup { node, name, found, .. } in ended.collect::<Vec<_>>() {
-                self.nodes[node].raft.resolved(&name, found);
+                self.nodes[node].protocol.resolved(&name, found);
                 self.flush(node);
             }
             (0..self.nodes.len()).for_each(|node| self.check_catch_up(node));
@@ -100,17 +100,17 @@ impl Cluster {
 
     /// Returns whether a node uses a current address of another one.
     fn reaches(&self, from: usize, to: usize) -> bool {
-        let mut peers = self.raft(from).peers().iter();
-        let peer = peers.find(|peer| peer.verified == Some(self.raft(to).me()));
+        let mut peers = self.protocol(from).peers().iter();
+        let peer = peers.find(|peer| peer.verified == Some(self.protocol(to).me()));
         peer.and_then(|peer| peer.address).is_some_and(|at| self.network.has_address(to, at))
     }
 
     /// Checks that a node catches up soon while it and the leader reach each other.
     fn check_catch_up(&mut self, node: usize) {
         let is_connected = |other: &usize| self.reaches(node, *other) && self.reaches(*other, node);
-        let commit_index = self.raft(node).commit_index();
+        let commit_index = self.protocol(node).commit_index();
         let open = self.network.goals[node].filter(|(index, _)| commit_index < *index);
-        let next = |leader| (self.raft(leader).commit_index(), self.now + 3 * SECOND);
+        let next = |leader| (self.protocol(leader).commit_index(), self.now + 3 * SECOND);
         let goal = self.leader().filter(is_connected).map(|leader| open.unwrap_or(next(leader)));
         assert!(goal.is_none_or(|(_, due_at)| self.now < due_at), "node{node} misses {goal:?}");
         self.network.goals[node] = goal;

@@ -14,9 +14,9 @@ const MIB: u64 = 1 << 20;
 /// that the follower wants to store, and the id of the snapshot.
 fn send_snapshot(cluster: &mut Cluster, leader: usize, index: u64) -> (Vec<u64>, SnapshotMeta) {
     let (follower, now) = ((leader + 1) % 3, cluster.now());
-    let raft = cluster.raft(leader);
-    let (term, from, to) = (raft.term(), raft.me(), cluster.raft(follower).me());
-    let cluster_id = raft.hard_state().cluster.expect("the cluster was bootstrapped");
+    let protocol = cluster.protocol(leader);
+    let (term, from, to) = (protocol.term(), protocol.me(), cluster.protocol(follower).me());
+    let cluster_id = protocol.hard_state().cluster.expect("the cluster was bootstrapped");
     let id = SnapshotMeta { index: Index(index), term, length: 50 * MIB, checksum: 0 };
     let data = Bytes::from(vec![7; MIB as usize]);
     let engine = &mut cluster.nodes[follower];
@@ -26,7 +26,8 @@ fn send_snapshot(cluster: &mut Cluster, leader: usize, index: u64) -> (Vec<u64>,
         let (seq, offset) = (100 * index + number, number * MIB);
         let chunk = InstallSnapshot { term, seq, id, offset, data: data.clone().into() };
         let message = Message::Raft(RaftMessage::InstallSnapshot(chunk));
-        let result = engine.raft.receive(Envelope { cluster: cluster_id, from, to, message }, now);
+        let result =
+            engine.protocol.receive(Envelope { cluster: cluster_id, from, to, message }, now);
         assert!(matches!(result, Ok(()) | Err(StepError::Full)), "{result:?}");
         let mut output = EngineOutput::default();
         engine.flush(&mut output, now);

@@ -72,7 +72,7 @@ fn the_syncs_of_the_log_reach_the_protocol() {
     mailbox.request_stop();
 
     let reason = event_loop.run(&mut poll);
-    assert!(event_loop.engine.raft().log_syncs() > 0);
+    assert!(event_loop.engine.protocol().log_syncs() > 0);
     event_loop.shut_down(reason);
     let _ = std::fs::remove_dir_all(&dir);
 }

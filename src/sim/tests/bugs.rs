@@ -49,7 +49,7 @@ impl SimWorld {
         let committed = self.history.committed();
         match (&mut self.env.bug, &mut self.nodes[node_index].running) {
             (Some(SimBug::Protocol(change)), Some(running)) => {
-                change(running.engine.raft_mut(), committed);
+                change(running.engine.protocol_mut(), committed);
             }
             (Some(SimBug::Output(change)), Some(_)) => change(output),
             _ => {}

@@ -158,57 +158,59 @@ fn with_cells_and_elections(simulation: Simulation) -> Simulation {
 fn raft_cases() -> Vec<Case> {
     vec![
         case(&checker::ELECTION_SAFETY, with_overlapping_elections, || {
-            SimBug::Protocol(|raft, _| raft.bug_counts_missing_votes())
+            SimBug::Protocol(|protocol, _| protocol.bug_counts_missing_votes())
         }),
         case(&log_safety::LEADER_APPEND_ONLY, on_slow_disks, || {
-            SimBug::Protocol(|raft, _| raft.bug_removes_leader_entry())
+            SimBug::Protocol(|protocol, _| protocol.bug_removes_leader_entry())
         }),
         case(&log_safety::LOG_MATCHING, on_slow_disks, || {
-            SimBug::Protocol(|raft, _| raft.bug_replaces_leader_entry())
+            SimBug::Protocol(|protocol, _| protocol.bug_replaces_leader_entry())
         }),
         case(&log_safety::STATE_MACHINE_SAFETY, with_elections, || {
-            SimBug::Protocol(|raft, committed| raft.bug_commits_unverified_entries(committed))
+            SimBug::Protocol(|protocol, committed| {
+                protocol.bug_commits_unverified_entries(committed)
+            })
         }),
         case(&log_safety::COMMIT_RULE, with_elections, || {
-            SimBug::Protocol(|raft, _| raft.bug_counts_copies_of_earlier_terms())
+            SimBug::Protocol(|protocol, _| protocol.bug_counts_copies_of_earlier_terms())
         }),
         case(&checker::liveness::ONE_VIEW, unchanged, || {
-            SimBug::Protocol(|raft, _| raft.bug_forgets_liveness())
+            SimBug::Protocol(|protocol, _| protocol.bug_forgets_liveness())
         }),
         case(&detector_checks::COMPLETE, unchanged, || {
-            SimBug::Protocol(|raft, _| {
-                raft.bug_in_detector(FailureDetector::bug_forgets_confirming_rounds)
+            SimBug::Protocol(|protocol, _| {
+                protocol.bug_in_detector(FailureDetector::bug_forgets_confirming_rounds)
             })
         }),
         case(&detector_checks::ACCURATE, with_crashes, || {
-            SimBug::Protocol(|raft, _| {
-                raft.bug_in_detector(FailureDetector::bug_forgets_steady_members)
+            SimBug::Protocol(|protocol, _| {
+                protocol.bug_in_detector(FailureDetector::bug_forgets_steady_members)
             })
         }),
         case(&checker::NEVER_BACK, with_elections, || {
-            SimBug::Protocol(|raft, _| raft.bug_decreases_term())
+            SimBug::Protocol(|protocol, _| protocol.bug_decreases_term())
         }),
         case(&checker::APPLY_DURABLE, on_slow_disks, || {
-            SimBug::Protocol(|raft, _| raft.bug_applies_before_it_is_durable())
+            SimBug::Protocol(|protocol, _| protocol.bug_applies_before_it_is_durable())
         }),
         case(&checker::PROGRESS, unchanged, || {
-            SimBug::Protocol(|raft, _| raft.bug_replicates_to_non_member(Time(1)))
+            SimBug::Protocol(|protocol, _| protocol.bug_replicates_to_non_member(Time(1)))
         }),
         case(&checker::ONE_CHANGE, unchanged, || {
-            SimBug::Protocol(|raft, _| raft.bug_replaces_voter_in_one_change(Time(1)))
+            SimBug::Protocol(|protocol, _| protocol.bug_replaces_voter_in_one_change(Time(1)))
         }),
         case(&checker::REQUESTS_ONCE, unchanged, || {
-            SimBug::Protocol(|raft, _| raft.bug_repeats_a_request(Time(1)))
+            SimBug::Protocol(|protocol, _| protocol.bug_repeats_a_request(Time(1)))
         }),
         case(&checker::NO_FAILURE, unchanged, || {
-            SimBug::Protocol(|raft, _| raft.bug_reports_false_violation())
+            SimBug::Protocol(|protocol, _| protocol.bug_reports_false_violation())
         }),
         case(&checker::BOUNDED, on_slow_disks, || {
-            SimBug::Protocol(|raft, _| raft.bug_keeps_all_awaiting_messages())
+            SimBug::Protocol(|protocol, _| protocol.bug_keeps_all_awaiting_messages())
         }),
         // A deposed leader continues to answer reads.
         case(&clients::REAL_TIME_ORDER, with_cells_and_elections, || {
-            SimBug::Protocol(|raft, _| raft.bug_confirms_reads_alone())
+            SimBug::Protocol(|protocol, _| protocol.bug_confirms_reads_alone())
         }),
         case(&durability::DURABLE_FIRST, on_slow_disks, || SimBug::WritesTooEarly),
         case(&disk::RECOVERED, with_crashes, || SimBug::SkipsSyncs),

@@ -39,7 +39,7 @@ fn logged_memberships(world: &SimWorld) -> Vec<Membership> {
         let uncommitted = indexes.zip(payloads).filter(|(index, _)| *index > end);
         memberships.extend(uncommitted.filter_map(|(_, payload)| membership_in(payload)).cloned());
         if let Some(running) = &node.running {
-            let log = running.engine.raft().log().from(end.next());
+            let log = running.engine.protocol().log().from(end.next());
             memberships.extend(log.filter_map(|(_, entry)| membership_in(&entry.payload)).cloned());
         }
     }
@@ -267,12 +267,12 @@ pub(in crate::sim) enum ClusterState {
 
 pub(in crate::sim) fn cluster_state(world: &SimWorld) -> ClusterState {
     let nodes: Vec<&Protocol> =
-        (0..world.nodes.len()).filter_map(|node_index| world.raft(node_index)).collect();
+        (0..world.nodes.len()).filter_map(|node_index| world.protocol(node_index)).collect();
     if nodes.len() + world.down.len() < world.nodes.len() {
         return ClusterState::Recovering;
     }
     let leaders: Vec<&&Protocol> =
-        nodes.iter().filter(|raft| raft.role() == Role::Leader).collect();
+        nodes.iter().filter(|protocol| protocol.role() == Role::Leader).collect();
     match leaders[..] {
         [leader] if is_settled(world, leader) => ClusterState::Settled,
         [] if world.down.is_empty() && is_stopped(world, &nodes) => ClusterState::Stopped,
@@ -287,34 +287,35 @@ fn is_settled(world: &SimWorld, leader: &Protocol) -> bool {
     leader.commit_index() == last
         && (0..world.nodes.len()).filter(|it| !world.down.contains(it)).all(|node_index| {
             let Some(running) = world.running(node_index) else { return false };
-            let raft = running.engine.raft();
+            let protocol = running.engine.protocol();
             let Some(member) = members.named(&world.nodes[node_index].name) else {
-                return is_passive(raft);
+                return is_passive(protocol);
             };
             member.role != MemberRole::PromotingLearner
-                && members.names(raft.me().node_id)
-                && raft.leader() == Some(leader.me().node_id)
-                && raft.commit_index() == last
-                && raft.log().last_index() == last
-                && raft.applicable() == last
+                && members.names(protocol.me().node_id)
+                && protocol.leader() == Some(leader.me().node_id)
+                && protocol.commit_index() == last
+                && protocol.log().last_index() == last
+                && protocol.applicable() == last
                 && running.engine.applied() == last
         })
 }
 
 /// Returns the index of the leader's latest membership, if there is a leader.
 pub(in crate::sim) fn leader_members_index(world: &SimWorld) -> Option<Index> {
-    Some(world.raft(world.leader()?)?.memberships().current_index())
+    Some(world.protocol(world.leader()?)?.memberships().current_index())
 }
 
 /// Returns whether a node can neither lead nor campaign. This is required of nodes that are not
 /// members: they wait to be added, were notified of their removal, or are learners.
-fn is_passive(raft: &Protocol) -> bool {
-    matches!(raft.role(), Role::Uninitialized | Role::Removed | Role::Learner)
+fn is_passive(protocol: &Protocol) -> bool {
+    matches!(protocol.role(), Role::Uninitialized | Role::Removed | Role::Learner)
 }
 
 /// Returns whether the cluster has stopped correctly because the voters have lost too many logs.
 fn is_stopped(world: &SimWorld, nodes: &[&Protocol]) -> bool {
-    let clusters: BTreeSet<_> = nodes.iter().filter_map(|raft| raft.hard_state().cluster).collect();
+    let clusters: BTreeSet<_> =
+        nodes.iter().filter_map(|protocol| protocol.hard_state().cluster).collect();
     let mut memberships = logged_memberships(world);
     if memberships.is_empty() {
         // A node can join and vote without the bootstrap record, and the others can then lose it.
@@ -328,12 +329,13 @@ fn is_stopped(world: &SimWorld, nodes: &[&Protocol]) -> bool {
     // If there are voters with a log, at least one must report that the majority is lost. Learners
     // need not report it. The report of a removed node does not count, because its membership is
     // outdated.
-    let is_voter = |raft: &&&Protocol| {
-        let me = raft.me().node_id;
-        raft.may_campaign() && memberships.iter().any(|members| members.is_voter(me))
+    let is_voter = |protocol: &&&Protocol| {
+        let me = protocol.me().node_id;
+        protocol.may_campaign() && memberships.iter().any(|members| members.is_voter(me))
     };
     let mut voters = nodes.iter().filter(is_voter).peekable();
-    let is_reported = voters.peek().is_none() || voters.any(|raft| raft.majority_lost().is_some());
+    let is_reported =
+        voters.peek().is_none() || voters.any(|protocol| protocol.majority_lost().is_some());
     // Every uninitialized node must report which nodes it waits for.
     let now =
         |node_index: usize| world.running(node_index).map(|running| running.clock.shows(world.now));
@@ -346,7 +348,7 @@ fn is_stopped(world: &SimWorld, nodes: &[&Protocol]) -> bool {
 
 /// Returns whether a node is a member according to the leader.
 pub(in crate::sim) fn is_member(world: &SimWorld, node_index: usize) -> bool {
-    let leader = world.leader().and_then(|leader| world.raft(leader));
+    let leader = world.leader().and_then(|leader| world.protocol(leader));
     let members = leader.and_then(|protocol| protocol.members());
     members.is_some_and(|members| members.named(&world.nodes[node_index].name).is_some())
 }

@@ -39,7 +39,7 @@ impl SimWorld {
         if self.running(node_index).is_some_and(|running| running.engine.may_stop(time)) {
             return self.stop(node_index);
         }
-        if self.raft(node_index).is_some_and(|raft| raft.obsolete_log().is_some()) {
+        if self.protocol(node_index).is_some_and(|protocol| protocol.obsolete_log().is_some()) {
             return self.replace_log(node_index);
         }
         self.restore_old_disk(node_index);
@@ -179,7 +179,7 @@ impl SimWorld {
     fn trace_engine_events(&mut self, node_index: usize, output: &mut EngineOutput<u64>) {
         let node = &self.nodes[node_index];
         if let Some(running) = node.running.as_ref().filter(|_| self.trace.is_enabled()) {
-            let me = Some(running.engine.raft().me().node_id);
+            let me = Some(running.engine.protocol().me().node_id);
             for record in &output.trace {
                 // The leader has already traced its own election.
                 if matches!(&record.event, TraceEvent::Leader(leader) if *leader == me) {
@@ -212,7 +212,8 @@ impl SimWorld {
                 let frame::Header { cluster, from, to, .. } = frame.header;
                 let envelope = Envelope { cluster, from, to, message };
                 let image = &self.disk_images[&node_id];
-                let result = self.history.check_outgoing(running.engine.raft(), image, &envelope);
+                let result =
+                    self.history.check_outgoing(running.engine.protocol(), image, &envelope);
                 if let Err(violation) = result {
                     return Err(self.violation(Some(node_index), violation));
                 }
