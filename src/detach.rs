@@ -143,12 +143,12 @@ pub(crate) fn write_export<F: FileSystem>(
 pub(crate) fn renew_ids<F: FileSystem>(
     files: &F,
     name: &str,
-    address: Option<&NodeAddress>,
+    address: &NodeAddress,
     ids: [u64; 2],
 ) -> Result<bool, Error> {
     storage::replace_export(files, name, |copy, state| {
-        let state = detach(state, name, address, ids).expect("an export contains a membership");
-        write_state(copy, name, state)
+        let state = detach(state, name, Some(address), ids);
+        write_state(copy, name, state.expect("an export contains a membership"))
     })
 }
 
@@ -340,9 +340,13 @@ mod tests {
         }
     }
 
+    fn address() -> NodeAddress {
+        ([127, 0, 0, 1], 5565).into()
+    }
+
     /// Starts like a node. Returns its cluster, and checks that the commands are complete.
     fn start(files: &SimFiles, ids: [u64; 2]) -> ClusterId {
-        renew_ids(files, "copy", None, ids).expect("the disk works");
+        renew_ids(files, "copy", &address(), ids).expect("the disk works");
         let saved = Wal::open(files.clone(), "copy", NodeId(4), |_| Ok(())).expect("a log").1.saved;
         let is_command = |(_, it): &(Index, &LogEntry)| matches!(it.payload, Payload::Client(_));
         assert_eq!(saved.log.from(Index(6)).filter(is_command).count(), 50);
@@ -364,7 +368,7 @@ mod tests {
             let operation = seed / seeds_per_operation;
             let (files, mut rng) = (export.copy(), Rng::new(seed));
             files.crash_at(files.operations() + operation);
-            let is_done = renew_ids(&files, "copy", None, [10, 11]).is_ok();
+            let is_done = renew_ids(&files, "copy", &address(), [10, 11]).is_ok();
             files.crash(&mut |choices| rng.between(0, choices - 1));
             let cluster = start(&files, [20, 21]);
             assert!(cluster == ClusterId(10) || cluster == ClusterId(20) && !is_done, "{cluster}");
@@ -389,7 +393,7 @@ mod tests {
         let before = contents();
         let used: usize = before.iter().flat_map(|(bytes, _)| bytes).map(Vec::len).sum();
         files.set_size_limit(Some(used as u64 + 10_000));
-        renew_ids(&files, "copy", None, [10, 11]).expect_err("the disk is full");
+        renew_ids(&files, "copy", &address(), [10, 11]).expect_err("the disk is full");
         assert!(contents() == before, "{:?}", files.list());
         files.set_size_limit(None);
         assert_eq!(start(&files, [20, 21]), ClusterId(20));
@@ -419,7 +423,7 @@ mod tests {
         let files = SimFiles::new();
         write_export(files.clone(), "copy", small_state()).expect("written");
         let before = files.list().expect("the disk works");
-        let error = renew_ids(&files, "other", None, [10, 11]).expect_err("another name");
+        let error = renew_ids(&files, "other", &address(), [10, 11]).expect_err("another name");
         assert!(error.to_string().contains(r#"not of "other""#), "{error}");
         assert_eq!(files.list().expect("the disk works"), before);
     }
@@ -432,7 +436,7 @@ mod tests {
         for operation in 0.. {
             let files = export.copy();
             files.crash_at(files.operations() + operation);
-            if renew_ids(&files, "copy", None, [10, 11]).is_ok() {
+            if renew_ids(&files, "copy", &address(), [10, 11]).is_ok() {
                 break;
             }
             files.restart();
@@ -473,7 +477,7 @@ mod tests {
             for operation in 0..9 {
                 let files = killed.copy();
                 files.crash_at(files.operations() + operation);
-                let _ = renew_ids(&files, "copy", None, [20, 21]);
+                let _ = renew_ids(&files, "copy", &address(), [20, 21]);
                 files.crash(&mut |choices| rng.between(0, choices - 1));
                 assert_ne!(start(&files, [30, 31]), ClusterId(1));
             }
@@ -492,10 +496,10 @@ mod tests {
             let (files, mut rng) = (killed.copy(), Rng::new(seed));
             files.sync_dir().expect("the disk works");
             files.crash_at(files.operations() + operation);
-            renew_ids(&files, "copy", None, [20, 21]).expect_err("the power fails");
+            renew_ids(&files, "copy", &address(), [20, 21]).expect_err("the power fails");
             files.crash(&mut |choices| rng.between(0, choices - 1));
             files.remove_durably("log-1");
-            let _ = renew_ids(&files, "copy", None, [30, 31]);
+            let _ = renew_ids(&files, "copy", &address(), [30, 31]);
             copy_again(&export, &files, false);
             assert_ne!(start(&files, [40, 41]), ClusterId(1));
         }

@@ -59,6 +59,14 @@ pub(crate) struct ValidatedConfig {
     pub(crate) bootstrap_by_majority: bool,
 }
 
+impl ValidatedConfig {
+    /// Returns the node with this name, or an error if there is none.
+    pub(crate) fn node(&self, name: &str) -> Result<&NodeSettings, Error> {
+        let node = self.nodes.iter().find(|node| node.name == name);
+        node.ok_or_else(|| Error::Failed { reason: format!("the config contains no node {name}") })
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SecretSource {
     /// The config contains the secret.

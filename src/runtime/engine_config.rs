@@ -26,9 +26,7 @@ pub(crate) fn engine_config(
         address: node.address.clone(),
         voter: node.voter,
     };
-    let own = settings.nodes.iter().find(|node| node.name == name).map(peer_config);
-    let own =
-        own.ok_or_else(|| Error::Failed { reason: format!("the config contains no node {name}") })?;
+    let own = peer_config(settings.node(name)?);
     let others = settings.nodes.iter().filter(|node| node.name != name).map(peer_config).collect();
     Ok(EngineConfig {
         protocol: ProtocolConfig {

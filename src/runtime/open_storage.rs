@@ -39,7 +39,7 @@ pub(super) fn open(
             Fields::default(),
         );
     }
-    let address = settings.nodes.iter().find(|node| node.name == name).map(|own| &own.address);
+    let address = &settings.node(name)?.address;
     if detach::renew_ids(&files, name, address, [random_nonzero()?, random_nonzero()?])? {
         let text = format_args!("created a new cluster from the export in {}", dir.display());
         program_log::write(Level::Info, name, text, Fields::default());

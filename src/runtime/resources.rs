@@ -48,9 +48,7 @@ pub(crate) fn open_resources(
     secrets: Option<Keyring>,
     poll: &Registry,
 ) -> Result<NodeResources, Error> {
-    let own = config.settings().nodes.iter().find(|node| node.name == name);
-    let own =
-        own.ok_or_else(|| Error::Failed { reason: format!("the config contains no node {name}") })?;
+    let own = config.settings().node(name)?;
     let io = |doing: String| move |source: io::Error| Error::Io { doing, source };
     let buffer_bytes = config.settings().socket_buffer_bytes;
     let bound_socket = match config.listen_address(name).or(own.address.socket_addr()) {
