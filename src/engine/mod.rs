@@ -346,9 +346,9 @@ impl<T> Engine<T> {
             }
             let has_new_input = self.process_ready(output, now);
             let has_new_leader = self.detect_leader_change();
-            let has_retries = self.requeue_late_commands(now);
+            let may_have_retries = self.requeue_late_commands(now);
             let has_more_work = self.apply(output, now) && self.has_more();
-            if !has_new_input && !has_new_leader && !has_retries && !has_more_work {
+            if !has_new_input && !has_new_leader && !may_have_retries && !has_more_work {
                 break;
             }
         }
@@ -391,7 +391,7 @@ impl<T> Engine<T> {
     }
 
     /// Queues the commands again that are missing in the log. `process_ready` must have searched
-    /// the new entries before. Returns whether another round is needed.
+    /// the new entries before. Returns whether it may have queued a command.
     fn requeue_late_commands(&mut self, now: Time) -> bool {
         if !self.requests.commands.is_check_due(now) {
             return false;

@@ -216,7 +216,7 @@ impl<T> PendingRequests<T> {
         now: Time,
     ) {
         self.queries.send(protocol, now);
-        self.commands.send(protocol, session_age, queue, now);
+        self.commands.send(protocol, session_age, queue.room, now);
         self.conf_changes.send(protocol, now);
     }
 

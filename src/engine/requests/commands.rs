@@ -6,6 +6,8 @@
 //! The replicated session applies each sequence number once, no matter how often it was sent
 //! (`rsm`).
 
+mod retry_timer;
+
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
@@ -22,6 +24,7 @@ use crate::raft::types::Payload;
 use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
 use crate::transport::fragment::{ProposalQueue, QueueRoom};
 
+use self::retry_timer::RetryTimer;
 use super::{Deadline, Delivery, PendingRequest, RequestState};
 
 /// Maximum number of commands in a message.
@@ -96,10 +99,7 @@ pub(in crate::engine) struct Commands<T> {
     highest_found: u64,
     /// When a command was last found in these entries.
     found_at: Time,
-    /// When to look for commands that must be sent again.
-    check_at: Time,
-    /// When the check became due that waits for messages from the leader.
-    check_due_at: Option<Time>,
+    retry_timer: RetryTimer,
 }
 
 impl<T> Commands<T> {
@@ -125,8 +125,7 @@ impl<T> Commands<T> {
             last_accepted: Index(0),
             highest_found: 0,
             found_at: Time(0),
-            check_at: Time(u64::MAX),
-            check_due_at: None,
+            retry_timer: RetryTimer::STOPPED,
         }
     }
 
@@ -305,12 +304,12 @@ impl<T> Commands<T> {
     }
 
     /// Sends everything that is due: requests to open or renew the session, and commands.
-    /// Sends only as much as there is room for in the `queue` to the leader.
+    /// `room` is the free space in the queue to the leader.
     pub(super) fn send(
         &mut self,
         protocol: &mut Protocol,
         session_age: Option<u64>,
-        queue: ProposalQueue,
+        room: QueueRoom,
         now: Time,
     ) {
         if let Some(session) = self.session {
@@ -319,14 +318,14 @@ impl<T> Commands<T> {
         if self.commands.is_empty() {
             assert!(self.own_deadlines.is_empty(), "a deadline belongs to no command");
             assert!(self.encoded == 0, "{} encoded commands are missing", self.encoded);
-            (self.check_at, self.check_due_at) = (Time(u64::MAX), None);
+            self.retry_timer = RetryTimer::STOPPED;
             return;
         }
         match self.session {
-            Some(session) => self.send_queued(protocol, session, queue.room, now),
+            Some(session) => self.send_queued(protocol, session, room, now),
             None => self.open(protocol, now),
         }
-        self.check_at = self.check_at.min(now.plus(self.retry_interval_us));
+        self.retry_timer.start(self.retry_interval_us, now);
     }
 
     fn open(&mut self, protocol: &mut Protocol, now: Time) {
@@ -352,7 +351,7 @@ impl<T> Commands<T> {
 
     /// Returns whether to call `requeue_late`.
     pub(in crate::engine) fn is_check_due(&self, now: Time) -> bool {
-        now >= self.check_at || self.check_due_at.is_some()
+        self.retry_timer.has_expired(now)
     }
 
     /// Queues the commands again that are due for a repetition. Commands in transit are not due:
@@ -360,22 +359,16 @@ impl<T> Commands<T> {
     /// - The time in the `queue` to the leader does not count as a delay.
     /// - While the leader's entries contain commands of this node, the later commands probably wait
     ///   in the leader's queue. Only the earlier ones are missing (compare RFC 6298, section 5.3).
-    /// - A long message from the leader may contain the commands. The check waits for the messages
-    ///   that were arriving when it became due. The oldest one started at `receiving_since`.
     ///
-    /// Returns whether it has checked the commands.
+    /// Returns `false` if the check has to wait for messages from the leader (`retry_timer`).
     pub(in crate::engine) fn requeue_late(
         &mut self,
         queue: ProposalQueue,
         receiving_since: Option<Time>,
         now: Time,
     ) -> bool {
-        if now >= self.check_at {
-            self.check_at = now.plus(self.retry_interval_us);
-            self.check_due_at.get_or_insert(now);
-        }
-        let have_arrived = |due_at: &mut Time| receiving_since.is_none_or(|since| since > *due_at);
-        let Some(due_at) = self.check_due_at.take_if(have_arrived) else { return false };
+        let due_at = self.retry_timer.take_expiry(self.retry_interval_us, receiving_since, now);
+        let Some(due_at) = due_at else { return false };
         let delivered_until = queue.oldest_at.map_or(due_at, |oldest_at| oldest_at.min(due_at));
         let has_progress =
             due_at.since(self.found_at) < self.retry_interval_us + queue.round_trip_us;
@@ -537,7 +530,7 @@ impl<T> Commands<T> {
 
     /// Returns when to look for commands that must be sent again.
     pub(super) fn next_attempt_at(&self) -> Option<Time> {
-        (!self.commands.is_empty()).then_some(self.check_at)
+        (!self.commands.is_empty()).then_some(self.retry_timer.deadline())
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = PendingCommand<T>> {
@@ -621,7 +614,7 @@ mod tests {
             let body = CommandBody::Encoded(Bytes::new());
             commands.push(PendingRequest::new((), deadline, CommandProgress { body, delivery }));
         }
-        commands.check_at = Time(1_000);
+        commands.retry_timer.start(100, Time(900));
         assert!(!commands.requeue_late(ProposalQueue::EMPTY, Some(Time(950)), Time(1_000)));
         assert!(commands.requeue_late(ProposalQueue::EMPTY, Some(Time(1_010)), Time(1_200)));
         let states = commands.commands.iter().flatten().map(|it| it.content.delivery.state);
