@@ -415,3 +415,14 @@ fn the_program_version_after_a_restore_in_place_is_that_of_the_backup() {
     cluster.node(0).start().expect("the node starts");
     assert_eq!(cluster.status_of(0).program_version, 0);
 }
+
+#[test]
+fn the_program_version_is_kept_if_a_node_restarts_with_its_own_log() {
+    let configure = |config: Config| config.program_version(2);
+    let cluster = ClusterBuilder::voters(2).durable().configure(configure).start();
+    until("version 2", || cluster.status_of(0).program_version == 2);
+    (0..2).for_each(|node_index| cluster.node(node_index).stop());
+    // Without a majority, no commit can set the version again.
+    cluster.node(0).start().expect("the node starts");
+    assert_eq!(cluster.status_of(0).program_version, 2);
+}
