@@ -26,8 +26,8 @@
 //!
 //! If the load fills the leader's link, or the member is far away, the rounds never become that
 //! short. The member is then promoted anyway if a majority needs no more votes than before, as with
-//! three voters instead of two. Each earlier majority remains one, so the promotion delays no
-//! commit, and the cluster survives one more failure.
+//! three voters instead of two. The other voters can still commit without it, and the cluster
+//! survives one more failure.
 //!
 //! The member keeps its vote when the number of voters becomes even again. It then increases the
 //! majority, so commits can wait for it after a failure. Safety does not depend on how far a new

@@ -82,8 +82,8 @@ impl Protocol {
 
     /// Returns the earliest time, from now on, at which a requested transfer may ask this voter.
     pub(super) fn earliest_transfer_at(&self, to: NodeId, now: Time) -> Time {
-        let until = self.handovers().and_then(|handovers| handovers.stall.has_rival_until(to));
-        until.map_or(now, |until| until.max(now))
+        let ends_at = self.handovers().and_then(|it| it.stall.other_request_ends_at(to));
+        ends_at.map_or(now, |ends_at| ends_at.max(now))
     }
 
     /// Returns the next leader, if this node is the leader: the one that a resignation has asked or

@@ -65,8 +65,8 @@ impl StallHandover {
         is_due
     }
 
-    /// Returns until when an election of this voter could compete with that of the asked one.
-    pub(super) fn has_rival_until(&self, voter: NodeId) -> Option<Time> {
+    /// If another voter than this one was asked, returns when its time for an election ends.
+    pub(super) fn other_request_ends_at(&self, voter: NodeId) -> Option<Time> {
         self.asked.filter(|(asked, _)| *asked != voter).map(|(_, until)| until)
     }
 

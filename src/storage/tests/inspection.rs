@@ -165,27 +165,31 @@ fn a_node_that_creates_files_during_the_inspection_is_not_called_damaged() {
     assert!(files.list().unwrap().len() > before, "the node has created no files");
 }
 
-/// The files of a running node. The function is called before a file is opened.
-struct BusyNode<'a, F>(&'a SimFiles, RefCell<F>);
+/// The files of a running node.
+struct BusyNode<'a, F> {
+    files: &'a SimFiles,
+    /// Is called with the name of each file before it is opened.
+    before_open: RefCell<F>,
+}
 
 impl<F: FnMut(&str) -> io::Result<()>> ReadFiles for BusyNode<'_, F> {
     type File = SimFile;
 
     fn list(&self) -> io::Result<Vec<String>> {
-        self.0.list()
+        self.files.list()
     }
 
     fn open(&self, name: &str) -> io::Result<SimFile> {
-        self.1.borrow_mut()(name)?;
-        self.0.open(name)
+        self.before_open.borrow_mut()(name)?;
+        self.files.open(name)
     }
 
     fn len(&self, file: &SimFile) -> io::Result<u64> {
-        self.0.len(file)
+        self.files.len(file)
     }
 
     fn describe(&self, name: &str) -> String {
-        self.0.describe(name)
+        self.files.describe(name)
     }
 }
 
@@ -203,7 +207,8 @@ fn a_log_can_be_read_although_the_node_keeps_starting_new_segments() {
         Ok(())
     };
     start_segment("log-1").unwrap();
-    let recovered = recovery::read_running(&BusyNode(&files, RefCell::new(start_segment)));
+    let node = BusyNode { files: &files, before_open: RefCell::new(start_segment) };
+    let recovered = recovery::read_running(&node);
     assert_eq!(recovered.unwrap().unwrap().saved.log.last_index(), Index(1));
     assert!(files.list().unwrap().len() > 3, "the node has started no segment");
 }
@@ -223,7 +228,8 @@ fn a_log_can_be_read_although_the_node_disturbs_two_attempts() {
         }
         Ok(())
     };
-    let recovered = recovery::read_running(&BusyNode(&files, RefCell::new(disturb)));
+    let node = BusyNode { files: &files, before_open: RefCell::new(disturb) };
+    let recovered = recovery::read_running(&node);
     assert_eq!(recovered.unwrap().unwrap().saved.log.last_index(), Index(2));
     assert!(files.content("log-1").is_none(), "the node has removed no segment");
 }
