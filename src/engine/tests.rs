@@ -10,6 +10,7 @@ mod moves;
 mod paths;
 mod slow_disk;
 mod slow_queries;
+mod slow_voter;
 mod uplink;
 
 use std::net::Ipv4Addr;

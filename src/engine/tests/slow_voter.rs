@@ -1,0 +1,168 @@
+//! The link to one of three voters carries less than the clients write.
+
+use serde_json::Value;
+
+use crate::client::Request;
+use crate::engine::Applier;
+use crate::entry::Entry;
+use crate::error::BoxError;
+use crate::ids::Time;
+use crate::protocol::trace::{TraceEvent, TraceRecord};
+use crate::rsm::ReplicatedState;
+use crate::sim::engine_cluster::{EngineCluster, Network};
+use crate::sim::harness::{MILLISECOND, SECOND};
+use crate::sim::network::Arrival;
+use crate::state_machine::StateMachine;
+
+const MIB: usize = 1 << 20;
+const COMMAND_BYTES: usize = MIB / 4;
+/// The clients write 16 MiB/s.
+const COMMAND_INTERVAL_US: u64 = SECOND / 64;
+const SLOW_BYTES_PER_SECOND: u64 = 2 * MIB as u64;
+/// The slow link drops datagrams that would wait longer than this.
+const MAX_WAIT_US: u64 = 50 * MILLISECOND;
+/// The entries that are kept for the slow voter, those since the last snapshot, and the uncommitted
+/// ones.
+const MAX_LOG_BYTES: usize = (64 + 64 + 32) * MIB;
+
+#[derive(Default)]
+struct SlowLink {
+    /// The node behind the slow link.
+    slow: Option<usize>,
+    /// When the slow link can send the next datagram.
+    free_at: u64,
+    failed: Option<usize>,
+    warnings: Vec<String>,
+}
+
+impl Network for SlowLink {
+    fn is_checked(&self) -> bool {
+        false
+    }
+
+    fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
+        if to == self.failed || Some(from) == self.failed {
+            return Vec::new();
+        }
+        let mut sent_at = now.0;
+        if to == self.slow {
+            if self.free_at > now.0 + MAX_WAIT_US {
+                return Vec::new();
+            }
+            sent_at = self.free_at.max(now.0) + bytes.len() as u64 * SECOND / SLOW_BYTES_PER_SECOND;
+            self.free_at = sent_at;
+        }
+        vec![Arrival { at: sent_at + MILLISECOND, bytes: bytes.to_vec() }]
+    }
+
+    fn on_trace(&mut self, record: TraceRecord) {
+        if let TraceEvent::Warning(text) = record.event {
+            self.warnings.push(text);
+        }
+    }
+}
+
+/// A state machine whose snapshots have this number of bytes.
+struct FixedSize(usize);
+
+impl StateMachine for FixedSize {
+    fn apply(&mut self, _: &Entry) -> Value {
+        Value::Null
+    }
+
+    fn query(&self, _: &Value) -> Value {
+        Value::Null
+    }
+
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(vec![0; self.0])
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+/// Three voters. The clients of the leader write eight times as much as the slow link carries.
+struct Load {
+    cluster: EngineCluster<SlowLink>,
+    leader: usize,
+    state_bytes: usize,
+}
+
+impl Load {
+    fn new(state_bytes: usize) -> Load {
+        let mut cluster = EngineCluster::new(3, 1, SlowLink::default());
+        for engine in &mut cluster.nodes {
+            let (own, machine) = (engine.protocol.me(), Box::new(FixedSize(state_bytes)));
+            let rsm = ReplicatedState::new("node", own, Some(machine), Vec::new());
+            engine.applier = Applier::here(rsm);
+        }
+        let leader = cluster.wait_for_leader(None);
+        cluster.run_for(SECOND);
+        cluster.network.slow = Some((leader + 1) % 3);
+        Load { cluster, leader, state_bytes }
+    }
+
+    fn log_bytes(&self) -> usize {
+        let log = self.cluster.protocol(self.leader).log();
+        log.from(log.base_index().next()).map(|(_, entry)| entry.size_bytes()).sum()
+    }
+
+    /// Sends a command, and checks the size of the leader's log. Returns the ticket.
+    fn write(&mut self) -> u64 {
+        let ticket = self.cluster.request(self.leader, Request::bytes(vec![0; COMMAND_BYTES]));
+        self.cluster.run_for(COMMAND_INTERVAL_US);
+        assert!(self.log_bytes() <= MAX_LOG_BYTES, "a log of {} MiB", self.log_bytes() / MIB);
+        ticket
+    }
+
+    /// Writes for 20 seconds, and checks that no commit waits for the slow voter. Returns the
+    /// number of snapshots that this voter has installed.
+    fn run(&mut self) -> usize {
+        let (slow, mut installed) = ((self.leader + 1) % 3, 0);
+        for _ in 0..20 * SECOND / COMMAND_INTERVAL_US {
+            let last_index = self.cluster.protocol(slow).log().last_index();
+            let ticket = self.write();
+            installed += usize::from(self.cluster.protocol(slow).log().base_index() > last_index);
+            if let Some(earlier) = ticket.checked_sub(64) {
+                self.cluster.answer(earlier).expect("a commit within a second");
+            }
+        }
+        installed
+    }
+
+    /// Checks that commits continue after a failure of the fast follower, as soon as the slow link
+    /// has carried a snapshot and the log.
+    fn fail_fast_follower(&mut self) {
+        self.cluster.network.failed = Some((self.leader + 2) % 3);
+        let last_index = self.cluster.protocol(self.leader).log().last_index();
+        let missing_bytes = (self.state_bytes + self.log_bytes()) as u64;
+        let deadline = self.cluster.now + missing_bytes * SECOND / SLOW_BYTES_PER_SECOND * 5 / 4;
+        while self.cluster.protocol(self.leader).commit_index() <= last_index {
+            assert!(self.cluster.now < deadline, "no new command is committed");
+            match self.cluster.open_requests() < 200 {
+                true => _ = self.write(),
+                false => self.cluster.run_for(COMMAND_INTERVAL_US),
+            }
+        }
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_voter_that_needs_one_snapshot_after_another_can_replace_a_failed_one() {
+    let mut load = Load::new(MIB);
+    assert!(load.run() >= 2);
+    load.fail_fast_follower();
+}
+
+/// The log stops growing after the failure, so the next transfer ends.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_voter_whose_snapshots_always_start_over_can_replace_a_failed_one() {
+    let mut load = Load::new(16 * MIB);
+    assert_eq!(load.run(), 0);
+    assert!(load.cluster.network.warnings.iter().any(|text| text.contains("starts over")));
+    load.fail_fast_follower();
+}
