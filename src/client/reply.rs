@@ -28,7 +28,8 @@ pub struct Reply {
     /// not have its result, and `value` is `Null`. This is possible only if the command was applied
     /// earlier: the result may no longer be stored, or a state machine with its own storage applied
     /// the command before the node was restarted
-    /// ([`StateMachine::applied`](crate::StateMachine::applied)).
+    /// ([`StateMachine::applied`](crate::StateMachine::applied)). A stored result is also not
+    /// available if its arrays and objects are nested more than 127 levels deep.
     pub value_kept: bool,
     /// For a [local query](crate::Request::local), how old the state may be: it contains
     /// everything that was committed this long ago. `None` if this is unknown, for example because

@@ -14,6 +14,7 @@ use super::value_cache::VALUE_COST_BYTES;
 use super::{ReplicatedState, ReplyLimits, SessionOutcome};
 use crate::client::Reply;
 use crate::encoding::command_buf::CommandBuf;
+use crate::encoding::json::MAX_DEPTH;
 use crate::entry::Entry;
 use crate::entry::Output;
 use crate::error::{BoxError, RequestError};
@@ -255,6 +256,59 @@ fn the_oldest_values_are_dropped_and_reported_as_not_kept() {
     let again = step(&mut rsm, 1, &with_id(1, 4, "a", 10));
     let reply = Reply::new(2, 1, None);
     assert_eq!(again, [SessionOutcome::Replied { session: Index(1), seq: 4, reply }]);
+}
+
+/// A state machine that replies to a number with arrays of that depth.
+struct NestingMachine;
+
+impl NestingMachine {
+    fn value(depth: usize) -> Value {
+        (0..depth).fold(Value::Null, |inner, _| Value::Array(vec![inner]))
+    }
+}
+
+impl StateMachine for NestingMachine {
+    fn apply(&mut self, entry: &Entry) -> Value {
+        NestingMachine::value(entry.parse().expect("a number"))
+    }
+
+    fn query(&self, _: &Value) -> Value {
+        Value::Null
+    }
+
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(Vec::new())
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+/// `serde_json` does not decode such a value, because this could overflow the stack.
+#[test]
+fn a_value_that_is_nested_too_deeply_is_reported_as_not_kept_by_all_nodes() {
+    for (depth, is_kept) in [(MAX_DEPTH, true), (MAX_DEPTH + 1, false)] {
+        let [mut own, mut other, mut restored] = [1, 3, 5].map(|number| {
+            let machine = Box::new(NestingMachine);
+            ReplicatedState::new("node", instance(number), Some(machine), Vec::new())
+        });
+        let value = NestingMachine::value(depth);
+        let expected = Reply::new(2, 1, is_kept.then(|| Output::Json(value.clone())));
+        let log = [open(1), with_id(1, 0, "a", depth), with_id(1, 1, "a", depth)];
+        let [_, first, repeated] = log.each_ref().map(|entry| step(&mut own, 1, entry));
+        assert_eq!(first, replied(1, 0, 2, 1, value));
+        let reply = expected.clone();
+        assert_eq!(repeated, [SessionOutcome::Replied { session: Index(1), seq: 1, reply }]);
+
+        log.iter().for_each(|entry| assert_eq!(step(&mut other, 1, entry), []));
+        let snapshot = own.snapshot().expect("a snapshot");
+        restored.restore_bytes(&snapshot, &mut Vec::new()).expect("a valid snapshot");
+        for rsm in [own, other, restored] {
+            assert_eq!(rsm.snapshot().expect("a snapshot"), snapshot);
+            assert_eq!(rsm.lookup("a").as_ref(), Ok(&expected));
+        }
+    }
 }
 
 #[test]

@@ -170,7 +170,8 @@ impl ValueCache {
         }
     }
 
-    /// Returns the value, or `None` if it was not kept.
+    /// Returns the value, or `None` if it was not kept. Also returns `None` for JSON that is nested
+    /// more deeply than `json::MAX_DEPTH`: without a limit, decoding could overflow the stack.
     pub fn output(&self, value: ValueRef) -> Option<Output> {
         if value == ValueRef::NULL {
             return Some(Output::Json(Value::Null));
