@@ -49,7 +49,8 @@ pub enum Health {
         unreachable: Vec<String>,
     },
     /// The node has contact with a majority, but nothing was committed for five seconds although
-    /// entries are waiting. The disks may be too slow or full, or long datagrams are lost.
+    /// entries are waiting. The disks may be too slow or full, or long datagrams are lost. The only
+    /// voter of a cluster can report this earlier, after it has stepped down because of its disk.
     Stuck,
     /// Requests are waiting, but the state machine has returned no result for five seconds. The
     /// node logs a warning with the name of a slow function.
@@ -150,6 +151,13 @@ impl Health {
         }
         let max_age = MAX_AGE.max(status.heartbeat * MAX_AGE_IN_HEARTBEATS);
         let is_recent = |age: Option<Duration>| age.is_some_and(|age| age < max_age);
+        let is_stalled_for = |limit| status.commit_stalled_for.is_some_and(|time| time >= limit);
+        // The only voter needs no other node for a majority. It steps down if its disk is stalled.
+        let voters = status.members.iter().filter(|member| member.is_voter());
+        let is_only_voter = status.is_voter() && voters.count() == 1;
+        if is_only_voter && status.role != Role::Leader && is_stalled_for(max_age) {
+            return Health::Stuck;
+        }
         if !is_recent(status.quorum_ago) {
             // After the loss of its log, the members can contain an earlier instance of the node.
             let others = status.members.iter().filter(|member| member.name != status.node);
@@ -158,7 +166,7 @@ impl Health {
                 unreachable: silent.map(|member| member.name.clone()).collect(),
             };
         }
-        if status.commit_stalled_for.is_some_and(|time| time >= STUCK_AFTER) {
+        if is_stalled_for(STUCK_AFTER) {
             return Health::Stuck;
         }
         let is_joining = status.members.iter().any(|member| {
@@ -244,6 +252,26 @@ mod tests {
             lag_entries: None,
             round_trip: None,
         }
+    }
+
+    /// The only voter has stepped down because its disk is full. Its state then gets old, and a few
+    /// milliseconds later its last contact with a majority.
+    #[test]
+    fn the_only_voter_is_stuck_if_it_cannot_write_its_log() {
+        let ms = |millis| Some(Duration::from_millis(millis));
+        let mut status = Status::uninitialized("node1", &[]);
+        (status.role, status.node_id, status.members) = (Role::Follower, 1, vec![voter(1)]);
+        (status.state_age, status.commit_stalled_for) = (ms(2_000), ms(3_500));
+        for quorum_ago in [ms(1_990), ms(2_000)] {
+            status.quorum_ago = quorum_ago;
+            assert_eq!(status.health(), Health::Stuck);
+        }
+        status.members.push(MemberStatus { heard_ago: None, ..voter(2) });
+        assert_eq!(status.health().to_string(), "no quorum: no contact with node2");
+        status.members[1].role = MemberRole::Learner;
+        assert_eq!(status.health(), Health::Stuck);
+        (status.role, status.quorum_ago, status.state_age) = (Role::Leader, ms(0), ms(0));
+        assert_eq!(status.health(), Health::Ready, "a slow disk has five seconds");
     }
 
     /// An operator restarts nodes if the cluster can lose another voter.

@@ -257,3 +257,25 @@ fn a_follower_is_ready_between_the_heartbeats_of_a_slower_leader() -> Result<(),
     assert!(status.has_rejoined());
     Ok(())
 }
+
+/// Found by a review: the node reported "catching up: 0 entries to apply", and then "no quorum".
+#[cfg(target_os = "linux")]
+#[test]
+fn the_only_voter_is_stuck_while_its_disk_is_full() -> Result<(), BoxError> {
+    use crate::common::{skipped::skipped, small_disk::SmallDisk, temp_dir::TempDir};
+
+    let folder = TempDir::new();
+    // This is enough for one segment of the log, but not for two.
+    let disk = SmallDisk::new(&folder.path().join("disk"), 24);
+    let Ok(disk) = disk.inspect_err(|why| skipped(why)) else { return Ok(()) };
+    let config = Config::new([("node0", address())])?;
+    let node = start_node(&config.with(json!({ "data_dir": disk.outside_path() }))?, "node0");
+    let health = || node.check_committed_entry().health();
+    until("a ready node", || health().is_ready());
+    let _pending: Vec<_> = (0..40).map(|_| node.client_request("x".repeat(500_000))).collect();
+    let problem = until_some("a problem", || Some(health()).filter(|it| !it.is_ready()));
+    assert_eq!(problem, Health::Stuck);
+    disk.resize(200);
+    until("the node to recover", || health().is_ready());
+    Ok(())
+}
