@@ -6,6 +6,7 @@
 //! The replicated session applies each sequence number once, no matter how often it was sent
 //! (`rsm`).
 
+mod forward_window;
 mod retry_timer;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -24,14 +25,12 @@ use crate::raft::types::Payload;
 use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
 use crate::transport::fragment::{ProposalQueue, QueueRoom};
 
+use self::forward_window::ForwardWindow;
 use self::retry_timer::RetryTimer;
 use super::{Deadline, Delivery, PendingRequest, RequestState};
 
 /// Maximum number of commands in a message.
 const MAX_BATCH_LEN: usize = 4096;
-/// A node forwards no new commands to the leader while this many are unanswered. With more of them,
-/// the replies to heartbeats wait too long in the leader's socket buffer, so that it steps down.
-const MAX_FORWARDED: usize = 16_384;
 /// Additional time before a command is sent again, in microseconds per byte. A long command takes
 /// longer to reach the leader and to return in the log. Lost fragments are repeated separately, and
 /// the same message is not sent again while it is in transit.
@@ -85,8 +84,7 @@ pub(in crate::engine) struct Commands<T> {
     /// ended.
     commands: VecDeque<Option<PendingCommand<T>>>,
     first_seq: u64,
-    /// Number of pending commands that are encoded. A command is encoded when it is first sent.
-    encoded: usize,
+    forward_window: ForwardWindow,
     /// No command with a lower sequence number is `Queued`.
     queued_from: u64,
     /// No command with a lower sequence number has the default timeout.
@@ -118,7 +116,7 @@ impl<T> Commands<T> {
             renewed_at: None,
             commands: VecDeque::new(),
             first_seq: 1,
-            encoded: 0,
+            forward_window: ForwardWindow::default(),
             queued_from: 1,
             default_from: 1,
             own_deadlines: BTreeSet::new(),
@@ -157,7 +155,7 @@ impl<T> Commands<T> {
     #[inline(always)] // callers then copy only the fields that they need
     fn take(&mut self, seq: u64) -> Option<PendingCommand<T>> {
         let command = self.slot(seq)?.take()?;
-        self.encoded -= usize::from(!command.content.is_draft());
+        self.forward_window.on_ended(seq);
         if !self.has_default_timeout(&command) {
             let had_deadline = self.own_deadlines.remove(&(command.deadline.at, seq));
             assert!(had_deadline, "command {seq} would never have expired");
@@ -268,7 +266,7 @@ impl<T> Commands<T> {
         // Do not reuse sequence numbers of the old session.
         let next_seq = self.next_seq();
         (self.first_seq, self.queued_from, self.default_from) = (next_seq, next_seq, next_seq);
-        self.encoded = 0;
+        self.forward_window = ForwardWindow::default();
         self.own_deadlines.clear();
         for command in std::mem::take(&mut self.commands).into_iter().flatten() {
             match command.content.body {
@@ -317,7 +315,7 @@ impl<T> Commands<T> {
         }
         if self.commands.is_empty() {
             assert!(self.own_deadlines.is_empty(), "a deadline belongs to no command");
-            assert!(self.encoded == 0, "{} encoded commands are missing", self.encoded);
+            assert!(self.forward_window.is_empty(), "a forwarded command is missing");
             self.retry_timer = RetryTimer::STOPPED;
             return;
         }
@@ -397,7 +395,11 @@ impl<T> Commands<T> {
         let forwards = !leads && protocol.leader().is_some() && room.messages > 0;
         let floor = self.first_seq;
         // The session accepts a limited number of sequence numbers above its floor.
-        let end = self.next_seq().min(floor + SESSION_WINDOW);
+        let mut end = self.next_seq().min(floor + SESSION_WINDOW);
+        if forwards {
+            let is_pending = |seq| self.commands[(seq - floor) as usize].is_some();
+            end = self.forward_window.extend(floor, end, is_pending);
+        }
         let mut batch = ProposalBatch::default();
         let mut seq = self.queued_from;
         while seq < end {
@@ -409,17 +411,12 @@ impl<T> Commands<T> {
                 seq += 1;
                 continue;
             };
-            let is_draft = command.content.is_draft();
-            let has_room = match leads {
-                true => protocol.has_room(),
-                false => forwards && (!is_draft || self.encoded < MAX_FORWARDED),
-            };
+            let has_room = if leads { protocol.has_room() } else { forwards };
             if !has_room {
                 break;
             }
             let retry = command.may_have_taken_effect;
             let bytes = command.content.encode(session, seq, floor);
-            self.encoded += usize::from(is_draft);
             if leads && !retry {
                 let Ok(index) = protocol.propose(bytes) else { break };
                 command.may_have_taken_effect = true;
@@ -538,7 +535,7 @@ impl<T> Commands<T> {
         // their sequence numbers.
         self.first_seq = self.next_seq();
         (self.queued_from, self.default_from) = (self.first_seq, self.first_seq);
-        self.encoded = 0;
+        self.forward_window = ForwardWindow::default();
         self.own_deadlines.clear();
         self.commands.drain(..).flatten()
     }

@@ -36,6 +36,27 @@ fn a_node_forwards_a_limited_number_of_commands_at_once() {
     assert!((0..unsent).all(|ticket| cluster.answer(ticket).is_ok()));
 }
 
+/// Found by a review: the limit did not apply to commands that the node had appended itself.
+#[test]
+fn a_former_leader_forwards_a_limited_number_of_commands_at_once() {
+    let (mut cluster, old) = Cluster::with_leader(3, false, 12);
+    cluster.command(old, json!("first"));
+    cluster.run_for(SECOND);
+    cluster.isolate(old);
+    cluster.request_together(old, (0..20_000).map(|number| json!(number)));
+    let new = cluster.wait_for_leader(Some(old));
+    let before = cluster.protocol(new).log().last_index();
+    assert!(cluster.protocol(old).log().last_index().0 > 20_000);
+    cluster.heal();
+    cluster.run_until(SECOND, |cluster| cluster.protocol(new).log().last_index() > before);
+    (0..3).for_each(|node| cluster.network.links.cut(new, node));
+    cluster.run_for(20 * MILLISECOND);
+    assert_eq!(cluster.protocol(new).log().last_index().0 - before.0, 16_384);
+    cluster.heal();
+    cluster.wait_for_answers(SECOND);
+    assert!((0..=20_000).all(|ticket| cluster.answer(ticket).is_ok()));
+}
+
 /// Sends commands that the leader drops. Returns the ticket of the first one.
 fn drop_commands(cluster: &mut Cluster, leader: usize, follower: usize, count: usize) -> u64 {
     let pause = |cluster: &mut Cluster, pauses| {

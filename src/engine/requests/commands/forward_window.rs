@@ -1,0 +1,44 @@
+//! Limits the commands that a node forwards to the leader at the same time.
+//!
+//! Only the oldest pending commands may be forwarded, whether they were sent before or not. So the
+//! limit also applies to the commands that a former leader had appended to its own log.
+
+/// Maximum number of pending commands in the window. With more of them, the replies to heartbeats
+/// wait too long in the leader's socket buffer, so that it steps down.
+const MAX_FORWARDED: usize = 16_384;
+
+/// The sequence numbers of the commands that may be forwarded.
+#[derive(Debug, Default)]
+pub(super) struct ForwardWindow {
+    /// The first sequence number after the window.
+    end: u64,
+    /// Number of pending commands before `end`.
+    pending: usize,
+}
+
+impl ForwardWindow {
+    /// Adds commands until the window is full or ends at `limit`, and returns its end. No command
+    /// before `floor` is pending.
+    pub(super) fn extend(
+        &mut self,
+        floor: u64,
+        limit: u64,
+        is_pending: impl Fn(u64) -> bool,
+    ) -> u64 {
+        self.end = self.end.max(floor);
+        while self.end < limit && self.pending < MAX_FORWARDED {
+            self.pending += usize::from(is_pending(self.end));
+            self.end += 1;
+        }
+        self.end
+    }
+
+    /// Records that a command has ended.
+    pub(super) fn on_ended(&mut self, seq: u64) {
+        self.pending -= usize::from(seq < self.end);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending == 0
+    }
+}
