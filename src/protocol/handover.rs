@@ -23,8 +23,8 @@ use super::Protocol;
 
 /// The handovers that a leader has started. Two voters that are asked at the same time could split
 /// the votes. A resignation therefore continues a requested transfer, and delays a later one. Both
-/// end the handover for a stalled state machine. A requested transfer also waits if that handover
-/// has just asked another voter.
+/// end the handover for a stalled state machine. If that handover has just asked a voter, a
+/// resignation asks the same one, and a requested transfer to another voter waits.
 #[derive(Clone, Debug)]
 pub(super) struct Handovers {
     /// The next leader, if a client has requested a leadership transfer.
@@ -82,16 +82,17 @@ impl Protocol {
 
     /// Returns the earliest time, from now on, at which a requested transfer may ask this voter.
     pub(super) fn earliest_transfer_at(&self, to: NodeId, now: Time) -> Time {
-        let ends_at = self.handovers().and_then(|it| it.stall.other_request_ends_at(to));
-        ends_at.map_or(now, |ends_at| ends_at.max(now))
+        let request = self.handovers().and_then(|it| it.stall.open_request(now));
+        request.filter(|(asked, _)| *asked != to).map_or(now, |(_, ends_at)| ends_at)
     }
 
-    /// Returns the next leader, if this node is the leader: the one that a resignation has asked or
-    /// a client has requested, or else the best voter.
+    /// Returns the next leader, if this node is the leader: the one that it has already asked, the
+    /// one that a client has requested, or else the best voter.
     pub(super) fn successor(&self, now: Time) -> Option<NodeId> {
-        let Handovers { requested, resignation, .. } = self.handovers()?;
-        let chosen = resignation.and_then(|resignation| resignation.asked_voter()).or(*requested);
-        chosen.or_else(|| self.best_voter(|_| true, now))
+        let Handovers { requested, resignation, stall } = self.handovers()?;
+        let asked = resignation.and_then(|resignation| resignation.asked_voter());
+        let asked = asked.or(stall.open_request(now).map(|(voter, _)| voter));
+        asked.or(*requested).or_else(|| self.best_voter(|_| true, now))
     }
 
     /// Returns the voter with the longest log among the suitable ones that have recently replied.

@@ -58,16 +58,16 @@ impl StallHandover {
         now: Time,
     ) -> bool {
         self.is_in_progress = true;
-        let is_due = has_whole_log && self.asked.is_none_or(|(_, until)| now >= until);
+        let is_due = has_whole_log && self.open_request(now).is_none();
         if is_due {
             self.asked = Some((successor, now.plus(interval_us)));
         }
         is_due
     }
 
-    /// If another voter than this one was asked, returns when its time for an election ends.
-    pub(super) fn other_request_ends_at(&self, voter: NodeId) -> Option<Time> {
-        self.asked.filter(|(asked, _)| *asked != voter).map(|(_, until)| until)
+    /// Returns the voter that may be starting its election, and when its time for this ends.
+    pub(super) fn open_request(&self, now: Time) -> Option<(NodeId, Time)> {
+        self.asked.filter(|(_, until)| now < *until)
     }
 
     pub(super) fn end(&mut self) {

@@ -255,6 +255,32 @@ fn a_requested_transfer_to_the_voter_that_a_stalled_leader_has_asked_does_not_wa
     world.run_until(20 * MS, "the target to lead", |world| world.leaders() == [asked]);
 }
 
+/// Found by a review: the leader chose the best voter again, which is the other one in this test.
+#[test]
+fn a_leader_that_stops_asks_the_voter_that_it_has_just_asked_because_of_a_stall() {
+    for has_requested_transfer in [false, true] {
+        let (mut world, asked) = after_first_request_to_lead();
+        world.isolate(&[asked]);
+        assert_eq!(lose_requests_to_lead(&mut world, 50 * MS), [0; 0]);
+        world.network.restore_all_links();
+        if has_requested_transfer {
+            world.request_transfer(0, 3 - asked);
+        }
+        world.step(0, |protocol, now| protocol.resign(now));
+        assert_eq!(lose_requests_to_lead(&mut world, 5 * MS), [asked]);
+    }
+}
+
+#[test]
+fn a_leader_that_stops_does_not_ask_a_voter_that_has_failed_to_take_over() {
+    let (mut world, asked) = after_first_request_to_lead();
+    set_hanging(&mut world, 0, false);
+    world.crash(asked);
+    world.run_for(400 * MS);
+    world.step(0, |protocol, now| protocol.resign(now));
+    assert_eq!(lose_requests_to_lead(&mut world, 5 * MS), [3 - asked]);
+}
+
 #[test]
 fn a_stalled_leader_pauses_proposals_until_a_voter_has_its_whole_log() {
     let mut world = world(3, 0);
