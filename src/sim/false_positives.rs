@@ -103,7 +103,7 @@ impl FalsePositiveRun {
     ///
     /// # Panics
     ///
-    /// If there are no voters or too many nodes.
+    /// If there are no voters or too many nodes, or if the duration is longer than a year.
     pub fn run(self, duration: Duration) -> Result<FalsePositiveReport, Violation> {
         let simulation = Simulation::new(self.seed).voters(self.voters).learners(self.learners);
         let mut scenario = simulation.scenario;

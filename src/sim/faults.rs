@@ -9,7 +9,8 @@ use super::SimRng;
 /// The first fields apply to every datagram, step, write or batch. The fields after
 /// [`interval`](Faults::interval) are weights: about once per `interval`, the simulation injects
 /// one fault, and chooses it with a probability proportional to its weight. A weight of 0 disables
-/// the fault. All rates are in permille.
+/// the fault. All rates are in permille. A duration of more than a year ends the run with a
+/// [`Violation`](super::Violation).
 ///
 /// [`Faults::NONE`] injects no faults. [`Faults::of_seed`] selects a random combination, which is
 /// the default of a simulation.

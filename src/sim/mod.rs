@@ -149,6 +149,12 @@ pub const MAX_VOTERS: usize = 9;
 /// of the settings that it limits.
 pub const MAX_NODES: usize = 60;
 
+/// Maximum number of clients. A run with this many clients already takes very long.
+const MAX_CLIENTS: usize = 1_000;
+
+/// Minimum interval between ticks, as for `tick_ms` in a config.
+const MIN_TICK: Duration = Duration::from_millis(10);
+
 /// A panic during a run is reported as a violation of this property.
 const NO_PANIC: Property =
     Property { name: "No Panic", source: "design goal: no input makes a node panic" };
@@ -367,7 +373,15 @@ impl Simulation {
 
     /// Sets the interval between ticks ([`StateMachine::on_tick`](crate::StateMachine::on_tick)), or
     /// that there are none. By default, clusters with an even seed have ten ticks per second.
+    ///
+    /// # Panics
+    ///
+    /// If the interval is shorter than 10 ms or longer than a year.
     pub fn ticks(mut self, interval: Option<Duration>) -> Simulation {
+        assert!(
+            interval.is_none_or(|interval| interval >= MIN_TICK),
+            "the tick interval must be at least {MIN_TICK:?}; got {interval:?}"
+        );
         self.scenario.tick_us = interval.map(micros);
         self
     }
@@ -379,6 +393,10 @@ impl Simulation {
     }
 
     /// Sets the duration of the fault phase, in virtual time.
+    ///
+    /// # Panics
+    ///
+    /// If the duration is longer than a year.
     pub fn fault_phase(mut self, duration: Duration) -> Simulation {
         self.scenario.fault_phase_us = micros(duration);
         self
@@ -386,7 +404,15 @@ impl Simulation {
 
     /// Sets the number of clients. Each client sends one request at a time, or sometimes a batch of
     /// requests, to any node.
+    ///
+    /// # Panics
+    ///
+    /// If the number is above 1,000.
     pub fn clients(mut self, clients: usize) -> Simulation {
+        assert!(
+            clients <= MAX_CLIENTS,
+            "a simulation has at most {MAX_CLIENTS} clients; got {clients}"
+        );
         self.scenario.clients = clients;
         self
     }
@@ -422,13 +448,18 @@ impl Simulation {
         self
     }
 
-    /// Lets the clients also send queries, which `generate` returns. Call this after
-    /// [`state_machine`](Simulation::state_machine), because it has no effect without a state
-    /// machine of your own. See [`sim`](crate::sim) for an example.
+    /// Lets the clients also send queries, which `generate` returns. Without queries, a run
+    /// compares only the results of commands, and not the states. See [`sim`](crate::sim) for an
+    /// example.
+    ///
+    /// # Panics
+    ///
+    /// If [`state_machine`](Simulation::state_machine) has not been called before.
     pub fn queries(mut self, generate: impl Fn(&mut SimRng) -> Value + 'static) -> Simulation {
-        if let Load::Own { queries, .. } = &mut self.scenario.load {
-            *queries = Some(Arc::new(generate));
-        }
+        let Load::Own { queries, .. } = &mut self.scenario.load else {
+            panic!("call `state_machine` before `queries`");
+        };
+        *queries = Some(Arc::new(generate));
         self
     }
 

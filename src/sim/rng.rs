@@ -87,7 +87,10 @@ impl SimRng {
     }
 }
 
-/// Converts a duration to microseconds.
+/// Converts a duration to microseconds. Panics if it is longer than a year, so that sums of times
+/// cannot overflow.
 pub(super) fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+    const YEAR: Duration = Duration::from_secs(365 * 24 * 3_600);
+    assert!(duration <= YEAR, "a duration in a simulation is at most a year; got {duration:?}");
+    duration.as_micros() as u64
 }

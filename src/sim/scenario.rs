@@ -107,7 +107,7 @@ impl Scenario {
 
     /// Returns the number of nodes.
     pub(super) fn size(&self) -> usize {
-        self.voters + self.learners + self.spares
+        self.voters.saturating_add(self.learners).saturating_add(self.spares)
     }
 
     /// Returns the index of the first node that is not in the first config file.

@@ -1,9 +1,10 @@
 //! Tests of the simulator. They run many seeds, run the same seed twice, inject a bug for each
-//! property, and start a new cluster from the exported state of a member.
+//! property, start a new cluster from the exported state of a member, and pass invalid settings.
 
 mod bugs;
 mod cases;
 mod export;
 mod seeds;
+mod settings;
 
 pub(super) use self::bugs::{SimBug, change_messages};

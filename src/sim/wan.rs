@@ -109,7 +109,7 @@ impl WanRun {
     ///
     /// # Panics
     ///
-    /// If no leader is elected.
+    /// If no leader is elected, or if the duration is longer than a year.
     pub fn run(self, duration: Duration) -> WanReport {
         let network = WanNetwork {
             rng: SimRng::new(!self.seed),
