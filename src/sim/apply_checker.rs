@@ -368,13 +368,14 @@ pub(super) struct RecordingStateMachine {
 
 impl RecordingStateMachine {
     /// Restores the state from the storage, if the storage contains a state.
-    pub(super) fn open(mut self) -> Result<RecordingStateMachine, BoxError> {
+    pub(super) fn open(mut self) -> RecordingStateMachine {
         if let Some(storage) = self.storage.clone()
             && storage.lock().index > 0
         {
-            self.restore(&storage.lock().snapshot)?;
+            // An error is recorded as a violation, which ends the run at the next step.
+            let _ = self.restore(&storage.lock().snapshot);
         }
-        Ok(self)
+        self
     }
 
     fn apply_to_machine(&mut self, entry: &Entry) -> Value {

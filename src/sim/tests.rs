@@ -4,6 +4,7 @@
 mod bugs;
 mod cases;
 mod export;
+mod reports;
 mod seeds;
 mod settings;
 

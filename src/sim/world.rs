@@ -110,7 +110,7 @@ pub(super) struct Simulator {
     output: EngineOutput<u64>,
     /// Opens the datagrams that `check_datagram` inspects, with one sealer for each receiver.
     datagram_sealers: BTreeMap<NodeInstance, DatagramSealer>,
-    /// Node that executed the last step or job. A panic is attributed to it.
+    /// Node that executed the last start, step or job. A panic is attributed to it.
     stepping_node: Option<usize>,
     /// Bug that a test injects.
     #[cfg(test)]
@@ -241,7 +241,7 @@ impl SimWorld {
         self.nodes.iter().position(|node| self.disks[&node.node_id].incoming().is_some())
     }
 
-    /// Converts a panic to a violation, and attributes it to the node of the last step or job.
+    /// Converts a panic to a violation of the node that executed the last start, step or job.
     pub(super) fn panic_violation(&self, violation: PropertyViolation) -> Box<Violation> {
         self.violation(self.stepping_node, violation)
     }

@@ -28,6 +28,7 @@ impl SimWorld {
             "{} is running",
             self.nodes[node_index].name
         );
+        self.stepping_node = Some(node_index);
         let (boot_id, seed) = self.new_boot();
         let Some(saved) = self.recover(node_index)? else { return Ok(false) };
         let config_has_spares = self.newest_config_has_spares || members::has_grown(self);
@@ -80,7 +81,7 @@ impl SimWorld {
         let storage = self.scenario.persistent_machines.then_some(storage);
         let machine = make(&node);
         let recording = RecordingStateMachine { machine, apply_history, node, last: 0, storage };
-        Box::new(recording.open().expect("the state machine restores its own state"))
+        Box::new(recording.open())
     }
 
     fn engine_config(&self, node_index: usize) -> EngineConfig {
