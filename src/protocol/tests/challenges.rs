@@ -176,3 +176,17 @@ fn a_node_sends_no_hello_until_its_cluster_is_durable() {
     let senders: Vec<_> = world.sent.iter().flatten().map(|flight| flight.from).collect();
     assert!(senders.contains(&1) && !senders.contains(&0), "{senders:?}");
 }
+
+/// The transport stores fragments and answers probes only if it gets the address of their sender.
+#[test]
+fn only_a_verified_sender_in_the_own_cluster_has_an_address() {
+    let (world, _) = World::bootstrapped(Plan::voters(3));
+    let Envelope { cluster, from, to, .. } = world.envelope(1, 0, Message::Stopping);
+    let has_address =
+        |cluster, from, to| world.protocol(0).find_sender(cluster, from, to).address.is_some();
+    let other_boot = |it: NodeInstance| NodeInstance { boot_id: BootId(it.boot_id.0 ^ 1), ..it };
+    assert!(has_address(cluster, from, to));
+    assert!(!has_address(cluster, other_boot(from), to));
+    assert!(!has_address(cluster, from, other_boot(to)));
+    assert!(!has_address(ClusterId(cluster.0 ^ 1), from, to));
+}

@@ -4,10 +4,11 @@
 use super::world::{MS, Plan, World};
 use crate::ids::{Index, Term};
 use crate::membership::message::{Hello, MembershipHint};
-use crate::protocol::Protocol;
 use crate::protocol::message::Message;
+use crate::protocol::{Failure, Protocol};
 use crate::raft::StepError;
 use crate::raft::message::{AppendEntries, Heartbeat, RaftMessage};
+use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
 
 /// A cluster of three nodes, one of which receives forged messages.
@@ -182,4 +183,36 @@ fn a_forged_message_cannot_use_up_all_terms() {
         assert_eq!(trio.forge(trio.named, heartbeat(Term(term))), Err(StepError::Malformed));
     }
     assert!(trio.victim_follows_the_leader());
+}
+
+/// The state of a node that has seen a safety violation must not spread.
+#[test]
+fn a_stopped_node_sends_no_message_that_it_has_prepared() {
+    for awaits_write in [false, true] {
+        let Trio { mut world, leader, victim, .. } = Trio::new();
+        world.nodes[victim].holds_writes = awaits_write;
+        world.propose(leader, "x");
+        world.run_for(10 * MS);
+        world.sent = Some(Vec::new());
+        world.step(victim, |protocol, now| {
+            protocol.announce_stop(now);
+            protocol.fail(Failure::TermsExhausted);
+        });
+        while world.complete(victim) {}
+        assert_eq!(world.step(victim, |protocol, now| protocol.announce_stop(now)), Some(false));
+        world.run_for(1_000 * MS);
+        assert!(world.sent.iter().flatten().all(|flight| flight.from != victim));
+    }
+}
+
+#[test]
+fn a_stopped_node_starts_no_election_and_no_handover() {
+    let Trio { mut world, leader, victim, .. } = Trio::new();
+    for node_index in [leader, victim] {
+        world.step(node_index, |protocol, _| protocol.fail(Failure::TermsExhausted));
+    }
+    assert_eq!(world.step(leader, |protocol, now| protocol.resign(now)), Some(None));
+    world.run_for(1_000 * MS);
+    world.step(victim, |protocol, now| protocol.tick(now));
+    assert_eq!(world.role(victim), Some(Role::Follower));
 }

@@ -31,6 +31,7 @@ mod network;
 mod new_members;
 mod outdated_members;
 mod plan;
+mod planned_stops;
 mod proposals;
 mod reads;
 mod removal;

@@ -61,13 +61,13 @@ fn a_leader_that_runs_late_suspends_detection() {
 }
 
 /// A leader also suspends detection if most members fall silent at once, because its own connection
-/// is the likely cause.
+/// is the likely cause. Half of them are not enough.
 #[test]
 fn a_leader_that_loses_most_members_suspends_detection() {
     for most in [false, true] {
         let (mut world, leader) = all_up(Plan::voters(3).learners(4));
         let before = liveness_changes(&world, leader).len();
-        world.disconnect(leader, if most { &[3, 4, 5, 6] } else { &[3] });
+        world.disconnect(leader, if most { &[3, 4, 5, 6] } else { &[3, 4, 5] });
         world.run_for(TIMEOUT - 10 * MS);
         world.network.restore_all_links();
         world.disconnect(leader, &[3]);

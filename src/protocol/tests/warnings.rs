@@ -1,7 +1,9 @@
 //! Warnings of nodes that have no contact with a majority, or wait for a voter at the first start,
 //! warnings about settings, and the names in trace events.
 
+use super::plan::neighbor;
 use super::world::{MS, Plan, World};
+use crate::membership::peers::PeerConfig;
 use crate::protocol::trace::{TraceEvent, TraceLevel};
 use crate::raft::message::{PreVote, RaftMessage, RequestVoteReply};
 
@@ -159,4 +161,31 @@ fn the_warning_about_settings_is_repeated_after_they_were_correct() {
         let about_settings = warnings.iter().filter(|text| text.contains("cannot work together"));
         assert_eq!(about_settings.count(), expected, "{warnings:?}");
     }
+}
+
+/// Returns the differences that node a logs after its start with a changed config file.
+fn config_drift(change: fn(&mut Vec<PeerConfig>)) -> Vec<String> {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(1));
+    world.step(0, |protocol, _| change(&mut protocol.config.others));
+    world.run_for(30_000 * MS);
+    let differences = world.nodes[0].trace_events.iter().flat_map(|event| match event {
+        TraceEvent::ConfigDrift(differences) => differences.clone(),
+        _ => Vec::new(),
+    });
+    differences.collect()
+}
+
+#[test]
+fn each_difference_between_the_config_file_and_the_members_is_logged_once() {
+    let assert_logs = |change, expected: &str| {
+        let differences = config_drift(change);
+        assert!(matches!(&differences[..], [it] if it.contains(expected)), "{differences:?}");
+    };
+    assert_eq!(config_drift(|_| {}), [""; 0]);
+    assert_logs(|others| others[0].voter = false, "b is a voter: Request::remove_member(\"b\")");
+    assert_logs(|others| others[2].voter = true, "d is a learner: Request::add_member(\"d\"");
+    assert_logs(|others| others[0].address = others[1].address.clone(), "b is a member at");
+    assert_logs(|others| others.truncate(2), "is a member, but not in the file");
+    assert_logs(|others| others.push(neighbor(4, 5)), "Request::add_member(\"e\"");
+    assert_logs(|others| others.push(neighbor(4, 3)), "Request::add_learner(\"e\"");
 }
