@@ -515,7 +515,7 @@ fn continue_transfer(transfer: Transfer, leader: &LeaderView<'_>, now: Time) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::BootId;
+    use crate::ids::{BootId, ClusterId};
 
     /// Found by the simulator: the next leader had lost entries since it was asked to take over, so
     /// it could not be asked again. The deadline for this had passed but was kept, so the leader
@@ -538,5 +538,33 @@ mod tests {
         assert_eq!(deadline(&conf_changes), Some(VERIFICATION_TIMEOUT_US));
         conf_changes.waited_at = Time(VERIFICATION_TIMEOUT_US + 1);
         assert_eq!(deadline(&conf_changes), None);
+    }
+
+    #[test]
+    fn a_request_to_add_respects_the_limits_and_the_address_of_a_learner() {
+        let address = |number: usize| NodeAddress::from(([127, 0, 0, 1], number as u16));
+        let refusal = |voters: usize, count: usize, name: &str, port: usize| {
+            let member = |number: usize| Member {
+                name: number.to_string(),
+                address: address(number),
+                node_id: None,
+                role: match number {
+                    0 => MemberRole::Learner,
+                    1 => MemberRole::PromotingLearner,
+                    _ if number <= voters => MemberRole::Voter,
+                    _ => MemberRole::Learner,
+                },
+            };
+            let members = Membership::new(ClusterId(1), (0..count).map(member).collect());
+            match begin_adding(name, &address(port), true, &members) {
+                ConfChangeStep::End(result) => result.err(),
+                _ => None,
+            }
+        };
+        assert_eq!(refusal(MAX_VOTERS - 1, 20, "0", 0), None);
+        assert_eq!(refusal(MAX_VOTERS, 20, "0", 0), Some(ConfChangeError::TooMany));
+        assert_eq!(refusal(3, 20, "0", 999), Some(ConfChangeError::AlreadyMember));
+        assert_eq!(refusal(3, MAX_MEMBERS - 1, "new", 999), None);
+        assert_eq!(refusal(3, MAX_MEMBERS, "new", 999), Some(ConfChangeError::TooMany));
     }
 }

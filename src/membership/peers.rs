@@ -81,6 +81,8 @@ mod challenges;
 mod host_names;
 mod replacement;
 mod table;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use super::plan::initial_disk;
 use super::world::{Flight, MS, Plan, World};
 use crate::checker::ClusterHistory;
-use crate::ids::Index;
+use crate::ids::{ClusterId, Index};
 use crate::protocol::message::Message;
+use crate::protocol::summarize_lost_log;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 
@@ -257,4 +259,79 @@ fn a_late_voter_can_vote_after_the_leader_has_crashed() {
     assert_eq!(world.role(0), Some(Role::Uninitialized));
     world.crash(leader);
     world.run_until(10_000 * MS, "a new leader", |world| !world.leaders().is_empty());
+}
+
+fn is_bootstrapped_after(world: &mut World, duration_us: u64) -> bool {
+    world.run_for(duration_us);
+    world.protocol(0).hard_state().cluster.is_some()
+}
+
+/// The config file of a names no other node, but b and c were added later and continue the cluster.
+#[test]
+fn a_node_that_lost_its_log_creates_no_cluster_while_another_voter_may_have_its_log() {
+    let mut world = World::new(Plan::voters(1).spares(2));
+    world.start_nodes(0..3);
+    world.run_until(1_000 * MS, "a leader", World::is_settled);
+    (1..3).for_each(|node_index| world.add(0, node_index, true));
+    world.nodes[0].lost_log = summarize_lost_log(&world.protocol(0).clone().into_saved());
+    (0..3).for_each(|node_index| world.erase_disk(node_index));
+    world.history = ClusterHistory::default();
+    world.start_nodes([0, 1]);
+    assert!(!is_bootstrapped_after(&mut world, 3_000 * MS), "c has not answered");
+    world.start(2);
+    assert!(is_bootstrapped_after(&mut world, 1_000 * MS));
+}
+
+#[test]
+fn half_of_the_voters_bootstrap_no_cluster() {
+    let mut world = World::new(Plan { by_majority: true, ..Plan::voters(4) });
+    world.start_nodes(0..2);
+    assert!(!is_bootstrapped_after(&mut world, 5_000 * MS));
+}
+
+/// Node b may have joined the cluster of c since its last answer.
+#[test]
+fn a_majority_must_answer_again_before_it_bootstraps_without_a_voter() {
+    let mut world = World::new(Plan { by_majority: true, ..Plan::voters(3) });
+    world.start_nodes(0..2);
+    world.run_for(1_900 * MS);
+    world.network.cut(1, 0);
+    assert!(!is_bootstrapped_after(&mut world, 2_000 * MS));
+    world.network.restore_all_links();
+    assert!(is_bootstrapped_after(&mut world, 1_000 * MS));
+}
+
+/// The messages of c arrive at a, but c receives no challenges any more.
+#[test]
+fn a_majority_bootstraps_without_a_voter_only_if_it_is_silent() {
+    let mut world = World::new(Plan { by_majority: true, ..Plan::voters(3) });
+    world.start_nodes([0, 2]);
+    world.run_for(100 * MS);
+    world.network.cut(0, 2);
+    world.run_for(1_500 * MS);
+    world.start(1);
+    assert!(!is_bootstrapped_after(&mut world, 5_000 * MS));
+    world.crash(2);
+    assert!(is_bootstrapped_after(&mut world, 3_000 * MS));
+}
+
+/// Nodes b and c belong to another cluster, and d has lost its log. If a has voted, then a, d and e
+/// may have elected a leader, even if d belongs to the other cluster now.
+#[test]
+fn a_voter_leaves_a_cluster_without_a_majority_only_if_it_never_had_a_leader() {
+    for (term, elsewhere, obsolete_logs, warnings) in [(0, 1..3, 1, 0), (1, 1..4, 0, 1)] {
+        let mut world = World::new(Plan::voters(5));
+        let voters: Vec<_> = world.nodes.iter().map(|node| node.node_id).collect();
+        world.disk_images.insert(voters[0], initial_disk(&voters, &[], term));
+        world.erase_disk(3);
+        for node_index in elsewhere {
+            let node_id = world.nodes[node_index].node_id;
+            world.disk_images.get_mut(&node_id).expect("a disk").hard.cluster = Some(ClusterId(78));
+        }
+        world.start_nodes(0..4);
+        world.run_for(3_000 * MS);
+        assert_eq!(world.obsolete_logs, obsolete_logs, "term {term}");
+        let is_hopeless = |text: &&str| text.contains("because b, c, d belong to another cluster");
+        assert_eq!(world.warnings(0).into_iter().filter(is_hopeless).count(), warnings);
+    }
 }

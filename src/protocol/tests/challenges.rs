@@ -3,7 +3,7 @@
 //! challenged.
 
 use super::world::{Flight, MS, Plan, World};
-use crate::ids::{BootId, ClusterId, NodeId, NodeInstance, Time};
+use crate::ids::{BootId, NodeId, Time};
 use crate::membership::message::Hello;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
@@ -93,12 +93,7 @@ fn unknown_senders_cause_no_messages_to_former_members() {
     world.run_for(60_000 * MS);
 
     world.sent = Some(Vec::new());
-    let from = NodeInstance { node_id: NodeId(77), boot_id: BootId(78) };
-    let hello = Hello { name: "stranger".to_string(), is_uninitialized: true, ..Hello::default() };
-    let message = Message::Hello(hello);
-    let envelope = Envelope { cluster: ClusterId(0), from, to: Envelope::ANYONE, message };
-    let result = world.step(leader, |protocol, now| protocol.receive(envelope, now));
-    assert_eq!(result, Some(Err(StepError::UnknownSender)));
+    assert_eq!(world.forge_claim(leader, "stranger", 1), Err(StepError::UnknownSender));
     world.run_for(5_000 * MS);
     let sent = world.sent.take().expect("messages were recorded");
     assert_eq!(sent.iter().filter(|flight| flight.to == former).count(), 0);
@@ -189,4 +184,58 @@ fn only_a_verified_sender_in_the_own_cluster_has_an_address() {
     assert!(!has_address(cluster, other_boot(from), to));
     assert!(!has_address(cluster, from, other_boot(to)));
     assert!(!has_address(ClusterId(cluster.0 ^ 1), from, to));
+}
+
+#[test]
+fn invalid_hellos_are_rejected() {
+    let mut world = World::with_spares(0);
+    let mut receive = |is_uninitialized, change: fn(&mut Envelope)| {
+        let hello = Hello { name: "b".to_string(), is_uninitialized, ..Hello::default() };
+        let mut envelope = world.envelope(1, 0, Message::Hello(hello));
+        change(&mut envelope);
+        world.step(0, |protocol, now| protocol.receive(envelope, now)).expect("a runs")
+    };
+    assert_eq!(receive(false, |_| ()), Ok(()));
+    assert_eq!(receive(true, |_| ()), Err(StepError::Malformed), "it names a cluster");
+    assert_eq!(receive(false, |it| it.from.node_id = NodeId(0)), Err(StepError::Malformed));
+    assert_eq!(receive(false, |it| it.from.boot_id = BootId(0)), Err(StepError::Malformed));
+    assert_eq!(receive(false, |it| it.to.boot_id = BootId(7)), Err(StepError::WrongInstance));
+}
+
+/// Anybody can send a `Hello`, so a node must not send a challenge for each one.
+#[test]
+fn a_flood_of_hellos_causes_few_challenges() {
+    for (name, limit) in [("stranger", 1), ("b", 60)] {
+        let mut world = World::with_spares(0);
+        world.run_for(2_000 * MS);
+        let mut challenged = Vec::new();
+        for number in 1..=500 {
+            let _ = world.forge_claim(0, name, number);
+            challenged.extend(challenged_in(&mut world, 0, MS));
+        }
+        let count = challenged.iter().filter(|to| **to == 1).count();
+        assert!((1..=limit).contains(&count), "{count} challenges after messages from {name}");
+    }
+}
+
+#[test]
+fn a_node_stops_challenging_a_dead_peer_after_a_claim_or_an_inquiry() {
+    for name in ["stranger", "b"] {
+        let mut world = World::with_spares(0);
+        world.run_for(2_000 * MS);
+        world.crash(1);
+        let _ = world.forge_claim(0, name, 1);
+        assert!(challenged_in(&mut world, 0, 10_000 * MS).contains(&1));
+        assert_eq!(challenged_in(&mut world, 0, 3_000 * MS), [0; 0], "after {name}");
+    }
+}
+
+#[test]
+fn a_restarted_node_stops_challenging_when_its_peers_have_answered() {
+    let mut world = World::with_spares(0);
+    let late = world.envelope(0, 1, Message::Stopping);
+    world.restart(1);
+    world.run_for(2_000 * MS);
+    world.arrive(Flight { from: 0, to: 1, envelope: late });
+    assert_eq!(challenged_in(&mut world, 1, 3_000 * MS), [0], "a may lack the new boot id");
 }

@@ -1,5 +1,6 @@
 //! Configuration changes that clients request: cases that are hard to express in scripts.
 
+use super::plan::initial_disk;
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::{Index, Time};
 use crate::membership::message::{ConfChangeError, ConfChangeOutcome};
@@ -231,4 +232,27 @@ fn a_new_node_has_time_to_answer_after_the_request_had_to_wait() {
     drop_entries(&mut world, 2_500);
     assert_eq!(world.leaders(), [leader]);
     world.wait_until_done(leader);
+}
+
+/// Somebody starts c with the data directory of another cluster by mistake.
+#[test]
+fn a_node_of_another_cluster_does_not_replace_a_member() {
+    let mut world = World::with_spares(0);
+    let before = world.protocol(0).members().cloned();
+    world.erase_disk(2);
+    let node_id = world.nodes[2].node_id;
+    let mut disk = initial_disk(&[node_id], &[], 0);
+    disk.entries.clear();
+    world.disk_images.insert(node_id, disk);
+    world.start(2);
+    world.run_for(1_000 * MS);
+    assert!(world.protocol(0).peers.by_node_id(node_id).is_some());
+    assert_eq!(world.protocol(0).members().cloned(), before);
+}
+
+#[test]
+fn a_voter_can_be_removed_while_the_learners_are_down() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(2));
+    (3..5).for_each(|node_index| world.crash(node_index));
+    world.remove(leader, (leader + 1) % 3);
 }

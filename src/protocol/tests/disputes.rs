@@ -216,3 +216,36 @@ fn a_stopped_node_starts_no_election_and_no_handover() {
     world.step(victim, |protocol, now| protocol.tick(now));
     assert_eq!(world.role(victim), Some(Role::Follower));
 }
+
+/// Otherwise forged messages could keep a node from confirming a real violation.
+#[test]
+fn a_forged_message_does_not_cancel_an_open_dispute() {
+    let mut trio = Trio::new();
+    assert_eq!(trio.forge(trio.leader, contradiction(trio.term())), Err(StepError::Disputed));
+    assert_eq!(trio.forge(trio.named, heartbeat(trio.term())), Err(StepError::Disputed));
+    trio.world.run_for(100 * MS);
+    assert!(trio.world.protocol(trio.victim).failure().is_some());
+}
+
+#[test]
+fn a_real_second_leader_stops_a_node_in_a_later_term() {
+    let mut trio = Trio::new();
+    let term = trio.term();
+    trio.protocol_mut(trio.named).disputes.elected_in = term;
+    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed));
+    trio.forge(trio.leader, heartbeat(term.next())).expect("a new term");
+    trio.world.run_for(100 * MS);
+    assert!(trio.world.protocol(trio.victim).failure().is_some());
+}
+
+/// The answer of a node that was elected again says nothing about the disputed term.
+#[test]
+fn a_leader_of_a_later_term_is_not_reported_as_forged() {
+    let mut trio = Trio::new();
+    let term = trio.term();
+    trio.protocol_mut(trio.named).disputes.elected_in = term.next();
+    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed));
+    trio.world.run_for(100 * MS);
+    assert!(trio.victim_follows_the_leader());
+    assert_eq!(trio.world.warnings(trio.victim), [""; 0]);
+}

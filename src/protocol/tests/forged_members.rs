@@ -3,12 +3,12 @@
 use super::plan::neighbor;
 use super::world::{MS, Plan, World};
 use crate::encoding::{DecodeError, snapshot};
-use crate::ids::{BootId, Index, NodeInstance, Term, Time};
+use crate::ids::{BootId, ClusterId, Index, NodeInstance, Term, Time};
 use crate::liveness::LivenessTable;
 use crate::membership::Membership;
 use crate::membership::message::{
     Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeRequest, Hello,
-    MembershipHint,
+    LogSummary, MembershipHint,
 };
 use crate::protocol::Protocol;
 use crate::protocol::message::{Envelope, Message};
@@ -151,4 +151,44 @@ fn messages_from_a_copy_of_the_own_log_are_rejected() {
     let result = protocol.receive(envelope(Message::Raft(RaftMessage::Heartbeat(heartbeat))), now);
     assert_eq!(result, Err(StepError::UnknownSender));
     assert!(protocol.leads());
+}
+
+#[test]
+fn messages_with_the_members_of_another_cluster_are_rejected() {
+    use StepError::{ForeignCluster, Malformed};
+    let (world, members) = cluster();
+    let receive = |cluster, of_members| {
+        let members = Membership { cluster: of_members, ..members.clone() };
+        let (last_term, index) = (Term(9), Index(9));
+        let record = Bootstrapped { first: true, members: members.clone() };
+        let hint = MembershipHint { index, members: members.clone() };
+        let log = LogSummary { last_term, last_index: index, members_index: index, members };
+        [Message::Bootstrapped(record), Message::MembershipHint(hint), Message::NewerLog(log)].map(
+            |message| {
+                let envelope = Envelope { cluster, ..world.envelope(0, 1, message) };
+                world.protocol(1).clone().receive(envelope, Time(world.now)).err()
+            },
+        )
+    };
+    let (own, other, none) = (members.cluster, ClusterId(5), ClusterId(0));
+    assert_eq!(receive(own, own), [None; 3]);
+    assert_eq!(receive(other, other), [Some(ForeignCluster); 3]);
+    assert_eq!(receive(own, other), [Malformed, Malformed, ForeignCluster].map(Some));
+    assert_eq!(receive(none, none), [Malformed, Malformed, ForeignCluster].map(Some));
+}
+
+/// A node never leaves a cluster that had a leader, so it must not join one by mistake.
+#[test]
+fn an_uninitialized_node_joins_only_a_cluster_that_exists_and_names_it() {
+    let mut world = World::new(Plan::voters(3));
+    world.start_nodes(0..2);
+    world.run_for(100 * MS);
+    assert_eq!(world.forge(0, 1, Message::Stopping), Err(StepError::Malformed));
+    let members = cluster().1.without("b");
+    let cluster = members.cluster;
+    let record = Message::Bootstrapped(Bootstrapped { first: true, members });
+    let envelope = Envelope { cluster, ..world.envelope(0, 1, record) };
+    let result = world.step(1, |protocol, now| protocol.receive(envelope, now));
+    assert_eq!(result, Some(Err(StepError::WrongInstance)));
+    assert_eq!(world.protocol(1).hard_state().cluster, None);
 }

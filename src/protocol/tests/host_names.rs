@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::world::{MS, Plan, World};
-use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::membership::address::NodeAddress;
-use crate::membership::message::Hello;
 use crate::membership::message::{ConfChange, ConfChangeError, ConfChangeOutcome};
 use crate::membership::versions::VersionRange;
-use crate::protocol::message::{Envelope, Message};
+use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
 
 /// Creates nodes whose host names cannot be resolved yet.
@@ -278,11 +276,7 @@ fn forged_claims_cause_few_lookups() {
     world.run_for(5_000 * MS);
     world.lookups.fill(0);
     for number in 1..=500 {
-        let from = NodeInstance { node_id: NodeId(1 << 40 | number), boot_id: BootId(number) };
-        let hello = Hello { name: "b".to_string(), is_uninitialized: true, ..Hello::default() };
-        let message = Message::Hello(hello);
-        let envelope = Envelope { cluster: ClusterId(0), from, to: Envelope::ANYONE, message };
-        let _ = world.step(0, |protocol, now| protocol.receive(envelope, now));
+        let _ = world.forge_claim(0, "b", number);
         world.run_for(20 * MS);
     }
     assert!(world.lookups[0] <= 12, "{:?} lookups within 10 s", world.lookups);
@@ -375,4 +369,23 @@ fn the_leader_records_changed_host_names() {
         let members = &world.protocol(0).members().expect("a member").members;
         (0..3).all(|node_index| members[node_index].address == world.address_of(node_index))
     });
+}
+
+#[test]
+fn a_request_to_add_a_node_ends_although_no_name_server_answers() {
+    let mut world = settled(Plan::voters(3).spares(1));
+    world.holds_lookups = true;
+    world.request_add(0, 3, true);
+    world.run_for(6_000 * MS);
+    assert_eq!(world.outcome(0), ConfChangeOutcome::Refused(ConfChangeError::Unreachable));
+}
+
+/// The interval doubles from 1 to 32 seconds.
+#[test]
+fn the_name_of_a_silent_node_is_resolved_less_and_less_often() {
+    let mut world = world(Plan::voters(2));
+    publish(&mut world, &[0, 1]);
+    world.start(0);
+    world.run_for(100_000 * MS);
+    assert_eq!(world.lookups[0], 8, "after 0, 1, 3, 7, 15, 31, 63 and 95 s");
 }

@@ -1,6 +1,8 @@
 //! The network between the nodes of a test: broken links, and the messages in transit.
 
 use super::world::{Flight, World};
+use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::membership::message::Hello;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
 
@@ -59,6 +61,15 @@ impl World {
         message: impl Into<Message>,
     ) -> Result<(), StepError> {
         let envelope = self.envelope(from, to, message);
+        self.step(to, |protocol, now| protocol.receive(envelope, now)).expect("the node runs")
+    }
+
+    /// Delivers a `Hello` from an instance that does not exist. `number` selects the instance.
+    pub fn forge_claim(&mut self, to: usize, name: &str, number: u64) -> Result<(), StepError> {
+        let from = NodeInstance { node_id: NodeId(1 << 40 | number), boot_id: BootId(number) };
+        let hello = Hello { name: name.to_string(), is_uninitialized: true, ..Hello::default() };
+        let message = Message::Hello(hello);
+        let envelope = Envelope { cluster: ClusterId(0), from, to: Envelope::ANYONE, message };
         self.step(to, |protocol, now| protocol.receive(envelope, now)).expect("the node runs")
     }
 }

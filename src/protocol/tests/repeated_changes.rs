@@ -5,6 +5,7 @@ use super::world::{Flight, MS, World};
 use crate::membership::MAX_HISTORY;
 use crate::membership::message::{ConfChange, ConfChangeError, ConfChangeOutcome};
 use crate::protocol::message::Message;
+use crate::raft::StepError;
 
 /// Returns whether a message contains the outcome of a request.
 fn is_outcome(flight: &Flight) -> bool {
@@ -209,4 +210,52 @@ fn the_outcome_of_a_request_that_is_too_old_is_unknown() {
     assert_eq!(world.outcome(1), ConfChangeOutcome::Unknown);
     world.run_for(500 * MS);
     assert!(is_member(&world, "d"));
+}
+
+/// The new leader has the entry of the request, but the entry may still be lost.
+#[test]
+fn a_new_leader_reports_a_change_as_done_only_after_its_commit() {
+    let mut world = World::with_spares(1);
+    world.start(3);
+    world.add(0, 3, false);
+    world.request_removal(1, 3);
+    let is_appended = |world: &World| world.role_in_log(1, "d").is_none();
+    world.run_until(100 * MS, "the entry at b", is_appended);
+    world.crash(0);
+    world.forget_leader_contact();
+    world.expire_election_timer(1);
+    world.run_until(100 * MS, "b to lead", |world| world.leaders() == [1]);
+    assert!(world.repeat_change_request(1));
+    assert_eq!(world.conf_change_reply(1), None);
+    world.wait_until_done(1);
+}
+
+/// The log of a deposed leader does not show what a later leader has done with the request.
+#[test]
+fn a_leader_ignores_a_request_with_a_permit_of_a_later_term() {
+    let mut world = World::with_spares(0);
+    world.request_removal(1, 2);
+    let request = copies(&mut world).pop().expect("a request with a permit");
+    let Message::ConfChange(mut request) = request.envelope.message else { unreachable!() };
+    request.permit.as_mut().expect("a permit").term.0 += 1;
+    assert_eq!(world.forge(1, 0, Message::ConfChange(request)), Err(StepError::NotLeader));
+}
+
+/// The permit of a transfer is used up, and newer replies have displaced its refusal. The leader
+/// is still the same, so it knows that the transfer did not happen.
+#[test]
+fn a_failed_transfer_is_decided_again_if_the_leader_has_forgotten_its_reply() {
+    for (later_requests, is_repeated) in [(2, false), (20, true)] {
+        let mut world = World::with_spares(1);
+        world.request_transfer(1, 3);
+        lose_outcome(&mut world);
+        world.start(3);
+        add(&mut world, 0, 3);
+        for _ in 0..later_requests {
+            world.request_transfer(0, 0);
+        }
+        assert!(world.repeat_change_request(1));
+        world.run_for(100 * MS);
+        assert_eq!(world.leaders(), [if is_repeated { 3 } else { 0 }]);
+    }
 }

@@ -1,6 +1,7 @@
 //! Nodes with different versions, as during a rolling upgrade, or with different cluster names.
 
 use super::world::{MS, Plan, World};
+use crate::membership::message::{ConfChangeError, ConfChangeOutcome};
 use crate::membership::versions::{ClusterVersions, SupportedVersions, VersionRange};
 use crate::protocol::Failure;
 use crate::raft::role::Role;
@@ -313,4 +314,54 @@ fn the_version_does_not_rise_while_a_member_is_stopped() {
     restart(&mut world, back, new);
     world.run_for(10_000 * MS);
     assert_eq!(agreed(&world, leader).program, 4);
+}
+
+#[test]
+fn a_node_with_an_old_program_is_not_added_and_replaces_no_member() {
+    let mut world = started(Plan::voters(3).spares(1), &[versions((1, 1), 4); 3]);
+    let before = world.protocol(0).members().cloned();
+    world.erase_disk(2);
+    for node_index in [2, 3] {
+        world.nodes[node_index].versions = versions((1, 1), 3);
+        world.start(node_index);
+    }
+    world.request_add(0, 3, false);
+    assert_eq!(world.outcome(0), ConfChangeOutcome::Refused(ConfChangeError::OldVersion));
+    world.run_for(1_000 * MS);
+    assert_eq!(world.protocol(0).members().cloned(), before);
+}
+
+/// The time in which all members support a version starts again after an outage, and after a
+/// further upgrade.
+#[test]
+fn all_members_must_support_a_version_without_interruption() {
+    for is_outage in [true, false] {
+        let mut world = started(Plan::voters(3), &[versions((1, 1), 3); 3]);
+        for (node_index, program) in [5, 5, 4].into_iter().enumerate() {
+            restart(&mut world, node_index, versions((1, 1), program));
+        }
+        if is_outage {
+            world.isolate(&[2]);
+        }
+        world.run_for(5_000 * MS);
+        world.network.restore_all_links();
+        restart(&mut world, 2, versions((1, 1), if is_outage { 4 } else { 5 }));
+        world.run_for(5_000 * MS);
+        assert_eq!(agreed(&world, 0).program, 3, "outage: {is_outage}");
+    }
+}
+
+/// A voter would stop if the cluster used the feature level of the learner or of the config.
+#[test]
+fn a_new_cluster_uses_a_feature_level_that_all_voters_support() {
+    for (first_voter, limit) in [((1, 2), None), ((2, 3), Some(1))] {
+        let mut world = World::new(Plan::voters(2).learners(1));
+        world.nodes[0].max_feature_level = limit;
+        for (node, features) in world.nodes.iter_mut().zip([first_voter, (2, 3), (1, 1)]) {
+            node.versions = versions(features, 0);
+        }
+        world.start_nodes(0..3);
+        world.run_for(1_000 * MS);
+        assert_eq!(agreed(&world, 0).features, 2, "limit {limit:?}");
+    }
 }

@@ -16,7 +16,7 @@ use crate::checker::{NO_FAILURE, PropertyResult, check_bounds};
 use crate::ids::{NodeId, Time};
 use crate::membership::MemberRole;
 use crate::membership::address::NodeAddress;
-use crate::membership::message::{ConfChangeReply, ConfChangeRequest};
+use crate::membership::message::{ConfChangeReply, ConfChangeRequest, LogSummary};
 use crate::membership::peers::PeerConfig;
 use crate::membership::versions::SupportedVersions;
 use crate::protocol::ready::{ReadState, Ready};
@@ -55,6 +55,8 @@ pub struct Node {
     pub election_timeout_us: Option<(u64, u64)>,
     /// Node ids of the logs that the node has lost, the newest last.
     pub lost_node_ids: Vec<NodeId>,
+    /// `ProtocolConfig::lost_log` from its next start on.
+    pub lost_log: Option<LogSummary>,
     /// Microseconds by which the node's clock is ahead of the world's clock.
     pub clock_offset: u64,
     /// Writes in progress, the oldest first.
@@ -205,6 +207,7 @@ impl World {
             cluster_name: self.nodes[node_index].cluster_name.clone(),
             versions: self.nodes[node_index].versions,
             max_feature_level: self.nodes[node_index].max_feature_level,
+            lost_log: self.nodes[node_index].lost_log.clone(),
             failure_timeout_us: self.plan.failure_timeout_us,
             bootstrap_by_majority: self.plan.by_majority,
             raft: RaftConfig {
