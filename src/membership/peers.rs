@@ -471,8 +471,7 @@ impl PeerTable {
     }
 
     /// Returns the highest versions that this node and all members support. Returns `None` if a
-    /// member with a node id has not been heard recently or was restarted, because it may return
-    /// with another version.
+    /// member with a node id is not verified.
     ///
     /// A member without a node id, such as a learner at the bootstrap, counts only while it runs.
     /// It does not count if it is too old for the cluster or for another member.
@@ -487,9 +486,6 @@ impl PeerTable {
         let others = members.members.iter().filter_map(|member| member.node_id);
         for node_id in others.filter(|node_id| *node_id != own.0) {
             let peer = self.by_node_id(node_id)?;
-            if !self.is_heard(&peer.node.name, now) || peer.is_claimed() {
-                return None;
-            }
             lowest = lowest.common(peer.versions.highest());
             min_features = min_features.max(peer.versions.features.oldest);
         }

@@ -120,7 +120,7 @@ impl Protocol {
             is_complete || self.config.bootstrap_by_majority,
             "voters are missing: {members:?}"
         );
-        let versions = self.common_versions(&members, now).unwrap_or_default();
+        let versions = self.common_versions(&members, now).expect("the voters are verified");
         self.join_cluster(cluster, Some(Membership { versions, ..members }), now);
         // All nodes know that there is no leader, so it would be useless to wait for the election
         // timeout.

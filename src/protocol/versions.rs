@@ -28,10 +28,12 @@ impl Protocol {
         // Another instance uses the name of a member. Decide when it is known which one is running.
         let node_ids = members.members.iter().filter_map(|member| member.node_id);
         let mut peers = node_ids.filter_map(|node_id| self.peers.by_node_id(node_id));
-        if peers.any(Peer::is_claimed) {
+        if peers.clone().any(Peer::is_claimed) {
             return;
         }
-        let lowest = self.common_versions(members, now);
+        // A silent member may return with other versions.
+        let are_running = peers.all(|peer| self.peers.is_heard(&peer.node.name, now));
+        let lowest = self.common_versions(members, now).filter(|_| are_running);
         let versions = lowest.map(|lowest| members.versions.raised(lowest));
         let versions = versions.filter(|versions| *versions != members.versions);
         let Some(duties) = &mut self.duties else { return };

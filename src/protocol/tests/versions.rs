@@ -365,3 +365,23 @@ fn a_new_cluster_uses_a_feature_level_that_all_voters_support() {
         assert_eq!(agreed(&world, 0).features, 2, "limit {limit:?}");
     }
 }
+
+/// An unverified instance uses the name of a voter during the bootstrap, for example in a delayed
+/// `Hello`. The voters would stop if the cluster used a feature level that they do not support.
+#[test]
+fn a_new_cluster_uses_the_versions_of_its_voters_although_a_name_is_used_twice() {
+    let mut world = World::new(Plan::voters(3));
+    world.nodes.iter_mut().for_each(|node| node.versions = versions((2, 3), 4));
+    world.start_nodes(0..3);
+    while world.protocol(0).members().is_none() {
+        for name in ["b", "c"] {
+            world.forge_claim(0, name, 1).expect("a valid `Hello`");
+        }
+        match world.take_first_messages(1, |_| true).pop() {
+            Some(flight) => world.arrive(flight),
+            None => world.run_for(MS / 2),
+        }
+    }
+    let members = world.protocol(0).members().expect("a cluster");
+    assert_eq!(members.versions, ClusterVersions { features: 3, program: 4 });
+}
