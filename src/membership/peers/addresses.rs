@@ -229,7 +229,6 @@ impl Peer {
     fn has_moved(&self) -> bool {
         self.member_id.is_some()
             && self.configured_addresses().nth(1).is_some()
-            && !self.is_removed
             && self.is_confirmed()
     }
 

@@ -179,7 +179,6 @@ impl PeerTable {
         }
         let is_ready = |peer: &Peer| {
             peer.verified.is_some()
-                && peer.is_uninitialized
                 && peer.answered_at.is_some_and(|at| now.since(at) <= ANSWER_MAX_AGE_US)
         };
         let differ = self.names(|peer| {
