@@ -153,4 +153,23 @@ mod tests {
         timer.on_leader_known();
         assert_eq!(range(&mut timer), (100, 200));
     }
+
+    #[test]
+    fn only_the_last_pre_votes_are_recorded() {
+        let mut timer = ElectionTimer::new(Time(0));
+        (0..=MAX_RECORDED_PRE_VOTES as u64).for_each(|round| timer.on_pre_vote(round, Time(0)));
+        assert!(!timer.on_late_reply(0, Time(1)));
+        assert!(timer.on_late_reply(1, Time(1)));
+        timer.on_leader_known();
+        assert!(!timer.on_late_reply(2, Time(1)));
+    }
+
+    #[test]
+    fn a_node_postpones_one_election_after_each_leader() {
+        let mut timer = ElectionTimer::new(Time(0));
+        for _ in 0..2 {
+            assert_eq!([timer.try_postpone(), timer.try_postpone()], [true, false]);
+            timer.on_leader_known();
+        }
+    }
 }

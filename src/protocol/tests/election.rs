@@ -3,9 +3,12 @@
 use super::plan::messages_in;
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::{Index, Term, Time};
+use crate::protocol::failure::Failure;
 use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
-use crate::raft::message::{Heartbeat, PreVote, RaftMessage, RequestVote, RequestVoteReply};
+use crate::raft::message::{
+    Heartbeat, PreVote, RaftMessage, RequestVote, RequestVoteReply, TimeoutNow,
+};
 use crate::raft::role::Role;
 
 fn cluster_with_logs(logs: &[&[u64]], term: u64) -> World {
@@ -148,6 +151,79 @@ fn stepping_down_within_a_term_keeps_the_vote() {
     world.events.clear();
     world.forge(2, 0, request(2, (9, 9))).unwrap();
     assert_eq!(votes(&world), []);
+}
+
+/// The node may have voted for the leader and lost this vote, because its disk was set back.
+#[test]
+fn a_follower_votes_for_no_rival_of_its_leader() {
+    let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
+    let heartbeat = Heartbeat { term: Term(2), seq: 1, ..Heartbeat::default() };
+    world.forge(0, 2, RaftMessage::Heartbeat(heartbeat)).unwrap();
+    world.forge(1, 2, request(2, (2, 1))).unwrap();
+    assert_eq!(votes(&world), []);
+}
+
+#[test]
+fn a_node_that_votes_gives_the_candidate_a_whole_timeout() {
+    for is_pre_candidate in [false, true] {
+        let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
+        if is_pre_candidate {
+            world.expire_election_timer(2);
+        }
+        world.step(2, |protocol, now| protocol.election_timer.deadline = now.plus(MS));
+        world.forge(0, 2, request(1, (2, 1))).unwrap();
+        assert_eq!((votes(&world), world.role(2)), (vec![(2, 0)], Some(Role::Follower)));
+        assert!(world.protocol(2).election_timer.deadline >= world.clock(2).plus(150 * MS));
+    }
+}
+
+/// Pitfall refusal-resets-timer: the write of a new term does not reset the timer either.
+#[test]
+fn only_the_write_of_a_vote_restarts_the_timeout() {
+    for (last_index, is_granted) in [(2, false), (3, true)] {
+        let mut world = cluster_with_logs(&[&[1], &[1], &[1, 1]], 1);
+        world.nodes[2].holds_writes = true;
+        world.forge(0, 2, request(2, (last_index, 1))).unwrap();
+        let before = world.protocol(2).election_timer.deadline;
+        world.run_for(10 * MS);
+        assert!(world.complete(2));
+        assert_eq!(world.protocol(2).election_timer.deadline != before, is_granted);
+    }
+}
+
+#[test]
+fn a_node_starts_no_pre_vote_while_it_writes_its_vote() {
+    let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
+    world.nodes[2].holds_writes = true;
+    world.forge(0, 2, request(2, (2, 1))).unwrap();
+    world.expire_election_timer(2);
+    assert_eq!(world.role(2), Some(Role::Follower));
+}
+
+#[test]
+fn a_transfer_needs_the_current_term_and_a_working_disk() {
+    let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, 0);
+    let leader = world.protocol(0).me();
+    for (term, hangs, role) in
+        [(1, false, Role::Follower), (2, true, Role::Follower), (2, false, Role::Candidate)]
+    {
+        world.step(1, |protocol, now| {
+            protocol.environment_mut().stalls.disk = hangs;
+            let message = RaftMessage::TimeoutNow(TimeoutNow { term: Term(term) });
+            protocol.step(leader, message, now).unwrap();
+        });
+        assert_eq!(world.role(1), Some(role), "term {term}, the disk hangs: {hangs}");
+    }
+}
+
+/// Otherwise, the node would vote for itself in a term in which it may have voted before.
+#[test]
+fn a_node_in_the_last_term_stops_instead_of_starting_an_election() {
+    let mut world = cluster_with_logs(&[&[1], &[1], &[1]], u64::MAX);
+    world.expects_failures = true;
+    world.step(0, |protocol, now| protocol.test_become_candidate(now));
+    assert_eq!(world.protocol(0).failure, Some(Failure::TermsExhausted));
+    assert_eq!(world.protocol(0).hard_state().voted_for, None);
 }
 
 /// Pitfall higher-term-ignored: a newer term in a vote request, a leader's message or a reply is
@@ -303,6 +379,14 @@ fn a_leader_behind_a_one_way_partition_is_replaced() {
     }
 }
 
+#[test]
+fn a_learner_forgets_a_silent_leader_after_the_timeout() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(1).learners(1));
+    world.run_for(2_000 * MS);
+    world.crash(0);
+    world.run_until(310 * MS, "the timeout", |world| world.protocol(1).leader().is_none());
+}
+
 /// A candidate that is suspended finds the votes in its socket. They seem to have taken seconds, but
 /// after some time, the leader steps down as quickly as any other one.
 #[test]
@@ -365,6 +449,44 @@ fn refused_requests_are_not_repeated() {
         world.protocol(0).election_timer.repeats_requests_at > repeated_at
     });
     assert!(world.events.values().all(|flight| flight.from != 0));
+}
+
+#[test]
+fn only_a_reply_in_the_current_term_ends_the_requests_for_a_vote() {
+    let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
+    world.isolate(&[0]);
+    world.step(0, |protocol, now| protocol.test_become_candidate(now));
+    for (voter, term) in [(1, Term(1)), (2, Term(2))] {
+        let refusal = RequestVoteReply { term, granted: false };
+        world.forge(voter, 0, RaftMessage::RequestVoteReply(refusal)).unwrap();
+    }
+    world.sent = Some(Vec::new());
+    world.run_for(40 * MS);
+    let requests = world.sent.iter().flatten().filter(|flight| flight.asks_for_vote());
+    assert_eq!(requests.map(|flight| flight.to).collect::<Vec<_>>(), [1]);
+}
+
+#[test]
+fn failed_elections_lengthen_the_timeouts_until_there_is_a_leader() {
+    let longest_timeout = |world: &mut World, node_index| {
+        let timeouts = (0..20).filter_map(|_| {
+            world.step(node_index, |protocol, now| {
+                protocol.reset_election_timer(now);
+                protocol.election_timer.deadline.since(now)
+            })
+        });
+        timeouts.max().unwrap()
+    };
+    let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
+    for node_index in [0, 1] {
+        for _ in 0..10 {
+            world.step(node_index, |protocol, now| protocol.test_become_candidate(now));
+        }
+        assert!((300 * MS..=16 * 300 * MS).contains(&longest_timeout(&mut world, node_index)));
+    }
+    world.run_until(100 * MS, "a leader", World::is_settled);
+    assert_eq!(world.leaders(), [0]);
+    assert!((0..2).all(|node_index| longest_timeout(&mut world, node_index) <= 300 * MS));
 }
 
 #[test]
