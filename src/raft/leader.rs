@@ -526,4 +526,16 @@ mod tests {
         let checks = [(0, 30), (1, 60), (1, 90), (2, 1_000)];
         assert_eq!(checks.map(|(seq, now)| replies.check(seq, Time(now)).0), [0, 30, 30, 90]);
     }
+
+    #[test]
+    fn a_follower_confirms_nothing_before_its_first_reply_or_after_it_lost_entries() {
+        let (follower, now) = (NodeId(2), Time(0));
+        let mut leader = Leader { seq: 1, ..Leader::new(NodeId(1), Index(1), 1_000, now) };
+        leader.progress.insert(follower, Progress::new(Index(0), now));
+        assert!(!leader.has_confirmed(follower, Index(0), now));
+        leader.on_reply(follower, 1).expect("a valid reply");
+        assert!(leader.has_confirmed(follower, Index(0), now));
+        leader.progress.get_mut(&follower).expect("the follower").become_lost(Index(0), now);
+        assert!(!leader.has_confirmed(follower, Index(0), now));
+    }
 }

@@ -9,7 +9,7 @@ use crate::protocol::ready::Ready;
 use crate::raft::StepError;
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
-    RaftMessage,
+    LogLost, RaftMessage,
 };
 use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
@@ -53,6 +53,16 @@ fn a_learner_that_is_silent_for_long_gets_few_heartbeats() {
     // It is contacted again as soon as it answers.
     world.start(dead);
     world.run_until(2_000 * MS, "all to follow the leader", World::is_settled);
+}
+
+/// The leader may need this voter at any time.
+#[test]
+fn a_voter_that_is_silent_for_long_gets_all_heartbeats() {
+    let mut world = settled(&[&[1], &[1], &[1]], 1);
+    world.crash(2);
+    world.run_for(6_000 * MS);
+    let [to_dead, to_other] = count_heartbeats(&mut world, [2, 1]);
+    assert_eq!(to_dead, to_other);
 }
 
 /// Datagrams to silent peers are dropped first. Pitfall: missing-hosts-fill-buffer.
@@ -262,6 +272,104 @@ fn rejections_do_not_commit_an_entry() {
     assert_eq!(world.protocol(0).commit_index(), committed);
 }
 
+/// Returns both kinds of replies that acknowledge the entries up to `index`.
+fn acknowledgements(term: Term, seq: u64, index: Index) -> [RaftMessage; 2] {
+    let append = AppendEntriesReply { term, seq, outcome: AppendOutcome::Matched { index } };
+    let beat = HeartbeatReply { term, seq, matched: index, verified: index, ..Default::default() };
+    [RaftMessage::AppendEntriesReply(append), RaftMessage::HeartbeatReply(beat)]
+}
+
+/// The leader may have led an earlier term too, with other entries or more of them.
+#[test]
+fn acknowledgements_count_only_in_their_term_and_within_the_log() {
+    let mut world = settled(&[&[1], &[1], &[1]], 1);
+    world.isolate(&[0]);
+    world.propose(0, "alone");
+    let (last, seq) = (world.protocol(0).log().last_index(), world.leader_state(0).seq());
+    for (term, index, result) in [
+        (Term(1), last, Ok(())),
+        (Term(1), last.next(), Ok(())),
+        (Term(2), last.next(), Err(StepError::Malformed)),
+    ] {
+        for reply in acknowledgements(term, seq, index) {
+            assert_eq!(world.forge(1, 0, reply), result, "entry {index} in term {term}");
+            assert_eq!(world.protocol(0).commit_index(), last.previous());
+        }
+    }
+}
+
+#[test]
+fn notices_of_an_old_term_are_ignored() {
+    let mut world = settled(&[&[1], &[1], &[1]], 1);
+    world.propose(0, "x");
+    world.deliver(is_append);
+    let (term, index) = (Term(1), world.protocol(1).log().last_index());
+    let notice = CommitNotice { term, leader_commit: index };
+    assert_eq!(world.forge(2, 1, RaftMessage::CommitNotice(notice)), Ok(()));
+    assert_eq!(world.protocol(1).commit_index(), index.previous());
+    assert_eq!(world.forge(2, 1, RaftMessage::LogLost(LogLost { term, index })), Ok(()));
+}
+
+/// Pitfall old-leader-messages: a repeated append is no sign that the leader is still running.
+#[test]
+fn a_repeated_append_does_not_delay_an_election() {
+    let mut world = settled(&[&[1], &[1], &[1]], 1);
+    world.propose(0, "x");
+    let append = world.take_messages(|flight| is_append(flight) && flight.to == 1).remove(0);
+    world.arrive(append.clone());
+    let deadline = world.protocol(1).election_timer.deadline;
+    world.arrive(append.clone());
+    assert_eq!(world.protocol(1).election_timer.deadline, deadline);
+    world.expire_election_timer(1);
+    world.arrive(append);
+    assert_eq!(world.role(1), Some(Role::PreCandidate));
+}
+
+#[test]
+fn an_append_after_an_impossible_entry_is_rejected() {
+    let mut world = settled(&[&[1], &[1], &[1]], 1);
+    let term = world.protocol(0).term();
+    let entry = LogEntry { term, payload: Payload::Client("x".into()) };
+    for (prev_log_index, entries) in [(Index(0), vec![]), (Index(u64::MAX), vec![entry])] {
+        let (prev_log_term, entries) = (term, entries.into());
+        let append =
+            AppendEntries { term, prev_log_index, prev_log_term, entries, ..Default::default() };
+        let result = world.forge(0, 1, RaftMessage::AppendEntries(append));
+        assert_eq!(result, Err(StepError::Malformed), "after {prev_log_index}");
+    }
+}
+
+#[test]
+fn no_invalid_snapshot_replaces_the_log() {
+    let mut world = settled(&[&[1], &[1], &[1]], 1);
+    world.isolate(&[2]);
+    world.propose(0, "x");
+    world.run_for(10 * MS);
+    let mut snapshots = [(); 3].map(|()| world.take_snapshot(0).expect("new entries"));
+    snapshots[0].id.term = Term(3);
+    snapshots[1].members.cluster.0 += 1;
+    snapshots[2].is_complete = false;
+    let errors = [StepError::Malformed, StepError::ForeignCluster, StepError::Malformed];
+    for (snapshot, error) in snapshots.into_iter().zip(errors) {
+        let result = world.step(2, |protocol, now| protocol.install(snapshot, now));
+        assert_eq!(result, Some(Err(error)));
+    }
+}
+
+/// Otherwise, the leader would repeat the same probe, or probe beyond the end of its log.
+#[test]
+fn a_hint_after_the_rejected_entry_is_not_followed() {
+    let mut world = World::with_logs(Plan::voters(3), &[&[1, 1], &[1, 1], &[1]], 1);
+    world.isolate(&[2]);
+    world.expire_election_timer(0);
+    world.run_until(50 * MS, "a leader", World::has_committed_all);
+    let (prev_log_index, hint_index, term) = (Index(3), Index(4), Term(2));
+    let outcome = AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term: term };
+    let refusal = AppendEntriesReply { term, seq: 1, outcome };
+    world.forge(2, 0, RaftMessage::AppendEntriesReply(refusal)).unwrap();
+    assert_eq!(world.progress(0, 2).next_index(), prev_log_index);
+}
+
 /// Pitfall slow-conflict-search: to find the conflict before 9,000 different entries, the leader
 /// skips whole terms instead of single entries.
 #[test]
@@ -305,6 +413,17 @@ fn a_follower_that_returns_to_its_leader_commits_without_a_new_entry() {
     world.run_until(100 * MS, "the commit index at b", |world| {
         world.protocol(1).commit_index() == world.protocol(0).commit_index()
     });
+}
+
+/// Each append is so small that the window in bytes does not limit their number.
+#[test]
+fn the_number_of_appends_in_flight_is_limited() {
+    let plan = Plan { append_bytes: 1, ..Plan::voters(2) };
+    let mut world = World::with_leader(plan, &[&[1], &[1]], 1, 0);
+    for _ in 0..1_100 {
+        assert!(world.propose(0, "x"));
+    }
+    assert_eq!(world.take_messages(is_append).len(), 1_024);
 }
 
 /// A single node commits an entry as soon as its own write is complete.
