@@ -7,7 +7,7 @@ use crate::ids::{Index, Term};
 use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
 use crate::raft::StepError;
-use crate::raft::message::{PreVote, RaftMessage, RequestVote, TimeoutNow};
+use crate::raft::message::{PreVote, RaftMessage, RemovedNotice, RequestVote, TimeoutNow};
 use crate::raft::role::Role;
 
 fn was_notified(world: &World, node_index: usize) -> bool {
@@ -171,6 +171,68 @@ fn applications_see_only_committed_members() {
     assert_eq!(world.protocol(0).members_agreed().unwrap().1.members.len(), 2);
 }
 
+/// The entries with which a node started count as committed, but not those that replace them.
+#[test]
+fn applications_do_not_see_uncommitted_members_that_replace_recovered_entries() {
+    let mut world = World::with_logs(Plan::voters(3), &[&[1], &[1, 1, 1, 1], &[1]], 1);
+    world.isolate(&[1]);
+    world.expire_election_timer(0);
+    world.run_until(50 * MS, "the first commit", World::has_committed_all);
+    world.network.restore_all_links();
+    world.run_for(100 * MS);
+    write_removal(&mut world, 0, "c");
+    world.deliver(|flight| flight.to == 1);
+    assert_eq!(world.protocol(1).membership.current_index(), Index(4));
+    assert_eq!(world.protocol(1).members_agreed().unwrap().0, Index(1));
+}
+
+/// The leader has appended its own removal, and no other node has the entry (thesis §4.2.2).
+#[test]
+fn a_voter_is_removed_only_when_its_removal_is_committed() {
+    let mut world = World::with_spares(0);
+    world.isolate(&[0]);
+    write_removal(&mut world, 0, "a");
+    assert_eq!(world.protocol(0).removal_index(world.nodes[0].node_id), None);
+    world.run_until(1_000 * MS, "a pre-vote", |world| world.role(0) == Some(Role::PreCandidate));
+    // Another node reports that the entry is committed.
+    let (index, commit_term) = (world.protocol(0).log().last_index(), Term(1));
+    world.forge(1, 0, RaftMessage::Removed(RemovedNotice { index, commit_term })).unwrap();
+    assert_eq!(world.role(0), Some(Role::Removed));
+}
+
+/// After the restart, the node does not know that any of these changes is committed.
+#[test]
+fn a_member_that_was_added_again_ignores_the_late_notice_of_its_removal() {
+    let mut world = World::with_spares(0);
+    world.remove(0, 2);
+    let (index, commit_term) = (world.protocol(0).membership.current_index(), Term(1));
+    world.add(0, 2, true);
+    world.run_until(1_000 * MS, "c to follow", World::is_settled);
+    world.crash(0);
+    world.restart(2);
+    world.run_for(10 * MS);
+    assert!(world.protocol(2).commit_index() < index);
+    world.forge(1, 2, RaftMessage::Removed(RemovedNotice { index, commit_term })).unwrap();
+    assert_eq!(world.role(2), Some(Role::Follower));
+}
+
+#[test]
+fn a_learner_with_a_newer_log_starts_elections_only_until_it_knows_a_leader() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(1));
+    let older = RaftMessage::PreVote(PreVote { term: Term(2), ..PreVote::default() });
+    world.forge(1, 3, older.clone()).unwrap();
+    assert!(!world.protocol(3).may_campaign(), "it has a leader");
+    world.forget_leader_contact();
+    let (last_log_term, last_log_index) = world.protocol(3).last_entry();
+    let equal = PreVote { round: 1, term: Term(2), last_log_index, last_log_term };
+    world.forge(1, 3, RaftMessage::PreVote(equal)).unwrap();
+    assert!(!world.protocol(3).may_campaign(), "its log is not newer");
+    world.forge(1, 3, older).unwrap();
+    assert!(world.protocol(3).may_campaign());
+    world.run_for(50 * MS);
+    assert!(!world.protocol(3).may_campaign(), "it has heard from the leader");
+}
+
 /// After a start, a node does not know which entries of its log are committed. The members in its
 /// last snapshot may be years old.
 #[test]
@@ -251,6 +313,10 @@ fn a_new_node_waits_if_the_entry_that_adds_it_is_lost() {
     let leader = world.leader().unwrap();
     world.run_for(5_000 * MS);
     assert_eq!((world.leader(), world.role(3)), (Some(leader), Some(Role::Learner)));
+    assert!(
+        world.protocol(0).peers().iter().all(|peer| peer.node.name != "d"),
+        "a still contacts d"
+    );
 
     world.add(leader, 3, true);
     world.run_until(3_000 * MS, "d to follow", |world| world.role(3) == Some(Role::Follower));
