@@ -42,6 +42,35 @@ fn a_leader_whose_state_machine_hangs_accepts_no_more_than_the_limit() {
     assert!(load(&mut world, 50) > 200);
 }
 
+/// Commands of other nodes may exceed the limit by a quarter.
+#[test]
+fn large_commands_reach_the_limit_in_bytes() {
+    let plan = Plan { unapplied: BacklogLimit { bytes: 4_000, ..LIMIT }, ..Plan::voters(3) };
+    let mut world = World::with_leader(plan, &[&[1], &[1], &[1]], 1, 0);
+    world.nodes[0].hangs_in_apply = true;
+    let command = "x".repeat(1_000);
+    assert_eq!((0..10).filter(|_| world.propose(0, &command)).count(), 4);
+    let propose = Propose { retry: false, operations: vec![command.into(); 10] };
+    assert_eq!(world.forge(1, 0, RaftMessage::Propose(propose)), Err(StepError::Full));
+    assert_eq!(world.protocol(0).test_unapplied(), 5);
+}
+
+/// Otherwise, their size would count against the limit until the next restart.
+#[test]
+fn entries_that_are_replaced_leave_the_backlog() {
+    for by_snapshot in [false, true] {
+        let plan = Plan { tail_entries: 0, ..Plan::voters(3) };
+        let mut world = World::with_logs(plan, &[&[1], &[1], &[1, 1, 1]], 1);
+        world.isolate(&[2]);
+        world.expire_election_timer(0);
+        world.run_for(3_100 * MS);
+        assert!(!by_snapshot || world.compact(0));
+        world.network.restore_all_links();
+        world.run_until(2_000 * MS, "c to catch up", World::is_settled);
+        assert_eq!((world.installs, world.protocol(2).backlog.bytes()), (by_snapshot.into(), 0));
+    }
+}
+
 /// Pitfall slow-state-machine: one slow state machine of three neither slows down the other nodes
 /// nor causes an election. When it is fast again, the node catches up.
 #[test]
@@ -117,6 +146,20 @@ fn a_node_accepts_entries_while_it_applies_a_long_recovered_log() {
     assert!(world.propose(0, "y"));
     world.run_for(100 * MS);
     assert_eq!(world.history.times_committed(b"y"), 1);
+}
+
+#[test]
+fn a_recovered_log_raises_the_limit_until_it_is_applied() {
+    for (applied, refuses) in [(200, false), (201, true)] {
+        let plan = Plan { unapplied: LIMIT, ..Plan::voters(3) };
+        let mut world = World::with_logs(plan, &[&[1; 200][..]; 3], 1);
+        world.nodes[2].hangs_in_apply = true;
+        world.expire_election_timer(0);
+        world.run_until(100 * MS, "a leader", World::is_settled);
+        world.step(2, |protocol, _| protocol.applied(Index(applied)));
+        assert!(load(&mut world, 10) > 2 * LIMIT.entries as usize);
+        assert_eq!(world.protocol(2).test_refuses_entries(), refuses);
+    }
 }
 
 /// A follower can send many commands in one message. The leader accepts only as many as its state

@@ -42,6 +42,18 @@ fn a_repeated_uncommitted_operation_is_ignored() {
     assert_eq!(operations(world.protocol(leader)), ["one", "two", "three", "four"]);
 }
 
+/// Node b has acknowledged the operation, but two of five voters cannot commit it.
+#[test]
+fn an_uncommitted_operation_is_ignored_although_its_sender_has_it() {
+    let mut world = World::with_leader(Plan::voters(5), &[&[][..]; 5], 1, 0);
+    world.isolate(&[0, 1]);
+    for _ in 0..2 {
+        propose_again(&mut world, 1, &["one"]);
+        world.run_for(10 * MS);
+    }
+    assert_eq!(operations(world.protocol(0)), ["one"]);
+}
+
 /// A node that has a committed operation in its log repeats it only if the client's session has
 /// refused it. So the leader appends it again.
 #[test]

@@ -36,6 +36,15 @@ fn a_reply_to_an_older_round_confirms_no_read() {
 }
 
 #[test]
+fn a_reply_to_a_later_append_confirms_a_read() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let id = world.read(leader).unwrap();
+    world.propose(leader, "x");
+    world.deliver(|flight| !is_heartbeat_reply(flight));
+    assert!(ready(&world, leader, id).is_some());
+}
+
+#[test]
 fn a_read_contacts_only_voters() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(4));
     world.sent = Some(Vec::new());
@@ -102,6 +111,17 @@ fn a_read_of_an_earlier_instance_is_not_answered() {
             && matches!(flight.envelope.message, Message::Raft(RaftMessage::ReadIndexReply(_)))
     });
     assert!(!answered, "the reader has restarted since then");
+}
+
+#[test]
+fn a_leader_keeps_a_limited_number_of_unconfirmed_reads() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    world.isolate(&[leader]);
+    // Each step starts a round of heartbeats.
+    let accepted = [0..2_000, 2_000..4_000, 4_000..6_000].map(|ids| {
+        world.step(leader, |protocol, _| ids.filter(|id| protocol.read(*id)).count()).unwrap()
+    });
+    assert_eq!(accepted, [2_000, 2_000, 96]);
 }
 
 /// A read on a follower needs one more round trip, and observes everything that was committed
