@@ -260,6 +260,7 @@ impl Raft {
         // If the term has a leader, no other node can win it. The check matters for a node whose
         // disk has lost its vote: it must not help to elect a second leader.
         let has_other_leader = self.leader().is_some_and(|leader| leader != from);
+        // Candidates and leaders have voted for themselves.
         let has_voted_for_other =
             self.hard_state.voted_for.is_some_and(|candidate| candidate != from);
         // The candidate's log must contain all committed entries (Raft §5.4.1). A refusal does not
@@ -267,8 +268,7 @@ impl Raft {
         let granted = m.term == self.hard_state.term
             && !has_other_leader
             && !has_voted_for_other
-            && self.log.is_up_to_date(m.last_log_term, m.last_log_index)
-            && matches!(self.role, RoleState::Follower(_) | RoleState::PreCandidate(_));
+            && self.log.is_up_to_date(m.last_log_term, m.last_log_index);
         if granted && self.hard_state.voted_for.is_none() {
             self.hard_state.voted_for = Some(from);
             self.writes.hard_changed();
