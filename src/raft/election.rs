@@ -170,9 +170,7 @@ impl Raft {
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, m: PreVoteReply, now: Time) {
-        if self.step_down_if_newer(from, m.term, now) {
-            return;
-        }
+        self.step_down_if_newer(from, m.term, now);
         let is_voter = self.members().is_some_and(|members| members.is_voter(from));
         let RoleState::PreCandidate(pre_candidate) = &mut self.role else { return };
         if m.round == pre_candidate.round {
@@ -284,9 +282,7 @@ impl Raft {
     }
 
     pub(super) fn on_request_vote_reply(&mut self, from: NodeId, m: RequestVoteReply, now: Time) {
-        if self.step_down_if_newer(from, m.term, now) {
-            return;
-        }
+        self.step_down_if_newer(from, m.term, now);
         let is_current = m.term == self.hard_state.term;
         if is_current && matches!(self.role, RoleState::Candidate(_)) {
             self.election_timer.on_answered(from);
@@ -393,14 +389,11 @@ impl Raft {
         }
     }
 
-    /// Becomes a follower if a reply contains a newer term (Raft §5.1). Returns whether it did.
-    pub(super) fn step_down_if_newer(&mut self, from: NodeId, term: Term, now: Time) -> bool {
-        if term <= self.hard_state.term {
-            return false;
+    /// Becomes a follower if a reply contains a newer term (Raft §5.1).
+    pub(super) fn step_down_if_newer(&mut self, from: NodeId, term: Term, now: Time) {
+        if term > self.hard_state.term {
+            self.become_follower(term, None, now, &format!("{from} has a newer term"));
         }
-        let why = format!("{from} has a newer term");
-        self.become_follower(term, None, now, &why);
-        true
     }
 
     /// Handles a message from the leader of `term`: becomes its follower. Returns false and does

@@ -431,7 +431,8 @@ impl Raft {
         seq: u64,
         now: Time,
     ) -> Result<Option<&mut Progress>, StepError> {
-        if self.step_down_if_newer(from, term, now) || term != self.hard_state.term {
+        self.step_down_if_newer(from, term, now);
+        if term != self.hard_state.term {
             return Ok(None);
         }
         let Some(leader) = self.role.as_leader_mut() else { return Ok(None) };
