@@ -160,13 +160,9 @@ impl Raft {
     }
 
     /// Returns whether this node currently rejects entries from the leader, because its state
-    /// machine is too far behind.
+    /// machine is too far behind: the backlog has reached twice the limit, and contains committed
+    /// entries.
     pub(super) fn refuses_entries(&self) -> bool {
-        self.has_max_backlog() && !self.leads()
-    }
-
-    /// Returns whether the backlog has reached twice the limit, and contains committed entries.
-    fn has_max_backlog(&self) -> bool {
         let (BacklogLimit { entries, bytes }, recovered) =
             (self.config.unapplied, self.backlog.recovered);
         let limit = BacklogLimit {
