@@ -607,15 +607,65 @@ mod tests {
         };
         assert_eq!(receive(&mut state, snapshot.id, 1, 0, 600), Some(600));
         let incoming = state.incoming.as_mut().expect("a transfer");
-        let part = incoming.take_part(500).expect("there is enough data");
+        assert_eq!(incoming.take_part(601), None);
+        let part = incoming.take_part(600).expect("there is enough data");
         assert_eq!((part.offset, part.data.len()), (0, 600));
         assert_eq!(receive(&mut state, snapshot.id, 2, 600, 1_000), Some(1_000));
         let incoming = state.incoming.as_mut().expect("a transfer");
         assert_eq!(incoming.take_part(500).map(|part| part.offset), Some(600), "the last part");
+        assert_eq!(incoming.take_part(500), None);
         let next = SnapshotMeta { index: Index(10), ..snapshot.id };
         assert_eq!(receive(&mut state, next, 3, 0, 600), None);
         state.incoming = None;
         assert_eq!(receive(&mut state, next, 4, 0, 600), Some(600));
+    }
+
+    /// Sends all chunks that may be sent, in messages from `seq` on. Returns offsets and lengths.
+    fn send_all(sender: &mut SnapshotSender, mut seq: u64, limit: usize) -> Vec<(u64, usize)> {
+        let mut sent = Vec::new();
+        while sender.may_send(100_000) {
+            let (offset, length) = sender.next_chunk(limit);
+            sender.on_sent(seq, offset, length, Time(0));
+            sent.push((offset, length));
+            seq += 1;
+        }
+        sent
+    }
+
+    /// The datagrams become shorter in the meantime.
+    #[test]
+    fn an_overtaken_chunk_is_sent_again_once() {
+        let mut sender = SnapshotSender::new(&snapshot(12_000));
+        send_all(&mut sender, 1, 1_000);
+        sender.on_reply(1, 1_000, Time(0));
+        send_all(&mut sender, 2, 1_000);
+        for seq in 3..=12 {
+            sender.on_reply(seq, 1_000, Time(0));
+            let is_lost = seq == 2 + REORDER_THRESHOLD;
+            let expected: &[_] = if is_lost { &[(1_000, 600), (1_600, 400)] } else { &[] };
+            assert_eq!(send_all(&mut sender, 10 * seq, 600), expected, "reply {seq}");
+        }
+    }
+
+    /// The previous leader divided the snapshot differently.
+    #[test]
+    fn the_missing_part_of_a_lost_chunk_is_sent_again() {
+        let mut sender = SnapshotSender::new(&snapshot(1_000));
+        send_all(&mut sender, 2, 1_000);
+        sender.give_up();
+        sender.on_reply(1, 300, Time(0));
+        assert_eq!(send_all(&mut sender, 3, 1_000), [(300, 700)]);
+    }
+
+    #[test]
+    fn only_attempts_without_progress_count_for_a_partial_snapshot() {
+        let mut reports = PartialSnapshotReports::default();
+        for (length, received) in [(1_000, 100), (1_000, 200), (2_000, 200)] {
+            for attempt in 0..=MAX_FETCH_ATTEMPTS {
+                reports.add(PartialSnapshot { id: snapshot(length).id, received });
+                assert_eq!(reports.take().is_some(), attempt < MAX_FETCH_ATTEMPTS);
+            }
+        }
     }
 
     /// With a low rate limit, there are many seconds between two chunks.
@@ -635,6 +685,22 @@ mod tests {
     }
 
     #[test]
+    fn only_a_better_snapshot_replaces_the_latest_one() {
+        let latest = snapshot(100_000);
+        let incomplete = Snapshot { is_complete: false, ..snapshot(10) };
+        let older =
+            Snapshot { id: SnapshotMeta { index: Index(8), ..latest.id }, ..latest.clone() };
+        let mut state = SnapshotState::new(Some(latest.clone()));
+        assert!(!state.is_improved_by(&latest) && !state.is_improved_by(&incomplete));
+        assert!(state.mark_in_transit(latest.id, Time(0)).is_some());
+        assert!(!state.on_unreadable(older.id) && state.on_unreadable(latest.id));
+        assert!(state.mark_in_transit(latest.id, Time(0)).is_none(), "it is unreadable");
+        assert!(state.is_improved_by(&latest) && !state.is_improved_by(&older));
+        state.set_latest(incomplete);
+        assert_eq!((state.sendable(), state.last_complete), (None, latest.id));
+    }
+
+    #[test]
     fn chunks_too_far_ahead_are_dropped() {
         let id = SnapshotMeta { length: 1 << 30, ..snapshot(1).id };
         let mut receiver = SnapshotReceiver::new(id);
@@ -642,6 +708,9 @@ mod tests {
         assert!(receiver.take(MAX_EARLY_BYTES, Bytes::from_static(b"near")));
         assert!(receiver.take(MAX_EARLY_BYTES, Bytes::from_static(b"nearer")));
         assert_eq!((receiver.received(), receiver.early.len()), (0, 1));
+        let far = Bytes::from_static(b"far");
+        let result = SnapshotState::new(None).receive(id, (Term(1), 1), MAX_EARLY_BYTES + 1, far);
+        assert!(result.is_err(), "the leader would not send an answered chunk again");
     }
 
     /// Tests many overlapping and very short chunks. The snapshot can still be completed
@@ -660,6 +729,7 @@ mod tests {
         let bytes: usize = receiver.early.values().map(Bytes::len).sum();
         assert!(bytes as u64 <= MAX_EARLY_BYTES, "{bytes} bytes");
         assert_eq!(bytes, receiver.early_bytes());
+        assert!(!receiver.take(900_000, data.slice(..1)), "a dropped chunk counts as received");
         assert!(receiver.take(0, data.clone()));
         assert!(receiver.is_complete() && receiver.early_bytes() == 0);
     }

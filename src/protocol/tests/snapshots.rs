@@ -18,12 +18,14 @@ use crate::ids::{Index, Term};
 use crate::protocol::Failure;
 use crate::protocol::Protocol;
 use crate::protocol::message::Message;
+use crate::protocol::ready::Ready;
 use crate::raft::StepError;
 use crate::raft::message::{
     AppendEntries, AppendOutcome, InstallSnapshot, PreVote, RaftMessage, RequestVote,
     RequestVoteReply,
 };
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
+use crate::raft::snapshot_transfer::SnapshotReceiver;
 use crate::raft::types::LogEntry;
 
 /// Creates a cluster of three nodes with leader a. Node c has been isolated since entry 3. Nodes a
@@ -267,4 +269,34 @@ fn an_append_that_contradicts_the_base_violates_safety() {
             Failure::CommittedContradicted { leader: "a".to_string(), index: Index(9) };
         assert_eq!(protocol.suspected_failure(), Some(&contradicted));
     }
+}
+
+/// The leader sends no entries during the transfer, so only the chunk can verify the log.
+#[test]
+fn a_chunk_verifies_and_commits_the_entries_that_the_follower_has() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    let snapshot = world.protocol(0).snapshots().latest().expect("a has one").clone();
+    let term = world.protocol(0).term();
+    let append = entries(world.protocol(1), 4, 9, term);
+    world.forge(0, 2, RaftMessage::AppendEntries(append)).unwrap();
+    world.forge(1, 2, whole(term.next(), 1, &snapshot)).unwrap();
+    assert_eq!((world.installs, world.protocol(2).commit_index()), (0, Index(9)));
+}
+
+/// The node has a part of the snapshot, and has missed a new member.
+#[test]
+fn an_installation_replaces_everything_that_depends_on_the_log() {
+    let (mut world, leader, behind) = (World::with_spares(1), 0, 1);
+    world.isolate(&[behind]);
+    world.start(3);
+    world.add(leader, 3, false);
+    let snapshot = world.take_snapshot(leader).expect("a snapshot");
+    let (mut protocol, now) = (world.protocol(behind).clone(), world.clock(behind));
+    let (committed, mut ready) = (protocol.commit_index(), Ready::default());
+    *protocol.incoming_snapshot() = Some(SnapshotReceiver::resumed(snapshot.id, 1));
+    protocol.install(snapshot, now).unwrap();
+    protocol.flush(now, &mut ready);
+    assert_eq!(ready.truncated, Some(committed.next()));
+    assert_eq!((protocol.test_unapplied(), protocol.snapshots.incoming.as_ref()), (0, None));
+    assert!(protocol.peers.peers().iter().any(|peer| peer.node.name == world.nodes[3].name));
 }

@@ -550,3 +550,128 @@ fn only_replies_that_confirm_the_first_append_restart_the_timeout() {
     progress.on_heartbeat_reply(1, Index(0), Time(10_000));
     assert_eq!(progress.deadline(), Some(Time(9_000 + MIN_REPLY_TIMEOUT_US)));
 }
+
+/// Append 4 overtakes append 3, and its rejection arrives after the reply to append 3.
+#[test]
+fn a_rejection_at_an_entry_that_matches_by_now_is_ignored() {
+    let mut progress = replicating_through(4);
+    progress.on_matched(3, Index(2), Time(3_000));
+    assert!(!progress.on_mismatch(4, Index(2), Index(1), Time(3_000)));
+    assert_eq!(progress.next_append(), (Index(4), None));
+}
+
+#[test]
+fn only_the_reply_to_a_later_message_shows_a_loss_or_ends_a_probe() {
+    let mut progress = replicating_through(4);
+    assert!(!progress.on_heartbeat_reply(2, Index(0), Time(3_000)));
+    assert_eq!(progress.next_append(), (Index(4), None));
+
+    let mut progress = Progress::new(Index(5), Time(0));
+    progress.on_sent(2, Index(8), 100, Time(0));
+    progress.on_matched(1, Index(3), Time(1_000));
+    progress.on_heartbeat_reply(1, Index(3), Time(1_000));
+    progress.on_heartbeat_reply(3, Index(8), Time(1_000));
+    assert!(!progress.may_send(true), "the probe has arrived, and waits for the disk");
+}
+
+#[test]
+fn a_late_heartbeat_reply_does_not_change_the_state_of_the_machine() {
+    let mut progress = replicating();
+    for (seq, is_behind) in [(3, false), (2, true)] {
+        progress.on_reply(seq, None);
+        progress.on_machine_state(seq, is_behind, is_behind);
+    }
+    assert!(!progress.is_full() && !progress.is_stalled());
+}
+
+/// The log of the leader ends at 20. A probe before its start would lead to a snapshot, and one at
+/// index 0 would send the whole log.
+#[test]
+fn a_restarted_follower_is_probed_at_its_last_match_or_at_the_end() {
+    for (matched, base, next) in [(5, 5, 6), (5, 6, 21), (0, 0, 21)] {
+        let mut progress = replicating();
+        progress.on_matched(1, Index(matched), Time(1_000));
+        progress.on_machine_state(2, true, false);
+        progress.unanswered = MAX_TIMEOUTS;
+        progress.on_restart(Index(base), Index(20));
+        assert_eq!(progress.next_index(), Index(next));
+        assert!(progress.may_send(false) && !progress.is_full() && progress.is_stalled());
+    }
+}
+
+#[test]
+fn a_dead_follower_gets_no_chunks_after_two_timeouts() {
+    let (mut progress, id) = sending_snapshot();
+    progress.set_window(0);
+    assert!(!progress.may_send_chunk(), "the transport has no room");
+    progress.set_window(MIN_WINDOW);
+    for seq in 1..=2 {
+        progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
+        assert!(progress.on_tick(Time(1_000_000)));
+    }
+    assert!(!progress.may_send_chunk());
+    progress.on_received(2, id, 1_000, Time(1_000_000));
+    assert!(progress.may_send_chunk(), "it has answered");
+}
+
+/// The snapshot ends at 9, but the log starts after 5. A late acknowledgement arrives.
+#[test]
+fn a_transfer_ends_if_the_log_has_the_missing_entries() {
+    for (matched, is_needed) in [(4, true), (5, false)] {
+        let (mut progress, _) = sending_snapshot();
+        progress.on_matched(1, Index(matched), Time(0));
+        progress.end_unneeded_snapshot(Index(5));
+        assert_eq!(progress.is_receiving_snapshot(), is_needed);
+    }
+}
+
+/// Otherwise the leader would keep its log from the index of this snapshot on.
+#[test]
+fn an_interrupted_transfer_is_forgotten_if_it_is_aborted_or_not_needed() {
+    for is_aborted in [true, false] {
+        let (mut progress, id) = sending_snapshot();
+        for seq in 1..=2 {
+            progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
+            progress.on_received(seq, id, 1_000 * seq, Time(1_000));
+        }
+        progress.on_restart(Index(9), Index(20));
+        assert!(progress.is_receiving_snapshot());
+        if is_aborted {
+            progress.abort_snapshot_if(|sent| sent == id);
+        } else {
+            progress.on_sent(3, Index(20), 50, Time(2_000));
+            progress.on_matched(3, Index(20), Time(3_000));
+        }
+        assert!(!progress.is_receiving_snapshot());
+    }
+}
+
+/// The follower gets two seconds for the installation after its last reply. It may need longer to
+/// write the snapshot.
+#[test]
+fn a_snapshot_is_not_sent_again_while_it_arrives_or_is_written() {
+    let (mut progress, id) = sending_snapshot_of(2_000);
+    progress.next_chunk(1_000, 1, Time(0)).expect("a chunk");
+    progress.on_received(1, id, 1_000, Time(0));
+    progress.next_chunk(1_000, 2, Time(0)).expect("the last chunk");
+    // The first reply was duplicated.
+    progress.on_received(1, id, 1_000, Time(0));
+    progress.on_received(2, id, 2_000, Time(1_500_000));
+    for (verified, now, is_over) in
+        [(0, 3_000_000, false), (9, 9_000_000, false), (8, 9_000_000, true)]
+    {
+        progress.on_heartbeat_reply(3, Index(verified), Time(now));
+        assert_eq!(progress.sender().is_none(), is_over, "entry {verified} at {now}");
+    }
+}
+
+/// The follower rejected the probe before it wrote the entries up to 3, and its replies are
+/// reordered.
+#[test]
+fn a_rejection_never_moves_the_probe_before_an_entry_that_matches() {
+    let mut progress = Progress::new(Index(5), Time(0));
+    progress.on_sent(2, Index(8), 100, Time(0));
+    progress.on_matched(1, Index(3), Time(1_000));
+    assert!(progress.on_mismatch(2, Index(5), Index(1), Time(1_000)));
+    assert_eq!(progress.next_index(), Index(4));
+}

@@ -13,7 +13,7 @@ use crate::raft::message::{
     FetchChunk, FetchChunkReply, InstallSnapshot, InstallSnapshotReply, RaftMessage,
 };
 use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::snapshot_transfer::SnapshotSource;
+use crate::raft::snapshot_transfer::{SnapshotReceiver, SnapshotSource};
 use crate::raft::{Raft, StepError};
 use crate::snapshot_data::{ReadAt, SnapshotData};
 
@@ -78,6 +78,11 @@ fn wait_for_own_snapshot(world: &mut World, old: SnapshotMeta) -> u64 {
 
 fn source(world: &World) -> Option<&SnapshotSource> {
     world.progress(SECOND, RECEIVER).sender().map(|sender| &sender.source)
+}
+
+fn has_searched(world: &World) -> bool {
+    let mut sent = world.sent.iter().flatten().map(|flight| &flight.envelope.message);
+    sent.any(|message| matches!(message, Message::Raft(RaftMessage::FetchChunk(_))))
 }
 
 fn wait_for_source(world: &mut World) {
@@ -306,6 +311,54 @@ fn invalid_requests_and_replies_are_dropped() {
         let reply = RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk });
         assert_eq!(world.forge(from, SECOND, reply), result);
     }
+    // A reply to the previous leader, a late reply to the search, and a chunk that is too long.
+    let long = Bytes::from(vec![0; 100_000]);
+    for (term, seq, data) in [(Term(term.0 - 1), 1, &forged), (term, 0, &forged), (term, 1, &long)]
+    {
+        let chunk = InstallSnapshot { term, seq, id, offset: 0, data: data.clone().into() };
+        let reply = RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk });
+        assert_eq!(world.forge(FIRST, SECOND, reply).is_err(), *data == long);
+    }
+    let reply = InstallSnapshotReply { term, seq: 1, id, received: id.length + 1 };
+    let result = world.forge(RECEIVER, SECOND, RaftMessage::InstallSnapshotReply(reply));
+    assert_eq!(result, Err(StepError::Malformed));
     world.run_until(8_000 * MS, "the snapshot", World::is_settled);
     assert!(chunks(&world).iter().all(|chunk| chunk.data.in_memory() != Some(&forged)));
+}
+
+/// The receiver reports a snapshot that ends at the first entry of the new term.
+#[test]
+fn a_snapshot_of_uncommitted_entries_is_not_fetched() {
+    let (mut world, id) = half_transferred(3);
+    world.isolate(&[FIRST]);
+    world.events.clear();
+    world.forget_leader_contact();
+    world.expire_election_timer(SECOND);
+    world.run_until(20 * MS, "another leader", |world| world.protocol(SECOND).leads());
+    let (term, follower) = (world.protocol(SECOND).term(), world.nodes[RECEIVER].node_id);
+    let id = SnapshotMeta { index: world.protocol(SECOND).log().last_index(), term, ..id };
+    let incoming = Some(SnapshotReceiver::resumed(id, id.length / 2));
+    world.step(RECEIVER, |protocol, _| *protocol.incoming_snapshot() = incoming);
+    world.sent = Some(Vec::new());
+    world.run_for(200 * MS);
+    let chunk = InstallSnapshot { term, seq: 0, id, offset: 0, data: vec![0].into() };
+    let reply = RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk });
+    world.forge(FIRST, SECOND, reply).expect("it is valid");
+    assert!(matches!(source(&world), Some(SnapshotSource::Unknown(_))));
+    assert!(!has_searched(&world));
+}
+
+#[test]
+fn a_leader_that_is_elected_again_continues_without_a_search() {
+    let (mut world, id) = half_transferred(3);
+    assert!(world.protocol(FIRST).snapshots().is_latest_in_transit());
+    world.propose(FIRST, "only the first leader has this entry");
+    world.events.clear();
+    world.restart(FIRST);
+    world.sent = Some(Vec::new());
+    world.forget_leader_contact();
+    world.expire_election_timer(FIRST);
+    world.run_until(8_000 * MS, "the snapshot", World::is_settled);
+    assert_eq!((world.leader(), bounds(&world, RECEIVER).0), (Some(FIRST), id.index.0));
+    assert!(!has_searched(&world));
 }

@@ -174,18 +174,36 @@ fn the_log_is_not_kept_for_a_silent_member() {
     wait_for_more_chunks(&mut world);
     world.isolate(&[2]);
     world.propose(0, "y");
-    world.run_for(5 * MS);
+    world.run_for(55_000 * MS);
     assert!(world.compact(0));
     assert_eq!(bounds(&world, 0), (9, 10), "the log was not kept for c");
-    world.run_for(60_100 * MS);
+    world.run_for(5_100 * MS);
     world.propose(0, "z");
     world.run_for(5 * MS);
     assert!(world.compact(0));
     assert_eq!(bounds(&world, 0), (11, 11));
     assert!(!world.warnings(0).iter().any(|text| text.contains("starts over")), "c is only silent");
-    // Node c receives the rest of the first snapshot, and then the current one.
+    assert!(!world.progress(0, 2).is_receiving_snapshot(), "the first snapshot is of no use now");
     world.network.restore_all_links();
-    world.run_until(2_000 * MS, "snapshots", World::is_settled);
+    world.run_until(2_000 * MS, "a snapshot", World::is_settled);
+}
+
+/// Both transfers share the rate limit.
+#[test]
+fn a_voter_gets_its_snapshot_before_a_learner() {
+    for seed in 0..4 {
+        let plan = Plan { state_bytes: 300_000, snapshot_rate: Some(200_000), ..Plan::voters(3) };
+        let (mut world, leader) = World::bootstrapped(plan.learners(1).seed(seed));
+        let (voter, learner) = ((leader + 1) % 3, 3);
+        world.run_until(1_000 * MS, "the learner", World::is_settled);
+        world.isolate(&[voter, learner]);
+        world.propose(leader, "x");
+        world.run_for(3_100 * MS);
+        assert!(world.compact(leader));
+        world.network.restore_all_links();
+        world.run_until(5_000 * MS, "a snapshot", |world| world.installs == 1);
+        assert!(bounds(&world, voter).0 > 0, "seed {seed}");
+    }
 }
 
 /// Found by a review: the leader sent a newer snapshot and compacted its log, so the follower
