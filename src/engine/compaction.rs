@@ -590,11 +590,22 @@ mod tests {
     }
 
     #[test]
+    fn a_transfer_postpones_a_snapshot_only_while_the_log_is_shorter_than_the_state() {
+        let mut large = snapshotter(100, 1_000, 1 << 30);
+        large.on_applying((1 << 30) - 1);
+        assert!(large.can_postpone() && !large.is_due(Index(1_001), false, Time(0)));
+        large.on_applying(1);
+        assert!(!large.can_postpone() && large.is_due(Index(1_001), false, Time(0)));
+    }
+
+    #[test]
     fn unreadable_snapshots_delay_the_next_one_more_only_if_they_are_frequent() {
         let mut snapshotter = snapshotter(100, 1_000, 0);
         let pauses_us =
             [0, 1, 2, 200].map(|minute| snapshotter.on_unreadable(Time(minute * 60_000_000)));
         assert_eq!(pauses_us, [RETRY_US, 2 * RETRY_US, 4 * RETRY_US, RETRY_US]);
+        let is_due = |us| snapshotter.is_due(Index(1_000), true, Time(200 * 60_000_000 + us));
+        assert!(!is_due(RETRY_US - 1) && is_due(RETRY_US), "a member waits for the next one");
     }
 
     /// The snapshot still contains the request ids and their replies.

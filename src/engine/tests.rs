@@ -11,6 +11,7 @@ mod paths;
 mod slow_disk;
 mod slow_queries;
 mod slow_voter;
+mod snapshots;
 mod uplink;
 
 use std::net::Ipv4Addr;
@@ -457,6 +458,7 @@ fn a_snapshot_that_is_due_starts_when_the_previous_one_is_saved() {
     assert_eq!(second, None, "the first snapshot is not saved yet");
 
     engine.saved(now);
+    assert_eq!(Some(engine.protocol.snapshots().latest_index()), first);
     let (second, _) = run_until(&mut engine, 100);
     assert_eq!(second, Some(engine.applied()));
 }
