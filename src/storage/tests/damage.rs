@@ -2,7 +2,9 @@
 //! the acknowledged state, or an error. Also tests unfinished writes, and the evidence that records
 //! were synced.
 
-use super::super::format::{Salt, decode_mark, mark_positions};
+use super::super::format::{Checkpoint, Manifest, Salt, decode_mark, mark_positions};
+use super::super::record::{EntriesChange, WalRecord};
+use super::super::replay::ReplayedState;
 use super::super::segment::written_len;
 use super::*;
 
@@ -263,6 +265,20 @@ fn an_unfinished_write_is_never_recovered_later() {
     assert_eq!(read(&files).unwrap().unwrap().hard, hard(2, 0));
 }
 
+/// The remains of a write must stay unused, and a removed segment may return after a loss of power.
+#[test]
+fn a_start_that_finds_the_remains_of_a_crash_continues_in_a_new_segment() {
+    for is_segment in [true, false] {
+        let (files, _) = new_log();
+        match is_segment {
+            true => files.write_durably("log-2", b""),
+            false => files.damage("log-1", |bytes| bytes[FRAMES_AT as usize + 500] = 1),
+        }
+        open(&files).unwrap();
+        assert_eq!(recovery::list(&files).unwrap().segments, [1, 2]);
+    }
+}
+
 /// Without a mark, each frame proves that the earlier ones were durable. For the last batch there
 /// is no such evidence.
 #[test]
@@ -356,4 +372,63 @@ fn a_membership_that_names_a_later_change_is_damage() {
     drop(wal);
     let error = Wal::open_sized(files, NAME, NODE_ID, SEGMENT_BYTES).err().expect("an error");
     assert!(error.to_string().contains("entry 1 names a later change"), "{error}");
+}
+
+/// The node acknowledges recovered records. So their loss must be detected, even without a mark.
+#[test]
+fn a_start_protects_the_last_recovered_record() {
+    let (files, mut wal) = new_log();
+    wal.append(&[vote(2, 0)]).unwrap();
+    files.restart();
+    assert_eq!(open(&files).unwrap().1.saved.hard, hard(2, 0));
+    files.damage("log-1", |bytes| bytes[FRAMES_AT as usize + VOTE_BYTES] ^= 1);
+    assert!(matches!(read(&files), Err(StorageError::Damaged { .. })));
+}
+
+/// A write has gone to the wrong position, and a mark is damaged. Neither counts as valid.
+#[test]
+fn checksums_reject_a_moved_record_and_a_damaged_mark() {
+    let (files, mut wal) = new_log();
+    wal.append(&[vote(1, 2)]).unwrap();
+    wal.sync().unwrap();
+    wal.mark().unwrap();
+    let first = FRAMES_AT as usize;
+    files.damage("log-1", |bytes| {
+        bytes.copy_within(first..first + VOTE_BYTES, first + 2 * VOTE_BYTES);
+        bytes[BLOCK_BYTES as usize + 10] ^= 1;
+    });
+    assert_eq!(read(&files).unwrap().unwrap().hard, hard(1, 2));
+}
+
+/// The current term is 3, and the log ends with entry 5 of term 2.
+#[test]
+fn impossible_records_are_damage() {
+    let none = WalRecord { hard: None, install: None, change: None };
+    let change = |prev_index, prev_term, term| {
+        let (prev_index, prev_term) = (Index(prev_index), Term(prev_term));
+        let entries = vec![entry(term, b"x")];
+        WalRecord { change: Some(EntriesChange { prev_index, prev_term, entries }), ..none.clone() }
+    };
+    for (record, problem) in [
+        (WalRecord { hard: Some(hard(2, 0)), ..none.clone() }, "the term decreases"),
+        (WalRecord { install: Some(snapshot(Index(9), Term(4)).id), ..none.clone() }, "has term 4"),
+        (change(5, 1, 3), "which has term 2"),
+        (change(6, 2, 3), "which is missing"),
+        (change(5, 2, 1), "the previous one has term 2"),
+        (change(5, 2, 4), "the current term is 3"),
+    ] {
+        let checkpoint = Checkpoint { hard: hard(3, 0), last_index: Index(5), last_term: Term(2) };
+        let text = ReplayedState::new(&checkpoint).apply(record).expect_err(problem);
+        assert!(text.contains(problem), "{text}");
+    }
+}
+
+/// The checksum is valid. Without any segment, the node would start with an empty log.
+#[test]
+fn impossible_values_in_the_file_node_are_damage() {
+    let valid = node_file::read(&new_log().0, None).unwrap();
+    for (node_id, first_segment) in [(NodeId(0), 1), (NODE_ID, 0), (NODE_ID, 3)] {
+        let manifest = Manifest { node_id, first_segment, ..valid.clone() };
+        assert!(Manifest::decode(&manifest.encode()).is_err(), "{node_id}, {first_segment}");
+    }
 }

@@ -339,3 +339,12 @@ fn a_segment_without_a_head_does_not_prevent_trimming() {
     let trims: Vec<_> = (0..5).map(attempt).collect();
     assert!(trims.contains(&true), "{trims:?} {:?}", files.list());
 }
+
+#[test]
+fn only_a_shortage_is_ignored_when_a_mark_is_written() {
+    for (kind, is_ignored) in [(io::ErrorKind::StorageFull, true), (io::ErrorKind::Other, false)] {
+        let (files, mut wal) = new_log();
+        files.fail_next(FileOperation::Write, kind);
+        assert_eq!((wal.mark().is_ok(), wal.sync().is_ok()), (is_ignored, is_ignored));
+    }
+}

@@ -123,6 +123,53 @@ fn failed_transfers_start_over_and_leave_no_file() {
     let stored = store.store(&part(wrong, &data, 5_000..data.len()));
     assert!(matches!(stored, Ok(StoredPart::Invalid("checksum"))), "{stored:?}");
     assert_eq!(file_count(), count_before);
+    // The checksum is correct, but the snapshot ends at another entry.
+    let stored = store.store(&part(SnapshotMeta { index: Index(51), ..id }, &data, 0..data.len()));
+    assert!(matches!(stored, Ok(StoredPart::Invalid(_))), "{stored:?}");
+    assert_eq!(file_count(), count_before);
+    store.store(&part(id, &data, 0..5_000)).expect("there is no error");
+    files.fail_next(FileOperation::Write, io::ErrorKind::StorageFull);
+    assert!(store.store(&part(id, &data, 5_000..9_000)).is_err());
+    assert_eq!(file_count(), count_before);
+}
+
+#[test]
+fn a_transfer_continues_after_a_loss_of_power() {
+    let files = interrupted_after(10_000);
+    files.crash(&mut |_| 0);
+    assert!(open(&files).unwrap().0.take_snapshot_store().incoming().is_some());
+}
+
+/// The node has saved its own snapshot, or restarts with a log that contains or covers the entry.
+#[test]
+fn a_transfer_that_is_not_needed_any_more_is_removed() {
+    let entries = WriteBatch { hard: Some(hard(2, 0)), ..append(1, vec![entry(2, b"x"); 50]) };
+    let later = WriteBatch { install: Some(snapshot(Index(60), AT.1)), ..vote(2, 0) };
+    for (record, saves) in [(entries.clone(), true), (entries, false), (later, false)] {
+        let files = interrupted_after(5_000);
+        let (mut wal, _) = open(&files).unwrap();
+        wal.append(&[record]).and_then(|()| wal.sync()).unwrap();
+        if saves {
+            wal.take_snapshot_store().save(&snapshot(AT.0, AT.1)).unwrap();
+        } else {
+            files.restart();
+            open(&files).unwrap();
+        }
+        assert!(recovery::list(&files).unwrap().temporary_files.is_empty());
+    }
+}
+
+/// The file comes from a copy of the directory, and ends with the same entry.
+#[test]
+fn another_snapshot_than_the_installed_one_is_rejected() {
+    let (files, mut wal) = empty_log();
+    complete(&files, &mut wal, 0);
+    let (copy, mut wal) = empty_log();
+    wal.append(&[WriteBatch { install: Some(snapshot(AT.0, AT.1)), ..vote(2, 0) }]).unwrap();
+    let name = file_names::snapshot(AT.0, AT.1);
+    files.write_durably(&name, &copy.content(&name).unwrap());
+    let text = read(&files).unwrap_err().to_string();
+    assert!(text.contains("not the snapshot that was installed"), "{text}");
 }
 
 /// A snapshot of another leader ends with the same entry, and is installed from memory. The late
