@@ -446,9 +446,7 @@ impl<T> Engine<T> {
             }
         }
         let current = self.protocol.incoming_snapshot().as_ref().map(SnapshotReceiver::id);
-        let is_pending = self.received_snapshot.is_some();
-        let is_unused = |id: &mut SnapshotMeta| Some(*id) != current && !is_pending;
-        if let Some(id) = self.stored_snapshot.take_if(is_unused) {
+        if let Some(id) = self.stored_snapshot.take_if(|id| Some(*id) != current) {
             output.discard = Some(id);
         } else if output.part.is_none() {
             let part_bytes = self.snapshot_part_bytes;

@@ -72,7 +72,7 @@ impl Raft {
         let needed = needed.into_iter().chain(self.snapshots.keep_after).min();
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
         let old_base = self.log.base_index();
-        self.log.compact_to(tail.min(needed).min(index));
+        self.log.compact_to(tail.min(needed));
         let base = self.log.base_index();
         assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
         let Some(leader) = self.role.as_leader_mut() else { return };

@@ -312,10 +312,7 @@ impl Progress {
     /// Ends the transfer of a snapshot if the log, which starts after `base`, contains all entries
     /// that the follower lacks.
     pub fn end_unneeded_snapshot(&mut self, base: Index) {
-        if matches!(self.state, ProgressState::Snapshot(_))
-            && self.match_index > Index(0)
-            && self.match_index >= base
-        {
+        if matches!(self.state, ProgressState::Snapshot(_)) && self.match_index >= base {
             self.become_replicate();
         }
     }

@@ -294,8 +294,7 @@ impl SnapshotSender {
     /// cannot be the reason if it answers other messages, so it may have discarded the chunks that
     /// it had.
     pub fn is_unheard(&self, now: Time) -> bool {
-        let waits = self.is_any_left() || !self.in_flight.is_empty();
-        waits && self.waiting_since.is_some_and(|at| now.since(at) >= UNANSWERED_AFTER_US)
+        self.waiting_since.is_some_and(|at| now.since(at) >= UNANSWERED_AFTER_US)
     }
 
     /// Returns the oldest chunk in flight: the number of its message, when it was sent, and its
