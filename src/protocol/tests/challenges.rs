@@ -3,7 +3,7 @@
 //! challenged.
 
 use super::world::{Flight, MS, Plan, World};
-use crate::ids::{BootId, NodeId, Time};
+use crate::ids::{BootId, ClusterId, NodeId, NodeInstance, Time};
 use crate::membership::message::Hello;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
