@@ -472,4 +472,25 @@ mod tests {
             assert_eq!(open_bytes(id, whole.clone()), Err(DecodeError::Malformed));
         }
     }
+
+    /// A valid checksum does not prove that the sender follows the protocol.
+    #[test]
+    fn a_header_that_contradicts_itself_is_rejected() {
+        let made = make((Index(100), Term(7)), (Index(12), &members()), &liveness(), b"");
+        let index_at = PREFIX_BYTES as usize;
+        let error_after = |at: usize, byte: u8| {
+            let mut changed = bytes(&made).to_vec();
+            changed[at] = byte;
+            let (index, checksum) = (Index(changed[index_at].into()), crc32fast::hash(&changed));
+            open_bytes(SnapshotMeta { index, checksum, ..made.id }, changed.into()).err()
+        };
+        let malformed = Some(DecodeError::Malformed);
+        assert_eq!(error_after(0, VERSION + 1), Some(DecodeError::Version));
+        // The last change of the liveness has the index 22.
+        assert_eq!([22, 21].map(|index| error_after(index_at, index)), [None, malformed]);
+        let of_members = [0, 100, 101].map(|index| error_after(index_at + 2, index));
+        assert_eq!(of_members, [malformed, None, malformed]);
+        let name_at = bytes(&made).windows(5).rposition(|name| name == b"node2").expect("a name");
+        assert_eq!(error_after(name_at + 4, b'3'), malformed, "node3 has another node id");
+    }
 }

@@ -142,3 +142,15 @@ fn a_restarted_node_does_not_reuse_sequence_numbers() {
     assert_eq!(newest(&rsm), Some(5));
     assert_eq!(step(&mut rsm, 2, &command(3, 1, 1)).len(), 1);
 }
+
+#[test]
+fn a_session_gets_its_share_although_another_one_uses_all_reply_slots() {
+    let limits = ReplyLimits { max_sessions: 4, max_replies: 40, ..ReplyLimits::default() };
+    let mut rsm = rsm_with(instance(1), &limits);
+    step(&mut rsm, 1, &open(1));
+    step(&mut rsm, 1, &open(2));
+    step(&mut rsm, 1, &command(2, 39, 1));
+    assert_eq!(rsm.state.sessions.reply_slots(), 40);
+    assert_eq!(step(&mut rsm, 1, &command(1, 9, 1)), replied(1, 9, 4, 1, json!("x")));
+    assert_eq!(step(&mut rsm, 1, &command(1, 10, 1)), refused(1, 10));
+}
