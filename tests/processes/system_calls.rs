@@ -1,5 +1,6 @@
 //! A node continues after errors of system calls that do not indicate a failed disk. `strace`
-//! injects these errors into a node in a separate process.
+//! injects these errors into a node in a separate process. A node also runs in Valgrind, which
+//! intercepts its system calls.
 
 use std::env;
 use std::io::Write;
@@ -60,8 +61,13 @@ fn strace(fault: &str) -> Option<Command> {
 /// Commits one value with the example `node`, these config keys and this fault. Returns its log at
 /// level `info`, or `None` without `strace`.
 fn log_of_example_with(keys: Value, fault: &str) -> Option<String> {
+    strace(fault).map(|strace| log_of_example_in(strace, keys))
+}
+
+/// Commits one value with the example `node`, which `tool` runs. Returns the log at level `info`.
+fn log_of_example_in(mut tool: Command, keys: Value) -> String {
     let cluster = Cluster::with_names(&["single"], keys).durable();
-    let mut node = strace(fault)?
+    let mut node = tool
         .arg(example("node"))
         .args(cluster.arguments("single"))
         .env("RUST_LOG", "info")
@@ -69,12 +75,12 @@ fn log_of_example_with(keys: Value, fault: &str) -> Option<String> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("strace is installed");
+        .expect("the tool is installed");
     writeln!(node.stdin.take().expect("a pipe"), "1").expect("the node runs");
     let output = node.wait_with_output().expect("the node ends");
     let logged = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(String::from_utf8_lossy(&output.stdout).contains("ok "), "no reply: {logged}");
-    Some(logged)
+    logged
 }
 
 /// Runs `a_traced_node` with this fault. Returns what it printed, or `None` without `strace`.
@@ -151,4 +157,15 @@ fn node_logs_why_it_uses_a_plain_socket() {
 fn node_without_state_machine_creates_no_threads_after_its_start() {
     // The thread of the node creates two other threads at its start. All later attempts fail.
     traced_node_with("?clone,?clone3:error=EAGAIN:when=3+");
+}
+
+/// Reading the clock crashed the process, because Valgrind removes the vDSO from its memory.
+#[test]
+fn a_node_runs_in_valgrind() {
+    if Command::new("valgrind").arg("--version").output().is_err() {
+        return skipped("valgrind is not installed");
+    }
+    let mut valgrind = Command::new("valgrind");
+    valgrind.args(["--tool=none", "--quiet"]);
+    log_of_example_in(valgrind, json!({}));
 }
