@@ -1,7 +1,7 @@
 //! Majorities and the commit rule.
 
 use crate::ids::{Index, NodeId, Term};
-use crate::membership::Membership;
+use crate::membership::{MAX_VOTERS, Membership};
 
 /// Returns whether `agreed` returns true for a majority of the voters. Nodes that are not voters do
 /// not count.
@@ -16,11 +16,15 @@ pub fn reached_by_majority<T: Ord + Copy + Default>(
     members: &Membership,
     value: impl Fn(NodeId) -> T,
 ) -> T {
-    // The leader calls this for each reply, so it does not allocate a list to sort it.
-    let values = || members.voters().map(|member| member.node_id.map_or(T::default(), &value));
-    let majority = members.majority();
-    let is_reached = |least: &T| values().filter(|value| value >= least).count() >= majority;
-    values().filter(is_reached).max().unwrap_or_default()
+    // The leader calls this for each reply, so it does not allocate.
+    let (mut values, mut count) = ([T::default(); MAX_VOTERS], 0);
+    for voter in members.voters() {
+        values[count] = voter.node_id.map_or(T::default(), &value);
+        count += 1;
+    }
+    values[..count].sort_unstable();
+    // This value and the ones after it are a majority.
+    values[count.saturating_sub(1) / 2]
 }
 
 /// Returns the new commit index (Raft §5.3, §5.4.2). An entry of the leader's current term is
