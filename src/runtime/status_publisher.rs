@@ -50,7 +50,6 @@ impl<'a> StatusPublisher<'a> {
         let mut published = self.mailbox.published.lock();
         published.publish_entry(engine.newest());
         published.quorum_at = protocol.quorum_at(now).filter(|time| time.0 > 0).map(moment);
-        published.heartbeat = Duration::from_micros(protocol.expected_heartbeat_us());
         let (commit_index, last_index) = (protocol.commit_index().0, protocol.log().last_index().0);
         if !engine.waits_for_commit() {
             published.commit_stalled_at = None;
@@ -83,6 +82,7 @@ impl<'a> StatusPublisher<'a> {
         published.role = role;
         published.term = protocol.term().0;
         published.node_id = protocol.me().node_id.0;
+        published.heartbeat = Duration::from_micros(protocol.expected_heartbeat_us());
         // The members are copied only if they have changed, because each copy allocates their
         // names.
         if members_changed {
