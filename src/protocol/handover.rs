@@ -22,9 +22,12 @@ use self::stalled_machine::StallHandover;
 use super::Protocol;
 
 /// The handovers that a leader has started. Two voters that are asked at the same time could split
-/// the votes. A resignation therefore continues a requested transfer, and delays a later one. Both
-/// end the handover for a stalled state machine. If that handover has just asked a voter, a
-/// resignation asks the same one, and a requested transfer to another voter waits.
+/// the votes, so these rules apply:
+///
+/// - A resignation or a requested transfer ends the handover for a stalled state machine. If that
+///   handover has just asked a voter, a resignation asks the same one, and a requested transfer to
+///   another voter waits.
+/// - Otherwise a resignation continues a requested transfer. It delays a later one.
 #[derive(Clone, Debug)]
 pub(super) struct Handovers {
     /// The next leader, if a client has requested a leadership transfer.
@@ -82,16 +85,19 @@ impl Protocol {
 
     /// Returns the earliest time, from now on, at which a requested transfer may ask this voter.
     pub(super) fn earliest_transfer_at(&self, to: NodeId, now: Time) -> Time {
-        let request = self.handovers().and_then(|it| it.stall.open_request(now));
+        let request = self.handovers().and_then(|it| it.stall.pending_request(now));
         request.filter(|(asked, _)| *asked != to).map_or(now, |(_, ends_at)| ends_at)
     }
 
-    /// Returns the next leader, if this node is the leader: the one that it has already asked, the
-    /// one that a client has requested, or else the best voter.
+    /// Returns the next leader, in this order: a voter that was already asked, the target of a
+    /// requested transfer, the best voter. Returns `None` if this node is not the leader.
     pub(super) fn successor(&self, now: Time) -> Option<NodeId> {
         let Handovers { requested, resignation, stall } = self.handovers()?;
+        let members = self.members()?;
+        // The members can change during a handover for a stalled state machine.
+        let after_stall = stall.pending_request(now).filter(|(asked, _)| members.is_voter(*asked));
         let asked = resignation.and_then(|resignation| resignation.asked_voter());
-        let asked = asked.or(stall.open_request(now).map(|(voter, _)| voter));
+        let asked = asked.or(after_stall.map(|(asked, _)| asked));
         asked.or(*requested).or_else(|| self.best_voter(|_| true, now))
     }
 

@@ -58,15 +58,16 @@ impl StallHandover {
         now: Time,
     ) -> bool {
         self.is_in_progress = true;
-        let is_due = has_whole_log && self.open_request(now).is_none();
+        let is_due = has_whole_log && self.pending_request(now).is_none();
         if is_due {
             self.asked = Some((successor, now.plus(interval_us)));
         }
         is_due
     }
 
-    /// Returns the voter that may be starting its election, and when its time for this ends.
-    pub(super) fn open_request(&self, now: Time) -> Option<(NodeId, Time)> {
+    /// Returns the voter that was asked last, and the deadline for its election. Returns `None`
+    /// after the deadline.
+    pub(super) fn pending_request(&self, now: Time) -> Option<(NodeId, Time)> {
         self.asked.filter(|(_, until)| now < *until)
     }
 

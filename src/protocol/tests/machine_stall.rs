@@ -281,6 +281,17 @@ fn a_leader_that_stops_does_not_ask_a_voter_that_has_failed_to_take_over() {
     assert_eq!(lose_requests_to_lead(&mut world, 5 * MS), [3 - asked]);
 }
 
+/// Found by a review: the cluster waited for an election timeout.
+#[test]
+fn a_leader_that_stops_does_not_ask_a_voter_that_it_has_removed_since() {
+    let (mut world, asked) = after_first_request_to_lead();
+    world.request_removal(0, asked);
+    world.run_until(200 * MS, "the removal", |it| it.conf_change_reply(0).is_some());
+    assert_eq!(world.role_in_log(0, &world.nodes[asked].name), None);
+    world.step(0, |protocol, now| protocol.resign(now));
+    assert_eq!(lose_requests_to_lead(&mut world, 5 * MS), [3 - asked]);
+}
+
 #[test]
 fn a_stalled_leader_pauses_proposals_until_a_voter_has_its_whole_log() {
     let mut world = world(3, 0);
