@@ -50,7 +50,8 @@ pub enum Health {
     },
     /// The node has contact with a majority, but nothing was committed for five seconds although
     /// entries are waiting. The disks may be too slow or full, or long datagrams are lost. The only
-    /// voter of a cluster can report this earlier, after it has stepped down because of its disk.
+    /// voter of a cluster reports this after two seconds, or after four heartbeat intervals if that
+    /// is longer, once it has stepped down because of its disk.
     Stuck,
     /// Requests are waiting, but the state machine has returned no result for five seconds. The
     /// node logs a warning with the name of a slow function.
@@ -254,8 +255,8 @@ mod tests {
         }
     }
 
-    /// The only voter has stepped down because its disk is full. Its state then gets old, and a few
-    /// milliseconds later its last contact with a majority.
+    /// The only voter has stepped down because its disk is full. `state_age` reaches the limit a
+    /// few milliseconds before `quorum_ago`.
     #[test]
     fn the_only_voter_is_stuck_if_it_cannot_write_its_log() {
         let ms = |millis| Some(Duration::from_millis(millis));

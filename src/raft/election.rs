@@ -258,7 +258,7 @@ impl Raft {
         // If the term has a leader, no other node can win it. The check matters for a node whose
         // disk has lost its vote: it must not help to elect a second leader.
         let has_other_leader = self.leader().is_some_and(|leader| leader != from);
-        // Candidates and leaders have voted for themselves.
+        // This also refuses the request on a candidate or leader, which has voted for itself.
         let has_voted_for_other =
             self.hard_state.voted_for.is_some_and(|candidate| candidate != from);
         // The candidate's log must contain all committed entries (Raft §5.4.1). A refusal does not
@@ -389,7 +389,8 @@ impl Raft {
         }
     }
 
-    /// Becomes a follower if a reply contains a newer term (Raft §5.1).
+    /// Becomes a follower if a reply contains a newer term (Raft §5.1). The caller can continue,
+    /// because a follower ignores all replies.
     pub(super) fn step_down_if_newer(&mut self, from: NodeId, term: Term, now: Time) {
         if term > self.hard_state.term {
             self.become_follower(term, None, now, &format!("{from} has a newer term"));

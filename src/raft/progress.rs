@@ -310,7 +310,7 @@ impl Progress {
     }
 
     /// Ends the transfer of a snapshot if the log, which starts after `base`, contains all entries
-    /// that the follower lacks.
+    /// that the follower lacks. During a transfer, `base` is above an unknown `match_index` of 0.
     pub fn end_unneeded_snapshot(&mut self, base: Index) {
         if matches!(self.state, ProgressState::Snapshot(_)) && self.match_index >= base {
             self.become_replicate();

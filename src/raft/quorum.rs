@@ -16,14 +16,15 @@ pub fn reached_by_majority<T: Ord + Copy + Default>(
     members: &Membership,
     value: impl Fn(NodeId) -> T,
 ) -> T {
-    // The leader calls this for each reply, so it does not allocate.
+    // The leader calls this for each reply, so it does not allocate. Each membership in the log is
+    // valid, which limits the number of voters.
     let (mut values, mut count) = ([T::default(); MAX_VOTERS], 0);
     for voter in members.voters() {
         values[count] = voter.node_id.map_or(T::default(), &value);
         count += 1;
     }
     values[..count].sort_unstable();
-    // This value and the ones after it are a majority.
+    // A majority of the voters has reached at least this value.
     values[count.saturating_sub(1) / 2]
 }
 

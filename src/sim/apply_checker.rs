@@ -372,7 +372,8 @@ impl RecordingStateMachine {
         if let Some(storage) = self.storage.clone()
             && storage.lock().index > 0
         {
-            // An error is recorded as a violation, which ends the run at the next step.
+            // An error of the state machine is recorded as a violation, which ends the run at the
+            // next step. Reading from memory cannot fail.
             let _ = self.restore(&storage.lock().snapshot);
         }
         self

@@ -90,7 +90,7 @@
 //! - The state is compared only through the results of commands and [queries](Simulation::queries).
 //! - Commands are sent as JSON. Commands with their own [`Codec`](crate::Codec) are not supported.
 //! - The system clock is not simulated, and changes little during a run. A run can therefore pass
-//!   although your state machine reads the time in seconds or days.
+//!   although your state machine reads this clock with a resolution of a second or more.
 //! - State machines with their own storage ([`StateMachine::applied`](crate::StateMachine::applied))
 //!   are not supported.
 //! - The state should have less than about 1 MB. Some seeds limit the rate of snapshots, so that a

@@ -315,7 +315,7 @@ impl<T> Commands<T> {
         }
         if self.commands.is_empty() {
             assert!(self.own_deadlines.is_empty(), "a deadline belongs to no command");
-            assert!(self.forward_window.is_empty(), "a forwarded command is missing");
+            assert!(self.forward_window.is_empty(), "the window counts a command that has ended");
             self.retry_timer = RetryTimer::STOPPED;
             return;
         }

@@ -1,4 +1,4 @@
-//! The link to one of three voters carries less than the clients write.
+//! The bandwidth to one of three voters is below the rate of writes.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Snapshots that a node with a disk cannot save, and those that it stores for the leader.
+//! Snapshots that a node with a disk cannot save, and those that it receives from the leader.
 
 use super::*;
 use crate::raft::snapshot::SnapshotMeta;

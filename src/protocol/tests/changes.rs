@@ -234,7 +234,7 @@ fn a_new_node_has_time_to_answer_after_the_request_had_to_wait() {
     world.wait_until_done(leader);
 }
 
-/// Somebody starts c with the data directory of another cluster by mistake.
+/// An operator starts c with the data directory of another cluster by mistake.
 #[test]
 fn a_node_of_another_cluster_does_not_replace_a_member() {
     let mut world = World::with_spares(0);

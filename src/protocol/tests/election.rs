@@ -155,7 +155,7 @@ fn stepping_down_within_a_term_keeps_the_vote() {
 
 /// The node may have voted for the leader and lost this vote, because its disk was set back.
 #[test]
-fn a_follower_votes_for_no_rival_of_its_leader() {
+fn a_follower_with_a_leader_refuses_votes_in_that_term() {
     let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
     let heartbeat = Heartbeat { term: Term(2), seq: 1, ..Heartbeat::default() };
     world.forge(0, 2, RaftMessage::Heartbeat(heartbeat)).unwrap();

@@ -61,7 +61,7 @@ fn a_leader_that_runs_late_suspends_detection() {
 }
 
 /// A leader also suspends detection if most members fall silent at once, because its own connection
-/// is the likely cause. Half of them are not enough.
+/// is the likely cause. The silence of exactly half of the members does not suspend it.
 #[test]
 fn a_leader_that_loses_most_members_suspends_detection() {
     for most in [false, true] {

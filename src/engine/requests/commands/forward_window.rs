@@ -4,7 +4,7 @@
 //! limit also applies to the commands that a former leader had appended to its own log.
 
 /// Maximum number of pending commands in the window. With more of them, the replies to heartbeats
-/// wait too long in the leader's socket buffer, so that it steps down.
+/// wait too long in the leader's socket buffer, and the leader steps down.
 const MAX_FORWARDED: usize = 16_384;
 
 /// The sequence numbers of the commands that may be forwarded.
