@@ -44,7 +44,7 @@ fn a_node_that_is_to_be_added_is_not_verified_at_its_previous_address() {
     assert!(!answer(&mut peers, 1, challenge, false));
 }
 
-/// Anybody can send challenges in the name of a verified instance.
+/// An attacker can send challenges in the name of a verified instance.
 #[test]
 fn the_number_of_remembered_challenges_is_limited() {
     let peer = &mut challenged().0.peers[0];

@@ -202,7 +202,7 @@ fn invalid_hellos_are_rejected() {
     assert_eq!(receive(false, |it| it.to.boot_id = BootId(7)), Err(StepError::WrongInstance));
 }
 
-/// Anybody can send a `Hello`, so a node must not send a challenge for each one.
+/// An attacker can send a `Hello`, so a node must not send a challenge for each one.
 #[test]
 fn a_flood_of_hellos_causes_few_challenges() {
     for (name, limit) in [("stranger", 1), ("b", 60)] {

@@ -187,7 +187,7 @@ fn a_forged_message_cannot_use_up_all_terms() {
 
 /// The state of a node that has seen a safety violation must not spread.
 #[test]
-fn a_stopped_node_sends_no_message_that_it_has_prepared() {
+fn a_failed_node_sends_no_message_that_it_has_prepared() {
     for awaits_write in [false, true] {
         let Trio { mut world, leader, victim, .. } = Trio::new();
         world.nodes[victim].holds_writes = awaits_write;
@@ -206,7 +206,7 @@ fn a_stopped_node_sends_no_message_that_it_has_prepared() {
 }
 
 #[test]
-fn a_stopped_node_starts_no_election_and_no_handover() {
+fn a_failed_node_starts_no_election_and_no_handover() {
     let Trio { mut world, leader, victim, .. } = Trio::new();
     for node_index in [leader, victim] {
         world.step(node_index, |protocol, _| protocol.fail(Failure::TermsExhausted));

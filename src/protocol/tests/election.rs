@@ -1,5 +1,7 @@
 //! Elections: votes, pre-votes and timeouts.
 
+mod timeouts;
+
 use super::plan::messages_in;
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::{Index, Term, Time};
@@ -153,7 +155,7 @@ fn stepping_down_within_a_term_keeps_the_vote() {
     assert_eq!(votes(&world), []);
 }
 
-/// The node may have voted for the leader and lost this vote, because its disk was set back.
+/// The node may have voted for the leader, and lost this vote when an old disk was restored.
 #[test]
 fn a_follower_with_a_leader_refuses_votes_in_that_term() {
     let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
@@ -161,34 +163,6 @@ fn a_follower_with_a_leader_refuses_votes_in_that_term() {
     world.forge(0, 2, RaftMessage::Heartbeat(heartbeat)).unwrap();
     world.forge(1, 2, request(2, (2, 1))).unwrap();
     assert_eq!(votes(&world), []);
-}
-
-#[test]
-fn a_node_that_votes_gives_the_candidate_a_whole_timeout() {
-    for is_pre_candidate in [false, true] {
-        let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
-        if is_pre_candidate {
-            world.expire_election_timer(2);
-        }
-        world.step(2, |protocol, now| protocol.election_timer.deadline = now.plus(MS));
-        world.forge(0, 2, request(1, (2, 1))).unwrap();
-        assert_eq!((votes(&world), world.role(2)), (vec![(2, 0)], Some(Role::Follower)));
-        assert!(world.protocol(2).election_timer.deadline >= world.clock(2).plus(150 * MS));
-    }
-}
-
-/// Pitfall refusal-resets-timer: the write of a new term does not reset the timer either.
-#[test]
-fn only_the_write_of_a_vote_restarts_the_timeout() {
-    for (last_index, is_granted) in [(2, false), (3, true)] {
-        let mut world = cluster_with_logs(&[&[1], &[1], &[1, 1]], 1);
-        world.nodes[2].holds_writes = true;
-        world.forge(0, 2, request(2, (last_index, 1))).unwrap();
-        let before = world.protocol(2).election_timer.deadline;
-        world.run_for(10 * MS);
-        assert!(world.complete(2));
-        assert_eq!(world.protocol(2).election_timer.deadline != before, is_granted);
-    }
 }
 
 #[test]
@@ -379,14 +353,6 @@ fn a_leader_behind_a_one_way_partition_is_replaced() {
     }
 }
 
-#[test]
-fn a_learner_forgets_a_silent_leader_after_the_timeout() {
-    let (mut world, _) = World::bootstrapped(Plan::voters(1).learners(1));
-    world.run_for(2_000 * MS);
-    world.crash(0);
-    world.run_until(310 * MS, "the timeout", |world| world.protocol(1).leader().is_none());
-}
-
 /// A candidate that is suspended finds the votes in its socket. They seem to have taken seconds, but
 /// after some time, the leader steps down as quickly as any other one.
 #[test]
@@ -404,18 +370,6 @@ fn a_suspended_candidate_becomes_a_normal_leader() {
     }
     let took_us = world.run_until(10_000 * MS, "the end", |world| !world.leaders().contains(&0));
     assert!(took_us < 600 * MS, "{took_us} us");
-}
-
-/// Pitfall old-leader-messages: a repeated vote request gets the same reply, and does not delay the
-/// next election.
-#[test]
-fn a_repeated_vote_request_does_not_reset_the_timer() {
-    let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
-    world.forge(0, 2, request(2, (2, 1))).unwrap();
-    let timer = world.protocol(2).election_timer.deadline;
-    world.forge(0, 2, request(2, (2, 1))).unwrap();
-    assert_eq!(votes(&world), [(2, 0), (2, 0)]);
-    assert_eq!(world.protocol(2).election_timer.deadline, timer);
 }
 
 /// A lost request must not cost a whole election timeout of 150 to 300 ms.
@@ -464,29 +418,6 @@ fn only_a_reply_in_the_current_term_ends_the_requests_for_a_vote() {
     world.run_for(40 * MS);
     let requests = world.sent.iter().flatten().filter(|flight| flight.asks_for_vote());
     assert_eq!(requests.map(|flight| flight.to).collect::<Vec<_>>(), [1]);
-}
-
-#[test]
-fn failed_elections_lengthen_the_timeouts_until_there_is_a_leader() {
-    let longest_timeout = |world: &mut World, node_index| {
-        let timeouts = (0..20).filter_map(|_| {
-            world.step(node_index, |protocol, now| {
-                protocol.reset_election_timer(now);
-                protocol.election_timer.deadline.since(now)
-            })
-        });
-        timeouts.max().unwrap()
-    };
-    let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
-    for node_index in [0, 1] {
-        for _ in 0..10 {
-            world.step(node_index, |protocol, now| protocol.test_become_candidate(now));
-        }
-        assert!((300 * MS..=16 * 300 * MS).contains(&longest_timeout(&mut world, node_index)));
-    }
-    world.run_until(100 * MS, "a leader", World::is_settled);
-    assert_eq!(world.leaders(), [0]);
-    assert!((0..2).all(|node_index| longest_timeout(&mut world, node_index) <= 300 * MS));
 }
 
 #[test]
