@@ -42,3 +42,20 @@ impl ForwardWindow {
         self.pending == 0
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Commands can end in any order, because each one may have its own timeout.
+    #[test]
+    fn only_pending_commands_use_room_in_the_window() {
+        let (mut window, max) = (ForwardWindow::default(), MAX_FORWARDED as u64);
+        let extend = |window: &mut ForwardWindow| window.extend(10, 2 * max, |seq| seq != 12);
+        assert_eq!(extend(&mut window), 11 + max);
+        window.on_ended(15 + max);
+        assert_eq!(extend(&mut window), 11 + max, "that command was not in the window");
+        window.on_ended(20);
+        assert_eq!(extend(&mut window), 12 + max);
+    }
+}
