@@ -16,6 +16,9 @@
 //! so no entries could be removed. The next snapshot would also replace the file that is needed to
 //! continue the transfer after a restart.
 //!
+//! A leader takes a snapshot early if commits wait for a voter that is far behind
+//! (`raft/install_snapshot.rs`).
+//!
 //! Saving a large state slows down the disk and the clients of the node. Each node therefore uses
 //! its own fraction of all limits, so that the nodes of a cluster rarely do this at the same time.
 
@@ -27,6 +30,7 @@ use crate::encoding::snapshot;
 use crate::ids::{Index, NodeId, Time};
 use crate::protocol::message::Message;
 use crate::protocol::ready::OutboundMessage;
+use crate::raft::leader::Leader;
 use crate::raft::message::RaftMessage;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotReceiver, StoredPart};
@@ -175,6 +179,11 @@ impl Snapshotter {
                 None if is_needed && now >= self.complete_at => true,
                 None => index > self.covered && (has_enough_entries && is_worthwhile || is_long),
             }
+    }
+
+    /// Returns whether a snapshot at `index` can start before it is due.
+    fn can_start_early(&self, index: Index) -> bool {
+        matches!(self.stage, SnapshotStage::Idle) && self.retry_at.is_none() && index > self.covered
     }
 
     /// Returns whether the log is short enough to postpone a snapshot that is due.
@@ -355,10 +364,12 @@ impl<T> Engine<T> {
     /// Returns the request for a snapshot after `last` has been applied, if one is due.
     pub(super) fn request_snapshot(&mut self, last: Index, now: Time) -> Option<SnapshotRequest> {
         let is_needed = self.protocol.needs_complete_snapshot();
-        if !self.snapshotter.is_due(last, is_needed, now) {
-            return None;
-        }
-        if self.protocol.snapshots().is_latest_in_transit() && self.snapshotter.can_postpone() {
+        let is_wanted = self.protocol.leader_state().is_some_and(Leader::wants_snapshot);
+        let is_postponed =
+            || self.protocol.snapshots().is_latest_in_transit() && self.snapshotter.can_postpone();
+        let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed()
+            || is_wanted && self.snapshotter.can_start_early(last);
+        if !is_due {
             return None;
         }
         let is_complete = is_needed && now >= self.snapshotter.complete_at;
@@ -526,6 +537,18 @@ mod tests {
         assert!(small.is_due(Index(1_100), false, Time(0)));
         small.on_requested(Index(1_100), Time(0));
         assert!(!small.is_due(Index(5_000), false, Time(0)), "a snapshot is already being created");
+    }
+
+    /// Otherwise a leader would repeat a failed snapshot without a pause.
+    #[test]
+    fn an_early_snapshot_needs_new_entries_and_waits_after_a_failure() {
+        let mut small = snapshotter(100, 1_000, 500);
+        assert!(!small.can_start_early(Index(1_000)));
+        assert!(small.can_start_early(Index(1_001)));
+        small.retry_at = Some(Time(5_000));
+        assert!(!small.can_start_early(Index(1_001)));
+        small.on_requested(Index(1_001), Time(0));
+        assert!(!small.can_start_early(Index(1_002)), "a snapshot is already being created");
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Log compaction and snapshot installation (Raft §7, Figure 13).
 //!
 //! A node compacts its log after it has written a snapshot. If a follower needs an entry that the
-//! leader has compacted, the leader sends its snapshot instead.
+//! leader has compacted, the leader sends its snapshot instead. If commits wait for a voter that is
+//! far behind, the leader compacts its log early, so that this voter gets a snapshot.
 //!
 //! Differences from Figure 13:
 //!
@@ -38,6 +39,8 @@ const CATCH_UP_TIMEOUTS: u64 = 10;
 /// snapshot, in microseconds. Otherwise the member would need a newer snapshot after a restart, and
 /// receive it from the beginning.
 const MIN_TRANSFER_PAUSE_US: u64 = 60_000_000;
+/// An early snapshot must save a voter at least this number of bytes.
+const MIN_SAVED_BYTES: usize = 1024 * 1024;
 /// A follower accepts no further chunks while it has to store more than this number of bytes.
 const MAX_UNSTORED_BYTES: usize = 32 * 1024 * 1024;
 /// The highest index at which a snapshot may end.
@@ -59,7 +62,7 @@ impl Raft {
         // The transfer of a large snapshot takes longer, so more entries must be kept.
         let snapshot_length = usize::try_from(self.largest_snapshot().length);
         let limit = MAX_CATCH_UP_BYTES.max(snapshot_length.unwrap_or(usize::MAX));
-        let max_silence_us = self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS;
+        let max_silence_us = self.catch_up_silence_us();
         let max_pause_us = max_silence_us.max(MIN_TRANSFER_PAUSE_US);
         let leader = self.role.as_leader();
         // A new leader keeps the entries that its predecessor kept, until its followers have had
@@ -72,7 +75,8 @@ impl Raft {
         let needed = needed.into_iter().chain(self.snapshots.keep_after).min();
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
         let old_base = self.log.base_index();
-        self.log.compact_to(tail.min(needed));
+        let keeps_none = self.would_snapshot_unblock_commits(index, now);
+        self.log.compact_to(if keeps_none { index } else { tail.min(needed) });
         let base = self.log.base_index();
         assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
         let Some(leader) = self.role.as_leader_mut() else { return };
@@ -89,6 +93,55 @@ impl Raft {
                     .to_string(),
             );
         }
+    }
+
+    /// Returns for how long the leader keeps entries for a silent member, in microseconds.
+    fn catch_up_silence_us(&self) -> u64 {
+        self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS
+    }
+
+    /// Asks for a new snapshot if commits wait for a voter that is far behind. `trim` then removes
+    /// the entries that this voter lacks.
+    pub(super) fn check_slow_voters(&mut self, now: Time) {
+        let applied = self.backlog.applied;
+        let wants_snapshot = self.would_snapshot_unblock_commits(applied, now);
+        if wants_snapshot && self.snapshots.latest_index() == applied {
+            self.trim(now);
+        }
+        if let Some(leader) = self.role.as_leader_mut() {
+            leader.wants_snapshot = wants_snapshot;
+        }
+    }
+
+    /// Returns whether commits wait for a voter whose missing entries up to `index` are much longer
+    /// than a snapshot. The length of the latest snapshot serves as an estimate.
+    ///
+    /// A snapshot hides entries from the voter's commit hooks. So the other voters first get some
+    /// time to return, and a voter with a fast link gets this time to catch up.
+    fn would_snapshot_unblock_commits(&self, index: Index, now: Time) -> bool {
+        let Some((leader, members)) = self.role.as_leader().zip(self.members()) else {
+            return false;
+        };
+        let wait_us = self.catch_up_silence_us();
+        let Some(needed) = leader.index_needed_by_majority(members, wait_us, now) else {
+            return false;
+        };
+        // A voter that needs compacted entries gets the latest snapshot anyway.
+        let needed =
+            if needed < self.log.base_index() { self.snapshots.latest_index() } else { needed };
+        // The length of a complete snapshot is unknown if the latest one is incomplete.
+        let length = match self.snapshots.latest() {
+            Some(latest) if !latest.is_complete => return false,
+            latest => latest.map_or(0, |latest| latest.id.length),
+        };
+        // The rate limit applies only to snapshots, so it can make the entries the faster way.
+        let rate = self.config.snapshot_bytes_per_second.unwrap_or(u64::MAX);
+        let max_length = (rate.saturating_mul(wait_us) / 1_000_000).min(MAX_CATCH_UP_BYTES as u64);
+        if length > max_length {
+            return false;
+        }
+        let max_entry_bytes = 2 * length as usize + MIN_SAVED_BYTES;
+        self.index_within_bytes(index, max_entry_bytes, needed) > needed
     }
 
     /// Returns the last complete snapshot, or a longer one that this node sends as a leader.

@@ -95,6 +95,8 @@ pub struct Leader {
     pub(super) snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
     pub(super) needs_complete_snapshot: bool,
+    /// Commits wait for a voter that would catch up much sooner with a new snapshot.
+    pub(super) wants_snapshot: bool,
     /// The entries that were sent in the current flush.
     pub(super) selected: SelectedEntries,
 }
@@ -136,6 +138,12 @@ impl Leader {
     /// Returns whether a member needs a snapshot, but the latest one is incomplete or unreadable.
     pub fn needs_complete_snapshot(&self) -> bool {
         self.needs_complete_snapshot
+    }
+
+    /// Returns whether commits wait for a voter that would catch up much sooner with a new
+    /// snapshot.
+    pub fn wants_snapshot(&self) -> bool {
+        self.wants_snapshot
     }
 
     /// Starts or ends the pause of proposals before a leadership transfer (thesis §3.10).
@@ -483,6 +491,23 @@ impl Leader {
         };
         let in_contact = self.progress.values().filter(is_in_contact);
         in_contact.filter_map(|progress| progress.needed_after()).min()
+    }
+
+    /// Returns the index after which the fastest majority needs all entries. Only voters that were
+    /// heard within the last `max_silence_us` count. Returns `None` if they are no majority, or if
+    /// the silence of the others cannot have lasted for so long yet.
+    pub(super) fn index_needed_by_majority(
+        &self,
+        members: &Membership,
+        max_silence_us: u64,
+        now: Time,
+    ) -> Option<Index> {
+        let is_heard = |progress: &&Progress| now.since(progress.contact_at) <= max_silence_us;
+        let needed = quorum::reached_by_majority(members, |voter| match voter == self.me {
+            true => Some(Index(u64::MAX)),
+            false => self.progress.get(&voter).filter(is_heard)?.needed_after(),
+        });
+        needed.filter(|_| now.since(self.silence_counts_from) > max_silence_us)
     }
 
     /// Returns the highest message number that a member has answered, or 0 if there is none. The

@@ -129,6 +129,7 @@ impl Raft {
             self.send_heartbeats(&receivers, now);
             self.emit(RaftEvent::HeartbeatsSent);
             self.search_sources(now);
+            self.check_slow_voters(now);
             self.check_quorum(now);
         }
         self.emit(RaftEvent::LeaderTicked);

@@ -71,6 +71,7 @@ impl Leader {
             pauses_proposals: _,
             snapshot_rate: _,
             needs_complete_snapshot: _,
+            wants_snapshot: _,
             selected: _,
         } = self;
         std::hash::Hash::hash(&(term_start, seq, heartbeat_at, rounds, progress), hasher);

@@ -3,10 +3,10 @@
 use serde_json::Value;
 
 use crate::client::Request;
-use crate::engine::Applier;
+use crate::engine::{Applier, EngineConfig};
 use crate::entry::Entry;
 use crate::error::BoxError;
-use crate::ids::Time;
+use crate::ids::{Index, Time};
 use crate::protocol::trace::{TraceEvent, TraceRecord};
 use crate::rsm::ReplicatedState;
 use crate::sim::engine_cluster::{EngineCluster, Network};
@@ -32,12 +32,17 @@ struct SlowLink {
     /// When the slow link can send the next datagram.
     free_at: u64,
     failed: Option<usize>,
+    snapshot_bytes_per_second: Option<u64>,
     warnings: Vec<String>,
 }
 
 impl Network for SlowLink {
     fn is_checked(&self) -> bool {
         false
+    }
+
+    fn configure(&self, config: &mut EngineConfig) {
+        config.protocol.raft.snapshot_bytes_per_second = self.snapshot_bytes_per_second;
     }
 
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
@@ -62,8 +67,12 @@ impl Network for SlowLink {
     }
 }
 
-/// A state machine whose snapshots have this number of bytes.
-struct FixedSize(usize);
+/// A state machine whose state has a fixed size.
+#[derive(Clone, Copy)]
+struct FixedSize {
+    bytes: usize,
+    is_persistent: bool,
+}
 
 impl StateMachine for FixedSize {
     fn apply(&mut self, _: &Entry) -> Value {
@@ -75,7 +84,11 @@ impl StateMachine for FixedSize {
     }
 
     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
-        Ok(vec![0; self.0])
+        Ok(vec![0; self.bytes])
+    }
+
+    fn persist(&mut self, _: u64) -> Result<bool, BoxError> {
+        Ok(self.is_persistent)
     }
 
     fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
@@ -92,16 +105,20 @@ struct Load {
 
 impl Load {
     fn new(state_bytes: usize) -> Load {
-        let mut cluster = EngineCluster::new(3, 1, SlowLink::default());
+        Load::with(FixedSize { bytes: state_bytes, is_persistent: false }, SlowLink::default())
+    }
+
+    fn with(machine: FixedSize, network: SlowLink) -> Load {
+        let mut cluster = EngineCluster::new(3, 1, network);
         for engine in &mut cluster.nodes {
-            let (own, machine) = (engine.protocol.me(), Box::new(FixedSize(state_bytes)));
+            let (own, machine) = (engine.protocol.me(), Box::new(machine));
             let rsm = ReplicatedState::new("node", own, Some(machine), Vec::new());
             engine.applier = Applier::here(rsm);
         }
         let leader = cluster.wait_for_leader(None);
         cluster.run_for(SECOND);
         cluster.network.slow = Some((leader + 1) % 3);
-        Load { cluster, leader, state_bytes }
+        Load { cluster, leader, state_bytes: machine.bytes }
     }
 
     fn log_bytes(&self) -> usize {
@@ -132,10 +149,55 @@ impl Load {
         installed
     }
 
+    fn fast_follower(&self) -> usize {
+        (self.leader + 2) % 3
+    }
+
+    fn snapshot_index(&self) -> Index {
+        self.cluster.protocol(self.leader).snapshots().latest_index()
+    }
+
+    /// Writes until the leader has taken this number of snapshots, and then `more_mib` more.
+    fn write_beyond(&mut self, snapshots: usize, more_mib: usize) {
+        for _ in 0..snapshots {
+            let before = self.snapshot_index();
+            while self.snapshot_index() == before {
+                self.write();
+            }
+        }
+        (0..more_mib * MIB / COMMAND_BYTES).for_each(|_| _ = self.write());
+    }
+
+    /// Cuts off a node. Returns the time until a new command is committed, in microseconds.
+    fn pause_after_failure_of(&mut self, failed: usize) -> u64 {
+        let failed_at = self.cluster.now;
+        self.cluster.network.failed = Some(failed);
+        let node = if failed == self.leader { self.fast_follower() } else { self.leader };
+        loop {
+            let ticket = self.cluster.request(node, Request::bytes(vec![0]));
+            if self.cluster.answer_within(60 * SECOND, ticket).is_ok() {
+                return self.cluster.now - failed_at;
+            }
+        }
+    }
+
+    /// Cuts off a node for this time. Returns whether the leader or the fast follower has taken a
+    /// snapshot or compacted its log in the meantime.
+    fn compacts_after_failure_of(&mut self, failed: usize, micros: u64) -> bool {
+        let bounds = |load: &Load| {
+            let nodes = [load.leader, load.fast_follower()].map(|node| load.cluster.protocol(node));
+            nodes.map(|node| (node.snapshots().latest_index(), node.log().base_index()))
+        };
+        let before = bounds(self);
+        self.cluster.network.failed = Some(failed);
+        self.cluster.run_for(micros);
+        bounds(self) != before
+    }
+
     /// Checks that commits continue after a failure of the fast follower, as soon as the slow link
     /// has carried a snapshot and the log.
     fn fail_fast_follower(&mut self) {
-        self.cluster.network.failed = Some((self.leader + 2) % 3);
+        self.cluster.network.failed = Some(self.fast_follower());
         let last_index = self.cluster.protocol(self.leader).log().last_index();
         let missing_bytes = (self.state_bytes + self.log_bytes()) as u64;
         let deadline = self.cluster.now + missing_bytes * SECOND / SLOW_BYTES_PER_SECOND * 5 / 4;
@@ -165,4 +227,47 @@ fn a_voter_whose_snapshots_always_start_over_can_replace_a_failed_one() {
     assert_eq!(load.run(), 0);
     assert!(load.cluster.network.warnings.iter().any(|text| text.contains("starts over")));
     load.fail_fast_follower();
+}
+
+/// The pause consists of a wait of three seconds and one transfer. With the largest state, the new
+/// snapshot replaces one that is still in transit.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_slow_voter_gets_a_new_snapshot_if_commits_wait_for_it() {
+    for (is_leader_failed, state_mib, snapshots, more_mib) in
+        [(false, 1, 1, 0), (false, 1, 1, 30), (true, 1, 1, 30), (false, 12, 2, 30)]
+    {
+        let mut load = Load::new(state_mib * MIB);
+        load.write_beyond(snapshots, more_mib);
+        let failed = if is_leader_failed { load.leader } else { load.fast_follower() };
+        let pause_us = load.pause_after_failure_of(failed);
+        let transfer_us = load.state_bytes as u64 * SECOND / SLOW_BYTES_PER_SECOND;
+        assert!(pause_us < 4 * SECOND + transfer_us * 5 / 4, "a pause of {pause_us} us");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_short_failure_causes_no_early_snapshot() {
+    for is_leader_failed in [false, true] {
+        let mut load = Load::new(MIB);
+        load.write_beyond(1, 30);
+        let failed = if is_leader_failed { load.leader } else { load.fast_follower() };
+        assert!(!load.compacts_after_failure_of(failed, 5 * SECOND / 2));
+        assert!(load.compacts_after_failure_of(failed, 3 * SECOND / 2));
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_slow_voter_gets_the_entries_if_a_snapshot_may_not_be_much_faster() {
+    for (bytes, is_persistent, snapshot_bytes_per_second) in
+        [(32 * MIB, false, None), (MIB, true, None), (MIB, false, Some(100_000))]
+    {
+        let network = SlowLink { snapshot_bytes_per_second, ..SlowLink::default() };
+        let mut load = Load::with(FixedSize { bytes, is_persistent }, network);
+        load.write_beyond(1, 10);
+        let compacts = load.compacts_after_failure_of(load.fast_follower(), 10 * SECOND);
+        assert!(!compacts, "{bytes} bytes, persistent: {is_persistent}");
+    }
 }
