@@ -100,4 +100,12 @@ mod tests {
         let long = Content::Bytes(&[b'x'; 300]).to_string();
         assert_eq!(long, format!("b\"{}\"... (300 bytes)", "x".repeat(32)));
     }
+
+    #[test]
+    fn an_excerpt_is_short_and_has_one_line() {
+        let longest = "ä".repeat(MAX_EXCERPT_CHARS);
+        assert_eq!(excerpt(&longest), longest);
+        assert_eq!(excerpt(&format!("{longest}x")), format!("{longest}..."));
+        assert_eq!(excerpt("a\nb"), "a\\nb");
+    }
 }

@@ -396,6 +396,11 @@ mod tests {
     }
 
     #[test]
+    fn closed_arrays_and_objects_do_not_count_as_levels() {
+        assert_encoded_as_by_serde_json(&vec![serde_json::json!([{"a": 1}]); 2 * MAX_DEPTH]);
+    }
+
+    #[test]
     fn a_byte_array_counts_as_a_level() {
         struct Nested(usize);
         impl Serialize for Nested {

@@ -182,4 +182,23 @@ mod tests {
         bytes.push(0);
         assert_eq!(decoded(&bytes), Ok(hello()));
     }
+
+    /// Pitfall invalid-datagram: encoding an invalid name again would panic.
+    #[test]
+    fn invalid_extensions_are_rejected() {
+        let error_of = |extensions: &[(u64, &[u8])]| {
+            let mut bytes = encoded(&hello())[..COUNT_AT].to_vec();
+            bytes.push(extensions.len() as u8);
+            for (tag, content) in extensions {
+                bytes.extend([*tag as u8, content.len() as u8].iter().chain(*content));
+            }
+            decoded(&bytes).err()
+        };
+        let (name, malformed) = ([b'x'; MAX_NAME_BYTES + 1], Some(DecodeError::Malformed));
+        let of_names =
+            [&name[1..], &name, b"", b"\xff"].map(|name| error_of(&[(CLUSTER_NAME, name)]));
+        assert_eq!(of_names, [None, malformed, malformed, malformed]);
+        assert_eq!(error_of(&[(CLUSTER_NAME, b"x"), (CLUSTER_NAME, b"y")]), malformed);
+        assert_eq!(error_of(&[(SETTINGS, &[0; 5])]), Some(DecodeError::Trailing));
+    }
 }

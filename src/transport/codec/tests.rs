@@ -2,7 +2,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::encoding::entry::{ENTRY_HAS_TERM, entry_len, put_member};
+use crate::encoding::entry::{ENTRY_HAS_TERM, MAX_HOST_BYTES, entry_len, put_member};
 use crate::encoding::reader::varint_len;
 use crate::fuzzing::message_of;
 use crate::ids::{NodeId, Term};
@@ -222,6 +222,31 @@ fn invalid_members_are_rejected() {
     assert_eq!(changed(2, 0xff), DecodeError::Malformed); // invalid UTF-8
     let node_id_at = good.len() - 8;
     assert_eq!(changed(node_id_at, 0), DecodeError::Malformed);
+}
+
+/// Pitfall invalid-datagram: encoding such an address again would panic.
+#[test]
+fn host_names_of_an_invalid_length_are_rejected() {
+    let is_accepted = [0, 1, MAX_HOST_BYTES, MAX_HOST_BYTES + 1].map(|length| {
+        let bytes = [&[2, length as u8][..], &vec![b'x'; length], &[1, 0]].concat();
+        take_address(&mut Reader::over(&bytes)).is_ok()
+    });
+    assert_eq!(is_accepted, [false, true, true, false]);
+}
+
+/// Pitfall invalid-datagram: encoding such a history again would panic.
+#[test]
+fn the_indexes_in_the_history_of_a_membership_must_increase() {
+    let is_accepted = |[forgotten, first, second]: [u8; 3]| {
+        let mut bytes = vec![0; 8]; // cluster
+        bytes.extend([1, 0, 0, 0, forgotten, 2]); // versions, no members, no former members
+        for index in [first, second] {
+            bytes.extend([1; 17].iter().chain([&index])); // instance, id, index
+        }
+        take_membership(&mut Reader::over(&bytes)).is_ok()
+    };
+    let histories = [[1, 2, 3], [2, 2, 3], [1, 3, 3], [1, 3, 2]];
+    assert_eq!(histories.map(is_accepted), [true, false, false, false]);
 }
 
 #[test]

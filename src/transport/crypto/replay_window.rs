@@ -82,6 +82,8 @@ mod tests {
         assert!(window.take(10 * WINDOW));
         assert!(!window.is_new(9 * WINDOW));
         assert!(window.take(9 * WINDOW + 1));
+        assert!(!window.is_new(2), "no accepted counter has the same bit");
+        assert!(window.take(10 * WINDOW + 1), "an old counter has the same bit");
     }
 
     #[test]
