@@ -30,6 +30,10 @@ impl FragmentSender {
         assert_eq!(bytes_in_flight, self.bytes_in_flight, "wrong total of bytes in flight");
         let transmitted = self.transmissions.len() * self.part_bytes;
         assert!(transmitted >= bytes_in_flight, "a transmission is missing");
+        let is_finished = self.first_in_flight().is_none();
+        assert_eq!(is_finished, self.transmissions.is_empty(), "a transmission has finished");
+        let ids = self.queue.iter().map(|message| message.id).chain([self.next_id]);
+        assert!(ids.is_sorted_by(|a, b| a < b), "the message ids do not increase");
         let part_bytes = self.queue.iter().map(|message| message.part_bytes);
         assert!(part_bytes.is_sorted(), "a message has longer fragments than a later one");
         self.queue.iter().for_each(QueuedMessage::check_bounds);

@@ -96,3 +96,75 @@ fn a_message_counts_as_arriving_until_a_second_after_its_last_fragment() {
     assert_eq!(incoming.receiving_since(Time(1_499_999)), Some(Time(5)));
     assert_eq!(incoming.receiving_since(Time(1_500_000)), None);
 }
+
+#[test]
+fn messages_in_flight_are_split_again_for_shorter_datagrams() {
+    let mut link = FragmentLink::new(1_400, MIB, clean(), 1);
+    let sent = [message(1, 5_000), message(2, 5_000)];
+    sent.iter().for_each(|bytes| assert!(link.outgoing.push(1, bytes.clone())));
+    link.outgoing.poll(link.now, &mut |_| {});
+    link.outgoing.set_part_bytes(400);
+    link.run();
+    assert_eq!(link.delivered, sent);
+}
+
+/// The receiver would neither store nor acknowledge further fragments.
+#[test]
+fn the_sender_does_not_run_far_ahead_of_a_missing_fragment() {
+    let mut outgoing = FragmentSender::new(400, MIB, TIMEOUT_US);
+    let mut incoming = FragmentReceiver::new(MIB, TIMEOUT_US);
+    assert!(outgoing.push(1, message(1, MIB)));
+    let mut highest = 0;
+    for now in (0..100_000).step_by(1_000).map(Time) {
+        incoming.poll_acks(&mut |part| outgoing.on_ack(now, &decode_ack(part).unwrap()));
+        outgoing.poll(now, &mut |part| {
+            if let Ok(fragment @ Fragment { index: 1.., .. }) = decode_fragment(part) {
+                highest = highest.max(fragment.index);
+                incoming.on_fragment(now, &fragment).unwrap();
+            }
+        });
+    }
+    assert_eq!(highest, MAX_AHEAD - 1);
+}
+
+#[test]
+fn the_sender_remembers_only_the_latest_messages_that_have_arrived() {
+    let mut link = FragmentLink::new(400, MIB, clean(), 1);
+    for tag in 0..=MAX_QUEUE as u64 {
+        assert!(link.outgoing.push(tag, message(1, 1)));
+        link.run();
+    }
+    assert_eq!([0, 1].map(|tag| link.outgoing.has_arrived(tag, link.now)), [false, true]);
+}
+
+#[test]
+fn a_flood_of_parities_causes_few_reports() {
+    let mut incoming = FragmentReceiver::new(MIB, TIMEOUT_US);
+    let bytes = &[0; 300];
+    for id in 0..1_000 {
+        incoming.on_fragment(Time(1), &first_fragment(id, 600, bytes)).unwrap();
+        let whole = incoming.on_parity(Time(1), &parity::Parity { id, group: 0, bytes });
+        assert!(whole.unwrap().is_some());
+    }
+    let mut reports = 0;
+    incoming.poll_acks(&mut |part| reports += usize::from(part[0] == parity::KIND_RESTORED));
+    assert_eq!(reports, MAX_TO_ACKNOWLEDGE);
+}
+
+/// The peer acknowledges both messages every second, but only the second one makes progress.
+#[test]
+fn a_message_without_progress_is_given_up_although_it_is_acknowledged() {
+    let mut outgoing = FragmentSender::new(400, MIB, TIMEOUT_US);
+    assert!(outgoing.push(1, message(1, 500)) && outgoing.push(2, message(2, 10_000)));
+    outgoing.poll(Time(0), &mut |_| {});
+    for second in 1..=20 {
+        let now = Time(second * SECOND_US);
+        for (id, prefix) in [(1, 1), (2, second)] {
+            let ack = FragmentAck { id, number: second, newest_order: 0, prefix, following: &[] };
+            outgoing.on_ack(now, &ack);
+        }
+        outgoing.poll(now, &mut |_| {});
+        assert_eq!([1, 2].map(|tag| outgoing.has_tag(tag)), [second <= 10, true], "{second} s");
+    }
+    assert_eq!(outgoing.given_up(), 1);
+}

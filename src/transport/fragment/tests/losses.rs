@@ -150,3 +150,33 @@ fn a_repeated_fragment_may_be_lost_again() {
     }
     assert!(now <= Time(8 * ROUND_TRIP_US), "{now:?}");
 }
+
+/// Polls the sender, and returns the indexes of the fragments that it sends.
+fn sent_indexes(outgoing: &mut FragmentSender, now: Time) -> Vec<u64> {
+    let mut indexes = Vec::new();
+    outgoing.poll(now, &mut |part| indexes.push(decode_fragment(part).unwrap().index));
+    indexes
+}
+
+/// Each probe is the fragment that was sent longest ago. The minimum window has two fragments.
+#[test]
+fn all_fragments_count_as_lost_after_three_unanswered_probes() {
+    let mut outgoing = FragmentSender::new(1_378, MIB, TIMEOUT_US);
+    assert!(outgoing.push(1, message(1, 8_000)));
+    for expected in [&[0, 1, 2, 3, 4, 5][..], &[0], &[1], &[2], &[0, 1]] {
+        let now = outgoing.deadline().expect("the message is queued");
+        assert_eq!(sent_indexes(&mut outgoing, now), expected);
+    }
+}
+
+#[test]
+fn an_acknowledgement_of_unsent_fragments_is_ignored() {
+    let mut outgoing = FragmentSender::new(1_378, MIB, TIMEOUT_US);
+    assert!(outgoing.push(1, message(1, 100_000)));
+    assert_eq!(sent_indexes(&mut outgoing, Time(0)).len(), 10);
+    let ack = FragmentAck { id: 1, number: 1, newest_order: 10, prefix: 11, following: &[] };
+    outgoing.on_ack(Time(1_000), &ack);
+    assert!(sent_indexes(&mut outgoing, Time(1_000)).is_empty());
+    outgoing.on_ack(Time(1_000), &FragmentAck { prefix: 10, ..ack });
+    assert_eq!(sent_indexes(&mut outgoing, Time(1_000)).first(), Some(&10));
+}

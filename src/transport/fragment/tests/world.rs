@@ -82,6 +82,7 @@ impl FragmentLink {
         for part in parts {
             self.transmit(part);
         }
+        self.outgoing.check_bounds();
         // With a deadline in the past, the caller would never sleep.
         for deadline in [self.outgoing.deadline(), self.incoming.deadline()].into_iter().flatten() {
             assert!(deadline > self.now, "{deadline:?} at {:?}", self.now);
