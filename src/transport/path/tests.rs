@@ -277,6 +277,62 @@ fn probes_are_rare() {
 }
 
 #[test]
+fn datagrams_that_arrive_on_all_paths_have_no_mark() {
+    let mut path = SimulatedPath::remote(0).path;
+    assert_eq!(path.mark(frame_limit(LEAST_BYTES), Time(0)), None);
+    assert!(path.mark(frame_limit(LEAST_BYTES + 1), Time(0)).is_some());
+}
+
+/// The network may duplicate and delay answers.
+#[test]
+fn an_answer_from_an_earlier_test_does_not_confirm_a_larger_size() {
+    let mut path = SimulatedPath::remote(0).path;
+    let mark = path.mark(frame_limit(BASE_BYTES), Time(0)).expect("a mark");
+    path.on_answer(mark, Time(MS));
+    let probe = path.poll(Time(MS)).expect("the search starts");
+    path.on_answer(mark, Time(2 * MS));
+    assert_eq!(path.bytes(), BASE_BYTES);
+    path.on_answer(probe.number, Time(2 * MS));
+    assert_eq!(path.bytes(), 1_400);
+}
+
+/// The system rejects each probe at once, so each search needs one pair of probes.
+#[test]
+fn the_pause_between_failed_searches_doubles_up_to_ten_minutes() {
+    let mut path = SimulatedPath::remote(0).path;
+    let mut searched_at = Vec::new();
+    for second in 0..2_500 {
+        let now = Time(second * SECOND);
+        if let Some(mark) = path.mark(frame_limit(BASE_BYTES), now) {
+            path.on_answer(mark, now);
+        }
+        if let Some(probe) = path.poll(now) {
+            path.on_rejected(probe.bytes, now);
+            searched_at.push(second);
+        }
+    }
+    let pauses = Vec::from_iter(searched_at.windows(2).map(|pair| pair[1] - pair[0]));
+    assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600]);
+}
+
+/// The search for 8,900 bytes has failed for a minute, so the next one is far away.
+#[test]
+fn a_reduction_restarts_the_search_and_causes_one_warning() {
+    let mut world = SimulatedPath::remote(1_472);
+    world.run(80 * SECOND, 8_900);
+    world.carries = 1_000;
+    let mut warnings = Vec::new();
+    for _ in 0..5_000 {
+        world.step(8_900);
+        warnings.extend(world.path.take_reduced(world.now));
+    }
+    assert_eq!((world.path.bytes(), warnings), (LEAST_BYTES, vec![1_452]));
+    world.carries = 1_472;
+    world.run(5 * SECOND, 8_900);
+    assert_eq!(world.path.bytes(), 1_452);
+}
+
+#[test]
 fn probes_have_the_requested_length_and_one_encoding() {
     let mut part = Vec::new();
     put_probe(300, 50, &mut part);
