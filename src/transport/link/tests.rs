@@ -1,3 +1,5 @@
+mod peers;
+
 use super::*;
 use crate::ids::{BootId, Index, Term};
 use crate::membership::message::MembershipHint;
