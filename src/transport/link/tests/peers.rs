@@ -3,6 +3,7 @@
 use super::*;
 use crate::raft::message::Propose;
 use crate::raft::snapshot::SnapshotMeta;
+use crate::transport::fragment::parity::{Parity, put_parity};
 use crate::transport::fragment::{self, Fragment, FragmentAck};
 use crate::transport::frame::{FrameWriter, Integrity};
 use crate::transport::path;
@@ -91,6 +92,19 @@ fn fragments_of_a_restarted_peer_are_not_mixed_with_earlier_ones() {
 }
 
 #[test]
+fn a_parity_completes_a_message() {
+    let mut transport = transport("10.0.0.1:1");
+    let (mut bytes, mut parity) = (Vec::new(), Vec::new());
+    codec::encode_message(&append(1, 400), &mut bytes);
+    (300..bytes.len()).for_each(|at| bytes[at - 300] ^= bytes[at]);
+    put_parity(&Parity { id: 1, group: 0, bytes: &bytes[..300] }, &mut parity);
+    receive(&mut transport, instance(2), &fragments_of(1, &append(1, 400))[..1]);
+    finish(&mut transport, node_2());
+    assert_eq!(receive(&mut transport, instance(2), &[parity]), [append(1, 400)]);
+    assert_eq!(finish(&mut transport, node_2()).len(), 1, "the message is acknowledged");
+}
+
+#[test]
 fn an_incomplete_message_is_dropped_at_the_deadline() {
     let mut transport = transport("10.0.0.1:1");
     receive(&mut transport, instance(2), &fragments_of(1, &append(1, 400))[..1]);
@@ -176,4 +190,14 @@ fn only_proposals_for_a_previous_leader_are_dropped() {
     assert_eq!((queued_count(&transport), oldest_at(&transport)), (2, Some(Time(7))));
     transport.drop_proposals(Some(address("10.0.0.3:1")));
     assert_eq!((queued_count(&transport), oldest_at(&transport)), (1, None));
+}
+
+/// Otherwise, heartbeats and votes would wait for the congestion window.
+#[test]
+fn only_messages_without_client_data_overtake_waiting_fragments() {
+    let mut transport = transport("10.0.0.1:1");
+    for (message, count) in [(append(1, 100_000), 1), (Message::Stopping, 1), (append(2, 10), 2)] {
+        transport.send(to_node_2(node_2(), message), Time(0));
+        assert_eq!(queued_count(&transport), count);
+    }
 }
