@@ -121,6 +121,8 @@ impl Formatter for &mut CheckedFormatter<'_> {
     ) -> io::Result<()> {
         if std::mem::take(&mut self.is_string_start) {
             check_not_reserved(fragment.as_bytes())?;
+            // `Display` may write the rest of the prefix with the next fragments.
+            self.is_suspicious |= RESERVED_PREFIX.starts_with(fragment);
         }
         writer.write_all(fragment.as_bytes())
     }
@@ -392,6 +394,17 @@ mod tests {
         for length in [0, 100] {
             let text = format!("{RESERVED_PREFIX}{}", "x".repeat(length));
             assert!(encode(&text, |_| ()).unwrap_err().contains("reserved"));
+        }
+    }
+
+    /// `Display` passes a string on in pieces.
+    #[test]
+    fn reserved_strings_that_are_written_in_pieces_are_refused() {
+        for length in 0..RESERVED_PREFIX.len() {
+            let (start, end) = RESERVED_PREFIX.split_at(length);
+            let result = encode(&format_args!("{start}{end}RawValue"), |_| ());
+            assert!(result.is_err_and(|error| error.contains("reserved")), "{start:?} {end:?}");
+            assert_encoded_as_by_serde_json(&format_args!("{start}-{end}"));
         }
     }
 
