@@ -50,7 +50,7 @@ pub fn take_varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
         if byte < 0x80 {
             // A last byte of zero is redundant, so the encoding is not the shortest. The tenth byte
             // has room for one bit only.
-            if (byte == 0 && at > 1) || (byte > 1 && at == MAX_VARINT_BYTES) {
+            if byte == 0 || (byte > 1 && at == MAX_VARINT_BYTES) {
                 break;
             }
             *bytes = &bytes[at..];
