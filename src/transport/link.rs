@@ -100,7 +100,6 @@ struct Link {
     peer: NodeInstance,
     fragment_sender: FragmentSender,
     fragment_receiver: FragmentReceiver,
-    must_acknowledge: bool,
     /// Received probes that have not been answered yet.
     probes: Vec<u64>,
     /// The last `PathEvent::AppendLimit`, in bytes.
@@ -417,7 +416,6 @@ impl Link {
             peer: Envelope::ANYONE,
             fragment_sender,
             fragment_receiver: FragmentReceiver::new(MAX_LONG_BYTES, FRAGMENT_TIMEOUT_US),
-            must_acknowledge: false,
             probes: Vec::new(),
             append_limit: None,
         }
@@ -425,7 +423,7 @@ impl Link {
 
     /// Returns whether there are fragments or acknowledgements to send.
     fn has_fragments_due(&self) -> bool {
-        self.must_acknowledge || !self.fragment_sender.is_empty()
+        self.fragment_receiver.has_acks_due() || !self.fragment_sender.is_empty()
     }
 
     /// Returns a number that is greater than those of all its messages and acknowledgements.
@@ -447,7 +445,6 @@ impl Link {
     fn clear(&mut self) {
         self.fragment_sender.clear();
         self.fragment_receiver.clear();
-        self.must_acknowledge = false;
         self.probes.clear();
     }
 
@@ -461,11 +458,9 @@ impl Link {
         match part {
             DatagramPart::Message(message) => return Ok(Some(message)),
             DatagramPart::Fragment(fragment) => {
-                self.must_acknowledge = true;
                 complete = self.fragment_receiver.on_fragment(now, &fragment)?;
             }
             DatagramPart::Parity(parity) => {
-                self.must_acknowledge = true;
                 complete = self.fragment_receiver.on_parity(now, &parity)?;
             }
             DatagramPart::Restored(restored) => self.fragment_sender.on_restored(now, restored),
@@ -487,9 +482,7 @@ impl Link {
     /// Writes the fragments and acknowledgements that are due.
     fn send_fragments(&mut self, header: &Header, context: &mut SendContext) {
         let (writer, now) = (&mut self.writer, context.now);
-        if std::mem::take(&mut self.must_acknowledge) {
-            self.fragment_receiver.poll_acks(&mut |part| writer.push(header, part, context));
-        }
+        self.fragment_receiver.poll_acks(&mut |part| writer.push(header, part, context));
         let mut push = |head: &[u8], data: MessageSlice<'_>| {
             writer.push_joined(header, (head, &data), context)
         };

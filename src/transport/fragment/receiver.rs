@@ -250,13 +250,18 @@ impl FragmentReceiver {
         self.on_fragment(now, &Fragment { id, order: 0, total_bytes, fragment_bytes, index, bytes })
     }
 
+    /// Returns whether `poll_acks` has anything to send.
+    pub fn has_acks_due(&self) -> bool {
+        !self.to_acknowledge.is_empty()
+    }
+
     /// Calls `emit` with an acknowledgement, encoded as a part of a frame, for each message that
     /// received a fragment since the last call. The reports of restored fragments come first.
     ///
     /// The previous acknowledgements are repeated before them. If they were lost, the new ones
     /// alone would make the sender repeat all fragments of the earlier messages.
     pub fn poll_acks(&mut self, emit: &mut dyn FnMut(&[u8])) {
-        if self.to_acknowledge.is_empty() {
+        if !self.has_acks_due() {
             return;
         }
         for restored in self.restored.drain(..) {
