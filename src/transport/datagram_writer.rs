@@ -110,14 +110,6 @@ impl DatagramWriter {
         assert!(fits, "a part of {length} bytes does not fit an empty frame");
     }
 
-    /// Completes the current frame if it may have no room for a message with `bytes` bytes of client
-    /// data.
-    pub(super) fn make_room(&mut self, bytes: usize, context: &mut SendContext) {
-        if self.frame.room() < bytes {
-            self.complete(context);
-        }
-    }
-
     /// Completes the current frame and starts a new one.
     fn begin(&mut self, header: &Header, context: &mut SendContext) {
         self.complete(context);

@@ -277,9 +277,6 @@ impl Transport {
         if tag.is_some_and(|tag| link.peer == envelope.to && is_in_transit(tag)) {
             return;
         }
-        if tag.is_none() {
-            link.writer.make_room(client_bytes, &mut self.context);
-        }
         let bytes = if tag.is_none() && client_bytes < MIN_SHARED_MESSAGE_BYTES {
             let short = self.encoder.encode_short(&envelope.message);
             if short.len() <= link.writer.part_limit() {
