@@ -181,9 +181,10 @@ impl Snapshotter {
             }
     }
 
-    /// Returns whether a snapshot at `index` can start before it is due.
+    /// Returns whether a snapshot at `index` can start before it is due, and would be complete.
     fn can_start_early(&self, index: Index) -> bool {
-        matches!(self.stage, SnapshotStage::Idle) && self.retry_at.is_none() && index > self.covered
+        let is_idle = matches!(self.stage, SnapshotStage::Idle) && self.retry_at.is_none();
+        is_idle && index > self.covered && !self.is_persistent
     }
 
     /// Returns whether the log is short enough to postpone a snapshot that is due.
@@ -549,6 +550,13 @@ mod tests {
         assert!(!small.can_start_early(Index(1_001)));
         small.on_requested(Index(1_001), Time(0));
         assert!(!small.can_start_early(Index(1_002)), "a snapshot is already being created");
+    }
+
+    #[test]
+    fn a_state_machine_that_stores_its_state_itself_takes_no_early_snapshot() {
+        let mut small = snapshotter(100, 1_000, 500);
+        small.on_persisted();
+        assert!(!small.can_start_early(Index(1_001)));
     }
 
     #[test]

@@ -39,6 +39,8 @@ const CATCH_UP_TIMEOUTS: u64 = 10;
 /// snapshot, in microseconds. Otherwise the member would need a newer snapshot after a restart, and
 /// receive it from the beginning.
 const MIN_TRANSFER_PAUSE_US: u64 = 60_000_000;
+/// Maximum length of a snapshot that is sent early. It limits the entries that each check reads.
+const MAX_EARLY_SNAPSHOT_BYTES: u64 = 64 * 1024 * 1024;
 /// An early snapshot must save a voter at least this number of bytes.
 const MIN_SAVED_BYTES: usize = 1024 * 1024;
 /// A follower accepts no further chunks while it has to store more than this number of bytes.
@@ -49,7 +51,8 @@ const MAX_INDEX: Index = Index(u64::MAX / 2);
 impl Raft {
     /// Removes the entries that the snapshot covers. Keeps the last ones, and those that a member
     /// needs to catch up. Otherwise a member might never catch up, because the log is trimmed
-    /// during the transfer of each snapshot.
+    /// during the transfer of each snapshot. The exception is a slow voter for which commits wait
+    /// (`base_for_slow_voter`).
     pub(super) fn trim(&mut self, now: Time) {
         let Some(snapshot) = self.snapshots.latest() else { return };
         let index = snapshot.id.index;
@@ -75,17 +78,24 @@ impl Raft {
         let needed = needed.into_iter().chain(self.snapshots.keep_after).min();
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
         let old_base = self.log.base_index();
-        let keeps_none = self.would_snapshot_unblock_commits(index, now);
-        self.log.compact_to(if keeps_none { index } else { tail.min(needed) });
+        let early_base = self.base_for_slow_voter(index, now);
+        self.log.compact_to(tail.min(needed).max(early_base.unwrap_or_default()));
         let base = self.log.base_index();
         assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
         let Some(leader) = self.role.as_leader_mut() else { return };
+        leader.wants_snapshot = false;
         let is_too_slow = leader.progress.iter().any(|(member, progress)| {
             progress.awaits_snapshot_in(old_base..base) && leader.is_in_contact(*member, now)
         });
         // A follower that receives a snapshot before the start of the log needs a newer one.
         leader.abort_snapshots_if(|sent| sent.index < base);
-        if is_too_slow {
+        if early_base.is_some() {
+            self.warn(
+                "commits wait while a voter is far behind, so it gets a snapshot instead of the \
+                 missing entries; check the other voters, and the network of this one"
+                    .to_string(),
+            );
+        } else if is_too_slow {
             self.warn(
                 "the transfer of a snapshot starts over, because the log grows faster than the \
                  member receives it; check snapshot_bytes_per_second, and the member's network and \
@@ -100,48 +110,54 @@ impl Raft {
         self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS
     }
 
-    /// Asks for a new snapshot if commits wait for a voter that is far behind. `trim` then removes
-    /// the entries that this voter lacks.
+    /// Asks for a new snapshot if commits wait while a voter is far behind. `trim` then removes
+    /// entries that this voter lacks. Called at each heartbeat.
     pub(super) fn check_slow_voters(&mut self, now: Time) {
+        let Some(leader) = self.role.as_leader_mut() else { return };
+        leader.commit_wait.on_heartbeat(self.commit_index, self.log.last_index());
         let applied = self.backlog.applied;
-        let wants_snapshot = self.would_snapshot_unblock_commits(applied, now);
-        if wants_snapshot && self.snapshots.latest_index() == applied {
-            self.trim(now);
-        }
+        let wants_snapshot = self.base_for_slow_voter(applied, now).is_some();
         if let Some(leader) = self.role.as_leader_mut() {
             leader.wants_snapshot = wants_snapshot;
         }
+        if wants_snapshot && self.snapshots.latest_index() == applied {
+            self.trim(now);
+        }
     }
 
-    /// Returns whether commits wait for a voter whose missing entries up to `index` are much longer
-    /// than a snapshot. The length of the latest snapshot serves as an estimate.
+    /// Returns up to which index to compact the log so that a slow voter gets a snapshot at `index`
+    /// instead of much longer entries. The latest snapshot serves as an estimate of its length.
+    /// Returns `None` if there is no such voter, or if commits have not waited for long.
     ///
-    /// A snapshot hides entries from the voter's commit hooks. So the other voters first get some
-    /// time to return, and a voter with a fast link gets this time to catch up.
-    fn would_snapshot_unblock_commits(&self, index: Index, now: Time) -> bool {
-        let Some((leader, members)) = self.role.as_leader().zip(self.members()) else {
-            return false;
-        };
+    /// A voter does not call `on_commit` for the entries that it skips. So the other voters first
+    /// get some time to return, and a voter with a fast link gets this time to catch up.
+    fn base_for_slow_voter(&self, index: Index, now: Time) -> Option<Index> {
+        let (leader, members) = self.role.as_leader().zip(self.members())?;
         let wait_us = self.catch_up_silence_us();
-        let Some(needed) = leader.index_needed_by_majority(members, wait_us, now) else {
-            return false;
-        };
-        // A voter that needs compacted entries gets the latest snapshot anyway.
-        let needed =
-            if needed < self.log.base_index() { self.snapshots.latest_index() } else { needed };
-        // The length of a complete snapshot is unknown if the latest one is incomplete.
+        if leader.commit_wait.heartbeats(self.commit_index) < wait_us / self.config.heartbeat_us {
+            return None;
+        }
         let length = match self.snapshots.latest() {
-            Some(latest) if !latest.is_complete => return false,
-            latest => latest.map_or(0, |latest| latest.id.length),
+            Some(_) => self.snapshots.sendable()?.id.length,
+            None => 0,
         };
         // The rate limit applies only to snapshots, so it can make the entries the faster way.
         let rate = self.config.snapshot_bytes_per_second.unwrap_or(u64::MAX);
-        let max_length = (rate.saturating_mul(wait_us) / 1_000_000).min(MAX_CATCH_UP_BYTES as u64);
-        if length > max_length {
-            return false;
+        if length > MAX_EARLY_SNAPSHOT_BYTES.min(rate.saturating_mul(wait_us) / 1_000_000) {
+            return None;
         }
-        let max_entry_bytes = 2 * length as usize + MIN_SAVED_BYTES;
-        self.index_within_bytes(index, max_entry_bytes, needed) > needed
+        let needed_after = |voter: NodeId| {
+            let progress = leader.progress.get(&voter)?;
+            let needed = progress.needed_after().max(progress.sender().map(|it| it.id().index))?;
+            // A voter that needs compacted entries gets the latest snapshot anyway.
+            let is_compacted = needed < self.log.base_index();
+            Some(if is_compacted { self.snapshots.latest_index() } else { needed })
+        };
+        let voters = members.voters().filter_map(|voter| voter.node_id);
+        let in_contact = voters.filter(|voter| leader.is_in_contact(*voter, now));
+        let needed = in_contact.filter_map(needed_after).min()?;
+        let base = self.index_within_bytes(index, 2 * length as usize + MIN_SAVED_BYTES, needed);
+        (base > needed).then_some(base)
     }
 
     /// Returns the last complete snapshot, or a longer one that this node sends as a leader.

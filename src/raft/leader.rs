@@ -57,6 +57,27 @@ impl QuorumReplies {
     }
 }
 
+/// Measures for how long the next entry has waited for its commit. It counts heartbeats, so the time
+/// for which the node was suspended does not count.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CommitWait {
+    commit_index: Index,
+    heartbeats: u64,
+}
+
+impl CommitWait {
+    pub(super) fn on_heartbeat(&mut self, commit_index: Index, last_index: Index) {
+        let is_waiting = commit_index == self.commit_index && commit_index < last_index;
+        let heartbeats = if is_waiting { self.heartbeats + 1 } else { 0 };
+        *self = CommitWait { commit_index, heartbeats };
+    }
+
+    /// Returns the number of heartbeats for which the entry after `commit_index` has waited.
+    pub(super) fn heartbeats(&self, commit_index: Index) -> u64 {
+        if commit_index == self.commit_index { self.heartbeats } else { 0 }
+    }
+}
+
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Leader {
@@ -95,6 +116,7 @@ pub struct Leader {
     pub(super) snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
     pub(super) needs_complete_snapshot: bool,
+    pub(super) commit_wait: CommitWait,
     /// Commits wait for a voter that would catch up much sooner with a new snapshot.
     pub(super) wants_snapshot: bool,
     /// The entries that were sent in the current flush.
@@ -493,23 +515,6 @@ impl Leader {
         in_contact.filter_map(|progress| progress.needed_after()).min()
     }
 
-    /// Returns the index after which the fastest majority needs all entries. Only voters that were
-    /// heard within the last `max_silence_us` count. Returns `None` if they are no majority, or if
-    /// the silence of the others cannot have lasted for so long yet.
-    pub(super) fn index_needed_by_majority(
-        &self,
-        members: &Membership,
-        max_silence_us: u64,
-        now: Time,
-    ) -> Option<Index> {
-        let is_heard = |progress: &&Progress| now.since(progress.contact_at) <= max_silence_us;
-        let needed = quorum::reached_by_majority(members, |voter| match voter == self.me {
-            true => Some(Index(u64::MAX)),
-            false => self.progress.get(&voter).filter(is_heard)?.needed_after(),
-        });
-        needed.filter(|_| now.since(self.silence_counts_from) > max_silence_us)
-    }
-
     /// Returns the highest message number that a member has answered, or 0 if there is none. The
     /// leader itself has answered all.
     pub fn acked_seq(&self, member: NodeId) -> u64 {
@@ -550,6 +555,18 @@ mod tests {
         let mut replies = QuorumReplies::default();
         let checks = [(0, 30), (1, 60), (1, 90), (2, 1_000)];
         assert_eq!(checks.map(|(seq, now)| replies.check(seq, Time(now)).0), [0, 30, 30, 90]);
+    }
+
+    #[test]
+    fn the_wait_for_a_commit_starts_again_after_a_commit_and_in_an_idle_cluster() {
+        let mut wait = CommitWait::default();
+        let logs = [(5, 7), (5, 7), (5, 8), (6, 8), (6, 8), (8, 8), (8, 8), (8, 9)];
+        let counts = logs.map(|(commit_index, last_index)| {
+            wait.on_heartbeat(Index(commit_index), Index(last_index));
+            wait.heartbeats(Index(commit_index))
+        });
+        assert_eq!(counts, [0, 1, 2, 0, 1, 0, 0, 1]);
+        assert_eq!(wait.heartbeats(Index(9)), 0, "a commit between two heartbeats");
     }
 
     #[test]

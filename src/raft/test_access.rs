@@ -71,6 +71,7 @@ impl Leader {
             pauses_proposals: _,
             snapshot_rate: _,
             needs_complete_snapshot: _,
+            commit_wait: _,
             wants_snapshot: _,
             selected: _,
         } = self;

@@ -32,6 +32,8 @@ struct SlowLink {
     /// When the slow link can send the next datagram.
     free_at: u64,
     failed: Option<usize>,
+    /// Datagrams up to this length still reach the failed node, and come from it.
+    surviving_bytes: usize,
     snapshot_bytes_per_second: Option<u64>,
     warnings: Vec<String>,
 }
@@ -46,7 +48,7 @@ impl Network for SlowLink {
     }
 
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
-        if to == self.failed || Some(from) == self.failed {
+        if (to == self.failed || Some(from) == self.failed) && bytes.len() > self.surviving_bytes {
             return Vec::new();
         }
         let mut sent_at = now.0;
@@ -181,8 +183,8 @@ impl Load {
         }
     }
 
-    /// Cuts off a node for this time. Returns whether the leader or the fast follower has taken a
-    /// snapshot or compacted its log in the meantime.
+    /// Cuts off a node for this time, while a command waits. Returns whether the leader or the fast
+    /// follower has taken a snapshot or compacted its log in the meantime.
     fn compacts_after_failure_of(&mut self, failed: usize, micros: u64) -> bool {
         let bounds = |load: &Load| {
             let nodes = [load.leader, load.fast_follower()].map(|node| load.cluster.protocol(node));
@@ -190,6 +192,7 @@ impl Load {
         };
         let before = bounds(self);
         self.cluster.network.failed = Some(failed);
+        self.cluster.request(self.leader, Request::bytes(vec![0]));
         self.cluster.run_for(micros);
         bounds(self) != before
     }
@@ -244,6 +247,21 @@ fn a_slow_voter_gets_a_new_snapshot_if_commits_wait_for_it() {
         let transfer_us = load.state_bytes as u64 * SECOND / SLOW_BYTES_PER_SECOND;
         assert!(pause_us < 4 * SECOND + transfer_us * 5 / 4, "a pause of {pause_us} us");
     }
+}
+
+/// The fast follower still answers heartbeats, as it would with a stalled disk.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_slow_voter_gets_a_new_snapshot_if_the_fast_one_acknowledges_no_entries() {
+    let mut load = Load::new(MIB);
+    load.write_beyond(1, 30);
+    load.cluster.network.surviving_bytes = 200;
+    load.cluster.network.failed = Some(load.fast_follower());
+    let ticket = load.write();
+    load.cluster.answer_within(5 * SECOND, ticket).expect("a commit");
+    assert!(load.log_bytes() > 2 * MIB, "members that are slightly behind need no snapshot");
+    let warnings = &load.cluster.network.warnings;
+    assert_eq!(warnings.iter().filter(|text| text.contains("a voter is far behind")).count(), 1);
 }
 
 #[test]

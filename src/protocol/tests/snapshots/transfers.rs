@@ -104,6 +104,7 @@ fn a_voter_that_needs_the_latest_snapshot_causes_no_early_one() {
     world.restart(2);
     world.network.restore_all_links();
     world.crash(1);
+    world.propose(0, "y");
     world.run_for(4_000 * MS);
     assert!(!world.protocol(0).leader_state().expect("a leads").wants_snapshot());
 }
