@@ -78,3 +78,37 @@ impl Freshness {
         self.ahead.back().map_or(Index(0), |commit| commit.index)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::{InternalEntry, LogEntry, Payload};
+
+    /// Records the commit indexes, with the times 0, 1 and so on, before any entry is applied.
+    /// Returns `fresh_at` after each entry of a log with the terms 1, 1, 2 and 2.
+    fn fresh_times(commits: &[(u64, u64)]) -> [Option<u64>; 4] {
+        let (mut log, mut freshness) = (Log::new(), Freshness::default());
+        for term in [1, 1, 2, 2].map(Term) {
+            log.append(LogEntry { term, payload: Payload::Internal(InternalEntry::Empty) });
+        }
+        for (&(index, term), at) in commits.iter().zip(0..) {
+            let commit =
+                LeaderCommit { index: Index(index), term: Term(term), quorum_at: Time(at) };
+            freshness.record(commit, Index(0), &log);
+            assert!(freshness.ahead.len() <= 2);
+        }
+        [1, 2, 3, 4].map(|applied| freshness.fresh_at(Index(applied), &log).map(|at| at.0))
+    }
+
+    /// A node that always stays behind must still reach one of the recorded indexes.
+    #[test]
+    fn the_state_is_fresh_when_the_oldest_or_the_newest_commit_is_applied() {
+        assert_eq!(fresh_times(&[(2, 1), (3, 2), (4, 2)]), [None, Some(0), Some(0), Some(2)]);
+    }
+
+    /// The previous leader may have committed entry 2.
+    #[test]
+    fn the_commit_index_of_a_new_leader_counts_only_after_an_entry_of_its_term() {
+        assert_eq!(fresh_times(&[(1, 2)]), [None, None, Some(0), Some(0)]);
+    }
+}

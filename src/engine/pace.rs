@@ -194,4 +194,21 @@ mod tests {
         pace.report(10, 100_000);
         assert_eq!((pace.job(), pace.turn()), (20, 50));
     }
+
+    #[test]
+    fn restores_and_reports_without_entries_are_not_measured() {
+        let mut pace = ApplyPace::new();
+        let before = (pace.room(), pace.job());
+        pace.begin(true);
+        pace.report(1_000_000, 1_000);
+        pace.report(0, 10_000_000);
+        assert_eq!((pace.room(), pace.job()), before);
+    }
+
+    #[test]
+    fn a_very_slow_state_machine_still_gets_entries() {
+        let mut pace = ApplyPace::new();
+        pace.report(1, 1_000_000_000);
+        assert_eq!((pace.room(), pace.job()), (MIN_ROOM, 1));
+    }
 }

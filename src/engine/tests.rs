@@ -1,6 +1,7 @@
 //! Runs clusters of engines in one thread and in virtual time, with a faulty network and with
 //! clients at each node.
 
+mod changes;
 mod cluster;
 mod datagrams;
 mod deadlines;
@@ -8,6 +9,7 @@ mod forwarding;
 mod losses;
 mod moves;
 mod paths;
+mod sessions;
 mod slow_disk;
 mod slow_queries;
 mod slow_voter;
@@ -359,6 +361,8 @@ fn a_removed_node_forgets_the_deadlines_of_refused_requests() {
     let (mut cluster, removed, _) = with_removed_node(37);
     cluster.request(removed, Request::query(&()));
     cluster.command(removed, json!("refused"));
+    let local = cluster.request(removed, Request::local(&()));
+    assert!(matches!(cluster.answer(local), Err(RequestError::Refused { .. })));
     assert_eq!(cluster.open_requests(), 0);
     let requests = &cluster.nodes[removed].requests;
     assert_eq!(requests.next_timeout_at().min(requests.next_attempt_at()), Time(u64::MAX));

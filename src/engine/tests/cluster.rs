@@ -33,6 +33,8 @@ pub(super) struct FaultyNetwork {
     pub(super) absent_learners: usize,
     /// Number of entries after which a snapshot is taken.
     pub(super) snapshot_every: u64,
+    /// Number of entries before a snapshot that stay in the log.
+    pub(super) tail_entries: u64,
     /// The secrets of nodes that are started from now on.
     pub(super) secrets: Option<Keyring>,
     /// Maximum length of datagrams that arrive.
@@ -59,6 +61,7 @@ impl Network for FaultyNetwork {
     fn configure(&self, config: &mut EngineConfig) {
         config.protocol.failure_timeout_us = None;
         config.snapshot_every = self.snapshot_every;
+        config.protocol.raft.tail_entries = self.tail_entries;
         config.protocol.others.extend((0..self.absent_learners).map(|number| PeerConfig {
             name: format!("a-learner-that-was-never-started-{number}"),
             address: SocketAddr::from((Ipv4Addr::new(10, 0, 1, number as u8), 7000)).into(),
@@ -97,6 +100,7 @@ impl FaultyNetwork {
             faults: Faults::NONE,
             absent_learners: 0,
             snapshot_every: 10_000,
+            tail_entries: 10_000,
             secrets: None,
             max_delivered_bytes: usize::MAX,
             max_sent_bytes: usize::MAX,

@@ -8,8 +8,9 @@ use serde_json::json;
 
 use super::super::*;
 use super::cluster::{Cluster, TRIP};
-use crate::client::{Reply, Request, StateQuery, StateReader};
+use crate::client::{Reply, Request, RequestKind, StateQuery, StateReader};
 use crate::ids::NodeInstance;
+use crate::protocol::ready::ReadState;
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::state_machine::StateMachine;
 use crate::transport::fragment::{ProposalQueue, QueueRoom};
@@ -178,6 +179,8 @@ fn with_conditions(count: u64, now: Time) -> (PendingRequests<u64>, Vec<Arc<()>>
         requests.queries.take_ready(Index(0), None, usize::MAX, Time(0)).len() as u64,
         count
     );
+    let again = requests.queries.take_ready(Index(0), None, usize::MAX, Time(0));
+    assert!(again.is_empty(), "conditions are checked again only after new entries");
     (requests, conditions)
 }
 
@@ -215,6 +218,54 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
     assert!(matches!(results[0], (2, Err(RequestError::Unavailable { .. }))), "{results:?}");
     let stopped = Err(RequestError::Stopped);
     assert_eq!(results[1..], [(1, reply(1)), (4, reply(4)), (0, reply(0)), (3, stopped)]);
+}
+
+#[test]
+fn a_query_ends_at_its_deadline_in_each_stage() {
+    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    let now = cluster.now();
+    let protocol = cluster.protocol_mut(leader);
+    let mut requests = PendingRequests::new(protocol.me(), SECOND, 60 * MILLISECOND);
+    for ticket in [0, 1] {
+        requests.add(ticket, Request::query(&()), now.plus(ticket));
+        requests.send(protocol, None, ProposalQueue::EMPTY, now);
+    }
+    requests.queries.on_read_state(&ReadState { id: 1, index: Index(1) }, now);
+    requests.add(2, Request::local(&()), now.plus(2));
+    let busy = "the state machine is busy";
+    for (ticket, reason) in [(0, busy), (1, "the leader did not answer"), (2, busy)] {
+        assert_eq!(requests.next_timeout_at(), now.plus(SECOND + ticket));
+        requests.end_due(protocol, BUSY_MACHINE, now.plus(SECOND + ticket));
+        let mut results = Vec::new();
+        requests.take_results(&mut results);
+        let [(ended, Err(error))] = &results[..] else { panic!("{results:?}") };
+        assert!(*ended == ticket && error.to_string().contains(reason), "{results:?}");
+    }
+}
+
+#[test]
+fn postponed_queries_get_their_own_replies_and_the_nearly_expired_ones_come_last() {
+    let (mut requests, _) = with_conditions(0, Time(0));
+    let lookup = |ticket: u64, millis| {
+        let query = StateQuery::Id(ticket.to_string());
+        let kind = RequestKind::Read { query, is_local: true };
+        Request { kind, timeout_us: Some(millis * MILLISECOND) }
+    };
+    requests.add(1, lookup(1, 100), Time(0));
+    requests.add(2, lookup(2, 5_000), Time(0));
+    let job = requests.queries.take_ready(Index(0), None, usize::MAX, Time(0));
+    requests.queries.postpone(job);
+    requests.add(3, lookup(3, 5_000), Time(0));
+    let job = requests.queries.take_ready(Index(0), None, usize::MAX, Time(0));
+    assert!(job.is_sorted_by(|first, second| first.0 < second.0), "{job:?}");
+    let not_found = |id: &str| Err(RequestError::NotFound { id: id.to_string() });
+    for (number, query) in job {
+        let StateQuery::Id(id) = query else { panic!("{query:?}") };
+        requests.on_query_result(number, not_found(&id), Time(0));
+    }
+    let mut results = Vec::new();
+    requests.take_results(&mut results);
+    assert_eq!(results, [(2, not_found("2")), (3, not_found("3")), (1, not_found("1"))]);
 }
 
 /// Otherwise, clients that disconnect use up all requests of an idle node.
@@ -296,6 +347,10 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
         Some((Index(9), 3)),
         "sequence numbers must not be reused"
     );
+    // Each late copy of the first command reports the expiry again.
+    requests.on_outcome(SessionOutcome::Expired { session: Index(4), has_all_replies: false });
+    requests.take_results(&mut results);
+    assert_eq!(results.len(), 1, "{results:?}");
 }
 
 /// Lets the leader append so many new sessions that all earlier ones expire.

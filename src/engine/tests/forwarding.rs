@@ -6,7 +6,12 @@ use serde_json::json;
 
 use super::cluster::Cluster;
 use crate::client::Request;
+use crate::engine::requests::PendingRequests;
+use crate::error::RequestError;
+use crate::ids::Index;
+use crate::rsm::SessionOutcome;
 use crate::sim::harness::{MILLISECOND, SECOND};
+use crate::transport::fragment::{ProposalQueue, QueueRoom};
 
 /// Returns a cluster, its leader, and a follower whose session is open. If `is_remote` is true,
 /// the nodes are on different hosts.
@@ -55,6 +60,38 @@ fn a_former_leader_forwards_a_limited_number_of_commands_at_once() {
     cluster.heal();
     cluster.wait_for_answers(SECOND);
     assert!((0..=20_000).all(|ticket| cluster.answer(ticket).is_ok()));
+}
+
+/// The intervals between repetitions have become long while the old leader did not answer.
+#[test]
+fn requests_are_sent_to_a_new_leader_immediately() {
+    let (mut cluster, old, follower) = with_forwarding_follower(false);
+    cluster.network.links.cut(follower, old);
+    cluster.command(follower, json!("second"));
+    cluster.request(follower, Request::remove_member("nobody"));
+    cluster.run_for(2 * SECOND);
+    assert_eq!(cluster.open_requests(), 2);
+    cluster.isolate(old);
+    cluster.wait_for_leader(Some(old));
+    cluster.wait_for_answers(5 * MILLISECOND);
+}
+
+/// One message with all commands might never fit into the queue.
+#[test]
+fn only_the_commands_that_fit_into_the_queue_are_sent() {
+    let (mut cluster, _, follower) = with_forwarding_follower(true);
+    let now = cluster.now();
+    let protocol = cluster.protocol_mut(follower);
+    let mut requests = PendingRequests::new(protocol.me(), SECOND, 60 * MILLISECOND);
+    requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
+    (0..5).for_each(|ticket| requests.add(ticket, Request::bytes([0; 25_000]), now));
+    let room = QueueRoom { messages: 10, bytes: 80_000 };
+    requests.send(protocol, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
+    let mut results = Vec::new();
+    requests.end_all(&RequestError::Stopped);
+    requests.take_results(&mut results);
+    let was_sent = results.iter().map(|(_, result)| *result == Err(RequestError::Unknown));
+    assert_eq!(Vec::from_iter(was_sent), [true, true, false, false, false]);
 }
 
 /// Sends commands that the leader drops. Returns the ticket of the first one.

@@ -1,0 +1,152 @@
+//! The session of a node when it reaches the limits of the replicated state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::cluster::{FaultyNetwork, TRIP};
+use super::*;
+use crate::operation::Operation;
+use crate::raft::types::Payload;
+use crate::rsm::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
+
+/// The indexes at which the nodes have applied each value.
+type AppliedAt = Arc<Mutex<BTreeMap<u64, BTreeSet<u64>>>>;
+
+/// Starts three nodes with these limits and a short log.
+fn with_limits(limits: &ReplyLimits, seed: u64) -> (Cluster, AppliedAt) {
+    let mut network = FaultyNetwork::new(3, false, seed);
+    (network.snapshot_every, network.tail_entries) = (20, 5);
+    let (mut cluster, applied_at) = (Cluster::new(3, seed, network), AppliedAt::default());
+    for engine in &mut cluster.nodes {
+        let applied_at = Arc::clone(&applied_at);
+        let hook = Arc::new(move |_: &str, entry: &Entry| {
+            let value = entry.parse().expect("a number");
+            applied_at.lock().entry(value).or_default().insert(entry.index);
+        });
+        let rsm = ReplicatedState::with_limits("a", engine.protocol.me(), None, vec![hook], limits);
+        engine.applier = Applier::here(rsm);
+    }
+    (cluster, applied_at)
+}
+
+/// A repetition contains the same floor as the first attempt. Only a renewal can raise it.
+#[test]
+fn commands_for_which_the_session_has_no_room_are_applied_later() {
+    let limits = ReplyLimits { max_sessions: 2, max_replies: 4, ..ReplyLimits::default() };
+    for offset in [0, 1] {
+        let (mut cluster, applied_at) = with_limits(&limits, 1);
+        let node = (cluster.wait_for_leader(None) + offset) % 3;
+        cluster.request_together(node, (0..10).map(|number| json!(number)));
+        cluster.wait_for_answers(SECOND);
+        assert!((0..10).all(|ticket| cluster.answer(ticket).is_ok()));
+        assert_eq!(applied_at.lock().len(), 10);
+    }
+}
+
+/// Sessions expire and refuse commands all the time, while nodes are isolated and get snapshots.
+#[test]
+fn each_answer_matches_the_effect_of_its_command() {
+    let limits =
+        ReplyLimits { session_span: 40, max_sessions: 3, max_replies: 9, ..Default::default() };
+    for seed in 0..5 {
+        let (mut cluster, applied_at) = with_limits(&limits, seed);
+        let mut rng = crate::sim::SimRng::new(seed);
+        cluster.faults(5);
+        for _ in 0..30 {
+            match rng.between(0, 5) as usize {
+                node @ 0..3 => cluster.isolate(node),
+                _ => cluster.heal(),
+            }
+            let (node, first) = (rng.between(0, 2) as usize, cluster.sent_requests());
+            for ticket in first..first + rng.between(1, 12) {
+                let timeout = Duration::from_millis(*rng.pick(&[50, 10_000, 600_000]));
+                cluster.request(node, Request::from(ticket).within(timeout));
+            }
+            // After one trip, the leader has the commands, but the node has no replies yet.
+            cluster.run_for(*rng.pick(&[TRIP, 100 * MILLISECOND, 500 * MILLISECOND]));
+        }
+        cluster.heal();
+        cluster.wait_for_answers(30 * SECOND);
+        cluster.run_for(SECOND);
+        for ticket in 0..cluster.sent_requests() {
+            let indexes = Vec::from_iter(applied_at.lock().remove(&ticket).unwrap_or_default());
+            let answer = cluster.answer(ticket);
+            let matches = match &answer {
+                Ok(reply) => indexes == [reply.index],
+                Err(RequestError::Unknown) => indexes.len() <= 1,
+                Err(_) => indexes.is_empty(),
+            };
+            assert!(matches, "seed {seed}: command {ticket}, applied at {indexes:?}: {answer:?}");
+        }
+    }
+}
+
+/// Returns a table of requests whose session has the id 4.
+fn with_session(protocol: &Protocol) -> PendingRequests<u64> {
+    let mut requests = PendingRequests::new(protocol.me(), 10 * SECOND, 60 * MILLISECOND);
+    requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
+    requests
+}
+
+#[test]
+fn an_idle_session_is_renewed_before_it_expires() {
+    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    let now = cluster.now();
+    let protocol = cluster.protocol_mut(leader);
+    let mut requests = with_session(protocol);
+    let mut renewals = |age, millis: u64| {
+        let next_index = protocol.log().last_index().next();
+        requests.send(protocol, Some(age), ProposalQueue::EMPTY, now.plus(millis * MILLISECOND));
+        let is_renewal = |payload: &Payload| {
+            matches!(payload, Payload::Client(bytes)
+                if matches!(Operation::decode(bytes), Some(Operation::Renew { .. })))
+        };
+        protocol.log().from(next_index).filter(|(_, entry)| is_renewal(&entry.payload)).count()
+    };
+    let old = SESSION_SPAN * 3 / 4;
+    assert_eq!(renewals(SESSION_SPAN / 4, 0), 0);
+    assert_eq!(renewals(old, 0), 1);
+    assert_eq!(renewals(old, 59), 0, "the first renewal may still be applied");
+    assert_eq!(renewals(old, 60), 1);
+    assert_eq!(renewals(0, 120), 0);
+}
+
+/// The session would have to store too many replies.
+#[test]
+fn a_command_waits_until_its_number_is_in_the_window() {
+    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    let now = cluster.now();
+    let protocol = cluster.protocol_mut(leader);
+    let mut requests = with_session(protocol);
+    let within = |micros| Request::from(1).within(Duration::from_micros(micros));
+    requests.add(0, within(2_000), now);
+    (1..SESSION_WINDOW).for_each(|ticket| requests.add(ticket, within(1_000), now));
+    requests.add(SESSION_WINDOW, Request::from("waits for the end of the first command"), now);
+    for now in [now.plus(1_000), now.plus(2_000)] {
+        let next_index = protocol.log().last_index().next();
+        requests.end_due(protocol, TimeoutCauses::default(), now);
+        requests.send(protocol, Some(0), ProposalQueue::EMPTY, now);
+        assert_eq!(protocol.log().last_index(), next_index);
+    }
+}
+
+/// The removal of a node ends its commands, but they may still be applied.
+#[test]
+fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
+    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    let now = cluster.now();
+    let protocol = cluster.protocol_mut(leader);
+    let mut requests = with_session(protocol);
+    requests.add(0, Request::from("ended").within(Duration::from_secs(1)), now);
+    requests.send(protocol, Some(0), ProposalQueue::EMPTY, now);
+    requests.end_all(&RequestError::Stopped);
+    assert_eq!(requests.next_timeout_at(), Time(u64::MAX));
+    requests.add(1, Request::from("new"), now);
+    let reply = crate::client::Reply::new(5, 1, None);
+    let unwanted =
+        requests.on_outcome(SessionOutcome::Replied { session: Index(4), seq: 1, reply });
+    assert!(unwanted.is_some());
+}
