@@ -51,7 +51,6 @@ pub(super) struct Freshness {
 impl Freshness {
     /// Records a commit index of the current leader. The entries up to `applied` were applied.
     pub(super) fn record(&mut self, commit: LeaderCommit, applied: Index, log: &Log) {
-        self.on_applied(applied, log);
         self.ahead.truncate(1);
         self.ahead.push_back(commit);
         self.on_applied(applied, log);

@@ -228,7 +228,6 @@ impl<T> Commands<T> {
             SessionOutcome::Opened { session } if self.session.is_none() => {
                 self.session = Some(session);
                 self.opening = OPEN_SESSION;
-                self.queued_from = self.first_seq;
             }
             SessionOutcome::Replied { session, seq, reply } if self.session == Some(session) => {
                 let Some(command) = self.take(seq) else { return Some(reply) };
@@ -263,12 +262,7 @@ impl<T> Commands<T> {
     fn on_expired_session(&mut self, has_all_replies: bool, results: &mut Vec<(T, RequestResult)>) {
         self.session = None;
         self.must_renew = false;
-        // Do not reuse sequence numbers of the old session.
-        let next_seq = self.next_seq();
-        (self.first_seq, self.queued_from, self.default_from) = (next_seq, next_seq, next_seq);
-        self.forward_window = ForwardWindow::default();
-        self.own_deadlines.clear();
-        for command in std::mem::take(&mut self.commands).into_iter().flatten() {
+        for command in self.take_all() {
             match command.content.body {
                 CommandBody::Encoded(bytes) if has_all_replies => {
                     // The command was not applied, and all nodes skip its remaining copies.
@@ -432,7 +426,7 @@ impl<T> Commands<T> {
             seq += 1;
         }
         if self.send_batch(protocol, &mut batch, &mut room, now) {
-            self.queued_from = self.queued_from.max(seq);
+            self.queued_from = seq;
         }
     }
 
@@ -530,14 +524,14 @@ impl<T> Commands<T> {
         (!self.commands.is_empty()).then_some(self.retry_timer.deadline())
     }
 
-    pub(super) fn take_all(&mut self) -> impl Iterator<Item = PendingCommand<T>> {
-        // A removed node keeps running, and its sent commands may still be applied. Do not reuse
-        // their sequence numbers.
+    /// Removes and returns all commands. Their sequence numbers are not used again: a removed node
+    /// keeps running, and its sent commands may still be applied.
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = PendingCommand<T>> + use<T> {
         self.first_seq = self.next_seq();
         (self.queued_from, self.default_from) = (self.first_seq, self.first_seq);
         self.forward_window = ForwardWindow::default();
         self.own_deadlines.clear();
-        self.commands.drain(..).flatten()
+        std::mem::take(&mut self.commands).into_iter().flatten()
     }
 }
 

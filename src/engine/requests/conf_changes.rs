@@ -22,13 +22,14 @@ use crate::membership::permits::MAX_CHANGES_PER_NODE;
 use crate::membership::{MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership};
 use crate::protocol::Protocol;
 
-use super::{Deadline, Delivery, PendingRequest, RequestState};
+use super::{Deadline, Delivery, PendingRequest};
 
 /// A configuration change and its progress.
 #[derive(Debug)]
 pub(super) struct PendingConfChange {
     /// The message to the leader. It contains the latest permit.
     message: ConfChangeRequest,
+    /// Used only until there is an `outcome`.
     delivery: Delivery,
     /// The leader's decision: the entry with the new membership, or an error.
     outcome: Option<Result<(Index, Term, Membership), RequestError>>,
@@ -74,7 +75,6 @@ impl<T> ConfChanges<T> {
                 *delivery = Delivery::NEW;
             }
             ConfChangeOutcome::Done { index, term, members } => {
-                delivery.state = RequestState::Accepted(index);
                 *outcome = Some(Ok((index, term, members)));
             }
             ConfChangeOutcome::Refused(error) => {
