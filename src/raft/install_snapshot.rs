@@ -87,8 +87,7 @@ impl Raft {
         let is_too_slow = leader.progress.iter().any(|(member, progress)| {
             progress.awaits_snapshot_in(old_base..base) && leader.is_in_contact(*member, now)
         });
-        // A follower that receives a snapshot before the start of the log needs a newer one.
-        leader.abort_snapshots_if(|sent| sent.index < base);
+        leader.progress.values_mut().for_each(|progress| progress.on_compacted(base));
         if early_base.is_some() {
             self.warn(
                 "commits wait while a voter is far behind, so it gets a snapshot instead of the \
@@ -147,8 +146,7 @@ impl Raft {
             return None;
         }
         let needed_after = |voter: NodeId| {
-            let progress = leader.progress.get(&voter)?;
-            let needed = progress.needed_after().max(progress.sender().map(|it| it.id().index))?;
+            let needed = leader.progress.get(&voter)?.needed_after()?;
             // A voter that needs compacted entries gets the latest snapshot anyway.
             let is_compacted = needed < self.log.base_index();
             Some(if is_compacted { self.snapshots.latest_index() } else { needed })

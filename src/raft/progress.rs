@@ -567,6 +567,13 @@ impl Progress {
         self.become_probe(if known { self.match_index } else { last_index }.next());
     }
 
+    /// Handles a compaction of the log up to `base`. A follower that receives or stores an earlier
+    /// snapshot needs a newer one.
+    pub fn on_compacted(&mut self, base: Index) {
+        self.abort_snapshot_if(|sent| sent.index < base);
+        self.storing.take_if(|index| *index < base);
+    }
+
     /// Stops the transfer of a snapshot for good if it meets the condition.
     pub fn abort_snapshot_if(&mut self, condition: impl Fn(SnapshotMeta) -> bool) {
         if let ProgressState::Snapshot(sender) = &self.state

@@ -95,20 +95,6 @@ fn an_unreadable_snapshot_is_replaced() {
     assert!(!world.protocol(0).needs_complete_snapshot());
 }
 
-/// The path to the only follower has no room yet, so the transfer has not started.
-#[test]
-fn a_voter_that_needs_the_latest_snapshot_causes_no_early_one() {
-    let mut world = left_behind(Plan::voters(3), 9);
-    let follower = world.protocol(2).me().node_id;
-    world.step(0, |protocol, _| protocol.environment_mut().send_windows = vec![(follower, 0)]);
-    world.restart(2);
-    world.network.restore_all_links();
-    world.crash(1);
-    world.propose(0, "y");
-    world.run_for(4_000 * MS);
-    assert!(!world.protocol(0).leader_state().expect("a leads").wants_snapshot());
-}
-
 /// Found by a review: a state machine that is ahead of the commit index cannot create a snapshot.
 /// The only follower needed a snapshot before the leader could commit anything.
 #[test]

@@ -1,0 +1,88 @@
+//! When a leader asks for an early snapshot. `engine/tests/slow_voter.rs` measures the effect.
+
+use super::super::world::{MS, Plan, World};
+use super::left_behind;
+
+/// Lets the leader a send only heartbeats to these nodes.
+fn close_windows(world: &mut World, nodes: &[usize]) {
+    let windows = nodes.iter().map(|node| (world.protocol(*node).me().node_id, 0)).collect();
+    world.step(0, |protocol, _| protocol.environment_mut().send_windows = windows);
+}
+
+/// Commits commands of one MiB each, without node c.
+fn commit_without_c(world: &mut World, count: usize) {
+    close_windows(world, &[2]);
+    for _ in 0..count {
+        world.propose(0, &"x".repeat(1 << 20));
+        world.run_for(5 * MS);
+    }
+}
+
+/// Lets a command wait for four seconds.
+fn pause_commits(world: &mut World) {
+    close_windows(world, &[1, 2]);
+    world.propose(0, "y");
+    world.run_for(4_000 * MS);
+}
+
+fn three_voters() -> World {
+    let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, 0);
+    world.run_for(100 * MS);
+    world
+}
+
+fn wants_snapshot(world: &World) -> bool {
+    world.leader_state(0).wants_snapshot()
+}
+
+#[test]
+fn a_leader_asks_for_one_early_snapshot_per_pause() {
+    let mut world = three_voters();
+    commit_without_c(&mut world, 3);
+    pause_commits(&mut world);
+    assert!(wants_snapshot(&world));
+    assert!(world.compact(0));
+    assert!(!wants_snapshot(&world));
+    world.run_for(1_000 * MS);
+    let warnings = world.warnings(0).into_iter().filter(|text| text.contains("far behind"));
+    assert_eq!(warnings.count(), 1, "c gets the latest snapshot as soon as its window opens");
+}
+
+#[test]
+fn a_silent_voter_causes_no_early_snapshot() {
+    let mut world = three_voters();
+    commit_without_c(&mut world, 3);
+    world.isolate(&[2]);
+    pause_commits(&mut world);
+    assert!(!wants_snapshot(&world));
+}
+
+/// The disk may damage the next snapshot, too. The entries would then be the only way to catch up.
+#[test]
+fn a_leader_with_an_unreadable_snapshot_keeps_the_entries_for_a_slow_voter() {
+    let mut world = three_voters();
+    commit_without_c(&mut world, 3);
+    assert!(world.compact(0));
+    let id = world.protocol(0).snapshots().latest().expect("a snapshot").id;
+    world.step(0, |protocol, _| protocol.on_unreadable_snapshot(id));
+    let base = world.protocol(0).log().base_index();
+    pause_commits(&mut world);
+    assert_eq!(world.protocol(0).log().base_index(), base);
+}
+
+/// Found by a review: the leader still kept its log for the first snapshot, although it had
+/// compacted the entries after it.
+#[test]
+fn a_snapshot_that_is_stored_too_late_no_longer_determines_the_needed_entries() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    world.history.thorough_every = 1_000;
+    world.nodes[2].held_snapshots = Some(Vec::new());
+    world.network.restore_all_links();
+    world.run_for(2_500 * MS);
+    commit_without_c(&mut world, 70);
+    assert!(world.compact(0));
+    close_windows(&mut world, &[]);
+    world.run_for(500 * MS);
+    let latest = world.protocol(0).snapshots().latest_index();
+    assert_eq!(world.progress(0, 2).needed_after(), Some(latest));
+}
