@@ -22,6 +22,7 @@ mod requests;
 mod sealed;
 mod slow_machines;
 mod slow_shutdown;
+mod slow_voter;
 mod snapshots;
 mod state_machine;
 #[cfg(target_os = "linux")]
