@@ -39,7 +39,8 @@ const CATCH_UP_TIMEOUTS: u64 = 10;
 /// snapshot, in microseconds. Otherwise the member would need a newer snapshot after a restart, and
 /// receive it from the beginning.
 const MIN_TRANSFER_PAUSE_US: u64 = 60_000_000;
-/// Maximum length of a snapshot that is sent early. It limits the entries that each check reads.
+/// Maximum length of a snapshot that is sent early. The limit also bounds the part of the log that
+/// `base_for_slow_voter` scans.
 const MAX_EARLY_SNAPSHOT_BYTES: u64 = 64 * 1024 * 1024;
 /// An early snapshot must save a voter at least this number of bytes.
 const MIN_SAVED_BYTES: usize = 1024 * 1024;
@@ -78,8 +79,13 @@ impl Raft {
         let needed = needed.into_iter().chain(self.snapshots.keep_after).min();
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
         let old_base = self.log.base_index();
-        let early_base = self.base_for_slow_voter(index, now);
-        self.log.compact_to(tail.min(needed).max(early_base.unwrap_or_default()));
+        let needed_in_pause = self.index_needed_in_pause(now);
+        let early_base = needed_in_pause.and_then(|it| self.base_for_slow_voter(index, it));
+        self.log.compact_to(match early_base {
+            Some(early_base) => tail.min(needed).max(early_base),
+            // The log stops growing during a pause, so it can keep all that the voters need.
+            None => tail.min(needed).min(needed_in_pause.unwrap_or(index)),
+        });
         let base = self.log.base_index();
         assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
         let Some(leader) = self.role.as_leader_mut() else { return };
@@ -114,8 +120,14 @@ impl Raft {
     pub(super) fn check_slow_voters(&mut self, now: Time) {
         let Some(leader) = self.role.as_leader_mut() else { return };
         leader.commit_wait.on_heartbeat(self.commit_index, self.log.last_index());
+        // The check may scan many entries, so it runs only once per election timeout of a pause.
+        let interval = self.config.election_timeout_us.1.div_ceil(self.config.heartbeat_us);
+        if leader.commit_wait.heartbeats(self.commit_index) % interval != 0 {
+            return;
+        }
         let applied = self.backlog.applied;
-        let wants_snapshot = self.base_for_slow_voter(applied, now).is_some();
+        let needed = self.index_needed_in_pause(now);
+        let wants_snapshot = needed.and_then(|it| self.base_for_slow_voter(applied, it)).is_some();
         if let Some(leader) = self.role.as_leader_mut() {
             leader.wants_snapshot = wants_snapshot;
         }
@@ -124,25 +136,15 @@ impl Raft {
         }
     }
 
-    /// Returns up to which index to compact the log so that a slow voter gets a snapshot at `index`
-    /// instead of much longer entries. The latest snapshot serves as an estimate of its length.
-    /// Returns `None` if there is no such voter, or if commits have not waited for long.
+    /// Returns the index after which the slowest voter in contact needs entries, if commits have
+    /// paused for long.
     ///
     /// A voter does not call `on_commit` for the entries that it skips. So the other voters first
     /// get some time to return, and a voter with a fast link gets this time to catch up.
-    fn base_for_slow_voter(&self, index: Index, now: Time) -> Option<Index> {
+    fn index_needed_in_pause(&self, now: Time) -> Option<Index> {
         let (leader, members) = self.role.as_leader().zip(self.members())?;
-        let wait_us = self.catch_up_silence_us();
-        if leader.commit_wait.heartbeats(self.commit_index) < wait_us / self.config.heartbeat_us {
-            return None;
-        }
-        let length = match self.snapshots.latest() {
-            Some(_) => self.snapshots.sendable()?.id.length,
-            None => 0,
-        };
-        // The rate limit applies only to snapshots, so it can make the entries the faster way.
-        let rate = self.config.snapshot_bytes_per_second.unwrap_or(u64::MAX);
-        if length > MAX_EARLY_SNAPSHOT_BYTES.min(rate.saturating_mul(wait_us) / 1_000_000) {
+        let min_heartbeats = self.catch_up_silence_us() / self.config.heartbeat_us;
+        if leader.commit_wait.heartbeats(self.commit_index) < min_heartbeats {
             return None;
         }
         let needed_after = |voter: NodeId| {
@@ -152,8 +154,23 @@ impl Raft {
             Some(if is_compacted { self.snapshots.latest_index() } else { needed })
         };
         let voters = members.voters().filter_map(|voter| voter.node_id);
-        let in_contact = voters.filter(|voter| leader.is_in_contact(*voter, now));
-        let needed = in_contact.filter_map(needed_after).min()?;
+        voters.filter(|voter| leader.is_in_contact(*voter, now)).filter_map(needed_after).min()
+    }
+
+    /// Returns the index up to which to compact the log, so that a voter gets the snapshot at
+    /// `index` instead of the entries after `needed`. Returns `None` unless the entries are much
+    /// larger in total. The length of the latest snapshot estimates that of a new one.
+    fn base_for_slow_voter(&self, index: Index, needed: Index) -> Option<Index> {
+        let length = match self.snapshots.latest() {
+            Some(_) => self.snapshots.sendable()?.id.length,
+            None => 0,
+        };
+        // The rate limit applies only to snapshots, so it can make the entries the faster way.
+        let rate = self.config.snapshot_bytes_per_second.unwrap_or(u64::MAX);
+        let allowed_bytes = rate.saturating_mul(self.catch_up_silence_us()) / 1_000_000;
+        if length > allowed_bytes.min(MAX_EARLY_SNAPSHOT_BYTES) {
+            return None;
+        }
         let base = self.index_within_bytes(index, 2 * length as usize + MIN_SAVED_BYTES, needed);
         (base > needed).then_some(base)
     }

@@ -28,12 +28,14 @@ fn slow_voter_replaces_a_failed_one_without_receiving_the_whole_log() {
     });
     let padding = "x".repeat(20_000);
     cluster.commit_all(leader, 16, (0..1_200).map(|n| json!({"n": n, "padding": padding})));
+    let lag = cluster.status_of(leader).members[slow].lag_entries;
+    assert!(lag > Some(600), "the slow voter lacks only {lag:?} entries");
     cluster.drop_node(fast);
     let since = Instant::now();
     let index = ask(cluster.node(leader), Request::from(json!("after")).within(ms(35_000))).index;
     println!("commits paused for {:?}", since.elapsed());
 
-    // The disks of both nodes contain the snapshot.
+    // Both nodes restore the state from their disks.
     cluster.relay().heal();
     cluster.crash(&[leader, slow]);
     for node in [leader, slow] {

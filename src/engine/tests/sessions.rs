@@ -81,6 +81,9 @@ fn each_answer_matches_the_effect_of_its_command() {
             };
             assert!(matches, "seed {seed}: command {ticket}, applied at {indexes:?}: {answer:?}");
         }
+        let has_succeeded = |ticket: &u64| cluster.answer(*ticket).is_ok();
+        let successes = (0..cluster.sent_requests()).filter(has_succeeded).count() as u64;
+        assert!((50..cluster.sent_requests()).contains(&successes), "seed {seed}: {successes}");
     }
 }
 
@@ -114,7 +117,7 @@ fn an_idle_session_is_renewed_before_it_expires() {
     assert_eq!(renewals(0, 120), 0);
 }
 
-/// The session would have to store too many replies.
+/// Otherwise, the session would have to store too many replies.
 #[test]
 fn a_command_waits_until_its_number_is_in_the_window() {
     let (mut cluster, leader) = Cluster::with_leader(1, false, 1);

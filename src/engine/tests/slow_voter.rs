@@ -176,6 +176,7 @@ impl Load {
         self.cluster.network.failed = Some(failed);
         let node = if failed == self.leader { self.fast_follower() } else { self.leader };
         loop {
+            assert!(self.cluster.now < failed_at + 60 * SECOND, "commits do not continue");
             let ticket = self.cluster.request(node, Request::bytes(vec![0]));
             if self.cluster.answer_within(60 * SECOND, ticket).is_ok() {
                 return self.cluster.now - failed_at;

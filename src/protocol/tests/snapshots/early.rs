@@ -3,7 +3,7 @@
 use super::super::world::{MS, Plan, World};
 use super::left_behind;
 
-/// Lets the leader a send only heartbeats to these nodes.
+/// Lets node a, the leader, send only heartbeats to these nodes.
 fn close_windows(world: &mut World, nodes: &[usize]) {
     let windows = nodes.iter().map(|node| (world.protocol(*node).me().node_id, 0)).collect();
     world.step(0, |protocol, _| protocol.environment_mut().send_windows = windows);
@@ -25,8 +25,8 @@ fn pause_commits(world: &mut World) {
     world.run_for(4_000 * MS);
 }
 
-fn three_voters() -> World {
-    let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, 0);
+fn with_leader_a(plan: Plan) -> World {
+    let mut world = World::with_leader(plan, &[&[1], &[1], &[1]], 1, 0);
     world.run_for(100 * MS);
     world
 }
@@ -37,7 +37,7 @@ fn wants_snapshot(world: &World) -> bool {
 
 #[test]
 fn a_leader_asks_for_one_early_snapshot_per_pause() {
-    let mut world = three_voters();
+    let mut world = with_leader_a(Plan::voters(3));
     commit_without_c(&mut world, 3);
     pause_commits(&mut world);
     assert!(wants_snapshot(&world));
@@ -50,17 +50,31 @@ fn a_leader_asks_for_one_early_snapshot_per_pause() {
 
 #[test]
 fn a_silent_voter_causes_no_early_snapshot() {
-    let mut world = three_voters();
+    let mut world = with_leader_a(Plan::voters(3));
     commit_without_c(&mut world, 3);
     world.isolate(&[2]);
     pause_commits(&mut world);
     assert!(!wants_snapshot(&world));
 }
 
+/// The leader has no snapshot yet, so it expects a short one. With the rate limit, the real one would
+/// take ten seconds.
+#[test]
+fn a_slow_voter_keeps_its_entries_if_the_early_snapshot_turns_out_too_long() {
+    let plan = Plan { state_bytes: 1_000_000, snapshot_rate: Some(100_000), ..Plan::voters(3) };
+    let mut world = with_leader_a(plan);
+    world.history.thorough_every = 1_000;
+    commit_without_c(&mut world, 70);
+    pause_commits(&mut world);
+    assert!(wants_snapshot(&world));
+    assert!(world.compact(0));
+    assert_eq!(world.protocol(0).log().base_index(), world.progress(0, 2).match_index());
+}
+
 /// The disk may damage the next snapshot, too. The entries would then be the only way to catch up.
 #[test]
 fn a_leader_with_an_unreadable_snapshot_keeps_the_entries_for_a_slow_voter() {
-    let mut world = three_voters();
+    let mut world = with_leader_a(Plan::voters(3));
     commit_without_c(&mut world, 3);
     assert!(world.compact(0));
     let id = world.protocol(0).snapshots().latest().expect("a snapshot").id;
@@ -70,8 +84,7 @@ fn a_leader_with_an_unreadable_snapshot_keeps_the_entries_for_a_slow_voter() {
     assert_eq!(world.protocol(0).log().base_index(), base);
 }
 
-/// Found by a review: the leader still kept its log for the first snapshot, although it had
-/// compacted the entries after it.
+/// The leader must not keep its log for a snapshot after it has compacted the entries that follow.
 #[test]
 fn a_snapshot_that_is_stored_too_late_no_longer_determines_the_needed_entries() {
     let mut world = left_behind(Plan::voters(3), 9);

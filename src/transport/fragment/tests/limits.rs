@@ -108,7 +108,7 @@ fn messages_in_flight_are_split_again_for_shorter_datagrams() {
     assert_eq!(link.delivered, sent);
 }
 
-/// The receiver would neither store nor acknowledge further fragments.
+/// Otherwise, the receiver would neither store nor acknowledge further fragments.
 #[test]
 fn the_sender_does_not_run_far_ahead_of_a_missing_fragment() {
     let mut outgoing = FragmentSender::new(400, MIB, TIMEOUT_US);
