@@ -365,12 +365,12 @@ impl<T> Engine<T> {
     /// Returns the request for a snapshot after `last` has been applied, if one is due.
     pub(super) fn request_snapshot(&mut self, last: Index, now: Time) -> Option<SnapshotRequest> {
         let is_needed = self.protocol.needs_complete_snapshot();
-        let is_wanted = self.protocol.leader_state().is_some_and(Leader::wants_snapshot);
+        let wants_early = self.protocol.leader_state().is_some_and(Leader::wants_early_snapshot);
         let is_postponed =
             || self.protocol.snapshots().is_latest_in_transit() && self.snapshotter.can_postpone();
-        let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed()
-            || is_wanted && self.snapshotter.can_start_early(last);
-        if !is_due {
+        let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed();
+        let starts_early = wants_early && self.snapshotter.can_start_early(last);
+        if !is_due && !starts_early {
             return None;
         }
         let is_complete = is_needed && now >= self.snapshotter.complete_at;

@@ -40,7 +40,7 @@ const CATCH_UP_TIMEOUTS: u64 = 10;
 /// receive it from the beginning.
 const MIN_TRANSFER_PAUSE_US: u64 = 60_000_000;
 /// Maximum length of a snapshot that is sent early. The limit also bounds the part of the log that
-/// `base_for_slow_voter` scans.
+/// `early_base` scans.
 const MAX_EARLY_SNAPSHOT_BYTES: u64 = 64 * 1024 * 1024;
 /// An early snapshot must save a voter at least this number of bytes.
 const MIN_SAVED_BYTES: usize = 1024 * 1024;
@@ -53,7 +53,7 @@ impl Raft {
     /// Removes the entries that the snapshot covers. Keeps the last ones, and those that a member
     /// needs to catch up. Otherwise a member might never catch up, because the log is trimmed
     /// during the transfer of each snapshot. The exception is a slow voter for which commits wait
-    /// (`base_for_slow_voter`).
+    /// (`early_base`).
     pub(super) fn trim(&mut self, now: Time) {
         let Some(snapshot) = self.snapshots.latest() else { return };
         let index = snapshot.id.index;
@@ -79,17 +79,17 @@ impl Raft {
         let needed = needed.into_iter().chain(self.snapshots.keep_after).min();
         let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
         let old_base = self.log.base_index();
-        let needed_in_pause = self.index_needed_in_pause(now);
-        let early_base = needed_in_pause.and_then(|it| self.base_for_slow_voter(index, it));
+        let slow_voter_needs = self.index_needed_by_slow_voter(now);
+        let early_base = slow_voter_needs.and_then(|it| self.early_base(index, it));
         self.log.compact_to(match early_base {
             Some(early_base) => tail.min(needed).max(early_base),
-            // The log stops growing during a pause, so it can keep all that the voters need.
-            None => tail.min(needed).min(needed_in_pause.unwrap_or(index)),
+            // The backlog limit bounds the log while commits wait, so no voter loses its entries.
+            None => tail.min(needed).min(slow_voter_needs.unwrap_or(index)),
         });
         let base = self.log.base_index();
         assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
         let Some(leader) = self.role.as_leader_mut() else { return };
-        leader.wants_snapshot = false;
+        leader.wants_early_snapshot = false;
         let is_too_slow = leader.progress.iter().any(|(member, progress)| {
             progress.awaits_snapshot_in(old_base..base) && leader.is_in_contact(*member, now)
         });
@@ -120,28 +120,28 @@ impl Raft {
     pub(super) fn check_slow_voters(&mut self, now: Time) {
         let Some(leader) = self.role.as_leader_mut() else { return };
         leader.commit_wait.on_heartbeat(self.commit_index, self.log.last_index());
-        // The check may scan many entries, so it runs only once per election timeout of a pause.
+        // While commits wait, the check may scan many entries. It runs once per election timeout.
         let interval = self.config.election_timeout_us.1.div_ceil(self.config.heartbeat_us);
         if leader.commit_wait.heartbeats(self.commit_index) % interval != 0 {
             return;
         }
         let applied = self.backlog.applied;
-        let needed = self.index_needed_in_pause(now);
-        let wants_snapshot = needed.and_then(|it| self.base_for_slow_voter(applied, it)).is_some();
+        let needed = self.index_needed_by_slow_voter(now);
+        let wants_early_snapshot = needed.and_then(|it| self.early_base(applied, it)).is_some();
         if let Some(leader) = self.role.as_leader_mut() {
-            leader.wants_snapshot = wants_snapshot;
+            leader.wants_early_snapshot = wants_early_snapshot;
         }
-        if wants_snapshot && self.snapshots.latest_index() == applied {
+        if wants_early_snapshot && self.snapshots.latest_index() == applied {
             self.trim(now);
         }
     }
 
-    /// Returns the index after which the slowest voter in contact needs entries, if commits have
-    /// paused for long.
+    /// Returns the index after which the slowest voter in contact needs entries. Returns `None`
+    /// until commits have waited for `catch_up_silence_us`.
     ///
     /// A voter does not call `on_commit` for the entries that it skips. So the other voters first
     /// get some time to return, and a voter with a fast link gets this time to catch up.
-    fn index_needed_in_pause(&self, now: Time) -> Option<Index> {
+    fn index_needed_by_slow_voter(&self, now: Time) -> Option<Index> {
         let (leader, members) = self.role.as_leader().zip(self.members())?;
         let min_heartbeats = self.catch_up_silence_us() / self.config.heartbeat_us;
         if leader.commit_wait.heartbeats(self.commit_index) < min_heartbeats {
@@ -160,7 +160,7 @@ impl Raft {
     /// Returns the index up to which to compact the log, so that a voter gets the snapshot at
     /// `index` instead of the entries after `needed`. Returns `None` unless the entries are much
     /// larger in total. The length of the latest snapshot estimates that of a new one.
-    fn base_for_slow_voter(&self, index: Index, needed: Index) -> Option<Index> {
+    fn early_base(&self, index: Index, needed: Index) -> Option<Index> {
         let length = match self.snapshots.latest() {
             Some(_) => self.snapshots.sendable()?.id.length,
             None => 0,

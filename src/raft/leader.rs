@@ -57,8 +57,8 @@ impl QuorumReplies {
     }
 }
 
-/// Measures for how long the next entry has waited for its commit. It counts heartbeats, so the time
-/// for which the node was suspended does not count.
+/// Measures how long the first uncommitted entry has waited. The unit is heartbeats, so that a
+/// suspension of the node does not look like a long wait.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CommitWait {
     commit_index: Index,
@@ -116,9 +116,10 @@ pub struct Leader {
     pub(super) snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
     pub(super) needs_complete_snapshot: bool,
+    /// How long the first uncommitted entry has waited.
     pub(super) commit_wait: CommitWait,
     /// Commits wait for a voter that would catch up much sooner with a new snapshot.
-    pub(super) wants_snapshot: bool,
+    pub(super) wants_early_snapshot: bool,
     /// The entries that were sent in the current flush.
     pub(super) selected: SelectedEntries,
 }
@@ -164,8 +165,8 @@ impl Leader {
 
     /// Returns whether commits wait for a voter that would catch up much sooner with a new
     /// snapshot.
-    pub fn wants_snapshot(&self) -> bool {
-        self.wants_snapshot
+    pub fn wants_early_snapshot(&self) -> bool {
+        self.wants_early_snapshot
     }
 
     /// Starts or ends the pause of proposals before a leadership transfer (thesis §3.10).
@@ -394,10 +395,10 @@ impl Leader {
         })
     }
 
-    /// Stops the transfers of all snapshots for which `is_useless` returns true.
-    pub(super) fn abort_snapshots_if(&mut self, is_useless: impl Fn(SnapshotMeta) -> bool) {
+    /// Stops all transfers of this snapshot.
+    pub(super) fn abort_transfers(&mut self, id: SnapshotMeta) {
         for progress in self.progress.values_mut() {
-            progress.abort_snapshot_if(&is_useless);
+            progress.abort_snapshot_if(|sent| sent == id);
         }
     }
 

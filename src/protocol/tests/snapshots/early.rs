@@ -31,8 +31,8 @@ fn with_leader_a(plan: Plan) -> World {
     world
 }
 
-fn wants_snapshot(world: &World) -> bool {
-    world.leader_state(0).wants_snapshot()
+fn wants_early_snapshot(world: &World) -> bool {
+    world.leader_state(0).wants_early_snapshot()
 }
 
 #[test]
@@ -40,12 +40,34 @@ fn a_leader_asks_for_one_early_snapshot_per_pause() {
     let mut world = with_leader_a(Plan::voters(3));
     commit_without_c(&mut world, 3);
     pause_commits(&mut world);
-    assert!(wants_snapshot(&world));
+    assert!(wants_early_snapshot(&world));
     assert!(world.compact(0));
-    assert!(!wants_snapshot(&world));
+    assert!(!wants_early_snapshot(&world));
     world.run_for(1_000 * MS);
     let warnings = world.warnings(0).into_iter().filter(|text| text.contains("far behind"));
     assert_eq!(warnings.count(), 1, "c gets the latest snapshot as soon as its window opens");
+}
+
+#[test]
+fn a_voter_that_lacks_less_than_one_mib_causes_no_early_snapshot() {
+    let mut world = with_leader_a(Plan::voters(3));
+    close_windows(&mut world, &[2]);
+    world.propose(0, &"x".repeat(900_000));
+    world.run_until(100 * MS, "a commit", World::has_committed_all);
+    pause_commits(&mut world);
+    assert!(!wants_early_snapshot(&world));
+}
+
+#[test]
+fn a_snapshot_of_more_than_64_mib_is_not_sent_early() {
+    for (state_mib, is_early) in [(63, true), (65, false)] {
+        let mut world = with_leader_a(Plan { state_bytes: state_mib << 20, ..Plan::voters(3) });
+        world.history.thorough_every = 1_000;
+        assert!(world.compact(0));
+        commit_without_c(&mut world, 135);
+        pause_commits(&mut world);
+        assert_eq!(wants_early_snapshot(&world), is_early, "{state_mib} MiB");
+    }
 }
 
 #[test]
@@ -54,7 +76,7 @@ fn a_silent_voter_causes_no_early_snapshot() {
     commit_without_c(&mut world, 3);
     world.isolate(&[2]);
     pause_commits(&mut world);
-    assert!(!wants_snapshot(&world));
+    assert!(!wants_early_snapshot(&world));
 }
 
 /// The leader has no snapshot yet, so it expects a short one. With the rate limit, the real one would
@@ -66,7 +88,7 @@ fn a_slow_voter_keeps_its_entries_if_the_early_snapshot_turns_out_too_long() {
     world.history.thorough_every = 1_000;
     commit_without_c(&mut world, 70);
     pause_commits(&mut world);
-    assert!(wants_snapshot(&world));
+    assert!(wants_early_snapshot(&world));
     assert!(world.compact(0));
     assert_eq!(world.protocol(0).log().base_index(), world.progress(0, 2).match_index());
 }
