@@ -34,7 +34,7 @@ pub(super) const LINEARIZABLE: Property =
 
 /// A command without a request id has a higher index than every request that was answered before
 /// the command was sent. A query reflects every request that was answered before the query was
-/// sent.
+/// sent. A local query reflects every request that was answered before the age in its reply.
 pub(super) const REAL_TIME_ORDER: Property =
     Property { name: "Real-Time Order", source: "Raft §8, thesis §6.3 and §6.4" };
 
@@ -43,6 +43,7 @@ pub(super) const REAL_TIME_ORDER: Property =
 enum OperationKind {
     Command,
     Query,
+    LocalQuery,
     Lookup,
     /// A membership change or a leadership transfer.
     ConfChange,
@@ -75,6 +76,7 @@ impl OpenRequest {
             (OperationKind::Command, Some(id)) => format!("command {json} with id {id}"),
             (OperationKind::Command, None) => format!("command {json}"),
             (OperationKind::Query, _) => format!("query {json}"),
+            (OperationKind::LocalQuery, _) => format!("local query {json}"),
             (OperationKind::Lookup, id) => format!("lookup {}", id.as_deref().unwrap_or_default()),
             (OperationKind::ConfChange, _) => self.json.clone(),
         }
@@ -86,7 +88,9 @@ impl OpenRequest {
 struct CompletedRequest {
     kind: OperationKind,
     has_id: bool,
-    sent_at: u64,
+    /// The request follows all that were answered before this time. It is the time of sending,
+    /// except for a local query.
+    ordered_at: u64,
     answered_at: u64,
     /// Log index in the reply.
     index: u64,
@@ -156,6 +160,7 @@ impl SimClients {
     /// up to 120.
     pub(super) fn next(&mut self) -> Vec<(Request, OpenRequest)> {
         match self.load.clone() {
+            Load::Newest if self.rng.permille(100) => vec![local_query(&Value::Null)],
             Load::Newest if self.rng.permille(450) => vec![self.read_newest()],
             Load::Newest => vec![self.write_newest()],
             Load::Cells if self.rng.permille(15) => {
@@ -164,6 +169,7 @@ impl SimClients {
                 (0..count).map(|_| self.write_to_new_cell(padding_bytes)).collect()
             }
             Load::Cells if self.rng.permille(3) => vec![self.write_to_new_cell(150_000)],
+            Load::Cells if self.rng.permille(100) => vec![local_query(&json!(["get", "cell0-0"]))],
             Load::Cells => vec![self.shared_cell_request()],
             Load::Own { commands, queries, .. } => {
                 vec![match queries.filter(|_| self.rng.permille(300)) {
@@ -310,12 +316,14 @@ impl SimClients {
         self.request_count
     }
 
-    /// Checks and records the answer to a request, and returns the request.
+    /// Checks and records the answer to a request, and returns the request. The reply to a local
+    /// query must reflect all requests that were answered before `fresh_at`.
     pub(super) fn on_answer(
         &mut self,
         ticket: u64,
         answer: &RequestResult,
         committed: &[(LogEntry, Term)],
+        fresh_at: u64,
         now: u64,
     ) -> Result<OpenRequest, PropertyViolation> {
         let Some(request) = self.open.remove(&ticket) else {
@@ -328,7 +336,10 @@ impl SimClients {
                 self.completed.push(CompletedRequest {
                     kind: request.kind,
                     has_id: request.id.is_some(),
-                    sent_at: request.sent_at,
+                    ordered_at: match request.kind {
+                        OperationKind::LocalQuery => fresh_at,
+                        _ => request.sent_at,
+                    },
                     answered_at: now,
                     index: reply.index,
                 });
@@ -408,7 +419,7 @@ impl SimClients {
     fn cell_answer(&self, request: &OpenRequest, reply: &Reply) -> CellAnswer {
         let value = reply.value.as_u64();
         match (request.kind, &self.load) {
-            (OperationKind::Query, _) => CellAnswer::Value(value),
+            (OperationKind::Query | OperationKind::LocalQuery, _) => CellAnswer::Value(value),
             (OperationKind::Command, Load::Newest) => CellAnswer::Done,
             (OperationKind::Command, _) if request.id.is_none() => CellAnswer::Was(value),
             (OperationKind::Command | OperationKind::Lookup | OperationKind::ConfChange, _) => {
@@ -450,22 +461,22 @@ impl SimClients {
             self.completed.iter().map(|request| (request.answered_at, request.index)).collect();
         answers.sort_unstable();
         let mut requests: Vec<&CompletedRequest> = self.completed.iter().collect();
-        requests.sort_by_key(|request| request.sent_at);
+        requests.sort_by_key(|request| request.ordered_at);
         let (mut answers, mut known_index) = (answers.into_iter().peekable(), 0);
         for request in requests {
-            while let Some((_, index)) = answers.next_if(|(at, _)| *at < request.sent_at) {
+            while let Some((_, index)) = answers.next_if(|(at, _)| *at < request.ordered_at) {
                 known_index = known_index.max(index);
             }
             let min_index = match request.kind {
                 OperationKind::Command if !request.has_id => known_index + 1,
-                OperationKind::Query => known_index,
+                OperationKind::Query | OperationKind::LocalQuery => known_index,
                 _ => 0,
             };
             ensure(&REAL_TIME_ORDER, request.index >= min_index, || {
                 format!(
-                    "{:?} sent at {} us was answered at {} us with index {}, but index \
-                     {known_index} was known before it was sent",
-                    request.kind, request.sent_at, request.answered_at, request.index
+                    "{:?} was answered at {} us with index {}, but it must follow index \
+                     {known_index}, which was known at {} us",
+                    request.kind, request.answered_at, request.index, request.ordered_at
                 )
             })?;
         }
@@ -475,6 +486,12 @@ impl SimClients {
 
 /// The only cell of a cluster without a state machine.
 const NEWEST: &str = "newest";
+
+/// Returns a query that may see an old state, and is therefore not a part of the history of a cell.
+fn local_query(query: &Value) -> (Request, OpenRequest) {
+    let open_request = open_request(OperationKind::LocalQuery, query.to_string(), None, None);
+    (Request::local(query), open_request)
+}
 
 fn open_request(
     kind: OperationKind,
@@ -491,7 +508,7 @@ fn check_acknowledged(
     reply: &Reply,
     committed: &[(LogEntry, Term)],
 ) -> PropertyResult {
-    if request.kind == OperationKind::Query {
+    if matches!(request.kind, OperationKind::Query | OperationKind::LocalQuery) {
         return Ok(());
     }
     let position = (reply.index as usize).checked_sub(1);

@@ -6,7 +6,7 @@ use super::SimRng;
 
 /// The faults to inject, and how often.
 ///
-/// The first fields apply to every datagram, step, write or batch. The fields after
+/// The first fields apply to every datagram, request, step, write or batch. The fields after
 /// [`interval`](Faults::interval) are weights: about once per `interval`, the simulation injects
 /// one fault, and chooses it with a probability proportional to its weight. A weight of 0 disables
 /// the fault. All rates are in permille. A duration of more than a year ends the run with a
@@ -45,6 +45,8 @@ pub struct Faults {
     pub duplicate_permille: u32,
     /// Rate of datagrams that are corrupted: bits are flipped, or bytes are removed or added.
     pub corrupt_permille: u32,
+    /// Rate of requests with a [timeout](crate::Request::within) of their own, of up to a second.
+    pub short_timeout_permille: u32,
     /// Maximum pause between two steps of a node. Datagrams queue up during the pause.
     pub max_pause: Duration,
     /// Maximum duration of a disk write.
@@ -106,6 +108,9 @@ pub struct Faults {
     /// Restarts one, several or all nodes at other addresses. The addresses are new, or the nodes
     /// exchange theirs. Some nodes receive the new config file later than others.
     pub address_changes: u32,
+    /// Limits all links to or from a node to between 30 KB/s and 1 MB/s in total, for up to eight
+    /// seconds. Datagrams wait in a queue, and are dropped while it is full.
+    pub slow_links: u32,
 }
 
 /// The kinds of faults that have a weight in [`Faults`].
@@ -132,6 +137,7 @@ pub(super) enum Fault {
     MtuChange,
     SlowMachine,
     AddressChange,
+    SlowLink,
 }
 
 impl Faults {
@@ -143,6 +149,7 @@ impl Faults {
         loss_permille: 0,
         duplicate_permille: 0,
         corrupt_permille: 0,
+        short_timeout_permille: 0,
         max_pause: Duration::ZERO,
         max_write: Duration::ZERO,
         max_apply: Duration::ZERO,
@@ -168,6 +175,7 @@ impl Faults {
         mtu_changes: 0,
         slow_machines: 0,
         address_changes: 0,
+        slow_links: 0,
     };
 
     /// Selects a random combination for this seed. Some seeds have a bad network, some have bad
@@ -210,6 +218,8 @@ impl Faults {
         faults.mtu_changes = *rng.pick(&[0, 0, 3, 8]);
         faults.slow_machines = *rng.pick(&[0, 2, 6]);
         faults.address_changes = *rng.pick(&[0, 0, 4]);
+        faults.slow_links = *rng.pick(&[0, 0, 4]);
+        faults.short_timeout_permille = *rng.pick(&[0, 0, 50, 500]);
         faults
     }
 
@@ -220,7 +230,7 @@ impl Faults {
     }
 
     /// Returns the weight of each fault that can be injected.
-    pub(super) fn weights(&self) -> [(Fault, u32); 21] {
+    pub(super) fn weights(&self) -> [(Fault, u32); 22] {
         [
             (Fault::Partition, self.partitions),
             (Fault::Isolation, self.isolations),
@@ -243,6 +253,7 @@ impl Faults {
             (Fault::MtuChange, self.mtu_changes),
             (Fault::SlowMachine, self.slow_machines),
             (Fault::AddressChange, self.address_changes),
+            (Fault::SlowLink, self.slow_links),
         ]
     }
 }

@@ -17,9 +17,9 @@
 //! # Phases of a run
 //!
 //! In the first phase, the simulation injects [`Faults`]. Datagrams are lost, duplicated,
-//! reordered, delayed and corrupted. Links fail in one or both directions. Nodes stop, crash during
-//! a write, pause, or lose their memory. Clocks jump and disks hang. Clients send requests to all
-//! nodes at the same time.
+//! reordered, delayed and corrupted. Links become slow, or fail in one or both directions. Nodes
+//! stop, crash during a write, pause, or lose their memory. Clocks jump and disks hang. Clients
+//! send requests to all nodes at the same time.
 //!
 //! In the second phase, all faults except [`Faults::mtu_changes`] have ended, and the cluster must
 //! recover within a limited time: it has one leader and equal logs, every pending request has
@@ -41,8 +41,10 @@
 //! - Every snapshot of your state machine succeeds.
 //!
 //! At the end, [`linearizability`] checks the answers that the clients received, unless you test
-//! your own state machine. This check does not depend on Raft. If a property does not hold, the run
-//! ends with a [`Violation`], which contains the property, its source and the seed.
+//! your own state machine. This check does not depend on Raft. Local queries may see an old state,
+//! so they are compared with the [age](crate::Reply::age) in their replies instead. If a property
+//! does not hold, the run ends with a [`Violation`], which contains the property, its source and
+//! the seed.
 //!
 //! # Testing your own state machine
 //!

@@ -12,6 +12,7 @@ use super::detector_checks;
 use super::disk::SimDisk;
 use super::faults::{Fault, Faults};
 use super::harness::{MILLISECOND as MS, SECOND};
+use super::network::{Bottleneck, Traffic};
 use super::rng::micros;
 use super::world::members::{self, ClusterState, cluster_state};
 use super::world::{SimWorld, StepResult};
@@ -173,6 +174,7 @@ impl Nemesis {
             Fault::MtuChange => limit_datagrams(world, node_index),
             Fault::SlowMachine => block_state_machine(world, node_index),
             Fault::AddressChange => self.change_addresses(world, node_index)?,
+            Fault::SlowLink => slow_down_links(world, node_index),
         }
         Ok(())
     }
@@ -258,7 +260,7 @@ impl Nemesis {
         end_faults(world);
         world.stop_clients();
         let limit_us = MAX_RECOVERY_US + world.scenario.request_timeout_us;
-        let quiet_at = world.now + max_delay_us;
+        let quiet_at = world.now.max(world.network.queues_empty_at) + max_delay_us;
         if world.scenario.keeps_minority_down && world.injected_faults > 0 {
             minority_down::stop_minority(world, may_crash)?;
         }
@@ -373,6 +375,7 @@ fn recovery_violation(
 pub(super) fn end_faults(world: &mut SimWorld) {
     world.faults = Faults::NONE;
     world.network.restore_all_links();
+    world.network.remove_bottlenecks();
     world.stop_flapping();
     let now = world.now;
     for node in &mut world.nodes {
@@ -491,6 +494,20 @@ fn limit_datagrams(world: &mut SimWorld, node_index: usize) {
     });
 }
 
+/// Limits the rate at which a node sends or receives.
+fn slow_down_links(world: &mut SimWorld, node_index: usize) {
+    let choices = [(Traffic::From(node_index), "sends"), (Traffic::To(node_index), "receives")];
+    let (traffic, verb) = *world.rng.pick(&choices);
+    let bytes_per_second = *world.rng.pick(&[30_000, 100_000, 1_000_000]);
+    let max_wait_us = *world.rng.pick(&[10 * MS, 100 * MS, SECOND]);
+    let duration_us = world.rng.between(500 * MS, 8 * SECOND);
+    let ends_at = world.now + duration_us;
+    world.network.slow_down(traffic, Bottleneck { bytes_per_second, max_wait_us, ends_at });
+    world.trace_node(node_index, || {
+        format!("{verb} at most {bytes_per_second} bytes per second for {} ms", duration_us / MS)
+    });
+}
+
 fn pause_node(world: &mut SimWorld, node_index: usize) {
     let until = world.now + world.rng.between(10 * MS, SECOND);
     let now = world.now;
@@ -515,6 +532,7 @@ fn change_clock_rate(world: &mut SimWorld, node_index: usize) {
     let rate = world.rng.between(TRUE_RATE / 2, TRUE_RATE * 2);
     let now = world.now;
     world.nodes[node_index].clock_rate = rate;
+    world.lowest_clock_rate = world.lowest_clock_rate.min(rate);
     world.trace_node(node_index, || {
         format!("its clock runs at {} % of the true rate", rate / 10_000)
     });

@@ -3,12 +3,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::faults::Faults;
+use super::harness::SECOND;
 use super::rng::{SimRng, micros};
 
 /// A datagram with its time of arrival.
 pub(crate) struct Arrival {
     pub(crate) at: u64,
     pub(crate) bytes: Vec<u8>,
+}
+
+/// The datagrams that pass a `Bottleneck`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Traffic {
+    /// All that this node sends.
+    From(usize),
+    /// All that this node receives.
+    To(usize),
+}
+
+/// A router with a slow link and a queue.
+#[derive(Debug)]
+pub(crate) struct Bottleneck {
+    pub(crate) bytes_per_second: u64,
+    /// Datagrams that would have to wait longer are dropped.
+    pub(crate) max_wait_us: u64,
+    /// When the link becomes fast again.
+    pub(crate) ends_at: u64,
 }
 
 /// The links between all nodes. Nodes are identified by their index.
@@ -18,6 +38,12 @@ pub(crate) struct SimNetwork {
     pub(crate) cut_links: BTreeSet<(usize, usize)>,
     /// Maximum datagram length for each limited direction, as (from, to).
     limits: BTreeMap<(usize, usize), usize>,
+    /// The bottlenecks, each with the time at which its queue is empty.
+    bottlenecks: BTreeMap<Traffic, (Bottleneck, u64)>,
+    /// When the last datagram leaves a bottleneck.
+    pub(crate) queues_empty_at: u64,
+    /// The longest time that a datagram has been in transit.
+    pub(crate) longest_delay_us: u64,
     rng: SimRng,
     /// Number of faults so far.
     pub(crate) faults: u64,
@@ -25,7 +51,15 @@ pub(crate) struct SimNetwork {
 
 impl SimNetwork {
     pub(crate) fn new(rng: SimRng) -> SimNetwork {
-        SimNetwork { cut_links: BTreeSet::new(), limits: BTreeMap::new(), rng, faults: 0 }
+        SimNetwork {
+            cut_links: BTreeSet::new(),
+            limits: BTreeMap::new(),
+            bottlenecks: BTreeMap::new(),
+            queues_empty_at: 0,
+            longest_delay_us: 0,
+            rng,
+            faults: 0,
+        }
     }
 
     /// Cuts the link in this direction.
@@ -54,7 +88,17 @@ impl SimNetwork {
         self.limits.insert((from, to), bytes);
     }
 
-    /// Restores all links. The length limits remain.
+    /// Lets this traffic pass a bottleneck, which replaces an earlier one.
+    pub(crate) fn slow_down(&mut self, traffic: Traffic, bottleneck: Bottleneck) {
+        self.bottlenecks.insert(traffic, (bottleneck, 0));
+    }
+
+    /// Removes all bottlenecks. The datagrams in their queues still arrive late.
+    pub(crate) fn remove_bottlenecks(&mut self) {
+        self.bottlenecks.clear();
+    }
+
+    /// Restores all links. The length limits and the bottlenecks remain.
     pub(crate) fn restore_all_links(&mut self) {
         self.cut_links.clear();
     }
@@ -72,13 +116,19 @@ impl SimNetwork {
         bytes: &[u8],
         faults: &Faults,
     ) -> Vec<Arrival> {
-        if self.limits.get(&(from, to)).is_some_and(|limit| bytes.len() > *limit) {
+        let is_too_long = self.limits.get(&(from, to)).is_some_and(|limit| bytes.len() > *limit);
+        let leaves_at = (!is_too_long)
+            .then_some(now)
+            .and_then(|at| self.pass(Traffic::From(from), bytes.len(), at))
+            .and_then(|at| self.pass(Traffic::To(to), bytes.len(), at));
+        let Some(leaves_at) = leaves_at else {
             self.faults += 1;
             return Vec::new();
-        }
+        };
         let copies = self.draw_copies((from, to), faults);
         let arrival = |_| {
-            let at = now + self.draw_delay(faults);
+            let at = leaves_at + self.draw_delay(faults);
+            self.longest_delay_us = self.longest_delay_us.max(at - now);
             let mut bytes = bytes.to_vec();
             if self.draw_fault(faults.corrupt_permille) {
                 self.corrupt(&mut bytes);
@@ -86,6 +136,19 @@ impl SimNetwork {
             Arrival { at, bytes }
         };
         (0..copies).map(arrival).collect()
+    }
+
+    /// Returns when a datagram of this length has passed the bottleneck of this traffic, if there is
+    /// one. Returns `None` if the queue is full.
+    fn pass(&mut self, traffic: Traffic, length: usize, now: u64) -> Option<u64> {
+        let current = self.bottlenecks.get_mut(&traffic).filter(|(it, _)| now < it.ends_at);
+        let Some((bottleneck, empty_at)) = current else { return Some(now) };
+        if *empty_at > now + bottleneck.max_wait_us {
+            return None;
+        }
+        *empty_at = now.max(*empty_at) + length as u64 * SECOND / bottleneck.bytes_per_second;
+        self.queues_empty_at = self.queues_empty_at.max(*empty_at);
+        Some(*empty_at)
     }
 
     /// Decides how many copies of a datagram or message arrive: 0 to 2.

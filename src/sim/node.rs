@@ -77,6 +77,8 @@ pub(super) struct RunningNode {
     pub(super) clock: Clock,
     /// Inputs for the next step.
     inputs: VecDeque<NodeEvent>,
+    /// When the first of them was queued.
+    first_input_at: Option<u64>,
     /// Total length of the queued datagrams.
     queued_bytes: usize,
     /// When the last datagram arrived, according to the node's clock.
@@ -91,6 +93,8 @@ pub(super) struct RunningNode {
     pub(super) pending_writes: VecDeque<(u64, WriteBatch)>,
     /// Snapshot that is being written to the disk.
     pub(super) pending_snapshot: Option<Snapshot>,
+    /// Results of reading and storing parts of snapshots, which the disk has not reported yet.
+    pub(super) pending_parts: Vec<NodeEvent>,
     /// The snapshot that the node was receiving before its start, and how many bytes of it are
     /// stored. `None` after the next part was stored.
     pub(super) interrupted_snapshot: Option<(SnapshotMeta, u64)>,
@@ -115,6 +119,7 @@ impl RunningNode {
             apply_thread,
             clock,
             inputs: VecDeque::new(),
+            first_input_at: None,
             queued_bytes: 0,
             last_arrival: Time(0),
             paused_until: now,
@@ -122,6 +127,7 @@ impl RunningNode {
             steps_without_sleep: 0,
             pending_writes: VecDeque::new(),
             pending_snapshot: None,
+            pending_parts: Vec::new(),
             interrupted_snapshot,
             disk_blocked_until: now,
             apply_blocked_until: now,
@@ -139,15 +145,28 @@ impl RunningNode {
             self.last_arrival = self.clock.shows(now);
         }
         self.inputs.push_back(input);
+        self.first_input_at.get_or_insert(now);
         self.next_step_at = self.next_step_at.min(now.max(self.paused_until));
         true
+    }
+
+    /// Queues the results in `pending_parts`.
+    pub(super) fn report_parts(&mut self, now: u64) {
+        for result in std::mem::take(&mut self.pending_parts) {
+            self.enqueue(result, now);
+        }
+    }
+
+    /// Returns for how long the oldest queued input has waited.
+    pub(super) fn input_wait_us(&self, now: u64) -> u64 {
+        self.first_input_at.map_or(0, |at| now - at)
     }
 
     /// Executes a step like the event loop of a real node: processes all queued inputs and expired
     /// deadlines. The caller then flushes the engine. Returns the time that the node's clock shows.
     pub(super) fn process_inputs(&mut self, now: u64) -> Time {
         let time = self.clock.shows(now);
-        self.queued_bytes = 0;
+        (self.first_input_at, self.queued_bytes) = (None, 0);
         for input in self.inputs.drain(..) {
             match input {
                 NodeEvent::Datagram(mut bytes) => _ = self.engine.datagram(&mut bytes, time),

@@ -64,6 +64,8 @@ pub(super) enum NodeWork {
     Writes,
     /// Saving a snapshot.
     Snapshot,
+    /// Reading and storing parts of snapshots.
+    SnapshotParts,
     /// A job of the state machine.
     Job,
 }
@@ -105,6 +107,10 @@ pub(super) struct Simulator {
     pub(super) torn_snapshots: u64,
     /// Number of injected faults, without those of individual datagrams.
     pub(super) injected_faults: u64,
+    /// The lowest rate that any clock has had, in millionths.
+    pub(super) lowest_clock_rate: u64,
+    /// The longest time that an input has waited for the next step of its node.
+    longest_input_wait_us: u64,
     apply_history: Option<Arc<Mutex<ApplyHistory>>>,
     make: Option<SimMachineFactory>,
     output: EngineOutput<u64>,
@@ -202,6 +208,8 @@ impl SimWorld {
             stepping_node: None,
             faults,
             scenario,
+            lowest_clock_rate: TRUE_RATE,
+            longest_input_wait_us: 0,
             #[cfg(test)]
             bug: None,
         };
@@ -302,8 +310,8 @@ impl SimWorld {
     fn on_work_done(&mut self, node_index: usize, work: NodeWork) -> StepResult {
         let Some(running) = self.running(node_index) else { return Ok(()) };
         let blocked_until = match work {
-            NodeWork::Writes | NodeWork::Snapshot => running.disk_blocked_until,
             NodeWork::Job => running.apply_blocked_until,
+            _ => running.disk_blocked_until,
         };
         if blocked_until > self.now {
             self.schedule_work(blocked_until, node_index, work);
@@ -312,6 +320,11 @@ impl SimWorld {
         match work {
             NodeWork::Writes => self.on_writes_done(node_index),
             NodeWork::Snapshot => self.on_snapshot_saved(node_index),
+            NodeWork::SnapshotParts => {
+                let now = self.now;
+                self.nodes[node_index].running.iter_mut().for_each(|it| it.report_parts(now));
+                Ok(())
+            }
             NodeWork::Job => {
                 self.on_job_done(node_index);
                 Ok(())
@@ -347,7 +360,7 @@ impl SimWorld {
         for running in self.nodes.iter_mut().filter_map(|node| node.running.as_mut()) {
             running.pending_writes.iter_mut().for_each(|(due, _)| *due = self.now);
         }
-        for work in [NodeWork::Writes, NodeWork::Snapshot, NodeWork::Job] {
+        for work in [NodeWork::Writes, NodeWork::Snapshot, NodeWork::SnapshotParts, NodeWork::Job] {
             (0..self.nodes.len()).for_each(|node| self.schedule_work(self.now, node, work));
         }
     }

@@ -1,10 +1,14 @@
 //! Sends the requests of the simulated clients, and checks the answers.
 
+use std::time::Duration;
+
 use crate::client::{Request, RequestResult};
 use crate::status::Role;
 
 use super::super::clients::OpenRequest;
+use super::super::clock::TRUE_RATE;
 use super::super::node::NodeEvent;
+use super::super::rng::micros;
 use super::{SimWorld, StepResult, WorldEvent};
 
 impl SimWorld {
@@ -38,6 +42,12 @@ impl SimWorld {
         for (number, (request, open_request)) in requests.into_iter().enumerate() {
             // The client continues when the last request of the batch is answered.
             let client = (number == last).then_some(client);
+            let request = match self.env.faults.short_timeout_permille {
+                rate if self.rng.permille(rate) => {
+                    request.within(Duration::from_millis(self.rng.between(1, 1_000)))
+                }
+                _ => request,
+            };
             self.send_request(node_index, request, open_request.with_client(client));
         }
     }
@@ -72,8 +82,10 @@ impl SimWorld {
         ticket: u64,
         answer: RequestResult,
     ) -> StepResult {
+        let age = answer.as_ref().ok().and_then(|reply| reply.age);
+        let fresh_at = age.map_or(0, |age| self.now.saturating_sub(self.max_true_age_us(age)));
         let committed = self.history.committed_entries();
-        let request = self.env.clients.on_answer(ticket, &answer, committed, self.now);
+        let request = self.env.clients.on_answer(ticket, &answer, committed, fresh_at, self.now);
         let request = request.map_err(|violation| self.violation(Some(node_index), violation))?;
         self.env.trace.mark([self.now, 4, ticket, answer.as_ref().map_or(0, |reply| reply.index)]);
         self.trace_node(node_index, || match &answer {
@@ -84,6 +96,13 @@ impl SimWorld {
         });
         request.client.into_iter().for_each(|client| self.schedule_client(client));
         Ok(())
+    }
+
+    /// Returns how old a state can be if its node reports this age. Clocks can be slow, and the age
+    /// does not include the time that a heartbeat spent in the network and in the socket buffer.
+    fn max_true_age_us(&self, age: Duration) -> u64 {
+        let transit_us = self.network.longest_delay_us + self.longest_input_wait_us;
+        (micros(age) + 1) * TRUE_RATE / self.lowest_clock_rate + transit_us
     }
 
     /// Stops all clients.

@@ -21,6 +21,8 @@ impl SimWorld {
         let now = self.now;
         let mut output = std::mem::take(&mut self.output);
         let Some(running) = self.nodes[node_index].running.as_mut() else { return Ok(()) };
+        self.env.longest_input_wait_us =
+            self.env.longest_input_wait_us.max(running.input_wait_us(now));
         let time = running.process_inputs(now);
         running.engine.flush(&mut output, time);
         let overload_us = match self.nodes[node_index].max_overload_us {
@@ -146,13 +148,14 @@ impl SimWorld {
         if let Some(base) = output.trim.take() {
             self.trim_disk(node_index, base)?;
         }
+        let has_parts = !output.unread_chunks.is_empty() || output.part.is_some();
         for message in output.unread_chunks.drain(..) {
             let Some(running) = &mut self.nodes[node_index].running else { break };
             if let Message::Raft(RaftMessage::FetchChunkReply(reply)) = &message.envelope.message {
                 self.env.fetched_chunks += u64::from(reply.chunk.offset > 0);
             }
             let result = Box::new(read_chunk(message));
-            running.enqueue(super::NodeEvent::ChunkRead(result), now);
+            running.pending_parts.push(super::NodeEvent::ChunkRead(result));
         }
         if let Some(id) = output.discard.take() {
             self.disk(node_index).discard(id);
@@ -164,7 +167,11 @@ impl SimWorld {
             let stored = disk.store(&part);
             let continues = running.interrupted_snapshot.take() == Some((part.id, part.offset));
             self.env.resumed_snapshots += u64::from(continues && stored.is_ok());
-            running.enqueue(super::NodeEvent::PartStored(part.id, stored), now);
+            running.pending_parts.push(super::NodeEvent::PartStored(part.id, stored));
+        }
+        if has_parts {
+            let due = now + self.rng.micros(self.faults.max_write) / 4;
+            self.schedule_work(due, node_index, NodeWork::SnapshotParts);
         }
         if let Some(snapshot) = output.save.take()
             && let Some(running) = &mut self.nodes[node_index].running
