@@ -124,7 +124,9 @@ impl fmt::Display for PropertyViolation {
 /// snapshot data that arrived early, and entries that are not applied.
 pub fn check_bounds(protocol: &Protocol) -> PropertyResult {
     let held = protocol.awaiting_write_len();
-    ensure(&BOUNDED, held <= MAX_AWAITING_WRITE, || format!("{held} messages wait for a write"))?;
+    ensure(&BOUNDED, held <= MAX_AWAITING_WRITE.get(), || {
+        format!("{held} messages wait for a write")
+    })?;
     if let Some(incoming) = &protocol.snapshots.incoming {
         let (early, id) = (incoming.early_bytes(), incoming.id());
         ensure(&BOUNDED, early <= EARLY_BYTES, || format!("{early} bytes of {id:?} are buffered"))?;

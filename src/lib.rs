@@ -196,6 +196,7 @@ pub mod guide;
 mod health;
 mod ids;
 mod keyring;
+mod limit;
 mod liveness;
 mod mailbox;
 mod membership;

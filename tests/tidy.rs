@@ -84,8 +84,8 @@ fn lines_with(folder: &str, words: &[&str]) -> Vec<String> {
 const PROTOCOL_MODULES: [(&str, &[&str]); 4] = [
     ("membership", &["ids", "rng"]),
     ("liveness", &["ids", "membership"]),
-    ("raft", &["ids", "rng", "rtt", "membership", "liveness", "snapshot"]),
-    ("protocol", &["ids", "rng", "membership", "liveness", "raft"]),
+    ("raft", &["ids", "limit", "rng", "rtt", "membership", "liveness", "snapshot"]),
+    ("protocol", &["ids", "limit", "rng", "membership", "liveness", "raft"]),
 ];
 
 /// The protocol uses no clock, socket, file, thread, lock, global variable, logger, unseeded random
@@ -283,7 +283,7 @@ const LAYERS: [&[&str]; 16] = [
         "snapshot_data",
         "spin_wait",
     ],
-    &["callback_guard", "keyring", "membership"],
+    &["callback_guard", "keyring", "limit", "membership"],
     &["liveness"],
     &["raft"],
     &["encoding", "event", "protocol"],

@@ -28,6 +28,7 @@ use bytes::Bytes;
 
 use crate::encoding::snapshot;
 use crate::ids::{Index, NodeId, Time};
+use crate::limit::Limit;
 use crate::protocol::message::Message;
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::leader::Leader;
@@ -39,10 +40,10 @@ use super::{Engine, EngineOutput, Persistence, SnapshotFailure, SnapshotRequest}
 
 /// Default growth of the log, in bytes, after which a snapshot is taken even if there are few
 /// entries. If the last snapshot is longer, the log may grow by the length of that snapshot.
-const MAX_LOG_BYTES: u64 = 64 * 1024 * 1024;
+const MAX_LOG_BYTES: Limit<u64> = Limit::new(64 * 1024 * 1024, 2_000..=200_000);
 /// After a snapshot of at least this length, the next one is taken only when the log has grown by up
 /// to half of the snapshot's length.
-const LARGE_BYTES: u64 = 1024 * 1024;
+const LARGE_BYTES: Limit<u64> = Limit::new(1024 * 1024, 0..=10_000);
 /// Time after which a warning is logged if a snapshot has not been created and saved.
 const SLOW_SAVE_US: u64 = 30_000_000;
 /// Time until the second attempt if a snapshot failed. It doubles with each attempt, because each
@@ -170,8 +171,8 @@ impl Snapshotter {
         let entries = index.0.saturating_sub(self.covered.0);
         let has_enough_entries = exceeds(entries, self.interval_entries);
         let is_worthwhile =
-            snapshot_bytes < LARGE_BYTES || exceeds(self.log_bytes, snapshot_bytes / 2);
-        let interval_bytes = self.interval_bytes.unwrap_or(MAX_LOG_BYTES.max(snapshot_bytes));
+            snapshot_bytes < LARGE_BYTES.get() || exceeds(self.log_bytes, snapshot_bytes / 2);
+        let interval_bytes = self.interval_bytes.unwrap_or(MAX_LOG_BYTES.get().max(snapshot_bytes));
         let is_long = exceeds(self.log_bytes, interval_bytes);
         matches!(self.stage, SnapshotStage::Idle)
             && match self.retry_at {
@@ -189,7 +190,7 @@ impl Snapshotter {
 
     /// Returns whether the log is short enough to postpone a snapshot that is due.
     fn can_postpone(&self) -> bool {
-        self.retry_at.is_none() && self.log_bytes < MAX_LOG_BYTES.max(self.snapshot_bytes)
+        self.retry_at.is_none() && self.log_bytes < MAX_LOG_BYTES.get().max(self.snapshot_bytes)
     }
 
     /// Returns when to repeat a failed snapshot, or to create one for another member. `is_needed`

@@ -6,6 +6,7 @@
 
 use crate::client::{RequestResult, StateQuery};
 use crate::ids::{Index, Time};
+use crate::limit::Limit;
 use crate::liveness::LivenessChange;
 use crate::raft::log::Log;
 use crate::raft::types::LogEntry;
@@ -15,10 +16,10 @@ use super::pace::PaceChange;
 use super::{Engine, EngineOutput};
 
 /// Maximum number of entries in a job. More of them would delay heartbeats.
-const MAX_JOB_ENTRIES: u64 = 4096;
+const MAX_JOB_ENTRIES: Limit<u64> = Limit::new(4096, 1..=8);
 /// Maximum number of bytes that the event loop decodes in a job for local queries, and again for
 /// all others. Without a state machine, it decodes the newest value for each query.
-const MAX_JOB_QUERY_BYTES: usize = 1 << 20;
+const MAX_JOB_QUERY_BYTES: Limit<usize> = Limit::new(1 << 20, 1..=100);
 
 impl<T> Engine<T> {
     /// Passes entries that are committed and durable to the applier, together with the queries that
@@ -43,8 +44,8 @@ impl<T> Engine<T> {
             self.snapshotter.on_restored(snapshot.id);
         }
         let max_entries = match self.applier.is_elsewhere() {
-            true => self.pace.job().min(MAX_JOB_ENTRIES),
-            false => MAX_JOB_ENTRIES,
+            true => self.pace.job().min(MAX_JOB_ENTRIES.get()),
+            false => MAX_JOB_ENTRIES.get(),
         };
         let before = self.applying_index;
         let last = Index(self.protocol.applicable().0.min(before.0 + max_entries)).max(before);
@@ -100,7 +101,7 @@ impl<T> Engine<T> {
         let sizes = entries.map(|(_, entry)| entry.size_bytes());
         let sizes = sizes.chain(snapshot.map(|snapshot| snapshot.id.length as usize));
         let largest = sizes.chain(self.newest().map(|entry| entry.encoded_value().len())).max();
-        (MAX_JOB_QUERY_BYTES / largest.unwrap_or(0).max(1)).max(1)
+        (MAX_JOB_QUERY_BYTES.get() / largest.unwrap_or(0).max(1)).max(1)
     }
 
     /// Removes and returns the liveness changes up to `last`.

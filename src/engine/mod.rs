@@ -40,6 +40,7 @@ use crate::config::MAX_VALUE_BYTES;
 use crate::entry::Entry;
 use crate::error::RequestError;
 use crate::ids::{BootId, Index, NodeId, Term, Time};
+use crate::limit::Limit;
 use crate::liveness::LivenessChange;
 use crate::membership::MemberRole;
 use crate::membership::address::NodeAddress;
@@ -163,7 +164,7 @@ pub(crate) struct Engine<T> {
 // Two values of the maximum length, with the messages around them, can be in transit to a node.
 const _: () = assert!(MAX_LONG_BYTES >= 2 * (MAX_VALUE_BYTES + 4096));
 /// Maximum number of rounds in a flush. After that, the datagrams must be sent.
-const MAX_FLUSH_ROUNDS: usize = 8;
+const MAX_FLUSH_ROUNDS: Limit<usize> = Limit::new(8, 1..=2);
 
 impl<T> Engine<T> {
     /// Creates a node that continues with the persisted `state`.
@@ -336,7 +337,7 @@ impl<T> Engine<T> {
         if self.stops_at.is_some() && !self.has_announced_stop {
             self.has_announced_stop = self.protocol.announce_stop(now);
         }
-        for _ in 0..MAX_FLUSH_ROUNDS {
+        for _ in 0..MAX_FLUSH_ROUNDS.get() {
             // After a leader change, send nothing before the next round. `process_ready` first
             // finds the requests that are already in the log. Otherwise they would be sent twice. A
             // removed node that is added again hears from the leader before it learns of its

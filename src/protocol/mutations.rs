@@ -29,7 +29,7 @@ impl Protocol {
     pub fn bug_keeps_all_awaiting_messages(&mut self) {
         let waiting = &mut self.outbox.awaiting_write;
         if let Some(first) = waiting.front().cloned() {
-            waiting.extend(std::iter::repeat_n(first, MAX_AWAITING_WRITE));
+            waiting.extend(std::iter::repeat_n(first, MAX_AWAITING_WRITE.get()));
         }
     }
 }

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use ::core::net::SocketAddr;
 
 use crate::ids::{NodeId, NodeInstance, WriteNumber};
+use crate::limit::Limit;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::trace::{TraceEvent, TraceLevel};
 use crate::raft::event::Recipient;
@@ -19,7 +20,7 @@ use super::ready::{OutboundMessage, Ready};
 
 /// Maximum number of messages that wait for a write. Further messages are dropped, as if the
 /// network had lost them. Without a limit, a stalled disk could fill the memory.
-pub const MAX_AWAITING_WRITE: usize = 4096;
+pub const MAX_AWAITING_WRITE: Limit<usize> = Limit::new(4096, 2..=10);
 
 /// The output that a node has not returned yet.
 #[derive(Debug, Default)]
@@ -37,7 +38,7 @@ impl Outbox {
     pub fn send(&mut self, message: OutboundMessage, write: WriteNumber, is_written: bool) {
         if is_written {
             self.ready.messages.push(message);
-        } else if self.awaiting_write.len() < MAX_AWAITING_WRITE {
+        } else if self.awaiting_write.len() < MAX_AWAITING_WRITE.get() {
             let last = self.awaiting_write.back().map(|(write, _)| *write);
             assert!(last <= Some(write), "{write:?} after {last:?}, so it would be sent too late");
             self.awaiting_write.push_back((write, message));

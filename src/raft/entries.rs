@@ -5,13 +5,14 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use crate::ids::Index;
+use crate::limit::Limit;
 
 use super::log::Log;
 use super::message_size::{LONG_MESSAGE_BYTES, message_bytes};
 use super::types::LogEntry;
 
 /// Maximum number of entries in one append.
-const MAX_APPEND_ENTRIES: usize = 4096;
+const MAX_APPEND_ENTRIES: Limit<usize> = Limit::new(4096, 1..=5);
 
 /// A list of entries. A leader copies them from its log once, and shares them among its followers.
 /// A follower owns the entries that it has received, and moves them into its log.
@@ -131,7 +132,7 @@ fn count_for_append(log: &Log, selection: Selection) -> (usize, usize) {
     let (mut count, mut size_bytes) = (0, 0);
     // The entries that fit into `max_bytes`.
     let mut short = None;
-    for (index, entry) in log.from(next_index).take(MAX_APPEND_ENTRIES) {
+    for (index, entry) in log.from(next_index).take(MAX_APPEND_ENTRIES.get()) {
         let new_size_bytes = size_bytes + entry.size_bytes();
         if last_lost.is_some_and(|last| index > last) {
             break;

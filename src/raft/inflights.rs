@@ -22,9 +22,10 @@
 use std::collections::VecDeque;
 
 use crate::ids::{Index, Time};
+use crate::limit::Limit;
 
 /// Maximum number of appends in flight to one follower.
-const MAX_APPENDS: usize = 1024;
+const MAX_APPENDS: Limit<usize> = Limit::new(1024, 1..=6);
 /// Maximum size of these appends in bytes, unless the window is larger. It includes those that
 /// wait for the follower's disk. A higher limit would delay the follower's replies and votes.
 const MAX_BYTES: usize = 4 * 1024 * 1024;
@@ -92,7 +93,7 @@ impl Inflights {
     /// Returns whether another append fits into a window of this number of bytes.
     pub fn has_room(&self, window: usize) -> bool {
         let fits = self.bytes - self.received.bytes < window && self.bytes < MAX_BYTES.max(window);
-        self.slots.len() < MAX_APPENDS && (fits || self.slots.is_empty())
+        self.slots.len() < MAX_APPENDS.get() && (fits || self.slots.is_empty())
     }
 
     /// Records that the follower has received the entries up to `index`. This replaces earlier
@@ -159,7 +160,11 @@ impl Inflights {
             }
             self.slots.push_back(InflightSlot { sent, state: InflightState::InTransit });
             self.bytes += sent.bytes;
-            assert!(self.slots.len() <= MAX_APPENDS, "{} appends are in flight", self.slots.len());
+            assert!(
+                self.slots.len() <= MAX_APPENDS.get(),
+                "{} appends are in flight",
+                self.slots.len()
+            );
             return true;
         };
         let lost = self.at(slot);

@@ -11,6 +11,7 @@
 //! - A follower acknowledges a snapshot in the same way as entries, when it is durable.
 
 use crate::ids::{Index, NodeId, Time};
+use crate::limit::Limit;
 
 use super::Raft;
 use super::event::RaftEvent;
@@ -25,27 +26,27 @@ use super::types::LogEntry;
 
 /// Maximum size of the entries that a node keeps for followers that are slightly behind, although a
 /// snapshot covers these entries.
-const MAX_TAIL_BYTES: usize = 16 * 1024 * 1024;
+const MAX_TAIL_BYTES: Limit<usize> = Limit::new(16 * 1024 * 1024, 0..=5_000);
 /// The node keeps this many times more entries if its latest snapshot is incomplete. For a follower
 /// that needs a compacted entry, it would have to create a complete snapshot, which may be large.
 const LONG_TAIL_FACTOR: u64 = 16;
 /// Maximum size of the entries that are kept for members that are catching up. The limit is
 /// higher if the last complete snapshot was larger.
-const MAX_CATCH_UP_BYTES: usize = 64 * 1024 * 1024;
+const MAX_CATCH_UP_BYTES: Limit<usize> = Limit::new(64 * 1024 * 1024, 1_000..=100_000);
 /// The leader stops keeping entries for a member that has been silent for this many times the
 /// longest election timeout.
-const CATCH_UP_TIMEOUTS: u64 = 10;
+const CATCH_UP_TIMEOUTS: Limit<u64> = Limit::new(10, 1..=3);
 /// Minimum time for which the leader keeps entries for a silent member that was receiving a
 /// snapshot, in microseconds. Otherwise the member would need a newer snapshot after a restart, and
 /// receive it from the beginning.
-const MIN_TRANSFER_PAUSE_US: u64 = 60_000_000;
+const MIN_TRANSFER_PAUSE_US: Limit<u64> = Limit::new(60_000_000, 0..=2_000_000);
 /// Maximum length of a snapshot that is sent early. The limit also bounds the part of the log that
 /// `early_base` scans.
 const MAX_EARLY_SNAPSHOT_BYTES: u64 = 64 * 1024 * 1024;
 /// An early snapshot must save a voter at least this number of bytes.
-const MIN_SAVED_BYTES: usize = 1024 * 1024;
+const MIN_SAVED_BYTES: Limit<usize> = Limit::new(1024 * 1024, 0..=1_000);
 /// A follower accepts no further chunks while it has to store more than this number of bytes.
-const MAX_UNSTORED_BYTES: usize = 32 * 1024 * 1024;
+const MAX_UNSTORED_BYTES: Limit<usize> = Limit::new(32 * 1024 * 1024, 0..=2_000);
 /// The highest index at which a snapshot may end.
 const MAX_INDEX: Index = Index(u64::MAX / 2);
 
@@ -62,12 +63,12 @@ impl Raft {
             false => self.config.tail_entries.saturating_mul(LONG_TAIL_FACTOR),
         };
         let tail = Index(index.0.saturating_sub(tail_entries));
-        let tail = self.index_within_bytes(index, MAX_TAIL_BYTES, tail);
+        let tail = self.index_within_bytes(index, MAX_TAIL_BYTES.get(), tail);
         // The transfer of a large snapshot takes longer, so more entries must be kept.
         let snapshot_length = usize::try_from(self.largest_snapshot().length);
-        let limit = MAX_CATCH_UP_BYTES.max(snapshot_length.unwrap_or(usize::MAX));
+        let limit = MAX_CATCH_UP_BYTES.get().max(snapshot_length.unwrap_or(usize::MAX));
         let max_silence_us = self.catch_up_silence_us();
-        let max_pause_us = max_silence_us.max(MIN_TRANSFER_PAUSE_US);
+        let max_pause_us = max_silence_us.max(MIN_TRANSFER_PAUSE_US.get());
         let leader = self.role.as_leader();
         // A new leader keeps the entries that its predecessor kept, until its followers have had
         // time to report what they need.
@@ -112,7 +113,7 @@ impl Raft {
 
     /// Returns for how long the leader keeps entries for a silent member, in microseconds.
     fn catch_up_silence_us(&self) -> u64 {
-        self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS
+        self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS.get()
     }
 
     /// Asks for a new snapshot if commits wait while a voter is far behind. `trim` then removes
@@ -171,7 +172,8 @@ impl Raft {
         if length > allowed_bytes.min(MAX_EARLY_SNAPSHOT_BYTES) {
             return None;
         }
-        let base = self.index_within_bytes(index, 2 * length as usize + MIN_SAVED_BYTES, needed);
+        let base =
+            self.index_within_bytes(index, 2 * length as usize + MIN_SAVED_BYTES.get(), needed);
         (base > needed).then_some(base)
     }
 
@@ -286,7 +288,7 @@ impl Raft {
             self.trace_step(|| "accepts no snapshot until the last one is written".to_string());
             return Ok(());
         }
-        if self.environment.unstored_bytes > MAX_UNSTORED_BYTES {
+        if self.environment.unstored_bytes > MAX_UNSTORED_BYTES.get() {
             return Err(StepError::Full);
         }
         // The message numbers start again with each term.

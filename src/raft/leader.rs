@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use crate::ids::{Index, NodeId, Term, Time};
+use crate::limit::Limit;
 use crate::membership::Membership;
 
 use super::entries::{SelectedEntries, Selection};
@@ -21,7 +22,7 @@ use super::snapshot_transfer::SnapshotSource;
 use super::step_error::StepError;
 
 /// Number of heartbeat rounds whose start times are kept.
-const MAX_ROUNDS: usize = 256;
+const MAX_ROUNDS: Limit<usize> = Limit::new(256, 4..=16);
 /// A learner that has not answered for this time, or for the longest election timeout if that is
 /// longer, gets only one heartbeat per second. If its host is switched off, the system holds
 /// datagrams to it for seconds, and they would leave no room for other silent peers. A voter that
@@ -236,7 +237,7 @@ impl Leader {
         if self.rounds.back().is_some_and(|(_, at)| now.since(*at) < min_distance_us) {
             return;
         }
-        if self.rounds.len() == MAX_ROUNDS {
+        if self.rounds.len() == MAX_ROUNDS.get() {
             // Keep every second one. A late reply then counts for an earlier round, which is safe.
             let mut is_kept = false;
             self.rounds.retain(|_| {
@@ -245,7 +246,7 @@ impl Leader {
             });
         }
         self.rounds.push_back((self.seq, now));
-        assert!(self.rounds.len() <= MAX_ROUNDS, "{} rounds are recorded", self.rounds.len());
+        assert!(self.rounds.len() <= MAX_ROUNDS.get(), "{} rounds are recorded", self.rounds.len());
     }
 
     /// Returns when the latest round started that a reply to `seq` confirms. Returns `None` if the

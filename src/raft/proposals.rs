@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::ids::{Index, NodeId};
+use crate::limit::Limit;
 
 use super::Raft;
 use super::log::Log;
@@ -22,7 +23,7 @@ use super::step_error::StepError;
 use super::types::Payload;
 
 /// Number of entries at the end of the log in which committed duplicates are found.
-const RECENT_ENTRIES: u64 = 65_536;
+const RECENT_ENTRIES: Limit<u64> = Limit::new(65_536, 1..=20);
 
 /// Finds commands in the leader's log. Updated only when a duplicate is possible.
 #[derive(Debug, Default)]
@@ -41,7 +42,7 @@ impl DuplicateFilter {
     fn contains(&mut self, command: &Bytes, log: &Log, commit_index: Index, known: Index) -> bool {
         let last_index = log.last_index();
         assert!(self.last_index <= last_index, "the leader lost entries up to {}", self.last_index);
-        let oldest = commit_index.min(Index(last_index.0.saturating_sub(RECENT_ENTRIES)));
+        let oldest = commit_index.min(Index(last_index.0.saturating_sub(RECENT_ENTRIES.get())));
         // The first call inspects only uncommitted entries. A search of the whole log would delay the
         // first heartbeats of a new leader.
         let inspected = if self.last_index == Index(0) { commit_index } else { self.last_index };
@@ -105,14 +106,14 @@ mod tests {
     fn the_leader_finds_only_uncommitted_and_recent_duplicates() {
         let (mut log, mut filter) = (Log::new(), DuplicateFilter::default());
         let command = |number: u64| Bytes::from(format!("command {number}"));
-        for number in 1..=4 * RECENT_ENTRIES {
+        for number in 1..=4 * RECENT_ENTRIES.get() {
             log.append(LogEntry { term: Term(1), payload: Payload::Client(command(number)) });
             let commit_index = Index(number.saturating_sub(20));
             assert!(filter.contains(&command(number), &log, commit_index, commit_index));
-            assert!(filter.by_checksum.len() as u64 <= 2 * RECENT_ENTRIES);
+            assert!(filter.by_checksum.len() as u64 <= 2 * RECENT_ENTRIES.get());
         }
         let last = log.last_index();
-        let recent = last.0 - RECENT_ENTRIES / 2;
+        let recent = last.0 - RECENT_ENTRIES.get() / 2;
         let mut contains =
             |number, log: &Log, known| filter.contains(&command(number), log, last, Index(known));
         assert!(contains(recent, &log, recent - 1));

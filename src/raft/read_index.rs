@@ -19,6 +19,7 @@
 use std::collections::VecDeque;
 
 use crate::ids::{Index, NodeInstance, Time};
+use crate::limit::Limit;
 
 use super::Raft;
 use super::event::{RaftEvent, ReadState, Recipient};
@@ -26,7 +27,7 @@ use super::message::{RaftMessage, ReadIndex, ReadIndexReply};
 use super::step_error::StepError;
 
 /// Maximum number of reads that a leader keeps. It drops further ones, and their nodes ask again.
-const MAX_PENDING_READS: usize = 4096;
+const MAX_PENDING_READS: Limit<usize> = Limit::new(4096, 2..=6);
 
 /// A read that waits for its index. `from` is `None` for a read of this node. It includes the boot
 /// id, because a restarted node uses the same ids for other reads.
@@ -64,7 +65,7 @@ impl ReadIndexQueue {
     /// Adds a read of another node, or of this node if `from` is `None`.
     pub(super) fn push(&mut self, from: Option<NodeInstance>, id: u64) -> Result<(), StepError> {
         let confirming: usize = self.rounds.iter().map(|round| round.reads.len()).sum();
-        if confirming + self.waiting.len() >= MAX_PENDING_READS {
+        if confirming + self.waiting.len() >= MAX_PENDING_READS.get() {
             return Err(StepError::Full);
         }
         self.waiting.push(PendingRead { from, id });

@@ -28,15 +28,16 @@ use bytes::Bytes;
 use super::message_size::message_bytes;
 use super::snapshot::{Snapshot, SnapshotMeta};
 use crate::ids::{NodeId, Term, Time};
+use crate::limit::Limit;
 use crate::snapshot_data::SnapshotData;
 
 /// A chunk is lost when a chunk that was sent this many chunks later has been answered.
 const REORDER_THRESHOLD: u64 = 8;
 /// A follower buffers a chunk only if it starts at most this many bytes after the first gap. This
 /// is also the maximum size of all buffered chunks.
-const MAX_EARLY_BYTES: u64 = 16 * 1024 * 1024;
+const MAX_EARLY_BYTES: Limit<u64> = Limit::new(16 * 1024 * 1024, 0..=100_000);
 /// Maximum number of buffered chunks.
-const MAX_EARLY_CHUNKS: usize = 4096;
+const MAX_EARLY_CHUNKS: Limit<usize> = Limit::new(4096, 0..=2);
 /// If the follower has answered all chunks, but has not installed the snapshot after this time, it
 /// has lost the snapshot. In microseconds.
 const FORGOTTEN_AFTER_US: u64 = 2_000_000;
@@ -414,9 +415,9 @@ impl SnapshotReceiver {
             return true;
         }
         let bytes = self.early_bytes - known + chunk.len();
-        let is_near = offset <= self.received() + MAX_EARLY_BYTES;
-        let has_room =
-            bytes as u64 <= MAX_EARLY_BYTES && (known > 0 || self.early.len() < MAX_EARLY_CHUNKS);
+        let is_near = offset <= self.received() + MAX_EARLY_BYTES.get();
+        let has_room = bytes as u64 <= MAX_EARLY_BYTES.get()
+            && (known > 0 || self.early.len() < MAX_EARLY_CHUNKS.get());
         if is_near && has_room {
             self.early.insert(offset, Bytes::copy_from_slice(chunk));
             self.early_bytes = bytes;
@@ -703,12 +704,13 @@ mod tests {
     fn chunks_too_far_ahead_are_dropped() {
         let id = SnapshotMeta { length: 1 << 30, ..snapshot(1).id };
         let mut receiver = SnapshotReceiver::new(id);
-        assert!(!receiver.take(MAX_EARLY_BYTES + 1, Bytes::from_static(b"far")));
-        assert!(receiver.take(MAX_EARLY_BYTES, Bytes::from_static(b"near")));
-        assert!(receiver.take(MAX_EARLY_BYTES, Bytes::from_static(b"nearer")));
+        assert!(!receiver.take(MAX_EARLY_BYTES.get() + 1, Bytes::from_static(b"far")));
+        assert!(receiver.take(MAX_EARLY_BYTES.get(), Bytes::from_static(b"near")));
+        assert!(receiver.take(MAX_EARLY_BYTES.get(), Bytes::from_static(b"nearer")));
         assert_eq!((receiver.received(), receiver.early.len()), (0, 1));
         let far = Bytes::from_static(b"far");
-        let result = SnapshotState::new(None).receive(id, (Term(1), 1), MAX_EARLY_BYTES + 1, far);
+        let result =
+            SnapshotState::new(None).receive(id, (Term(1), 1), MAX_EARLY_BYTES.get() + 1, far);
         assert!(result.is_err(), "the leader would not send an answered chunk again");
     }
 
@@ -724,9 +726,9 @@ mod tests {
                 receiver.take(offset as u64, data.slice(offset..offset + length));
             }
         }
-        assert!(receiver.early.len() <= MAX_EARLY_CHUNKS, "{} chunks", receiver.early.len());
+        assert!(receiver.early.len() <= MAX_EARLY_CHUNKS.get(), "{} chunks", receiver.early.len());
         let bytes: usize = receiver.early.values().map(Bytes::len).sum();
-        assert!(bytes as u64 <= MAX_EARLY_BYTES, "{bytes} bytes");
+        assert!(bytes as u64 <= MAX_EARLY_BYTES.get(), "{bytes} bytes");
         assert_eq!(bytes, receiver.early_bytes());
         assert!(!receiver.take(900_000, data.slice(..1)), "a dropped chunk counts as received");
         assert!(receiver.take(0, data.clone()));

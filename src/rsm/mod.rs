@@ -67,6 +67,7 @@ use crate::entry::Entry;
 use crate::entry::Output;
 use crate::error::RequestError;
 use crate::ids::{Index, NodeInstance, Term};
+use crate::limit::Limit;
 use crate::liveness::LivenessChange;
 use crate::operation::{Command, Operation};
 use crate::state_machine::StateMachine;
@@ -79,7 +80,7 @@ use value_cache::{ValueCache, ValueRef};
 
 /// Number of sequence numbers that a client may use at the same time in one session, counted from
 /// the floor of the session. Part of the format.
-pub(crate) const SESSION_WINDOW: u64 = 65_536;
+pub(crate) const SESSION_WINDOW: Limit<u64> = Limit::new(65_536, 4..=30);
 
 /// Number of client entries after which a session expires if none of them names it. Part of the
 /// format.
@@ -122,7 +123,7 @@ impl Default for ReplyLimits {
         ReplyLimits {
             session_span: SESSION_SPAN,
             max_sessions: MAX_SESSIONS,
-            window: 2 * SESSION_WINDOW,
+            window: 2 * SESSION_WINDOW.get(),
             max_replies: MAX_REPLIES,
             max_ids: MAX_IDS,
             max_kept_bytes: MAX_KEPT_BYTES,
@@ -193,7 +194,7 @@ pub(crate) struct ReplicatedState {
 }
 
 /// Number of own sessions to remember.
-const MAX_OWN_SESSIONS: usize = 64;
+const MAX_OWN_SESSIONS: Limit<usize> = Limit::new(64, 1..=2);
 
 /// The part that is the same on all nodes at the same index. There is one exception: the values of
 /// replies are missing on a node whose state machine had already applied the commands.
@@ -519,7 +520,7 @@ impl ReplicatedState {
     /// Reports a session of this node.
     fn report_opened(&mut self, session: Index, outcomes: &mut Vec<SessionOutcome>) {
         if !self.own_sessions.contains(&session) {
-            self.own_sessions.truncate(MAX_OWN_SESSIONS - 1);
+            self.own_sessions.truncate(MAX_OWN_SESSIONS.get() - 1);
             self.own_sessions.push_front(session);
         }
         outcomes.push(SessionOutcome::Opened { session });

@@ -1,9 +1,11 @@
-//! Tests of the simulator. They run many seeds, run the same seed twice, inject a bug for each
-//! property, start a new cluster from the exported state of a member, and pass invalid settings.
+//! Tests of the simulator. They run many seeds, also with low limits and unusual configs, run the
+//! same seed twice, inject a bug for each property, start a new cluster from the exported state of
+//! a member, and pass invalid settings.
 
 mod bugs;
 mod cases;
 mod export;
+mod limits;
 mod reports;
 mod seeds;
 mod settings;

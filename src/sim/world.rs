@@ -121,6 +121,10 @@ pub(super) struct Simulator {
     /// Bug that a test injects.
     #[cfg(test)]
     pub(super) bug: Option<super::tests::SimBug>,
+    /// Changes the config of a node before each start. Also receives the seed and the boot id.
+    #[cfg(test)]
+    pub(super) adjust_config:
+        fn(crate::engine::EngineConfig, u64, u64) -> crate::engine::EngineConfig,
 }
 
 impl Environment for Simulator {
@@ -212,6 +216,8 @@ impl SimWorld {
             longest_input_wait_us: 0,
             #[cfg(test)]
             bug: None,
+            #[cfg(test)]
+            adjust_config: |config, _, _| config,
         };
         let mut world = Harness::with_environment(simulator, rng, 0);
         world.disk_images = nodes.iter().map(|node| (node.node_id, DiskImage::default())).collect();

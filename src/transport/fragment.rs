@@ -49,6 +49,7 @@ pub use sender::FragmentSender;
 
 use super::DecodeError;
 use crate::encoding::reader::{Reader, put_varint};
+use crate::limit::Limit;
 
 /// Kind byte of a fragment. Messages have smaller kind bytes.
 pub const KIND_FRAGMENT: u8 = 0x40;
@@ -66,7 +67,7 @@ pub const MIN_FRAGMENT_BYTES: usize = 256;
 /// an MTU of 1,500 bytes.
 const MAX_BITMAP_BYTES: usize = 256;
 /// Number of fragments after the first missing one that are sent and stored.
-const MAX_AHEAD: u64 = 8 * MAX_BITMAP_BYTES as u64;
+const MAX_AHEAD: Limit<u64> = Limit::new(8 * MAX_BITMAP_BYTES as u64, 4..=40);
 
 /// A decoded fragment. Its index and length are consistent with the length of the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use crate::encoding::entry::{put_entries, put_entry_head};
 use crate::ids::{Index, Term, Time};
+use crate::limit::Limit;
 use crate::protocol::message::Message;
 use crate::raft::message::{AppendEntries, RaftMessage};
 
@@ -23,7 +24,7 @@ const MIN_SHARED_BYTES: usize = 512;
 /// Maximum length of an encoded entry without its value.
 const MAX_ENTRY_HEAD_BYTES: usize = 16;
 /// Maximum number of encoded appends that are kept. It is enough for the largest window.
-const MAX_KEPT: usize = 256;
+const MAX_KEPT: Limit<usize> = Limit::new(256, 1..=10);
 
 /// Identifies the entries of an append by its term, its `prev_log_index` and their number. This is
 /// enough, because a leader never changes an entry within a term.
@@ -110,7 +111,7 @@ impl MessageEncoder {
             true => MessageBody::from(copied),
             false => MessageBody::new(copied, shared, append.entries),
         });
-        if self.encoded.len() < MAX_KEPT {
+        if self.encoded.len() < MAX_KEPT.get() {
             self.encoded.push((key, Arc::clone(&body)));
         }
         body
@@ -143,7 +144,7 @@ impl ShortAppends {
 
     /// Encodes the entries of an append, and returns their position.
     fn add(&mut self, append: &AppendEntries) -> Range<usize> {
-        if self.ranges.len() == MAX_KEPT {
+        if self.ranges.len() == MAX_KEPT.get() {
             self.clear();
         }
         self.bytes.extend_from_slice(&[0; codec::MAX_APPEND_BYTES]);
@@ -240,7 +241,7 @@ mod tests {
     #[test]
     fn the_number_of_kept_short_appends_is_limited() {
         let mut encoder = MessageEncoder::default();
-        for prev_log_index in 0..=MAX_KEPT as u64 {
+        for prev_log_index in 0..=MAX_KEPT.get() as u64 {
             assert_short_encoding(&mut encoder, &append(1, prev_log_index));
         }
         assert_eq!(encoder.short_appends.ranges.len(), 1);

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{Index, Term};
+use crate::limit::Limit;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::message::AppendEntries;
 use crate::raft::progress::MAX_WINDOW;
@@ -21,7 +22,7 @@ use crate::raft::types::LogEntry;
 /// Maximum number of buffered bytes and appends. Except for very long entries, a leader does not
 /// have more of them in flight to one node (`raft::progress`, `raft::inflights`).
 const MAX_BYTES: usize = MAX_WINDOW + (2 << 20);
-const MAX_APPENDS: usize = 1024;
+const MAX_APPENDS: Limit<usize> = Limit::new(1024, 1..=3);
 
 /// The early appends of one term.
 #[derive(Debug, Default)]
@@ -51,7 +52,7 @@ impl ReorderBuffer {
         if let Some((_, replaced_bytes)) = self.appends.insert(index, (envelope, bytes)) {
             self.bytes -= replaced_bytes;
         }
-        while self.bytes > MAX_BYTES || self.appends.len() > MAX_APPENDS {
+        while self.bytes > MAX_BYTES || self.appends.len() > MAX_APPENDS.get() {
             let Some((_, (_, dropped_bytes))) = self.appends.pop_last() else { return };
             self.bytes -= dropped_bytes;
         }
@@ -169,7 +170,7 @@ mod tests {
         for prev in (1..=3_000).rev() {
             insert(&mut buffer, append(prev, 10), TERM);
         }
-        assert_eq!(drain(&mut buffer, 1), (1..=MAX_APPENDS as u64).collect::<Vec<_>>());
+        assert_eq!(drain(&mut buffer, 1), (1..=MAX_APPENDS.get() as u64).collect::<Vec<_>>());
         for prev in 1..=200 {
             insert(&mut buffer, append(prev, 60_000), TERM);
             assert!(buffer.bytes <= MAX_BYTES, "{} bytes", buffer.bytes);

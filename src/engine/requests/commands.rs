@@ -17,6 +17,7 @@ use crate::client::{Reply, RequestResult};
 use crate::encoding::command_buf::CommandBuf;
 use crate::error::RequestError;
 use crate::ids::{Index, NodeInstance, Time};
+use crate::limit::Limit;
 use crate::operation::{self, Operation};
 use crate::protocol::Protocol;
 use crate::raft::message::Propose;
@@ -30,7 +31,7 @@ use self::retry_timer::RetryTimer;
 use super::{Deadline, Delivery, PendingRequest, RequestState};
 
 /// Maximum number of commands in a message.
-const MAX_BATCH_LEN: usize = 4096;
+const MAX_BATCH_LEN: Limit<usize> = Limit::new(4096, 1..=4);
 /// Additional time before a command is sent again, in microseconds per byte. A long command takes
 /// longer to reach the leader and to return in the log. Lost fragments are repeated separately, and
 /// the same message is not sent again while it is in transit.
@@ -39,10 +40,10 @@ const MAX_RETRY_DELAY_US: u64 = 2_000_000;
 /// Maximum length of a message without its commands.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// The session is renewed after this number of client entries without a command of its own.
-const RENEW_AFTER: u64 = SESSION_SPAN / 2;
-/// Length of `Commands::commands` at which `renumber_beyond_window` runs. It is twice the window
-/// and the maximum number of pending requests together, so that this is rare.
-const MAX_SLOTS: usize = 4 * SESSION_WINDOW as usize;
+const RENEW_AFTER: Limit<u64> = Limit::new(SESSION_SPAN / 2, 15..=100);
+/// Length of `Commands::commands` at which `renumber_beyond_window` runs, in session windows. It is
+/// twice the window and the maximum number of pending requests together, so that this is rare.
+const MAX_WINDOWS: u64 = 4;
 /// The request for a session is repeated later than other requests, because the delay may be caused
 /// by this node's own disk or state machine.
 const OPEN_SESSION: Delivery = Delivery { attempts: 1, ..Delivery::NEW };
@@ -333,7 +334,7 @@ impl<T> Commands<T> {
     /// Renews the session if it might expire, or if its floor must be raised.
     fn renew(&mut self, protocol: &mut Protocol, session: Index, age: Option<u64>, now: Time) {
         let recently = self.renewed_at.is_some_and(|at| now.since(at) < self.retry_interval_us);
-        self.must_renew |= age.is_some_and(|age| age > RENEW_AFTER);
+        self.must_renew |= age.is_some_and(|age| age > RENEW_AFTER.get());
         if self.must_renew && !recently {
             self.renewed_at = Some(now);
             let operations = vec![operation::renew(session, self.first_seq)];
@@ -389,7 +390,7 @@ impl<T> Commands<T> {
         let forwards = !leads && protocol.leader().is_some() && room.messages > 0;
         let floor = self.first_seq;
         // The session accepts a limited number of sequence numbers above its floor.
-        let mut end = self.next_seq().min(floor + SESSION_WINDOW);
+        let mut end = self.next_seq().min(floor + SESSION_WINDOW.get());
         if forwards {
             let is_pending = |seq| self.commands[(seq - floor) as usize].is_some();
             end = self.forward_window.extend(floor, end, is_pending);
@@ -474,7 +475,7 @@ impl<T> Commands<T> {
         }
         let expired = self.take(seq);
         self.remove_ended();
-        if self.commands.len() >= MAX_SLOTS {
+        if self.commands.len() as u64 >= MAX_WINDOWS * SESSION_WINDOW.get() {
             self.renumber_beyond_window();
         }
         expired
@@ -483,7 +484,7 @@ impl<T> Commands<T> {
     /// Removes the slots of commands that have timed out behind one with a long timeout. Only
     /// sequence numbers beyond the window can be used again, because they were never sent.
     fn renumber_beyond_window(&mut self) {
-        let waiting = self.commands.split_off(SESSION_WINDOW as usize);
+        let waiting = self.commands.split_off(SESSION_WINDOW.get() as usize);
         let end = self.next_seq();
         self.own_deadlines.retain(|(_, seq)| *seq < end);
         self.default_from = self.default_from.min(end);
@@ -577,7 +578,7 @@ impl ProposalBatch {
     fn has_room(&self, bytes: &Bytes, retry: bool) -> bool {
         self.operations.is_empty()
             || self.retry == retry
-                && self.operations.len() < MAX_BATCH_LEN
+                && self.operations.len() < MAX_BATCH_LEN.get()
                 && self.size_bytes + bytes.len() + 8 <= LONG_MESSAGE_BYTES
     }
 

@@ -25,6 +25,7 @@ use std::collections::VecDeque;
 
 use crate::client::StateQuery;
 use crate::ids::{Index, Time};
+use crate::limit::Limit;
 use crate::protocol::Protocol;
 use crate::protocol::ready::ReadState;
 use crate::rtt::RttEstimate;
@@ -35,7 +36,7 @@ use super::{Deadline, Delivery, PendingRequest};
 /// Time after which a job starts no further query, in microseconds.
 pub(crate) const JOB_QUERIES_US: u64 = 200_000;
 /// Maximum number of requests in flight. Later queries share the next request.
-const MAX_IN_FLIGHT: usize = 64;
+const MAX_IN_FLIGHT: Limit<usize> = Limit::new(64, 1..=3);
 /// Minimum time before the last request is repeated, in microseconds.
 const MIN_RETRY_INTERVAL_US: u64 = 10_000;
 
@@ -157,7 +158,7 @@ impl<T> Queries<T> {
 
     /// Sends a request for all queued queries, or repeats the last request if this is due.
     pub(super) fn send(&mut self, protocol: &mut Protocol, now: Time) {
-        let has_new = !self.queued.is_empty() && self.in_flight.len() < MAX_IN_FLIGHT;
+        let has_new = !self.queued.is_empty() && self.in_flight.len() < MAX_IN_FLIGHT.get();
         let is_late = self.retry_at().is_some_and(|at| at <= now);
         if !has_new && !is_late {
             return;

@@ -126,8 +126,12 @@ fn a_command_waits_until_its_number_is_in_the_window() {
     let mut requests = with_session(protocol);
     let within = |micros| Request::from(1).within(Duration::from_micros(micros));
     requests.add(0, within(2_000), now);
-    (1..SESSION_WINDOW).for_each(|ticket| requests.add(ticket, within(1_000), now));
-    requests.add(SESSION_WINDOW, Request::from("waits for the end of the first command"), now);
+    (1..SESSION_WINDOW.get()).for_each(|ticket| requests.add(ticket, within(1_000), now));
+    requests.add(
+        SESSION_WINDOW.get(),
+        Request::from("waits for the end of the first command"),
+        now,
+    );
     for now in [now.plus(1_000), now.plus(2_000)] {
         let next_index = protocol.log().last_index().next();
         requests.end_due(protocol, TimeoutCauses::default(), now);

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,8 +13,16 @@ use crate::ids::Index;
 use crate::protocol::Protocol;
 use crate::{Entry, Fatal, Replicated};
 
-/// Runs these seeds on all cores.
-fn run_all(seeds: std::ops::Range<u64>, make: fn(u64) -> Simulation) -> Vec<Report> {
+/// Runs the simulations of these seeds on all cores.
+fn run_all(seeds: Range<u64>, make: fn(u64) -> Simulation) -> Vec<Report> {
+    run_on_all_cores(seeds, |seed| make(seed).run())
+}
+
+/// Calls `run` for each seed, and panics after a violation.
+pub(super) fn run_on_all_cores(
+    seeds: Range<u64>,
+    run: impl Fn(u64) -> Result<Report, Violation> + Sync,
+) -> Vec<Report> {
     let next = AtomicU64::new(seeds.start);
     let reports = Mutex::new(Vec::new());
     let work = || {
@@ -22,7 +31,7 @@ fn run_all(seeds: std::ops::Range<u64>, make: fn(u64) -> Simulation) -> Vec<Repo
             if seed >= seeds.end {
                 return;
             }
-            match make(seed).run() {
+            match run(seed) {
                 Ok(report) => reports.lock().expect("no other thread has panicked").push(report),
                 Err(violation) => panic!("{violation}"),
             }

@@ -51,6 +51,8 @@ impl SimWorld {
             false => (Applier::here(rsm), None),
         };
         let config = self.engine_config(node_index);
+        #[cfg(test)]
+        let config = (self.env.adjust_config)(config, self.scenario.seed, boot_id.0);
         let now = clock.shows(self.now);
         let mut engine = Engine::new(config, saved, boot_id, seed, applier, now);
         let interrupted_snapshot = self.disks[&node_id].incoming();

@@ -1,12 +1,13 @@
 //! The limits of the queue of long messages to a peer.
 
 use crate::ids::Time;
+use crate::limit::Limit;
 
 use super::MAX_LONG_BYTES;
 
 /// Maximum number of queued messages, including those in flight. While the send window is open,
 /// there is room for a whole window of appends, even if they have half of the usual length.
-pub(super) const MAX_QUEUE: usize = 512;
+pub(super) const MAX_QUEUE: Limit<usize> = Limit::new(512, 2..=8);
 
 /// The room in the queue of long messages to a peer.
 #[derive(Clone, Copy, Debug)]
@@ -17,7 +18,7 @@ pub struct QueueRoom {
 
 impl QueueRoom {
     /// The room in the empty queue of a link.
-    pub const MAX: QueueRoom = QueueRoom { messages: MAX_QUEUE, bytes: MAX_LONG_BYTES };
+    pub const MAX: QueueRoom = QueueRoom { messages: MAX_QUEUE.usual(), bytes: MAX_LONG_BYTES };
 
     /// Takes the room for a message of this length. Returns false if there is not enough.
     pub fn take(&mut self, length: usize) -> bool {

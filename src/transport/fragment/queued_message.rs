@@ -176,7 +176,7 @@ impl QueuedMessage {
     /// Returns whether a fragment can be sent for the first time.
     pub(super) fn has_new(&self) -> bool {
         let sent = self.sent.len() as u64;
-        sent < MAX_AHEAD && self.prefix + sent < self.count
+        sent < MAX_AHEAD.get() && self.prefix + sent < self.count
     }
 
     /// Returns whether a fragment can be sent.
@@ -354,7 +354,7 @@ impl QueuedMessage {
     #[cfg(any(test, fuzzing))]
     pub(super) fn check_bounds(&self) {
         let sent = self.sent.len() as u64;
-        assert!(sent <= MAX_AHEAD, "{sent} fragments of message {} are ahead", self.id);
+        assert!(sent <= MAX_AHEAD.get(), "{sent} fragments of message {} are ahead", self.id);
         assert!(self.prefix + sent <= self.count, "too many fragments of message {}", self.id);
     }
 }

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use crate::ids::Time;
+use crate::limit::Limit;
 
 use super::parity::{self, Parity, Restored};
 use super::{DecodeError, Fragment, FragmentAck, MAX_AHEAD, put_ack};
@@ -23,10 +24,10 @@ pub(super) const MAX_MESSAGES: usize = 160;
 pub(super) const MIN_BUFFER_BYTES: usize = 320 << 10;
 /// Number of completed messages that are remembered, so that late copies of their fragments are
 /// recognized.
-const MAX_COMPLETED: usize = 192;
+const MAX_COMPLETED: Limit<usize> = Limit::new(192, 1..=7);
 /// Maximum number of messages that wait for an acknowledgement. Further messages are acknowledged
 /// when their fragments are sent again.
-pub(super) const MAX_TO_ACKNOWLEDGE: usize = 192;
+pub(super) const MAX_TO_ACKNOWLEDGE: Limit<usize> = Limit::new(192, 1..=9);
 /// A message without a new fragment for this time no longer counts as arriving, in microseconds. On
 /// a slow link, the windows of other receivers cause pauses of several hundred milliseconds.
 const MAX_PAUSE_US: u64 = 1_000_000;
@@ -214,7 +215,7 @@ impl FragmentReceiver {
         if is_known {
             return Ok(None);
         }
-        if fragment.index > prefix_count + MAX_AHEAD {
+        if fragment.index > prefix_count + MAX_AHEAD.get() {
             // This receiver has dropped the beginning of the message. The acknowledgement tells the
             // sender where to start again.
             return Ok(None);
@@ -244,7 +245,7 @@ impl FragmentReceiver {
         }
         let Some((index, bytes)) = assembly.restore(parity) else { return Ok(None) };
         let (id, bytes) = (parity.id, &bytes[..]);
-        if self.restored.len() < MAX_TO_ACKNOWLEDGE {
+        if self.restored.len() < MAX_TO_ACKNOWLEDGE.get() {
             self.restored.push(Restored { id, index });
         }
         self.on_fragment(now, &Fragment { id, order: 0, total_bytes, fragment_bytes, index, bytes })
@@ -362,7 +363,7 @@ impl FragmentReceiver {
     }
 
     fn acknowledge(&mut self, id: u64) {
-        if self.to_acknowledge.len() < MAX_TO_ACKNOWLEDGE {
+        if self.to_acknowledge.len() < MAX_TO_ACKNOWLEDGE.get() {
             self.to_acknowledge.insert(id);
         }
     }
@@ -399,7 +400,7 @@ impl FragmentReceiver {
         self.stored_bytes -= assembly.stored_bytes();
         let length = assembly.prefix.len() as u64;
         assert_eq!(length, assembly.total_bytes, "message {id} has a wrong length");
-        if self.completed.len() >= MAX_COMPLETED {
+        if self.completed.len() >= MAX_COMPLETED.get() {
             self.completed.pop_front();
         }
         let (fragment_count, newest_order) = (assembly.prefix_count, assembly.newest_order);
@@ -427,15 +428,19 @@ impl FragmentReceiver {
             "{reserved_bytes} bytes allocated for {stored_bytes}"
         );
         assert!(self.messages.len() <= MAX_MESSAGES, "{} messages", self.messages.len());
-        assert!(self.restored.len() <= MAX_TO_ACKNOWLEDGE, "{} restored", self.restored.len());
-        assert!(self.completed.len() <= MAX_COMPLETED, "{} completed", self.completed.len());
         assert!(
-            self.to_acknowledge.len() <= MAX_TO_ACKNOWLEDGE,
+            self.restored.len() <= MAX_TO_ACKNOWLEDGE.get(),
+            "{} restored",
+            self.restored.len()
+        );
+        assert!(self.completed.len() <= MAX_COMPLETED.get(), "{} completed", self.completed.len());
+        assert!(
+            self.to_acknowledge.len() <= MAX_TO_ACKNOWLEDGE.get(),
             "{} to acknowledge",
             self.to_acknowledge.len()
         );
         for assembly in self.messages.values() {
-            let reach = assembly.prefix_count + 1..=assembly.prefix_count + MAX_AHEAD;
+            let reach = assembly.prefix_count + 1..=assembly.prefix_count + MAX_AHEAD.get();
             let out_of_reach = assembly.ahead.keys().find(|index| !reach.contains(index));
             assert_eq!(out_of_reach, None, "fragment outside the bitmap");
         }

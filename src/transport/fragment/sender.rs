@@ -16,6 +16,7 @@ mod test_access;
 use std::collections::VecDeque;
 
 use crate::ids::Time;
+use crate::limit::Limit;
 
 use super::super::bypass::{Bypass, BypassPath};
 use super::super::congestion::{CongestionWindow, QueueLimit};
@@ -30,9 +31,9 @@ use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 
 /// Maximum number of messages in flight. This many appends of the maximum length fill the largest
 /// window. A receiver accepts more messages than this.
-const MAX_IN_FLIGHT_MESSAGES: usize = 144;
+const MAX_IN_FLIGHT_MESSAGES: Limit<usize> = Limit::new(144, 2..=4);
 /// Number of times per round trip that the send window opens while many messages are queued.
-const PACED_MESSAGES_PER_ROUND_TRIP: usize = MAX_IN_FLIGHT_MESSAGES / 2;
+const PACED_MESSAGES_PER_ROUND_TRIP: usize = MAX_IN_FLIGHT_MESSAGES.usual() / 2;
 /// Number of unanswered probes after which all fragments count as lost.
 const MAX_PROBES: u32 = 3;
 /// After a loss, messages get parities until this many further fragments have been sent.
@@ -196,7 +197,7 @@ impl FragmentSender {
     /// Returns what can be added to the queue.
     pub fn room(&self) -> QueueRoom {
         QueueRoom {
-            messages: MAX_QUEUE - self.queue.len(),
+            messages: MAX_QUEUE.get() - self.queue.len(),
             bytes: self.limit_bytes - self.queued_bytes,
         }
     }
@@ -206,7 +207,7 @@ impl FragmentSender {
     pub fn send_window(&self, now: Time) -> usize {
         // An empty queue has no deadline that would end the pause.
         let is_paused = !self.is_empty() && self.paused_until.is_some_and(|until| now < until);
-        let has_room = self.queue.len() < MAX_IN_FLIGHT_MESSAGES;
+        let has_room = self.queue.len() < MAX_IN_FLIGHT_MESSAGES.get();
         if has_room && !is_paused { self.window.send_window() } else { 0 }
     }
 
@@ -324,7 +325,7 @@ impl FragmentSender {
         let mut is_probe = self.prepare_probe(now);
         self.find_lost(now);
         let path = self.bypass_path();
-        for message in self.queue.iter_mut().take(MAX_IN_FLIGHT_MESSAGES) {
+        for message in self.queue.iter_mut().take(MAX_IN_FLIGHT_MESSAGES.get()) {
             while let Some(at) = message.next_due() {
                 let may_send = self.window.may_send(self.bytes_in_flight, now)
                     || is_probe
@@ -391,7 +392,7 @@ impl FragmentSender {
     /// more fragments.
     pub fn on_ack(&mut self, now: Time, ack: &FragmentAck<'_>) {
         self.detect_suspension(now);
-        let in_flight = self.queue.iter().take(MAX_IN_FLIGHT_MESSAGES);
+        let in_flight = self.queue.iter().take(MAX_IN_FLIGHT_MESSAGES.get());
         let Some(position) = in_flight.into_iter().position(|message| message.id == ack.id) else {
             return;
         };
@@ -406,7 +407,7 @@ impl FragmentSender {
             self.progress_at = now;
         }
         if message.has_arrived() {
-            if self.arrived.len() == MAX_QUEUE {
+            if self.arrived.len() == MAX_QUEUE.get() {
                 self.arrived.pop_front();
             }
             self.arrived.push_back((message.tag, now));
@@ -451,7 +452,7 @@ impl FragmentSender {
         if self.queue.is_empty() {
             return None;
         }
-        let messages = || self.queue.iter().take(MAX_IN_FLIGHT_MESSAGES);
+        let messages = || self.queue.iter().take(MAX_IN_FLIGHT_MESSAGES.get());
         let has_due = messages().any(QueuedMessage::has_due);
         let send = self.window.ready_at(self.bytes_in_flight).filter(|_| has_due);
         let parity = self.next_parity().and_then(|(_, bytes)| self.window.ready_at(bytes));

@@ -3,9 +3,11 @@
 //! Only the oldest pending commands may be forwarded, whether they were sent before or not. So the
 //! limit also applies to the commands that a former leader had appended to its own log.
 
+use crate::limit::Limit;
+
 /// Maximum number of pending commands in the window. With more of them, the replies to heartbeats
 /// wait too long in the leader's socket buffer, and the leader steps down.
-const MAX_FORWARDED: usize = 16_384;
+const MAX_FORWARDED: Limit<usize> = Limit::new(16_384, 2..=20);
 
 /// The sequence numbers of the commands that may be forwarded.
 #[derive(Debug, Default)]
@@ -26,7 +28,7 @@ impl ForwardWindow {
         is_pending: impl Fn(u64) -> bool,
     ) -> u64 {
         self.end = self.end.max(floor);
-        while self.end < limit && self.pending < MAX_FORWARDED {
+        while self.end < limit && self.pending < MAX_FORWARDED.get() {
             self.pending += usize::from(is_pending(self.end));
             self.end += 1;
         }
@@ -50,7 +52,7 @@ mod tests {
     /// Commands can end in any order, because each one may have its own timeout.
     #[test]
     fn only_pending_commands_use_room_in_the_window() {
-        let (mut window, max) = (ForwardWindow::default(), MAX_FORWARDED as u64);
+        let (mut window, max) = (ForwardWindow::default(), MAX_FORWARDED.get() as u64);
         let extend = |window: &mut ForwardWindow| window.extend(10, 2 * max, |seq| seq != 12);
         assert_eq!(extend(&mut window), 11 + max);
         window.on_ended(15 + max);

@@ -24,8 +24,8 @@ impl FragmentSender {
         let queued_bytes: usize = self.queue.iter().map(QueuedMessage::len).sum();
         assert_eq!(queued_bytes, self.queued_bytes, "wrong total of queued bytes");
         assert!(queued_bytes <= self.limit_bytes, "{queued_bytes} bytes are queued");
-        assert!(self.queue.len() <= MAX_QUEUE, "{} messages", self.queue.len());
-        assert!(self.arrived.len() <= MAX_QUEUE, "{} arrived", self.arrived.len());
+        assert!(self.queue.len() <= MAX_QUEUE.get(), "{} messages", self.queue.len());
+        assert!(self.arrived.len() <= MAX_QUEUE.get(), "{} arrived", self.arrived.len());
         let bytes_in_flight: usize = self.queue.iter().map(QueuedMessage::bytes_in_flight).sum();
         assert_eq!(bytes_in_flight, self.bytes_in_flight, "wrong total of bytes in flight");
         let transmitted = self.transmissions.len() * self.part_bytes;

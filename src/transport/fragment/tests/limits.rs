@@ -12,7 +12,7 @@ fn the_queue_is_bounded_in_messages_and_bytes() {
     assert!(outgoing.has_tag(1) && !outgoing.has_tag(2) && outgoing.has_tag(3));
     outgoing.clear();
     assert!(outgoing.is_empty() && !outgoing.has_tag(1));
-    for _ in 0..MAX_QUEUE {
+    for _ in 0..MAX_QUEUE.get() {
         assert!(outgoing.push(1, message(1, 1)));
     }
     assert!(!outgoing.push(1, message(1, 1)));
@@ -47,7 +47,7 @@ fn a_flood_of_first_fragments_stays_within_bounds() {
     }
     let mut acks = 0;
     incoming.poll_acks(&mut |_| acks += 1);
-    assert_eq!(acks, MAX_TO_ACKNOWLEDGE);
+    assert_eq!(acks, MAX_TO_ACKNOWLEDGE.get());
     // A valid message is still accepted after the flood.
     let sent = message(1, 100_000);
     let mut arrived = Vec::new();
@@ -124,13 +124,13 @@ fn the_sender_does_not_run_far_ahead_of_a_missing_fragment() {
             }
         });
     }
-    assert_eq!(highest, MAX_AHEAD - 1);
+    assert_eq!(highest, MAX_AHEAD.get() - 1);
 }
 
 #[test]
 fn the_sender_remembers_only_the_latest_messages_that_have_arrived() {
     let mut link = FragmentLink::new(400, MIB, clean(), 1);
-    for tag in 0..=MAX_QUEUE as u64 {
+    for tag in 0..=MAX_QUEUE.get() as u64 {
         assert!(link.outgoing.push(tag, message(1, 1)));
         link.run();
     }
@@ -148,7 +148,7 @@ fn a_flood_of_parities_causes_few_reports() {
     }
     let mut reports = 0;
     incoming.poll_acks(&mut |part| reports += usize::from(part[0] == parity::KIND_RESTORED));
-    assert_eq!(reports, MAX_TO_ACKNOWLEDGE);
+    assert_eq!(reports, MAX_TO_ACKNOWLEDGE.get());
 }
 
 /// The peer acknowledges both messages every second, but only the second one makes progress.
