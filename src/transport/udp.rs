@@ -53,6 +53,9 @@ pub struct DatagramSocket {
     families: AddressFamilies,
     /// `None` for a plain socket.
     offload: Option<UdpSocketState>,
+    /// The limit of `offload` at the start. `quinn-udp` reduces its limit to 1 for good if the
+    /// system refuses a group. But the cause can be temporary, or concern only one route.
+    max_group_len: usize,
     received: Vec<u8>,
 }
 
@@ -177,7 +180,8 @@ fn bind_socket(
     let socket = UdpSocket::from_std(socket.into());
     let address = socket.local_addr()?;
     let received = vec![0; RECEIVE_BUFFERS * MAX_DATAGRAM_BYTES];
-    let socket = DatagramSocket { socket, families, offload, received };
+    let max_group_len = offload.as_ref().map_or(1, UdpSocketState::max_gso_segments);
+    let socket = DatagramSocket { socket, families, offload, max_group_len, received };
     Ok(BoundSocket {
         socket,
         address,
@@ -286,9 +290,6 @@ impl DatagramSocket {
                 }
                 for datagram in group.chunks(length) {
                     if let Err(error) = result.and_then(|_| self.send_one(datagram, batch.to)) {
-                        if matches!(error, SendError::TooLong | SendError::Other) {
-                            self.restore_offload();
-                        }
                         on_lost(batch.to, datagram.len(), error);
                     }
                 }
@@ -298,7 +299,7 @@ impl DatagramSocket {
 
     /// Returns the number of datagrams that one system call can send.
     pub fn max_group_len(&self) -> usize {
-        self.offload.as_ref().map_or(1, UdpSocketState::max_gso_segments)
+        self.max_group_len
     }
 
     /// Returns whether half of the send buffer is in use. Linux then reports that the socket is not
@@ -306,18 +307,6 @@ impl DatagramSocket {
     fn is_half_full(&self) -> bool {
         let mut sockets = [PollFd::new(&self.socket, PollFlags::OUT)];
         event::poll(&mut sockets, Some(&Timespec::default())) == Ok(0)
-    }
-
-    /// Uses segmentation offload again, after single datagrams have failed as well. If the datagrams
-    /// of a group are too long, or if the node's address is missing for a moment, Linux can return the
-    /// same error as if offload were not supported, and `quinn-udp` disables it.
-    fn restore_offload(&mut self) {
-        if let Some(offload) = &mut self.offload
-            && offload.max_gso_segments() == 1
-            && let Ok(restored) = UdpSocketState::new((&self.socket).into())
-        {
-            *offload = restored;
-        }
     }
 
     /// Sends a group of datagrams in one system call. All of them have this length, except for the
@@ -557,6 +546,23 @@ mod tests {
         let too_long = vec![vec![0; 70_000]; 2];
         assert_eq!(send(&mut a, b.address, &too_long), [SendError::TooLong; 2]);
         assert_eq!(a.socket.max_group_len(), supported);
+    }
+
+    /// Linux refuses a group with too many datagrams like one for a route without offload. Such a
+    /// route can be temporary, or lead to only one peer.
+    #[test]
+    fn a_refused_group_does_not_disable_offload() {
+        let [mut a, mut b] = [bind(any_port()).unwrap(), bind(any_port()).unwrap()];
+        if !cfg!(target_os = "linux") || a.socket.max_group_len() == 1 {
+            return;
+        }
+        assert_eq!(a.socket.send_group(&[7; 60_000], 10, b.address), Ok(false));
+        assert!(send(&mut a, b.address, &vec![vec![7; 1_200]; 50]).is_empty());
+        let mut received = 0;
+        while received == 0 {
+            b.socket.receive(|_, _| received += 1).unwrap();
+        }
+        assert_eq!(received, 50);
     }
 
     #[test]
