@@ -1,6 +1,7 @@
 //! Opens the resources of a node: the socket, the log and the state machine.
 
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use mio::{Interest, Registry, Token};
@@ -15,7 +16,7 @@ use crate::membership::Membership;
 use crate::membership::message::LogSummary;
 use crate::raft::PersistedState;
 use crate::state_machine::StateMachine;
-use crate::storage::{OsFiles, Wal};
+use crate::storage::{self, OsFiles, Wal};
 use crate::transport::udp::{self, BoundSocket};
 
 use super::open_storage;
@@ -51,11 +52,14 @@ pub(crate) fn open_resources(
     let own = config.settings().node(name)?;
     let io = |doing: String| move |source: io::Error| Error::Io { doing, source };
     let buffer_bytes = config.settings().socket_buffer_bytes;
-    let bound_socket = match config.listen_address(name).or(own.address.socket_addr()) {
-        Some(address) => udp::bind(address, buffer_bytes),
-        None => udp::bind_all(own.address.port(), buffer_bytes),
+    let bind = |address: SocketAddr| {
+        udp::bind(address, buffer_bytes)
+            .map_err(io(format!("bind a UDP socket to {address} for {name}")))
     };
-    let mut bound_socket = bound_socket.map_err(io(format!("start {name}")))?;
+    let mut bound_socket = match config.listen_address(name).or(own.address.socket_addr()) {
+        Some(address) => bind(address)?,
+        None => bind_all(own.address.port(), bind)?,
+    };
     poll.register(bound_socket.socket.source(), SOCKET, Interest::READABLE)
         .map_err(io(format!("watch the socket of {name}")))?;
     let disk = open_storage::open(config, name)?;
@@ -72,6 +76,19 @@ pub(crate) fn open_resources(
     })
     .map_err(|source| Error::Machine { source })?;
     Ok(NodeResources { bound_socket, state_machine, disk, secrets, lost_log })
+}
+
+/// Binds a socket to this port on all interfaces, for IPv4 and, if the system supports it, IPv6.
+/// Fails during a shortage, because the node would otherwise lack IPv6 until its next start.
+fn bind_all<T>(port: u16, bind: impl Fn(SocketAddr) -> Result<T, Error>) -> Result<T, Error> {
+    match bind((Ipv6Addr::UNSPECIFIED, port).into()) {
+        Err(Error::Io { source, .. })
+            if source.kind() != io::ErrorKind::AddrInUse && !storage::is_shortage(&source) =>
+        {
+            bind((Ipv4Addr::UNSPECIFIED, port).into())
+        }
+        result => result,
+    }
 }
 
 /// Fails if the state machine has applied entries that this node can never receive, because it is
@@ -109,6 +126,37 @@ mod tests {
         // Linux grants twice the requested size.
         let bytes = resources.bound_socket.receive_buffer_bytes;
         assert!((200_000..=400_000).contains(&bytes), "{bytes}");
+    }
+
+    /// `ShortageRetry` needs the code to recognize a lack of file descriptors.
+    #[test]
+    fn the_bind_error_contains_the_address_and_the_error_code() {
+        let used = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        for address in [used.local_addr().unwrap(), "192.0.2.1:5565".parse().unwrap()] {
+            let (config, poll) =
+                (Config::new([("a", address)]).unwrap(), mio::Poll::new().unwrap());
+            let result = open_resources(&config, "a", None, poll.registry()).map(drop);
+            let Err(Error::Io { doing, source }) = result else { panic!("{result:?}") };
+            assert!(source.raw_os_error().is_some(), "{source:?}");
+            assert!(doing.contains(&address.to_string()), "{doing}");
+        }
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn a_shortage_is_not_mistaken_for_a_system_without_ipv6() {
+        use rustix::io::Errno;
+
+        let bind_if_ipv6_fails_with = |errno: Errno| {
+            bind_all(5565, |address| match address {
+                SocketAddr::V4(_) => Ok(()),
+                SocketAddr::V6(_) => Err(Error::Io { doing: String::new(), source: errno.into() }),
+            })
+        };
+        assert!(bind_if_ipv6_fails_with(Errno::AFNOSUPPORT).is_ok());
+        for errno in [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::ADDRINUSE] {
+            assert!(bind_if_ipv6_fails_with(errno).is_err(), "{errno}");
+        }
     }
 
     #[test]

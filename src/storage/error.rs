@@ -98,7 +98,9 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
     let is_in_use = cfg!(windows) && error.raw_os_error() == Some(SHARING_VIOLATION);
     let is_temporary =
         matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::WouldBlock);
-    is_full(error) || too_many_files || is_in_use || is_temporary
+    // There is no memory for a new socket.
+    let lacks_buffers = error.raw_os_error() == Some(rustix::io::Errno::NOBUFS.raw_os_error());
+    is_full(error) || too_many_files || is_in_use || is_temporary || lacks_buffers
 }
 
 /// Returns advice for a full disk, which the error of the operating system does not contain.

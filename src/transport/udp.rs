@@ -16,7 +16,7 @@
 //! half of the buffer is in use.
 
 use std::io::{self, ErrorKind, IoSliceMut};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use mio::net::UdpSocket;
@@ -117,19 +117,8 @@ pub struct BoundSocket {
     pub offload_error: Option<io::Error>,
 }
 
-/// Binds a socket to this port on all interfaces, for IPv4 and, if the system supports it, IPv6.
-pub fn bind_all(port: u16, buffer_bytes: usize) -> io::Result<BoundSocket> {
-    match bind((Ipv6Addr::UNSPECIFIED, port).into(), buffer_bytes) {
-        Err(error) if error.kind() != ErrorKind::AddrInUse => {
-            bind((Ipv4Addr::UNSPECIFIED, port).into(), buffer_bytes)
-        }
-        result => result,
-    }
-}
-
 /// Binds a socket to the address, and requests buffers of this size. Fails if another socket uses
-/// the address for a quarter of a second, so that two nodes can never share one. The error message
-/// contains the address.
+/// the address for a quarter of a second, so that two nodes can never share one.
 pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket> {
     let started_at = Instant::now();
     loop {
@@ -140,11 +129,7 @@ pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket>
             {
                 std::thread::sleep(ADDRESS_RETRY_INTERVAL);
             }
-            Err(error) => {
-                let text = format!("cannot bind a UDP socket to {address}: {error}");
-                return Err(io::Error::new(error.kind(), text));
-            }
-            bound => return bound,
+            result => return result,
         }
     }
 }
@@ -426,7 +411,6 @@ mod tests {
         let address = other.local_addr().unwrap();
         let error = bind(address).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::AddrInUse);
-        assert!(error.to_string().contains(&address.to_string()), "{error}");
         std::thread::scope(|scope| {
             let bound = scope.spawn(|| bind(address).map(|bound| bound.address));
             std::thread::sleep(Duration::from_millis(20));
@@ -570,15 +554,8 @@ mod tests {
         let first = bind(any_port()).unwrap();
         let error = bind(first.address).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::AddrInUse);
-        assert!(error.to_string().contains(&first.address.to_string()), "{error}");
         drop(first.socket);
         bind(first.address).unwrap();
-    }
-
-    #[test]
-    fn the_bind_error_contains_the_address() {
-        let error = bind("192.0.2.1:5565".parse().unwrap()).unwrap_err();
-        assert!(error.to_string().contains("192.0.2.1:5565"), "{error}");
     }
 
     #[test]
