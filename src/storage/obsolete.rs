@@ -76,7 +76,7 @@ pub(super) fn has_marker<F: ReadFiles>(files: &F) -> io::Result<bool> {
 /// Completes the renames that a crash has interrupted, if there are any.
 pub(super) fn finish_renames<F: FileSystem>(files: &F) -> Result<(), StorageError> {
     let doing = || format!("rename the files of the obsolete log in {}", files.describe(""));
-    if !has_marker(files).doing(doing)? {
+    if !has_marker(files).doing(|| format!("list the directory {}", files.describe("")))? {
         return Ok(());
     }
     // The marker must be durable before the first file is renamed.

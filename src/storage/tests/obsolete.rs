@@ -56,6 +56,15 @@ fn obsolete_log_is_ignored_only_if_it_is_damaged() {
     assert!(read_renamed(SimFiles::new()).expect("an empty directory").is_none());
 }
 
+/// Each start looks for interrupted renames first, so this is the usual error of a broken mount.
+#[test]
+fn an_unreadable_directory_is_not_reported_as_an_obsolete_log() {
+    let files = log_with_members();
+    files.fail_reads(0..u64::MAX, io::ErrorKind::Other);
+    let error = open(&files).map(drop).expect_err("nothing can be read");
+    assert!(error.to_string().starts_with("cannot list the directory disk"), "{error}");
+}
+
 /// Creates a log of several segments, with this number of entries.
 fn write_log(files: &SimFiles, term: u64, last: u64) {
     let (mut wal, _) = open(files).expect("a new log");
