@@ -179,7 +179,7 @@ fn create_empty(dir: &Path) -> Result<OsFiles, Error> {
 /// Gives the complete directory its name.
 fn publish(incomplete: &Path, to: &Path) -> Result<(), Error> {
     let doing = format!("rename {} to {}", incomplete.display(), to.display());
-    let result = std::fs::rename(incomplete, to).and_then(|()| {
+    let result = storage::retry_interrupted(|| std::fs::rename(incomplete, to)).and_then(|()| {
         // Without this, `to` could exist after an error.
         storage::sync_parent(to).inspect_err(|_| drop(std::fs::remove_dir_all(to)))
     });

@@ -98,7 +98,7 @@ fn lock_dir(dir: &File) -> Result<(), TryLockError> {
 
 /// Repeats a system call that was interrupted by a signal. The standard library does this when it
 /// opens, reads or writes a file, but not for most other calls.
-fn retry_interrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn retry_interrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -124,7 +124,7 @@ fn create_dirs(dir: &Path) -> io::Result<()> {
     if dir.join(NODE_FILE).is_file() {
         return Ok(());
     }
-    let is_new = !dir.exists();
+    let is_new = !retry_interrupted(|| dir.try_exists())?;
     if is_new {
         dir.parent().filter(|parent| !parent.as_os_str().is_empty()).map_or(Ok(()), create_dirs)?;
         retry_interrupted(|| fs::create_dir_all(dir))?;
@@ -202,10 +202,13 @@ fn allocate(file: &File, len: u64) -> io::Result<()> {
         return Ok(());
     }
     let fallocate = || Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len)?);
-    match retry_interrupted(fallocate) {
-        // Some file systems do not support this call.
-        Err(error) if error.kind() == io::ErrorKind::Unsupported => write_zeros(file, len),
-        result => result,
+    let result = retry_interrupted(fallocate);
+    match result.as_ref().map_err(io::Error::kind) {
+        // Some file systems do not support this call, and some sandboxes deny it.
+        Err(ErrorKind::Unsupported | ErrorKind::InvalidInput | ErrorKind::PermissionDenied) => {
+            write_zeros(file, len)
+        }
+        _ => result,
     }
 }
 
@@ -271,7 +274,7 @@ impl ReadFiles for OsFiles {
     }
 
     fn len(&self, file: &OsFile) -> io::Result<u64> {
-        Ok(file.metadata()?.len())
+        Ok(retry_interrupted(|| file.metadata())?.len())
     }
 
     fn describe(&self, name: &str) -> String {
@@ -348,7 +351,7 @@ impl ReadFiles for ReadOnlyDir {
     }
 
     fn len(&self, file: &File) -> io::Result<u64> {
-        Ok(file.metadata()?.len())
+        Ok(retry_interrupted(|| file.metadata())?.len())
     }
 
     fn describe(&self, name: &str) -> String {

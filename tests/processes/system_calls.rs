@@ -4,6 +4,7 @@
 
 use std::env;
 use std::io::Write;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::common::captured_log::captured_log;
@@ -20,7 +21,7 @@ use serde_json::{Value, json};
 const DATA_DIR: &str = "KONTIKI_SYSTEM_CALLS_DATA_DIR";
 
 /// Not a test. If the environment variable is set, runs a node that creates, renames and removes
-/// files, and restarts it.
+/// files, restarts it, and exports its data.
 #[test]
 fn a_traced_node() {
     let Ok(data_dir) = env::var(DATA_DIR) else { return };
@@ -41,19 +42,24 @@ fn a_traced_node() {
         });
         node.stop();
     }
+    let data_dir = Path::new(&data_dir);
+    kontiki::export(data_dir.join("single"), data_dir.join("copy")).expect("an export");
     for (_, line) in captured_log() {
         println!("{line}");
     }
 }
 
 /// Returns a command that runs its arguments with this fault, or `None` without `strace`.
-fn strace(fault: &str) -> Option<Command> {
+pub fn strace(fault: &str) -> Option<Command> {
     let probe = Command::new("strace").args(["--output=/dev/null", "--", "true"]).output();
     if !probe.is_ok_and(|probe| probe.status.success()) {
         skipped("strace is not installed or cannot trace processes here");
         return None;
     }
     let mut strace = Command::new("strace");
+    // Stopping the process only at these calls is much faster.
+    let (calls, _) = fault.split_once(':').expect("calls and their fault");
+    strace.args(["--seccomp-bpf", "--trace", calls]);
     strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "--inject", fault, "--"]);
     Some(strace)
 }
@@ -102,9 +108,11 @@ fn traced_node_with(fault: &str) -> Option<String> {
 #[test]
 fn node_retries_interrupted_system_calls() {
     // Interrupt every third call of each thread.
-    let calls = "fallocate,flock,fsync,fdatasync,ftruncate,pwrite64,getdents64,epoll_wait,\
+    let calls = "fallocate,flock,fsync,fdatasync,ftruncate,pwrite64,getdents64,epoll_wait,statx,\
                  ?mkdir,?mkdirat,?rename,?renameat,?renameat2,?unlink,?unlinkat";
     traced_node_with(&format!("{calls}:error=EINTR:when=1+3"));
+    // Interrupt each rename, and not its repetition.
+    traced_node_with("?rename,?renameat,?renameat2:error=EINTR:when=1+2");
 }
 
 /// Pitfall directory-sync-unsupported: CIFS and VirtualBox cannot sync directories.
@@ -123,6 +131,14 @@ fn node_warns_if_directories_cannot_be_synced() {
 fn node_continues_without_statx() {
     for error in ["ENOSYS", "EPERM"] {
         traced_node_with(&format!("statx:error={error}"));
+    }
+}
+
+/// File systems and sandboxes refuse `fallocate` with different errors.
+#[test]
+fn node_continues_without_fallocate() {
+    for error in ["EOPNOTSUPP", "ENOSYS", "EINVAL", "EPERM"] {
+        traced_node_with(&format!("fallocate:error={error}"));
     }
 }
 
