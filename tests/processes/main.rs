@@ -7,6 +7,7 @@ mod common;
 
 mod crash_loops;
 mod disks;
+mod failed_calls;
 mod floods;
 mod forks;
 mod large_cluster;

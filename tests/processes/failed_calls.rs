@@ -1,0 +1,101 @@
+//! `strace` lets the system calls of a node fail at many points of its life. The node may stop, but
+//! it must report the error, release its resources, and keep all acknowledged commands.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{env, io};
+
+use kontiki::{BoxError, Config, RaftNode, Request, RequestError};
+use serde_json::json;
+
+use crate::common::ask;
+use crate::common::machine::Tally;
+use crate::common::program::single_test;
+use crate::common::single::{single_node_config, start_node};
+use crate::common::temp_dir::TempDir;
+use crate::system_calls::strace;
+
+/// Environment variable with the data folder of the traced node.
+const DATA_DIR: &str = "KONTIKI_FAILED_CALLS_DATA_DIR";
+
+/// The system calls, their error, and when they fail. `3+7` means the third call of each thread,
+/// and then every seventh one. The first two calls can belong to the start of the process.
+const FAULTS: [(&str, i32, &str); 15] = [
+    ("pwrite64", EIO, "4+17"),
+    ("pwrite64", EIO, "7+11"),
+    ("pread64", EIO, "4+17"),
+    ("fdatasync", EIO, "4+17"),
+    ("fdatasync", EIO, "7+11"),
+    ("fsync", EIO, "3+7"),
+    ("fallocate", EIO, "3+7"),
+    ("getdents64", EIO, "4+17"),
+    ("statx", EIO, "3+7"),
+    ("?rename,?renameat,?renameat2", EROFS, "3+7"),
+    ("?unlink,?unlinkat", EROFS, "3+7"),
+    ("socket", EMFILE, "4+17"),
+    ("epoll_ctl", ENOMEM, "4+17"),
+    ("?clone,?clone3", EAGAIN, "3+7"),
+    ("?clone,?clone3", EAGAIN, "4+17"),
+];
+const EIO: i32 = 5;
+const EAGAIN: i32 = 11;
+const ENOMEM: i32 = 12;
+const EMFILE: i32 = 24;
+const EROFS: i32 = 30;
+
+fn config(data_dir: &Path) -> Config {
+    let keys = json!({"data_dir": data_dir, "snapshot_every": 5, "busy_poll_us": 0});
+    single_node_config().with(keys).expect("valid keys").state_machine(|_| Tally::default())
+}
+
+/// Not a test. If the environment variable is set, runs a node several times with the same address
+/// and directory. Prints the acknowledged values and the errors.
+#[test]
+fn a_node_with_failing_calls() {
+    let Ok(data_dir) = env::var(DATA_DIR) else { return };
+    let config = config(Path::new(&data_dir));
+    let run = |first_value: u64| -> Result<(), BoxError> {
+        let node = RaftNode::new(&config, "single")?;
+        node.start()?;
+        for value in first_value..first_value + 8 {
+            let reply = node.client_request(json!(value))?.wait_timeout(Duration::from_secs(60));
+            if let Err(RequestError::Unknown) = reply {
+                continue; // The next request returns the reason.
+            }
+            reply?.expect("the request ends");
+            println!("\nacknowledged {value}");
+        }
+        Ok(())
+    };
+    for first_value in [0, 100, 200] {
+        if let Err(error) = run(first_value) {
+            println!("\nerror: {error:#}");
+        }
+    }
+}
+
+#[test]
+fn node_reports_failed_calls_and_keeps_acknowledged_commands() {
+    for (calls, error, when) in FAULTS {
+        let fault = format!("{calls}:error={error}:when={when}");
+        let Some(mut strace) = strace(&fault) else { return };
+        let folder = TempDir::new();
+        let test = single_test(module_path!(), "a_node_with_failing_calls");
+        strace.arg(test.get_program()).args(test.get_args()).env(DATA_DIR, folder.path());
+        let output = strace.output().expect("strace is installed");
+        let has_panicked = String::from_utf8_lossy(&output.stderr).contains("panicked");
+        assert!(output.status.success() && !has_panicked, "{fault}: {output:?}");
+        let printed = String::from_utf8_lossy(&output.stdout);
+
+        // A socket or lock that an earlier run has kept would cause another error.
+        let cause = io::Error::from_raw_os_error(error).to_string();
+        for line in printed.lines().filter(|line| line.starts_with("error: ")) {
+            assert!(line.contains("cannot ") && line.contains(&cause), "{fault}: {line}");
+        }
+        let node = start_node(&config(folder.path()), "single");
+        let counts = ask(&node, Request::query(&json!("all"))).value;
+        for value in printed.lines().filter_map(|line| line.strip_prefix("acknowledged ")) {
+            assert_eq!(counts[value], 1, "{fault}: value {value}");
+        }
+    }
+}
