@@ -99,7 +99,8 @@ impl<T> Engine<T> {
         let snapshot = self.protocol.snapshots().latest().filter(|it| it.id.index > self.applied());
         let entries = entries(self.protocol.log(), self.applying_index, last);
         let sizes = entries.map(|(_, entry)| entry.size_bytes());
-        let sizes = sizes.chain(snapshot.map(|snapshot| snapshot.id.length as usize));
+        let snapshot_bytes = snapshot.map(|it| usize::try_from(it.id.length).unwrap_or(usize::MAX));
+        let sizes = sizes.chain(snapshot_bytes);
         let largest = sizes.chain(self.newest().map(|entry| entry.encoded_value().len())).max();
         (MAX_JOB_QUERY_BYTES.get() / largest.unwrap_or(0).max(1)).max(1)
     }

@@ -433,7 +433,7 @@ impl SnapshotReceiver {
 
     fn extend(&mut self, offset: u64, chunk: &[u8]) {
         assert!(offset <= self.received(), "a gap from {} to {offset}", self.received());
-        let known = (self.received() - offset) as usize;
+        let known = usize::try_from(self.received() - offset).unwrap_or(usize::MAX);
         if let Some(new) = chunk.get(known..) {
             self.data.extend_from_slice(new);
         }
@@ -744,5 +744,14 @@ mod tests {
             receiver.take(offset, bytes(&snapshot.data.slice(offset, end - offset)));
         }
         assert_eq!(receiver.into_data(), bytes(&snapshot.data));
+    }
+
+    /// On 32-bit systems, the distance to such a chunk does not fit into a `usize`.
+    #[test]
+    fn a_repeated_chunk_from_4_gib_earlier_is_ignored() {
+        let (id, stored) = (SnapshotMeta { length: 5 << 30, ..snapshot(1).id }, (4 << 30) + 10);
+        let mut receiver = SnapshotReceiver::resumed(id, stored);
+        assert!(receiver.take(0, Bytes::from(vec![7; 100])));
+        assert_eq!(receiver.received(), stored);
     }
 }
