@@ -18,6 +18,15 @@ pub trait ReadAt: Send + Sync {
     /// Fills the buffer with the bytes from `offset` on. Fails if there are not enough.
     fn read_exact_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
+    /// Returns `length` bytes from `offset` on. Fails if there are not enough, or if they exceed
+    /// the maximum length of a vector, which is 2 GiB on 32-bit systems.
+    fn read_vec_at(&self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+        let length = isize::try_from(length).map_err(|_| io::ErrorKind::OutOfMemory)?;
+        let mut bytes = vec![0; length as usize];
+        self.read_exact_at(offset, &mut bytes)?;
+        Ok(bytes)
+    }
+
     /// Tells the system that this part of the file will probably not be read again.
     fn release_cache(&self, _offset: u64, _length: u64) {}
 }
@@ -73,10 +82,7 @@ impl SnapshotData {
         match &self.0 {
             Source::Memory(bytes) => Ok(bytes.clone()),
             Source::File { file, offset, length } => {
-                let length = usize::try_from(*length).map_err(|_| io::ErrorKind::OutOfMemory)?;
-                let mut bytes = vec![0; length];
-                file.read_exact_at(*offset, &mut bytes)?;
-                Ok(Bytes::from(bytes))
+                file.read_vec_at(*offset, *length).map(Bytes::from)
             }
         }
     }
@@ -208,5 +214,14 @@ mod tests {
         }
         assert!(file.slice(3, 5) == file.slice(3, 5) && file.slice(3, 5) != file.slice(4, 5));
         assert!(memory.slice(0, 5) == memory.slice(251, 5) && memory != file);
+    }
+
+    /// On 32-bit systems, the first length is 2 GiB.
+    #[test]
+    fn data_that_exceeds_the_address_space_cannot_be_loaded() {
+        for length in [isize::MAX as u64 + 1, u64::MAX] {
+            let error = SnapshotData::in_file(Arc::new(Numbers), 0, length).load().unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::OutOfMemory);
+        }
     }
 }

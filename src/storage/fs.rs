@@ -57,11 +57,7 @@ pub(crate) trait FileSystem: ReadFiles + Clone + Send + 'static {
 pub(super) fn read_whole<F: ReadFiles>(files: &F, name: &str) -> Result<Vec<u8>, StorageError> {
     let read = || -> io::Result<Vec<u8>> {
         let file = files.open(name)?;
-        let len = files.len(&file)?;
-        let len = usize::try_from(len).map_err(|_| io::ErrorKind::OutOfMemory)?;
-        let mut bytes = vec![0; len];
-        file.read_exact_at(0, &mut bytes)?;
-        Ok(bytes)
+        file.read_vec_at(0, files.len(&file)?)
     };
     read().doing(|| format!("read {}", files.describe(name)))
 }

@@ -398,6 +398,21 @@ mod tests {
         fs::remove_dir_all(&dir).unwrap();
     }
 
+    /// A snapshot can be that long, also on a 32-bit system.
+    #[test]
+    fn files_can_be_longer_than_4_gib() {
+        let dir = std::env::temp_dir().join(format!("kontiki-{}-long", std::process::id()));
+        let files = OsFiles::new(&dir).unwrap();
+        // The file is sparse, so it needs little space.
+        files.write_at(&files.create("long", 0).unwrap(), 5 << 30, b"end").unwrap();
+        let (file, mut read) = (files.open("long").unwrap(), [0; 3]);
+        file.read_exact_at(5 << 30, &mut read).unwrap();
+        assert_eq!((&read, files.len(&file).unwrap()), (b"end", (5 << 30) + 3));
+        assert!(files.is_in_place(&file, "long", (5 << 30) + 3));
+        drop((file, files));
+        fs::remove_dir_all(&dir).unwrap();
+    }
+
     /// A child process has copies of all open files until it starts its program.
     #[test]
     fn copies_of_the_handles_do_not_keep_the_directory_locked() {
