@@ -355,6 +355,16 @@ fn engine_and_simulator_do_no_io() {
     assert!(found.is_empty(), "the simulator depends on more than its seed:\n{}", found.join("\n"));
 }
 
+/// A seed produces the same run on every machine. The sizes of types differ between systems, and so
+/// does the rounding of these functions.
+#[test]
+fn simulated_code_does_not_depend_on_the_system() {
+    let words = ["size_of", "_ne_bytes", ".cbrt(", ".exp(", ".ln(", ".powf(", ".powi("];
+    let mut found = lines_with("src", &words);
+    found.retain(|line| !line.contains("assert!(size_of") && !line.contains("fuzzing"));
+    assert!(found.is_empty(), "a simulation depends on the system:\n{}", found.join("\n"));
+}
+
 /// The chapter "Architecture" describes the path of a request with existing files and functions. To
 /// follow a request, a reader needs at most 25 files.
 #[test]

@@ -183,20 +183,22 @@ impl Membership {
         Membership { versions, ..Membership::new(self.cluster, self.members.clone()) }
     }
 
-    /// Returns the approximate memory that this membership needs, in bytes.
+    /// Returns the approximate memory that this membership needs, in bytes. The result affects when
+    /// snapshots are taken, so it is the same on all systems. Otherwise simulations would differ.
     pub fn memory_bytes(&self) -> usize {
+        // The sizes of the types on 64-bit systems.
+        const MEMBERSHIP_BYTES: usize = 104;
+        const MEMBER_BYTES: usize = 88;
+        const REMOVED_BYTES: usize = 72;
+        const CHANGE_BYTES: usize = 32;
         let text_bytes = |name: &str, address: &NodeAddress| match address {
             NodeAddress::Host(host, _) => name.len() + host.len(),
             NodeAddress::Ip(_) => name.len(),
         };
-        let members =
-            self.members.iter().map(|m| size_of::<Member>() + text_bytes(&m.name, &m.address));
-        let removed = self
-            .removed
-            .iter()
-            .map(|m| size_of::<RemovedMember>() + text_bytes(&m.name, &m.address));
-        let history = self.history.recent.len() * size_of::<RecordedConfChange>();
-        size_of::<Membership>() + history + members.chain(removed).sum::<usize>()
+        let members = self.members.iter().map(|m| MEMBER_BYTES + text_bytes(&m.name, &m.address));
+        let removed = self.removed.iter().map(|m| REMOVED_BYTES + text_bytes(&m.name, &m.address));
+        let history = self.history.recent.len() * CHANGE_BYTES;
+        MEMBERSHIP_BYTES + history + members.chain(removed).sum::<usize>()
     }
 
     /// Returns the voters, including those without a node id.

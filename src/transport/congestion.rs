@@ -127,6 +127,21 @@ pub(super) fn memory_bytes(content_bytes: usize) -> usize {
     }
 }
 
+/// Replaces `powi`. Its rounding depends on the system, but simulations must be the same on all.
+fn cube(value: f64) -> f64 {
+    value * value * value
+}
+
+/// Replaces `cbrt` for the same reason. Finds the root of a value of at least 0 by bisection.
+fn cube_root(value: f64) -> f64 {
+    let (mut low, mut high) = (0.0, value + 1.0);
+    for _ in 0..80 {
+        let middle = (low + high) / 2.0;
+        (low, high) = if cube(middle) <= value { (middle, high) } else { (low, middle) };
+    }
+    low
+}
+
 /// The congestion window of one path. All sizes are in bytes.
 #[derive(Debug)]
 pub(super) struct CongestionWindow {
@@ -437,7 +452,7 @@ impl CongestionWindow {
         let (bytes, previous_max) = (self.bytes, self.previous_max);
         let epoch = self.epoch.get_or_insert_with(|| {
             let plateau = previous_max.max(bytes);
-            let plateau_after = ((plateau - bytes) / datagram / C).cbrt();
+            let plateau_after = cube_root((plateau - bytes) / datagram / C);
             Epoch { full_us: 0, acked_at: now, plateau, plateau_after, reno: bytes }
         });
         // While the window is full, datagrams arrive at least once per round trip or burst.
@@ -446,7 +461,7 @@ impl CongestionWindow {
         epoch.acked_at = now;
         // The size that the function has after the next round trip.
         let seconds = (epoch.full_us + self.round_trip_us) as f64 / 1e6;
-        let cubic = epoch.plateau + C * (seconds - epoch.plateau_after).powi(3) * datagram;
+        let cubic = epoch.plateau + C * cube(seconds - epoch.plateau_after) * datagram;
         let target = cubic.clamp(bytes, 1.5 * bytes);
         let increase = if epoch.reno < previous_max { RENO_INCREASE } else { 1.0 };
         epoch.reno += increase * datagram * acked / bytes;
