@@ -429,20 +429,21 @@ mod tests {
     }
 
     /// Returns an export, and the disks after a kill during each of the last operations of its
-    /// first start. These replace the export by the copy.
-    fn killed_starts() -> (SimFiles, Vec<SimFiles>) {
-        let (export, mut disks) = (SimFiles::new(), Vec::new());
+    /// first start. These replace the export by the copy. Each disk is created when it is needed,
+    /// because all of them together exceed the memory of a 32-bit process.
+    fn killed_starts() -> (SimFiles, impl Iterator<Item = SimFiles>) {
+        let export = SimFiles::new();
         write_export(export.clone(), "copy", small_state()).expect("written");
-        for operation in 0.. {
-            let files = export.copy();
+        let original = export.clone();
+        let kill_at = move |operation| {
+            let files = original.copy();
             files.crash_at(files.operations() + operation);
-            if renew_ids(&files, "copy", &address(), [10, 11]).is_ok() {
-                break;
-            }
+            renew_ids(&files, "copy", &address(), [10, 11]).err()?;
             files.restart();
-            disks.push(files);
-        }
-        (export, disks.split_off(disks.len() - 9))
+            Some(files)
+        };
+        let count = (0..).map_while(&kill_at).count() as u64;
+        (export, (count - 9..count).filter_map(kill_at))
     }
 
     /// Copies the files of the export that are missing, or all of them.
@@ -458,8 +459,7 @@ mod tests {
     #[test]
     fn an_interrupted_start_continues_if_the_export_is_copied_again() {
         let (export, disks) = killed_starts();
-        for (killed, replaces) in disks.iter().flat_map(|it| [(it, false), (it, true)]) {
-            let files = killed.copy();
+        for (files, replaces) in disks.flat_map(|it| [(it.copy(), false), (it, true)]) {
             copy_again(&export, &files, replaces);
             let cluster = start(&files, [20, 21]);
             copy_again(&export, &files, false);
@@ -488,10 +488,10 @@ mod tests {
     /// for a while, so the third start must not use the remaining files of this copy.
     #[test]
     fn a_copy_that_was_partly_removed_does_not_replace_the_export() {
-        let (export, disks) = killed_starts();
+        let (export, mut disks) = killed_starts();
         let restored = format!("restored-{}", NodeId(3));
-        let is_complete = |files: &&SimFiles| files.content(&restored).is_some();
-        let killed = disks.iter().find(is_complete).expect("a kill after the first rename");
+        let is_complete = |files: &SimFiles| files.content(&restored).is_some();
+        let killed = disks.find(is_complete).expect("a kill after the first rename");
         for (operation, seed) in (0..3).flat_map(|it| (0..4).map(move |seed| (it, seed))) {
             let (files, mut rng) = (killed.copy(), Rng::new(seed));
             files.sync_dir().expect("the disk works");

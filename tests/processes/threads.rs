@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use kontiki::{BoxError, Entry, Error, RaftNode};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
 use serde_json::json;
 
 use crate::common::ask;
@@ -28,7 +28,7 @@ fn a_node_without_threads() -> Result<(), BoxError> {
         thread::sleep(Duration::from_millis(500));
         let (soft_limit, hard_limit) = getrlimit(Resource::RLIMIT_AS)?;
         let pages = fs::read_to_string("/proc/self/statm")?;
-        let pages: u64 = pages.split(' ').next().ok_or("no size")?.parse()?;
+        let pages: rlim_t = pages.split(' ').next().ok_or("no size")?.parse()?;
         // A stack has 2 MiB.
         setrlimit(Resource::RLIMIT_AS, pages * 4096 + (1 << 20), hard_limit)?;
         let results = [node.start(), node.start()];
