@@ -31,6 +31,7 @@ mod requests;
 #[cfg(test)]
 mod tests;
 mod ticks;
+mod trace_text;
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -42,11 +43,10 @@ use crate::error::RequestError;
 use crate::ids::{BootId, Index, NodeId, Term, Time};
 use crate::limit::Limit;
 use crate::liveness::LivenessChange;
-use crate::membership::MemberRole;
 use crate::membership::address::NodeAddress;
 use crate::protocol::Protocol;
 use crate::protocol::ready::{OutboundMessage, Ready};
-use crate::protocol::trace::{TraceEvent, TraceRecord};
+use crate::protocol::trace::TraceRecord;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
@@ -559,34 +559,6 @@ impl<T> Engine<T> {
     /// Returns why this node has failed, if it has.
     pub(crate) fn failure(&self) -> Option<String> {
         self.protocol.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())
-    }
-
-    /// Formats a trace event without its index, with names instead of node ids.
-    pub(crate) fn in_words(&self, event: &TraceEvent) -> String {
-        match event {
-            TraceEvent::Leader(Some(leader)) => {
-                format!("follows {}", self.protocol.name_of(*leader))
-            }
-            TraceEvent::Members(index) => {
-                // If the entry is already compacted, only later members are known.
-                let members = self.protocol.memberships().at(*index).map(|(_, members)| members);
-                let members = members.or(self.protocol.members());
-                let members = members.into_iter().flat_map(|members| &members.members);
-                let names: Vec<String> = members
-                    .map(|member| match (member.role, member.node_id) {
-                        (MemberRole::Voter, Some(_)) => member.name.clone(),
-                        (_, None) => format!("{} (no contact yet)", member.name),
-                        (MemberRole::PromotingLearner, _) => format!("{} (joining)", member.name),
-                        (MemberRole::Learner, _) => format!("{} (learner)", member.name),
-                    })
-                    .collect();
-                format!("the members are {}", names.join(", "))
-            }
-            TraceEvent::NoFirstStart(_) | TraceEvent::NoMajority(_) => {
-                format!("{event}{}", self.counts.describe_strangers(&self.counts_at_leader_change))
-            }
-            event => event.to_string(),
-        }
     }
 
     /// Returns the protocol.

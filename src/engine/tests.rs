@@ -28,6 +28,7 @@ use crate::ids::{Index, NodeInstance};
 use crate::membership::message::{ConfChangeOutcome, ConfChangeReply};
 use crate::membership::peers::PeerConfig;
 use crate::protocol::message::{Envelope, Message};
+use crate::protocol::trace::TraceEvent;
 use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
 use crate::rng::seed_from;
 use crate::rsm::ReplicatedState;

@@ -355,7 +355,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
 
 /// Lets the leader append so many new sessions that all earlier ones expire.
 fn expire_sessions(cluster: &mut Cluster, leader: usize) {
-    for number in 1..=crate::rsm::MAX_SESSIONS as u64 {
+    for number in 1..=crate::rsm::ReplyLimits::default().max_sessions as u64 {
         let instance = NodeInstance { node_id: NodeId(number), boot_id: BootId(number) };
         cluster
             .protocol_mut(leader)
