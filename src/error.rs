@@ -342,6 +342,17 @@ impl fmt::Debug for RequestError {
     }
 }
 
+/// Repeats a system call that was interrupted by a signal. The standard library does this when it
+/// opens, reads or writes a file, but not for most other calls.
+pub(crate) fn retry_interrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,11 +9,13 @@
 //! The module `detach` creates the new state.
 
 use std::fmt;
+use std::fs::FileType;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::config;
 use crate::detach::{self, detach, write_export};
-use crate::error::Error;
+use crate::error::{Error, retry_interrupted};
 use crate::runtime;
 use crate::storage::{self, OsFiles};
 
@@ -156,16 +158,26 @@ fn check_destination(to: &Path) -> Result<String, Error> {
     if let Some(problem) = config::directory_problem(name) {
         return error(format!("the name of the node {problem}"));
     }
-    if to.exists() {
+    if file_type(to)?.is_some() {
         return error("already exists".to_string());
     }
     Ok(name.to_string())
 }
 
+/// Returns the type of a file, or `None` if it does not exist. Does not follow a symbolic link.
+/// `Path::exists` and `Path::is_symlink` would return `false` after any error.
+fn file_type(path: &Path) -> Result<Option<FileType>, Error> {
+    match retry_interrupted(|| path.symlink_metadata()) {
+        Ok(metadata) => Ok(Some(metadata.file_type())),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(Error::Io { doing: format!("look up {}", path.display()), source }),
+    }
+}
+
 /// Creates and locks an empty directory. Removes the files of an interrupted export. Fails if another
 /// export uses the directory, or if it is a symbolic link, whose target may contain other data.
 fn create_empty(dir: &Path) -> Result<OsFiles, Error> {
-    if dir.is_symlink() {
+    if file_type(dir)?.is_some_and(|found| found.is_symlink()) {
         return Err(Error::config(dir.display().to_string(), "is a symbolic link", "remove it"));
     }
     let files = OsFiles::new(dir)?;
@@ -179,7 +191,7 @@ fn create_empty(dir: &Path) -> Result<OsFiles, Error> {
 /// Gives the complete directory its name.
 fn publish(incomplete: &Path, to: &Path) -> Result<(), Error> {
     let doing = format!("rename {} to {}", incomplete.display(), to.display());
-    let result = storage::retry_interrupted(|| std::fs::rename(incomplete, to)).and_then(|()| {
+    let result = retry_interrupted(|| std::fs::rename(incomplete, to)).and_then(|()| {
         // Without this, `to` could exist after an error.
         storage::sync_parent(to).inspect_err(|_| drop(std::fs::remove_dir_all(to)))
     });

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
 
-use crate::error::Error;
+use crate::error::{Error, retry_interrupted};
 
 const SECRET_BYTES: usize = 32;
 /// Maximum size of a secret file. A larger file is certainly something else.
@@ -101,12 +101,12 @@ impl Keyring {
         };
         // Check this before opening the path, because opening a pipe blocks until there is a
         // writer.
-        if !std::fs::metadata(path).map_err(io)?.is_file() {
+        if !retry_interrupted(|| std::fs::metadata(path)).map_err(io)?.is_file() {
             return Err(config_error("not a file".to_string(), REMEDY));
         }
         let file = File::open(path).map_err(io)?;
         // Check the open file, because the path may refer to another file by now.
-        check_permissions(&file.metadata().map_err(io)?)
+        check_permissions(&retry_interrupted(|| file.metadata()).map_err(io)?)
             .map_err(|(what, how)| config_error(what, &how))?;
         let mut bytes = Vec::new();
         file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(io)?;

@@ -145,7 +145,7 @@ pub(crate) use self::fs::FileSystem;
 pub(crate) use self::fs::ReadFiles;
 pub use self::inspect::inspect;
 pub(crate) use self::obsolete::{read_obsolete_log, rename_obsolete_log};
-pub(crate) use self::os_fs::{OsFiles, retry_interrupted, sync_parent};
+pub(crate) use self::os_fs::{OsFiles, sync_parent};
 pub(crate) use self::snapshots::{SnapshotStore, SnapshotWriter};
 pub(crate) use self::wal::Wal;
 

@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::error::retry_interrupted;
 use crate::snapshot_data::ReadAt;
 
 use super::error::{IoContext, StorageError};
@@ -93,17 +94,6 @@ fn lock_dir(dir: &File) -> Result<(), TryLockError> {
     match cfg!(unix) && matches!(dir.try_lock(), Err(TryLockError::WouldBlock)) {
         true => Err(TryLockError::WouldBlock),
         false => Ok(()),
-    }
-}
-
-/// Repeats a system call that was interrupted by a signal. The standard library does this when it
-/// opens, reads or writes a file, but not for most other calls.
-pub(crate) fn retry_interrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
-        }
     }
 }
 
@@ -400,10 +390,11 @@ mod tests {
 
     /// A snapshot can be that long, also on a 32-bit system.
     #[test]
+    #[cfg(target_os = "linux")]
     fn files_can_be_longer_than_4_gib() {
         let dir = std::env::temp_dir().join(format!("kontiki-{}-long", std::process::id()));
         let files = OsFiles::new(&dir).unwrap();
-        // The file is sparse, so it needs little space.
+        // On Linux, the file is sparse, so it needs little space.
         files.write_at(&files.create("long", 0).unwrap(), 5 << 30, b"end").unwrap();
         let (file, mut read) = (files.open("long").unwrap(), [0; 3]);
         file.read_exact_at(5 << 30, &mut read).unwrap();

@@ -2,14 +2,16 @@
 //! injects these errors into a node in a separate process. A node also runs in Valgrind, which
 //! intercepts its system calls.
 
-use std::env;
 use std::io::Write;
-use std::path::Path;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::{env, fs};
 
 use crate::common::captured_log::captured_log;
+use crate::common::forge::SECRET;
 use crate::common::processes::Cluster;
-use crate::common::program::example;
+use crate::common::program::{example, single_test};
 use crate::common::single::{single_node_config, start_node};
 use crate::common::skipped::skipped;
 use crate::common::temp_dir::TempDir;
@@ -49,7 +51,8 @@ fn a_traced_node() {
     }
 }
 
-/// Returns a command that runs its arguments with this fault, or `None` without `strace`.
+/// Returns a command that runs its arguments with this fault, or `None` without `strace`. The
+/// arguments may start with further options of `strace`.
 pub fn strace(fault: &str) -> Option<Command> {
     let probe = Command::new("strace").args(["--output=/dev/null", "--", "true"]).output();
     if !probe.is_ok_and(|probe| probe.status.success()) {
@@ -60,7 +63,7 @@ pub fn strace(fault: &str) -> Option<Command> {
     // Stopping the process only at these calls is much faster.
     let (calls, _) = fault.split_once(':').expect("calls and their fault");
     strace.args(["--seccomp-bpf", "--trace", calls]);
-    strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "--inject", fault, "--"]);
+    strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "--inject", fault]);
     Some(strace)
 }
 
@@ -113,6 +116,53 @@ fn node_retries_interrupted_system_calls() {
     traced_node_with(&format!("{calls}:error=EINTR:when=1+3"));
     // Interrupt each rename, and not its repetition.
     traced_node_with("?rename,?renameat,?renameat2:error=EINTR:when=1+2");
+}
+
+#[test]
+fn node_reads_its_secret_despite_interruptions() {
+    let folder = TempDir::new();
+    let file = folder.path().join("secret");
+    fs::write(&file, SECRET).expect("a new file");
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("the file exists");
+    // The node checks the path, and then the open file.
+    let Some(mut strace) = strace("statx:error=EINTR:when=1+2") else { return };
+    strace.arg("--trace-path").arg(&file);
+    log_of_example_in(strace, json!({ "secret_file": file }));
+}
+
+/// Not a test. If the environment variable is set, prints the result of an export.
+#[test]
+fn a_traced_export() {
+    let Some(data_dir) = env::var_os(DATA_DIR).map(PathBuf::from) else { return };
+    println!("{:?}", kontiki::export(data_dir.join("single"), data_dir.join("copy")));
+}
+
+/// An export must not conclude from a failed `statx` that a path is free. It would then remove the
+/// files behind a symbolic link.
+#[test]
+fn export_checks_its_destination_despite_errors() {
+    for (link, error, expected) in [
+        (".copy.incomplete", "EINTR", "is a symbolic link"),
+        (".copy.incomplete", "EIO", "os error 5"),
+        ("copy", "EINTR", "already exists"),
+        ("copy", "EIO", "os error 5"),
+    ] {
+        let Some(mut strace) = strace(&format!("statx:error={error}:when=1")) else { return };
+        let folder = TempDir::new();
+        let config = single_node_config().data_dir(folder.path()).expect("a valid path");
+        ask(&start_node(&config, "single"), 1);
+        let target = TempDir::new();
+        fs::write(target.path().join("file"), "data").expect("a new file");
+        symlink(target.path(), folder.path().join(link)).expect("a new link");
+
+        let test = single_test(module_path!(), "a_traced_export");
+        strace.arg("--trace-path").arg(folder.path().join(link));
+        strace.arg(test.get_program()).args(test.get_args()).env(DATA_DIR, folder.path());
+        let output = strace.output().expect("strace is installed");
+        assert!(target.path().join("file").exists(), "{link}, {error}: the file was removed");
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains(expected), "{link}, {error}: {output:?}");
+    }
 }
 
 /// Pitfall directory-sync-unsupported: CIFS and VirtualBox cannot sync directories.
