@@ -48,6 +48,18 @@ fn is_drained(socket: &mut BoundSocket) -> bool {
     !socket.socket.receive(|datagram, _| panic!("received {datagram:?}")).unwrap()
 }
 
+/// Requires that a group of datagrams arrives in one system call, which shows that it was also sent
+/// in one. Does nothing if the system cannot send or receive groups.
+fn assert_offload_is_used(from: &mut BoundSocket, to: &mut BoundSocket) {
+    // Ask the receiver, because a failed send may have changed the sender.
+    let can_coalesce = to.socket.offload.as_ref().is_some_and(|state| state.gro_segments() > 1);
+    if can_coalesce && to.socket.max_group_len() > 1 {
+        assert!(send(from, to.address, &vec![vec![7; 1_200]; 50]).is_empty());
+        // This returns after the first system call that receives anything.
+        assert_eq!(received(to, 1).len(), 50);
+    }
+}
+
 #[test]
 fn loopback_supports_long_datagrams() {
     let [mut a, mut b] = [bind(any_port()).unwrap(), bind(any_port()).unwrap()];
@@ -85,15 +97,7 @@ fn empty_datagrams_are_received() {
 #[test]
 fn datagrams_of_one_length_share_a_system_call() {
     let [mut a, mut b] = [bind(any_port()).unwrap(), bind(any_port()).unwrap()];
-    if a.socket.max_group_len() == 1 {
-        return; // not supported by this system
-    }
-    assert!(send(&mut a, b.address, &vec![vec![7; 1_200]; 50]).is_empty());
-    let mut received = 0;
-    while received == 0 {
-        b.socket.receive(|_, _| received += 1).unwrap();
-    }
-    assert_eq!(received, 50);
+    assert_offload_is_used(&mut a, &mut b);
 }
 
 /// Wine refuses one of the options. Here, the earlier ones are already set at that point.
@@ -127,15 +131,14 @@ fn a_plain_socket_is_not_drained_after_one_datagram() {
 /// Linux can refuse such a group like one that the interface does not support.
 #[test]
 fn datagrams_that_cannot_be_sent_do_not_disable_offload() {
-    let [mut a, b] = [bind(any_port()).unwrap(), bind(any_port()).unwrap()];
-    let supported = a.socket.max_group_len();
+    let [mut a, mut b] = [bind(any_port()).unwrap(), bind(any_port()).unwrap()];
     // No system can send to port 0.
     let nowhere = "127.0.0.1:0".parse().unwrap();
     assert_eq!(send(&mut a, nowhere, &vec![vec![7; 1_200]; 2]).len(), 2);
-    assert_eq!(a.socket.max_group_len(), supported);
+    assert_offload_is_used(&mut a, &mut b);
     let too_long = vec![vec![0; 70_000]; 2];
     assert_eq!(send(&mut a, b.address, &too_long), [SendError::TooLong; 2]);
-    assert_eq!(a.socket.max_group_len(), supported);
+    assert_offload_is_used(&mut a, &mut b);
 }
 
 /// Linux refuses a group with too many datagrams like one for a route without offload. Such a
@@ -147,12 +150,7 @@ fn a_refused_group_does_not_disable_offload() {
         return;
     }
     assert_eq!(a.socket.send_group(&[7; 60_000], 10, b.address), Ok(false));
-    assert!(send(&mut a, b.address, &vec![vec![7; 1_200]; 50]).is_empty());
-    let mut received = 0;
-    while received == 0 {
-        b.socket.receive(|_, _| received += 1).unwrap();
-    }
-    assert_eq!(received, 50);
+    assert_offload_is_used(&mut a, &mut b);
 }
 
 #[test]
