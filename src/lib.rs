@@ -157,7 +157,7 @@
 //! # Requirements
 //!
 //! Rust 1.89 or later. The library is tested on Linux with x86-64, and partly with
-//! [other processors](guide::operations#processors). It also compiles for Windows and macOS, but
+//! [32-bit x86](guide::operations#processors). It also compiles for Windows and macOS, but
 //! has never run there. Some tests of the Windows build pass under Wine.
 //!
 //! Panics must unwind, which is the default. With `panic = "abort"`, the program ends if a state
