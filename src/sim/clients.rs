@@ -34,9 +34,13 @@ pub(super) const LINEARIZABLE: Property =
 
 /// A command without a request id has a higher index than every request that was answered before
 /// the command was sent. A query reflects every request that was answered before the query was
-/// sent. A local query reflects every request that was answered before the age in its reply.
+/// sent.
 pub(super) const REAL_TIME_ORDER: Property =
     Property { name: "Real-Time Order", source: "Raft §8, thesis §6.3 and §6.4" };
+
+/// A local query reflects every request that was answered longer ago than the age in its reply.
+pub(super) const AGE_IS_A_LIMIT: Property =
+    Property { name: "Age Is A Limit", source: "design goal: `Reply::age` limits stale reads" };
 
 /// Kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,9 +162,11 @@ impl SimClients {
 
     /// Returns the next requests of a client. This is usually one request, but sometimes a batch of
     /// up to 120.
-    pub(super) fn next(&mut self) -> Vec<(Request, OpenRequest)> {
+    pub(super) fn next(&mut self, has_local_queries: bool) -> Vec<(Request, OpenRequest)> {
+        let is_local = has_local_queries && self.rng.permille(100);
         match self.load.clone() {
-            Load::Newest if self.rng.permille(100) => vec![local_query(&Value::Null)],
+            Load::Newest if is_local => vec![local_query(&Value::Null)],
+            Load::Cells if is_local => vec![local_query(&json!(["get", "cell0-0"]))],
             Load::Newest if self.rng.permille(450) => vec![self.read_newest()],
             Load::Newest => vec![self.write_newest()],
             Load::Cells if self.rng.permille(15) => {
@@ -169,7 +175,6 @@ impl SimClients {
                 (0..count).map(|_| self.write_to_new_cell(padding_bytes)).collect()
             }
             Load::Cells if self.rng.permille(3) => vec![self.write_to_new_cell(150_000)],
-            Load::Cells if self.rng.permille(100) => vec![local_query(&json!(["get", "cell0-0"]))],
             Load::Cells => vec![self.shared_cell_request()],
             Load::Own { commands, queries, .. } => {
                 vec![match queries.filter(|_| self.rng.permille(300)) {
@@ -472,7 +477,9 @@ impl SimClients {
                 OperationKind::Query | OperationKind::LocalQuery => known_index,
                 _ => 0,
             };
-            ensure(&REAL_TIME_ORDER, request.index >= min_index, || {
+            let is_local = request.kind == OperationKind::LocalQuery;
+            let property = if is_local { &AGE_IS_A_LIMIT } else { &REAL_TIME_ORDER };
+            ensure(property, request.index >= min_index, || {
                 format!(
                     "{:?} was answered at {} us with index {}, but it must follow index \
                      {known_index}, which was known at {} us",

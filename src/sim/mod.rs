@@ -90,6 +90,7 @@
 //!   use the real ones.
 //! - A run only tests the events that occur in it, so run many seeds.
 //! - The state is compared only through the results of commands and [queries](Simulation::queries).
+//! - Your own state machine receives no local queries.
 //! - Commands are sent as JSON. Commands with their own [`Codec`](crate::Codec) are not supported.
 //! - The system clock is not simulated, and changes little during a run. A run can therefore pass
 //!   although your state machine reads this clock with a resolution of a second or more.
@@ -245,6 +246,8 @@ impl Simulation {
                 None,
                 Some(100_000),
             ]),
+            delays_snapshot_parts: SimRng::new(seed ^ 0x0de1_a7ed).permille(700),
+            has_local_queries: SimRng::new(seed ^ 0x10ca_1000).permille(700),
             unapplied: BacklogLimit {
                 entries: *SimRng::new(seed ^ 0x0a99_11ed).pick(&[4, 16, 1_000]),
                 ..BacklogLimit::DEFAULT

@@ -77,8 +77,6 @@ pub(super) struct RunningNode {
     pub(super) clock: Clock,
     /// Inputs for the next step.
     inputs: VecDeque<NodeEvent>,
-    /// When the first of them was queued.
-    first_input_at: Option<u64>,
     /// Total length of the queued datagrams.
     queued_bytes: usize,
     /// When the last datagram arrived, according to the node's clock.
@@ -119,7 +117,6 @@ impl RunningNode {
             apply_thread,
             clock,
             inputs: VecDeque::new(),
-            first_input_at: None,
             queued_bytes: 0,
             last_arrival: Time(0),
             paused_until: now,
@@ -145,7 +142,6 @@ impl RunningNode {
             self.last_arrival = self.clock.shows(now);
         }
         self.inputs.push_back(input);
-        self.first_input_at.get_or_insert(now);
         self.next_step_at = self.next_step_at.min(now.max(self.paused_until));
         true
     }
@@ -157,16 +153,11 @@ impl RunningNode {
         }
     }
 
-    /// Returns for how long the oldest queued input has waited.
-    pub(super) fn input_wait_us(&self, now: u64) -> u64 {
-        self.first_input_at.map_or(0, |at| now - at)
-    }
-
     /// Executes a step like the event loop of a real node: processes all queued inputs and expired
     /// deadlines. The caller then flushes the engine. Returns the time that the node's clock shows.
     pub(super) fn process_inputs(&mut self, now: u64) -> Time {
         let time = self.clock.shows(now);
-        (self.first_input_at, self.queued_bytes) = (None, 0);
+        self.queued_bytes = 0;
         for input in self.inputs.drain(..) {
             match input {
                 NodeEvent::Datagram(mut bytes) => _ = self.engine.datagram(&mut bytes, time),

@@ -84,12 +84,16 @@ pub(super) struct Scenario {
     /// Maximum rate at which a leader sends snapshots. With a low rate, transfers are often
     /// interrupted.
     pub(super) snapshot_bytes_per_second: Option<u64>,
+    /// Whether disks take time to report that they have read or stored a part of a snapshot.
+    pub(super) delays_snapshot_parts: bool,
     /// Maximum length of the leader's log after the last applied entry.
     pub(super) unapplied: BacklogLimit,
     pub(super) clients: usize,
     /// Maximum pause of a client between two requests.
     pub(super) max_client_pause_us: u64,
     pub(super) load: Load,
+    /// Whether clients also send local queries. They send none to the state machine of the caller.
+    pub(super) has_local_queries: bool,
 }
 
 impl Scenario {

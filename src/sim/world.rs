@@ -109,8 +109,6 @@ pub(super) struct Simulator {
     pub(super) injected_faults: u64,
     /// The lowest rate that any clock has had, in millionths.
     pub(super) lowest_clock_rate: u64,
-    /// The longest time that an input has waited for the next step of its node.
-    longest_input_wait_us: u64,
     apply_history: Option<Arc<Mutex<ApplyHistory>>>,
     make: Option<SimMachineFactory>,
     output: EngineOutput<u64>,
@@ -213,7 +211,6 @@ impl SimWorld {
             faults,
             scenario,
             lowest_clock_rate: TRUE_RATE,
-            longest_input_wait_us: 0,
             #[cfg(test)]
             bug: None,
             #[cfg(test)]

@@ -67,6 +67,7 @@ fn each_property_detects_its_bug() {
     let covered: BTreeSet<&str> = cases.iter().map(|case| case.property.name).collect();
     let sim_properties = [
         &clients::ACKNOWLEDGED_KEPT,
+        &clients::AGE_IS_A_LIMIT,
         &clients::ENDS_ONCE,
         &clients::LINEARIZABLE,
         &clients::REAL_TIME_ORDER,
@@ -212,6 +213,13 @@ fn raft_cases() -> Vec<Case> {
         case(&clients::REAL_TIME_ORDER, with_cells_and_elections, || {
             SimBug::Protocol(|protocol, _| protocol.bug_confirms_reads_alone())
         }),
+        // Replies to local queries claim that the state is up to date, if they have an age.
+        case(&clients::AGE_IS_A_LIMIT, with_local_queries, || {
+            output_bug(|output| {
+                let replies = output.results.iter_mut().filter_map(|(_, it)| it.as_mut().ok());
+                replies.for_each(|reply| reply.age = reply.age.map(|_| Duration::ZERO));
+            })
+        }),
         case(&durability::DURABLE_FIRST, on_slow_disks, || SimBug::WritesTooEarly),
         case(&disk::RECOVERED, with_crashes, || SimBug::SkipsSyncs),
         // A snapshot lacks one member.
@@ -222,6 +230,12 @@ fn raft_cases() -> Vec<Case> {
             })
         }),
     ]
+}
+
+fn with_local_queries(simulation: Simulation) -> Simulation {
+    let mut simulation = with_cells_and_elections(simulation);
+    simulation.scenario.has_local_queries = true;
+    simulation
 }
 
 /// Voters ignore how up to date the candidate's log is.

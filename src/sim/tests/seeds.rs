@@ -48,6 +48,15 @@ pub(super) fn run_on_all_cores(
     reports
 }
 
+/// Repeats a run that once gave a false alarm. Disables the faults and requests that were added
+/// later, because they would change the run.
+fn repeat(mut simulation: Simulation) -> Report {
+    (simulation.faults.slow_links, simulation.faults.short_timeout_permille) = (0, 0);
+    simulation.scenario.has_local_queries = false;
+    simulation.scenario.delays_snapshot_parts = false;
+    simulation.run().unwrap_or_else(|violation| panic!("{violation}"))
+}
+
 /// Number of long runs of each kind.
 const SEEDS: u64 = 200;
 
@@ -73,7 +82,7 @@ fn all_properties_hold_despite_faults() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_member_that_is_added_after_the_recovery_may_catch_up() {
-    run_all(34_101_481..34_101_482, Simulation::of_members);
+    repeat(Simulation::of_members(34_101_481));
 }
 
 /// This seed gave a false alarm. A voter was isolated while a spare was added, and both other
@@ -81,14 +90,15 @@ fn a_member_that_is_added_after_the_recovery_may_catch_up() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_voter_may_need_the_newest_config_file_to_find_a_new_member() {
-    run_all(45_103_999..45_104_000, Simulation::of_members);
+    repeat(Simulation::of_members(45_103_999));
 }
 
 /// This seed gave a false alarm. Both voters that had the bootstrap record lost their logs. The
 /// third one had voted, so the cluster had to stop, although no remaining log named its members.
 #[test]
 fn a_cluster_may_stop_after_all_copies_of_its_bootstrap_record_are_lost() {
-    run_all(51_105_548..51_105_549, Simulation::of_members);
+    let report = repeat(Simulation::of_members(51_105_548));
+    assert!(report.stopped && report.leaders == 0, "this is another run: {report:?}");
 }
 
 /// Only one of about 200 seeds interrupts a transfer, so this test selects the promising ones.
@@ -265,6 +275,8 @@ fn with_concentrated_faults(seed: u64) -> Simulation {
         max_extra_delay: usual.max_extra_delay,
         duplicate_permille: usual.duplicate_permille,
         max_apply: usual.max_apply,
+        slow_links: usual.slow_links,
+        short_timeout_permille: usual.short_timeout_permille,
         ..delays_and_loss(seed)
     };
     for _ in 0..rng.between(3, 6) {
@@ -340,7 +352,7 @@ fn all_properties_hold_despite_concentrated_faults() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn no_disk_hangs_after_the_faults_have_ended() {
-    run_all(108_694..108_695, with_concentrated_faults);
+    repeat(with_concentrated_faults(108_694));
 }
 
 /// This seed gave a false alarm. A member was added during the last requests, and it needed more
@@ -348,7 +360,7 @@ fn no_disk_hangs_after_the_faults_have_ended() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_member_that_is_added_during_the_last_requests_may_catch_up() {
-    run_all(106_855..106_856, with_unstable_membership);
+    repeat(with_unstable_membership(106_855));
 }
 
 /// Pitfall changed-addresses: nodes restart at other addresses. All of them can move at once or

@@ -90,6 +90,8 @@ impl SimWorld {
         let image = self.disk_images.get_mut(&node_id).expect("each log has a disk");
         image.compacted(snapshot, Index(0));
         running.pending_snapshot = None;
+        // A real node has one thread for all this work, so it reports earlier parts first.
+        running.report_parts(now);
         running.enqueue(NodeEvent::Saved, now);
         Ok(())
     }

@@ -37,13 +37,13 @@ impl SimWorld {
         let answering: Vec<usize> = running.iter().copied().filter(can_answer).collect();
         let picks_any_node = answering.is_empty() || self.rng.permille(50);
         let node_index = *self.rng.pick(if picks_any_node { &running } else { &answering });
-        let requests = self.clients.next();
+        let requests = self.env.clients.next(self.env.scenario.has_local_queries);
         let last = requests.len() - 1;
         for (number, (request, open_request)) in requests.into_iter().enumerate() {
             // The client continues when the last request of the batch is answered.
             let client = (number == last).then_some(client);
             let request = match self.env.faults.short_timeout_permille {
-                rate if self.rng.permille(rate) => {
+                rate if rate > 0 && self.rng.permille(rate) => {
                     request.within(Duration::from_millis(self.rng.between(1, 1_000)))
                 }
                 _ => request,
@@ -99,10 +99,10 @@ impl SimWorld {
     }
 
     /// Returns how old a state can be if its node reports this age. Clocks can be slow, and the age
-    /// does not include the time that a heartbeat spent in the network and in the socket buffer.
+    /// does not include the time that a heartbeat spent in the network.
     fn max_true_age_us(&self, age: Duration) -> u64 {
-        let transit_us = self.network.longest_delay_us + self.longest_input_wait_us;
-        (micros(age) + 1) * TRUE_RATE / self.lowest_clock_rate + transit_us
+        // The clocks of the leader and the follower both round to microseconds.
+        (micros(age) + 2) * TRUE_RATE / self.lowest_clock_rate + self.network.longest_delay_us
     }
 
     /// Stops all clients.

@@ -21,8 +21,6 @@ impl SimWorld {
         let now = self.now;
         let mut output = std::mem::take(&mut self.output);
         let Some(running) = self.nodes[node_index].running.as_mut() else { return Ok(()) };
-        self.env.longest_input_wait_us =
-            self.env.longest_input_wait_us.max(running.input_wait_us(now));
         let time = running.process_inputs(now);
         running.engine.flush(&mut output, time);
         let overload_us = match self.nodes[node_index].max_overload_us {
@@ -169,7 +167,9 @@ impl SimWorld {
             self.env.resumed_snapshots += u64::from(continues && stored.is_ok());
             running.pending_parts.push(super::NodeEvent::PartStored(part.id, stored));
         }
-        if has_parts {
+        if !self.scenario.delays_snapshot_parts {
+            self.nodes[node_index].running.iter_mut().for_each(|node| node.report_parts(now));
+        } else if has_parts {
             let due = now + self.rng.micros(self.faults.max_write) / 4;
             self.schedule_work(due, node_index, NodeWork::SnapshotParts);
         }
