@@ -17,7 +17,7 @@ pub struct Limit<T> {
 impl<T: Copy + TryFrom<u64> + TryInto<u64>> Limit<T> {
     /// Creates a limit with the value `usual`. Simulations select a value from `lowered`. The node
     /// must work with each of these values, whether other limits are lowered or not. It may then be
-    /// slower: if a comment relates a limit to others, it refers to the usual values.
+    /// slower. Comments that compare two limits refer to their usual values.
     #[cfg_attr(not(test), expect(unused_variables))]
     pub const fn new(usual: T, lowered: RangeInclusive<u64>) -> Limit<T> {
         Limit {

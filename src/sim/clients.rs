@@ -92,8 +92,8 @@ impl OpenRequest {
 struct CompletedRequest {
     kind: OperationKind,
     has_id: bool,
-    /// The request follows all that were answered before this time. It is the time of sending,
-    /// except for a local query.
+    /// The reply must reflect all requests that were answered before this time. It is the time of
+    /// sending. For a local query, it is the time of the answer minus the age of the state.
     ordered_at: u64,
     answered_at: u64,
     /// Log index in the reply.

@@ -194,3 +194,26 @@ impl SimNetwork {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bottleneck_delays_and_drops_its_traffic_until_it_ends() {
+        let mut network = SimNetwork::new(SimRng::new(1));
+        let bottleneck =
+            Bottleneck { bytes_per_second: 1_000, max_wait_us: SECOND, ends_at: 5 * SECOND };
+        network.slow_down(Traffic::To(1), bottleneck);
+        let mut arrival_second = |now, link| {
+            let arrivals = network.send(now, link, &[0; 1_000], &Faults::NONE);
+            arrivals.first().map(|arrival| arrival.at / SECOND)
+        };
+        assert_eq!(arrival_second(0, (0, 1)), Some(1));
+        assert_eq!(arrival_second(0, (2, 1)), Some(2), "all senders share the queue");
+        assert_eq!(arrival_second(0, (0, 1)), None, "the queue is full");
+        assert_eq!(arrival_second(0, (1, 0)), Some(0), "the other direction is fast");
+        assert_eq!(arrival_second(5 * SECOND, (0, 1)), Some(5), "the bottleneck has ended");
+        assert_eq!(network.queues_empty_at, 2 * SECOND);
+    }
+}

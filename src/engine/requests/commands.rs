@@ -41,9 +41,9 @@ const MAX_RETRY_DELAY_US: u64 = 2_000_000;
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// The session is renewed after this number of client entries without a command of its own.
 const RENEW_AFTER: Limit<u64> = Limit::new(SESSION_SPAN / 2, 15..=100);
-/// Length of `Commands::commands` at which `renumber_beyond_window` runs, in session windows. It is
-/// twice the window and the maximum number of pending requests together, so that this is rare.
-const MAX_WINDOWS: u64 = 4;
+/// `renumber_beyond_window` runs when `Commands::commands` is this many times as long as the session
+/// window. That is twice the sum of the window and the limit of pending requests, so it is rare.
+const RENUMBER_AT_WINDOWS: u64 = 4;
 /// The request for a session is repeated later than other requests, because the delay may be caused
 /// by this node's own disk or state machine.
 const OPEN_SESSION: Delivery = Delivery { attempts: 1, ..Delivery::NEW };
@@ -475,7 +475,7 @@ impl<T> Commands<T> {
         }
         let expired = self.take(seq);
         self.remove_ended();
-        if self.commands.len() as u64 >= MAX_WINDOWS * SESSION_WINDOW.get() {
+        if self.commands.len() as u64 >= RENUMBER_AT_WINDOWS * SESSION_WINDOW.get() {
             self.renumber_beyond_window();
         }
         expired

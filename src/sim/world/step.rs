@@ -146,6 +146,7 @@ impl SimWorld {
         if let Some(base) = output.trim.take() {
             self.trim_disk(node_index, base)?;
         }
+        // The disk reads and stores parts at once. Only its reports can be late.
         let has_parts = !output.unread_chunks.is_empty() || output.part.is_some();
         for message in output.unread_chunks.drain(..) {
             let Some(running) = &mut self.nodes[node_index].running else { break };
