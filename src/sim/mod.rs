@@ -100,6 +100,7 @@
 //!   larger one does not arrive in time.
 
 mod apply_checker;
+pub(crate) mod bottleneck;
 mod clients;
 mod clock;
 mod detector_checks;

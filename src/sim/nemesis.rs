@@ -1,6 +1,8 @@
 //! Injects faults into a simulated cluster, then ends them and checks that the cluster recovers.
 
+mod link_faults;
 pub(super) mod minority_down;
+mod node_faults;
 
 use std::sync::Arc;
 
@@ -12,7 +14,6 @@ use super::detector_checks;
 use super::disk::SimDisk;
 use super::faults::{Fault, Faults};
 use super::harness::{MILLISECOND as MS, SECOND};
-use super::network::{Bottleneck, Traffic};
 use super::rng::micros;
 use super::world::members::{self, ClusterState, cluster_state};
 use super::world::{SimWorld, StepResult};
@@ -142,13 +143,13 @@ impl Nemesis {
         world.injected_faults += u64::from(world.scenario.disks || !needs_disk);
         world.env.trace.mark([world.now, 6, fault as u64, node_index as u64]);
         match fault {
-            Fault::Partition => partition_network(world),
+            Fault::Partition => link_faults::partition_network(world),
             Fault::Isolation => {
-                disconnect(world, |node| node == node_index);
+                link_faults::disconnect(world, |node| node == node_index);
                 world.trace_node(node_index, || "is disconnected from all other nodes".to_string());
             }
-            Fault::OneWay => cut_one_direction(world, node_index),
-            Fault::Flap => make_link_unstable(world, node_index),
+            Fault::OneWay => link_faults::cut_one_direction(world, node_index),
+            Fault::Flap => link_faults::make_link_unstable(world, node_index),
             Fault::RestoreLinks => {
                 world.network.restore_all_links();
                 world.trace_world(|| "all links were restored".to_string());
@@ -159,22 +160,22 @@ impl Nemesis {
             }
             Fault::Crash => self.crash(world, node_index),
             Fault::MemoryLoss => self.lose_log(world, node_index),
-            Fault::Pause => pause_node(world, node_index),
-            Fault::ClockJump => jump_clock(world, node_index),
-            Fault::ClockRate => change_clock_rate(world, node_index),
-            Fault::DiskHang => block_disk(world, node_index),
-            Fault::DiskFailure => fail_disk(world, node_index),
-            Fault::DiskFull => fill_disk(world, node_index),
+            Fault::Pause => node_faults::pause_node(world, node_index),
+            Fault::ClockJump => node_faults::jump_clock(world, node_index),
+            Fault::ClockRate => node_faults::change_clock_rate(world, node_index),
+            Fault::DiskHang => node_faults::block_disk(world, node_index),
+            Fault::DiskFailure => node_faults::fail_disk(world, node_index),
+            Fault::DiskFull => node_faults::fill_disk(world, node_index),
             Fault::AddMember => members::request_addition(world),
             Fault::RemoveMember => members::request_with_member(world, Request::remove_member),
             Fault::TransferLeadership => {
                 members::request_with_member(world, Request::transfer_leadership)
             }
             Fault::DiskRollback => world.nodes[node_index].restores_old_disk = world.scenario.disks,
-            Fault::MtuChange => limit_datagrams(world, node_index),
-            Fault::SlowMachine => block_state_machine(world, node_index),
+            Fault::MtuChange => link_faults::limit_datagrams(world, node_index),
+            Fault::SlowMachine => node_faults::block_state_machine(world, node_index),
             Fault::AddressChange => self.change_addresses(world, node_index)?,
-            Fault::SlowLink => slow_down_links(world, node_index),
+            Fault::SlowLink => link_faults::slow_down_links(world, node_index),
         }
         Ok(())
     }
@@ -240,7 +241,7 @@ impl Nemesis {
         for node in &mut world.nodes {
             node.keeps_config = some_keep_config && world.rng.permille(300);
         }
-        let names = names(world, |node| moved.contains(&node));
+        let names = link_faults::names(world, |node| moved.contains(&node));
         world.trace_world(|| format!("these nodes change their addresses: {names}"));
         Ok(())
     }
@@ -393,188 +394,4 @@ pub(super) fn end_faults(world: &mut SimWorld) {
     world.disks.values_mut().for_each(SimDisk::clear_faults);
     world.complete_pending_work();
     world.trace_world(|| "all faults have ended".to_string());
-}
-
-/// Returns the names of the selected nodes.
-fn names(world: &SimWorld, is_selected: impl Fn(usize) -> bool) -> String {
-    let selected =
-        world.nodes.iter().enumerate().filter(|(node_index, _)| is_selected(*node_index));
-    selected.map(|(_, node)| node.name.as_str()).collect::<Vec<_>>().join(", ")
-}
-
-/// Cuts all links between the selected nodes and the others, and restores all other links.
-fn disconnect(world: &mut SimWorld, is_selected: impl Fn(usize) -> bool) {
-    world.network.restore_all_links();
-    world.env.network.cut_where(world.nodes.len(), |from, to| is_selected(from) != is_selected(to));
-}
-
-/// Divides the selected nodes into two random sides, and returns one of them as a bit set. Returns
-/// 0 if no division was found, for example because there is only one node.
-fn random_side(world: &mut SimWorld, is_selected: impl Fn(usize) -> bool) -> u64 {
-    let selected = (0..world.nodes.len()).filter(|node_index| is_selected(*node_index));
-    let selected_bits = selected.fold(0, |bits, node_index| bits | 1 << node_index);
-    for _ in 0..10 {
-        let side = world.rng.number() & selected_bits;
-        if side != 0 && side != selected_bits {
-            return side;
-        }
-    }
-    0
-}
-
-fn partition_network(world: &mut SimWorld) {
-    let size = world.nodes.len();
-    match world.rng.between(0, 3) {
-        // A chain, in which each node reaches only its neighbors.
-        0 => {
-            world.network.restore_all_links();
-            world.network.cut_where(size, |from, to| to.abs_diff(from) > 1);
-            world.trace_world(|| "each node can only reach its neighbors".to_string());
-        }
-        // Two sides that are connected by only one node.
-        1 => {
-            let bridge = world.random_node();
-            let side = random_side(world, |node_index| node_index != bridge);
-            let is_left = |node_index: usize| side >> node_index & 1 == 0;
-            world.network.restore_all_links();
-            world.network.cut_where(size, |from, to| {
-                from != bridge && to != bridge && is_left(from) != is_left(to)
-            });
-            let left_names = names(world, |node_index| node_index != bridge && is_left(node_index));
-            world.trace_node(bridge, || {
-                format!("is the only connection of these nodes to the others: {left_names}")
-            });
-        }
-        _ => {
-            let side = random_side(world, |_| true);
-            let is_left = |node_index: usize| side >> node_index & 1 == 0;
-            let left_names = names(world, is_left);
-            disconnect(world, is_left);
-            world.trace_world(|| {
-                format!("these nodes are disconnected from the others: {left_names}")
-            });
-        }
-    }
-}
-
-/// Breaks most links of a node in one direction.
-fn cut_one_direction(world: &mut SimWorld, node_index: usize) {
-    let is_incoming = world.rng.permille(500);
-    for other in (0..world.nodes.len()).filter(|other| *other != node_index) {
-        let (from, to) = if is_incoming { (other, node_index) } else { (node_index, other) };
-        if world.rng.permille(800) {
-            world.network.cut(from, to);
-        }
-    }
-    let effect = if is_incoming {
-        "receives datagrams from almost no node"
-    } else {
-        "can send datagrams to almost no node"
-    };
-    world.trace_node(node_index, || effect.to_string());
-}
-
-fn make_link_unstable(world: &mut SimWorld, node_index: usize) {
-    let other = world.random_node();
-    let times = world.rng.between(4, 40);
-    world.trace_node(node_index, || format!("its link to node{other} is unstable"));
-    world.flap_link(node_index, other, false, times);
-}
-
-/// Changes the maximum datagram length of a link, in one or both directions.
-fn limit_datagrams(world: &mut SimWorld, node_index: usize) {
-    let other = world.random_node();
-    let bytes = *world.rng.pick(&[600, 1_252, 1_472, 8_972, 65_507]);
-    world.network.limit_datagrams(node_index, other, bytes);
-    if world.rng.permille(500) {
-        world.network.limit_datagrams(other, node_index, bytes);
-    }
-    world.trace_node(node_index, || {
-        format!("its link to node{other} drops datagrams above {bytes} bytes")
-    });
-}
-
-/// Limits the rate at which a node sends or receives.
-fn slow_down_links(world: &mut SimWorld, node_index: usize) {
-    let choices = [(Traffic::From(node_index), "sends"), (Traffic::To(node_index), "receives")];
-    let (traffic, verb) = *world.rng.pick(&choices);
-    let bytes_per_second = *world.rng.pick(&[30_000, 100_000, 1_000_000]);
-    let max_wait_us = *world.rng.pick(&[10 * MS, 100 * MS, SECOND]);
-    let duration_us = world.rng.between(500 * MS, 8 * SECOND);
-    let ends_at = world.now + duration_us;
-    world.network.slow_down(traffic, Bottleneck { bytes_per_second, max_wait_us, ends_at });
-    world.trace_node(node_index, || {
-        format!("{verb} at most {bytes_per_second} bytes per second for {} ms", duration_us / MS)
-    });
-}
-
-fn pause_node(world: &mut SimWorld, node_index: usize) {
-    let until = world.now + world.rng.between(10 * MS, SECOND);
-    let now = world.now;
-    world.trace_node(node_index, || format!("pauses for {} ms", (until - now) / MS));
-    if let Some(running) = &mut world.nodes[node_index].running {
-        running.pause(until);
-    }
-}
-
-fn jump_clock(world: &mut SimWorld, node_index: usize) {
-    let max_jump_us = *world.rng.pick(&[20 * MS, 400 * MS, 3_600 * SECOND]);
-    let jump_us = world.rng.between(0, max_jump_us);
-    let now = world.now;
-    world.trace_node(node_index, || format!("its clock jumps ahead by {} ms", jump_us / MS));
-    if let Some(running) = &mut world.nodes[node_index].running {
-        running.clock.jump(now, jump_us);
-        running.schedule_step(now, 0);
-    }
-}
-
-fn change_clock_rate(world: &mut SimWorld, node_index: usize) {
-    let rate = world.rng.between(TRUE_RATE / 2, TRUE_RATE * 2);
-    let now = world.now;
-    world.nodes[node_index].clock_rate = rate;
-    world.lowest_clock_rate = world.lowest_clock_rate.min(rate);
-    world.trace_node(node_index, || {
-        format!("its clock runs at {} % of the true rate", rate / 10_000)
-    });
-    if let Some(running) = &mut world.nodes[node_index].running {
-        running.clock.set_rate(now, rate);
-        running.schedule_step(now, 0);
-    }
-}
-
-fn block_disk(world: &mut SimWorld, node_index: usize) {
-    let until = world.now + world.rng.between(10 * MS, 2 * SECOND);
-    let now = world.now;
-    world.trace_node(node_index, || format!("its disk hangs for {} ms", (until - now) / MS));
-    if let Some(running) = &mut world.nodes[node_index].running {
-        running.disk_blocked_until = until;
-    }
-}
-
-/// Blocks the state machine for a while.
-fn block_state_machine(world: &mut SimWorld, node_index: usize) {
-    let until = world.now + world.rng.between(100 * MS, 5 * SECOND);
-    let now = world.now;
-    world.trace_node(node_index, || {
-        format!("its state machine is busy for {} ms", (until - now) / MS)
-    });
-    if let Some(running) = &mut world.nodes[node_index].running {
-        running.apply_blocked_until = until;
-    }
-}
-
-/// Makes the next write or the next sync fail, which stops the node.
-fn fail_disk(world: &mut SimWorld, node_index: usize) {
-    let node_id = world.nodes[node_index].node_id;
-    world.trace_node(node_index, || "its disk is about to fail".to_string());
-    if let Some(disk) = world.env.disks.get_mut(&node_id) {
-        disk.fail_next(&mut world.rng);
-    }
-}
-
-/// Leaves almost no space on the disk. The shortage can end when the node tries again to write or
-/// to start.
-fn fill_disk(world: &mut SimWorld, node_index: usize) {
-    world.trace_node(node_index, || "its disk is full".to_string());
-    world.disk(node_index).set_full(true);
 }

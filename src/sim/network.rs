@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::bottleneck::Bottleneck;
 use super::faults::Faults;
-use super::harness::SECOND;
 use super::rng::{SimRng, micros};
 
 /// A datagram with its time of arrival.
@@ -21,16 +21,6 @@ pub(crate) enum Traffic {
     To(usize),
 }
 
-/// A router with a slow link and a queue.
-#[derive(Debug)]
-pub(crate) struct Bottleneck {
-    pub(crate) bytes_per_second: u64,
-    /// Datagrams that would have to wait longer are dropped.
-    pub(crate) max_wait_us: u64,
-    /// When the link becomes fast again.
-    pub(crate) ends_at: u64,
-}
-
 /// The links between all nodes. Nodes are identified by their index.
 #[derive(Debug)]
 pub(crate) struct SimNetwork {
@@ -38,7 +28,7 @@ pub(crate) struct SimNetwork {
     pub(crate) cut_links: BTreeSet<(usize, usize)>,
     /// Maximum datagram length for each limited direction, as (from, to).
     limits: BTreeMap<(usize, usize), usize>,
-    /// The bottlenecks, each with the time at which its queue is empty.
+    /// The bottlenecks, each with the time at which it ends.
     bottlenecks: BTreeMap<Traffic, (Bottleneck, u64)>,
     /// When the last datagram leaves a bottleneck.
     pub(crate) queues_empty_at: u64,
@@ -88,9 +78,9 @@ impl SimNetwork {
         self.limits.insert((from, to), bytes);
     }
 
-    /// Lets this traffic pass a bottleneck, which replaces an earlier one.
-    pub(crate) fn slow_down(&mut self, traffic: Traffic, bottleneck: Bottleneck) {
-        self.bottlenecks.insert(traffic, (bottleneck, 0));
+    /// Lets this traffic pass a bottleneck until `ends_at`. It replaces an earlier one.
+    pub(crate) fn slow_down(&mut self, traffic: Traffic, bottleneck: Bottleneck, ends_at: u64) {
+        self.bottlenecks.insert(traffic, (bottleneck, ends_at));
     }
 
     /// Removes all bottlenecks. The datagrams in their queues still arrive late.
@@ -141,14 +131,11 @@ impl SimNetwork {
     /// Returns when a datagram of this length has passed the bottleneck of this traffic, if there is
     /// one. Returns `None` if the queue is full.
     fn pass(&mut self, traffic: Traffic, length: usize, now: u64) -> Option<u64> {
-        let current = self.bottlenecks.get_mut(&traffic).filter(|(it, _)| now < it.ends_at);
-        let Some((bottleneck, empty_at)) = current else { return Some(now) };
-        if *empty_at > now + bottleneck.max_wait_us {
-            return None;
-        }
-        *empty_at = now.max(*empty_at) + length as u64 * SECOND / bottleneck.bytes_per_second;
-        self.queues_empty_at = self.queues_empty_at.max(*empty_at);
-        Some(*empty_at)
+        let current = self.bottlenecks.get_mut(&traffic).filter(|(_, ends_at)| now < *ends_at);
+        let Some((bottleneck, _)) = current else { return Some(now) };
+        let sent_at = bottleneck.pass(length, now)?;
+        self.queues_empty_at = self.queues_empty_at.max(sent_at);
+        Some(sent_at)
     }
 
     /// Decides how many copies of a datagram or message arrive: 0 to 2.
@@ -197,14 +184,13 @@ impl SimNetwork {
 
 #[cfg(test)]
 mod tests {
+    use super::super::harness::SECOND;
     use super::*;
 
     #[test]
     fn a_bottleneck_delays_and_drops_its_traffic_until_it_ends() {
         let mut network = SimNetwork::new(SimRng::new(1));
-        let bottleneck =
-            Bottleneck { bytes_per_second: 1_000, max_wait_us: SECOND, ends_at: 5 * SECOND };
-        network.slow_down(Traffic::To(1), bottleneck);
+        network.slow_down(Traffic::To(1), Bottleneck::new(1_000, SECOND), 5 * SECOND);
         let mut arrival_second = |now, link| {
             let arrivals = network.send(now, link, &[0; 1_000], &Faults::NONE);
             arrivals.first().map(|arrival| arrival.at / SECOND)

@@ -25,20 +25,14 @@ use crate::engine::EngineConfig;
 use crate::ids::Time;
 
 use super::SimRng;
+use super::bottleneck::Bottleneck;
 use super::engine_cluster::{EngineCluster, Network};
 use super::harness::{MILLISECOND, SECOND};
 use super::network::Arrival;
 use super::rng::micros;
 
-/// The link of a node to the network.
-#[derive(Clone, Copy, Debug)]
-struct Uplink {
-    bits_per_second: u64,
-    /// Datagrams that do not fit into the queue are dropped.
-    queue_bytes: u64,
-}
-
-const FAST_UPLINK: Uplink = Uplink { bits_per_second: 1_000_000_000, queue_bytes: 4 << 20 };
+/// A link of 1 Gbit/s, with a queue of about 4 MiB.
+const FAST_UPLINK: Bottleneck = Bottleneck::new(125_000_000, 33_554);
 /// Average network delay, and the range in which it varies.
 const DELAY_US: u64 = 50 * MILLISECOND;
 const JITTER_US: u64 = 200;
@@ -67,7 +61,8 @@ pub struct WanRun {
     outstanding: usize,
     /// Length of a command value as JSON.
     value_bytes: usize,
-    uplink: Uplink,
+    /// The link of each node to the network.
+    uplink: Bottleneck,
 }
 
 /// The measurements of a run. See [`WanRun`] for an example.
@@ -114,8 +109,7 @@ impl WanRun {
         let network = WanNetwork {
             rng: SimRng::new(!self.seed),
             loss_permille: 0,
-            uplink: self.uplink,
-            free_at_ns: [0; NODES],
+            uplinks: [self.uplink; NODES],
             last_arrivals: BTreeMap::new(),
             datagrams: 0,
         };
@@ -197,9 +191,7 @@ impl WanReport {
 struct WanNetwork {
     rng: SimRng,
     loss_permille: u32,
-    uplink: Uplink,
-    /// When the link of each node will have sent its queue, in nanoseconds.
-    free_at_ns: [u64; NODES],
+    uplinks: [Bottleneck; NODES],
     /// Time of the last arrival on each path.
     last_arrivals: BTreeMap<(usize, usize), Time>,
     /// Number of datagrams since the measurement started.
@@ -225,22 +217,13 @@ impl Network for WanNetwork {
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
         self.datagrams += 1;
         let Some(to) = to else { return Vec::new() };
-        let Uplink { bits_per_second, queue_bytes } = self.uplink;
-        let now_ns = 1_000 * now.0;
-        let free_at_ns = &mut self.free_at_ns[from];
-        let queued_bytes = free_at_ns.saturating_sub(now_ns) * bits_per_second / 8 / 1_000_000_000;
-        if queued_bytes + bytes.len() as u64 > queue_bytes {
-            return Vec::new();
-        }
-        let transmission_ns = bytes.len() as u64 * 8 * 1_000_000_000 / bits_per_second;
-        *free_at_ns = now_ns.max(*free_at_ns) + transmission_ns;
-        let sent_at = Time(*free_at_ns / 1_000);
+        let Some(sent_at) = self.uplinks[from].pass(bytes.len(), now.0) else { return Vec::new() };
         if self.rng.permille(self.loss_permille) {
             return Vec::new();
         }
         let delay_us = DELAY_US + self.rng.between(0, JITTER_US) - JITTER_US / 2;
         let arrival = self.last_arrivals.entry((from, to)).or_default();
-        *arrival = (*arrival).max(sent_at.plus(delay_us));
+        *arrival = (*arrival).max(Time(sent_at + delay_us));
         vec![Arrival { at: arrival.0, bytes: bytes.to_vec() }]
     }
 }
@@ -297,12 +280,12 @@ mod tests {
     }
 
     /// Returns the share of the leader's link that committed values use.
-    fn used_share(uplink: Uplink, value_bytes: usize, outstanding: usize, seconds: u64) -> f64 {
+    fn used_share(uplink: Bottleneck, value_bytes: usize, outstanding: usize, seconds: u64) -> f64 {
         let run = WanRun { value_bytes, outstanding, uplink, ..WanRun::new(1) };
         let report = run.run(Duration::from_secs(seconds));
         assert_eq!((report.failed, report.elections), (0, 0), "{uplink:?}");
-        let bits = 8 * report.commits() * value_bytes * (NODES - 1);
-        bits as f64 / (seconds * uplink.bits_per_second) as f64
+        let bytes = report.commits() * value_bytes * (NODES - 1);
+        bytes as f64 / (seconds * uplink.bytes_per_second) as f64
     }
 
     /// Each follower needs more than 3 MB in flight.
@@ -317,7 +300,7 @@ mod tests {
     #[test]
     #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
     fn a_slow_link_with_a_large_queue_causes_no_timeouts() {
-        let uplink = Uplink { bits_per_second: 10_000_000, queue_bytes: 20_000_000 };
+        let uplink = Bottleneck::new(1_250_000, 16 * SECOND);
         for (value_bytes, outstanding) in [(500, 256), (500, 2_000), (30_000, 90)] {
             let share = used_share(uplink, value_bytes, outstanding, 20);
             assert!(share > 0.85, "{share} with {outstanding} values of {value_bytes} bytes");

@@ -9,6 +9,7 @@ use crate::error::BoxError;
 use crate::ids::{Index, Time};
 use crate::protocol::trace::{TraceEvent, TraceRecord};
 use crate::rsm::ReplicatedState;
+use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::Arrival;
@@ -25,17 +26,28 @@ const MAX_WAIT_US: u64 = 50 * MILLISECOND;
 /// ones.
 const MAX_LOG_BYTES: usize = (64 + 64 + 32) * MIB;
 
-#[derive(Default)]
 struct SlowLink {
     /// The node behind the slow link.
     slow: Option<usize>,
-    /// When the slow link can send the next datagram.
-    free_at: u64,
+    link: Bottleneck,
     failed: Option<usize>,
     /// Datagrams up to this length still reach the failed node, and come from it.
     surviving_bytes: usize,
     snapshot_bytes_per_second: Option<u64>,
     warnings: Vec<String>,
+}
+
+impl Default for SlowLink {
+    fn default() -> SlowLink {
+        SlowLink {
+            slow: None,
+            link: Bottleneck::new(SLOW_BYTES_PER_SECOND, MAX_WAIT_US),
+            failed: None,
+            surviving_bytes: 0,
+            snapshot_bytes_per_second: None,
+            warnings: Vec::new(),
+        }
+    }
 }
 
 impl Network for SlowLink {
@@ -51,14 +63,9 @@ impl Network for SlowLink {
         if (to == self.failed || Some(from) == self.failed) && bytes.len() > self.surviving_bytes {
             return Vec::new();
         }
-        let mut sent_at = now.0;
-        if to == self.slow {
-            if self.free_at > now.0 + MAX_WAIT_US {
-                return Vec::new();
-            }
-            sent_at = self.free_at.max(now.0) + bytes.len() as u64 * SECOND / SLOW_BYTES_PER_SECOND;
-            self.free_at = sent_at;
-        }
+        let sent_at =
+            if to == self.slow { self.link.pass(bytes.len(), now.0) } else { Some(now.0) };
+        let Some(sent_at) = sent_at else { return Vec::new() };
         vec![Arrival { at: sent_at + MILLISECOND, bytes: bytes.to_vec() }]
     }
 

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use crate::client::Request;
 use crate::engine::EngineConfig;
 use crate::ids::{Index, Term, Time};
+use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::{Arrival, SimNetwork};
@@ -17,9 +18,7 @@ const PENDING_COMMANDS: usize = 200;
 
 /// A network in which the datagrams of each node wait in one queue of unlimited length.
 struct Uplinks {
-    bytes_per_second: u64,
-    /// When the uplink of each node can send the next datagram.
-    free_at: Vec<u64>,
+    links: Vec<Bottleneck>,
     /// The longest time that a datagram has waited, in microseconds.
     longest_wait_us: u64,
     /// Total length of the datagrams that each node has sent.
@@ -39,8 +38,7 @@ impl Uplinks {
     /// Creates the network of a cluster that has only voters, and no failure detector.
     fn new(size: usize, has_default_timeouts: bool) -> Uplinks {
         Uplinks {
-            bytes_per_second: 1_000_000,
-            free_at: vec![0; size],
+            links: vec![Bottleneck::new(1_000_000, u64::MAX); size],
             longest_wait_us: 0,
             sent_bytes: vec![0; size],
             routes: SimNetwork::new(SimRng::new(1)),
@@ -50,6 +48,10 @@ impl Uplinks {
             voters: size,
             failure_timeout_us: None,
         }
+    }
+
+    fn set_rate(&mut self, bytes_per_second: u64) {
+        self.links.iter_mut().for_each(|link| link.bytes_per_second = bytes_per_second);
     }
 }
 
@@ -95,10 +97,9 @@ impl Network for Uplinks {
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
         let Some(to) = to.filter(|_| bytes.len() <= MAX_DATAGRAM_BYTES) else { return Vec::new() };
         self.sent_bytes[from] += bytes.len() as u64;
-        let starts_at = self.free_at[from].max(now.0);
-        self.longest_wait_us = self.longest_wait_us.max(starts_at - now.0);
-        self.free_at[from] = starts_at + bytes.len() as u64 * SECOND / self.bytes_per_second;
-        let mut arrivals = self.routes.send(self.free_at[from], (from, to), bytes, &self.faults);
+        self.longest_wait_us = self.longest_wait_us.max(self.links[from].wait_us(now.0));
+        let sent_at = self.links[from].pass(bytes.len(), now.0).expect("the queue is unlimited");
+        let mut arrivals = self.routes.send(sent_at, (from, to), bytes, &self.faults);
         for arrival in &mut arrivals {
             arrival.at = self.hosts.processed_at(to, arrival.at);
         }
@@ -134,19 +135,19 @@ impl Load {
     /// Mbit/s.
     fn with_learners(learners: usize, megabits: u64) -> Load {
         let mut load = Load::start(Uplinks {
-            bytes_per_second: 100_000_000,
+            links: vec![Bottleneck::new(100_000_000, u64::MAX); 3 + learners],
             voters: 3,
             failure_timeout_us: Some(200 * MILLISECOND),
             ..Uplinks::new(3 + learners, true)
         });
         load.set_routes(1, 0);
         load.wait(SECOND);
-        load.cluster.network.bytes_per_second = megabits * 125_000;
+        load.cluster.network.set_rate(megabits * 125_000);
         load
     }
 
     fn start(network: Uplinks) -> Load {
-        let mut cluster = EngineCluster::new(network.free_at.len(), 1, network);
+        let mut cluster = EngineCluster::new(network.links.len(), 1, network);
         let leader = cluster.wait_for_leader(None);
         Load { cluster, leader, tickets: VecDeque::new() }
     }
@@ -162,7 +163,7 @@ impl Load {
     /// Returns a cluster with the default timeouts, whose uplinks carry this many Mbit/s.
     fn on_slow_links(size: usize, megabits: u64, round_trip_ms: u64) -> Load {
         let mut load = Load::with_timeouts(size, true);
-        load.cluster.network.bytes_per_second = megabits * 125_000;
+        load.cluster.network.set_rate(megabits * 125_000);
         load.set_routes(round_trip_ms, 0);
         load
     }
@@ -199,7 +200,7 @@ impl Load {
         }
         let bytes = commits * VALUE_BYTES * (cluster.nodes.len() - 1);
         Usage {
-            percent: 100 * bytes as u64 / (seconds * cluster.network.bytes_per_second),
+            percent: 100 * bytes as u64 / (seconds * cluster.network.links[0].bytes_per_second),
             longest_wait_ms: std::mem::take(&mut cluster.network.longest_wait_us) / MILLISECOND,
         }
     }
@@ -261,7 +262,7 @@ fn heavy_losses_do_not_delay_later_appends() {
 #[test]
 fn rare_losses_are_ignored_although_the_hosts_are_busy() {
     let mut load = after_short_route(2);
-    load.cluster.network.bytes_per_second = 20_000_000;
+    load.cluster.network.set_rate(20_000_000);
     load.cluster.network.hosts.max_stall_us = 6 * MILLISECOND;
     load.run(1);
     let usage = load.run(2);
@@ -358,10 +359,12 @@ fn a_client_that_waits_for_each_large_command_causes_no_election() {
 fn a_queue_empties_although_it_delays_the_replies_of_many_learners() {
     let mut load = Load::with_learners(20, 1);
     let before = (load.leader_term(), load.last_liveness_change());
-    // Another program sends a burst.
-    load.cluster.network.free_at[load.leader] = load.cluster.now + 110 * MILLISECOND;
+    // Another program sends a burst that takes 110 ms.
+    let now = load.cluster.now;
+    let link = &mut load.cluster.network.links[load.leader];
+    link.pass((link.bytes_per_second * 110 / 1_000) as usize, now);
     load.wait(SECOND);
-    let wait_us = load.cluster.network.free_at[load.leader].saturating_sub(load.cluster.now);
+    let wait_us = load.cluster.network.links[load.leader].wait_us(load.cluster.now);
     assert!(wait_us < 30 * MILLISECOND, "a queue of {wait_us} us");
     assert_eq!((load.leader_term(), load.last_liveness_change()), before);
 }

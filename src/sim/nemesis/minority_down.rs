@@ -12,7 +12,9 @@ use crate::client::Request;
 
 use super::super::harness::{MILLISECOND as MS, SECOND};
 use super::super::world::{SimWorld, StepResult, members};
-use super::{block_disk, disconnect, end_faults};
+use super::end_faults;
+use super::link_faults::disconnect;
+use super::node_faults::block_disk;
 
 /// A majority of the voters commits entries without the other nodes.
 pub(in crate::sim) const MAJORITY_SUFFICES: Property = Property {
