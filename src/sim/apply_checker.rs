@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -332,6 +333,28 @@ pub(super) struct MachineStorage {
     snapshot: Vec<u8>,
 }
 
+/// The number of errors that a state machine still has to return when it saves or restores its
+/// state. Clones share the number.
+#[derive(Clone, Default)]
+pub(super) struct MachineErrors(Arc<AtomicU32>);
+
+impl MachineErrors {
+    pub(super) fn set(&self, count: u32) {
+        self.0.store(count, Ordering::Relaxed);
+    }
+
+    pub(super) fn count(&self) -> u32 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Returns the next error, if there is one.
+    fn take(&self) -> Result<(), BoxError> {
+        let Some(rest) = self.count().checked_sub(1) else { return Ok(()) };
+        self.set(rest);
+        Err("simulated error".into())
+    }
+}
+
 /// Records whether a stream has failed. This is a fault of the simulated disk, and not of the state
 /// machine.
 struct WatchedStream<'a, T: ?Sized> {
@@ -364,6 +387,7 @@ pub(super) struct RecordingStateMachine {
     pub(super) last: u64,
     /// Where the state machine stores its state, if it does so itself.
     pub(super) storage: Option<Arc<Mutex<MachineStorage>>>,
+    pub(super) errors: MachineErrors,
 }
 
 impl RecordingStateMachine {
@@ -402,7 +426,7 @@ impl StateMachine for RecordingStateMachine {
         drop(apply_history);
         // Like a database, the state machine also saves its state on its own. After a crash, its
         // state can be newer than the last snapshot.
-        if entry.index.is_multiple_of(OWN_SAVE_INTERVAL) {
+        if entry.index.is_multiple_of(OWN_SAVE_INTERVAL) && self.errors.count() == 0 {
             let _ = self.persist(entry.index);
         }
         value
@@ -450,9 +474,15 @@ impl StateMachine for RecordingStateMachine {
             let what = format!("{node} cannot save its state after entry {last}: {error}");
             apply_history.lock().record(broken(&SNAPSHOTS_SUCCEED, what));
         };
+        // Errors alternate between the creation of the view and the middle of its output.
+        if self.errors.count().is_multiple_of(2) {
+            self.errors.take()?;
+        }
+        let injected = self.errors.take();
         let view = self.machine.state_view().inspect_err(&report)?;
         Ok(Box::new(move |out| {
             out.write_all(&last.to_le_bytes())?;
+            injected?;
             let mut out = WatchedStream { stream: out, has_failed: false };
             let result = view(&mut out);
             if out.has_failed { result } else { result.inspect_err(report) }
@@ -466,6 +496,7 @@ impl StateMachine for RecordingStateMachine {
     fn restore_from(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
         let mut last = [0; 8];
         snapshot.read_exact(&mut last)?;
+        self.errors.take()?;
         self.last = u64::from_le_bytes(last);
         let mut stream = WatchedStream { stream: snapshot, has_failed: false };
         let result = self.machine.restore_from(&mut stream);
@@ -511,6 +542,7 @@ mod tests {
             node: node.to_string(),
             last: 0,
             storage: None,
+            errors: MachineErrors::default(),
         }
     }
 

@@ -1,6 +1,8 @@
 //! Generates the requests of the simulated clients, and checks the answers.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -14,6 +16,7 @@ use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
 use super::SimRng;
 use super::apply_checker::APPLIED_ONCE;
+use super::conditions::{CONDITIONS_ARE_ANSWERED, HasApplied};
 use super::linearizability::{self, Call, CellAnswer, CellOperation};
 use super::scenario::Load;
 use super::trace::shortened;
@@ -48,6 +51,8 @@ enum OperationKind {
     Command,
     Query,
     LocalQuery,
+    /// A wait until the entry with this index is applied.
+    Condition(u64),
     Lookup,
     /// A membership change or a leadership transfer.
     ConfChange,
@@ -81,6 +86,7 @@ impl OpenRequest {
             (OperationKind::Command, None) => format!("command {json}"),
             (OperationKind::Query, _) => format!("query {json}"),
             (OperationKind::LocalQuery, _) => format!("local query {json}"),
+            (OperationKind::Condition(index), _) => format!("wait for entry {index}"),
             (OperationKind::Lookup, id) => format!("lookup {}", id.as_deref().unwrap_or_default()),
             (OperationKind::ConfChange, _) => self.json.clone(),
         }
@@ -160,12 +166,24 @@ impl SimClients {
         self.open.iter()
     }
 
+    /// Returns the pending conditions of this node.
+    pub(super) fn conditions(&self, node: usize) -> impl Iterator<Item = HasApplied> {
+        self.open.values().filter_map(move |request| match request.kind {
+            OperationKind::Condition(index) if request.node == node => Some(HasApplied(index)),
+            _ => None,
+        })
+    }
+
     /// Returns the next requests of a client. This is usually one request, but sometimes a batch of
     /// up to 120.
     pub(super) fn next(&mut self, has_local_queries: bool) -> Vec<(Request, OpenRequest)> {
         let is_local = has_local_queries && self.rng.permille(100);
         match self.load.clone() {
             Load::Newest if is_local => vec![local_query(&Value::Null)],
+            // The client continues after the second request, so that the condition can be met.
+            Load::Cells if is_local && self.rng.permille(300) => {
+                vec![self.condition(), self.shared_cell_request()]
+            }
             Load::Cells if is_local => vec![local_query(&json!(["get", "cell0-0"]))],
             Load::Newest if self.rng.permille(450) => vec![self.read_newest()],
             Load::Newest => vec![self.write_newest()],
@@ -266,6 +284,15 @@ impl SimClients {
                 (request, open_request(OperationKind::Lookup, String::new(), Some(id), cell))
             }
         }
+    }
+
+    /// Returns a wait for an entry that is committed, or probably will be soon.
+    fn condition(&mut self) -> (Request, OpenRequest) {
+        let last_index = self.completed.last().map_or(0, |request| request.index);
+        let index = last_index + self.rng.between(0, 20);
+        let request = Request::wait_until(Arc::new(HasApplied(index)));
+        let open_request = open_request(OperationKind::Condition(index), String::new(), None, None);
+        (request.within(Duration::from_secs(1)), open_request)
     }
 
     /// Returns a command that writes to a cell which no other request uses.
@@ -424,7 +451,9 @@ impl SimClients {
     fn cell_answer(&self, request: &OpenRequest, reply: &Reply) -> CellAnswer {
         let value = reply.value.as_u64();
         match (request.kind, &self.load) {
-            (OperationKind::Query | OperationKind::LocalQuery, _) => CellAnswer::Value(value),
+            (OperationKind::Query | OperationKind::LocalQuery | OperationKind::Condition(_), _) => {
+                CellAnswer::Value(value)
+            }
             (OperationKind::Command, Load::Newest) => CellAnswer::Done,
             (OperationKind::Command, _) if request.id.is_none() => CellAnswer::Was(value),
             (OperationKind::Command | OperationKind::Lookup | OperationKind::ConfChange, _) => {
@@ -515,8 +544,14 @@ fn check_acknowledged(
     reply: &Reply,
     committed: &[(LogEntry, Term)],
 ) -> PropertyResult {
-    if matches!(request.kind, OperationKind::Query | OperationKind::LocalQuery) {
-        return Ok(());
+    match request.kind {
+        OperationKind::Query | OperationKind::LocalQuery => return Ok(()),
+        OperationKind::Condition(index) => {
+            return ensure(&CONDITIONS_ARE_ANSWERED, reply.index >= index, || {
+                format!("the wait for entry {index} ended after entry {}", reply.index)
+            });
+        }
+        _ => {}
     }
     let position = (reply.index as usize).checked_sub(1);
     let payload =

@@ -260,6 +260,11 @@ impl SimDisk {
         self.files.fail_next(operation, std::io::ErrorKind::Other);
     }
 
+    /// Makes the saved snapshots unreadable until the next start.
+    pub(super) fn make_snapshots_unreadable(&mut self) {
+        self.files.make_unreadable(|name| name.ends_with(".new"));
+    }
+
     /// Leaves almost no space on the disk, or removes the limit.
     pub(super) fn set_full(&mut self, full: bool) {
         self.full = full;

@@ -111,6 +111,14 @@ pub struct Faults {
     /// Limits all links to or from a node to between 30 KB/s and 1 MB/s in total, for up to eight
     /// seconds. Datagrams wait in a queue, and are dropped while it is full.
     pub slow_links: u32,
+    /// Makes the saved snapshots of a node unreadable until it restarts, even if all other faults
+    /// end. The node replaces a snapshot that it cannot send. If it cannot restore one, it fails and
+    /// is restarted.
+    pub unreadable_snapshots: u32,
+    /// Lets up to three calls fail that save or restore the state of a state machine. Your state
+    /// machine does not see these errors. A node that cannot restore its state fails and is
+    /// restarted.
+    pub snapshot_errors: u32,
 }
 
 /// The kinds of faults that have a weight in [`Faults`].
@@ -138,6 +146,8 @@ pub(super) enum Fault {
     SlowMachine,
     AddressChange,
     SlowLink,
+    UnreadableSnapshots,
+    SnapshotErrors,
 }
 
 impl Faults {
@@ -176,6 +186,8 @@ impl Faults {
         slow_machines: 0,
         address_changes: 0,
         slow_links: 0,
+        unreadable_snapshots: 0,
+        snapshot_errors: 0,
     };
 
     /// Selects a random combination for this seed. Some seeds have a bad network, some have bad
@@ -220,6 +232,8 @@ impl Faults {
         faults.address_changes = *rng.pick(&[0, 0, 4]);
         faults.slow_links = *rng.pick(&[0, 0, 4]);
         faults.short_timeout_permille = *rng.pick(&[0, 0, 50, 500]);
+        faults.unreadable_snapshots = *rng.pick(&[0, 0, 0, 8]);
+        faults.snapshot_errors = *rng.pick(&[0, 0, 0, 8]);
         faults
     }
 
@@ -230,7 +244,7 @@ impl Faults {
     }
 
     /// Returns the weight of each fault that can be injected.
-    pub(super) fn weights(&self) -> [(Fault, u32); 22] {
+    pub(super) fn weights(&self) -> [(Fault, u32); 24] {
         [
             (Fault::Partition, self.partitions),
             (Fault::Isolation, self.isolations),
@@ -254,6 +268,8 @@ impl Faults {
             (Fault::SlowMachine, self.slow_machines),
             (Fault::AddressChange, self.address_changes),
             (Fault::SlowLink, self.slow_links),
+            (Fault::UnreadableSnapshots, self.unreadable_snapshots),
+            (Fault::SnapshotErrors, self.snapshot_errors),
         ]
     }
 }

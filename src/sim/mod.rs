@@ -21,11 +21,11 @@
 //! stop, crash during a write, pause, or lose their memory. Clocks jump and disks hang. Clients
 //! send requests to all nodes at the same time.
 //!
-//! In the second phase, all faults except [`Faults::mtu_changes`] have ended, and the cluster must
-//! recover within a limited time: it has one leader and equal logs, every pending request has
-//! ended, every member answers requests, and the failure detector is correct. In some runs with
-//! faults, a minority of the nodes stays down at first. The others must recover without it, and
-//! survive membership changes.
+//! In the second phase, all faults have ended, except [`Faults::mtu_changes`] and
+//! [`Faults::unreadable_snapshots`]. The cluster must recover within a limited time: it has one
+//! leader and equal logs, every pending request has ended, every member answers requests, and the
+//! failure detector is correct. In some runs with faults, a minority of the nodes stays down at
+//! first. The others must recover without it, and survive membership changes.
 //!
 //! # What is checked
 //!
@@ -103,6 +103,7 @@ mod apply_checker;
 pub(crate) mod bottleneck;
 mod clients;
 mod clock;
+mod conditions;
 mod detector_checks;
 mod disk;
 pub(crate) mod engine_cluster;

@@ -138,7 +138,11 @@ impl Nemesis {
         }
         let needs_disk = matches!(
             fault,
-            Fault::DiskHang | Fault::DiskFailure | Fault::DiskFull | Fault::DiskRollback
+            Fault::DiskHang
+                | Fault::DiskFailure
+                | Fault::DiskFull
+                | Fault::DiskRollback
+                | Fault::UnreadableSnapshots
         );
         world.injected_faults += u64::from(world.scenario.disks || !needs_disk);
         world.env.trace.mark([world.now, 6, fault as u64, node_index as u64]);
@@ -176,6 +180,8 @@ impl Nemesis {
             Fault::SlowMachine => node_faults::block_state_machine(world, node_index),
             Fault::AddressChange => self.change_addresses(world, node_index)?,
             Fault::SlowLink => link_faults::slow_down_links(world, node_index),
+            Fault::UnreadableSnapshots => node_faults::make_snapshots_unreadable(world, node_index),
+            Fault::SnapshotErrors => node_faults::fail_snapshots(world, node_index),
         }
         Ok(())
     }
@@ -260,7 +266,8 @@ impl Nemesis {
         let may_crash = world.faults.crashes > 0;
         end_faults(world);
         world.stop_clients();
-        let limit_us = MAX_RECOVERY_US + world.scenario.request_timeout_us;
+        let limit_us =
+            MAX_RECOVERY_US + world.scenario.request_timeout_us + max_snapshot_pause_us(world);
         let quiet_at = world.now.max(world.network.queues_empty_at) + max_delay_us;
         if world.scenario.keeps_minority_down && world.injected_faults > 0 {
             minority_down::stop_minority(world, may_crash)?;
@@ -334,6 +341,15 @@ impl Nemesis {
     }
 }
 
+/// Returns for how long a node may wait before its next snapshot. The pause is two seconds after
+/// the first error, and doubles up to 256 s.
+fn max_snapshot_pause_us(world: &SimWorld) -> u64 {
+    // A node may not have noticed yet that its snapshot is unreadable.
+    let may_fail = |node_index| world.running(node_index).is_some_and(|running| running.may_fail);
+    let errors = world.snapshot_errors + u32::from((0..world.nodes.len()).any(may_fail));
+    if errors == 0 { 0 } else { SECOND << errors.min(8) }
+}
+
 /// Starts all nodes that need not stay down, and restarts those with an outdated config file.
 /// Without the newest file, a node may be unable to find the nodes whose addresses have changed, or
 /// new members of which its peers know nothing.
@@ -387,6 +403,7 @@ pub(super) fn end_faults(world: &mut SimWorld) {
             running.disk_blocked_until = now;
             running.apply_blocked_until = now;
             running.crashes_next = false;
+            running.apply_thread.iter().for_each(|thread| thread.errors.set(0));
             running.paused_until = now;
             running.schedule_step(now, 0);
         }

@@ -16,7 +16,7 @@ use crate::raft::snapshot_transfer::StoredPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::ReplicatedState;
 
-use super::apply_checker::MachineStorage;
+use super::apply_checker::{MachineErrors, MachineStorage};
 use super::clock::Clock;
 use super::scenario::Site;
 
@@ -57,6 +57,7 @@ pub(super) struct SimApplyThread {
     pub(super) rsm: ReplicatedState,
     /// The pending job, and when it was started.
     pub(super) job: Option<(ApplyJob, u64)>,
+    pub(super) errors: MachineErrors,
 }
 
 impl SimApplyThread {
@@ -102,6 +103,8 @@ pub(super) struct RunningNode {
     pub(super) apply_blocked_until: u64,
     /// Whether the node crashes during its next step.
     pub(super) crashes_next: bool,
+    /// Whether a fault was injected that can prevent the node from restoring a snapshot.
+    pub(super) may_fail: bool,
 }
 
 impl RunningNode {
@@ -129,6 +132,7 @@ impl RunningNode {
             disk_blocked_until: now,
             apply_blocked_until: now,
             crashes_next: false,
+            may_fail: false,
         }
     }
 

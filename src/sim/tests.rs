@@ -4,6 +4,7 @@
 
 mod bugs;
 mod cases;
+mod effects;
 mod export;
 mod limits;
 mod reports;

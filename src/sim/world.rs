@@ -105,6 +105,8 @@ pub(super) struct Simulator {
     pub(super) fetched_chunks: u64,
     /// See `Report`.
     pub(super) torn_snapshots: u64,
+    /// Number of injected errors that nodes have met while they saved or read snapshots.
+    pub(super) snapshot_errors: u32,
     /// Number of injected faults, without those of individual datagrams.
     pub(super) injected_faults: u64,
     /// The lowest rate that any clock has had, in millionths.
@@ -202,6 +204,7 @@ impl SimWorld {
             resumed_snapshots: 0,
             fetched_chunks: 0,
             torn_snapshots: 0,
+            snapshot_errors: 0,
             injected_faults: 0,
             apply_history: make.as_ref().map(|_| Arc::default()),
             make,
@@ -340,8 +343,10 @@ impl SimWorld {
         let (now, node_id) = (self.now, self.nodes[node_index].node_id);
         let Some(running) = &mut self.nodes[node_index].running else { return };
         let before = running.engine.applied();
-        let thread = running.apply_thread.as_mut();
-        let Some(mut result) = thread.and_then(|thread| thread.run_job(now)) else { return };
+        let Some(thread) = &mut running.apply_thread else { return };
+        let errors = thread.errors.count();
+        let Some(mut result) = thread.run_job(now) else { return };
+        self.env.snapshot_errors += errors - thread.errors.count();
         let applied = result.state.index;
         let disk = &self.env.disks[&node_id];
         let pending = result.snapshot.take_if(|snapshot| disk.is_open() && snapshot.is_ok());

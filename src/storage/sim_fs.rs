@@ -60,6 +60,8 @@ struct DiskState {
     reads: u64,
     /// The numbers of the reads that fail, and their error.
     read_fault: Option<(Range<u64>, io::ErrorKind)>,
+    /// The files whose content cannot be read until the next restart or crash.
+    unreadable: Vec<u64>,
     size_limit: Option<u64>,
 }
 
@@ -334,6 +336,7 @@ impl SimFiles {
         disk.durable_names = names.clone();
         disk.names = names;
         disk.generation += 1;
+        disk.unreadable.clear();
         disk.reset_faults();
     }
 
@@ -342,6 +345,7 @@ impl SimFiles {
     pub(crate) fn restart(&self) {
         let mut disk = self.disk();
         disk.generation += 1;
+        disk.unreadable.clear();
         disk.reset_faults();
     }
 
@@ -362,12 +366,21 @@ impl SimFiles {
         self.disk().fault = Some((FaultTrigger::Next(operation), kind));
     }
 
+    /// Makes the content of all existing files unreadable until the next restart or crash. This
+    /// includes open files without a name, but not those with a name that `is_spared` accepts.
+    pub(crate) fn make_unreadable(&self, is_spared: impl Fn(&str) -> bool) {
+        let mut disk = self.disk();
+        let mut files = disk.files.keys().copied().collect::<Vec<_>>();
+        files.retain(|file| !disk.names.iter().any(|(name, it)| it == file && is_spared(name)));
+        disk.unreadable = files;
+    }
+
     /// Limits the total size of all files. `None` removes the limit.
     pub(crate) fn set_size_limit(&self, bytes: Option<u64>) {
         self.disk().size_limit = bytes;
     }
 
-    /// Removes all simulated errors and the size limit.
+    /// Removes all simulated errors and the size limit. Unreadable files stay unreadable.
     pub(crate) fn clear_faults(&self) {
         self.disk().reset_faults();
     }
@@ -438,6 +451,9 @@ impl ReadAt for SimFile {
     fn read_exact_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let mut disk = self.disk.disk();
         disk.start_read()?;
+        if disk.unreadable.contains(&self.number) {
+            return Err(failed(io::ErrorKind::Other));
+        }
         let content = disk.file_mut(self)?.content.get(offset as usize..);
         let bytes = content.and_then(|rest| rest.get(..buffer.len()));
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);

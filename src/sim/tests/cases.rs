@@ -13,7 +13,7 @@ use super::bugs::{
     BuggyStateMachine, MemberCounter, SimBug, change_sent_messages, no_deduplication, output_bug,
 };
 use crate::checker::{self, Property, durability, log_safety, read_safety};
-use crate::client::Reply;
+use crate::client::{Reply, StateQuery};
 use crate::engine::EngineOutput;
 use crate::error::RequestError;
 use crate::ids::{Index, Term, Time};
@@ -71,6 +71,7 @@ fn each_property_detects_its_bug() {
         &clients::ENDS_ONCE,
         &clients::LINEARIZABLE,
         &clients::REAL_TIME_ORDER,
+        &conditions::CONDITIONS_ARE_ANSWERED,
         &nemesis::HEALS,
         &nemesis::minority_down::MAJORITY_SUFFICES,
         &detector_checks::ACCURATE,
@@ -218,6 +219,15 @@ fn raft_cases() -> Vec<Case> {
             output_bug(|output| {
                 let replies = output.results.iter_mut().filter_map(|(_, it)| it.as_mut().ok());
                 replies.for_each(|reply| reply.age = reply.age.map(|_| Duration::ZERO));
+            })
+        }),
+        // Conditions are not checked after new entries.
+        case(&conditions::CONDITIONS_ARE_ANSWERED, with_local_queries, || {
+            output_bug(|output| {
+                let Some(job) = output.job.as_mut().filter(|it| !it.entries.is_empty()) else {
+                    return;
+                };
+                job.queries.retain(|(_, query)| !matches!(query, StateQuery::Condition(_)));
             })
         }),
         case(&durability::DURABLE_FIRST, on_slow_disks, || SimBug::WritesTooEarly),

@@ -52,6 +52,7 @@ pub(super) fn run_on_all_cores(
 /// later, because they would change the run.
 fn repeat(mut simulation: Simulation) -> Report {
     (simulation.faults.slow_links, simulation.faults.short_timeout_permille) = (0, 0);
+    (simulation.faults.unreadable_snapshots, simulation.faults.snapshot_errors) = (0, 0);
     simulation.scenario.has_local_queries = false;
     simulation.scenario.delays_snapshot_parts = false;
     simulation.run().unwrap_or_else(|violation| panic!("{violation}"))

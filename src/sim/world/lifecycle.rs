@@ -11,7 +11,7 @@ use crate::raft::{PersistedState, RaftConfig};
 use crate::rsm::{ReplicatedState, ReplyLimits};
 use crate::state_machine::StateMachine;
 
-use super::super::apply_checker::RecordingStateMachine;
+use super::super::apply_checker::{MachineErrors, RecordingStateMachine};
 use super::super::clock::Clock;
 use super::super::disk::SimDisk;
 use super::super::node::{RunningNode, SimApplyThread};
@@ -42,12 +42,16 @@ impl SimWorld {
         let last = saved.log.last_index();
         let instance = NodeInstance { node_id, boot_id };
         let clock = Clock::starting(self.now, node.clock_rate);
-        let machine = self.make.as_ref().map(|make| self.recording_state_machine(node_index, make));
+        let errors = MachineErrors::default();
+        let machine = self
+            .make
+            .as_ref()
+            .map(|make| self.recording_state_machine(node_index, make, errors.clone()));
         let limits = ReplyLimits { session_span: self.scenario.session_span, ..Default::default() };
         let name = &self.nodes[node_index].name;
         let rsm = ReplicatedState::with_limits(name, instance, machine, Vec::new(), &limits);
         let (applier, apply_thread) = match self.make.is_some() {
-            true => (Applier::elsewhere(&rsm), Some(SimApplyThread { rsm, job: None })),
+            true => (Applier::elsewhere(&rsm), Some(SimApplyThread { rsm, job: None, errors })),
             false => (Applier::here(rsm), None),
         };
         let config = self.engine_config(node_index);
@@ -76,13 +80,15 @@ impl SimWorld {
         &self,
         node_index: usize,
         make: &SimMachineFactory,
+        errors: MachineErrors,
     ) -> Box<dyn StateMachine> {
         let node = self.nodes[node_index].name.clone();
         let apply_history = self.apply_history.clone().unwrap_or_default();
         let storage = Arc::clone(&self.nodes[node_index].machine_storage);
         let storage = self.scenario.persistent_machines.then_some(storage);
         let machine = make(&node);
-        let recording = RecordingStateMachine { machine, apply_history, node, last: 0, storage };
+        let recording =
+            RecordingStateMachine { machine, apply_history, node, last: 0, storage, errors };
         Box::new(recording.open())
     }
 

@@ -10,6 +10,7 @@ use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::{DatagramBatch, datagrams};
 use crate::transport::{DatagramPart, decode_part, frame};
 
+use super::super::conditions;
 use super::super::scenario::site_of;
 use super::{NodeWork, SimWorld, StepResult, WorldEvent};
 
@@ -36,6 +37,17 @@ impl SimWorld {
         let result = self.execute_output(node_index, &mut output);
         self.output = output;
         result?;
+        if let Some(running) = self.running(node_index) {
+            if let Some(reason) = running.engine.fatal_error().filter(|_| running.may_fail) {
+                let reason = reason.to_string();
+                self.trace_node(node_index, || format!("failed: {reason}"));
+                self.stop(node_index)?;
+                // If the disk is full, the nemesis starts the node later.
+                return self.start(node_index).map(drop);
+            }
+            let result = conditions::check_pending(running, self.clients.conditions(node_index));
+            self.verify(Some(node_index), result)?;
+        }
         if self.running(node_index).is_some_and(|running| running.engine.may_stop(time)) {
             return self.stop(node_index);
         }
@@ -154,6 +166,7 @@ impl SimWorld {
                 self.env.fetched_chunks += u64::from(reply.chunk.offset > 0);
             }
             let result = Box::new(read_chunk(message));
+            self.env.snapshot_errors += u32::from(result.is_err());
             running.pending_parts.push(super::NodeEvent::ChunkRead(result));
         }
         if let Some(id) = output.discard.take() {
