@@ -119,6 +119,10 @@ pub struct Faults {
     /// machine does not see these errors. A node that cannot restore its state fails and is
     /// restarted.
     pub snapshot_errors: u32,
+    /// Restarts a node with a newer or an older [program version](crate::Config::program_version),
+    /// or all nodes with a new one. The latter happens at most twice, and extends the fault phase
+    /// by about ten seconds. If you test your own state machine, the version is always 0.
+    pub upgrades: u32,
 }
 
 /// The kinds of faults that have a weight in [`Faults`].
@@ -148,6 +152,7 @@ pub(super) enum Fault {
     SlowLink,
     UnreadableSnapshots,
     SnapshotErrors,
+    Upgrade,
 }
 
 impl Faults {
@@ -188,6 +193,7 @@ impl Faults {
         slow_links: 0,
         unreadable_snapshots: 0,
         snapshot_errors: 0,
+        upgrades: 0,
     };
 
     /// Selects a random combination for this seed. Some seeds have a bad network, some have bad
@@ -234,6 +240,7 @@ impl Faults {
         faults.short_timeout_permille = *rng.pick(&[0, 0, 50, 500]);
         faults.unreadable_snapshots = *rng.pick(&[0, 0, 0, 8]);
         faults.snapshot_errors = *rng.pick(&[0, 0, 0, 8]);
+        faults.upgrades = *rng.pick(&[0, 0, 0, 6]);
         faults
     }
 
@@ -244,7 +251,7 @@ impl Faults {
     }
 
     /// Returns the weight of each fault that can be injected.
-    pub(super) fn weights(&self) -> [(Fault, u32); 24] {
+    pub(super) fn weights(&self) -> [(Fault, u32); 25] {
         [
             (Fault::Partition, self.partitions),
             (Fault::Isolation, self.isolations),
@@ -270,6 +277,7 @@ impl Faults {
             (Fault::SlowLink, self.slow_links),
             (Fault::UnreadableSnapshots, self.unreadable_snapshots),
             (Fault::SnapshotErrors, self.snapshot_errors),
+            (Fault::Upgrade, self.upgrades),
         ]
     }
 }

@@ -38,6 +38,7 @@
 //! - Each command is applied exactly once, with the same result on every node.
 //! - Acknowledged commands are committed.
 //! - Queues are bounded.
+//! - All nodes agree on the program version of each entry, and a node with an older one stops.
 //! - Every snapshot of your state machine succeeds.
 //!
 //! At the end, [`linearizability`] checks the answers that the clients received, unless you test
@@ -516,7 +517,10 @@ impl Simulation {
 
     /// Like [`run`](Self::run), but calls `prepare` before the first event.
     fn run_with(self, prepare: impl FnOnce(&mut SimWorld)) -> Result<Report, Violation> {
-        let Simulation { scenario, faults, sink } = self;
+        let Simulation { scenario, mut faults, sink } = self;
+        if matches!(scenario.load, Load::Own { .. }) {
+            faults.upgrades = 0;
+        }
         let mut world = SimWorld::new(scenario, faults, Trace::new(sink));
         prepare(&mut world);
         let result = catch_unwind(AssertUnwindSafe(|| run(&mut world))).unwrap_or_else(|panic| {

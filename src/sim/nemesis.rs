@@ -3,6 +3,7 @@
 mod link_faults;
 pub(super) mod minority_down;
 mod node_faults;
+mod upgrades;
 
 use std::sync::Arc;
 
@@ -49,6 +50,7 @@ impl Nemesis {
 
     /// Runs the fault phase.
     pub(super) fn inject_faults(&mut self, world: &mut SimWorld) -> StepResult {
+        upgrades::install_first_versions(world);
         let faults = world.faults.clone();
         if world.scenario.bootstrap_by_majority {
             self.start_without_some_links(world)?;
@@ -63,7 +65,7 @@ impl Nemesis {
                 *at = world.rng.between(0, 500 * MS);
             }
         }
-        let end = world.now + world.scenario.fault_phase_us;
+        let mut end = world.now + world.scenario.fault_phase_us;
         let interval_us = micros(faults.interval).max(MS);
         let mut next_fault = world.now + world.rng.between(0, 2 * interval_us);
         while world.now < end {
@@ -71,7 +73,9 @@ impl Nemesis {
             world.run_to(end.min(next_fault).min(start))?;
             self.start_due(world)?;
             if world.now >= next_fault {
+                let injected_at = world.now;
                 self.inject_fault(world)?;
+                end += world.now - injected_at; // a rolling upgrade takes time
                 next_fault = world.now + world.rng.between(0, 2 * interval_us);
             }
         }
@@ -182,6 +186,7 @@ impl Nemesis {
             Fault::SlowLink => link_faults::slow_down_links(world, node_index),
             Fault::UnreadableSnapshots => node_faults::make_snapshots_unreadable(world, node_index),
             Fault::SnapshotErrors => node_faults::fail_snapshots(world, node_index),
+            Fault::Upgrade => self.change_version(world, node_index)?,
         }
         Ok(())
     }
@@ -336,6 +341,7 @@ impl Nemesis {
         if !world.run_until_true(end, SimWorld::is_settled)? {
             return recovery_violation(world, "nodes do not agree after the last request", SECOND);
         }
+        upgrades::await_newest_version(world)?;
         detector_checks::check_detectors(world)?;
         Ok(Recovery { recovery_us, stopped: false })
     }
@@ -360,6 +366,7 @@ fn start_with_newest_config(world: &mut SimWorld) -> StepResult {
         has_moved && members::will_have_grown(world) || members::is_growth_unknown(world);
     for node_index in 0..world.nodes.len() {
         world.nodes[node_index].keeps_config = false;
+        world.versions.installed[node_index] = world.versions.newest;
         let is_stopping =
             world.running(node_index).is_some_and(|running| running.engine.is_resigning());
         if is_stopping || world.has_outdated_config(node_index) {

@@ -10,5 +10,6 @@ mod limits;
 mod reports;
 mod seeds;
 mod settings;
+mod upgrades;
 
 pub(super) use self::bugs::{SimBug, change_messages};

@@ -19,6 +19,7 @@ mod lifecycle;
 pub(super) mod members;
 mod requests;
 mod step;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use crate::protocol::Protocol;
 use crate::transport::crypto::DatagramSealer;
 
 use self::members::{ClusterState, cluster_state};
+use self::versions::Versions;
 use super::apply_checker::ApplyHistory;
 use super::clients::SimClients;
 use super::clock::TRUE_RATE;
@@ -97,6 +99,7 @@ pub(super) struct Simulator {
     pub(super) restored_disks: BTreeMap<NodeId, Index>,
     pub(super) network: SimNetwork,
     pub(super) clients: SimClients,
+    pub(super) versions: Versions,
     pub(super) trace: Trace,
     pub(super) steps: u64,
     /// See `Report`.
@@ -199,6 +202,7 @@ impl SimWorld {
             restored_disks: BTreeMap::new(),
             network: SimNetwork::new(rng.branch()),
             clients: SimClients::new(scenario.load.clone(), rng.branch()),
+            versions: Versions::new(nodes.len()),
             trace,
             steps: 0,
             resumed_snapshots: 0,
@@ -289,10 +293,12 @@ impl SimWorld {
         self.sites.iter().position(|other| *other == site)
     }
 
-    /// Returns whether the config file of this node is older than the newest one.
+    /// Returns whether the config file or the program of this node is older than the newest one.
     pub(super) fn has_outdated_config(&self, node_index: usize) -> bool {
         let node = &self.nodes[node_index];
-        node.config_sites != self.sites || self.newest_config_has_spares && !node.config_has_spares
+        node.config_sites != self.sites
+            || self.versions.started[node_index] != self.versions.installed[node_index]
+            || self.newest_config_has_spares && !node.config_has_spares
     }
 
     fn deliver(&mut self, from: usize, to: Site, bytes: Vec<u8>) {

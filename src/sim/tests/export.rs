@@ -168,7 +168,7 @@ fn world(seed: u64, faults: Faults) -> SimWorld {
         ..simulation.scenario
     };
     let faults = Faults { memory_losses: 0, disk_rollbacks: 0, address_changes: 0, ..faults };
-    SimWorld::new(scenario, faults, Trace::new(None))
+    SimWorld::new(scenario, Faults { upgrades: 0, ..faults }, Trace::new(None))
 }
 
 /// Crashes a node, and returns the state on its disk.

@@ -35,6 +35,7 @@ impl SimWorld {
         let node = &mut self.nodes[node_index];
         node.config_has_spares = config_has_spares;
         node.starts += 1;
+        self.env.versions.started[node_index] = self.env.versions.installed[node_index];
         if !node.keeps_config {
             node.config_sites.clone_from(&self.env.sites);
         }
@@ -100,7 +101,8 @@ impl SimWorld {
             .map(|other| self.scenario.peer_config(other, node.config_sites[other]))
             .collect();
         let own = self.scenario.peer_config(node_index, self.sites[node_index]);
-        let defaults = EngineConfig::in_memory(own, others);
+        let mut defaults = EngineConfig::in_memory(own, others);
+        defaults.protocol.versions.program = self.versions.started[node_index];
         let unapplied = BacklogLimit {
             // At the end of the run, every node receives a request at the same time. All of them
             // must be answered quickly.
@@ -143,11 +145,16 @@ impl SimWorld {
 
     /// Stops a node cleanly, without a leadership transfer. The node keeps its state.
     pub(in crate::sim) fn stop(&mut self, node_index: usize) -> StepResult {
+        self.stop_with(node_index, &RequestError::Stopped)
+    }
+
+    /// Like `stop`, but answers the pending requests with `reason`.
+    pub(super) fn stop_with(&mut self, node_index: usize, reason: &RequestError) -> StepResult {
         let Some(running) = self.nodes[node_index].running.take() else { return Ok(()) };
         self.env.trace.mark([self.now, 2, node_index as u64, 0]);
         self.trace_node(node_index, || "stopped".to_string());
         self.finish_writes(node_index, &running);
-        let saved = self.stop_engine(node_index, running, &RequestError::Stopped)?;
+        let saved = self.stop_engine(node_index, running, reason)?;
         if !self.scenario.disks {
             self.nodes[node_index].memory = Some(saved);
         }

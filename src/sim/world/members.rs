@@ -141,7 +141,7 @@ pub(in crate::sim) fn can_restore_old_disk(
         && can_lose_log(world, node_index, 0)
 }
 
-fn membership_in(payload: &Payload) -> Option<&Membership> {
+pub(super) fn membership_in(payload: &Payload) -> Option<&Membership> {
     match payload {
         Payload::Internal(InternalEntry::Members(members)) => Some(members),
         _ => None,

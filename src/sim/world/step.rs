@@ -55,7 +55,7 @@ impl SimWorld {
             return self.replace_log(node_index);
         }
         self.restore_old_disk(node_index);
-        Ok(())
+        self.stop_if_too_old(node_index)
     }
 
     pub(super) fn check(&mut self, node_index: usize) -> StepResult {
@@ -68,6 +68,8 @@ impl SimWorld {
         self.verify(Some(node_index), bounds_result)?;
         self.verify(Some(node_index), contact_result)?;
         self.verify(Some(node_index), sleep_result)?;
+        let versions_result = self.check_versions(node_index);
+        self.verify(Some(node_index), versions_result)?;
         if let Some(apply_history) = &self.apply_history {
             let mut apply_history = apply_history.lock();
             apply_history.committed(self.history.committed_entries(), self.scenario.session_span);

@@ -1,0 +1,141 @@
+//! The program versions of the simulated nodes, and the checks of the version of the cluster.
+
+use std::collections::BTreeMap;
+
+use crate::checker::{Property, PropertyResult, ensure};
+use crate::error::RequestError;
+use crate::ids::{Index, NodeId};
+use crate::protocol::{Failure, Protocol};
+
+use super::super::harness::SECOND;
+use super::super::node::RunningNode;
+use super::members::membership_in;
+use super::{SimWorld, StepResult};
+
+/// The version of the cluster never decreases, and rises only after all members have supported it.
+const AGREED_VERSION: Property = Property {
+    name: "Members Agree On The Version",
+    source: "Config::program_version: the cluster agrees on the lowest version among all members",
+};
+
+/// Each entry has the version of the last membership before it.
+const ENTRY_VERSION: Property = Property {
+    name: "Entries Keep Their Version",
+    source: "Entry::program_version is the same on all nodes, and also after a restart",
+};
+
+/// A node with an old program applies no newer entry, and fails. No other node fails.
+const OLD_PROGRAMS_STOP: Property = Property {
+    name: "Old Programs Stop",
+    source: "Config::program_version: a node with a lower version stops with an error",
+};
+
+/// Time for which the members support a version before it rises, in longest election timeouts.
+const RISE_AFTER_TIMEOUTS: u64 = 30;
+/// Maximum time for which a leader can miss that a member has stopped, without network delays.
+const MAX_UNNOTICED_US: u64 = 2 * SECOND;
+
+#[derive(Default)]
+pub(in crate::sim) struct Versions {
+    /// The version with which each node starts next.
+    pub(in crate::sim) installed: Vec<u32>,
+    /// The version with which each node was last started.
+    pub(in crate::sim) started: Vec<u32>,
+    /// The highest version that was ever installed.
+    pub(in crate::sim) newest: u32,
+    /// When each node id last ran each version.
+    ran_at: BTreeMap<(NodeId, u32), u64>,
+    /// The highest version in any log so far.
+    pub(in crate::sim) appended: u32,
+    /// The version of the cluster at each committed entry.
+    committed: Vec<u32>,
+}
+
+impl Versions {
+    pub(super) fn new(nodes: usize) -> Versions {
+        Versions { installed: vec![0; nodes], started: vec![0; nodes], ..Versions::default() }
+    }
+
+    /// Returns the version of the cluster.
+    pub(in crate::sim) fn agreed(&self) -> u32 {
+        self.committed.last().copied().unwrap_or(0)
+    }
+
+    fn at(&self, index: Index) -> u32 {
+        self.committed[..index.0 as usize].last().copied().unwrap_or(0)
+    }
+}
+
+impl SimWorld {
+    /// Checks the versions after a step of a node.
+    pub(super) fn check_versions(&mut self, node_index: usize) -> PropertyResult {
+        let versions = &mut self.env.versions;
+        for (entry, _) in self.history.committed_entries().iter().skip(versions.committed.len()) {
+            let old = versions.agreed();
+            let new = membership_in(&entry.payload).map_or(old, |members| members.versions.program);
+            ensure(&AGREED_VERSION, new >= old, || format!("version {new} follows {old}"))?;
+            versions.committed.push(new);
+        }
+        let Some(running) = &self.nodes[node_index].running else { return Ok(()) };
+        let (engine, protocol) = (&running.engine, running.engine.protocol());
+        let own = versions.started[node_index];
+        versions.ran_at.insert((protocol.me().node_id, own), self.now);
+        if let Some(entry) = engine.newest() {
+            let (actual, expected) = (entry.program_version(), versions.at(Index(entry.index)));
+            ensure(&ENTRY_VERSION, actual == expected, || {
+                format!("entry {} has version {actual} instead of {expected}", entry.index)
+            })?;
+        }
+        let (applied, known) =
+            (versions.at(engine.applied()), versions.at(protocol.commit_index()));
+        let (agreed, has_failed) = (versions.agreed(), is_too_old(protocol));
+        let is_correct = applied <= own && if has_failed { own < agreed } else { known <= own };
+        ensure(&OLD_PROGRAMS_STOP, is_correct, || {
+            format!(
+                "supports version {own}, has applied {applied}, and knows that {known} is \
+                 committed; the cluster has {agreed}; failed: {has_failed}"
+            )
+        })?;
+        let latest = protocol.members().map_or(0, |members| members.versions.program);
+        if latest <= versions.appended {
+            return Ok(());
+        }
+        versions.appended = latest;
+        self.check_rise(running, latest)
+    }
+
+    /// Checks a membership that this node has just appended. No log had its version before.
+    fn check_rise(&self, running: &RunningNode, version: u32) -> PropertyResult {
+        let protocol = running.engine.protocol();
+        let since = self.now.saturating_sub(self.network.longest_delay_us + MAX_UNNOTICED_US);
+        for member in protocol.members().iter().flat_map(|members| &members.members) {
+            let Some(node_id) = member.node_id else { continue };
+            let mut runs = self.versions.ran_at.range((node_id, version)..=(node_id, u32::MAX));
+            ensure(&AGREED_VERSION, runs.any(|(_, at)| *at >= since), || {
+                format!("appended version {version}, which {} does not run", member.name)
+            })?;
+        }
+        let is_bootstrap = self.versions.committed.first().is_none_or(|first| *first == version);
+        let uptime_us = running.clock.shows(self.now).0;
+        let wait_us = RISE_AFTER_TIMEOUTS * protocol.config.election_timeout_us.1;
+        ensure(&AGREED_VERSION, is_bootstrap || uptime_us >= wait_us, || {
+            format!("appended version {version} only {uptime_us} µs after its start")
+        })
+    }
+
+    /// Stops a node that has failed because its program is too old, as a real node does. The
+    /// operator does not always install the newest version before the next start.
+    pub(super) fn stop_if_too_old(&mut self, node_index: usize) -> StepResult {
+        let running = self.running(node_index).filter(|it| is_too_old(it.engine.protocol()));
+        let Some(reason) = running.and_then(|it| it.engine.failure()) else { return Ok(()) };
+        self.trace_node(node_index, || format!("failed: {reason}"));
+        if self.rng.permille(500) {
+            self.versions.installed[node_index] = self.versions.newest;
+        }
+        self.stop_with(node_index, &RequestError::Failed { reason })
+    }
+}
+
+fn is_too_old(protocol: &Protocol) -> bool {
+    matches!(protocol.failure(), Some(Failure::UnsupportedVersions { .. }))
+}
