@@ -43,10 +43,11 @@ pub(super) fn check_detectors(world: &mut SimWorld) -> StepResult {
     }
     let stopped = *world.rng.pick(&dispensable);
     world.stop(stopped)?;
-    let end = world.now + MAX_TIME_UNTIL_DOWN_US;
+    // A new leader may still have the old address of a member, until one of them repeats a lookup.
+    let limit_us = MAX_TIME_UNTIL_DOWN_US + world.name_service.max_recovery_us();
+    let end = world.now + limit_us;
     if !world.run_until_true(end, all_agree)? {
-        let what =
-            format!("not within {} ms:\n{}", MAX_TIME_UNTIL_DOWN_US / 1_000, describe(world));
+        let what = format!("not within {} ms:\n{}", limit_us / 1_000, describe(world));
         return world.verify(None, broken(&COMPLETE, what));
     }
     Ok(())

@@ -123,6 +123,10 @@ pub struct Faults {
     /// or all nodes with a new one. The latter happens at most twice, and extends the fault phase
     /// by about ten seconds. If you test your own state machine, the version is always 0.
     pub upgrades: u32,
+    /// Makes the name service of one or all nodes slow, failing or outdated, for up to eight
+    /// seconds. Unless this is 0, the config files contain host names. They then stay the same when
+    /// [addresses change](Faults::address_changes), and only the nodes that move are restarted.
+    pub name_service_faults: u32,
 }
 
 /// The kinds of faults that have a weight in [`Faults`].
@@ -153,6 +157,7 @@ pub(super) enum Fault {
     UnreadableSnapshots,
     SnapshotErrors,
     Upgrade,
+    NameService,
 }
 
 impl Faults {
@@ -194,6 +199,7 @@ impl Faults {
         unreadable_snapshots: 0,
         snapshot_errors: 0,
         upgrades: 0,
+        name_service_faults: 0,
     };
 
     /// Selects a random combination for this seed. Some seeds have a bad network, some have bad
@@ -241,6 +247,9 @@ impl Faults {
         faults.unreadable_snapshots = *rng.pick(&[0, 0, 0, 8]);
         faults.snapshot_errors = *rng.pick(&[0, 0, 0, 8]);
         faults.upgrades = *rng.pick(&[0, 0, 0, 6]);
+        // Host names matter most if addresses change.
+        let has_host_names = rng.permille(if faults.address_changes > 0 { 500 } else { 125 });
+        faults.name_service_faults = if has_host_names { 4 } else { 0 };
         faults
     }
 
@@ -251,7 +260,7 @@ impl Faults {
     }
 
     /// Returns the weight of each fault that can be injected.
-    pub(super) fn weights(&self) -> [(Fault, u32); 25] {
+    pub(super) fn weights(&self) -> [(Fault, u32); 26] {
         [
             (Fault::Partition, self.partitions),
             (Fault::Isolation, self.isolations),
@@ -278,6 +287,7 @@ impl Faults {
             (Fault::UnreadableSnapshots, self.unreadable_snapshots),
             (Fault::SnapshotErrors, self.snapshot_errors),
             (Fault::Upgrade, self.upgrades),
+            (Fault::NameService, self.name_service_faults),
         ]
     }
 }

@@ -187,6 +187,7 @@ impl Nemesis {
             Fault::UnreadableSnapshots => node_faults::make_snapshots_unreadable(world, node_index),
             Fault::SnapshotErrors => node_faults::fail_snapshots(world, node_index),
             Fault::Upgrade => self.change_version(world, node_index)?,
+            Fault::NameService => world.disturb_name_service(node_index),
         }
         Ok(())
     }
@@ -271,8 +272,10 @@ impl Nemesis {
         let may_crash = world.faults.crashes > 0;
         end_faults(world);
         world.stop_clients();
-        let limit_us =
-            MAX_RECOVERY_US + world.scenario.request_timeout_us + max_snapshot_pause_us(world);
+        let limit_us = MAX_RECOVERY_US
+            + world.scenario.request_timeout_us
+            + max_snapshot_pause_us(world)
+            + world.name_service.max_recovery_us();
         let quiet_at = world.now.max(world.network.queues_empty_at) + max_delay_us;
         if world.scenario.keeps_minority_down && world.injected_faults > 0 {
             minority_down::stop_minority(world, may_crash)?;
@@ -360,8 +363,8 @@ fn max_snapshot_pause_us(world: &SimWorld) -> u64 {
 /// Without the newest file, a node may be unable to find the nodes whose addresses have changed, or
 /// new members of which its peers know nothing.
 fn start_with_newest_config(world: &mut SimWorld) -> StepResult {
-    let has_moved =
-        world.sites.iter().enumerate().any(|(node_index, site)| node_index != *site as usize);
+    let has_moved = !world.name_service.is_used
+        && world.sites.iter().enumerate().any(|(node_index, site)| node_index != *site as usize);
     world.newest_config_has_spares =
         has_moved && members::will_have_grown(world) || members::is_growth_unknown(world);
     for node_index in 0..world.nodes.len() {
@@ -401,6 +404,7 @@ pub(super) fn end_faults(world: &mut SimWorld) {
     world.network.restore_all_links();
     world.network.remove_bottlenecks();
     world.stop_flapping();
+    world.name_service.end_faults();
     let now = world.now;
     for node in &mut world.nodes {
         node.clock_rate = TRUE_RATE;

@@ -1,8 +1,9 @@
 //! A simulated node. It runs the real engine, and replaces everything that surrounds the engine in
 //! a real node: the clock, the socket buffer, the disk and the thread of the state machine.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -11,6 +12,7 @@ use crate::checker::{Property, PropertyResult, ensure};
 use crate::client::Request;
 use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure, perform};
 use crate::ids::{NodeId, Time, WriteNumber};
+use crate::membership::address::NodeAddress;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::StoredPart;
 use crate::raft::{PersistedState, WriteBatch};
@@ -46,6 +48,7 @@ pub(super) enum NodeEvent {
     Request(u64, Request),
     Written(WriteNumber),
     Saved,
+    Resolved(NodeAddress, Vec<SocketAddr>),
     Done(Box<ApplyResult>),
     ChunkRead(Box<ChunkResult>),
     PartStored(SnapshotMeta, io::Result<StoredPart>),
@@ -97,6 +100,8 @@ pub(super) struct RunningNode {
     /// The snapshot that the node was receiving before its start, and how many bytes of it are
     /// stored. `None` after the next part was stored.
     pub(super) interrupted_snapshot: Option<(SnapshotMeta, u64)>,
+    /// The nodes whose host names are being resolved.
+    pub(super) lookups: BTreeSet<usize>,
     /// The disk completes no write before this time.
     pub(super) disk_blocked_until: u64,
     /// The state machine applies nothing before this time.
@@ -129,6 +134,7 @@ impl RunningNode {
             pending_snapshot: None,
             pending_parts: Vec::new(),
             interrupted_snapshot,
+            lookups: BTreeSet::new(),
             disk_blocked_until: now,
             apply_blocked_until: now,
             crashes_next: false,
@@ -168,6 +174,9 @@ impl RunningNode {
                 NodeEvent::Request(ticket, request) => self.engine.request(ticket, request, time),
                 NodeEvent::Written(number) => self.engine.protocol_mut().written(number, time),
                 NodeEvent::Saved => self.engine.saved(time),
+                NodeEvent::Resolved(name, found) => {
+                    self.engine.protocol_mut().resolved(&name, found)
+                }
                 NodeEvent::Done(done) => drop(self.engine.done(*done, time)),
                 NodeEvent::ChunkRead(result) => self.engine.chunk_read(*result, time),
                 NodeEvent::PartStored(id, result) => self.engine.part_stored(id, result),

@@ -6,6 +6,7 @@ mod bugs;
 mod cases;
 mod effects;
 mod export;
+mod host_names;
 mod limits;
 mod reports;
 mod seeds;

@@ -17,6 +17,7 @@
 mod disks;
 mod lifecycle;
 pub(super) mod members;
+mod name_service;
 mod requests;
 mod step;
 mod versions;
@@ -33,6 +34,7 @@ use crate::protocol::Protocol;
 use crate::transport::crypto::DatagramSealer;
 
 use self::members::{ClusterState, cluster_state};
+use self::name_service::NameService;
 use self::versions::Versions;
 use super::apply_checker::ApplyHistory;
 use super::clients::SimClients;
@@ -55,6 +57,7 @@ pub(super) type StepResult = Result<(), Box<Violation>>;
 pub(super) enum WorldEvent {
     DatagramArrived { from: usize, to: Site, bytes: Vec<u8> },
     WorkDone { node: usize, start: u64, work: NodeWork },
+    LookupDone { node: usize, start: u64, host: usize, sites: Vec<Site> },
     ClientRequest(usize),
     LinkFlap { from: usize, to: usize, open: bool, repeats: u64 },
 }
@@ -100,6 +103,7 @@ pub(super) struct Simulator {
     pub(super) network: SimNetwork,
     pub(super) clients: SimClients,
     pub(super) versions: Versions,
+    pub(super) name_service: NameService,
     pub(super) trace: Trace,
     pub(super) steps: u64,
     /// See `Report`.
@@ -154,6 +158,9 @@ impl Environment for Simulator {
                 return world.on_work_done(node, work);
             }
             WorldEvent::WorkDone { .. } => {}
+            WorldEvent::LookupDone { node, start, host, sites } => {
+                world.on_lookup_done(node, start, host, &sites)
+            }
             WorldEvent::ClientRequest(client) => world.send_client_requests(client),
             WorldEvent::LinkFlap { from, to, open, repeats } => {
                 world.flap_link(from, to, open, repeats)
@@ -203,6 +210,7 @@ impl SimWorld {
             network: SimNetwork::new(rng.branch()),
             clients: SimClients::new(scenario.load.clone(), rng.branch()),
             versions: Versions::new(nodes.len()),
+            name_service: NameService::new(&faults),
             trace,
             steps: 0,
             resumed_snapshots: 0,
@@ -296,7 +304,7 @@ impl SimWorld {
     /// Returns whether the config file or the program of this node is older than the newest one.
     pub(super) fn has_outdated_config(&self, node_index: usize) -> bool {
         let node = &self.nodes[node_index];
-        node.config_sites != self.sites
+        node.config_sites != self.sites && !self.name_service.is_used
             || self.versions.started[node_index] != self.versions.installed[node_index]
             || self.newest_config_has_spares && !node.config_has_spares
     }

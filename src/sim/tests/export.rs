@@ -168,7 +168,8 @@ fn world(seed: u64, faults: Faults) -> SimWorld {
         ..simulation.scenario
     };
     let faults = Faults { memory_losses: 0, disk_rollbacks: 0, address_changes: 0, ..faults };
-    SimWorld::new(scenario, Faults { upgrades: 0, ..faults }, Trace::new(None))
+    let faults = Faults { upgrades: 0, name_service_faults: 0, ..faults };
+    SimWorld::new(scenario, faults, Trace::new(None))
 }
 
 /// Crashes a node, and returns the state on its disk.

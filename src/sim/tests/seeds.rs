@@ -51,7 +51,7 @@ pub(super) fn run_on_all_cores(
 /// Repeats a run that once gave a false alarm. Disables the faults and requests that were added
 /// later, because they would change the run.
 fn repeat(mut simulation: Simulation) -> Report {
-    simulation.faults.upgrades = 0;
+    (simulation.faults.upgrades, simulation.faults.name_service_faults) = (0, 0);
     (simulation.faults.slow_links, simulation.faults.short_timeout_permille) = (0, 0);
     (simulation.faults.unreadable_snapshots, simulation.faults.snapshot_errors) = (0, 0);
     simulation.scenario.has_local_queries = false;

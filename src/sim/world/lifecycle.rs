@@ -97,10 +97,9 @@ impl SimWorld {
         // When a cluster has grown, each node receives the new config file at its next start.
         let node = &self.nodes[node_index];
         let others = self.scenario.peers_in_config(node_index, node.config_has_spares);
-        let others = others
-            .map(|other| self.scenario.peer_config(other, node.config_sites[other]))
-            .collect();
-        let own = self.scenario.peer_config(node_index, self.sites[node_index]);
+        let others =
+            others.map(|other| self.peer_config(other, node.config_sites[other])).collect();
+        let own = self.peer_config(node_index, self.sites[node_index]);
         let mut defaults = EngineConfig::in_memory(own, others);
         defaults.protocol.versions.program = self.versions.started[node_index];
         let unapplied = BacklogLimit {

@@ -224,7 +224,7 @@ pub(in crate::sim) fn request_addition(world: &mut SimWorld) {
         true => world.rng.between(0, world.nodes.len() as u64 - 1) as usize,
         false => *world.rng.pick(&not_members),
     };
-    let peer = world.scenario.peer_config(node_index, world.sites[node_index]);
+    let peer = world.peer_config(node_index, world.sites[node_index]);
     let request = match world.rng.permille(250) {
         true => Request::add_learner(peer.name, peer.address),
         false => Request::add_member(peer.name, peer.address),

@@ -105,6 +105,7 @@ impl SimWorld {
                 self.schedule(arrival.at, event);
             }
         }
+        output.lookups.drain(..).for_each(|name| self.start_lookup(node_index, &name));
         let writes = completed.saturating_sub(sent);
         for record in output.writes.drain(..).take(writes) {
             let due = self.now + self.rng.micros(self.faults.max_write);
