@@ -354,8 +354,9 @@ impl Nemesis {
 /// the first error, and doubles up to 256 s.
 fn max_snapshot_pause_us(world: &SimWorld) -> u64 {
     // A node may not have noticed yet that its snapshot is unreadable.
-    let may_fail = |node_index| world.running(node_index).is_some_and(|running| running.may_fail);
-    let errors = world.snapshot_errors + u32::from((0..world.nodes.len()).any(may_fail));
+    let has_faults =
+        |node_index| world.running(node_index).is_some_and(|running| running.has_snapshot_faults);
+    let errors = world.snapshot_errors + u32::from((0..world.nodes.len()).any(has_faults));
     if errors == 0 { 0 } else { SECOND << errors.min(8) }
 }
 

@@ -109,7 +109,7 @@ pub(super) struct RunningNode {
     /// Whether the node crashes during its next step.
     pub(super) crashes_next: bool,
     /// Whether a fault was injected that can prevent the node from restoring a snapshot.
-    pub(super) may_fail: bool,
+    pub(super) has_snapshot_faults: bool,
 }
 
 impl RunningNode {
@@ -138,7 +138,7 @@ impl RunningNode {
             disk_blocked_until: now,
             apply_blocked_until: now,
             crashes_next: false,
-            may_fail: false,
+            has_snapshot_faults: false,
         }
     }
 

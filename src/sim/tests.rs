@@ -6,11 +6,9 @@ mod bugs;
 mod cases;
 mod effects;
 mod export;
-mod host_names;
 mod limits;
 mod reports;
 mod seeds;
 mod settings;
-mod upgrades;
 
 pub(super) use self::bugs::{SimBug, change_messages};

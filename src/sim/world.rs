@@ -20,7 +20,7 @@ pub(super) mod members;
 mod name_service;
 mod requests;
 mod step;
-mod versions;
+pub(super) mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

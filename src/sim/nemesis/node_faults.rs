@@ -78,7 +78,10 @@ pub(super) fn fill_disk(world: &mut SimWorld, node_index: usize) {
 pub(super) fn make_snapshots_unreadable(world: &mut SimWorld, node_index: usize) {
     world.trace_node(node_index, || "its snapshots are unreadable".to_string());
     world.disk(node_index).make_snapshots_unreadable();
-    world.nodes[node_index].running.iter_mut().for_each(|running| running.may_fail = true);
+    world.nodes[node_index]
+        .running
+        .iter_mut()
+        .for_each(|running| running.has_snapshot_faults = true);
 }
 
 /// Lets the next calls fail that save or restore the state of the state machine.
@@ -87,6 +90,6 @@ pub(super) fn fail_snapshots(world: &mut SimWorld, node_index: usize) {
     world.trace_node(node_index, || format!("its next {count} snapshots fail"));
     if let Some(running) = &mut world.nodes[node_index].running {
         running.apply_thread.iter().for_each(|thread| thread.errors.set(count));
-        running.may_fail = true;
+        running.has_snapshot_faults = true;
     }
 }

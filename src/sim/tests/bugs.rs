@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::super::world::SimWorld;
 use crate::encoding::command_buf::CommandBuf;
-use crate::engine::EngineOutput;
+use crate::engine::{EngineConfig, EngineOutput};
 use crate::entry::Entry;
 use crate::error::BoxError;
 use crate::ids::Index;
@@ -34,6 +34,8 @@ pub(in super::super) enum SimBug {
     Output(OutputChange),
     /// Changes a message that arrives, or drops it by returning `None`.
     IncomingMessage(fn(Message) -> Option<Message>),
+    /// Changes the config of a node before each start. See `Simulator::adjust_config`.
+    Config(fn(EngineConfig, u64, u64) -> EngineConfig),
     /// Disks report writes as completed before they start.
     WritesTooEarly,
     /// Disks report writes as durable without a sync.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::super::world::versions;
 use super::super::*;
 use super::bugs::{
     BuggyStateMachine, MemberCounter, SimBug, change_sent_messages, no_deduplication, output_bug,
@@ -20,6 +21,7 @@ use crate::ids::{Index, Term, Time};
 use crate::liveness::detector::FailureDetector;
 use crate::protocol::message::Message;
 use crate::raft::message::{AppendOutcome, PreVote, RaftMessage, RequestVote};
+use crate::raft::types::{InternalEntry, Payload};
 
 /// A bug, the scenario in which it has an effect, and the property that must detect it.
 struct Case {
@@ -41,7 +43,10 @@ impl Case {
             let simulation = Simulation::new(seed).voters(3).fault_phase(fault_phase).clients(4);
             let found = (self.setup)(simulation).run_with(|world| {
                 world.history.thorough_every = 4;
-                world.bug = Some((self.bug)());
+                match (self.bug)() {
+                    SimBug::Config(adjust) => world.adjust_config = adjust,
+                    bug => world.bug = Some(bug),
+                }
             });
             let property = match found {
                 Err(violation) if violation.property == self.property.name => {
@@ -60,10 +65,11 @@ impl Case {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn each_property_detects_its_bug() {
-    let cases: Vec<Case> = [raft_cases(), message_cases(), answer_cases(), state_machine_cases()]
-        .into_iter()
-        .flatten()
-        .collect();
+    let cases: Vec<Case> =
+        [raft_cases(), message_cases(), answer_cases(), state_machine_cases(), version_cases()]
+            .into_iter()
+            .flatten()
+            .collect();
     let covered: BTreeSet<&str> = cases.iter().map(|case| case.property.name).collect();
     let sim_properties = [
         &clients::ACKNOWLEDGED_KEPT,
@@ -83,6 +89,9 @@ fn each_property_detects_its_bug() {
         &apply_checker::SNAPSHOTS_ARE_RESTORED,
         &apply_checker::SNAPSHOTS_SUCCEED,
         &disk::RECOVERED,
+        &versions::AGREED_VERSION,
+        &versions::ENTRY_VERSION,
+        &versions::OLD_PROGRAMS_STOP,
         &NO_PANIC,
     ];
     // The index of a read is not visible here. The tests of the protocol cover this property.
@@ -380,5 +389,37 @@ fn state_machine_cases() -> Vec<Case> {
         case(&apply_checker::SNAPSHOTS_SUCCEED, cannot_be_saved, no_bug),
         case(&NO_PANIC, panics, no_bug),
         case(&apply_checker::APPLIED_ONCE, with_cells_and_elections, no_deduplication),
+    ]
+}
+
+fn version_cases() -> Vec<Case> {
+    fn with_upgrades(simulation: Simulation) -> Simulation {
+        simulation.faults(Faults { upgrades: 1, ..Faults::NONE }).load(Load::Cells)
+    }
+    vec![
+        // Nodes claim to support the next version.
+        case(&versions::AGREED_VERSION, with_upgrades, || {
+            SimBug::Config(|mut config, _, _| {
+                config.protocol.versions.program += 1;
+                config
+            })
+        }),
+        // After a rollback to version 0, a node continues as if it had version 1.
+        case(&versions::OLD_PROGRAMS_STOP, with_upgrades, || {
+            SimBug::Config(|mut config, _, _| {
+                config.protocol.versions.program = config.protocol.versions.program.max(1);
+                config
+            })
+        }),
+        // The state machine does not learn the version.
+        case(&versions::ENTRY_VERSION, with_upgrades, || {
+            output_bug(|output| {
+                for (_, entry) in output.job.iter_mut().flat_map(|job| &mut job.entries) {
+                    if matches!(entry.payload, Payload::Internal(InternalEntry::Members(_))) {
+                        entry.payload = Payload::Internal(InternalEntry::Empty);
+                    }
+                }
+            })
+        }),
     ]
 }

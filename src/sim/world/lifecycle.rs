@@ -17,8 +17,7 @@ use super::super::disk::SimDisk;
 use super::super::node::{RunningNode, SimApplyThread};
 use super::super::report::Violation;
 use super::super::scenario::SimMachineFactory;
-use super::members;
-use super::{SimWorld, StepResult};
+use super::{SimWorld, StepResult, members, versions};
 
 impl SimWorld {
     /// Starts a node with the state on its disk or in its memory. Returns false if it cannot start.
@@ -148,7 +147,7 @@ impl SimWorld {
     }
 
     /// Like `stop`, but answers the pending requests with `reason`.
-    pub(super) fn stop_with(&mut self, node_index: usize, reason: &RequestError) -> StepResult {
+    fn stop_with(&mut self, node_index: usize, reason: &RequestError) -> StepResult {
         let Some(running) = self.nodes[node_index].running.take() else { return Ok(()) };
         self.env.trace.mark([self.now, 2, node_index as u64, 0]);
         self.trace_node(node_index, || "stopped".to_string());
@@ -156,6 +155,27 @@ impl SimWorld {
         let saved = self.stop_engine(node_index, running, reason)?;
         if !self.scenario.disks {
             self.nodes[node_index].memory = Some(saved);
+        }
+        Ok(())
+    }
+
+    /// Stops a node that has failed because of an injected fault, as a real node does. After any
+    /// other failure, the node stays as it is, so that the run ends with a violation.
+    pub(super) fn stop_if_failed(&mut self, node_index: usize) -> StepResult {
+        let Some(running) = self.running(node_index) else { return Ok(()) };
+        let is_too_old = versions::is_too_old(running.engine.protocol());
+        let cannot_restore = running.has_snapshot_faults && running.engine.fatal_error().is_some();
+        let Some(reason) = running.engine.failure().filter(|_| is_too_old || cannot_restore) else {
+            return Ok(());
+        };
+        self.trace_node(node_index, || format!("failed: {reason}"));
+        self.stop_with(node_index, &RequestError::Failed { reason })?;
+        if !is_too_old {
+            // This can happen after the faults have ended, when the nemesis starts no more nodes.
+            self.start(node_index)?;
+        } else if self.rng.permille(500) {
+            // The operator does not always install the newest version before the next start.
+            self.versions.installed[node_index] = self.versions.newest;
         }
         Ok(())
     }

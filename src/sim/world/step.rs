@@ -38,13 +38,6 @@ impl SimWorld {
         self.output = output;
         result?;
         if let Some(running) = self.running(node_index) {
-            if let Some(reason) = running.engine.fatal_error().filter(|_| running.may_fail) {
-                let reason = reason.to_string();
-                self.trace_node(node_index, || format!("failed: {reason}"));
-                self.stop(node_index)?;
-                // If the disk is full, the nemesis starts the node later.
-                return self.start(node_index).map(drop);
-            }
             let result = conditions::check_pending(running, self.clients.conditions(node_index));
             self.verify(Some(node_index), result)?;
         }
@@ -55,7 +48,7 @@ impl SimWorld {
             return self.replace_log(node_index);
         }
         self.restore_old_disk(node_index);
-        self.stop_if_too_old(node_index)
+        self.stop_if_failed(node_index)
     }
 
     pub(super) fn check(&mut self, node_index: usize) -> StepResult {

@@ -3,29 +3,28 @@
 use std::collections::BTreeMap;
 
 use crate::checker::{Property, PropertyResult, ensure};
-use crate::error::RequestError;
 use crate::ids::{Index, NodeId};
 use crate::protocol::{Failure, Protocol};
 
 use super::super::harness::SECOND;
 use super::super::node::RunningNode;
+use super::SimWorld;
 use super::members::membership_in;
-use super::{SimWorld, StepResult};
 
 /// The version of the cluster never decreases, and rises only after all members have supported it.
-const AGREED_VERSION: Property = Property {
+pub(in crate::sim) const AGREED_VERSION: Property = Property {
     name: "Members Agree On The Version",
     source: "Config::program_version: the cluster agrees on the lowest version among all members",
 };
 
 /// Each entry has the version of the last membership before it.
-const ENTRY_VERSION: Property = Property {
+pub(in crate::sim) const ENTRY_VERSION: Property = Property {
     name: "Entries Keep Their Version",
     source: "Entry::program_version is the same on all nodes, and also after a restart",
 };
 
 /// A node with an old program applies no newer entry, and fails. No other node fails.
-const OLD_PROGRAMS_STOP: Property = Property {
+pub(in crate::sim) const OLD_PROGRAMS_STOP: Property = Property {
     name: "Old Programs Stop",
     source: "Config::program_version: a node with a lower version stops with an error",
 };
@@ -122,20 +121,9 @@ impl SimWorld {
             format!("appended version {version} only {uptime_us} µs after its start")
         })
     }
-
-    /// Stops a node that has failed because its program is too old, as a real node does. The
-    /// operator does not always install the newest version before the next start.
-    pub(super) fn stop_if_too_old(&mut self, node_index: usize) -> StepResult {
-        let running = self.running(node_index).filter(|it| is_too_old(it.engine.protocol()));
-        let Some(reason) = running.and_then(|it| it.engine.failure()) else { return Ok(()) };
-        self.trace_node(node_index, || format!("failed: {reason}"));
-        if self.rng.permille(500) {
-            self.versions.installed[node_index] = self.versions.newest;
-        }
-        self.stop_with(node_index, &RequestError::Failed { reason })
-    }
 }
 
-fn is_too_old(protocol: &Protocol) -> bool {
+/// Returns whether the node has failed because it does not support the version of the cluster.
+pub(super) fn is_too_old(protocol: &Protocol) -> bool {
     matches!(protocol.failure(), Some(Failure::UnsupportedVersions { .. }))
 }
