@@ -508,7 +508,8 @@ impl Protocol {
         self.drive_membership(now);
         self.process_events(now);
         self.challenge_peers(now);
-        self.outbox.ready.lookups.extend(self.peers.lookups_due(now));
+        let lookups = self.peers.lookups_due(self.challenge_policy(), now);
+        self.outbox.ready.lookups.extend(lookups);
         if is_uninitialized {
             self.report_bootstrap_wait(now);
         } else {

@@ -35,7 +35,8 @@ const HELLO_GAP_US: u64 = 10_000;
 /// an inquiry about an unknown node.
 const MAX_CLAIM_HELLOS: u32 = 12;
 
-/// The properties of this node that determine which peers it challenges.
+/// The properties of this node that determine which peers it challenges, and how often it
+/// resolves their names.
 #[derive(Clone, Copy, Debug)]
 pub struct ChallengePolicy {
     pub uninitialized: bool,
@@ -110,7 +111,7 @@ impl PeerTable {
     pub fn deadline(&self, asker: ChallengePolicy) -> Option<Time> {
         let due_at = |(peer, turn): (&Peer, Turn)| peer.due_at(asker, turn, self.moved_after_us);
         let challenges = self.peers.iter().zip(self.turns()).filter_map(due_at);
-        challenges.min().into_iter().chain([self.lookup_deadline()]).min()
+        challenges.min().into_iter().chain([self.lookup_deadline(asker)]).min()
     }
 
     /// Returns the turn of each peer. The name after the own one comes first, so that not all

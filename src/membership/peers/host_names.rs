@@ -12,12 +12,16 @@ use ::core::net::SocketAddr;
 use crate::ids::Time;
 
 use super::super::address::NodeAddress;
+use super::challenges::ChallengePolicy;
 use super::{Peer, PeerTable};
 
 /// Minimum time between two lookups of a name, in microseconds. It doubles with each attempt, up to
 /// the maximum.
 const MIN_LOOKUP_INTERVAL_US: u64 = 1_000_000;
 const MAX_LOOKUP_INTERVAL_US: u64 = 32_000_000;
+/// Maximum time between two lookups of the name of a voter while this node has no leader, in
+/// microseconds. It limits how long a cluster stays down after an outage of the name service.
+const LEADERLESS_LOOKUP_INTERVAL_US: u64 = 4_000_000;
 /// Number of unanswered challenges after which a peer may have moved. A single one may be lost.
 const MOVED_AFTER_CHALLENGES: u32 = 2;
 /// Maximum number of IP addresses of a name that are used.
@@ -57,28 +61,25 @@ impl HostNames {
         is_host && self.0.get(address).is_none_or(|name| !name.was_looked_up)
     }
 
-    /// Returns when to resolve this name for a peer that does not answer. `is_claimed` is true if
-    /// another instance uses the name of the peer, so that it has probably been restarted.
-    fn lookup_at(&self, host_name: &NodeAddress, is_claimed: bool) -> Time {
-        match self.0.get(host_name) {
-            None => Time(0),
-            Some(name) if is_claimed => name.looked_up_at.plus(MIN_LOOKUP_INTERVAL_US),
-            Some(name) => name.lookup_at,
-        }
+    /// Returns when to resolve this name for a peer that does not answer. This is at most
+    /// `max_interval_us` after the last lookup.
+    fn lookup_at(&self, host_name: &NodeAddress, max_interval_us: u64) -> Time {
+        let due_at = |name: &HostName| name.lookup_at.min(name.looked_up_at.plus(max_interval_us));
+        self.0.get(host_name).map_or(Time(0), due_at)
     }
 }
 
 impl PeerTable {
     /// Returns the host names to resolve now. Voters come first, because lookups can take long, and
     /// only a few run at the same time.
-    pub fn lookups_due(&mut self, now: Time) -> Vec<NodeAddress> {
-        if now < self.lookup_deadline() {
+    pub fn lookups_due(&mut self, asker: ChallengePolicy, now: Time) -> Vec<NodeAddress> {
+        if now < self.lookup_deadline(asker) {
             return Vec::new();
         }
         let mut peers: Vec<&Peer> = self.peers.iter().collect();
         peers.sort_by_key(|peer| !peer.becomes_voter);
         let mut due: Vec<NodeAddress> = Vec::new();
-        for (name, at) in peers.into_iter().flat_map(|peer| peer.lookups(&self.host_names)) {
+        for (name, at) in peers.into_iter().flat_map(|peer| peer.lookups(&self.host_names, asker)) {
             if at <= now && !due.contains(name) {
                 due.push(name.clone());
             }
@@ -93,8 +94,8 @@ impl PeerTable {
     }
 
     /// Returns when the next name has to be resolved.
-    pub(super) fn lookup_deadline(&self) -> Time {
-        let lookups = self.peers.iter().flat_map(|peer| peer.lookups(&self.host_names));
+    pub(super) fn lookup_deadline(&self, asker: ChallengePolicy) -> Time {
+        let lookups = self.peers.iter().flat_map(|peer| peer.lookups(&self.host_names, asker));
         lookups.map(|(_, at)| at).min().unwrap_or(Time(u64::MAX))
     }
 
@@ -149,6 +150,7 @@ impl Peer {
     fn lookups<'a>(
         &'a self,
         names: &'a HostNames,
+        asker: ChallengePolicy,
     ) -> impl Iterator<Item = (&'a NodeAddress, Time)> {
         // Challenges can end without an answer, for example after a partition. So each lookup
         // requires a new challenge.
@@ -160,7 +162,18 @@ impl Peer {
         let is_expected = !self.is_removed || self.is_claimed();
         let host_names = (self.has_host_name && is_expected).then(|| self.host_names());
         let due = host_names.into_iter().flatten().filter(needs_lookup);
-        due.map(|name| (name, names.lookup_at(name, self.is_claimed())))
+        due.map(move |name| (name, names.lookup_at(name, self.max_lookup_interval_us(asker))))
+    }
+
+    fn max_lookup_interval_us(&self, asker: ChallengePolicy) -> u64 {
+        if self.is_claimed() {
+            // Another instance uses the name of this peer, so it has probably been restarted.
+            MIN_LOOKUP_INTERVAL_US
+        } else if self.becomes_voter && asker.lacks_leader {
+            LEADERLESS_LOOKUP_INTERVAL_US
+        } else {
+            MAX_LOOKUP_INTERVAL_US
+        }
     }
 }
 
@@ -178,8 +191,16 @@ mod tests {
         };
         let others = vec![peer("a", false), peer("b", false), peer("z", true)];
         let mut peers = PeerTable::new("own", others, 1_000_000, 1_000, Time(0));
+        let asker = ChallengePolicy {
+            uninitialized: true,
+            lacks_leader: true,
+            outside: true,
+            votes: true,
+            leads_with_host_name: false,
+            leaderless_since: Time(0),
+        };
         let names: Vec<String> =
-            peers.lookups_due(Time(0)).iter().map(ToString::to_string).collect();
+            peers.lookups_due(asker, Time(0)).iter().map(ToString::to_string).collect();
         assert_eq!(names, ["z.example:5565", "a.example:5565", "b.example:5565"]);
     }
 }

@@ -380,12 +380,38 @@ fn a_request_to_add_a_node_ends_although_no_name_server_answers() {
     assert_eq!(world.outcome(0), ConfChangeOutcome::Refused(ConfChangeError::Unreachable));
 }
 
-/// The interval doubles from 1 to 32 seconds.
 #[test]
 fn the_name_of_a_silent_node_is_resolved_less_and_less_often() {
-    let mut world = world(Plan::voters(2));
-    publish(&mut world, &[0, 1]);
+    let mut world = settled(Plan::voters(3));
+    let leader = world.leader().expect("a leader");
+    world.run_for(5_000 * MS);
+    world.crash((leader + 1) % 3);
+    world.lookups.fill(0);
+    world.run_for(100_000 * MS);
+    assert_eq!(world.lookups[leader], 8, "after 0, 1, 3, 7, 15, 31, 63 and 95 s");
+}
+
+#[test]
+fn a_node_without_a_leader_resolves_the_names_of_voters_more_often() {
+    let mut world = world(Plan::voters(2).learners(1));
+    publish(&mut world, &[0, 1, 2]);
     world.start(0);
     world.run_for(100_000 * MS);
-    assert_eq!(world.lookups[0], 8, "after 0, 1, 3, 7, 15, 31, 63 and 95 s");
+    let (voter, learner) = (2 + 25, 8);
+    assert_eq!(world.lookups[0], voter + learner, "the voter after 0, 1, 3, 7, 11, ... 99 s");
+}
+
+/// A cache can return the old addresses for half a minute. The nodes used to wait for another half.
+#[test]
+fn a_cluster_that_has_moved_recovers_soon_after_the_name_service() {
+    let mut world = settled(Plan::voters(3));
+    for node_index in 0..3 {
+        world.crash(node_index);
+        world.nodes[node_index].port += 100;
+    }
+    world.start_nodes(0..3);
+    world.run_for(35_000 * MS);
+    assert!(world.leader().is_none());
+    publish(&mut world, &[0, 1, 2]);
+    world.run_until(6_000 * MS, "a leader", World::is_settled);
 }
