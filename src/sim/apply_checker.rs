@@ -339,6 +339,8 @@ pub(super) struct MachineStorage {
 pub(super) struct MachineErrors(Arc<AtomicU32>);
 
 impl MachineErrors {
+    pub(super) const TEXT: &str = "simulated error of the state machine";
+
     pub(super) fn set(&self, count: u32) {
         self.0.store(count, Ordering::Relaxed);
     }
@@ -351,7 +353,7 @@ impl MachineErrors {
     fn take(&self) -> Result<(), BoxError> {
         let Some(rest) = self.count().checked_sub(1) else { return Ok(()) };
         self.set(rest);
-        Err("simulated error".into())
+        Err(MachineErrors::TEXT.into())
     }
 }
 

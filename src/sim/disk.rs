@@ -262,7 +262,16 @@ impl SimDisk {
 
     /// Makes the saved snapshots unreadable until the next start.
     pub(super) fn make_snapshots_unreadable(&mut self) {
-        self.files.make_unreadable(|name| name.ends_with(".new"));
+        self.files.make_unreadable(|name| !name.starts_with("snapshot-") || name.ends_with(".new"));
+    }
+
+    pub(super) fn has_unreadable_files(&self) -> bool {
+        self.files.has_unreadable_files()
+    }
+
+    /// Returns whether the node has tried to read an unreadable file since its start.
+    pub(super) fn has_failed_reads(&self) -> bool {
+        self.files.has_failed_reads()
     }
 
     /// Leaves almost no space on the disk, or removes the limit.

@@ -115,13 +115,13 @@ pub struct Faults {
     /// end. The node replaces a snapshot that it cannot send. If it cannot restore one, it fails and
     /// is restarted.
     pub unreadable_snapshots: u32,
-    /// Lets up to three calls fail that save or restore the state of a state machine. Your state
-    /// machine does not see these errors. A node that cannot restore its state fails and is
-    /// restarted.
+    /// Makes a state machine fail up to three times when it saves or restores its state. Your own
+    /// code does not see these errors. A node that cannot restore its state fails and is restarted.
     pub snapshot_errors: u32,
     /// Restarts a node with a newer or an older [program version](crate::Config::program_version),
-    /// or all nodes with a new one. The latter happens at most twice, and extends the fault phase
-    /// by about ten seconds. If you test your own state machine, the version is always 0.
+    /// or all nodes with a new one. The latter happens at most twice. It restores all links, and
+    /// extends the fault phase by about ten seconds. If you test your own state machine, the version
+    /// is always 0.
     pub upgrades: u32,
     /// Makes the name service of one or all nodes slow, failing or outdated, for up to eight
     /// seconds. Unless this is 0, the config files contain host names. They then stay the same when

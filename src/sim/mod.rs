@@ -38,7 +38,8 @@
 //! - Each command is applied exactly once, with the same result on every node.
 //! - Acknowledged commands are committed.
 //! - Queues are bounded.
-//! - All nodes agree on the program version of each entry, and a node with an older one stops.
+//! - A wait for a condition ends when the condition is met.
+//! - All nodes agree on the program version of each entry. A node stops if its program is too old.
 //! - Every snapshot of your state machine succeeds.
 //!
 //! At the end, [`linearizability`] checks the answers that the clients received, unless you test
@@ -91,7 +92,7 @@
 //!   use the real ones.
 //! - A run only tests the events that occur in it, so run many seeds.
 //! - The state is compared only through the results of commands and [queries](Simulation::queries).
-//! - Your own state machine receives no local queries.
+//! - Your own state machine receives no local queries and no conditions.
 //! - Commands are sent as JSON. Commands with their own [`Codec`](crate::Codec) are not supported.
 //! - The system clock is not simulated, and changes little during a run. A run can therefore pass
 //!   although your state machine reads this clock with a resolution of a second or more.
@@ -404,7 +405,7 @@ impl Simulation {
         self
     }
 
-    /// Sets the duration of the fault phase, in virtual time.
+    /// Sets the duration of the fault phase, in virtual time. [`Faults::upgrades`] can extend it.
     ///
     /// # Panics
     ///

@@ -353,11 +353,12 @@ impl Nemesis {
 /// Returns for how long a node may wait before its next snapshot. The pause is two seconds after
 /// the first error, and doubles up to 256 s.
 fn max_snapshot_pause_us(world: &SimWorld) -> u64 {
-    // A node may not have noticed yet that its snapshot is unreadable.
-    let has_faults =
-        |node_index| world.running(node_index).is_some_and(|running| running.has_snapshot_faults);
-    let errors = world.snapshot_errors + u32::from((0..world.nodes.len()).any(has_faults));
-    if errors == 0 { 0 } else { SECOND << errors.min(8) }
+    let errors = world.nodes.iter().filter_map(|node| {
+        // The node may not have noticed yet that its snapshot is unreadable.
+        let is_unreadable = world.disks[&node.node_id].has_unreadable_files();
+        Some(node.running.as_ref()?.snapshot_errors + u32::from(is_unreadable))
+    });
+    errors.max().filter(|errors| *errors > 0).map_or(0, |errors| SECOND << errors.min(8))
 }
 
 /// Starts all nodes that need not stay down, and restarts those with an outdated config file.
@@ -373,7 +374,7 @@ fn start_with_newest_config(world: &mut SimWorld) -> StepResult {
         world.versions.installed[node_index] = world.versions.newest;
         let is_stopping =
             world.running(node_index).is_some_and(|running| running.engine.is_resigning());
-        if is_stopping || world.has_outdated_config(node_index) {
+        if is_stopping || world.is_outdated(node_index) {
             world.stop(node_index)?;
         }
         if world.running(node_index).is_none() && !world.down.contains(&node_index) {

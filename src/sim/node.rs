@@ -108,8 +108,8 @@ pub(super) struct RunningNode {
     pub(super) apply_blocked_until: u64,
     /// Whether the node crashes during its next step.
     pub(super) crashes_next: bool,
-    /// Whether a fault was injected that can prevent the node from restoring a snapshot.
-    pub(super) has_snapshot_faults: bool,
+    /// Number of snapshots that could not be created or sent because of injected faults.
+    pub(super) snapshot_errors: u32,
 }
 
 impl RunningNode {
@@ -138,7 +138,7 @@ impl RunningNode {
             disk_blocked_until: now,
             apply_blocked_until: now,
             crashes_next: false,
-            has_snapshot_faults: false,
+            snapshot_errors: 0,
         }
     }
 

@@ -112,8 +112,6 @@ pub(super) struct Simulator {
     pub(super) fetched_chunks: u64,
     /// See `Report`.
     pub(super) torn_snapshots: u64,
-    /// Number of injected errors that nodes have met while they saved or read snapshots.
-    pub(super) snapshot_errors: u32,
     /// Number of injected faults, without those of individual datagrams.
     pub(super) injected_faults: u64,
     /// The lowest rate that any clock has had, in millionths.
@@ -216,7 +214,6 @@ impl SimWorld {
             resumed_snapshots: 0,
             fetched_chunks: 0,
             torn_snapshots: 0,
-            snapshot_errors: 0,
             injected_faults: 0,
             apply_history: make.as_ref().map(|_| Arc::default()),
             make,
@@ -302,7 +299,7 @@ impl SimWorld {
     }
 
     /// Returns whether the config file or the program of this node is older than the newest one.
-    pub(super) fn has_outdated_config(&self, node_index: usize) -> bool {
+    pub(super) fn is_outdated(&self, node_index: usize) -> bool {
         let node = &self.nodes[node_index];
         node.config_sites != self.sites && !self.name_service.is_used
             || self.versions.started[node_index] != self.versions.installed[node_index]
@@ -360,7 +357,7 @@ impl SimWorld {
         let Some(thread) = &mut running.apply_thread else { return };
         let errors = thread.errors.count();
         let Some(mut result) = thread.run_job(now) else { return };
-        self.env.snapshot_errors += errors - thread.errors.count();
+        running.snapshot_errors += errors - thread.errors.count();
         let applied = result.state.index;
         let disk = &self.env.disks[&node_id];
         let pending = result.snapshot.take_if(|snapshot| disk.is_open() && snapshot.is_ok());

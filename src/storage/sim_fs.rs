@@ -62,6 +62,8 @@ struct DiskState {
     read_fault: Option<(Range<u64>, io::ErrorKind)>,
     /// The files whose content cannot be read until the next restart or crash.
     unreadable: Vec<u64>,
+    /// Whether one of these files was read.
+    has_failed_reads: bool,
     size_limit: Option<u64>,
 }
 
@@ -335,18 +337,14 @@ impl SimFiles {
         }
         disk.durable_names = names.clone();
         disk.names = names;
-        disk.generation += 1;
-        disk.unreadable.clear();
-        disk.reset_faults();
+        disk.end_process();
     }
 
     /// Simulates the end of the process. The system continues to run, so nothing is lost. Resets
     /// all simulated errors and the size limit.
     pub(crate) fn restart(&self) {
         let mut disk = self.disk();
-        disk.generation += 1;
-        disk.unreadable.clear();
-        disk.reset_faults();
+        disk.end_process();
     }
 
     /// Returns the number of operations so far, including failed ones. Reads are not counted.
@@ -373,6 +371,15 @@ impl SimFiles {
         let mut files = disk.files.keys().copied().collect::<Vec<_>>();
         files.retain(|file| !disk.names.iter().any(|(name, it)| it == file && is_spared(name)));
         disk.unreadable = files;
+    }
+
+    pub(crate) fn has_unreadable_files(&self) -> bool {
+        !self.disk().unreadable.is_empty()
+    }
+
+    /// Returns whether an unreadable file was read since the last restart or crash.
+    pub(crate) fn has_failed_reads(&self) -> bool {
+        self.disk().has_failed_reads
     }
 
     /// Limits the total size of all files. `None` removes the limit.
@@ -439,6 +446,13 @@ impl SimFiles {
 }
 
 impl DiskState {
+    /// Closes all files, and resets all simulated errors.
+    fn end_process(&mut self) {
+        self.generation += 1;
+        (self.unreadable, self.has_failed_reads) = (Vec::new(), false);
+        self.reset_faults();
+    }
+
     fn reset_faults(&mut self) {
         self.crash_at = None;
         self.fault = None;
@@ -452,6 +466,7 @@ impl ReadAt for SimFile {
         let mut disk = self.disk.disk();
         disk.start_read()?;
         if disk.unreadable.contains(&self.number) {
+            disk.has_failed_reads = true;
             return Err(failed(io::ErrorKind::Other));
         }
         let content = disk.file_mut(self)?.content.get(offset as usize..);

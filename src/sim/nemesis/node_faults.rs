@@ -78,18 +78,13 @@ pub(super) fn fill_disk(world: &mut SimWorld, node_index: usize) {
 pub(super) fn make_snapshots_unreadable(world: &mut SimWorld, node_index: usize) {
     world.trace_node(node_index, || "its snapshots are unreadable".to_string());
     world.disk(node_index).make_snapshots_unreadable();
-    world.nodes[node_index]
-        .running
-        .iter_mut()
-        .for_each(|running| running.has_snapshot_faults = true);
 }
 
-/// Lets the next calls fail that save or restore the state of the state machine.
+/// Makes the state machine fail the next few times that it saves or restores its state.
 pub(super) fn fail_snapshots(world: &mut SimWorld, node_index: usize) {
     let count = world.rng.between(1, 3) as u32;
     world.trace_node(node_index, || format!("its next {count} snapshots fail"));
     if let Some(running) = &mut world.nodes[node_index].running {
         running.apply_thread.iter().for_each(|thread| thread.errors.set(count));
-        running.has_snapshot_faults = true;
     }
 }

@@ -164,10 +164,14 @@ impl SimWorld {
     pub(super) fn stop_if_failed(&mut self, node_index: usize) -> StepResult {
         let Some(running) = self.running(node_index) else { return Ok(()) };
         let is_too_old = versions::is_too_old(running.engine.protocol());
-        let cannot_restore = running.has_snapshot_faults && running.engine.fatal_error().is_some();
-        let Some(reason) = running.engine.failure().filter(|_| is_too_old || cannot_restore) else {
+        let Some(reason) = running.engine.failure() else { return Ok(()) };
+        // A state machine can report an error of the disk in its own words.
+        let has_failed_reads = self.disks[&self.nodes[node_index].node_id].has_failed_reads();
+        let cannot_restore = reason.ends_with(MachineErrors::TEXT)
+            || has_failed_reads && running.engine.fatal_error().is_some();
+        if !is_too_old && !cannot_restore {
             return Ok(());
-        };
+        }
         self.trace_node(node_index, || format!("failed: {reason}"));
         self.stop_with(node_index, &RequestError::Failed { reason })?;
         if !is_too_old {

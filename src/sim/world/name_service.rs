@@ -13,8 +13,8 @@ use super::{SimWorld, WorldEvent};
 
 /// Maximum duration of a lookup.
 const MAX_LOOKUP_US: u64 = 5 * SECOND;
-/// Maximum time between two lookups of the name of a silent node.
-const MAX_LOOKUP_INTERVAL_US: u64 = 32 * SECOND;
+/// Maximum time between two lookups of the name of a silent voter by a node without a leader.
+const MAX_LOOKUP_INTERVAL_US: u64 = 4 * SECOND;
 
 #[derive(Clone, Copy, Debug)]
 enum NameFault {
@@ -31,13 +31,19 @@ enum NameFault {
 pub(in crate::sim) struct NameService {
     /// Whether the config files contain host names instead of IP addresses.
     pub(in crate::sim) is_used: bool,
+    /// Whether there has been any fault.
+    was_disturbed: bool,
     /// The fault that affects the lookups of a node, its end, and the sites at its start.
     faults: BTreeMap<usize, (NameFault, u64, Vec<Site>)>,
 }
 
 impl NameService {
     pub(super) fn new(faults: &Faults) -> NameService {
-        NameService { is_used: faults.name_service_faults > 0, faults: BTreeMap::new() }
+        NameService {
+            is_used: faults.name_service_faults > 0,
+            was_disturbed: false,
+            faults: BTreeMap::new(),
+        }
     }
 
     pub(in crate::sim) fn end_faults(&mut self) {
@@ -46,7 +52,7 @@ impl NameService {
 
     /// Returns how long a node can need to get a correct answer after the faults have ended.
     pub(in crate::sim) fn max_recovery_us(&self) -> u64 {
-        if self.is_used { MAX_LOOKUP_US + MAX_LOOKUP_INTERVAL_US } else { 0 }
+        if self.was_disturbed { MAX_LOOKUP_US + MAX_LOOKUP_INTERVAL_US } else { 0 }
     }
 }
 
@@ -69,6 +75,7 @@ impl SimWorld {
         use NameFault::{Ambiguous, Failing, Outdated, Slow};
         let fault = *self.rng.pick(&[Slow, Failing, Outdated, Ambiguous]);
         let duration_us = self.rng.between(100 * MS, 8 * SECOND);
+        self.name_service.was_disturbed = true;
         let affects_all = self.rng.permille(500);
         for node in (0..self.nodes.len()).filter(|node| affects_all || *node == node_index) {
             let state = (fault, self.now + duration_us, self.sites.clone());

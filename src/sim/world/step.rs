@@ -156,14 +156,18 @@ impl SimWorld {
         }
         // The disk reads and stores parts at once. Only its reports can be late.
         let has_parts = !output.unread_chunks.is_empty() || output.part.is_some();
+        let mut has_failed_read = false;
         for message in output.unread_chunks.drain(..) {
             let Some(running) = &mut self.nodes[node_index].running else { break };
             if let Message::Raft(RaftMessage::FetchChunkReply(reply)) = &message.envelope.message {
                 self.env.fetched_chunks += u64::from(reply.chunk.offset > 0);
             }
             let result = Box::new(read_chunk(message));
-            self.env.snapshot_errors += u32::from(result.is_err());
+            has_failed_read |= result.is_err();
             running.pending_parts.push(super::NodeEvent::ChunkRead(result));
+        }
+        if let Some(running) = &mut self.nodes[node_index].running {
+            running.snapshot_errors += u32::from(has_failed_read);
         }
         if let Some(id) = output.discard.take() {
             self.disk(node_index).discard(id);

@@ -1,13 +1,14 @@
 //! The program versions of the simulated nodes, and the checks of the version of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::checker::{Property, PropertyResult, ensure};
-use crate::ids::{Index, NodeId};
+use crate::ids::{Index, NodeId, Term};
 use crate::protocol::{Failure, Protocol};
 
 use super::super::harness::SECOND;
 use super::super::node::RunningNode;
+use super::super::rng::micros;
 use super::SimWorld;
 use super::members::membership_in;
 
@@ -29,9 +30,9 @@ pub(in crate::sim) const OLD_PROGRAMS_STOP: Property = Property {
     source: "Config::program_version: a node with a lower version stops with an error",
 };
 
-/// Time for which the members support a version before it rises, in longest election timeouts.
+/// Minimum time from the start of a leader until it raises the version, in longest election timeouts.
 const RISE_AFTER_TIMEOUTS: u64 = 30;
-/// Maximum time for which a leader can miss that a member has stopped, without network delays.
+/// Maximum time for which a leader can miss that a member has stopped, without delays and pauses.
 const MAX_UNNOTICED_US: u64 = 2 * SECOND;
 
 #[derive(Default)]
@@ -46,6 +47,8 @@ pub(in crate::sim) struct Versions {
     ran_at: BTreeMap<(NodeId, u32), u64>,
     /// The highest version in any log so far.
     pub(in crate::sim) appended: u32,
+    /// The entries that raise the version. If one is truncated, another one can follow.
+    rises: BTreeSet<(Index, Term)>,
     /// The version of the cluster at each committed entry.
     committed: Vec<u32>,
 }
@@ -96,17 +99,19 @@ impl SimWorld {
             )
         })?;
         let latest = protocol.members().map_or(0, |members| members.versions.program);
-        if latest <= versions.appended {
+        let is_new_rise = own_rise(protocol).is_some_and(|rise| versions.rises.insert(rise));
+        if latest <= versions.appended && !is_new_rise {
             return Ok(());
         }
-        versions.appended = latest;
+        versions.appended = versions.appended.max(latest);
         self.check_rise(running, latest)
     }
 
-    /// Checks a membership that this node has just appended. No log had its version before.
+    /// Checks a membership that this node has just appended, and that raises the version.
     fn check_rise(&self, running: &RunningNode, version: u32) -> PropertyResult {
         let protocol = running.engine.protocol();
-        let since = self.now.saturating_sub(self.network.longest_delay_us + MAX_UNNOTICED_US);
+        let delays_us = self.network.longest_delay_us + 2 * micros(self.faults.max_pause);
+        let since = self.now.saturating_sub(delays_us + MAX_UNNOTICED_US);
         for member in protocol.members().iter().flat_map(|members| &members.members) {
             let Some(node_id) = member.node_id else { continue };
             let mut runs = self.versions.ran_at.range((node_id, version)..=(node_id, u32::MAX));
@@ -121,6 +126,15 @@ impl SimWorld {
             format!("appended version {version} only {uptime_us} µs after its start")
         })
     }
+}
+
+/// Returns the latest membership entry if this node has appended it as the current leader, and it
+/// raises the version.
+fn own_rise(protocol: &Protocol) -> Option<(Index, Term)> {
+    let (index, latest) = protocol.memberships().at(protocol.log().last_index())?;
+    let is_own = protocol.leads() && protocol.log().term_at(*index) == Some(protocol.term());
+    let (_, previous) = is_own.then(|| protocol.memberships().at(index.previous()))??;
+    (latest.versions.program > previous.versions.program).then_some((*index, protocol.term()))
 }
 
 /// Returns whether the node has failed because it does not support the version of the cluster.
