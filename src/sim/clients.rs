@@ -18,7 +18,7 @@ use super::SimRng;
 use super::apply_checker::APPLIED_ONCE;
 use super::conditions::{CONDITIONS_ARE_ANSWERED, HasApplied};
 use super::linearizability::{self, Call, CellAnswer, CellOperation};
-use super::scenario::Load;
+use super::scenario::{Load, Scenario};
 use super::trace::shortened;
 
 /// If a command was acknowledged, it is committed at the index in the reply.
@@ -176,12 +176,12 @@ impl SimClients {
 
     /// Returns the next requests of a client. This is usually one request, but sometimes a batch of
     /// up to 120.
-    pub(super) fn next(&mut self, has_local_queries: bool) -> Vec<(Request, OpenRequest)> {
-        let is_local = has_local_queries && self.rng.permille(100);
+    pub(super) fn next(&mut self, scenario: &Scenario) -> Vec<(Request, OpenRequest)> {
+        let is_local = scenario.has_local_queries && self.rng.permille(100);
         match self.load.clone() {
             Load::Newest if is_local => vec![local_query(&Value::Null)],
             // The client continues after the second request, so that the condition can be met.
-            Load::Cells if is_local && self.rng.permille(300) => {
+            Load::Cells if is_local && scenario.has_conditions && self.rng.permille(300) => {
                 vec![self.condition(), self.shared_cell_request()]
             }
             Load::Cells if is_local => vec![local_query(&json!(["get", "cell0-0"]))],

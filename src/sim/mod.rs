@@ -252,6 +252,7 @@ impl Simulation {
             ]),
             delays_snapshot_parts: SimRng::new(seed ^ 0x0de1_a7ed).permille(700),
             has_local_queries: SimRng::new(seed ^ 0x10ca_1000).permille(700),
+            has_conditions: true,
             unapplied: BacklogLimit {
                 entries: *SimRng::new(seed ^ 0x0a99_11ed).pick(&[4, 16, 1_000]),
                 ..BacklogLimit::DEFAULT

@@ -92,9 +92,10 @@ pub(super) struct Scenario {
     /// Maximum pause of a client between two requests.
     pub(super) max_client_pause_us: u64,
     pub(super) load: Load,
-    /// Whether clients also send local queries and conditions. They send none to the state machine
-    /// of the caller.
+    /// Whether clients also send local queries. They send none to the state machine of the caller.
     pub(super) has_local_queries: bool,
+    /// Whether some of the local queries are conditions. These time out if they are not met.
+    pub(super) has_conditions: bool,
 }
 
 impl Scenario {

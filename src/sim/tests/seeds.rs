@@ -434,6 +434,8 @@ fn every_request_is_answered_without_faults() {
         simulation.scenario.max_client_pause_us = 20_000;
         // With a lower limit, the leader refuses most commands of a burst until they time out.
         simulation.scenario.unapplied.entries = 1_000;
+        // A client can wait for an entry that never comes, because the others stop.
+        simulation.scenario.has_conditions = false;
         let report = simulation
             .clients(3)
             .snapshot_every(100)

@@ -37,7 +37,7 @@ impl SimWorld {
         let answering: Vec<usize> = running.iter().copied().filter(can_answer).collect();
         let picks_any_node = answering.is_empty() || self.rng.permille(50);
         let node_index = *self.rng.pick(if picks_any_node { &running } else { &answering });
-        let requests = self.env.clients.next(self.env.scenario.has_local_queries);
+        let requests = self.env.clients.next(&self.env.scenario);
         let last = requests.len() - 1;
         for (number, (request, open_request)) in requests.into_iter().enumerate() {
             // The client continues when the last request of the batch is answered.
