@@ -1,6 +1,6 @@
 //! Tests of the simulator. They run many seeds, also with low limits and unusual configs, run the
-//! same seed twice, inject a bug for each property, start a new cluster from the exported state of
-//! a member, and pass invalid settings.
+//! same seed twice, inject a bug for each property, verify that rare faults take effect, start a
+//! new cluster from the exported state of a member, and pass invalid settings.
 
 mod bugs;
 mod cases;
