@@ -507,9 +507,9 @@ impl Protocol {
         self.peers.update_unlisted(self.raft.members().filter(|_| leads));
         self.drive_membership(now);
         self.process_events(now);
-        self.challenge_peers(now);
-        let lookups = self.peers.lookups_due(self.challenge_policy(), now);
-        self.outbox.ready.lookups.extend(lookups);
+        let policy = self.challenge_policy();
+        self.challenge_peers(policy, now);
+        self.outbox.ready.lookups.extend(self.peers.lookups_due(policy, now));
         if is_uninitialized {
             self.report_bootstrap_wait(now);
         } else {

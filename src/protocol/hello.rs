@@ -211,9 +211,9 @@ impl Protocol {
     }
 
     /// Sends the challenges that are due.
-    pub(super) fn challenge_peers(&mut self, now: Time) {
+    pub(super) fn challenge_peers(&mut self, policy: ChallengePolicy, now: Time) {
         let is_removed = self.is_removed();
-        for (position, address) in self.peers.peers_to_challenge(self.challenge_policy(), now) {
+        for (position, address) in self.peers.peers_to_challenge(policy, now) {
             // A removed node challenges only peers that may know that it was added again.
             if is_removed && !self.peers.peers()[position].may_know_of_return() {
                 continue;

@@ -428,6 +428,7 @@ impl StateMachine for RecordingStateMachine {
         drop(apply_history);
         // Like a database, the state machine also saves its state on its own. After a crash, its
         // state can be newer than the last snapshot.
+        // Pending errors are kept for the calls of the node.
         if entry.index.is_multiple_of(OWN_SAVE_INTERVAL) && self.errors.count() == 0 {
             let _ = self.persist(entry.index);
         }
@@ -476,7 +477,7 @@ impl StateMachine for RecordingStateMachine {
             let what = format!("{node} cannot save its state after entry {last}: {error}");
             apply_history.lock().record(broken(&SNAPSHOTS_SUCCEED, what));
         };
-        // Errors alternate between the creation of the view and the middle of its output.
+        // Every second error occurs at once. The others occur while the snapshot is written.
         if self.errors.count().is_multiple_of(2) {
             self.errors.take()?;
         }

@@ -350,8 +350,8 @@ impl Nemesis {
     }
 }
 
-/// Returns for how long a node may wait before its next snapshot. The pause is two seconds after
-/// the first error, and doubles up to 256 s.
+/// Returns the longest time that any node may wait before it repeats a failed snapshot. This is two
+/// seconds after the first error, and doubles up to 256 s.
 fn max_snapshot_pause_us(world: &SimWorld) -> u64 {
     let errors = world.nodes.iter().filter_map(|node| {
         // The node may not have noticed yet that its snapshot is unreadable.
