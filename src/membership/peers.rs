@@ -248,6 +248,8 @@ pub enum HelloOutcome {
         peer: usize,
         /// Whether this instance was not verified before.
         is_new: bool,
+        /// Whether it has answered at another address than the one in use.
+        has_moved: bool,
     },
     /// The sender had already been verified.
     Known(usize),
@@ -448,7 +450,7 @@ impl PeerTable {
             peer.verified_seq = self.last_event;
         }
         peer.answered_seq = challenge.seq;
-        peer.address = Some(challenge.address);
+        let has_moved = peer.address.replace(challenge.address) != Some(challenge.address);
         peer.verified = Some(from);
         (peer.is_uninitialized, peer.cluster) = (hello.is_uninitialized, cluster);
         peer.is_foreign = is_foreign;
@@ -467,7 +469,7 @@ impl PeerTable {
             self.index_verified();
         }
         self.on_host_verified(position);
-        Some(HelloOutcome::Verified { peer: position, is_new })
+        Some(HelloOutcome::Verified { peer: position, is_new, has_moved })
     }
 
     /// Returns the highest versions that this node and all members support. Returns `None` if a

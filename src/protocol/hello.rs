@@ -53,8 +53,10 @@ impl Protocol {
             .on_hello(&hello, cluster, from, is_foreign, is_superseded, now)
             .ok_or(StepError::UnknownSender)?;
         let (position, is_verified_now) = match outcome {
-            HelloOutcome::Verified { peer, is_new } => {
-                self.update_links();
+            HelloOutcome::Verified { peer, is_new, has_moved } => {
+                if is_new || has_moved {
+                    self.update_links();
+                }
                 self.on_verified(peer, is_new);
                 if is_new {
                     self.reported.incompatible.retain(|name| *name != hello.name);
@@ -233,7 +235,8 @@ impl Protocol {
             lacks_leader: self.lacks_leader(),
             outside: self.is_outside(),
             votes: self.members().map_or(self.config.own.voter, |members| members.is_voter(me)),
-            leads_with_host_name: self.leads() && self.config.own.address.socket_addr().is_none(),
+            leads: self.leads(),
+            has_host_name: self.config.own.address.socket_addr().is_none(),
             leaderless_since: resumed_at.max(timed_out_at.unwrap_or_default()),
         }
     }

@@ -340,7 +340,7 @@ impl Transport {
             }
             link.follow_path(now, &mut self.path_events);
         }
-        if self.links.len() > peers.clone().count() {
+        if peers.clone().take(self.links.len()).count() < self.links.len() {
             self.remove_unused_links(|address| peers.clone().any(|peer| peer.0 == address));
         }
     }

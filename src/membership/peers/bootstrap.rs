@@ -177,9 +177,12 @@ impl PeerTable {
         if !initialized.is_empty() {
             return BootstrapStatus::Remembered(initialized);
         }
+        // A learner never creates the cluster, and it asks less often in a large one.
+        let extra_us = if own.voter { 0 } else { self.min_learner_interval_us() };
+        let max_age_us = ANSWER_MAX_AGE_US + extra_us;
         let is_ready = |peer: &Peer| {
             peer.verified.is_some()
-                && peer.answered_at.is_some_and(|at| now.since(at) <= ANSWER_MAX_AGE_US)
+                && peer.answered_at.is_some_and(|at| now.since(at) <= max_age_us)
         };
         let differ = self.names(|peer| {
             peer.node.voter && is_ready(peer) && peer.voters_in_file != voters_in_file

@@ -4,12 +4,18 @@
 //! or if the node needs a recent answer, for example to create the cluster or to find a leader. The
 //! interval grows while the peer does not answer. Learners take turns, so that they do not all
 //! challenge the same peer at once.
+//!
+//! All learners challenge the voters when they lose the leader, and the voters then have to elect a
+//! new one. So the more learners there are, the less often a challenge to or from a learner is
+//! repeated. Only the leader keeps the short intervals, because it needs recent answers to replace
+//! a member.
 
 use ::core::net::SocketAddr;
 
 use crate::ids::{NodeId, Time};
 use crate::rng::Rng;
 
+use super::super::MAX_VOTERS;
 use super::{Peer, PeerTable};
 
 /// Interval between two `Hello` messages to a peer, in microseconds, if this node is uninitialized
@@ -26,14 +32,21 @@ const MAX_HELLO_INTERVAL_US: u64 = 1_000_000;
 /// other during each election.
 const LEARNER_HELLO_INTERVAL_US: u64 = 8_000_000;
 const LEARNER_HELLO_DELAY_US: u64 = 2_000_000;
-/// Time between such messages to two different peers, in microseconds. So a learner does not send
-/// more of them per second if the cluster is larger.
+/// Minimum time between such messages to two different peers, in microseconds. In a large cluster,
+/// the time is `min_learner_interval_us`, so all learners together send about 100 per second.
 const LEARNER_HELLO_GAP_US: u64 = 200_000;
+/// Each peer beyond `MAX_VOTERS` adds this to the minimum interval between two challenges to or from
+/// a learner, in microseconds. So a voter gets about 100 of them per second, however large the
+/// cluster is. The longest interval is 2.5 s, so a learner still hears from each voter that runs
+/// before it warns of silent ones.
+const INTERVAL_PER_PEER_US: u64 = 10_000;
 /// Minimum time between two `Hello` messages to the same peer, in microseconds.
 const HELLO_GAP_US: u64 = 10_000;
 /// Number of unanswered challenges after which this node gives up on an unverified instance, or on
 /// an inquiry about an unknown node.
 const MAX_CLAIM_HELLOS: u32 = 12;
+/// Number of unanswered challenges after which a peer may have moved. A single one may be lost.
+pub(super) const MOVED_AFTER_CHALLENGES: u32 = 2;
 
 /// The properties of this node that determine which peers it challenges, and how often it
 /// resolves their names.
@@ -46,12 +59,23 @@ pub struct ChallengePolicy {
     pub outside: bool,
     /// Whether it is a voter, according to the membership or else to the config file.
     pub votes: bool,
-    /// Whether it leads and has a host name. Its IP address may then have changed since a member
-    /// verified it.
-    pub leads_with_host_name: bool,
+    /// Whether it is the leader.
+    pub leads: bool,
+    /// Whether it has a host name. Its IP address may then have changed since a member verified it.
+    pub has_host_name: bool,
     /// Since when it counts as having no leader: one election timeout after its last contact with a
     /// majority. The time before its start, or before the end of a suspension, does not count.
     pub leaderless_since: Time,
+}
+
+/// Determines when the challenges of this node are due.
+#[derive(Clone, Copy, Debug)]
+struct Schedule {
+    asker: ChallengePolicy,
+    /// The silence after which a peer may have moved, in microseconds.
+    moved_after_us: u64,
+    /// See `PeerTable::min_learner_interval_us`.
+    min_learner_interval_us: u64,
 }
 
 /// The times at which a node without a leader challenges one peer.
@@ -78,7 +102,8 @@ impl PeerTable {
         let ChallengePolicy { uninitialized, outside, .. } = asker;
         let moved_after_us = self.moved_after_us;
         let mut due = Vec::new();
-        let turns = self.turns();
+        let schedule = self.schedule(asker);
+        let turns = self.turns(schedule);
         for ((position, peer), turn) in self.peers.iter_mut().enumerate().zip(turns) {
             if peer.challenge_attempts >= MAX_CLAIM_HELLOS {
                 peer.is_challenge_needed = false;
@@ -86,7 +111,7 @@ impl PeerTable {
                     peer.claimed = None;
                 }
             }
-            if peer.due_at(asker, turn, moved_after_us).is_none_or(|at| now < at) {
+            if schedule.due_at(peer, turn).is_none_or(|at| now < at) {
                 continue;
             }
             // A request to add a node does not wait long, so the node is challenged often.
@@ -109,19 +134,36 @@ impl PeerTable {
 
     /// Returns when the next challenge or the next lookup of a host name is due.
     pub fn deadline(&self, asker: ChallengePolicy) -> Option<Time> {
-        let due_at = |(peer, turn): (&Peer, Turn)| peer.due_at(asker, turn, self.moved_after_us);
-        let challenges = self.peers.iter().zip(self.turns()).filter_map(due_at);
+        let schedule = self.schedule(asker);
+        let due_at = |(peer, turn)| schedule.due_at(peer, turn);
+        let challenges = self.peers.iter().zip(self.turns(schedule)).filter_map(due_at);
         challenges.min().into_iter().chain([self.lookup_deadline(asker)]).min()
+    }
+
+    fn schedule(&self, asker: ChallengePolicy) -> Schedule {
+        Schedule {
+            asker,
+            moved_after_us: self.moved_after_us,
+            min_learner_interval_us: self.min_learner_interval_us(),
+        }
+    }
+
+    /// Returns the minimum interval between two challenges to or from a learner, in microseconds.
+    /// It is 0 in a small cluster. Former members do not count.
+    pub(super) fn min_learner_interval_us(&self) -> u64 {
+        let count = self.peers.iter().filter(|peer| !peer.is_removed).count();
+        count.saturating_sub(MAX_VOTERS) as u64 * INTERVAL_PER_PEER_US
     }
 
     /// Returns the turn of each peer. The name after the own one comes first, so that not all
     /// learners challenge the same peer at once.
-    fn turns(&self) -> impl Iterator<Item = Turn> + use<> {
+    fn turns(&self, schedule: Schedule) -> impl Iterator<Item = Turn> + use<> {
         let count = self.peers.len() as u64;
         let earlier = self.peers.partition_point(|peer| peer.node.name < self.own_name) as u64;
-        let interval_us = LEARNER_HELLO_INTERVAL_US.max(count * LEARNER_HELLO_GAP_US);
+        let gap_us = LEARNER_HELLO_GAP_US.max(schedule.min_learner_interval_us);
+        let interval_us = LEARNER_HELLO_INTERVAL_US.max(count * gap_us);
         (count - earlier..count).chain(0..count - earlier).map(move |number| Turn {
-            delay_us: LEARNER_HELLO_DELAY_US + number * LEARNER_HELLO_GAP_US,
+            delay_us: LEARNER_HELLO_DELAY_US + number * gap_us,
             interval_us,
         })
     }
@@ -177,7 +219,8 @@ impl PeerTable {
 
     /// Challenges all peers once more before this node creates the cluster without the missing
     /// voters. The delay is random, so that two nodes that cannot reach each other rarely do this
-    /// at the same time. The second one then learns from a third node that a cluster exists.
+    /// at the same time. The second one then learns from a third node that a cluster exists. The
+    /// minimum interval for learners still applies.
     pub fn begin_round(&mut self, rng: &mut Rng, now: Time) {
         if self.round == 0 {
             self.last_event += 1;
@@ -193,6 +236,21 @@ impl PeerTable {
     }
 }
 
+impl Schedule {
+    /// Returns when to challenge a peer next, if at all. After an event, and for a peer that is not
+    /// verified, the first challenges do not wait for the minimum interval. These are enough to
+    /// have its host name resolved again.
+    fn due_at(&self, peer: &Peer, turn: Turn) -> Option<Time> {
+        let wanted_at = peer.wanted_at(self.asker, turn, self.moved_after_us)?;
+        let is_first = (peer.is_pressing() || peer.verified.is_none())
+            && peer.challenge_attempts < MOVED_AFTER_CHALLENGES;
+        let is_urgent = is_first || self.asker.leads || self.asker.votes && peer.becomes_voter;
+        let previous_at = peer.challenged_at.filter(|_| !is_urgent);
+        let earliest = previous_at.map(|at| at.plus(self.min_learner_interval_us));
+        Some(earliest.map_or(wanted_at, |earliest| wanted_at.max(earliest)))
+    }
+}
+
 impl Peer {
     pub(super) fn challenge_soon(&mut self, now: Time) {
         let soonest = self.challenged_at.map_or(now, |at| now.max(at.plus(HELLO_GAP_US)));
@@ -200,10 +258,10 @@ impl Peer {
         self.challenge_attempts = 0;
     }
 
-    /// Returns when to challenge this peer next, if at all. An uninitialized node challenges all
+    /// Returns when there is a reason to challenge this peer. An uninitialized node challenges all
     /// peers, because the bootstrap needs recent answers, and so does a node that has no leader and
     /// cannot be elected. Other nodes challenge an uninitialized peer only if one of the two votes.
-    fn due_at(&self, asker: ChallengePolicy, turn: Turn, moved_after_us: u64) -> Option<Time> {
+    fn wanted_at(&self, asker: ChallengePolicy, turn: Turn, moved_after_us: u64) -> Option<Time> {
         if self.is_pressing() {
             return Some(self.challenge_at);
         }

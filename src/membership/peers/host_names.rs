@@ -12,7 +12,7 @@ use ::core::net::SocketAddr;
 use crate::ids::Time;
 
 use super::super::address::NodeAddress;
-use super::challenges::ChallengePolicy;
+use super::challenges::{ChallengePolicy, MOVED_AFTER_CHALLENGES};
 use super::{Peer, PeerTable};
 
 /// Minimum time between two lookups of a name, in microseconds. It doubles with each attempt, up to
@@ -22,8 +22,6 @@ const MAX_LOOKUP_INTERVAL_US: u64 = 32_000_000;
 /// Maximum time between two lookups of the name of a voter while this node has no leader, in
 /// microseconds. It limits how long a cluster stays down after an outage of the name service.
 const LEADERLESS_LOOKUP_INTERVAL_US: u64 = 4_000_000;
-/// Number of unanswered challenges after which a peer may have moved. A single one may be lost.
-const MOVED_AFTER_CHALLENGES: u32 = 2;
 /// Maximum number of IP addresses of a name that are used.
 const MAX_ADDRESSES: usize = 8;
 
@@ -196,7 +194,8 @@ mod tests {
             lacks_leader: true,
             outside: true,
             votes: true,
-            leads_with_host_name: false,
+            leads: false,
+            has_host_name: false,
             leaderless_since: Time(0),
         };
         let names: Vec<String> =

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::ids::BootId;
+use crate::membership::RemovedMember;
 use crate::rng::{SecureRng, seed_from};
 
 /// Returns a table whose only peer is b, and an open challenge for b.
@@ -50,4 +51,18 @@ fn the_number_of_remembered_challenges_is_limited() {
     let peer = &mut challenged().0.peers[0];
     (1..=100).for_each(|challenge| assert!(!peer.lacks_answer(challenge, Time(0))));
     assert_eq!(peer.received_challenges.len(), MAX_RECEIVED_CHALLENGES);
+}
+
+#[test]
+fn former_members_do_not_slow_down_challenges() {
+    let (mut peers, _) = challenged();
+    let former = |number| RemovedMember {
+        name: format!("former{number}"),
+        address: ([127, 0, 0, 1], 3).into(),
+        node_id: NodeId(number),
+    };
+    let mut members = Membership::new(ClusterId(1), Vec::new());
+    members.removed = (1..=64).map(former).collect();
+    peers.update(Some(&members));
+    assert_eq!((peers.peers().len(), peers.min_learner_interval_us()), (65, 0));
 }

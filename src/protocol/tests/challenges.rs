@@ -239,3 +239,101 @@ fn a_restarted_node_stops_challenging_when_its_peers_have_answered() {
     world.arrive(Flight { from: 0, to: 1, envelope: late });
     assert_eq!(challenged_in(&mut world, 1, 3_000 * MS), [0], "a may lack the new boot id");
 }
+
+/// With 60 learners, each of them challenges a voter about twice per second.
+const MANY_LEARNERS: usize = 60;
+
+/// Returns the number of challenges that a node receives from learners or sends to them in a second,
+/// whichever is greater. The first three nodes are the voters.
+fn learner_challenges_per_second(world: &mut World, voter: usize) -> usize {
+    world.sent = Some(Vec::new());
+    world.run_for(3_000 * MS);
+    let challenges = world.sent.iter().flatten().filter(|it| it.envelope.to == Envelope::ANYONE);
+    let received = challenges.clone().filter(|it| it.from >= 3 && it.to == voter).count();
+    let sent = challenges.filter(|it| it.from == voter && it.to >= 3).count();
+    received.max(sent) / 3
+}
+
+/// Each learner once sent five challenges per second to each voter, and received as many. The
+/// voters of a large cluster were then too busy to elect a leader.
+#[test]
+fn learners_do_not_overload_a_voter_that_lacks_a_majority() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(MANY_LEARNERS));
+    let voter = (leader + 1) % 3;
+    (0..3).filter(|other| *other != voter).for_each(|other| world.crash(other));
+    world.run_for(2_000 * MS);
+    let rate = learner_challenges_per_second(&mut world, voter);
+    assert!((80..=125).contains(&rate), "{rate} challenges per second");
+}
+
+#[test]
+fn learners_do_not_overload_a_voter_that_waits_for_the_bootstrap() {
+    let mut world = World::new(Plan::voters(3).learners(MANY_LEARNERS));
+    world.start_nodes(1..3 + MANY_LEARNERS);
+    world.run_for(1_000 * MS);
+    let rate = learner_challenges_per_second(&mut world, 1);
+    assert!((80..=125).contains(&rate), "{rate} challenges per second");
+    let to_voter = challenged_in(&mut world, 1, 1_000 * MS).into_iter().filter(|to| *to == 2);
+    assert_eq!(to_voter.count(), 5, "the voters need recent answers of each other");
+}
+
+/// Creates a cluster in which a challenge to or from a learner is repeated after 1.4 s. The tests
+/// start only a few of its nodes, to save time.
+fn large_cluster() -> World {
+    World::new(Plan::voters(3).learners(150))
+}
+
+#[test]
+fn a_learner_of_a_large_cluster_waits_only_for_the_missing_voter() {
+    let mut world = large_cluster();
+    world.start_nodes(1..4);
+    world.run_for(1_000 * MS);
+    for _ in 0..40 {
+        world.run_for(100 * MS);
+        let wait = world.protocol(3).bootstrap_wait(world.clock(3)).expect("a is missing");
+        assert_eq!(wait.names(), ["a"]);
+    }
+}
+
+#[test]
+fn a_voter_of_a_large_cluster_needs_recent_answers_for_the_bootstrap() {
+    let mut world = large_cluster();
+    world.start_nodes([1, 2]);
+    world.run_for(1_000 * MS);
+    world.crash(2);
+    world.run_for(1_100 * MS);
+    let wait = world.protocol(1).bootstrap_wait(world.clock(1)).expect("a is missing");
+    assert_eq!(wait.names(), ["a", "c"]);
+}
+
+#[test]
+fn the_leader_of_a_large_cluster_keeps_the_short_intervals() {
+    let mut world = large_cluster();
+    world.start_nodes(0..3);
+    world.run_until(2_000 * MS, "a leader", |world| world.leader().is_some());
+    world.run_for(5_000 * MS);
+    let leader = world.leader().expect("a leader");
+    for (node_index, expected) in [(leader, 7), ((leader + 1) % 3, 5)] {
+        let challenged = challenged_in(&mut world, node_index, 7_000 * MS);
+        assert_eq!(challenged.into_iter().filter(|to| *to == 3).count(), expected);
+    }
+}
+
+#[test]
+fn two_challenges_after_an_event_are_prompt_in_a_large_cluster() {
+    let mut world = large_cluster();
+    world.start_nodes([0, 3]);
+    world.run_for(300 * MS);
+    world.crash(0);
+    let _ = world.forge_claim(3, "a", 1);
+    assert_eq!(challenged_in(&mut world, 3, 1_000 * MS), [0, 0]);
+}
+
+#[test]
+fn a_learner_of_a_large_cluster_challenges_other_learners_less_often() {
+    let mut world = large_cluster();
+    world.start(3);
+    let challenged = challenged_in(&mut world, 3, 7_000 * MS);
+    let learners: Vec<usize> = challenged.into_iter().filter(|to| *to >= 3).collect();
+    assert_eq!(learners, [4, 5, 6, 7], "the first one is due after 2 s");
+}

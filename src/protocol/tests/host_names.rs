@@ -415,3 +415,28 @@ fn a_cluster_that_has_moved_recovers_soon_after_the_name_service() {
     publish(&mut world, &[0, 1, 2]);
     world.run_until(6_000 * MS, "a leader", World::is_settled);
 }
+
+#[test]
+fn the_size_of_appends_follows_a_node_that_moves_while_it_runs() {
+    let mut world = settled(Plan::voters(3));
+    let leader = world.leader().expect("a leader");
+    let moved = (leader + 1) % 3;
+    move_nodes(&mut world, &[moved]);
+    let address = world.lookup(&world.address_of(moved))[0];
+    world.step(leader, |protocol, _| protocol.set_append_bytes(address, Some(500)));
+    let node_id = world.nodes[moved].node_id;
+    world.run_until(20_000 * MS, "the limit of the new address", |world| {
+        world.protocol(leader).environment().append_bytes.get(&node_id) == Some(&500)
+    });
+}
+
+/// The bootstrap waits only 0.3 s for the learners, which may remember another cluster.
+#[test]
+fn a_learner_of_a_large_cluster_is_challenged_as_soon_as_its_name_is_resolved() {
+    let mut world = world(Plan::voters(3).learners(150));
+    publish(&mut world, &[0, 3]);
+    world.start_nodes([0, 3]);
+    let learner = world.nodes[3].node_id;
+    let is_verified = |world: &World| world.protocol(0).heard_at(learner).is_some();
+    world.run_until(100 * MS, "an answer of the learner", is_verified);
+}
