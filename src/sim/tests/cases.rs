@@ -2,8 +2,8 @@
 //! removed or no longer works.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -237,6 +237,16 @@ fn raft_cases() -> Vec<Case> {
                     return;
                 };
                 job.queries.retain(|(_, query)| !matches!(query, StateQuery::Condition(_)));
+            })
+        }),
+        // Each condition counts as met.
+        case(&conditions::CONDITIONS_ARE_ANSWERED, with_local_queries, || {
+            output_bug(|output| {
+                for (_, query) in output.job.iter_mut().flat_map(|job| &mut job.queries) {
+                    if let StateQuery::Condition(reader) = query {
+                        *reader = Arc::new(conditions::HasApplied(0));
+                    }
+                }
             })
         }),
         case(&durability::DURABLE_FIRST, on_slow_disks, || SimBug::WritesTooEarly),
