@@ -177,7 +177,8 @@ impl PeerTable {
         if !initialized.is_empty() {
             return BootstrapStatus::Remembered(initialized);
         }
-        // A learner never creates the cluster, and it asks less often in a large one.
+        // In a large cluster, a learner challenges the voters less often, so it accepts older
+        // answers. This is safe, because a learner never creates the cluster.
         let extra_us = if own.voter { 0 } else { self.min_learner_interval_us() };
         let max_age_us = ANSWER_MAX_AGE_US + extra_us;
         let is_ready = |peer: &Peer| {

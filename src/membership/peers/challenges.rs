@@ -35,10 +35,9 @@ const LEARNER_HELLO_DELAY_US: u64 = 2_000_000;
 /// Minimum time between such messages to two different peers, in microseconds. In a large cluster,
 /// the time is `min_learner_interval_us`, so all learners together send about 100 per second.
 const LEARNER_HELLO_GAP_US: u64 = 200_000;
-/// Each peer beyond `MAX_VOTERS` adds this to the minimum interval between two challenges to or from
-/// a learner, in microseconds. So a voter gets about 100 of them per second, however large the
-/// cluster is. The longest interval is 2.5 s, so a learner still hears from each voter that runs
-/// before it warns of silent ones.
+/// How much `min_learner_interval_us` grows with each peer, in microseconds. All learners together
+/// then send a voter about 100 challenges per second. With 256 members, the interval is 2.5 s.
+/// This is too short to cause a warning about silent voters.
 const INTERVAL_PER_PEER_US: u64 = 10_000;
 /// Minimum time between two `Hello` messages to the same peer, in microseconds.
 const HELLO_GAP_US: u64 = 10_000;
@@ -237,14 +236,15 @@ impl PeerTable {
 }
 
 impl Schedule {
-    /// Returns when to challenge a peer next, if at all. After an event, and for a peer that is not
-    /// verified, the first challenges do not wait for the minimum interval. These are enough to
-    /// have its host name resolved again.
+    /// Returns when to challenge a peer next, if at all. The first two challenges after an event,
+    /// or to an unverified peer, do not wait for the minimum interval. So if the peer has moved,
+    /// its host name is soon resolved again.
     fn due_at(&self, peer: &Peer, turn: Turn) -> Option<Time> {
         let wanted_at = peer.wanted_at(self.asker, turn, self.moved_after_us)?;
-        let is_first = (peer.is_pressing() || peer.verified.is_none())
+        let is_early_attempt = (peer.is_pressing() || peer.verified.is_none())
             && peer.challenge_attempts < MOVED_AFTER_CHALLENGES;
-        let is_urgent = is_first || self.asker.leads || self.asker.votes && peer.becomes_voter;
+        let is_urgent =
+            is_early_attempt || self.asker.leads || self.asker.votes && peer.becomes_voter;
         let previous_at = peer.challenged_at.filter(|_| !is_urgent);
         let earliest = previous_at.map(|at| at.plus(self.min_learner_interval_us));
         Some(earliest.map_or(wanted_at, |earliest| wanted_at.max(earliest)))

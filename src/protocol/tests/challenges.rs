@@ -243,27 +243,27 @@ fn a_restarted_node_stops_challenging_when_its_peers_have_answered() {
 /// With 60 learners, each of them challenges a voter about twice per second.
 const MANY_LEARNERS: usize = 60;
 
-/// Returns the number of challenges that a node receives from learners or sends to them in a second,
-/// whichever is greater. The first three nodes are the voters.
-fn learner_challenges_per_second(world: &mut World, voter: usize) -> usize {
+/// Asserts that a voter receives about 100 challenges per second from the learners, and sends as
+/// many to them. The first three nodes are the voters.
+fn assert_challenge_rate(world: &mut World, voter: usize) {
     world.sent = Some(Vec::new());
     world.run_for(3_000 * MS);
     let challenges = world.sent.iter().flatten().filter(|it| it.envelope.to == Envelope::ANYONE);
     let received = challenges.clone().filter(|it| it.from >= 3 && it.to == voter).count();
     let sent = challenges.filter(|it| it.from == voter && it.to >= 3).count();
-    received.max(sent) / 3
+    let rates = [received / 3, sent / 3];
+    assert!(rates.iter().all(|rate| (80..=125).contains(rate)), "{rates:?} challenges per second");
 }
 
-/// Each learner once sent five challenges per second to each voter, and received as many. The
-/// voters of a large cluster were then too busy to elect a leader.
+/// If each learner sent five challenges per second to each voter, the voters of a large cluster
+/// would be too busy to elect a leader.
 #[test]
 fn learners_do_not_overload_a_voter_that_lacks_a_majority() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(MANY_LEARNERS));
     let voter = (leader + 1) % 3;
     (0..3).filter(|other| *other != voter).for_each(|other| world.crash(other));
     world.run_for(2_000 * MS);
-    let rate = learner_challenges_per_second(&mut world, voter);
-    assert!((80..=125).contains(&rate), "{rate} challenges per second");
+    assert_challenge_rate(&mut world, voter);
 }
 
 #[test]
@@ -271,8 +271,7 @@ fn learners_do_not_overload_a_voter_that_waits_for_the_bootstrap() {
     let mut world = World::new(Plan::voters(3).learners(MANY_LEARNERS));
     world.start_nodes(1..3 + MANY_LEARNERS);
     world.run_for(1_000 * MS);
-    let rate = learner_challenges_per_second(&mut world, 1);
-    assert!((80..=125).contains(&rate), "{rate} challenges per second");
+    assert_challenge_rate(&mut world, 1);
     let to_voter = challenged_in(&mut world, 1, 1_000 * MS).into_iter().filter(|to| *to == 2);
     assert_eq!(to_voter.count(), 5, "the voters need recent answers of each other");
 }
@@ -315,7 +314,8 @@ fn the_leader_of_a_large_cluster_keeps_the_short_intervals() {
     let leader = world.leader().expect("a leader");
     for (node_index, expected) in [(leader, 7), ((leader + 1) % 3, 5)] {
         let challenged = challenged_in(&mut world, node_index, 7_000 * MS);
-        assert_eq!(challenged.into_iter().filter(|to| *to == 3).count(), expected);
+        let count = challenged.into_iter().filter(|to| *to == 3).count();
+        assert_eq!(count, expected, "the leader waits 1 s, and a follower 1.4 s");
     }
 }
 
