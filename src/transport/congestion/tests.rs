@@ -1,4 +1,5 @@
 mod router;
+mod rules;
 
 use super::*;
 

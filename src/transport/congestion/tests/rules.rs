@@ -1,0 +1,238 @@
+//! Single rules of the window. The tests of whole paths pass without most of them, because other
+//! rules hide the damage.
+
+use super::*;
+
+/// Returns a window of 224 datagrams that follows the cubic function after a loss at 320.
+fn window_after_loss(now: &mut Time) -> CongestionWindow {
+    let mut window = pure_cubic_window();
+    window.set_queue_limit(QueueLimit::new(150_000, 2));
+    grow(&mut window, now, 5);
+    window.on_lost(*now);
+    window.on_acked(DATAGRAM, true, *now);
+    assert_eq!(window.datagrams(), 224);
+    window
+}
+
+/// Sends as much as the window allows at this time. Returns the number of datagrams.
+fn send_burst(window: &mut CongestionWindow, now: Time) -> usize {
+    let is_sent = |sent: &usize| {
+        window.may_send(sent * DATAGRAM, now).then(|| window.on_sent(DATAGRAM)).is_some()
+    };
+    (0..).take_while(is_sent).count()
+}
+
+/// Lets the round trip grow to one second while data is in flight, until all of it has arrived.
+fn drain_long_queue(window: &mut CongestionWindow, now: Time) {
+    window.may_send(INITIAL_DATAGRAMS * DATAGRAM, now);
+    [ROUND_TRIP_US, 1_000_000].iter().for_each(|us| window.on_answered(now, now.plus(*us)));
+    window.on_drained();
+}
+
+#[test]
+fn a_window_that_is_not_full_does_not_grow() {
+    let mut window = window();
+    (1..100).for_each(|trip| window.on_acked(DATAGRAM, false, Time(trip * ROUND_TRIP_US)));
+    assert_eq!(window.datagrams(), INITIAL_DATAGRAMS);
+}
+
+#[test]
+fn a_measurement_lowers_the_rate_only_if_the_window_was_full_all_the_time() {
+    let rate_after = |was_full_in_between| {
+        let averages = [8.0; RATE_MEASUREMENTS];
+        let mut rate = ArrivalRate { averages, was_full: true, ..ArrivalRate::default() };
+        rate.on_arrived(2_000.0, was_full_in_between, 1_000, Time(500));
+        rate.on_arrived(2_000.0, true, 1_000, Time(1_000));
+        rate.averages[0]
+    };
+    assert_eq!([true, false].map(rate_after), [7.0, 8.0]);
+}
+
+/// Acknowledgements arrive in groups. The rate within a group is higher than that of the path.
+#[test]
+fn a_measurement_on_a_short_path_takes_a_millisecond() {
+    let mut rate = ArrivalRate::default();
+    rate.on_arrived(4_000.0, true, 100, Time(100));
+    rate.on_arrived(4_000.0, true, 100, Time(1_000));
+    assert_eq!(rate.bytes_per_us(), 2.0);
+}
+
+#[test]
+fn frequent_losses_on_a_short_path_count_as_congestion_for_a_second() {
+    let mut losses = LossRate::default();
+    (0..2).for_each(|_| losses.add(LOSS_SAMPLE_DATAGRAMS, 30, 100, Time(0)));
+    assert_eq!([999_999, 1_000_000].map(|us| losses.are_frequent(Time(us))), [true, false]);
+}
+
+/// Otherwise nothing could be sent, and the window would never grow.
+#[test]
+fn the_window_has_room_when_the_datagrams_become_longer() {
+    let mut window = window();
+    window.set_datagram_bytes(60_000);
+    assert_eq!(window.bytes, (MIN_DATAGRAMS * 60_000) as f64);
+}
+
+#[test]
+fn a_smaller_receive_buffer_limits_the_window_immediately() {
+    let mut window = window();
+    window.set_round_trip(500);
+    grow(&mut window, &mut Time(0), 7);
+    window.set_buffer_bytes(100 * memory_bytes(DATAGRAM));
+    assert_eq!(window.datagrams(), 75);
+}
+
+#[test]
+fn a_window_that_exceeds_the_receive_buffer_is_sent_in_several_bursts() {
+    let (mut window, mut now) = (window(), Time(0));
+    window.set_round_trip(1_600);
+    window.set_buffer_bytes(100 * memory_bytes(DATAGRAM));
+    grow(&mut window, &mut now, 7);
+    assert_eq!((window.datagrams(), send_burst(&mut window, now)), (120, 75));
+}
+
+#[test]
+fn a_receiver_with_a_tiny_buffer_gets_one_datagram_in_each_burst() {
+    let mut window = window();
+    window.set_buffer_bytes(DATAGRAM);
+    assert_eq!([0, 1].map(|ms| send_burst(&mut window, Time(ms * 1_000))), [1, 1]);
+}
+
+/// The cubic function continues while the receive buffer limits the window (RFC 9438, section 4.2).
+#[test]
+fn the_window_catches_up_slowly_with_the_cubic_function() {
+    let mut now = Time(0);
+    let mut window = window_after_loss(&mut now);
+    window.set_buffer_bytes(8 * memory_bytes(DATAGRAM));
+    assert_eq!(grow(&mut window, &mut now, 500).last(), Some(&300));
+    window.set_buffer_bytes(8 << 20);
+    // Without this, the window of Reno would be the larger one.
+    window.epoch.as_mut().expect("an epoch").reno = 0.0;
+    assert_eq!(grow(&mut window, &mut now, 1), [450]);
+}
+
+/// RFC 9438, section 4.3.
+#[test]
+fn the_window_grows_by_a_datagram_in_each_round_trip_above_its_previous_maximum() {
+    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    window.set_round_trip(1_000);
+    grow(&mut window, &mut now, 5);
+    window.on_lost(now);
+    let sizes = grow(&mut window, &mut now, 300);
+    assert!(sizes[199] > 320 && (99..=100).contains(&(sizes[299] - sizes[199])), "{sizes:?}");
+}
+
+#[test]
+fn the_window_at_most_doubles_when_it_returns_to_the_capacity() {
+    let mut now = Time(0);
+    let mut window = window_after_loss(&mut now);
+    window.losses = LossRate::default();
+    window.arrivals.averages = [100.0; RATE_MEASUREMENTS];
+    assert_eq!(grow(&mut window, &mut now, 2), [448, 896]);
+}
+
+#[test]
+fn slow_start_begins_again_only_if_the_route_has_become_much_longer() {
+    let is_in_slow_start = |increase_us| {
+        let mut window = window_after_loss(&mut Time(0));
+        let (round_trip_us, next_period_at) = (ROUND_TRIP_US + increase_us, Time(30_000_000));
+        window.set_round_trip(round_trip_us);
+        window.on_acked(DATAGRAM, false, next_period_at);
+        let sent_at = next_period_at.plus(round_trip_us);
+        window.on_answered(sent_at, sent_at.plus(round_trip_us));
+        window.bytes < window.slow_start_below
+    };
+    assert_eq!([100_000, 100_001].map(is_in_slow_start), [false, true]);
+}
+
+/// The queue may cause a round trip of 150 ms, and the minimum window has 131 datagrams.
+#[test]
+fn a_long_queue_reduces_the_window_to_the_size_that_the_rate_allows() {
+    let size_at_rate = |datagrams_per_ms: f64| {
+        let mut window = window_after_loss(&mut Time(0));
+        window.arrivals.averages = [datagrams_per_ms; RATE_MEASUREMENTS];
+        window.set_round_trip(200_000);
+        window.on_acked(1_000 * DATAGRAM, true, Time(0));
+        window.datagrams()
+    };
+    assert_eq!([0.5, 1.0, 2.0].map(size_at_rate), [131, 150, 224]);
+}
+
+#[test]
+fn a_window_grows_slowly_after_a_long_queue_has_reduced_it() {
+    let mut now = Time(0);
+    let mut window = window_after_loss(&mut now);
+    window.arrivals.averages = [1.0; RATE_MEASUREMENTS];
+    window.set_round_trip(200_000);
+    window.on_acked(1_000 * DATAGRAM, true, now);
+    window.set_round_trip(ROUND_TRIP_US);
+    assert_eq!(grow(&mut window, &mut now, 20).last(), Some(&169));
+}
+
+#[test]
+fn a_restart_leaves_the_initial_window_but_does_not_enlarge_a_smaller_one() {
+    let size_after_restart = |datagrams: usize| {
+        let mut window = window_after_loss(&mut Time(0));
+        window.bytes = (datagrams * DATAGRAM) as f64;
+        drain_long_queue(&mut window, Time(0));
+        window.datagrams()
+    };
+    assert_eq!([4, 20].map(size_after_restart), [4, INITIAL_DATAGRAMS]);
+}
+
+#[test]
+fn a_window_returns_to_its_size_in_slow_start_after_a_restart() {
+    let mut now = Time(0);
+    let mut window = window_after_loss(&mut now);
+    let before = grow(&mut window, &mut now, 100)[99];
+    drain_long_queue(&mut window, now);
+    let sizes = grow(&mut window, &mut now, 4);
+    assert!(sizes[2] < before && (before..before + 2).contains(&sizes[3]), "{before}, {sizes:?}");
+}
+
+/// Otherwise, the window would jump to a size that was measured before the event.
+#[test]
+fn the_cubic_function_starts_again_after_each_sudden_change() {
+    let events: [fn(&mut CongestionWindow); 3] = [
+        |window| drain_long_queue(window, Time(0)),
+        CongestionWindow::on_unanswered,
+        CongestionWindow::undo_losses,
+    ];
+    for (number, event) in events.into_iter().enumerate() {
+        let mut window = window_after_loss(&mut Time(0));
+        assert!(window.epoch.is_some());
+        event(&mut window);
+        assert!(window.epoch.is_none(), "event {number}");
+    }
+}
+
+#[test]
+fn a_loss_does_not_enlarge_a_window_that_is_below_the_capacity() {
+    let mut window = window();
+    window.arrivals.averages = [100.0; RATE_MEASUREMENTS];
+    window.on_lost(Time(0));
+    assert_eq!(window.datagrams(), INITIAL_DATAGRAMS);
+}
+
+#[test]
+fn a_late_datagram_takes_back_only_the_recent_losses() {
+    let state_after_undo = |round_trips: u64| {
+        let mut now = Time(0);
+        let mut window = window_after_loss(&mut now);
+        window.on_lost(now.plus(round_trips * ROUND_TRIP_US));
+        window.undo_losses();
+        (window.datagrams(), window.previous_max as usize / DATAGRAM)
+    };
+    assert_eq!(
+        [UNDO_ROUND_TRIPS - 1, UNDO_ROUND_TRIPS].map(state_after_undo),
+        [(320, 0), (224, 320)]
+    );
+}
+
+#[test]
+fn a_late_datagram_does_not_reduce_a_window_that_has_grown_since_the_loss() {
+    let mut now = Time(0);
+    let mut window = window_after_loss(&mut now);
+    let grown = grow(&mut window, &mut now, 300)[299];
+    window.undo_losses();
+    assert!(grown > 320 && window.datagrams() == grown, "{grown}, then {}", window.datagrams());
+}
