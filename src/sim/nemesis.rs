@@ -340,9 +340,18 @@ impl Nemesis {
             }
         }
         await_new_members(world)?;
-        let end = world.now + SECOND;
-        if !world.run_until_true(end, SimWorld::is_settled)? {
+        let agree_by = world.now + SECOND;
+        let members_agree = |world: &SimWorld| {
+            matches!(cluster_state(world), ClusterState::Settled | ClusterState::MembersSettled)
+        };
+        if !world.run_until_true(agree_by, members_agree)? {
             return recovery_violation(world, "nodes do not agree after the last request", SECOND);
+        }
+        // A removed node that has just restarted seems passive until its first election timeout.
+        // So the limit for the recovery applies to the notice of its removal.
+        let end = end.max(agree_by);
+        if !world.run_until_true(end, SimWorld::is_settled)? {
+            return recovery_violation(world, "a former member is not passive", end - started_at);
         }
         upgrades::await_newest_version(world)?;
         detector_checks::check_detectors(world)?;

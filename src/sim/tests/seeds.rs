@@ -365,6 +365,14 @@ fn a_member_that_is_added_during_the_last_requests_may_catch_up() {
     repeat(with_unstable_membership(106_855));
 }
 
+/// This seed gave a false alarm. A removed node restarted when the faults ended. The leader needed
+/// more than a second to resolve its name, and could not notify it of its removal before.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_removed_node_may_campaign_until_its_name_is_resolved() {
+    Simulation::of_members(56_115_904).run().unwrap_or_else(|violation| panic!("{violation}"));
+}
+
 /// Pitfall changed-addresses: nodes restart at other addresses. All of them can move at once or
 /// exchange their addresses, and some have an outdated config file for a while.
 #[test]

@@ -258,6 +258,9 @@ pub(in crate::sim) enum ClusterState {
     /// There is one leader that all members follow, and all logs are equal. All promoting learners
     /// have become voters. Nodes that are not members are passive.
     Settled,
+    /// Like `Settled`, but a node that is not a member is not passive yet. For example, a removed
+    /// node starts elections after a restart, until it is notified of its removal again.
+    MembersSettled,
     /// The voters have lost too many logs. There is no leader and no second cluster, no node serves
     /// requests, and the nodes report the reason.
     Stopped,
@@ -274,23 +277,24 @@ pub(in crate::sim) fn cluster_state(world: &SimWorld) -> ClusterState {
     let leaders: Vec<&&Protocol> =
         nodes.iter().filter(|protocol| protocol.role() == Role::Leader).collect();
     match leaders[..] {
-        [leader] if is_settled(world, leader) => ClusterState::Settled,
+        [leader] if are_members_settled(world, leader) => match are_others_passive(world, leader) {
+            true => ClusterState::Settled,
+            false => ClusterState::MembersSettled,
+        },
         [] if world.down.is_empty() && is_stopped(world, &nodes) => ClusterState::Stopped,
         _ => ClusterState::Recovering,
     }
 }
 
-/// Returns whether all nodes agree with this leader, except for those that stay down.
-fn is_settled(world: &SimWorld, leader: &Protocol) -> bool {
+/// Returns whether all members agree with this leader, except for those that stay down.
+fn are_members_settled(world: &SimWorld, leader: &Protocol) -> bool {
     let Some(members) = leader.members() else { return false };
     let last = leader.log().last_index();
     leader.commit_index() == last
         && (0..world.nodes.len()).filter(|it| !world.down.contains(it)).all(|node_index| {
             let Some(running) = world.running(node_index) else { return false };
             let protocol = running.engine.protocol();
-            let Some(member) = members.named(&world.nodes[node_index].name) else {
-                return is_passive(protocol);
-            };
+            let Some(member) = members.named(&world.nodes[node_index].name) else { return true };
             member.role != MemberRole::PromotingLearner
                 && members.names(protocol.me().node_id)
                 && protocol.leader() == Some(leader.me().node_id)
@@ -299,6 +303,13 @@ fn is_settled(world: &SimWorld, leader: &Protocol) -> bool {
                 && protocol.applicable() == last
                 && running.engine.applied() == last
         })
+}
+
+/// Returns whether all running nodes that are not in the membership of this leader are passive.
+fn are_others_passive(world: &SimWorld, leader: &Protocol) -> bool {
+    let is_member = |name| leader.members().is_some_and(|members| members.named(name).is_some());
+    let others = (0..world.nodes.len()).filter(|it| !is_member(&world.nodes[*it].name));
+    others.filter_map(|node_index| world.protocol(node_index)).all(is_passive)
 }
 
 /// Returns the index of the leader's latest membership, if there is a leader.
