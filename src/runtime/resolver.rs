@@ -82,3 +82,49 @@ fn lookup(name: &NodeAddress) -> Vec<SocketAddr> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use mio::{Poll, Waker};
+
+    use super::*;
+    use crate::runtime::WAKER;
+
+    /// Returns a resolver for a socket of IPv4, and the mailbox that receives its results.
+    fn resolver() -> (Resolver, Arc<Mailbox>) {
+        let poll = Poll::new().expect("a poll");
+        let waker = Waker::new(poll.registry(), WAKER).expect("a waker");
+        let mailbox = Arc::new(Mailbox::new("a", waker, None));
+        (Resolver::new(&mailbox, 1, AddressFamilies::V4), mailbox)
+    }
+
+    /// Returns a name that is resolved without a name server.
+    fn name(port: usize) -> NodeAddress {
+        NodeAddress::Host("127.0.0.1".to_string(), port as u16)
+    }
+
+    #[test]
+    fn further_lookups_wait_until_one_has_ended() {
+        let (mut resolver, _mailbox) = resolver();
+        let last = MAX_LOOKUPS + 2;
+        (1..=last).chain(1..=last).for_each(|port| resolver.resolve(name(port)));
+        assert_eq!(resolver.waiting, [name(last - 1), name(last)]);
+        resolver.on_resolved(&name(1));
+        assert_eq!(resolver.pending, (2..last).map(name).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn addresses_that_the_socket_cannot_reach_are_left_out() {
+        let (mut resolver, mailbox) = resolver();
+        let count_addresses = |host: &str| {
+            resolver.resolve(NodeAddress::Host(host.to_string(), 1));
+            match mailbox.inputs().recv_timeout(Duration::from_secs(20)) {
+                Ok(NodeInput::OfRun(1, RunInput::Resolved(_, addresses))) => addresses.len(),
+                _ => panic!("no result in 20 s"),
+            }
+        };
+        assert_eq!(["127.0.0.1", "::1"].map(count_addresses), [1, 0]);
+    }
+}

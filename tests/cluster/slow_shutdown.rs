@@ -175,6 +175,24 @@ fn panic_of_a_view_during_a_stop_is_no_failure() {
     assert_eq!(request_error(&node, 1), RequestError::Stopped);
 }
 
+/// The view may use a database that the program closes after the stop.
+#[test]
+fn stop_waits_for_the_view_of_the_state() {
+    let (gate, closed) = Gate::new();
+    let shared = gate.clone();
+    let config = single_node_config().with(json!({"snapshot_every": 10})).expect("valid config");
+    let node = start_node(&config.state_machine(move |_| Panicking(shared.clone())), "single");
+    (0..30).for_each(|number| drop(ask(&node, number)));
+    gate.wait_until_reached();
+    let stopping = begin_to_stop(&node);
+    // A stop that does not wait needs some time to end.
+    std::thread::sleep(ms(100));
+    let has_stopped = stopping.is_finished();
+    drop(closed);
+    stopping.join().expect("no panic");
+    assert!(!has_stopped, "the view was still running");
+}
+
 #[test]
 fn panic_is_reported_while_a_node_replaces_its_log() {
     let (gate, closed) = Gate::new();

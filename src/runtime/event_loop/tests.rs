@@ -1,9 +1,12 @@
 use std::pin::Pin;
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Wake, Waker};
 
 use super::*;
+use crate::Event;
 use crate::mailbox::{RequestLimiter, RunState};
+use crate::membership::address::NodeAddress;
 use crate::runtime::resources::open_resources;
 
 struct Woken(usize, Arc<Mutex<Vec<usize>>>);
@@ -105,4 +108,84 @@ fn an_error_of_the_state_machine_just_before_a_stop_is_reported() {
     event_loop.shut_down(reason);
     assert_eq!(mailbox.run_state(), RunState::Failed);
     assert_eq!(mailbox.failure_reason(), "on purpose");
+}
+
+/// Calls `body` with the event loop of the only node of a cluster, in its second run.
+fn with_event_loop(body: impl FnOnce(&mut EventLoop<'_>, &Config)) {
+    let (config, poll, mailbox) = single_node();
+    let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
+    body(&mut EventLoop::new(&mailbox, &config, resources, &mut None, 2).unwrap(), &config);
+}
+
+fn recorded(event_loop: &EventLoop<'_>, label: DatagramLabel) -> u64 {
+    event_loop.mailbox.recorder.datagrams[label as usize].load(Ordering::Relaxed)
+}
+
+/// The stop stays in the queue if the earlier run fails before it takes it.
+#[test]
+fn a_stop_of_an_earlier_run_is_ignored() {
+    with_event_loop(|event_loop, _| {
+        let mut is_stopped_by = |run| {
+            event_loop.mailbox.enqueue(NodeInput::Stop(run));
+            event_loop.take_inputs(Time(0)).is_err()
+        };
+        assert_eq!([is_stopped_by(1), is_stopped_by(2)], [false, true]);
+    });
+}
+
+/// Otherwise, the node would never find a peer that has moved.
+#[test]
+fn a_name_can_be_resolved_again() {
+    with_event_loop(|event_loop, _| {
+        for _ in 0..2 {
+            event_loop.resolver.resolve(NodeAddress::Ip(([127, 0, 0, 1], 1).into()));
+            let input = event_loop.mailbox.inputs().recv_timeout(Duration::from_secs(20));
+            let Ok(NodeInput::OfRun(2, input)) = input else { panic!("no result in 20 s") };
+            assert!(event_loop.take_run_input(input, Time(0)).is_ok());
+        }
+    });
+}
+
+#[test]
+fn a_shortage_lasts_from_a_failed_snapshot_to_the_next_saved_one() {
+    with_event_loop(|event_loop, config| {
+        let events = config.events();
+        let failure = SnapshotFailure::Storage("disk full".to_string());
+        event_loop.mailbox.enqueue(NodeInput::SnapshotWritten(Box::new(Err(failure))));
+        event_loop.logger.log_snapshot_shortage(DelayedWork::Transfer, "disk full");
+        event_loop.mailbox.enqueue(NodeInput::OfRun(2, RunInput::Saved));
+        assert!(event_loop.take_inputs(Time(0)).is_ok());
+
+        let has_reason = |event| matches!(event, Event::Shortage { reason: Some(_), .. });
+        assert_eq!(events.try_iter().map(has_reason).collect::<Vec<_>>(), [true, true, false]);
+        assert_eq!(event_loop.mailbox.recorder.snapshot_failures.load(Ordering::Relaxed), 1);
+    });
+}
+
+#[test]
+fn the_metrics_count_each_datagram_once() {
+    with_event_loop(|event_loop, _| {
+        let peer = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        // No datagram can be as long as the second one.
+        for bytes in [10, 70_000] {
+            let batch = DatagramBatch::of(peer.local_addr().unwrap(), [vec![0; bytes]]);
+            event_loop.output.datagrams.push(batch);
+        }
+        event_loop.engine.datagram(&mut [0; 10], Time(0));
+        for second in 1..=2 {
+            assert!(event_loop.process_output(Time(second * 1_000_000)).is_ok());
+        }
+        let labels = [DatagramLabel::Sent, DatagramLabel::SendFailed, DatagramLabel::Received];
+        assert_eq!(labels.map(|label| recorded(event_loop, label)), [1, 1, 1]);
+    });
+}
+
+/// After a restart, a node does not know its commit index until it hears from a leader.
+#[test]
+fn the_published_commit_index_does_not_decrease() {
+    with_event_loop(|event_loop, _| {
+        event_loop.mailbox.published.lock().commit_index = 5;
+        assert!(event_loop.process_output(Time(0)).is_ok());
+        assert_eq!(event_loop.mailbox.published.lock().commit_index, 5);
+    });
 }
