@@ -162,15 +162,23 @@ impl StateMachine for Panicking {
     }
 }
 
-/// The stop itself lets the writes of the view fail.
-#[test]
-fn panic_of_a_view_during_a_stop_is_no_failure() {
-    let (gate, _) = Gate::new();
+/// Starts a node whose view of the state waits at a gate. The gate stays closed until the returned
+/// sender is dropped.
+fn node_blocked_in_view() -> (RaftNode, Sender<()>) {
+    let (gate, closed) = Gate::new();
     let shared = gate.clone();
     let config = single_node_config().with(json!({"snapshot_every": 10})).expect("valid config");
     let node = start_node(&config.state_machine(move |_| Panicking(shared.clone())), "single");
     (0..30).for_each(|number| drop(ask(&node, number)));
     gate.wait_until_reached();
+    (node, closed)
+}
+
+/// The stop itself lets the writes of the view fail.
+#[test]
+fn panic_of_a_view_during_a_stop_is_no_failure() {
+    let (node, closed) = node_blocked_in_view();
+    drop(closed);
     node.stop();
     assert_eq!(request_error(&node, 1), RequestError::Stopped);
 }
@@ -178,12 +186,7 @@ fn panic_of_a_view_during_a_stop_is_no_failure() {
 /// The view may use a database that the program closes after the stop.
 #[test]
 fn stop_waits_for_the_view_of_the_state() {
-    let (gate, closed) = Gate::new();
-    let shared = gate.clone();
-    let config = single_node_config().with(json!({"snapshot_every": 10})).expect("valid config");
-    let node = start_node(&config.state_machine(move |_| Panicking(shared.clone())), "single");
-    (0..30).for_each(|number| drop(ask(&node, number)));
-    gate.wait_until_reached();
+    let (node, closed) = node_blocked_in_view();
     let stopping = begin_to_stop(&node);
     // A stop that does not wait needs some time to end.
     std::thread::sleep(ms(100));
