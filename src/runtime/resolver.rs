@@ -92,7 +92,7 @@ mod tests {
     use super::*;
     use crate::runtime::WAKER;
 
-    /// Returns a resolver for a socket of IPv4, and the mailbox that receives its results.
+    /// Returns a resolver for an IPv4 socket, and the mailbox that receives its results.
     fn resolver() -> (Resolver, Arc<Mailbox>) {
         let poll = Poll::new().expect("a poll");
         let waker = Waker::new(poll.registry(), WAKER).expect("a waker");

@@ -348,7 +348,7 @@ impl Nemesis {
             return recovery_violation(world, "nodes do not agree after the last request", SECOND);
         }
         // A removed node that has just restarted seems passive until its first election timeout.
-        // So the limit for the recovery applies to the notice of its removal.
+        // It may then campaign, and must be notified of its removal within the recovery limit.
         let end = end.max(agree_by);
         if !world.run_until_true(end, SimWorld::is_settled)? {
             return recovery_violation(world, "a former member is not passive", end - started_at);

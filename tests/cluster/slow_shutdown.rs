@@ -188,7 +188,7 @@ fn panic_of_a_view_during_a_stop_is_no_failure() {
 fn stop_waits_for_the_view_of_the_state() {
     let (node, closed) = node_blocked_in_view();
     let stopping = begin_to_stop(&node);
-    // A stop that does not wait needs some time to end.
+    // If `stop` did not wait for the view, it would return within this time.
     std::thread::sleep(ms(100));
     let has_stopped = stopping.is_finished();
     drop(closed);

@@ -1,5 +1,5 @@
-//! Single rules of the window. The tests of whole paths pass without most of them, because other
-//! rules hide the damage.
+//! Tests each rule of the window on its own. A test of a whole path can pass although one rule is
+//! broken, because other rules compensate for it.
 
 use super::*;
 
@@ -97,7 +97,8 @@ fn a_receiver_with_a_tiny_buffer_gets_one_datagram_in_each_burst() {
     assert_eq!([0, 1].map(|ms| send_burst(&mut window, Time(ms * 1_000))), [1, 1]);
 }
 
-/// The cubic function continues while the receive buffer limits the window (RFC 9438, section 4.2).
+/// The cubic function keeps rising while the receive buffer limits the window. Afterwards, the
+/// window grows by at most half in each round trip (RFC 9438, section 4.2).
 #[test]
 fn the_window_catches_up_slowly_with_the_cubic_function() {
     let mut now = Time(0);
@@ -105,7 +106,7 @@ fn the_window_catches_up_slowly_with_the_cubic_function() {
     window.set_buffer_bytes(8 * memory_bytes(DATAGRAM));
     assert_eq!(grow(&mut window, &mut now, 500).last(), Some(&300));
     window.set_buffer_bytes(8 << 20);
-    // Without this, the window of Reno would be the larger one.
+    // The estimate for Reno has no such limit, and would determine the size instead.
     window.epoch.as_mut().expect("an epoch").reno = 0.0;
     assert_eq!(grow(&mut window, &mut now, 1), [450]);
 }
@@ -144,7 +145,7 @@ fn slow_start_begins_again_only_if_the_route_has_become_much_longer() {
     assert_eq!([100_000, 100_001].map(is_in_slow_start), [false, true]);
 }
 
-/// The queue may cause a round trip of 150 ms, and the minimum window has 131 datagrams.
+/// The queue limit allows round trips of 150 ms, and the minimum window has 131 datagrams.
 #[test]
 fn a_long_queue_reduces_the_window_to_the_size_that_the_rate_allows() {
     let size_at_rate = |datagrams_per_ms: f64| {
