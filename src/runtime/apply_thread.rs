@@ -253,3 +253,72 @@ fn describe_panic(call: CallbackInProgress, job: &ApplyJob, message: &str) -> St
         _ => format!("{callback} panicked at entry {index}: {message}"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::StateQuery;
+    use crate::config::Config;
+    use crate::encoding::command_buf::CommandBuf;
+    use crate::ids::{BootId, Index, NodeId, NodeInstance, Term};
+    use crate::operation;
+    use crate::raft::types::LogEntry;
+
+    const OWN: NodeInstance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
+
+    /// Returns a job that opens a session at entry 1, and has commands at the entries 2 and 3.
+    fn job() -> ApplyJob {
+        let command = |seq| operation::command(CommandBuf::new(b"1"), None, Index(1), seq, 0);
+        let operations = [operation::open(OWN), command(0), command(1)];
+        let entries = operations.map(|it| LogEntry { term: Term(1), payload: Payload::Client(it) });
+        ApplyJob {
+            restore: None,
+            entries: (1..).map(Index).zip(entries).collect(),
+            liveness_changes: Vec::new(),
+            queries: Vec::new(),
+            snapshot: None,
+        }
+    }
+
+    /// Performs these tasks. `on_commit` gets the number of tasks in the queue. Returns the applied
+    /// index of each intermediate report.
+    fn reports(tasks: Vec<Task>, on_commit: impl Fn(usize) + Send + Sync + 'static) -> Vec<u64> {
+        let poll = mio::Poll::new().unwrap();
+        let waker = mio::Waker::new(poll.registry(), crate::runtime::WAKER).unwrap();
+        let mailbox = Arc::new(Mailbox::new("a", waker, None));
+        let (sender, queue) = crossbeam_channel::unbounded();
+        tasks.into_iter().for_each(move |task| sender.send(task).unwrap());
+        let hook_queue = queue.clone();
+        let hook = move |_: &_, _: &_| on_commit(hook_queue.len());
+        let hooks = Config::local(["a"]).unwrap().on_commit(hook).commit_hooks().to_vec();
+        run(&mailbox, ReplicatedState::new("a", OWN, None, hooks), None, &queue, &Arc::default());
+        let index = |input| match input {
+            NodeInput::Done(result) => (!result.is_finished).then_some(result.state.index.0),
+            _ => panic!("an unexpected input"),
+        };
+        mailbox.inputs().try_iter().filter_map(index).collect()
+    }
+
+    #[test]
+    fn a_slow_job_reports_each_command() {
+        let reports = reports(vec![Task::Perform(job())], |_| std::thread::sleep(REPORT_INTERVAL));
+        assert!(reports.contains(&2) && reports.contains(&3), "{reports:?}");
+    }
+
+    /// The clients of the commands do not wait for slow queries.
+    #[test]
+    fn commands_are_reported_before_queries_are_answered() {
+        let job = ApplyJob { queries: vec![(1, StateQuery::Id("id".to_string()))], ..job() };
+        assert_eq!(reports(vec![Task::Perform(job)], |_| {}).last(), Some(&3));
+    }
+
+    #[test]
+    fn unwanted_results_are_freed_during_a_slow_job() {
+        let (sender, queue_lengths) = crossbeam_channel::unbounded();
+        reports(vec![Task::Perform(job()), Task::Free(Vec::new())], move |queue_length| {
+            sender.send(queue_length).unwrap();
+            std::thread::sleep(REPORT_INTERVAL);
+        });
+        assert_eq!(queue_lengths.try_iter().last(), Some(0));
+    }
+}

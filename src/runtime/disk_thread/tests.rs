@@ -1,4 +1,5 @@
 use std::io;
+use std::sync::atomic::Ordering;
 
 use mio::Poll;
 
@@ -11,7 +12,6 @@ use crate::raft::types::{LogEntry, Payload};
 use crate::runtime::WAKER;
 use crate::storage::inspect;
 use crate::storage::sim_fs::{FileOperation, SimFiles};
-#[cfg(unix)]
 use crate::storage::tests::directories::TempDir;
 
 fn mailbox() -> (Poll, Arc<Mailbox>) {
@@ -416,4 +416,88 @@ fn a_trim_ends_the_wait_for_the_next_attempt() {
     let mut pending = PendingWork { records: vec![new_term()], ..PendingWork::default() };
     assert!(pending.collect(&queue));
     assert_eq!((pending.trim, queue.len()), (Some(Index(1)), 1));
+}
+
+/// Otherwise, a node with a full disk could never free the space for its next write.
+#[test]
+fn the_log_is_trimmed_although_a_write_has_no_space() {
+    let files = SimFiles::new();
+    let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+    let (mut wal, _) = opened.expect("a new log");
+    wal.append(&[write_of(1, 1), write_of(2, 1)]).and_then(|()| wal.sync()).expect("no error");
+    for index in [1, 2] {
+        wal.snapshot_writer().save(&snapshot_at(index)).expect("no error");
+    }
+    fill_disk(&files);
+    let bytes_before = used_bytes(&files);
+    let mut pending = PendingWork { trim: Some(Index(2)), ..PendingWork::default() };
+    pending.add(DiskRequest::Write(vec![write_of(3, 20_000)]));
+    let result = pending.finish(&mut wal, &DurationRecorder::default(), |_| {});
+    assert!(result.is_err_and(|error| error.is_shortage()));
+    assert!(used_bytes(&files) < bytes_before, "the older snapshot was not removed");
+}
+
+#[test]
+fn a_contradiction_is_recorded_after_a_shortage() {
+    let files = SimFiles::new();
+    let open = || Wal::open(files.clone(), "node0", NodeId(7), |_| Ok(()));
+    let (mut wal, _) = open().expect("a new log");
+    let contradiction = Contradiction { leader: "node1".to_string(), index: Index(1) };
+    let mut pending = PendingWork { contradiction: Some(contradiction), ..PendingWork::default() };
+    // The record needs a new file, or a new name for an existing one.
+    fill_disk(&files);
+    files.fail_next(FileOperation::Rename, io::ErrorKind::StorageFull);
+    let mut finish = || pending.finish(&mut wal, &DurationRecorder::default(), |_| {}).is_ok();
+    assert_eq!([finish(), finish()], [false, true]);
+    files.set_size_limit(None);
+    assert!(open().is_err(), "the node must not start");
+}
+
+/// Each write follows the previous one at once, so the thread is never idle for `MARK_DELAY`.
+#[test]
+fn a_busy_log_thread_writes_marks() {
+    let files = SimFiles::new();
+    let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 1 << 20);
+    let (mut wal, _) = opened.expect("a new log");
+    let has_mark = || {
+        let segment = files.content("log-1").expect("a segment");
+        segment.windows(4).any(|magic| magic == b"KMRK")
+    };
+    assert!(!has_mark());
+    let (_poll, mailbox) = mailbox();
+    let (sender, queue) = crossbeam_channel::unbounded();
+    std::thread::scope(|scope| {
+        scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue).expect("no error"));
+        let sender = sender;
+        let write = || {
+            sender.send(DiskRequest::Write(vec![new_term()])).expect("a queue");
+            mailbox.inputs().recv_timeout(Duration::from_secs(20)).expect("a report");
+        };
+        write();
+        let started_at = Instant::now();
+        while started_at.elapsed() < MARK_INTERVAL {
+            write();
+        }
+        // The mark follows the report of a write, and precedes that of the next one.
+        write();
+        write();
+        assert!(has_mark());
+    });
+}
+
+#[test]
+fn the_disk_usage_is_measured_while_there_are_no_snapshots() {
+    let dir = TempDir::new("usage");
+    let opened = Wal::open(OsFiles::new(&dir.0).expect("a directory"), "a", NodeId(7), |_| Ok(()));
+    let (mut wal, _) = opened.expect("a new log");
+    let poll = Poll::new().expect("a poll");
+    let waker = mio::Waker::new(poll.registry(), WAKER).expect("a waker");
+    let mailbox = Arc::new(Mailbox::new("a", waker, Some(dir.0.clone())));
+    let snapshot_store = wal.take_snapshot_store();
+    let _disk = DiskThread::spawn(&mailbox, 1, wal, snapshot_store).expect("a thread");
+    let started_at = Instant::now();
+    while mailbox.recorder.disk_bytes.load(Ordering::Relaxed) == 0 {
+        assert!(started_at.elapsed() < Duration::from_secs(30), "no measurement in 30 s");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }

@@ -1,13 +1,29 @@
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Wake, Waker};
+use std::time::Instant;
 
 use super::*;
 use crate::Event;
+use crate::client::Request;
+use crate::encoding::snapshot;
+use crate::ids::{ClusterId, Term};
 use crate::mailbox::{RequestLimiter, RunState};
 use crate::membership::address::NodeAddress;
+use crate::membership::{Member, Membership};
+use crate::raft::log::Log;
+use crate::raft::snapshot::Snapshot;
+use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
 use crate::runtime::resources::open_resources;
+use crate::runtime::restart_with_empty_log;
+use crate::runtime::shortage_retry::ShortageRetry;
+use crate::status::MemberRole;
+use crate::storage::tests::directories::TempDir;
+
+/// Maximum time for which a test waits for another thread.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Woken(usize, Arc<Mutex<Vec<usize>>>);
 
@@ -57,27 +73,75 @@ fn single_node() -> (Config, Poll, Arc<Mailbox>) {
     (Config::new([("a", free)]).unwrap(), poll, Arc::new(Mailbox::new("a", waker, None)))
 }
 
+/// Like `single_node`, but the node stores its log in this directory.
+fn durable_node(dir: &TempDir) -> (Config, Poll, Arc<Mailbox>) {
+    let (config, poll, mailbox) = single_node();
+    (config.with(serde_json::json!({ "data_dir": dir.0 })).unwrap(), poll, mailbox)
+}
+
+fn own_address(config: &Config) -> SocketAddr {
+    config.settings().node("a").unwrap().address.socket_addr().unwrap()
+}
+
+/// Returns the event loop of the first run of "a".
+fn start<'a>(config: &'a Config, poll: &Poll, mailbox: &'a Arc<Mailbox>) -> EventLoop<'a> {
+    let resources = open_resources(config, "a", None, poll.registry()).unwrap();
+    mailbox.mark_running(1);
+    EventLoop::new(mailbox, config, resources, &mut None, 1).unwrap()
+}
+
+/// Flushes the engine, and processes its output except for the replies.
+fn flush(event_loop: &mut EventLoop<'_>, now: Time) {
+    event_loop.engine.flush(&mut event_loop.output, now);
+    assert!(event_loop.process_output(now).is_ok());
+}
+
+/// Waits for the next result of a disk thread or of a lookup.
+fn next_run_input(event_loop: &EventLoop<'_>) -> RunInput {
+    match event_loop.mailbox.inputs().recv_timeout(TIMEOUT) {
+        Ok(NodeInput::OfRun(run, input)) if run == event_loop.run => input,
+        _ => panic!("no result in {TIMEOUT:?}"),
+    }
+}
+
+/// Passes a command to the engine. Its reply appears in `EventLoop::output`.
+fn request_command(event_loop: &mut EventLoop<'_>, now: Time) {
+    let responder = Responder::acquire(&Arc::default(), 0, oneshot::async_channel().0).unwrap();
+    event_loop.engine.request(responder, Request::from("command"), now);
+}
+
+/// Runs the node until `is_done` returns `true`. Its clock stays at `now`.
+fn run_until(event_loop: &mut EventLoop<'_>, now: Time, is_done: impl Fn(&EventLoop<'_>) -> bool) {
+    let started_at = Instant::now();
+    event_loop.engine.tick(now);
+    while !is_done(event_loop) {
+        assert!(started_at.elapsed() < TIMEOUT, "not done in {TIMEOUT:?}");
+        assert!(event_loop.take_inputs(now).is_ok());
+        flush(event_loop, now);
+        std::thread::yield_now();
+    }
+}
+
+/// Lets the only voter elect itself and commit a command.
+fn commit_first_command(event_loop: &mut EventLoop<'_>) {
+    request_command(event_loop, Time(0));
+    run_until(event_loop, Time(0), |event_loop| event_loop.engine.newest().is_some());
+}
+
 #[test]
 fn the_syncs_of_the_log_reach_the_protocol() {
-    let dir = std::env::temp_dir().join(format!("kontiki-{}-syncs", std::process::id()));
-    let _ = std::fs::remove_dir_all(&dir);
-    let (config, mut poll, mailbox) = single_node();
-    let config = config.with(serde_json::json!({ "data_dir": dir })).unwrap();
-    let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
-    let mut event_loop = EventLoop::new(&mailbox, &config, resources, &mut None, 1).unwrap();
-    mailbox.mark_running(1);
+    let dir = TempDir::new("syncs");
+    let (config, mut poll, mailbox) = durable_node(&dir);
+    let mut event_loop = start(&config, &poll, &mailbox);
     // The only voter bootstraps the cluster.
     event_loop.engine.tick(Time(0));
-    event_loop.engine.flush(&mut event_loop.output, Time(0));
-    assert!(event_loop.process_output(Time(0)).is_ok());
-    let input = mailbox.inputs().recv_timeout(Duration::from_secs(20));
-    assert!(matches!(input, Ok(NodeInput::OfRun(1, RunInput::Written(_)))), "no write in 20 s");
+    flush(&mut event_loop, Time(0));
+    assert!(matches!(next_run_input(&event_loop), RunInput::Written(_)));
     mailbox.request_stop();
 
     let reason = event_loop.run(&mut poll);
     assert!(event_loop.engine.protocol().log_syncs() > 0);
     event_loop.shut_down(reason);
-    let _ = std::fs::remove_dir_all(&dir);
 }
 
 /// The event loop takes both inputs in one iteration, so it ends before it checks for failures.
@@ -85,9 +149,7 @@ fn the_syncs_of_the_log_reach_the_protocol() {
 fn an_error_of_the_state_machine_just_before_a_stop_is_reported() {
     let (config, mut poll, mailbox) = single_node();
     let config = config.on_commit(|_, _| {});
-    let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
-    let mut event_loop = EventLoop::new(&mailbox, &config, resources, &mut None, 1).unwrap();
-    mailbox.mark_running(1);
+    let mut event_loop = start(&config, &poll, &mailbox);
     // The only voter elects itself, and passes its first entries to the state machine.
     let mut now = Time(0);
     while event_loop.engine.machine_busy_at().is_none() {
@@ -139,8 +201,7 @@ fn a_name_can_be_resolved_again() {
     with_event_loop(|event_loop, _| {
         for _ in 0..2 {
             event_loop.resolver.resolve(NodeAddress::Ip(([127, 0, 0, 1], 1).into()));
-            let input = event_loop.mailbox.inputs().recv_timeout(Duration::from_secs(20));
-            let Ok(NodeInput::OfRun(2, input)) = input else { panic!("no result in 20 s") };
+            let input = next_run_input(event_loop);
             assert!(event_loop.take_run_input(input, Time(0)).is_ok());
         }
     });
@@ -188,4 +249,206 @@ fn the_published_commit_index_does_not_decrease() {
         assert!(event_loop.process_output(Time(0)).is_ok());
         assert_eq!(event_loop.mailbox.published.lock().commit_index, 5);
     });
+}
+
+/// Under load, some entries are always waiting. If this counted as a stall, a busy node would be
+/// reported as unhealthy.
+#[test]
+fn each_commit_ends_a_stall_even_if_more_entries_are_waiting() {
+    let dir = TempDir::new("stall");
+    let (config, poll, mailbox) = durable_node(&dir);
+    let mut event_loop = start(&config, &poll, &mailbox);
+    commit_first_command(&mut event_loop);
+    let started_at = event_loop.started_at;
+    let stalled_since_us = || {
+        let stalled_at = mailbox.published.lock().commit_stalled_at;
+        stalled_at.map(|at| at.since(started_at).as_micros())
+    };
+    let writes = [Time(1_000), Time(2_000)].map(|now| {
+        request_command(&mut event_loop, now);
+        flush(&mut event_loop, now);
+        next_run_input(&event_loop)
+    });
+    assert_eq!(stalled_since_us(), Some(1_000));
+    for (written, expected) in writes.into_iter().zip([Some(3_000), None]) {
+        assert!(event_loop.take_run_input(written, Time(3_000)).is_ok());
+        flush(&mut event_loop, Time(3_000));
+        assert_eq!(stalled_since_us(), expected);
+    }
+}
+
+#[test]
+fn the_duration_of_a_write_reaches_the_spin_limit() {
+    let dir = TempDir::new("spin");
+    let (config, poll, mailbox) = durable_node(&dir);
+    let mut event_loop = start(&config, &poll, &mailbox);
+    commit_first_command(&mut event_loop);
+    event_loop.spin_limit = SpinLimit::new(100);
+    request_command(&mut event_loop, Time(1_000));
+    flush(&mut event_loop, Time(1_000));
+    let written = next_run_input(&event_loop);
+    assert!(event_loop.take_run_input(written, Time(1_200)).is_ok());
+    assert_eq!(event_loop.spin_limit.max_time(Some(0)), Duration::from_micros(500));
+}
+
+/// The datagrams are sent in groups. Single ones would not fit into the default buffer of Linux.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_flood_of_datagrams_is_spread_over_several_iterations() {
+    const COUNT: usize = 2 * MAX_DATAGRAMS_PER_ITERATION;
+    with_event_loop(|event_loop, config| {
+        let flood = DatagramBatch::of(own_address(config), vec![vec![0; 10]; COUNT]);
+        event_loop.socket.send(&[flood], |_, _, error| panic!("{error:?}"));
+        event_loop.take_datagrams(Time(0));
+        assert!(event_loop.engine.counts().received < COUNT as u64);
+    });
+}
+
+/// `mio` has already reported the datagram, and does not report it again.
+#[test]
+fn a_datagram_is_received_in_the_iteration_after_an_error() {
+    let (config, mut poll, mailbox) = single_node();
+    let mut event_loop = start(&config, &poll, &mailbox);
+    let peer = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    peer.send_to(&[0; 10], own_address(&config)).unwrap();
+    poll.poll(&mut Events::with_capacity(16), Some(TIMEOUT)).unwrap();
+    // This is the state after an error of `receive`.
+    (event_loop.socket_ready, event_loop.retry_receive) = (false, true);
+    mailbox.request_stop();
+    event_loop.run(&mut poll);
+    assert_eq!(event_loop.engine.counts().received, 1);
+}
+
+/// Returns a snapshot at entry 50 of a cluster with the voters "a" and "b".
+fn snapshot_of(state: &[u8]) -> Snapshot {
+    let voter = |(name, node_id): (&str, u64)| Member {
+        name: name.to_string(),
+        address: ([127, 0, 0, 1], node_id as u16).into(),
+        node_id: Some(NodeId(node_id)),
+        role: MemberRole::Voter,
+    };
+    let members = Membership::new(ClusterId(9), [("a", 1), ("b", 2)].map(voter).to_vec());
+    snapshot::make((Index(50), Term(1)), (Index(1), &members), &Default::default(), state)
+}
+
+#[test]
+fn a_stored_transfer_continues_after_a_restart_until_it_is_abandoned() {
+    let dir = TempDir::new("transfer");
+    let (config, poll, mailbox) = durable_node(&dir);
+    let snapshot_store = || {
+        let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
+        resources.disk.unwrap().0.take_snapshot_store()
+    };
+    let mut first_run = start(&config, &poll, &mailbox);
+    commit_first_command(&mut first_run);
+    first_run.shut_down(StopReason::Stopped);
+    // Only whole blocks of the snapshot file survive a restart.
+    const BLOCK_BYTES: usize = 1 << 20;
+    let id = snapshot_of(&vec![7; BLOCK_BYTES]).id;
+    snapshot_store().store(&SnapshotPart { id, offset: 0, data: vec![7; BLOCK_BYTES] }).unwrap();
+
+    let mut event_loop = start(&config, &poll, &mailbox);
+    let transfer = event_loop.engine.protocol_mut().incoming_snapshot().take();
+    let transfer = transfer.expect("the transfer continues");
+    assert_eq!((transfer.id(), transfer.received()), (id, BLOCK_BYTES as u64));
+    flush(&mut event_loop, Time(0));
+    event_loop.shut_down(StopReason::Stopped);
+    assert_eq!(snapshot_store().incoming(), None);
+}
+
+#[test]
+fn a_shortage_lasts_from_a_failed_part_of_a_transfer_to_the_next_stored_one() {
+    let dir = TempDir::new("failed-part");
+    let (config, poll, mailbox) = durable_node(&dir);
+    let events = config.events();
+    let mut event_loop = start(&config, &poll, &mailbox);
+    let snapshot = snapshot_of(b"state");
+    // The first attempt fails, because the byte before this offset is not stored.
+    for (offset, is_shortage) in [(1, true), (0, false)] {
+        let mut transfer = SnapshotReceiver::resumed(snapshot.id, offset);
+        transfer.take(offset, snapshot.data.load().unwrap().slice(offset as usize..));
+        *event_loop.engine.protocol_mut().incoming_snapshot() = Some(transfer);
+        flush(&mut event_loop, Time(0));
+        let stored = next_run_input(&event_loop);
+        assert!(event_loop.take_run_input(stored, Time(0)).is_ok());
+        let has_reason = |event| match event {
+            Event::Shortage { reason, .. } => Some(reason.is_some()),
+            _ => None,
+        };
+        assert_eq!(events.try_iter().filter_map(has_reason).collect::<Vec<_>>(), [is_shortage]);
+    }
+}
+
+/// The config file names only "a", but "b" was added later and may continue the cluster.
+#[test]
+fn a_node_without_a_disk_creates_no_second_cluster_after_its_log_became_obsolete() {
+    let (config, poll, mailbox) = single_node();
+    let obsolete = PersistedState {
+        snapshot: Some(snapshot_of(b"state")),
+        log: Log::with_base(Index(50), Term(1)),
+        ..PersistedState::empty(NodeId(1))
+    };
+    mailbox.mark_running(1);
+    mailbox.published.lock().commit_index = 50;
+    // This result of a thread belongs to the obsolete log.
+    mailbox.enqueue(NodeInput::OfRun(1, RunInput::Saved));
+
+    let retry = ShortageRetry { mailbox: &mailbox, config: &config, run: 1 };
+    let restarted = restart_with_empty_log(&retry, None, &poll, &mut Some(obsolete));
+    let mut event_loop = restarted.unwrap().expect("the node was not stopped");
+    assert!(mailbox.inputs().is_empty());
+    event_loop.engine.tick(Time(0));
+    flush(&mut event_loop, Time(0));
+    let published = mailbox.published.lock();
+    assert_eq!(published.waiting_for, ["b"]);
+    assert_eq!(published.commit_index, 0);
+}
+
+/// The event loop can take a result of the state machine and the stop in one iteration.
+#[test]
+fn the_last_applied_entry_is_published_at_a_stop() {
+    let (config, poll, mailbox) = single_node();
+    let mut event_loop = start(&config, &poll, &mailbox);
+    commit_first_command(&mut event_loop);
+    request_command(&mut event_loop, Time(0));
+    event_loop.engine.flush(&mut event_loop.output, Time(0));
+    let published = || mailbox.published.lock().entry.as_ref().map(|entry| entry.index);
+    let newest = event_loop.engine.newest().map(|entry| entry.index);
+    assert!(published() < newest);
+    event_loop.shut_down(StopReason::Stopped);
+    assert_eq!(published(), newest);
+}
+
+#[test]
+fn a_stopped_node_with_a_disk_keeps_no_log_in_memory() {
+    let dir = TempDir::new("stopped");
+    let (config, poll, mailbox) = durable_node(&dir);
+    let mut event_loop = start(&config, &poll, &mailbox);
+    commit_first_command(&mut event_loop);
+    let (saved, _) = event_loop.shut_down(StopReason::Stopped);
+    assert_eq!((saved.hard.term, saved.log.last_index()), (Term(1), Index(0)));
+}
+
+#[test]
+fn a_queued_request_is_rejected_while_a_stop_waits_for_the_state_machine() {
+    let (config, poll, mailbox) = single_node();
+    let (hook_sender, hook_reports) = crossbeam_channel::unbounded();
+    let limiter = Arc::<RequestLimiter>::default();
+    let (sender, _reply) = oneshot::async_channel();
+    let responder = Responder::acquire(&limiter, 0, sender).unwrap();
+    // The hook waits until the request has ended.
+    let config = config.on_commit(move |_, _| {
+        hook_sender.send("started").unwrap();
+        let started_at = Instant::now();
+        while limiter.requests() > 0 && started_at.elapsed() < TIMEOUT {
+            std::thread::yield_now();
+        }
+        hook_sender.send(if limiter.requests() == 0 { "rejected" } else { "queued" }).unwrap();
+    });
+    let mut event_loop = start(&config, &poll, &mailbox);
+    request_command(&mut event_loop, Time(0));
+    run_until(&mut event_loop, Time(0), |_| !hook_reports.is_empty());
+    mailbox.enqueue(NodeInput::Request(responder, Request::from("command")));
+    event_loop.shut_down(StopReason::Stopped);
+    assert_eq!(hook_reports.try_iter().collect::<Vec<_>>(), ["started", "rejected"]);
 }
