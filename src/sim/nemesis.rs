@@ -3,11 +3,14 @@
 mod link_faults;
 pub(super) mod minority_down;
 mod node_faults;
+#[cfg(test)]
+mod tests;
 mod upgrades;
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use crate::checker::{Property, broken};
+use crate::checker::{Property, PropertyViolation};
 use crate::client::Request;
 
 use super::clock::TRUE_RATE;
@@ -293,11 +296,8 @@ impl Nemesis {
             world.has_no_requests() && (world.is_settled() || is_stopped(world))
         })?;
         if !has_recovered {
-            return recovery_violation(
-                world,
-                "nodes do not agree, or requests do not end",
-                end - started_at,
-            );
+            let what = "nodes do not agree, or requests do not end";
+            return Err(recovery_violation(world, what, end - started_at));
         }
         let recovery_us = world.now - started_at;
         let members_index = members::leader_members_index(world);
@@ -332,31 +332,36 @@ impl Nemesis {
                 break;
             }
             if attempt == 3 {
-                return recovery_violation(
-                    world,
-                    "not every node answers a command and a query",
-                    MAX_ANSWER_US,
-                );
+                let what = "not every node answers a command and a query";
+                return Err(recovery_violation(world, what, MAX_ANSWER_US));
             }
         }
         await_new_members(world)?;
-        let agree_by = world.now + SECOND;
-        let members_agree = |world: &SimWorld| {
-            matches!(cluster_state(world), ClusterState::Settled | ClusterState::MembersSettled)
-        };
-        if !world.run_until_true(agree_by, members_agree)? {
-            return recovery_violation(world, "nodes do not agree after the last request", SECOND);
-        }
-        // A removed node that has just restarted seems passive until its first election timeout.
-        // It may then campaign, and must be notified of its removal within the recovery limit.
-        let end = end.max(agree_by);
-        if !world.run_until_true(end, SimWorld::is_settled)? {
-            return recovery_violation(world, "a former member is not passive", end - started_at);
-        }
+        check_final_agreement(world, started_at..end)?;
         upgrades::await_newest_version(world)?;
         detector_checks::check_detectors(world)?;
         Ok(Recovery { recovery_us, stopped: false })
     }
+}
+
+/// Checks that the members agree within a second, and that all other nodes are passive by the end
+/// of the time for the `recovery`.
+fn check_final_agreement(world: &mut SimWorld, recovery: Range<u64>) -> StepResult {
+    let agree_by = world.now + SECOND;
+    let members_agree = |world: &SimWorld| {
+        matches!(cluster_state(world), ClusterState::Settled | ClusterState::MembersSettled)
+    };
+    if !world.run_until_true(agree_by, members_agree)? {
+        return Err(recovery_violation(world, "nodes do not agree after the last request", SECOND));
+    }
+    // A removed node that has just restarted seems passive until its first election timeout.
+    // It may then campaign, and must be notified of its removal within the recovery limit.
+    let end = recovery.end.max(agree_by);
+    if !world.run_until_true(end, SimWorld::is_settled)? {
+        let what = "a former member is not passive";
+        return Err(recovery_violation(world, what, end - recovery.start));
+    }
+    Ok(())
 }
 
 /// Returns the longest time that any node may wait before it repeats a failed snapshot. This is two
@@ -400,13 +405,9 @@ pub(super) struct Recovery {
     pub(super) stopped: bool,
 }
 
-fn recovery_violation(
-    world: &SimWorld,
-    what: &str,
-    within_us: u64,
-) -> Result<Recovery, Box<super::Violation>> {
+fn recovery_violation(world: &SimWorld, what: &str, within_us: u64) -> Box<super::Violation> {
     let what = format!("{what} within {} ms:\n{}", within_us / MS, world.describe());
-    world.verify(None, broken(&HEALS, what)).map(|()| Recovery { recovery_us: 0, stopped: false })
+    world.violation(None, PropertyViolation { property: &HEALS, what })
 }
 
 /// Ends all faults, also those that would last a while, such as suspended nodes and blocked disks.

@@ -269,7 +269,12 @@ impl SimWorld {
         self.violation(self.stepping_node, violation)
     }
 
-    fn violation(&self, node_index: Option<usize>, violation: PropertyViolation) -> Box<Violation> {
+    /// Adds the seed, the time and the name of the node to a violation.
+    pub(super) fn violation(
+        &self,
+        node_index: Option<usize>,
+        violation: PropertyViolation,
+    ) -> Box<Violation> {
         let node = node_index.map(|node_index| self.nodes[node_index].name.clone());
         Box::new(Violation::new(self.scenario.seed, self.now, node, &violation))
     }
