@@ -487,7 +487,7 @@ fn a_busy_log_thread_writes_marks() {
 
 #[test]
 fn the_disk_usage_is_measured_while_there_are_no_snapshots() {
-    let dir = TempDir::new("usage");
+    let dir = TempDir::new("periodic-usage");
     let opened = Wal::open(OsFiles::new(&dir.0).expect("a directory"), "a", NodeId(7), |_| Ok(()));
     let (mut wal, _) = opened.expect("a new log");
     let poll = Poll::new().expect("a poll");
