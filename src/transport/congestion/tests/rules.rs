@@ -98,7 +98,8 @@ fn a_receiver_with_a_tiny_buffer_gets_one_datagram_in_each_burst() {
 }
 
 /// The cubic function keeps rising while the receive buffer limits the window. Afterwards, the
-/// window grows by at most half in each round trip (RFC 9438, section 4.2).
+/// window grows by at most half in each round trip (RFC 9438, section 4.2). It once jumped to the
+/// estimate for Reno, which had kept rising as well.
 #[test]
 fn the_window_catches_up_slowly_with_the_cubic_function() {
     let mut now = Time(0);
@@ -106,8 +107,6 @@ fn the_window_catches_up_slowly_with_the_cubic_function() {
     window.set_buffer_bytes(8 * memory_bytes(DATAGRAM));
     assert_eq!(grow(&mut window, &mut now, 500).last(), Some(&300));
     window.set_buffer_bytes(8 << 20);
-    // The estimate for Reno has no such limit, and would determine the size instead.
-    window.epoch.as_mut().expect("an epoch").reno = 0.0;
     assert_eq!(grow(&mut window, &mut now, 1), [450]);
 }
 
