@@ -344,8 +344,8 @@ impl Nemesis {
     }
 }
 
-/// Checks that the members agree within a second, and that all other nodes are passive by the end
-/// of the time for the `recovery`.
+/// Checks that the members agree within a second, and that all other nodes become passive.
+/// `recovery` is the period that the cluster has for its recovery, in virtual time.
 fn check_final_agreement(world: &mut SimWorld, recovery: Range<u64>) -> StepResult {
     let agree_by = world.now + SECOND;
     let members_agree = |world: &SimWorld| {

@@ -372,7 +372,7 @@ impl CongestionWindow {
         let least = (MIN_DATAGRAMS * self.datagram_bytes) as f64;
         let most = (bursts * self.burst_bytes()).min(MAX_WINDOW as f64);
         self.bytes = self.bytes.min(most).max(least);
-        // Otherwise, the window would jump to this estimate when the limit rises.
+        // Limit the estimate for Reno too, or the window would jump to it when the limit rises.
         if let Some(epoch) = &mut self.epoch {
             epoch.reno = epoch.reno.min(self.bytes);
         }

@@ -1,4 +1,5 @@
 use std::io;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use mio::Poll;
@@ -15,9 +16,13 @@ use crate::storage::sim_fs::{FileOperation, SimFiles};
 use crate::storage::tests::directories::TempDir;
 
 fn mailbox() -> (Poll, Arc<Mailbox>) {
+    mailbox_with_directory(None)
+}
+
+fn mailbox_with_directory(directory: Option<PathBuf>) -> (Poll, Arc<Mailbox>) {
     let poll = Poll::new().expect("a poll");
     let waker = mio::Waker::new(poll.registry(), WAKER).expect("a waker");
-    (poll, Arc::new(Mailbox::new("node0", waker, None)))
+    (poll, Arc::new(Mailbox::new("node0", waker, directory)))
 }
 
 fn snapshot_at(index: u64) -> Snapshot {
@@ -450,7 +455,8 @@ fn a_contradiction_is_recorded_after_a_shortage() {
     let mut finish = || pending.finish(&mut wal, &DurationRecorder::default(), |_| {}).is_ok();
     assert_eq!([finish(), finish()], [false, true]);
     files.set_size_limit(None);
-    assert!(open().is_err(), "the node must not start");
+    let error = open().err().expect("the node must not start").to_string();
+    assert!(error.contains("a leader contradicted an entry"), "{error}");
 }
 
 /// Each write follows the previous one at once, so the thread is never idle for `MARK_DELAY`.
@@ -468,6 +474,7 @@ fn a_busy_log_thread_writes_marks() {
     let (sender, queue) = crossbeam_channel::unbounded();
     std::thread::scope(|scope| {
         scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue).expect("no error"));
+        // The thread ends when the sender is dropped, also if an assertion fails.
         let sender = sender;
         let write = || {
             sender.send(DiskRequest::Write(vec![new_term()])).expect("a queue");
@@ -478,7 +485,7 @@ fn a_busy_log_thread_writes_marks() {
         while started_at.elapsed() < MARK_INTERVAL {
             write();
         }
-        // The mark follows the report of a write, and precedes that of the next one.
+        // The thread writes the mark after it reports the first write, and before the second one.
         write();
         write();
         assert!(has_mark());
@@ -490,9 +497,7 @@ fn the_disk_usage_is_measured_while_there_are_no_snapshots() {
     let dir = TempDir::new("periodic-usage");
     let opened = Wal::open(OsFiles::new(&dir.0).expect("a directory"), "a", NodeId(7), |_| Ok(()));
     let (mut wal, _) = opened.expect("a new log");
-    let poll = Poll::new().expect("a poll");
-    let waker = mio::Waker::new(poll.registry(), WAKER).expect("a waker");
-    let mailbox = Arc::new(Mailbox::new("a", waker, Some(dir.0.clone())));
+    let (_poll, mailbox) = mailbox_with_directory(Some(dir.0.clone()));
     let snapshot_store = wal.take_snapshot_store();
     let _disk = DiskThread::spawn(&mailbox, 1, wal, snapshot_store).expect("a thread");
     let started_at = Instant::now();

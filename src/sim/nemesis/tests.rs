@@ -2,7 +2,7 @@ use super::super::Simulation;
 use super::super::trace::Trace;
 use super::*;
 
-/// Returns a cluster in which node2 was removed while it was disconnected. It still is
+/// Returns a cluster in which node2 was removed while it was disconnected. It is still
 /// disconnected, so it does not know of its removal.
 fn with_unaware_former_member() -> SimWorld {
     let simulation = Simulation::new(1).voters(3).learners(0).spares(0).clients(1);
@@ -29,7 +29,7 @@ fn a_former_member_that_keeps_campaigning_is_a_violation() {
     assert_eq!(world.now, recovery.end);
 }
 
-/// The second in which the members must agree does not apply to it.
+/// Members must agree within one second. A former member has more time.
 #[test]
 fn a_former_member_may_learn_of_its_removal_late() {
     let mut world = with_unaware_former_member();
