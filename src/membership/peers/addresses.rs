@@ -266,7 +266,9 @@ impl Peer {
             }
             self.address = self.addresses.first().copied();
             self.verified = None;
-            self.claimed = None;
+            // An instance that has claimed the name may be at the new address. The claim itself
+            // ends, or a name whose address keeps changing would be resolved forever.
+            self.is_challenge_needed |= self.claimed.take().is_some();
             self.challenge_at = IMMEDIATELY;
             self.challenge_attempts = 0;
         }

@@ -297,26 +297,62 @@ fn followers_can_elect_a_leader_soon_after_a_short_period_of_wrong_answers() {
     world.run_until(2_000 * MS, "the two followers to elect a leader", World::is_settled);
 }
 
+/// Creates a cluster that has removed c while it was down, and moves c to another address. If the
+/// other nodes restart, they do not know any IP address of c.
+fn with_moved_former_member(others_restart: bool) -> World {
+    let mut world = settled(Plan::voters(3));
+    world.crash(2);
+    world.run_until(3_000 * MS, "a leader", World::is_settled);
+    let leader = world.leader().expect("a leader");
+    world.remove(leader, 2);
+    if others_restart {
+        [0, 1].iter().for_each(|&node_index| world.restart(node_index));
+        world.run_until(3_000 * MS, "a leader", World::is_settled);
+    }
+    move_nodes(&mut world, &[2]);
+    world
+}
+
+fn c_is_notified(world: &World) -> bool {
+    world.nodes[2].trace_events.iter().any(|event| matches!(event, TraceEvent::Removed(_)))
+}
+
 /// The other nodes do not resolve the names of former members until these send a `Hello`.
 #[test]
 fn a_member_that_was_removed_while_it_was_down_is_notified_at_its_new_address() {
     for others_restart in [false, true] {
-        let mut world = settled(Plan::voters(3));
-        world.crash(2);
-        world.run_until(3_000 * MS, "a leader", World::is_settled);
-        let leader = world.leader().expect("a leader");
-        world.remove(leader, 2);
-        if others_restart {
-            [0, 1].iter().for_each(|&node_index| world.restart(node_index));
-            world.run_until(3_000 * MS, "a leader", World::is_settled);
-        }
-        move_nodes(&mut world, &[2]);
+        let mut world = with_moved_former_member(others_restart);
         world.start(2);
-        world.run_until(10_000 * MS, "c to be notified", |world| {
-            let mut events = world.nodes[2].trace_events.iter();
-            events.any(|event| matches!(event, TraceEvent::Removed(_)))
-        });
+        world.run_until(10_000 * MS, "c to be notified", c_is_notified);
     }
+}
+
+/// The other nodes used to wait for its next `Hello`, which took up to a second.
+#[test]
+fn a_former_member_is_notified_as_soon_as_its_name_is_resolved() {
+    let mut world = with_moved_former_member(true);
+    world.start(2);
+    world.run_for(MS / 2);
+    world.holds_lookups = true;
+    world.run_for(3_000 * MS);
+    assert!(!c_is_notified(&world));
+    world.holds_lookups = false;
+    world.run_until(20 * MS, "c to be notified", c_is_notified);
+}
+
+/// The name service returns another address each time, as some load balancers do.
+#[test]
+fn the_search_for_a_former_member_ends_although_its_address_keeps_changing() {
+    let mut world = with_moved_former_member(true);
+    let _ = world.forge_claim(0, "c", 1);
+    for _ in 0..30 {
+        world.sent = Some(Vec::new());
+        move_nodes(&mut world, &[2]);
+        world.run_for(1_000 * MS);
+    }
+    let sent = world.sent.iter().flatten();
+    let hellos = sent.filter(|flight| matches!(flight.envelope.message, Message::Hello(_)));
+    assert_eq!(hellos.count(), 0, "`Hello` messages in the last second");
 }
 
 /// The node still reaches the others, but their messages go to its old address.
