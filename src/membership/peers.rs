@@ -72,6 +72,7 @@
 //! - `challenges` decides which peers to challenge, and when.
 //! - `bootstrap` decides when the cluster is created. It contains the conditions and the proofs.
 //! - `replacement` finds the members that a new instance has to replace.
+//! - `versions` finds the versions that all members support.
 
 mod addresses;
 mod bootstrap;
@@ -83,17 +84,18 @@ mod replacement;
 mod table;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use ::core::net::SocketAddr;
 
-use crate::ids::{ClusterId, Index, NodeId, NodeInstance, Time};
+use crate::ids::{ClusterId, Index, NodeId, NodeInstance, Term, Time};
 
 use super::Membership;
 use super::address::NodeAddress;
 use super::message::{Hello, LogSummary};
-use super::versions::{ClusterVersions, SupportedVersions};
+use super::versions::SupportedVersions;
 
 use self::addresses::Challenge;
 use self::host_names::HostNames;
@@ -151,7 +153,8 @@ pub struct Peer {
     /// Whether it is a peer only because it is a former member.
     is_removed: bool,
     /// Whether to challenge it soon: it may know the sender of a message from an unknown node, it
-    /// is supposed to be the leader, or it has to learn that the two nodes are incompatible.
+    /// is supposed to be the leader, it has to learn that the two nodes are incompatible, or its
+    /// address has changed after a claim.
     is_challenge_needed: bool,
     /// The verified instance.
     pub verified: Option<NodeInstance>,
@@ -227,6 +230,9 @@ pub struct PeerTable {
     host_names: HostNames,
     /// The latest committed membership that another node has sent, and its index.
     membership_hint: Option<(Index, Membership)>,
+    /// An entry of the own log with a membership that is committed, according to another node. The
+    /// log may have been truncated since.
+    pub confirmed_entry: Option<(Term, Index)>,
     /// The newest log that is newer than the own one, and its node.
     newer_log: Option<(NodeId, LogSummary)>,
     /// When this node last asked its peers about an unknown node.
@@ -286,6 +292,7 @@ impl PeerTable {
             round: 0,
             host_names: HostNames::default(),
             membership_hint: None,
+            confirmed_entry: None,
             newer_log: None,
             inquired_at: None,
             moved_after_us,
@@ -472,39 +479,6 @@ impl PeerTable {
         Some(HelloOutcome::Verified { peer: position, is_new, has_moved })
     }
 
-    /// Returns the highest versions that this node and all members support. Returns `None` if a
-    /// member with a node id is not verified.
-    ///
-    /// A member without a node id, such as a learner at the bootstrap, counts only while it runs.
-    /// It does not count if it is too old for the cluster or for another member.
-    pub fn common_versions(
-        &self,
-        members: &Membership,
-        own: (NodeId, SupportedVersions),
-        now: Time,
-    ) -> Option<ClusterVersions> {
-        let mut lowest = own.1.highest();
-        let mut min_features = members.versions.features.max(own.1.features.oldest);
-        let others = members.members.iter().filter_map(|member| member.node_id);
-        for node_id in others.filter(|node_id| *node_id != own.0) {
-            let peer = self.by_node_id(node_id)?;
-            lowest = lowest.common(peer.versions.highest());
-            min_features = min_features.max(peer.versions.features.oldest);
-        }
-        let new_members = members.members.iter().filter(|member| member.node_id.is_none());
-        for peer in new_members.filter_map(|member| self.by_name(&member.name)) {
-            let is_running = peer.verified.is_some() && self.is_heard(&peer.node.name, now);
-            let is_ours = peer.is_uninitialized || peer.cluster == members.cluster;
-            let versions = peer.versions.highest();
-            let can_join =
-                versions.features >= min_features && versions.program >= members.versions.program;
-            if is_running && is_ours && can_join {
-                lowest = lowest.common(versions);
-            }
-        }
-        Some(lowest)
-    }
-
     /// Returns the names of the matching peers, in order.
     pub fn names(&self, which: impl Fn(&Peer) -> bool) -> Vec<String> {
         self.peers.iter().filter(|peer| which(peer)).map(|peer| peer.node.name.clone()).collect()
@@ -565,11 +539,6 @@ impl Peer {
         assert!(!self.pending_join || !self.is_removed, "{name} is being added and is removed");
         let latest = self.answered_seq.max(self.verified_seq).max(self.membership_seq);
         assert!(latest <= last_event, "{name} has event {latest} of {last_event}");
-    }
-
-    /// Returns whether it can be a member of a cluster with these versions.
-    pub fn supports(&self, cluster: ClusterVersions) -> bool {
-        self.versions.support(cluster)
     }
 
     /// Returns whether a node that was removed from the cluster should challenge this peer: the

@@ -271,11 +271,15 @@ impl Protocol {
     }
 
     /// Returns the index of the latest committed membership that this node knows in the cluster of
-    /// `to`. An uninitialized node knows it from a membership hint. If its `Hello` contained 0
-    /// instead, `to` would send the same hint again in reply.
-    fn members_index_for(&self, to: NodeId) -> Index {
+    /// `to`. An uninitialized node knows it from a membership hint, and so does a restarted node
+    /// until there is a leader. If its `Hello` contained a lower index, `to` would send the same
+    /// hint again in reply.
+    pub(super) fn members_index_for(&self, to: NodeId) -> Index {
         if self.hard_state().cluster.is_some() {
-            return self.newest_members_index();
+            let is_in_log =
+                |&(term, index): &(Term, Index)| self.log().term_at(index) == Some(term);
+            let (_, confirmed) = self.peers.confirmed_entry.filter(is_in_log).unwrap_or_default();
+            return self.newest_members_index().max(confirmed);
         }
         let cluster = self.peers.by_node_id(to).map(|peer| peer.cluster);
         let hint = self.peers.membership_hint();
@@ -381,10 +385,14 @@ impl Protocol {
         if self.hard_state().cluster.is_none() || hint.members.names(self.me().node_id) {
             self.check_versions(versions);
         }
-        if !self.has_membership(hint.index, &hint.members)
-            && self.peers.set_membership_hint(hint.index, hint.members)
-        {
-            self.update_peers();
+        if !self.has_membership(hint.index, &hint.members) {
+            if self.peers.set_membership_hint(hint.index, hint.members) {
+                self.update_peers();
+            }
+        } else if self.leader().is_none() {
+            // All versions were checked, so this node does not need the hint again.
+            let term = self.log().term_at(hint.index);
+            self.peers.confirmed_entry = term.map(|term| (term, hint.index));
         }
         Ok(())
     }

@@ -267,7 +267,8 @@ impl Peer {
             self.address = self.addresses.first().copied();
             self.verified = None;
             // An instance that has claimed the name may be at the new address. The claim itself
-            // ends, or a name whose address keeps changing would be resolved forever.
+            // ends. Otherwise the search for a former member would not end while its address keeps
+            // changing.
             self.is_challenge_needed |= self.claimed.take().is_some();
             self.challenge_at = IMMEDIATELY;
             self.challenge_attempts = 0;

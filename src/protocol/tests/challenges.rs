@@ -4,7 +4,7 @@
 
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::{BootId, ClusterId, NodeId, NodeInstance, Time};
-use crate::membership::message::Hello;
+use crate::membership::message::{Hello, MembershipHint};
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
@@ -264,6 +264,51 @@ fn learners_do_not_overload_a_voter_that_lacks_a_majority() {
     (0..3).filter(|other| *other != voter).for_each(|other| world.crash(other));
     world.run_for(2_000 * MS);
     assert_challenge_rate(&mut world, voter);
+}
+
+/// After a restart, the voter does not know which entries are committed. Each learner used to send
+/// it the whole membership after each challenge.
+#[test]
+fn learners_stop_sending_a_restarted_voter_the_membership_that_it_has() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(4));
+    let voter = (leader + 1) % 3;
+    world.run_for(1_000 * MS);
+    (0..3).for_each(|node_index| world.crash(node_index));
+    world.start(voter);
+    world.run_for(2_000 * MS);
+    world.sent = Some(Vec::new());
+    world.run_for(5_000 * MS);
+    let received = world.sent.iter().flatten().filter(|flight| flight.to == voter);
+    let hints = received.filter(|it| matches!(it.envelope.message, Message::MembershipHint(_)));
+    assert_eq!(hints.count(), 0, "hints within 5 s");
+}
+
+/// Two leaders can append the same membership at the same index. The node has the entry that is not
+/// committed, and needs the hint again if it loses this entry.
+#[test]
+fn a_node_stops_reporting_a_confirmed_membership_when_its_log_is_truncated() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(1));
+    let other = (leader + 1) % 3;
+    world.run_for(1_000 * MS);
+    let committed = world.protocol(leader).memberships().current_index();
+    world.isolate(&[leader]);
+    world.request_removal(leader, 3);
+    let index = world.protocol(leader).memberships().current_index();
+    let members = world.protocol(leader).members().expect("a member").clone();
+    assert!(index > committed);
+    let hint = Message::MembershipHint(MembershipHint { index, members });
+    let reported =
+        |world: &World| world.protocol(leader).members_index_for(world.nodes[other].node_id);
+    world.forge(other, leader, hint.clone()).expect("a valid hint");
+    assert_eq!(reported(&world), committed, "the program version was not checked");
+
+    world.run_for(20_000 * MS);
+    world.forge(other, leader, hint).expect("a valid hint");
+    assert_eq!(reported(&world), index);
+
+    world.network.restore_all_links();
+    world.run_until(3_000 * MS, "the old leader to follow", World::is_settled);
+    assert_eq!(reported(&world), committed);
 }
 
 #[test]
