@@ -301,10 +301,14 @@ fn a_flood_of_datagrams_is_spread_over_several_iterations() {
         event_loop.socket.send(&[flood], |_, _, error| panic!("{error:?}"));
         event_loop.take_datagrams(Time(0));
         assert!(event_loop.engine.counts().received < COUNT as u64);
+        assert!(event_loop.has_work(Time(u64::MAX)), "the node would sleep");
+        event_loop.take_datagrams(Time(0));
+        assert_eq!(event_loop.engine.counts().received, COUNT as u64);
     });
 }
 
 /// `mio` has already reported the datagram, and does not report it again.
+#[cfg(unix)]
 #[test]
 fn a_datagram_is_received_in_the_iteration_after_an_error() {
     let (config, mut poll, mailbox) = single_node();
@@ -312,8 +316,10 @@ fn a_datagram_is_received_in_the_iteration_after_an_error() {
     let peer = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     peer.send_to(&[0; 10], own_address(&config)).unwrap();
     poll.poll(&mut Events::with_capacity(16), Some(TIMEOUT)).unwrap();
-    // This is the state after an error of `receive`.
-    (event_loop.socket_ready, event_loop.retry_receive) = (false, true);
+    let socket = std::mem::replace(&mut event_loop.socket, DatagramSocket::broken());
+    event_loop.take_datagrams(Time(0));
+    assert!(!event_loop.has_work(Time(u64::MAX)), "a lasting error would keep the node busy");
+    event_loop.socket = socket;
     mailbox.request_stop();
     event_loop.run(&mut poll);
     assert_eq!(event_loop.engine.counts().received, 1);

@@ -6,6 +6,19 @@ fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
     super::bind(address, 4 << 20)
 }
 
+#[cfg(unix)]
+impl DatagramSocket {
+    /// Returns a socket whose `receive` always fails. It is a TCP socket without a connection.
+    pub(crate) fn broken() -> DatagramSocket {
+        let tcp = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        tcp.set_nonblocking(true).unwrap();
+        DatagramSocket {
+            socket: UdpSocket::from_std(tcp.into()),
+            ..bind(any_port()).unwrap().socket
+        }
+    }
+}
+
 fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
