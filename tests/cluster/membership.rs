@@ -302,6 +302,8 @@ fn simultaneous_changes_all_complete() {
         }
     }
     assert!((1..=2).contains(&done), "{done} changes succeeded");
+    // Node 0 may not know yet that a change through another node is committed.
+    ask(cluster.node(0), json!("after"));
     assert_eq!(cluster.voters(0).len(), 5 - done);
 }
 
