@@ -114,9 +114,10 @@ impl Lists {
         let (directory, shared) = (files.path().to_path_buf(), Arc::clone(&control));
         let open =
             move |node: &str| PersistentList::open(directory.join(node), Arc::clone(&shared));
+        // A request can wait for a slow snapshot, and then for thousands of other requests.
         let cluster = ClusterBuilder::voters(3)
             .durable()
-            .keys(json!({"snapshot_every": snapshot_every}))
+            .keys(json!({"snapshot_every": snapshot_every, "request_timeout_ms": 30_000}))
             .configure(move |config| config.state_machine(open.clone()))
             .start();
         Lists { cluster, control, files }
