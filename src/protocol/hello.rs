@@ -390,7 +390,8 @@ impl Protocol {
                 self.update_peers();
             }
         } else if self.leader().is_none() {
-            // All versions were checked, so this node does not need the hint again.
+            // Ask for no further copies of this hint (`members_index_for`). With a leader, the
+            // program version in it was not checked above, so the node may need it again.
             let term = self.log().term_at(hint.index);
             self.peers.confirmed_entry = term.map(|term| (term, hint.index));
         }

@@ -266,9 +266,9 @@ impl Peer {
             }
             self.address = self.addresses.first().copied();
             self.verified = None;
-            // An instance that has claimed the name may be at the new address. The claim itself
-            // ends. Otherwise the search for a former member would not end while its address keeps
-            // changing.
+            // An instance that has claimed the name may be at the new address, so challenge it
+            // there. Do not keep the claim: it causes further lookups of a former member, and each
+            // new address would then start the search again.
             self.is_challenge_needed |= self.claimed.take().is_some();
             self.challenge_at = IMMEDIATELY;
             self.challenge_attempts = 0;
