@@ -26,6 +26,8 @@ struct Control {
     saves_each_entry: AtomicBool,
     /// Whether `persist` does nothing, so that the nodes need snapshots.
     needs_snapshots: AtomicBool,
+    /// Whether `persist` only pretends to save the state. It takes long to save a long list.
+    saves_nothing: AtomicBool,
 }
 
 /// A list that stores itself in a file.
@@ -89,7 +91,9 @@ impl StateMachine for PersistentList {
         if self.control.needs_snapshots.load(Ordering::SeqCst) {
             return Ok(false);
         }
-        self.save(index)?;
+        if !self.control.saves_nothing.load(Ordering::SeqCst) {
+            self.save(index)?;
+        }
         Ok(true)
     }
 }
@@ -114,10 +118,9 @@ impl Lists {
         let (directory, shared) = (files.path().to_path_buf(), Arc::clone(&control));
         let open =
             move |node: &str| PersistentList::open(directory.join(node), Arc::clone(&shared));
-        // A request can wait for a slow snapshot, and then for thousands of other requests.
         let cluster = ClusterBuilder::voters(3)
             .durable()
-            .keys(json!({"snapshot_every": snapshot_every, "request_timeout_ms": 30_000}))
+            .keys(json!({"snapshot_every": snapshot_every}))
             .configure(move |config| config.state_machine(open.clone()))
             .start();
         Lists { cluster, control, files }
@@ -212,6 +215,7 @@ fn state_machines_that_store_their_state_need_no_snapshots() {
 fn a_leader_does_not_hand_over_during_a_slow_snapshot_for_a_member() {
     captured_log();
     let mut lists = Lists::start(20);
+    lists.control.saves_nothing.store(true, Ordering::SeqCst);
     lists.commit(0, 600);
     let (leader, added) = (lists.cluster.wait_leader(), lists.cluster.new_member());
     let (cluster, snapshot_ms) = (&lists.cluster, &lists.control.next_snapshot_ms);
