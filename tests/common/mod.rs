@@ -27,7 +27,10 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use kontiki::{Config, Error, Pending, RaftNode, Reply, Request, RequestError, Role, Status};
+use kontiki::{
+    Config, Error, Metric, MetricValue, Pending, RaftNode, Reply, Request, RequestError, Role,
+    Status,
+};
 use serde_json::{Value, json};
 
 use self::machine::Tally;
@@ -421,6 +424,17 @@ impl Cluster {
     #[track_caller]
     pub fn status_of(&self, node_index: usize) -> Status {
         self.node(node_index).check_committed_entry()
+    }
+
+    /// Returns the metric `kontiki_datagrams_total` of a node for this event.
+    pub fn datagram_count(&self, node_index: usize, event: &str) -> u64 {
+        let is_counted = |metric: &Metric| {
+            metric.name == "kontiki_datagrams_total" && metric.labels[0].1 == event
+        };
+        match self.status_of(node_index).metrics().into_iter().find(is_counted) {
+            Some(Metric { value: MetricValue::Counter(count), .. }) => count,
+            other => panic!("no counter: {other:?}"),
+        }
     }
 
     /// Returns the index of the leader among these nodes. If several of them report this role,

@@ -17,7 +17,7 @@ use crate::common::relay::RecordedDatagram;
 use crate::common::rng::TestRng;
 use crate::common::secret_variants::with_and_without_secret;
 use crate::common::{Cluster, ClusterBuilder, SetOnDrop, ask, resident_mib};
-use kontiki::{Metric, MetricValue, Request};
+use kontiki::Request;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::UdpGsoSegment;
 use serde_json::json;
@@ -136,17 +136,7 @@ impl Burst {
 
 /// Returns how many datagrams and messages the two nodes have ignored as invalid or unexpected.
 fn ignored(cluster: &Cluster) -> u64 {
-    let count = |node_index: usize| {
-        let metrics = cluster.status_of(node_index).metrics();
-        let is_counted = |metric: &&Metric| {
-            metric.name == "kontiki_datagrams_total" && metric.labels[0].1 == "ignored"
-        };
-        match metrics.iter().find(is_counted).map(|metric| &metric.value) {
-            Some(MetricValue::Counter(count)) => *count,
-            other => panic!("no counter: {other:?}"),
-        }
-    };
-    count(0) + count(1)
+    cluster.datagram_count(0, "ignored") + cluster.datagram_count(1, "ignored")
 }
 
 /// Sends the datagrams that `make` creates, and checks the limits. Uses a process of its own, to

@@ -17,5 +17,6 @@ mod memory;
 mod multi_process;
 mod rolling_upgrade;
 mod sigkill;
+mod small_loopback;
 mod system_calls;
 mod threads;
