@@ -190,12 +190,8 @@ pub(crate) struct PublishedStatus {
     pub(crate) leader: Option<String>,
     pub(crate) entry: Option<Entry>,
     pub(crate) members: Vec<PublishedMember>,
-    /// Index of the log entry with the membership.
-    pub(crate) members_index: u64,
     pub(crate) node_id: u64,
     pub(crate) fencing_token: Option<u64>,
-    /// Number of liveness changes. If it is unchanged, the liveness of the members is up to date.
-    pub(crate) liveness_version: u64,
     pub(crate) quorum_at: Option<Moment>,
     /// Expected interval between the heartbeats of the leader.
     pub(crate) heartbeat: Duration,
@@ -261,8 +257,6 @@ impl PublishedStatus {
             entry: self.entry.take().filter(|_| keeps_log),
             commit_index: if keeps_log { self.commit_index } else { 0 },
             members: mem::take(&mut self.members),
-            members_index: self.members_index,
-            liveness_version: self.liveness_version,
             program_version: if keeps_log { self.program_version } else { 0 },
             ..PublishedStatus::empty()
         };
@@ -279,10 +273,8 @@ impl PublishedStatus {
             leader: None,
             entry: None,
             members: Vec::new(),
-            members_index: 0,
             node_id: 0,
             fencing_token: None,
-            liveness_version: 0,
             quorum_at: None,
             heartbeat: Duration::ZERO,
             waiting_for: Vec::new(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::clock::Moment;
 use crate::engine::{DatagramCounters, Engine};
-use crate::ids::{NodeId, Time};
+use crate::ids::{Index, NodeId, Time};
 use crate::mailbox::{LastContact, Mailbox, PublishedMember, PublishedStatus, Responder};
 use crate::protocol::Protocol;
 use crate::recorder::DatagramLabel;
@@ -20,11 +20,31 @@ pub(super) struct StatusPublisher<'a> {
     started_at: Moment,
     /// The time of the last complete update.
     last_update: Option<Time>,
-    /// Whether the published membership is committed. After a start, this may be unknown.
-    members_committed: bool,
+    /// Identifies the published members. `None` while they are those of an earlier run.
+    members_version: Option<MembersVersion>,
     /// The numbers of received and dropped datagrams that the recorder contains, in the order of
     /// `record_datagrams`.
     recorded: [u64; 5],
+}
+
+/// The values that change whenever the members in the status of a running node change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct MembersVersion {
+    /// The index of the entry with the membership.
+    index: Option<Index>,
+    /// The number of liveness changes since the start.
+    liveness: u64,
+    is_removed: bool,
+}
+
+impl MembersVersion {
+    fn of(protocol: &Protocol) -> MembersVersion {
+        MembersVersion {
+            index: protocol.members_agreed().map(|(index, _)| *index),
+            liveness: protocol.liveness_version(),
+            is_removed: protocol.role() == Role::Removed,
+        }
+    }
 }
 
 impl<'a> StatusPublisher<'a> {
@@ -34,7 +54,7 @@ impl<'a> StatusPublisher<'a> {
             mailbox,
             started_at,
             last_update: None,
-            members_committed: false,
+            members_version: None,
             recorded: [0; 5],
         }
     }
@@ -63,15 +83,14 @@ impl<'a> StatusPublisher<'a> {
         published.machine_busy_at = engine.machine_busy_at().map(moment);
         published.last_index = last_index;
         published.election_at = protocol.timers().campaigns_at.map(moment);
-        let members_index = protocol.members_agreed().map_or(0, |(index, _)| index.0);
-        let members_committed = members_index <= commit_index;
+        // Programs use new commands when this version has risen, so it must be committed.
+        if let Some((_, members)) = protocol.memberships().at(protocol.commit_index()) {
+            published.program_version = members.versions.program;
+        }
         let is_new_term = published.term != protocol.term().0;
         let force = force || published.role != role || is_new_term;
-        let removal_changed = (role == Role::Removed) != (published.role == Role::Removed);
-        let members_changed = removal_changed
-            || published.members_index != members_index
-            || self.members_committed != members_committed
-            || published.liveness_version != protocol.liveness_version();
+        let members_version = Some(MembersVersion::of(protocol));
+        let members_changed = self.members_version != members_version;
         let vote = protocol.hard_state().voted_for;
         let force = force || members_changed || published.vote != vote;
         let is_due = self.last_update.is_none_or(|last| now.since(last) >= CONTACTS_INTERVAL_US);
@@ -87,14 +106,8 @@ impl<'a> StatusPublisher<'a> {
         // names.
         if members_changed {
             publish_members(protocol, &mut published);
+            self.members_version = members_version;
         }
-        self.members_committed = members_committed;
-        // Programs use new commands when this version has risen, so it must be committed.
-        if let Some((_, members)) = protocol.memberships().at(protocol.commit_index()) {
-            published.program_version = members.versions.program;
-        }
-        published.members_index = members_index;
-        published.liveness_version = protocol.liveness_version();
         published.fencing_token = protocol.fencing_token().map(|index| index.0);
         let leader = protocol.leader().and_then(|leader| protocol.known_name(leader));
         if published.leader.as_deref() != leader || is_new_term {
