@@ -97,7 +97,7 @@ pub(crate) fn is_enabled(level: Level) -> bool {
 }
 
 #[cfg(all(test, feature = "tracing"))]
-mod tests {
+pub(crate) mod tests {
     use std::collections::BTreeMap;
     use std::sync::{Arc, Mutex};
 
@@ -139,16 +139,21 @@ mod tests {
         fn exit(&self, _: &Id) {}
     }
 
+    /// Returns the fields of the events that `body` logs in this thread.
+    pub(crate) fn logged_by(body: impl FnOnce()) -> Vec<BTreeMap<String, String>> {
+        let recorder = Recorder::default();
+        tracing::subscriber::with_default(recorder.clone(), body);
+        recorder.0.lock().expect("no panic").clone()
+    }
+
     #[test]
     fn tracing_subscribers_receive_fields() {
-        let recorder = Recorder::default();
-        tracing::subscriber::with_default(recorder.clone(), || {
+        let events = logged_by(|| {
             assert!(is_enabled(Level::Info) && !is_enabled(Level::Debug));
             let fields = Fields { index: Some(34), term: Some(4), role: Some(&"follower") };
             write(Level::Warn, "node1", format_args!("node2 is down"), fields);
             write(Level::Info, "node1", format_args!("shut down"), Fields::default());
         });
-        let events = recorder.0.lock().expect("no panic");
         let expected: [&[(&str, &str)]; 2] = [
             &[
                 ("index", "34"),

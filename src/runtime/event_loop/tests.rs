@@ -5,10 +5,13 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Wake, Waker};
 use std::time::Instant;
 
+use bytes::Bytes;
+
 use super::*;
 use crate::Event;
-use crate::client::Request;
+use crate::client::{Reply, Request};
 use crate::encoding::snapshot;
+use crate::entry::Output;
 use crate::ids::{ClusterId, Term};
 use crate::mailbox::{RequestLimiter, RunState};
 use crate::membership::address::NodeAddress;
@@ -63,6 +66,37 @@ fn replies_that_no_client_waits_for_are_returned() {
     let answer = Err(RequestError::Stopped);
     output.results.push((responder, answer.clone()));
     assert_eq!(reply_to_clients(&mut output, &Recorder::default(), Time(0)), [answer]);
+}
+
+/// Reports the name of the thread that drops it, and then stops the node.
+struct DropWitness(Arc<Mailbox>, crossbeam_channel::Sender<Option<String>>);
+
+impl AsRef<[u8]> for DropWitness {
+    fn as_ref(&self) -> &[u8] {
+        b"reply"
+    }
+}
+
+impl Drop for DropWitness {
+    fn drop(&mut self) {
+        let _ = self.1.send(std::thread::current().name().map(str::to_string));
+        self.0.request_stop();
+    }
+}
+
+#[test]
+fn the_thread_of_the_state_machine_frees_replies_that_no_client_waits_for() {
+    let (config, mut poll, mailbox) = single_node();
+    let config = config.on_commit(|_, _| {});
+    let mut event_loop = start(&config, &poll, &mailbox);
+    let (sender, dropped_by) = crossbeam_channel::unbounded();
+    let witness = Bytes::from_owner(DropWitness(Arc::clone(&mailbox), sender));
+    let mut reply = Reply::new(1, 1, Some(Output::Bytes(witness)));
+    reply.value = serde_json::json!(["many", "allocations"]);
+    let responder = Responder::acquire(&Arc::default(), 0, oneshot::async_channel().0).unwrap();
+    event_loop.output.results.push((responder, Ok(reply)));
+    event_loop.run(&mut poll);
+    assert_eq!(dropped_by.try_recv().unwrap().as_deref(), Some("a-machine"));
 }
 
 /// Returns the config, the poll and the mailbox of "a", the only node of a cluster.
@@ -248,6 +282,32 @@ fn the_published_commit_index_does_not_decrease() {
         event_loop.mailbox.published.lock().commit_index = 5;
         assert!(event_loop.process_output(Time(0)).is_ok());
         assert_eq!(event_loop.mailbox.published.lock().commit_index, 5);
+    });
+}
+
+/// The status of a stopped node keeps its members.
+#[test]
+fn the_members_of_an_earlier_run_are_replaced_in_the_status() {
+    let (config, poll, mailbox) = single_node();
+    let mut first_run = start(&config, &poll, &mailbox);
+    commit_first_command(&mut first_run);
+    first_run.shut_down(StopReason::Stopped);
+    assert_eq!(mailbox.published.lock().members.len(), 1);
+    let mut without_log = start(&config, &poll, &mailbox);
+    assert!(without_log.process_output(Time(0)).is_ok());
+    assert_eq!(mailbox.published.lock().members.len(), 0);
+}
+
+/// A follower represents all times before its start as 0. If it published this time, the contact
+/// would seem to be more recent than it was.
+#[test]
+fn a_contact_with_a_majority_before_the_start_is_not_published() {
+    with_event_loop(|event_loop, _| {
+        for (quorum_at, is_published) in [(Time(0), false), (Time(1), true)] {
+            event_loop.engine.protocol_mut().leader_contact.quorum_at = Some(quorum_at);
+            assert!(event_loop.process_output(Time(1)).is_ok());
+            assert_eq!(event_loop.mailbox.published.lock().quorum_at.is_some(), is_published);
+        }
     });
 }
 
@@ -457,4 +517,17 @@ fn a_queued_request_is_rejected_while_a_stop_waits_for_the_state_machine() {
     mailbox.enqueue(NodeInput::Request(responder, Request::from("command")));
     event_loop.shut_down(StopReason::Stopped);
     assert_eq!(hook_reports.try_iter().collect::<Vec<_>>(), ["started", "rejected"]);
+}
+
+#[cfg(feature = "tracing")]
+#[test]
+fn a_write_that_fails_during_a_stop_is_logged() {
+    let (config, poll, mailbox) = single_node();
+    let event_loop = start(&config, &poll, &mailbox);
+    mailbox.enqueue(NodeInput::OfRun(1, RunInput::DiskFailed("disk full".to_string())));
+    let events =
+        crate::program_log::tests::logged_by(|| drop(event_loop.shut_down(StopReason::Stopped)));
+    let warnings = events.iter().filter(|event| event["level"] == "WARN");
+    let warnings: Vec<&str> = warnings.map(|event| event["message"].as_str()).collect();
+    assert_eq!(warnings, ["the last writes are not on disk: disk full"]);
 }
