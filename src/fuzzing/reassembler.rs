@@ -25,9 +25,10 @@ const MAX_AGE_US: u64 = 1_000_000;
 const MAX_STEPS: usize = 400;
 /// Maximum number of parts in transit.
 const MAX_IN_TRANSIT: usize = 64;
-/// Maximum time until lost fragments are sent again. Messages that expire in the meantime may be
-/// given up.
+/// Maximum time until lost fragments are sent again, unless `MAX_RETRANSMIT_ROUND_TRIPS` take
+/// longer. Messages that expire in the meantime may be given up.
 const MAX_RETRANSMIT_US: u64 = 400_000;
+const MAX_RETRANSMIT_ROUND_TRIPS: u64 = 4;
 /// First message id of the attacker. The sender never reaches it.
 const FIRST_ATTACKER_ID: u64 = 1 << 40;
 /// Number of completed messages during which the receiver must not return a message again.
@@ -311,11 +312,13 @@ impl TransferTest {
     /// up.
     fn finish(&mut self) {
         self.in_transit.clear();
-        let retransmitted_at = self.now.plus(MAX_RETRANSMIT_US);
+        let (started_at, mut retransmit_us) = (self.now, MAX_RETRANSMIT_US);
         let mut given_up = 0;
         for _ in 0..2_000 {
             self.poll();
-            if self.now <= retransmitted_at {
+            let round_trip_us = self.outgoing.proposal_queue(self.now).round_trip_us;
+            retransmit_us = retransmit_us.max(MAX_RETRANSMIT_ROUND_TRIPS * round_trip_us);
+            if self.now.since(started_at) <= retransmit_us {
                 given_up = self.outgoing.given_up();
             }
             for part in std::mem::take(&mut self.in_transit) {
@@ -337,5 +340,28 @@ impl TransferTest {
         self.now = self.now.plus(MAX_AGE_US);
         self.expire();
         assert_eq!(self.incoming.deadline(), None, "a message is never removed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The fuzzer reported this as an error. After an acknowledgement that took 400 ms, the sender
+    /// waits 800 ms before it repeats a fragment. The second message expires in this time.
+    #[test]
+    fn a_message_may_expire_after_a_slow_acknowledgement() {
+        let mut test = TransferTest::new();
+        test.push(1_000, 1);
+        test.push(1_000, 2);
+        test.poll();
+        test.on_part(&test.in_transit[0].clone());
+        for _ in 0..4 {
+            test.now = test.now.plus(100_000);
+            test.poll();
+        }
+        test.acknowledge();
+        test.finish();
+        assert!(test.outgoing.given_up() > 0);
     }
 }
