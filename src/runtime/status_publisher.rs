@@ -32,6 +32,8 @@ pub(super) struct StatusPublisher<'a> {
 struct MembersVersion {
     /// The index of the entry with the membership.
     index: Option<Index>,
+    /// Whether this entry is known to be committed. Until then, a leader can replace it.
+    is_committed: bool,
     /// The number of liveness changes since the start.
     liveness: u64,
     is_removed: bool,
@@ -39,8 +41,10 @@ struct MembersVersion {
 
 impl MembersVersion {
     fn of(protocol: &Protocol) -> MembersVersion {
+        let index = protocol.members_agreed().map(|(index, _)| *index);
         MembersVersion {
-            index: protocol.members_agreed().map(|(index, _)| *index),
+            index,
+            is_committed: index.is_some_and(|index| index <= protocol.commit_index()),
             liveness: protocol.liveness_version(),
             is_removed: protocol.role() == Role::Removed,
         }

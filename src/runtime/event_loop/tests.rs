@@ -17,8 +17,11 @@ use crate::mailbox::{RequestLimiter, RunState};
 use crate::membership::address::NodeAddress;
 use crate::membership::{Member, Membership};
 use crate::raft::log::Log;
+use crate::raft::message::{AppendEntries, RaftMessage};
 use crate::raft::snapshot::Snapshot;
 use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
+use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::{HardState, Raft};
 use crate::runtime::resources::open_resources;
 use crate::runtime::restart_with_empty_log;
 use crate::runtime::shortage_retry::ShortageRetry;
@@ -395,6 +398,42 @@ fn snapshot_of(state: &[u8]) -> Snapshot {
     };
     let members = Membership::new(ClusterId(9), [("a", 1), ("b", 2)].map(voter).to_vec());
     snapshot::make((Index(50), Term(1)), (Index(1), &members), &Default::default(), state)
+}
+
+/// After a restart, the status contains the last membership in the log, committed or not.
+#[test]
+fn a_membership_that_is_replaced_at_the_same_index_is_published() {
+    let snapshot = snapshot_of(b"state");
+    let with_learner = |name: &str, term| {
+        let mut members = snapshot.members.clone();
+        let (name, address) = (name.to_string(), ([127, 0, 0, 1], 3).into());
+        members.members.push(Member { name, address, node_id: None, role: MemberRole::Learner });
+        LogEntry { term, payload: Payload::Internal(InternalEntry::Members(Box::new(members))) }
+    };
+    let mut log = Log::with_base(Index(50), Term(1));
+    log.append(with_learner("lost", Term(1)));
+    let append = AppendEntries {
+        term: Term(2),
+        seq: 1,
+        prev_log_index: Index(50),
+        prev_log_term: Term(1),
+        leader_commit: Index(51),
+        entries: vec![with_learner("committed", Term(2))].into(),
+    };
+    let hard = HardState { cluster: Some(ClusterId(9)), term: Term(1), voted_for: None };
+    let saved = PersistedState { node_id: NodeId(1), hard, snapshot: Some(snapshot), log };
+    let (config, poll, mailbox) = single_node();
+    let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
+    let mut event_loop = EventLoop::new(&mailbox, &config, resources, &mut Some(saved), 1).unwrap();
+    let published_learner = || mailbox.published.lock().members[2].status.name.clone();
+    assert!(event_loop.process_output(Time(0)).is_ok());
+    assert_eq!(published_learner(), "lost");
+
+    let leader = NodeInstance { node_id: NodeId(2), boot_id: BootId(1) };
+    let raft: &mut Raft = event_loop.engine.protocol_mut();
+    raft.step(leader, RaftMessage::AppendEntries(append), Time(0)).unwrap();
+    assert!(event_loop.process_output(Time(0)).is_ok());
+    assert_eq!(published_learner(), "committed");
 }
 
 #[test]
