@@ -25,8 +25,8 @@ const MAX_AGE_US: u64 = 1_000_000;
 const MAX_STEPS: usize = 400;
 /// Maximum number of parts in transit.
 const MAX_IN_TRANSIT: usize = 64;
-/// Maximum time until lost fragments are sent again, unless `MAX_RETRANSMIT_ROUND_TRIPS` take
-/// longer. Messages that expire in the meantime may be given up.
+/// Maximum time until lost fragments are sent again, in microseconds and in round trips. The longer
+/// time applies. Messages that expire in the meantime may be given up.
 const MAX_RETRANSMIT_US: u64 = 400_000;
 const MAX_RETRANSMIT_ROUND_TRIPS: u64 = 4;
 /// First message id of the attacker. The sender never reaches it.

@@ -20,14 +20,14 @@ pub(super) struct StatusPublisher<'a> {
     started_at: Moment,
     /// The time of the last complete update.
     last_update: Option<Time>,
-    /// Identifies the published members. `None` while they are those of an earlier run.
+    /// The version of the published members. `None` until this run has published them.
     members_version: Option<MembersVersion>,
     /// The numbers of received and dropped datagrams that the recorder contains, in the order of
     /// `record_datagrams`.
     recorded: [u64; 5],
 }
 
-/// The values that change whenever the members in the status of a running node change.
+/// Identifies the list of members during one run. If it is unchanged, so is the list.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct MembersVersion {
     /// The index of the entry with the membership.
@@ -35,7 +35,8 @@ struct MembersVersion {
     /// Whether this entry is known to be committed. Until then, a leader can replace it.
     is_committed: bool,
     /// The number of liveness changes since the start.
-    liveness: u64,
+    liveness_changes: u64,
+    /// Whether this node was removed. It then leaves itself out (`publish_members`).
     is_removed: bool,
 }
 
@@ -45,7 +46,7 @@ impl MembersVersion {
         MembersVersion {
             index,
             is_committed: index.is_some_and(|index| index <= protocol.commit_index()),
-            liveness: protocol.liveness_version(),
+            liveness_changes: protocol.liveness_version(),
             is_removed: protocol.role() == Role::Removed,
         }
     }

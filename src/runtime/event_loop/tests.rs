@@ -72,7 +72,10 @@ fn replies_that_no_client_waits_for_are_returned() {
 }
 
 /// Reports the name of the thread that drops it, and then stops the node.
-struct DropWitness(Arc<Mailbox>, crossbeam_channel::Sender<Option<String>>);
+struct DropWitness {
+    thread_name: crossbeam_channel::Sender<Option<String>>,
+    mailbox: Arc<Mailbox>,
+}
 
 impl AsRef<[u8]> for DropWitness {
     fn as_ref(&self) -> &[u8] {
@@ -82,8 +85,8 @@ impl AsRef<[u8]> for DropWitness {
 
 impl Drop for DropWitness {
     fn drop(&mut self) {
-        let _ = self.1.send(std::thread::current().name().map(str::to_string));
-        self.0.request_stop();
+        let _ = self.thread_name.send(std::thread::current().name().map(str::to_string));
+        self.mailbox.request_stop();
     }
 }
 
@@ -92,9 +95,10 @@ fn the_thread_of_the_state_machine_frees_replies_that_no_client_waits_for() {
     let (config, mut poll, mailbox) = single_node();
     let config = config.on_commit(|_, _| {});
     let mut event_loop = start(&config, &poll, &mailbox);
-    let (sender, dropped_by) = crossbeam_channel::unbounded();
-    let witness = Bytes::from_owner(DropWitness(Arc::clone(&mailbox), sender));
+    let (thread_name, dropped_by) = crossbeam_channel::unbounded();
+    let witness = Bytes::from_owner(DropWitness { thread_name, mailbox: Arc::clone(&mailbox) });
     let mut reply = Reply::new(1, 1, Some(Output::Bytes(witness)));
+    // Only arrays and objects are passed to that thread.
     reply.value = serde_json::json!(["many", "allocations"]);
     let responder = Responder::acquire(&Arc::default(), 0, oneshot::async_channel().0).unwrap();
     event_loop.output.results.push((responder, Ok(reply)));
@@ -288,7 +292,7 @@ fn the_published_commit_index_does_not_decrease() {
     });
 }
 
-/// The status of a stopped node keeps its members.
+/// A stopped node still reports its members. The next run has no log, so it knows none.
 #[test]
 fn the_members_of_an_earlier_run_are_replaced_in_the_status() {
     let (config, poll, mailbox) = single_node();
