@@ -101,7 +101,7 @@ impl Raft {
     pub fn ready(&mut self, now: Time) -> RaftReady {
         self.flush_leader(now);
         self.flush_follower();
-        self.log.free_compacted_step();
+        self.log.free_compacted_step(now);
         self.snapshots.release_unused(now);
         let write = self.next_write(now);
         let assembled = self.snapshots.assembled.take_if(|_| write.is_none());

@@ -7,10 +7,14 @@
 //! The log asserts that terms never decrease, that a truncation does not reach the base, and that a
 //! compaction does not reach beyond the end. The caller decides which entries may be removed: it
 //! never truncates committed entries, and compacts only entries that a durable snapshot covers.
+//!
+//! Compacted entries are freed gradually. Freeing them at once would delay the node. The allocator
+//! would also return their memory to the operating system, and the next entries would cause page
+//! faults. So each new entry frees about as many bytes as it has, and flushes free the rest.
 
 use std::collections::{VecDeque, vec_deque};
 
-use crate::ids::{Index, Term};
+use crate::ids::{Index, Term, Time};
 
 use super::types::LogEntry;
 
@@ -19,21 +23,25 @@ pub struct Log {
     /// Index and term of the last compacted entry; both are 0 until the log is compacted.
     base_index: Index,
     base_term: Term,
-    /// Starts with compacted entries that are not freed yet. To free ten thousand of them at once
-    /// would delay the node. The allocator would also return such a large block to the operating
-    /// system, and later get it back page by page.
+    /// Starts with compacted entries that are not freed yet.
     entries: VecDeque<LogEntry>,
     /// Number of compacted entries at the start of `entries`.
     unfreed: usize,
+    /// The time of the last step of `free_compacted_step`.
+    last_step_at: Time,
 }
 
 /// The buffer of the log does not shrink below this capacity.
 const MIN_CAPACITY: usize = 4096;
-/// One step frees 64 compacted entries, and 1/64 of those that remain.
-const MIN_FREED_PER_STEP: usize = 64;
-const FREED_FRACTION: usize = 64;
-/// Number of compacted entries that each append frees.
-const FREED_PER_APPEND: usize = 2;
+/// One step frees 1/64 of the compacted entries.
+const STEP_FRACTION: usize = 64;
+/// A step also frees this many bytes for each microsecond since the last one, up to
+/// `MAX_STEP_BYTES`. So an idle node frees its memory quickly, even if its heartbeats are rare.
+const STEP_BYTES_PER_US: u64 = 8;
+const MAX_STEP_BYTES: u64 = 8 << 20;
+/// Minimum time between two steps. A busy node flushes much more often, and its steps would leave
+/// no memory for new entries to reuse.
+const STEP_INTERVAL_US: u64 = 10_000;
 
 impl Log {
     pub fn new() -> Log {
@@ -108,7 +116,7 @@ impl Log {
             entry.term,
             self.last_term()
         );
-        self.free_compacted(FREED_PER_APPEND);
+        self.free_compacted(entry.size_bytes());
         self.entries.push_back(entry);
         self.last_index()
     }
@@ -129,8 +137,7 @@ impl Log {
         assert!(index <= self.last_index(), "compaction to {index} of {}", self.last_index());
         let Some(term) = self.term_at(index).filter(|_| index > self.base_index) else { return };
         let last = (self.last_term(), self.last_index());
-        self.free_compacted(self.unfreed);
-        self.unfreed = (index.0 - self.base_index.0) as usize;
+        self.unfreed += (index.0 - self.base_index.0) as usize;
         (self.base_index, self.base_term) = (index, term);
         assert!(
             (self.last_term(), self.last_index()) == last,
@@ -138,22 +145,38 @@ impl Log {
         );
     }
 
-    /// Frees some of the compacted entries. A single step is short, but even a large compaction is
-    /// freed within a few hundred steps.
-    pub fn free_compacted_step(&mut self) {
-        self.free_compacted(MIN_FREED_PER_STEP + self.unfreed / FREED_FRACTION);
-    }
-
-    /// Frees at most `most` compacted entries.
-    pub fn free_compacted(&mut self, most: usize) {
-        if self.unfreed == 0 {
+    /// Frees some of the compacted entries, at most once per `STEP_INTERVAL_US`. A single step is
+    /// short, but even a large compaction is freed within a few hundred steps.
+    pub fn free_compacted_step(&mut self, now: Time) {
+        let elapsed_us = now.since(self.last_step_at);
+        if elapsed_us < STEP_INTERVAL_US {
             return;
         }
-        let count = self.unfreed.min(most);
+        self.last_step_at = now;
+        let count = self.unfreed / STEP_FRACTION;
         self.entries.drain(..count);
         self.unfreed -= count;
+        let bytes = elapsed_us.saturating_mul(STEP_BYTES_PER_US).min(MAX_STEP_BYTES);
+        self.free_compacted(bytes as usize);
+    }
+
+    /// Frees compacted entries until their size reaches `bytes`, or none is left.
+    #[inline]
+    pub fn free_compacted(&mut self, mut bytes: usize) {
+        while self.unfreed > 0 && bytes > 0 {
+            let entry = self.entries.pop_front().expect("a compacted entry");
+            bytes = bytes.saturating_sub(entry.size_bytes());
+            self.unfreed -= 1;
+            if self.unfreed == 0 {
+                self.shrink_buffer();
+            }
+        }
+    }
+
+    /// Shrinks the buffer if most of it is unused.
+    fn shrink_buffer(&mut self) {
         let (length, capacity) = (self.entries.len(), self.entries.capacity());
-        if self.unfreed == 0 && capacity > MIN_CAPACITY && length < capacity / 4 {
+        if capacity > MIN_CAPACITY && length < capacity / 4 {
             self.entries.shrink_to(length * 2);
         }
     }
@@ -190,7 +213,7 @@ impl Log {
 #[cfg(test)]
 impl std::hash::Hash for Log {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        let Log { base_index, base_term, entries, unfreed: gone } = self;
+        let Log { base_index, base_term, entries, unfreed: gone, last_step_at: _ } = self;
         (base_index, base_term, entries.len() - gone).hash(state);
         entries.range(gone..).for_each(|entry| entry.hash(state));
     }
@@ -290,35 +313,54 @@ mod tests {
         assert_eq!(Log::with_base(Index(9), Term(4)).term_at(Index(9)), Some(Term(4)));
     }
 
-    /// Each append frees two compacted entries, and `free_compacted` frees the others.
+    /// Returns an entry whose `size_bytes` is this number.
+    fn entry_of_size(bytes: usize) -> LogEntry {
+        LogEntry { term: Term(1), payload: Payload::Client(vec![0; bytes - 16].into()) }
+    }
+
+    /// Compacted entries must not increase the peak memory, and new entries should reuse their pages.
     #[test]
-    fn compacted_entries_are_freed_incrementally() {
-        let mut log = log(&[1; 20]);
+    fn a_new_entry_frees_as_many_bytes_as_it_has() {
+        let mut log = Log::new();
+        (0..20).for_each(|_| _ = log.append(entry_of_size(100)));
         log.compact_to(Index(12));
-        assert_eq!((log.entries.len(), log.len()), (20, 8));
-        log.append(LogEntry { term: Term(1), payload: Payload::Internal(InternalEntry::Empty) });
-        assert_eq!((log.entries.len(), log.len()), (19, 9));
-        log.free_compacted(4);
-        assert_eq!((log.entries.len(), log.len()), (15, 9));
-        // A second compaction frees what the first one left.
+        assert_eq!((log.unfreed, log.len()), (12, 8));
+        for (bytes, unfreed) in [(100, 11), (20, 10), (450, 5)] {
+            log.append(entry_of_size(bytes));
+            assert_eq!(log.unfreed, unfreed, "after an entry of {bytes} bytes");
+        }
         log.compact_to(Index(14));
-        assert_eq!((log.entries.len(), log.len()), (9, 7));
+        assert_eq!((log.unfreed, log.len()), (7, 9));
         log.truncate_from(Index(16));
         assert_eq!((log.last_index(), log.len()), (Index(15), 1));
-        log.free_compacted(100);
-        assert_eq!(log.entries.len(), 1);
+        log.append(entry_of_size(10_000));
+        assert_eq!((log.unfreed, log.entries.len()), (0, 2));
+    }
+
+    #[test]
+    fn large_entries_are_freed_by_time_instead_of_by_the_number_of_flushes() {
+        for flush_interval_us in [100, 30_000, 300_000] {
+            let mut log = Log::new();
+            (0..50).for_each(|_| _ = log.append(entry_of_size(80_000)));
+            log.compact_to(Index(50));
+            for now in (0..=300_000).step_by(flush_interval_us) {
+                log.free_compacted_step(Time(now));
+            }
+            assert_eq!(log.unfreed, 20, "with a flush every {flush_interval_us} us");
+        }
     }
 
     /// A log of a million entries is freed within a few hundred steps, and no step frees more than
     /// a small part of it.
     #[test]
     fn a_large_compaction_is_freed_in_bounded_steps() {
-        let mut log = log(&vec![1; 1_000_000]);
+        let (mut log, entry) = (Log::new(), entry_of_size(1_250));
+        (0..1_000_000).for_each(|_| _ = log.append(entry.clone()));
         log.compact_to(Index(1_000_000));
         let mut steps = 0;
         while log.unfreed > 0 {
             let before = log.unfreed;
-            log.free_compacted_step();
+            log.free_compacted_step(Time(steps * STEP_INTERVAL_US));
             assert!(before - log.unfreed <= 64 + before / 64);
             steps += 1;
         }
