@@ -139,6 +139,7 @@ pub(crate) struct Responder {
 
 impl Responder {
     /// Creates the responder of a request of this size, unless a limit is exceeded.
+    #[inline]
     pub(crate) fn acquire(
         limiter: &Arc<RequestLimiter>,
         bytes: usize,
@@ -165,6 +166,7 @@ impl Responder {
     }
 
     /// Sends the answer, or returns it if the `Pending` was dropped. May call a waker of the user.
+    #[inline]
     pub(crate) fn answer(mut self, answer: RequestResult) -> Result<(), RequestResult> {
         let Some(sender) = self.sender.take() else { return Ok(()) };
         // A client at the limit may send its next request as soon as it has the answer.

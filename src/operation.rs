@@ -118,6 +118,7 @@ pub(crate) fn renew(session: Index, floor: u64) -> Bytes {
 }
 
 /// Encodes a command. Without a request id, the value is usually not copied.
+#[inline]
 pub(crate) fn command(
     buf: CommandBuf,
     id: Option<&str>,
@@ -147,6 +148,7 @@ struct OperationHeader {
 
 impl OperationHeader {
     /// Encodes the kind and up to three numbers.
+    #[inline]
     fn new(kind: u8, numbers: &[u64]) -> OperationHeader {
         let mut head = OperationHeader { buffer: [0; MAX_HEAD_BYTES], len: 0 };
         head.push(kind);

@@ -215,6 +215,7 @@ impl Protocol {
     }
 
     /// Finds the sender of a message in the peer table. The result is valid until the next input.
+    #[inline]
     pub fn find_sender(&self, cluster: ClusterId, from: NodeInstance, to: NodeInstance) -> Sender {
         let position = self.peers.verified_position(from.node_id);
         let is_valid = |peer: &&Peer| {

@@ -93,6 +93,7 @@ impl CommandBuf {
 
     /// Writes `head` in front of the value and returns both. Copies them only if there is not
     /// enough space.
+    #[inline]
     pub(crate) fn with_head(mut self, head: &[u8]) -> Bytes {
         let Some(start) = HEADROOM_BYTES.checked_sub(head.len()) else {
             return [head, self.value()].concat().into();

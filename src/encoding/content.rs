@@ -55,6 +55,7 @@ pub(crate) fn excerpt(text: &str) -> String {
 }
 
 /// Returns whether `Content::decode` succeeds.
+#[inline]
 pub(crate) fn is_valid(value: &[u8]) -> bool {
     match value.first() {
         None => false,

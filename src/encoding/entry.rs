@@ -89,6 +89,7 @@ fn put_entry(entry: &LogEntry, term_before: Term, out: &mut Vec<u8>) {
 }
 
 /// Like `put_entry`, but returns the client data at the end of the entry instead of appending them.
+#[inline]
 pub fn put_entry_head<'a>(
     entry: &'a LogEntry,
     term_before: Term,

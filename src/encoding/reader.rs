@@ -4,8 +4,8 @@
 //! The top bit is set in all bytes except for the last one. Only the shortest encoding of a number
 //! is accepted, so that equal messages have equal bytes.
 //!
-//! The functions that run for each entry are always inlined. Otherwise they return their results
-//! through memory, which stalls the processor.
+//! The functions that run for each entry or datagram are always inlined. Otherwise they return
+//! their results through memory, which stalls the processor.
 
 use bytes::Bytes;
 
@@ -15,6 +15,7 @@ use super::DecodeError;
 pub const MAX_VARINT_BYTES: usize = 10;
 
 /// Appends `value` as a varint.
+#[inline]
 pub fn put_varint(out: &mut Vec<u8>, value: u64) {
     each_varint_byte(value, |byte| out.push(byte));
 }
@@ -123,10 +124,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads as many bytes as the array contains.
-    #[inline]
+    #[inline(always)]
     pub fn array<const COUNT: usize>(&mut self) -> Result<[u8; COUNT], DecodeError> {
-        let mut array = [0; COUNT];
-        array.copy_from_slice(self.take(COUNT)?);
+        let array = *self.bytes[self.at..].first_chunk().ok_or(DecodeError::TooShort)?;
+        self.at += COUNT;
         Ok(array)
     }
 
@@ -196,6 +197,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads all remaining bytes.
+    #[inline]
     pub fn rest(&mut self) -> &'a [u8] {
         let rest = &self.bytes[self.at..];
         self.at = self.bytes.len();

@@ -31,6 +31,7 @@ use super::types::{InternalEntry, LogEntry, Payload};
 
 impl Raft {
     /// Appends an entry to the log. All entries are appended through this function.
+    #[inline(always)]
     pub(super) fn append_to_log(&mut self, entry: LogEntry) -> Index {
         let index = self.log.last_index().next();
         let term = self.hard_state.term;

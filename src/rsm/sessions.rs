@@ -131,7 +131,9 @@ impl Sessions {
         let position = self.find(id)?;
         let session = &mut self.live[position];
         session.last_used = now;
-        self.reply_slots -= session.raise_floor(floor, values);
+        if floor > session.floor {
+            self.reply_slots -= session.raise_floor(floor, values);
+        }
         Some(SessionSlot(position))
     }
 

@@ -388,6 +388,7 @@ impl CongestionWindow {
     }
 
     /// Returns whether another datagram may be sent if this number of bytes is in flight.
+    #[inline]
     pub(super) fn may_send(&mut self, bytes_in_flight: usize, now: Time) -> bool {
         if now >= self.next_burst_at {
             let late_us = if self.awaits_burst { now.since(self.next_burst_at) } else { 0 };

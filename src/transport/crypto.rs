@@ -166,6 +166,7 @@ impl DatagramSealer {
 
     /// Opens a datagram. A datagram that is not authentic does not change the state, but its content
     /// may be overwritten. The replay windows of the `verified` instances are kept.
+    #[inline]
     pub fn open<'a>(
         &mut self,
         datagram: &'a mut [u8],

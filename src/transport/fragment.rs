@@ -86,13 +86,6 @@ pub struct Fragment<'a> {
     pub bytes: &'a [u8],
 }
 
-impl Fragment<'_> {
-    /// Returns the number of fragments of the message.
-    fn count(&self) -> u64 {
-        self.total_bytes.div_ceil(self.fragment_bytes)
-    }
-}
-
 /// Acknowledges all fragments of a message that the receiver has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FragmentAck<'a> {
@@ -123,6 +116,7 @@ impl FragmentAck<'_> {
 }
 
 /// Appends a fragment, including its kind byte.
+#[inline]
 pub fn put_fragment(fragment: &Fragment<'_>, out: &mut Vec<u8>) {
     out.push(KIND_FRAGMENT);
     let Fragment { id, order, total_bytes, fragment_bytes, index, .. } = *fragment;
@@ -133,6 +127,7 @@ pub fn put_fragment(fragment: &Fragment<'_>, out: &mut Vec<u8>) {
 }
 
 /// Decodes a fragment.
+#[inline(always)]
 pub fn decode_fragment(part: &[u8]) -> Result<Fragment<'_>, DecodeError> {
     let mut cursor = Reader::over(part);
     if cursor.u8()? != KIND_FRAGMENT {
@@ -146,10 +141,10 @@ pub fn decode_fragment(part: &[u8]) -> Result<Fragment<'_>, DecodeError> {
         index: cursor.varint()?,
         bytes: cursor.rest(),
     };
-    if fragment.fragment_bytes < MIN_FRAGMENT_BYTES as u64 || fragment.index >= fragment.count() {
+    let before = fragment.index.saturating_mul(fragment.fragment_bytes);
+    if fragment.fragment_bytes < MIN_FRAGMENT_BYTES as u64 || before >= fragment.total_bytes {
         return Err(DecodeError::Malformed);
     }
-    let before = fragment.index * fragment.fragment_bytes;
     let length = fragment.fragment_bytes.min(fragment.total_bytes - before);
     if fragment.bytes.len() as u64 != length {
         return Err(DecodeError::Malformed);

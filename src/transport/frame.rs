@@ -183,10 +183,12 @@ impl FrameWriter {
     }
 
     /// Like `push`, for a part that consists of two slices.
+    #[inline]
     pub fn push_joined(&mut self, head: &[u8], body: &MessageSlice<'_>) -> bool {
         let length = head.len() + body.len();
         assert!(length > 0, "a part has a kind byte");
-        if length > self.room() {
+        let end = self.len() + varint_len(length as u64) + length;
+        if end > self.capacity || self.parts >= MAX_PARTS {
             return false;
         }
         put_varint(&mut self.buffer, length as u64);
@@ -273,6 +275,7 @@ pub struct DatagramFrame<'a> {
 }
 
 /// Opens a datagram with a checksum. Checks everything except for the contents of the parts.
+#[inline(always)]
 pub fn open(datagram: &[u8]) -> Result<DatagramFrame<'_>, DecodeError> {
     let (header, mut cursor) = read_header(datagram, Integrity::Checksum)?;
     if cursor.u32()? != checksum(datagram) {
@@ -283,6 +286,7 @@ pub fn open(datagram: &[u8]) -> Result<DatagramFrame<'_>, DecodeError> {
 
 /// Decodes the header of a datagram that must have this kind of integrity protection. Returns a
 /// cursor to the bytes after it.
+#[inline(always)]
 pub(super) fn read_header(
     datagram: &[u8],
     integrity: Integrity,
@@ -306,6 +310,7 @@ pub(super) fn read_header(
 
 impl DatagramFrame<'_> {
     /// Creates a frame from the bytes of its parts, whose integrity has been verified.
+    #[inline(always)]
     pub(super) fn of(header: Header, rest: &[u8]) -> Result<DatagramFrame<'_>, DecodeError> {
         if rest.is_empty() {
             return Err(DecodeError::Empty);
@@ -324,6 +329,7 @@ impl DatagramFrame<'_> {
 }
 
 /// Splits off the first part.
+#[inline(always)]
 fn split(parts: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
     let mut cursor = Reader::over(parts);
     let length = cursor.length()?;
@@ -349,6 +355,7 @@ impl Parts<'_> {
 impl<'a> Iterator for Parts<'a> {
     type Item = &'a [u8];
 
+    #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
         // `DatagramFrame::of` has checked all parts, so an error means that there are no more.
         let (part, rest) = split(self.rest).ok()?;

@@ -199,6 +199,7 @@ impl Transport {
 
     /// Opens a received datagram. `next_message` then returns the messages in it. The bytes may be
     /// modified. `verified` are the verified node instances.
+    #[inline]
     pub fn open<'a>(
         &mut self,
         datagram: &'a mut [u8],

@@ -21,6 +21,8 @@ use crate::raft::types::{LogEntry, Payload};
 pub struct MessageBytes {
     head: Bytes,
     body: Option<Arc<MessageBody>>,
+    /// The total length of head and body, in bytes.
+    len: usize,
 }
 
 /// The end of a message.
@@ -54,12 +56,13 @@ pub struct MessageSlice<'a> {
 impl MessageBytes {
     /// Creates a message with a copy of this head.
     pub fn new(head: &[u8], body: Arc<MessageBody>) -> MessageBytes {
-        MessageBytes { head: Bytes::copy_from_slice(head), body: Some(body) }
+        let len = head.len() + body.len();
+        MessageBytes { head: Bytes::copy_from_slice(head), body: Some(body), len }
     }
 
     /// Returns the length in bytes.
     pub fn len(&self) -> usize {
-        self.head.len() + self.body.as_ref().map_or(0, |body| body.len())
+        self.len
     }
 
     /// Returns the bytes in this range. Panics if it is outside of the message.
@@ -71,7 +74,7 @@ impl MessageBytes {
 
 impl From<Bytes> for MessageBytes {
     fn from(head: Bytes) -> MessageBytes {
-        MessageBytes { head, body: None }
+        MessageBytes { len: head.len(), head, body: None }
     }
 }
 
@@ -147,7 +150,7 @@ impl MessageSlice<'_> {
 
     /// Appends the bytes.
     pub fn append_to(&self, out: &mut Vec<u8>) {
-        let Some(MessageBytes { head, body }) = self.message else { return };
+        let Some(MessageBytes { head, body, .. }) = self.message else { return };
         let Range { start, end } = self.range;
         if start < head.len() {
             out.extend_from_slice(&head[start..end.min(head.len())]);

@@ -33,6 +33,9 @@
 //! `DecodeError`: it is counted, and no reply is sent. No input makes a decoder panic, or allocate
 //! more than a small multiple of the input's length. Each message has exactly one encoding: numbers
 //! use their shortest form, unused bits are zero, and no bytes follow the end.
+//!
+//! Functions that run for each datagram have `inline` attributes, because most programs are built
+//! without link-time optimization.
 
 mod bypass;
 pub mod codec;
@@ -84,6 +87,7 @@ pub enum DatagramPart<'a> {
 /// Decodes one part of a frame with this protocol version. If a message contains client data, the
 /// part is copied once, and all operations share the copy. Other messages are decoded without a
 /// copy.
+#[inline(always)]
 pub fn decode_part(part: &[u8], version: u8) -> Result<DatagramPart<'_>, DecodeError> {
     match *part.first().ok_or(DecodeError::Empty)? {
         kind if version != PROTOCOL_VERSION && kind != codec::KIND_HELLO => {

@@ -128,6 +128,7 @@ impl<T> Commands<T> {
         }
     }
 
+    #[inline(always)]
     pub(super) fn add(
         &mut self,
         ticket: T,
@@ -141,6 +142,7 @@ impl<T> Commands<T> {
     }
 
     /// Gives the command the next sequence number.
+    #[inline(always)]
     fn push(&mut self, command: PendingCommand<T>) {
         if !self.has_default_timeout(&command) {
             self.own_deadlines.insert((command.deadline.at, self.next_seq()));
@@ -220,6 +222,7 @@ impl<T> Commands<T> {
 
     /// Processes the outcome of an applied entry that belongs to this node instance. Returns the
     /// reply if the command has already ended.
+    #[inline(always)]
     pub(super) fn on_outcome(
         &mut self,
         outcome: SessionOutcome,

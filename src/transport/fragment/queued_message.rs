@@ -125,16 +125,17 @@ impl QueuedMessage {
         let numbers = [id, MAX_ORDER, total, part_bytes as u64, count_most];
         let head_bytes = 1 + numbers.into_iter().map(varint_len).sum::<usize>();
         let fragment_bytes = part_bytes - head_bytes;
+        let count = total.div_ceil(fragment_bytes as u64);
         QueuedMessage {
             id,
             tag,
             proposal: None,
             part_bytes,
             fragment_bytes,
-            count: total.div_ceil(fragment_bytes as u64),
+            count,
             bytes,
             prefix: 0,
-            sent: VecDeque::new(),
+            sent: VecDeque::with_capacity(count.min(MAX_AHEAD.get()) as usize),
             in_flight: 0,
             lost: 0,
             sent_end: 0,
@@ -185,6 +186,7 @@ impl QueuedMessage {
     }
 
     /// Returns the next fragment to send, as its position after the prefix.
+    #[inline]
     pub(super) fn next_due(&self) -> Option<usize> {
         match self.lost {
             0 => self.has_new().then_some(self.sent.len()),
@@ -193,6 +195,7 @@ impl QueuedMessage {
     }
 
     /// Records the transmission of the fragment at position `at` after the prefix.
+    #[inline]
     pub(super) fn on_sent(&mut self, at: usize, now: Time, order: u64) -> Transmission {
         match self.sent.get_mut(at) {
             Some(lost) => {
@@ -239,6 +242,7 @@ impl QueuedMessage {
 
     /// Encodes the fragment at position `at` after the prefix for transmission `order`. Appends its
     /// header to `part`, and returns its data.
+    #[inline]
     pub(super) fn put(&self, at: usize, order: u64, part: &mut Vec<u8>) -> MessageSlice<'_> {
         let index = self.prefix + at as u64;
         let fragment = Fragment {
@@ -306,9 +310,9 @@ impl QueuedMessage {
     fn take_ack(&mut self, ack: &FragmentAck<'_>) -> Option<Vec<SentFragment>> {
         if ack.prefix >= self.count {
             self.prefix = self.count;
-            return Some(
-                self.sent.drain(..).filter(|s| s.state != FragmentState::Arrived).collect(),
-            );
+            let mut arrived = Vec::from(std::mem::take(&mut self.sent));
+            arrived.retain(|fragment| fragment.state != FragmentState::Arrived);
+            return Some(arrived);
         }
         self.sent_end = self.sent_end.max(self.prefix + self.sent.len() as u64);
         if ack.number <= self.ack_number || ack.prefix > self.sent_end {
@@ -322,8 +326,8 @@ impl QueuedMessage {
             return Some(Vec::new());
         }
         let new = self.sent.len().min((ack.prefix - self.prefix) as usize);
-        let mut arrived: Vec<SentFragment> =
-            self.sent.drain(..new).filter(|s| s.state != FragmentState::Arrived).collect();
+        let mut arrived = Vec::from_iter(self.sent.drain(..new));
+        arrived.retain(|fragment| fragment.state != FragmentState::Arrived);
         self.prefix = ack.prefix;
         for (at, fragment) in self.sent.iter_mut().enumerate() {
             let is_there = ack.has(at);

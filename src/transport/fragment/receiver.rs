@@ -225,7 +225,7 @@ impl FragmentReceiver {
         assembly.store(fragment.index, fragment.bytes);
         assembly.progress_at = now;
         self.stored_bytes += fragment.bytes.len();
-        if assembly.prefix_count < fragment.count() {
+        if (assembly.prefix.len() as u64) < assembly.total_bytes {
             return Ok(None);
         }
         Ok(self.complete(id))
@@ -292,7 +292,7 @@ impl FragmentReceiver {
             (message.newest_order, message.prefix_count)
         } else {
             // If the message was dropped, no fragment is left.
-            let completed = self.completed.iter().find(|message| message.id == id);
+            let completed = self.completed.iter().rfind(|message| message.id == id);
             completed.map_or((0, 0), |message| (message.newest_order, message.fragment_count))
         };
         let newest_order = if is_repeated { 0 } else { newest_order };
@@ -363,7 +363,9 @@ impl FragmentReceiver {
     }
 
     fn acknowledge(&mut self, id: u64) {
-        if self.to_acknowledge.len() < MAX_TO_ACKNOWLEDGE.get() {
+        // Most fragments belong to the newest message, and need no search.
+        let is_last = self.to_acknowledge.last() == Some(&id);
+        if !is_last && self.to_acknowledge.len() < MAX_TO_ACKNOWLEDGE.get() {
             self.to_acknowledge.insert(id);
         }
     }
@@ -371,9 +373,8 @@ impl FragmentReceiver {
     /// Drops other messages until `bytes` more bytes of message `id` fit. A single message never
     /// exceeds the limit.
     fn make_room(&mut self, id: u64, bytes: usize) {
-        let is_new = !self.messages.contains_key(&id);
         while self.stored_bytes + bytes > self.limit_bytes
-            || (is_new && self.messages.len() >= MAX_MESSAGES)
+            || (self.messages.len() >= MAX_MESSAGES && !self.messages.contains_key(&id))
         {
             let others = self.messages.iter().filter(|(other, _)| **other != id);
             let Some((oldest, _)) = others.min_by_key(|(_, assembly)| assembly.progress_at) else {

@@ -468,6 +468,10 @@ impl FragmentSender {
 
     /// Returns the position of a message in the queue.
     fn position(&self, id: u64) -> Option<usize> {
+        // Most calls concern a message that has just arrived, once for each of its fragments.
+        if id < self.queue.front()?.id {
+            return None;
+        }
         self.queue.binary_search_by_key(&id, |message| message.id).ok()
     }
 
