@@ -3,13 +3,13 @@
 //!
 //! ```text
 //!   loop: sleep until a datagram, an input or a deadline
-//!         process all datagrams and inputs that are available
+//!         process the available datagrams and inputs, up to a limit
 //!         tick, flush
 //!         send datagrams, publish the status, log, reply to clients
 //! ```
 //!
 //! The loop blocks only while it sleeps. Disk writes and the user's state machine have their own
-//! threads. All available input is processed before anything is sent, so that the results of one
+//! threads. It processes a batch of input before it sends anything, so that the results of one
 //! iteration share datagrams and wake each receiver only once.
 
 use std::io;
@@ -48,8 +48,9 @@ use super::status_publisher::StatusPublisher;
 /// Maximum number of datagrams per iteration. It ensures that a node still replies when it receives
 /// more than it can process.
 const MAX_DATAGRAMS_PER_ITERATION: usize = 512;
-/// Maximum number of inputs per iteration.
-const MAX_INPUTS_PER_ITERATION: usize = 65_536;
+/// Number of inputs from which a burst is divided into batches. A longer batch would save little
+/// work. With several batches, the followers process one while this node prepares the next.
+const INPUT_BATCH_LEN: usize = 512;
 
 /// The reason why the event loop ended.
 pub(super) enum StopReason {
@@ -296,10 +297,11 @@ impl<'a> EventLoop<'a> {
         }
     }
 
-    /// Processes the available inputs. Returns the number of requests among them.
+    /// Processes a batch of inputs. Returns the number of requests among them.
     fn take_inputs(&mut self, now: Time) -> Result<usize, StopReason> {
         let mut requests = 0;
-        for _ in 0..MAX_INPUTS_PER_ITERATION {
+        // Take half of a long queue, so that a stop or a completed write waits for few batches.
+        for _ in 0..INPUT_BATCH_LEN.max(self.mailbox.inputs().len() / 2) {
             match self.mailbox.inputs().try_recv() {
                 Ok(NodeInput::Request(mut responder, request)) => {
                     requests += 1;

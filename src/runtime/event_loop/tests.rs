@@ -236,6 +236,22 @@ fn a_stop_of_an_earlier_run_is_ignored() {
     });
 }
 
+#[test]
+fn a_burst_of_requests_is_taken_in_a_few_batches() {
+    with_event_loop(|event_loop, _| {
+        for _ in 0..4_000 {
+            let responder = Responder::acquire(&Arc::default(), 0, oneshot::async_channel().0);
+            event_loop.mailbox.enqueue(NodeInput::Request(responder.unwrap(), Request::from("x")));
+        }
+        event_loop.socket_ready = false;
+        let mut batch_lens = Vec::new();
+        while event_loop.has_work(Time(u64::MAX)) {
+            batch_lens.extend(event_loop.take_inputs(Time(0)).ok());
+        }
+        assert_eq!(batch_lens, [2_000, 1_000, 512, 488]);
+    });
+}
+
 /// Otherwise, the node would never find a peer that has moved.
 #[test]
 fn a_name_can_be_resolved_again() {
