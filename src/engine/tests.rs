@@ -5,6 +5,7 @@ mod changes;
 mod cluster;
 mod datagrams;
 mod deadlines;
+mod fast_paths;
 mod forwarding;
 mod losses;
 mod moves;

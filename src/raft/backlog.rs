@@ -97,7 +97,7 @@ impl Backlog {
         }
     }
 
-    #[cfg(any(test, feature = "sim"))]
+    /// Returns the size of the entries, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

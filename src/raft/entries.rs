@@ -8,7 +8,7 @@ use crate::ids::Index;
 use crate::limit::Limit;
 
 use super::log::Log;
-use super::message_size::{LONG_MESSAGE_BYTES, message_bytes};
+use super::message_size::{AppendLimits, MIN_LONG_MESSAGE_BYTES};
 use super::types::LogEntry;
 
 /// Maximum number of entries in one append.
@@ -97,8 +97,7 @@ pub struct Selection {
     pub next_index: Index,
     /// The last entry, if the entries were lost and are sent again.
     pub last_lost: Option<Index>,
-    /// The size of the entries that fit into a datagram, in bytes.
-    pub max_bytes: usize,
+    pub limits: AppendLimits,
 }
 
 /// The entries of the appends of one flush, with their sizes in bytes.
@@ -125,28 +124,28 @@ impl SelectedEntries {
 }
 
 /// Returns the number of entries from `next_index` on for one append, and their size in bytes.
-/// Takes the entries up to `last_lost`, which are sent again, or as many as fit into `max_bytes`,
-/// but at least one. If many entries wait, takes more of them (`message_bytes`).
+/// Takes the entries up to `last_lost`, which are sent again, or as many as fit into a datagram,
+/// but at least one. If many entries wait, takes as many as fit into a long append.
 fn count_for_append(log: &Log, selection: Selection) -> (usize, usize) {
-    let Selection { next_index, last_lost, max_bytes } = selection;
+    let Selection { next_index, last_lost, limits } = selection;
     let (mut count, mut size_bytes) = (0, 0);
-    // The entries that fit into `max_bytes`.
+    // The entries that fit into a datagram.
     let mut short = None;
     for (index, entry) in log.from(next_index).take(MAX_APPEND_ENTRIES.get()) {
         let new_size_bytes = size_bytes + entry.size_bytes();
         if last_lost.is_some_and(|last| index > last) {
             break;
         }
-        if last_lost.is_none() && count > 0 && new_size_bytes > max_bytes {
+        if last_lost.is_none() && count > 0 && new_size_bytes > limits.short_bytes {
             short.get_or_insert((count, size_bytes));
-            if new_size_bytes > max_bytes.max(LONG_MESSAGE_BYTES) {
+            if new_size_bytes > limits.long_bytes {
                 break;
             }
         }
         (count, size_bytes) = (count + 1, new_size_bytes);
     }
     match short {
-        Some(short) if message_bytes(max_bytes, size_bytes) == max_bytes => short,
+        Some(short) if size_bytes < MIN_LONG_MESSAGE_BYTES => short,
         _ => (count, size_bytes),
     }
 }
@@ -167,9 +166,10 @@ mod tests {
             });
         }
         let mut selected = SelectedEntries::default();
-        let mut select = |next_index, last_lost: Option<u64>, max_bytes| {
+        let mut select = |next_index, last_lost: Option<u64>, short_bytes| {
             let (next_index, last_lost) = (Index(next_index), last_lost.map(Index));
-            selected.select(&log, Selection { next_index, last_lost, max_bytes })
+            let limits = AppendLimits { short_bytes, long_bytes: 50_000 };
+            selected.select(&log, Selection { next_index, last_lost, limits })
         };
         let (first, size_bytes) = select(2, None, 1_000);
         assert_eq!((first.first(), first.len(), size_bytes), (log.entry(Index(2)), 3, 300));

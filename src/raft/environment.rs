@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::ids::{Index, NodeId, Time};
 
+use super::message_size::{AppendLimits, LONG_MESSAGE_BYTES, fast_append_bytes};
 use super::progress::MIN_WINDOW;
 use super::trace::TraceLevel;
 use super::types::InternalEntry;
@@ -15,9 +16,9 @@ pub struct Environment {
     /// The nodes that can be reached, and the maximum size of the entries in an append to them, in
     /// bytes.
     pub append_bytes: BTreeMap<NodeId, usize>,
-    /// The number of bytes that may be in flight to a member, according to the congestion control
-    /// of the transport. It is `MIN_WINDOW` for members that are not listed.
-    pub send_windows: Vec<(NodeId, usize)>,
+    /// The window of each member, according to the congestion control of the transport. Members
+    /// that are not listed have `MIN_WINDOW` bytes.
+    pub send_windows: Vec<(NodeId, SendWindow)>,
     /// Messages that are processed now arrived after this time.
     pub caught_up_at: Time,
     /// Maximum number of entries that may wait for the state machine, according to its speed. A
@@ -34,6 +35,22 @@ pub struct Environment {
     pub first_entry: InternalEntry,
     /// Which events are traced.
     pub trace_level: TraceLevel,
+}
+
+/// The capacity of the path to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SendWindow {
+    /// The number of bytes that may be in flight.
+    pub bytes: usize,
+    /// Whether the path is fast and reliable enough for longer appends (`fast_append_bytes`).
+    pub is_fast: bool,
+}
+
+impl SendWindow {
+    /// Creates the window of a path that is not known to be fast.
+    pub fn new(bytes: usize) -> SendWindow {
+        SendWindow { bytes, is_fast: false }
+    }
 }
 
 /// Which parts of this node have made no progress for a long time.
@@ -61,9 +78,24 @@ impl Environment {
         }
     }
 
-    /// Returns the number of bytes that may be in flight to a member.
-    pub(super) fn send_window(&self, member: NodeId) -> usize {
+    pub(super) fn send_window(&self, member: NodeId) -> SendWindow {
         let listed = self.send_windows.iter().find(|(node_id, _)| *node_id == member);
-        listed.map_or(MIN_WINDOW, |(_, window)| *window)
+        listed.map_or(SendWindow::new(MIN_WINDOW), |(_, window)| *window)
+    }
+
+    /// Returns the limits for an append to a member, or `None` if it cannot be reached.
+    /// `pending_bytes` is the size of the entries that the leader has not applied yet.
+    pub(super) fn append_limits(
+        &self,
+        member: NodeId,
+        pending_bytes: usize,
+    ) -> Option<AppendLimits> {
+        let short_bytes = *self.append_bytes.get(&member)?;
+        let window = self.send_window(member);
+        let long_bytes = match window.is_fast {
+            true => fast_append_bytes(pending_bytes.min(window.bytes)),
+            false => LONG_MESSAGE_BYTES,
+        };
+        Some(AppendLimits { short_bytes, long_bytes })
     }
 }

@@ -12,6 +12,7 @@ use super::entries::{SelectedEntries, Selection};
 use super::log::Log;
 use super::membership_history::MembershipHistory;
 use super::message::{AppendEntries, FetchChunk, InstallSnapshot, RaftMessage};
+use super::message_size::AppendLimits;
 use super::progress::Progress;
 use super::proposals::DuplicateFilter;
 use super::quorum;
@@ -430,15 +431,14 @@ impl Leader {
         started.filter(|member| *member != self.me).all(|member| self.is_in_contact(member, now))
     }
 
-    /// Returns the next append for a follower, and records that it is sent now. `max_bytes` fit
-    /// into a datagram.
+    /// Returns the next append for a follower, and records that it is sent now.
     pub fn next_append(
         &mut self,
         member: NodeId,
         log: &Log,
         term: Term,
         leader_commit: Index,
-        max_bytes: usize,
+        limits: AppendLimits,
         now: Time,
     ) -> Option<AppendEntries> {
         let progress = self.progress.get_mut(&member)?;
@@ -446,18 +446,18 @@ impl Leader {
         let prev_log_index = next_index.previous();
         let prev_log_term = log.term_at(prev_log_index)?;
         let (entries, size_bytes) =
-            self.selected.select(log, Selection { next_index, last_lost, max_bytes });
+            self.selected.select(log, Selection { next_index, last_lost, limits });
         let last = Index(prev_log_index.0 + entries.len() as u64);
         let is_complete = last == log.last_index();
         assert!(!entries.is_empty() || is_complete, "an empty append, but {next_index} waits");
         assert!(next_index > progress.match_index(), "sends {next_index}, which already matches");
         self.seq += 1;
         let seq = self.seq;
-        progress.datagram_bytes = max_bytes;
+        progress.datagram_bytes = limits.short_bytes;
         progress.on_sent(seq, last, size_bytes, now);
         // A long append takes longer to arrive than a notice. The transport drops a repeated append
         // if the first one is still in transit.
-        if size_bytes <= max_bytes && last_lost.is_none() {
+        if size_bytes <= limits.short_bytes && last_lost.is_none() {
             progress.commit_notifier.on_sent(leader_commit);
         }
         Some(AppendEntries { term, seq, prev_log_index, prev_log_term, leader_commit, entries })
@@ -546,7 +546,8 @@ mod tests {
         assert!(progress.on_heartbeat_reply(3, Index(0), now), "the append seems to be lost");
         let mut leader = Leader { seq: 3, ..Leader::new(NodeId(1), Index(1), 1_000, now) };
         leader.progress.insert(follower, progress);
-        assert!(leader.next_append(follower, &log, term, Index(1), 1_000, now).is_some());
+        let limits = AppendLimits { short_bytes: 1_000, long_bytes: 50_000 };
+        assert!(leader.next_append(follower, &log, term, Index(1), limits, now).is_some());
         let progress = leader.progress.get_mut(&follower).expect("the follower");
         assert!(progress.commit_notifier.is_due(Index(1), Index(1), now));
     }

@@ -5,14 +5,36 @@
 pub const LONG_MESSAGE_BYTES: usize = 59_000;
 /// A long message is used only if at least this number of bytes wait to be sent.
 pub const MIN_LONG_MESSAGE_BYTES: usize = 16_000;
+/// Maximum size of the entries in an append on a fast path, in bytes.
+pub const MAX_FAST_APPEND_BYTES: usize = 4 * LONG_MESSAGE_BYTES;
+/// Appends grow only if the pending entries fill this many of them. A follower can then process one
+/// append while the next ones are in transit.
+const MIN_PIPELINED_APPENDS: usize = 4;
 
-/// Returns the size of the next message with entries or snapshot data, if `waiting_bytes`
+/// Limits for the size of the entries in an append, in bytes. A single entry may exceed them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AppendLimits {
+    /// The limit for an append that fits into a datagram.
+    pub short_bytes: usize,
+    /// The limit if at least `MIN_LONG_MESSAGE_BYTES` wait to be sent.
+    pub long_bytes: usize,
+}
+
+/// Returns the size of the next message with snapshot data, if `waiting_bytes`
 /// wait to be sent and `max_bytes` fit into a datagram. If many datagrams would be needed, one long
 /// message is cheaper: it is confirmed as a whole, and only its lost fragments are sent again.
-pub fn message_bytes(max_bytes: usize, waiting_bytes: usize) -> usize {
+pub fn chunk_message_bytes(max_bytes: usize, waiting_bytes: usize) -> usize {
     if waiting_bytes < MIN_LONG_MESSAGE_BYTES {
         max_bytes
     } else {
         max_bytes.max(LONG_MESSAGE_BYTES)
     }
+}
+
+/// Returns the size of a long append on a fast path, in bytes. There, the processor limits the
+/// throughput, and fewer messages save work. `pending_bytes` is the size of the entries that the
+/// leader has not applied yet, but at most the send window.
+pub fn fast_append_bytes(pending_bytes: usize) -> usize {
+    let multiple = pending_bytes / MIN_PIPELINED_APPENDS / LONG_MESSAGE_BYTES;
+    (multiple * LONG_MESSAGE_BYTES).clamp(LONG_MESSAGE_BYTES, MAX_FAST_APPEND_BYTES)
 }

@@ -149,7 +149,7 @@ impl Raft {
         {
             let window = self.environment.send_window(member);
             if let Some(progress) = self.progress_mut(member) {
-                progress.set_window(window);
+                progress.set_window(window.bytes);
             }
             while self.send_append(member, now) {}
             self.send_commit_notice(member, now);
@@ -164,8 +164,10 @@ impl Raft {
     /// Sends one append if the member's window allows it. Returns whether it did. If the next entry
     /// is compacted, starts to send a snapshot instead.
     fn send_append(&mut self, member: NodeId, now: Time) -> bool {
-        let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
-        let Some(leader) = self.role.as_leader_mut() else { return false };
+        let limits = self.environment.append_limits(member, self.backlog.bytes());
+        let (Some(limits), Some(leader)) = (limits, self.role.as_leader_mut()) else {
+            return false;
+        };
         let Some(progress) = leader.progress.get(&member) else { return false };
         let (next_index, _) = progress.next_append();
         if !progress.may_send(next_index <= self.log.last_index()) {
@@ -180,7 +182,7 @@ impl Raft {
             return false;
         }
         let (term, commit_index) = (self.hard_state.term, self.commit_index);
-        let append = leader.next_append(member, &self.log, term, commit_index, max_bytes, now);
+        let append = leader.next_append(member, &self.log, term, commit_index, limits, now);
         let Some(append) = append else { return false };
         self.trace_append(member, &append);
         self.send(member, RaftMessage::AppendEntries(append))

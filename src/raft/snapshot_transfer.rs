@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::message_size::message_bytes;
+use super::message_size::chunk_message_bytes;
 use super::snapshot::{Snapshot, SnapshotMeta};
 use crate::ids::{NodeId, Term, Time};
 use crate::limit::Limit;
@@ -220,7 +220,7 @@ impl SnapshotSender {
             Some((offset, length)) => (*offset, *length),
             None => (self.next, usize::try_from(self.id.length - self.next).unwrap_or(usize::MAX)),
         };
-        (offset, length.min(message_bytes(limit.max(1), length)))
+        (offset, length.min(chunk_message_bytes(limit.max(1), length)))
     }
 
     /// Records that this chunk was sent as message `seq`.

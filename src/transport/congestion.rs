@@ -38,6 +38,7 @@
 //! This is the only congestion control of a node. Raft sends a member as many entries or chunks of
 //! a snapshot as `send_window` allows. Small amounts may exceed the window (`bypass`).
 
+mod arrival_rate;
 mod jitter;
 mod queue_growth;
 mod queue_limit;
@@ -49,6 +50,7 @@ mod tests;
 use crate::ids::Time;
 use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 
+use arrival_rate::{ArrivalRate, MIN_MEASUREMENT_US};
 use jitter::Jitter;
 use queue_growth::QueueGrowth;
 use shortest_round_trip::ShortestRoundTrip;
@@ -99,15 +101,13 @@ const WINDOWS_AT_HEAVY_LOSS: usize = 6;
 /// The limit of `send_window` for each millisecond of the shortest round trip time, in bytes. On
 /// short paths, a higher limit made large values 10 to 20 % slower.
 const SEND_WINDOW_PER_MS: usize = 1 << 20;
+/// The minimum rate of a fast path, which is 1.2 Gbit/s. The longest append then takes 1.6 ms.
+const FAST_BYTES_PER_US: f64 = 150.0;
 /// The receive buffer that Linux grants by default, in bytes. It is assumed until the receiver
 /// reports its own.
 const DEFAULT_BUFFER_BYTES: usize = 425_984;
 /// Number of round trips after a loss in which the reduction of the window can be taken back.
 const UNDO_ROUND_TRIPS: u64 = 16;
-/// Minimum time of a measurement of the arrival rate in microseconds.
-const MIN_MEASUREMENT_US: u64 = 1_000;
-/// The rate of a path is the highest arrival rate within this number of measurements.
-const RATE_MEASUREMENTS: usize = 8;
 /// Time between two bursts in microseconds. Timers are not more precise.
 const BURST_INTERVAL_US: u64 = 1_000;
 /// A burst that is late includes up to this number of missed ones. Otherwise a busy host would send
@@ -171,46 +171,6 @@ pub(super) struct CongestionWindow {
     next_burst_at: Time,
     /// Whether a datagram waits for the next burst although the window has room for it.
     awaits_burst: bool,
-}
-
-/// Measures how many bytes arrive per microsecond.
-#[derive(Debug, Default)]
-struct ArrivalRate {
-    /// The moving average after each of the last measurements, newest first. A measurement takes a
-    /// round trip.
-    averages: [f64; RATE_MEASUREMENTS],
-    /// When the current measurement started.
-    started_at: Time,
-    /// Number of bytes that have arrived since then.
-    bytes: f64,
-    /// Whether the window has been full since then. Otherwise this node may have sent less than the
-    /// path supports.
-    was_full: bool,
-}
-
-impl ArrivalRate {
-    /// Returns the highest recent average, as in BBR. A lower one may only show that a host has
-    /// stalled. If the window followed it, the next measurements would be lower, too.
-    fn bytes_per_us(&self) -> f64 {
-        self.averages.into_iter().fold(0.0, f64::max)
-    }
-
-    /// Records that bytes have arrived. If the window was not always full, the measurement can only
-    /// raise the average, as in BBR.
-    fn on_arrived(&mut self, bytes: f64, was_full: bool, round_trip_us: u64, now: Time) {
-        self.bytes += bytes;
-        self.was_full &= was_full;
-        let elapsed_us = now.since(self.started_at);
-        if elapsed_us >= round_trip_us.max(MIN_MEASUREMENT_US) {
-            let measured = self.bytes / elapsed_us as f64;
-            let average = self.averages[0];
-            if self.was_full || measured > average {
-                self.averages.rotate_right(1);
-                self.averages[0] = average + (measured - average) / 4.0;
-            }
-            *self = ArrivalRate { started_at: now, bytes: 0.0, was_full, ..*self };
-        }
-    }
 }
 
 /// Detects losses that are too frequent to be random.
@@ -365,6 +325,11 @@ impl CongestionWindow {
         let max_bytes = SEND_WINDOW_PER_MS.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
         let windows = if self.losses.are_heavy { WINDOWS_AT_HEAVY_LOSS } else { WINDOWS_IN_FLIGHT };
         (windows * self.bytes as usize).clamp(MIN_WINDOW, max_bytes)
+    }
+
+    /// Returns whether the path has recently carried at least `FAST_BYTES_PER_US`.
+    pub(super) fn is_fast(&self) -> bool {
+        self.arrivals.throughput() >= FAST_BYTES_PER_US
     }
 
     fn limit(&mut self) {

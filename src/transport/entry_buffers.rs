@@ -7,12 +7,13 @@
 use bytes::Bytes;
 
 use crate::ids::Time;
+use crate::raft::message_size::MAX_FAST_APPEND_BYTES;
 
-/// The capacity of each buffer, in bytes. It is enough for a long message.
+/// The initial capacity of each buffer, in bytes. Only appends on fast paths need more.
 const CAPACITY: usize = 64 * 1024;
 /// Shorter appends get a buffer of their own size, which is not reused.
 const MIN_BYTES: usize = CAPACITY / 4;
-/// Maximum number of buffers. Together they hold twice the largest window of a short path.
+/// Maximum number of buffers. They hold at least twice the largest window of a short path.
 const MAX_BUFFERS: usize = 32;
 /// The buffers are freed if none was needed for this time, in microseconds.
 const FREE_AFTER_US: u64 = 1_000_000;
@@ -32,8 +33,9 @@ impl EntryBuffers {
         now: Time,
         write: impl FnOnce(&mut Vec<u8>),
     ) -> Bytes {
-        let is_reused = (MIN_BYTES..=CAPACITY).contains(&max_bytes);
-        let mut buffer = if is_reused { self.take() } else { Vec::with_capacity(max_bytes) };
+        let is_reused = (MIN_BYTES..=MAX_FAST_APPEND_BYTES).contains(&max_bytes);
+        let mut buffer = if is_reused { self.take() } else { Vec::new() };
+        buffer.reserve_exact(max_bytes);
         write(&mut buffer);
         let bytes = Bytes::from(buffer);
         if is_reused && self.buffers.len() < MAX_BUFFERS {
@@ -76,6 +78,14 @@ mod tests {
         let third = fill(&mut buffers, 3);
         assert_eq!((third.as_ptr(), buffers.buffers.len()), (address, 2));
         assert!(part == [1; 10][..] && third == [3; 40_000][..]);
+    }
+
+    #[test]
+    fn a_buffer_grows_for_an_append_on_a_fast_path() {
+        let mut buffers = EntryBuffers::default();
+        fill(&mut buffers, 1);
+        buffers.fill(MAX_FAST_APPEND_BYTES, Time(5), |buffer| buffer.push(2));
+        assert_eq!(buffers.take().capacity(), MAX_FAST_APPEND_BYTES);
     }
 
     #[test]

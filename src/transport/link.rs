@@ -18,6 +18,7 @@ use crate::ids::{ClusterId, NodeId, NodeInstance, Time};
 use crate::membership::versions::PROTOCOL_VERSION;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::OutboundMessage;
+use crate::raft::environment::SendWindow;
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, FetchChunkReply, InstallSnapshot, RaftMessage,
 };
@@ -165,7 +166,7 @@ impl Transport {
     }
 
     /// Returns how many bytes of entries or snapshot data may be in flight to each node.
-    pub fn send_windows(&self, now: Time) -> impl Iterator<Item = (NodeId, usize)> {
+    pub fn send_windows(&self, now: Time) -> impl Iterator<Item = (NodeId, SendWindow)> {
         self.links
             .iter()
             .map(move |link| (link.peer.node_id, link.fragment_sender.send_window(now)))

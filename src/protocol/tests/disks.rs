@@ -5,6 +5,7 @@ use crate::ids::{Index, Time, WriteNumber};
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
 use crate::protocol::trace::TraceEvent;
+use crate::raft::environment::SendWindow;
 use crate::raft::message::{Heartbeat, RaftMessage};
 use crate::raft::role::Role;
 
@@ -256,7 +257,7 @@ fn fill_windows(window: usize, sync_ms: u64, windows: usize) -> (World, usize) {
     world.write_us = (sync_ms * MS, sync_ms * MS);
     let command = "x".repeat(window / 16);
     world.step(leader, |protocol, _| {
-        protocol.environment_mut().send_windows = vec![(follower, window)];
+        protocol.environment_mut().send_windows = vec![(follower, SendWindow::new(window))];
     });
     for _ in 0..windows * 16 {
         assert!(world.propose(leader, &command));

@@ -17,6 +17,7 @@ use std::collections::VecDeque;
 
 use crate::ids::Time;
 use crate::limit::Limit;
+use crate::raft::environment::SendWindow;
 
 use super::super::bypass::{Bypass, BypassPath};
 use super::super::congestion::{CongestionWindow, QueueLimit};
@@ -29,15 +30,15 @@ use super::queued_message::{Proposal, QueuedMessage, SentFragment, Transmission}
 use super::silence::Silence;
 use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 
-/// Maximum number of messages in flight. This many appends of the maximum length fill the largest
+/// Maximum number of messages in flight. This many appends of `LONG_MESSAGE_BYTES` fill the largest
 /// window. A receiver accepts more messages than this.
 const MAX_IN_FLIGHT_MESSAGES: Limit<usize> = Limit::new(144, 2..=4);
 /// Number of times per round trip that the send window opens while many messages are queued.
 const PACED_MESSAGES_PER_ROUND_TRIP: usize = MAX_IN_FLIGHT_MESSAGES.usual() / 2;
 /// Number of unanswered probes after which all fragments count as lost.
 const MAX_PROBES: u32 = 3;
-/// After a loss, messages get parities until this many further fragments have been sent.
-const PARITY_FRAGMENTS: u64 = 1_000;
+/// After a loss, messages get parities and appends do not grow for this many further fragments.
+const RECENT_LOSS_FRAGMENTS: u64 = 1_000;
 /// Time after the arrival of a message during which the same message need not be sent again.
 const RECENTLY_ARRIVED_US: u64 = 200_000;
 /// A part must have room for a fragment of minimum length and its header.
@@ -54,8 +55,8 @@ pub struct FragmentSender {
     next_id: u64,
     next_order: u64,
     arrival_order: ArrivalOrder,
-    /// Messages get parities until this transmission.
-    sends_parities_until: u64,
+    /// The last loss counts as recent until this transmission (`RECENT_LOSS_FRAGMENTS`).
+    recent_loss_until: u64,
     last_sent_at: Time,
     /// Number of probes since the last acknowledgement, or since the end of an interruption.
     probes: u32,
@@ -99,7 +100,7 @@ impl FragmentSender {
             next_id: 1,
             next_order: 1,
             arrival_order: ArrivalOrder::new(),
-            sends_parities_until: 0,
+            recent_loss_until: 0,
             last_sent_at: Time(0),
             probes: 0,
             silence: Silence::default(),
@@ -186,7 +187,7 @@ impl FragmentSender {
     /// Returns the state of the queue for forwarded commands. They have no room while the send
     /// window is closed, so that they are collected for a longer message.
     pub fn proposal_queue(&self, now: Time) -> ProposalQueue {
-        let is_closed = self.send_window(now) == 0;
+        let is_closed = self.send_window(now).bytes == 0;
         ProposalQueue {
             room: if is_closed { QueueRoom { messages: 0, bytes: 0 } } else { self.room() },
             oldest_at: self.queue.iter().find_map(|message| Some(message.proposal?.queued_at)),
@@ -202,13 +203,16 @@ impl FragmentSender {
         }
     }
 
-    /// Returns how many bytes Raft may have in flight to the peer. Returns 0 while a new message
+    /// Returns how much Raft may have in flight to the peer. The window is 0 while a new message
     /// would have to wait, so that Raft collects entries for a longer one.
-    pub fn send_window(&self, now: Time) -> usize {
+    pub fn send_window(&self, now: Time) -> SendWindow {
         // An empty queue has no deadline that would end the pause.
         let is_paused = !self.is_empty() && self.paused_until.is_some_and(|until| now < until);
         let has_room = self.queue.len() < MAX_IN_FLIGHT_MESSAGES.get();
-        if has_room && !is_paused { self.window.send_window() } else { 0 }
+        let bytes = if has_room && !is_paused { self.window.send_window() } else { 0 };
+        // A lost fragment delays all entries of its message, so messages stay short after a loss.
+        let has_recent_loss = self.next_order < self.recent_loss_until;
+        SendWindow { bytes, is_fast: self.window.is_fast() && !has_recent_loss }
     }
 
     /// Closes the send window for a moment if many messages are queued. Otherwise, short messages
@@ -355,7 +359,7 @@ impl FragmentSender {
     /// Returns the next group of the last message that needs a parity. Also returns the number of
     /// bytes in flight, including the earlier parities of this message.
     fn next_parity(&self) -> Option<(u64, usize)> {
-        let message = self.queue.back().filter(|_| self.next_order < self.sends_parities_until)?;
+        let message = self.queue.back().filter(|_| self.next_order < self.recent_loss_until)?;
         Some((message.next_parity()?, self.bytes_in_flight + message.parity_bytes()))
     }
 
@@ -383,7 +387,7 @@ impl FragmentSender {
     fn count_losses(&mut self, lost: usize, now: Time) {
         self.window.count_losses(lost, now);
         if lost > 0 {
-            self.sends_parities_until = self.next_order + PARITY_FRAGMENTS;
+            self.recent_loss_until = self.next_order + RECENT_LOSS_FRAGMENTS;
         }
     }
 
@@ -392,8 +396,8 @@ impl FragmentSender {
     /// more fragments.
     pub fn on_ack(&mut self, now: Time, ack: &FragmentAck<'_>) {
         self.detect_suspension(now);
-        let in_flight = self.queue.iter().take(MAX_IN_FLIGHT_MESSAGES.get());
-        let Some(position) = in_flight.into_iter().position(|message| message.id == ack.id) else {
+        let mut in_flight = self.queue.iter().take(MAX_IN_FLIGHT_MESSAGES.get());
+        let Some(position) = in_flight.position(|message| message.id == ack.id) else {
             return;
         };
         // Only transmissions that have taken place can be acknowledged.

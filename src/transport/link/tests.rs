@@ -208,7 +208,7 @@ fn a_whole_window_fits_into_the_queue_while_the_window_is_open() {
     let there = address("10.0.0.2:1");
     let mut transport = transport("10.0.0.1:1");
     let mut indexes = 1..;
-    while transport.send_windows(Time(0)).all(|(_, window)| window > 0) {
+    while transport.send_windows(Time(0)).all(|(_, window)| window.bytes > 0) {
         transport.send(to_node_2(there, append(indexes.next().unwrap(), 2_000)), Time(0));
     }
     for index in indexes.take(crate::raft::progress::MAX_WINDOW.div_ceil(29_500)) {
@@ -352,7 +352,7 @@ fn only_the_current_address_of_a_peer_has_a_send_window() {
         send_value(&mut transport, address("10.0.0.3:1"), byte);
     }
     let windows = transport.send_windows(Time(0)).filter(|(node, _)| *node == NodeId(2));
-    assert_eq!(windows.collect::<Vec<_>>(), [(NodeId(2), 0)]);
+    assert_eq!(windows.collect::<Vec<_>>(), [(NodeId(2), SendWindow::new(0))]);
 }
 
 /// The system forwards or drops the datagrams of a batch together.

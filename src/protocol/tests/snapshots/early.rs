@@ -2,10 +2,12 @@
 
 use super::super::world::{MS, Plan, World};
 use super::left_behind;
+use crate::raft::environment::SendWindow;
 
 /// Lets node a, the leader, send only heartbeats to these nodes.
 fn close_windows(world: &mut World, nodes: &[usize]) {
-    let windows = nodes.iter().map(|node| (world.protocol(*node).me().node_id, 0)).collect();
+    let closed = SendWindow::new(0);
+    let windows = nodes.iter().map(|node| (world.protocol(*node).me().node_id, closed)).collect();
     world.step(0, |protocol, _| protocol.environment_mut().send_windows = windows);
 }
 

@@ -37,27 +37,6 @@ fn a_window_that_is_not_full_does_not_grow() {
 }
 
 #[test]
-fn a_measurement_lowers_the_rate_only_if_the_window_was_full_all_the_time() {
-    let rate_after = |was_full_in_between| {
-        let averages = [8.0; RATE_MEASUREMENTS];
-        let mut rate = ArrivalRate { averages, was_full: true, ..ArrivalRate::default() };
-        rate.on_arrived(2_000.0, was_full_in_between, 1_000, Time(500));
-        rate.on_arrived(2_000.0, true, 1_000, Time(1_000));
-        rate.averages[0]
-    };
-    assert_eq!([true, false].map(rate_after), [7.0, 8.0]);
-}
-
-/// Acknowledgements arrive in groups. The rate within a group is higher than that of the path.
-#[test]
-fn a_measurement_on_a_short_path_takes_a_millisecond() {
-    let mut rate = ArrivalRate::default();
-    rate.on_arrived(4_000.0, true, 100, Time(100));
-    rate.on_arrived(4_000.0, true, 100, Time(1_000));
-    assert_eq!(rate.bytes_per_us(), 2.0);
-}
-
-#[test]
 fn frequent_losses_on_a_short_path_count_as_congestion_for_a_second() {
     let mut losses = LossRate::default();
     (0..2).for_each(|_| losses.add(LOSS_SAMPLE_DATAGRAMS, 30, 100, Time(0)));
@@ -126,7 +105,7 @@ fn the_window_at_most_doubles_when_it_returns_to_the_capacity() {
     let mut now = Time(0);
     let mut window = window_after_loss(&mut now);
     window.losses = LossRate::default();
-    window.arrivals.averages = [100.0; RATE_MEASUREMENTS];
+    window.arrivals.set_bytes_per_us(100.0);
     assert_eq!(grow(&mut window, &mut now, 2), [448, 896]);
 }
 
@@ -149,7 +128,7 @@ fn slow_start_begins_again_only_if_the_route_has_become_much_longer() {
 fn a_long_queue_reduces_the_window_to_the_size_that_the_rate_allows() {
     let size_at_rate = |datagrams_per_ms: f64| {
         let mut window = window_after_loss(&mut Time(0));
-        window.arrivals.averages = [datagrams_per_ms; RATE_MEASUREMENTS];
+        window.arrivals.set_bytes_per_us(datagrams_per_ms);
         window.set_round_trip(200_000);
         window.on_acked(1_000 * DATAGRAM, true, Time(0));
         window.datagrams()
@@ -161,7 +140,7 @@ fn a_long_queue_reduces_the_window_to_the_size_that_the_rate_allows() {
 fn a_window_grows_slowly_after_a_long_queue_has_reduced_it() {
     let mut now = Time(0);
     let mut window = window_after_loss(&mut now);
-    window.arrivals.averages = [1.0; RATE_MEASUREMENTS];
+    window.arrivals.set_bytes_per_us(1.0);
     window.set_round_trip(200_000);
     window.on_acked(1_000 * DATAGRAM, true, now);
     window.set_round_trip(ROUND_TRIP_US);
@@ -208,7 +187,7 @@ fn the_cubic_function_starts_again_after_each_sudden_change() {
 #[test]
 fn a_loss_does_not_enlarge_a_window_that_is_below_the_capacity() {
     let mut window = window();
-    window.arrivals.averages = [100.0; RATE_MEASUREMENTS];
+    window.arrivals.set_bytes_per_us(100.0);
     window.on_lost(Time(0));
     assert_eq!(window.datagrams(), INITIAL_DATAGRAMS);
 }

@@ -174,14 +174,14 @@ fn a_message_without_progress_is_given_up_although_it_is_acknowledged() {
 fn many_queued_messages_close_the_send_window_until_the_deadline() {
     let mut outgoing = FragmentSender::new(1_378, MIB, TIMEOUT_US);
     outgoing.set_first_round_trip(72_000);
-    while outgoing.send_window(Time(0)) > 0 {
+    while outgoing.send_window(Time(0)).bytes > 0 {
         assert!(outgoing.push(1, message(1, 1)));
         outgoing.pace_messages(Time(0));
         outgoing.poll(Time(0), &mut |_| {});
     }
     assert_eq!(outgoing.proposal_queue(Time(0)).room.messages, 0);
     assert_eq!(outgoing.deadline(), Some(Time(1_000)));
-    assert!(outgoing.send_window(Time(1_000)) > 0);
+    assert!(outgoing.send_window(Time(1_000)).bytes > 0);
     outgoing.poll(Time(1_000), &mut |_| {});
     assert!(outgoing.deadline() > Some(Time(1_000)));
 }
