@@ -148,7 +148,8 @@ impl Log {
     /// Frees some of the compacted entries, at most once per `STEP_INTERVAL_US`. A single step is
     /// short, but even a large compaction is freed within a few hundred steps.
     pub fn free_compacted_step(&mut self, now: Time) {
-        let elapsed_us = now.since(self.last_step_at);
+        // A log in memory survives a restart of its node, whose clock then starts at 0 again.
+        let elapsed_us = now.0.abs_diff(self.last_step_at.0);
         if elapsed_us < STEP_INTERVAL_US {
             return;
         }
@@ -318,7 +319,7 @@ mod tests {
         LogEntry { term: Term(1), payload: Payload::Client(vec![0; bytes - 16].into()) }
     }
 
-    /// Compacted entries must not increase the peak memory, and new entries should reuse their pages.
+    /// Compacted entries must not increase the peak memory. New entries should reuse their pages.
     #[test]
     fn a_new_entry_frees_as_many_bytes_as_it_has() {
         let mut log = Log::new();
@@ -348,6 +349,15 @@ mod tests {
             }
             assert_eq!(log.unfreed, 20, "with a flush every {flush_interval_us} us");
         }
+    }
+
+    #[test]
+    fn steps_continue_after_the_clock_restarts() {
+        let mut log = log(&[1; 20]);
+        log.free_compacted_step(Time(3_600_000_000));
+        log.compact_to(Index(20));
+        log.free_compacted_step(Time(STEP_INTERVAL_US));
+        assert_eq!(log.unfreed, 0);
     }
 
     /// A log of a million entries is freed within a few hundred steps, and no step frees more than

@@ -20,9 +20,9 @@ pub struct AppendLimits {
     pub long_bytes: usize,
 }
 
-/// Returns the size of the next message with snapshot data, if `waiting_bytes`
-/// wait to be sent and `max_bytes` fit into a datagram. If many datagrams would be needed, one long
-/// message is cheaper: it is confirmed as a whole, and only its lost fragments are sent again.
+/// Returns the size of the next message with snapshot data, if `waiting_bytes` wait to be sent and
+/// `max_bytes` fit into a datagram. If many datagrams would be needed, one long message is cheaper:
+/// it is confirmed as a whole, and only its lost fragments are sent again.
 pub fn chunk_message_bytes(max_bytes: usize, waiting_bytes: usize) -> usize {
     if waiting_bytes < MIN_LONG_MESSAGE_BYTES {
         max_bytes
