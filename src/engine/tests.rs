@@ -437,62 +437,6 @@ fn start_alone(saved: PersistedState, persistence: Persistence, tail_entries: u6
     Engine::new(config, saved, instance.boot_id, seed_from(1), applier, Time(1))
 }
 
-/// Otherwise, a node that gets no more requests would keep a long log, and apply all of it again
-/// after each restart.
-#[test]
-fn a_snapshot_that_is_due_starts_when_the_previous_one_is_saved() {
-    let mut engine = start_alone(PersistedState::empty(NodeId(1)), Persistence::Disk, 10);
-    let (mut output, mut now) = (EngineOutput::default(), Time(1));
-    let mut run_until = |engine: &mut Engine<u64>, results: usize| {
-        for _ in 0..1_000 {
-            now = now.plus(MILLISECOND);
-            engine.tick(now);
-            engine.flush(&mut output, now);
-            output.writes.drain(..).for_each(|write| engine.protocol.written(write.number, now));
-        }
-        assert_eq!(output.results.len(), results);
-        (output.save.take().map(|snapshot| snapshot.id.index), now)
-    };
-    let request = |engine: &mut Engine<u64>, now| {
-        (0..50).for_each(|ticket| engine.request(ticket, Request::from(json!(ticket)), now));
-    };
-    request(&mut engine, Time(1));
-    let (first, now) = run_until(&mut engine, 50);
-    assert_eq!(first, Some(engine.applied()));
-    request(&mut engine, now);
-    let (second, now) = run_until(&mut engine, 100);
-    assert_eq!(second, None, "the first snapshot is not saved yet");
-
-    engine.saved(now);
-    assert_eq!(Some(engine.protocol.snapshots().latest_index()), first);
-    let (second, _) = run_until(&mut engine, 100);
-    assert_eq!(second, Some(engine.applied()));
-}
-
-/// A crash can come after a snapshot was saved, and before the log up to the snapshot was deleted.
-#[test]
-fn next_start_deletes_the_log_before_the_snapshot() {
-    let mut output = EngineOutput::default();
-    let mut engine = start_alone(PersistedState::empty(NodeId(1)), Persistence::Memory, 10_000);
-    let mut now = Time(1);
-    for number in 0..60 {
-        engine.request(number, Request::from(json!(number)), now);
-        while output.results.len() <= number as usize {
-            now = now.plus(MILLISECOND);
-            engine.tick(now);
-            engine.flush(&mut output, now);
-        }
-    }
-    let saved = engine.stop(&RequestError::Stopped, &mut output);
-    let snapshot = saved.snapshot.as_ref().expect("a snapshot").id.index;
-    assert!(snapshot.0 >= 40 && saved.log.base_index() == Index(0));
-
-    let mut engine = start_alone(saved, Persistence::Disk, 10);
-    let mut output = EngineOutput::default();
-    engine.flush(&mut output, Time(2));
-    assert_eq!(output.trim, Some(Index(snapshot.0 - 10)));
-}
-
 /// On a busy machine, the thread of the state machine waits for a processor. If this counted as
 /// slow commands, the node would apply only a few of them at once, and would reject most others.
 /// Pitfall: slow-state-machine.

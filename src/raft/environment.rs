@@ -99,3 +99,19 @@ impl Environment {
         Some(AppendLimits { short_bytes, long_bytes })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_and_the_maximum_size_limit_an_append_on_a_fast_path() {
+        let (mut environment, member) = (Environment::new(Time(0)), NodeId(1));
+        environment.append_bytes.insert(member, 1_200);
+        let sizes = [256 << 10, 512 << 10, 8 << 20].map(|bytes| {
+            environment.send_windows = vec![(member, SendWindow { bytes, is_fast: true })];
+            environment.append_limits(member, 32 << 20).expect("a known member").long_bytes
+        });
+        assert_eq!(sizes, [59_000, 118_000, 236_000]);
+    }
+}

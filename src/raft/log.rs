@@ -352,6 +352,15 @@ mod tests {
     }
 
     #[test]
+    fn a_step_after_a_long_pause_frees_a_limited_amount() {
+        let (mut log, entry) = (Log::new(), entry_of_size(1 << 20));
+        (0..20).for_each(|_| _ = log.append(entry.clone()));
+        log.compact_to(Index(20));
+        log.free_compacted_step(Time(60_000_000));
+        assert_eq!(log.unfreed, 12);
+    }
+
+    #[test]
     fn steps_continue_after_the_clock_restarts() {
         let mut log = log(&[1; 20]);
         log.free_compacted_step(Time(3_600_000_000));

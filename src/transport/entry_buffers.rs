@@ -10,9 +10,9 @@ use crate::ids::Time;
 use crate::raft::message_size::MAX_FAST_APPEND_BYTES;
 
 /// The initial capacity of each buffer, in bytes. Only appends on fast paths need more.
-const CAPACITY: usize = 64 * 1024;
+const INITIAL_CAPACITY: usize = 64 * 1024;
 /// Shorter appends get a buffer of their own size, which is not reused.
-const MIN_BYTES: usize = CAPACITY / 4;
+const MIN_BYTES: usize = INITIAL_CAPACITY / 4;
 /// Maximum number of buffers. They hold at least twice the largest window of a short path.
 const MAX_BUFFERS: usize = 32;
 /// The buffers are freed if none was needed for this time, in microseconds.
@@ -47,7 +47,7 @@ impl EntryBuffers {
 
     fn take(&mut self) -> Vec<u8> {
         let Some(position) = self.buffers.iter().rposition(Bytes::is_unique) else {
-            return Vec::with_capacity(CAPACITY);
+            return Vec::with_capacity(INITIAL_CAPACITY);
         };
         let mut bytes = self.buffers.remove(position);
         bytes.clear();

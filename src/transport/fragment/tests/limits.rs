@@ -185,3 +185,12 @@ fn many_queued_messages_close_the_send_window_until_the_deadline() {
     outgoing.poll(Time(1_000), &mut |_| {});
     assert!(outgoing.deadline() > Some(Time(1_000)));
 }
+
+#[test]
+fn a_fragment_whose_offset_overflows_is_malformed() {
+    let (total_bytes, fragment_bytes, bytes) = (1_024, 512, &[7; 512][..]);
+    let fragment = Fragment { id: 1, order: 1, total_bytes, fragment_bytes, index: 1 << 55, bytes };
+    let mut part = Vec::new();
+    put_fragment(&fragment, &mut part);
+    assert_eq!(decode_fragment(&part), Err(DecodeError::Malformed));
+}
