@@ -435,11 +435,7 @@ impl<T> Engine<T> {
     fn process_ready(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
         // `flush_in_memory` may make this node the leader.
         let was_leader = self.protocol.leads();
-        if was_leader {
-            let windows = &mut self.protocol.environment_mut().send_windows;
-            windows.clear();
-            windows.extend(self.transport.send_windows(now));
-        }
+        self.update_send_windows(now);
         let appended = match self.persistence {
             Persistence::Memory => self.protocol.flush_in_memory(now, &mut self.ready),
             Persistence::Disk => {
@@ -483,6 +479,20 @@ impl<T> Engine<T> {
         }
         // A received snapshot may be waiting for a flush without a write.
         more || self.protocol.has_assembled()
+    }
+
+    /// Passes the members that are behind to the transport, and its windows to the leader.
+    fn update_send_windows(&mut self, now: Time) {
+        let (leader, commit_index) = (self.protocol.leader_state(), self.protocol.commit_index());
+        self.transport.prioritize(|member| {
+            let progress = leader.and_then(|leader| leader.progress().get(&member));
+            progress.is_some_and(|progress| progress.is_behind(commit_index))
+        });
+        if leader.is_some() {
+            let windows = &mut self.protocol.environment_mut().send_windows;
+            windows.clear();
+            windows.extend(self.transport.send_windows(now));
+        }
     }
 
     fn leader(&self) -> (Term, Option<NodeId>) {

@@ -172,6 +172,12 @@ impl Progress {
         lost.map_or((self.next_index, None), |(first, last)| (first, Some(last)))
     }
 
+    /// Returns whether committed entries wait for room in the window of this follower.
+    pub fn is_behind(&self, commit_index: Index) -> bool {
+        let accepts_entries = matches!(self.state, ProgressState::Replicate(_)) && !self.full;
+        accepts_entries && self.next_index <= commit_index
+    }
+
     /// Sets the number of bytes that may be in flight. With 0, no appends or chunks are sent.
     pub fn set_window(&mut self, bytes: usize) {
         assert!(bytes <= MAX_WINDOW, "a window of {bytes} bytes");

@@ -29,7 +29,8 @@
 //!   after losses have made the window tiny (`starvation`).
 //!
 //! Even without losses, the window shrinks if a queue delays the heartbeats (`queue_limit`), and
-//! when such a queue has emptied (`queue_growth`).
+//! when such a queue has emptied (`queue_growth`). While another member is behind, a path may use
+//! only a part of its window (`priority`).
 //!
 //! A burst never exceeds the capacity of the receiver's socket buffer, which may be smaller than
 //! that of the network. On long paths, the window is therefore sent in several bursts, one for each
@@ -40,6 +41,8 @@
 
 mod arrival_rate;
 mod jitter;
+mod loss_rate;
+mod priority;
 mod queue_growth;
 mod queue_limit;
 mod shortest_round_trip;
@@ -52,10 +55,13 @@ use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 
 use arrival_rate::{ArrivalRate, MIN_MEASUREMENT_US};
 use jitter::Jitter;
+use loss_rate::LossRate;
+use priority::WindowShare;
 use queue_growth::QueueGrowth;
 use shortest_round_trip::ShortestRoundTrip;
 use starvation::Starvation;
 
+pub use priority::Priority;
 pub use queue_limit::QueueLimit;
 
 /// The factor by which a loss reduces the window.
@@ -78,20 +84,6 @@ const SHORT_QUEUE_SHARE: f64 = 0.125;
 /// Hosts delay datagrams by this time even if the network is idle, in microseconds. `Jitter`
 /// measures longer delays.
 const SHORT_QUEUE_US: f64 = 2_000.0;
-/// Losses are frequent if two samples in a row have a higher loss rate than this, as in BBRv2. One
-/// sample is not enough: if several acknowledgements are lost, many datagrams seem to be lost.
-const MAX_RANDOM_LOSS_PERCENT: usize = 2;
-const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
-/// Losses are heavy if one sample has a higher loss rate than this. The minimum window then applies
-/// without a second sample.
-const HEAVY_LOSS_PERCENT: usize = 5;
-/// With this number of losses, an incomplete sample can show heavy losses. A sender with little
-/// data needs many seconds to complete one.
-const MIN_HEAVY_LOSSES: usize = 20;
-/// After frequent losses, each loss counts as congestion for this number of round trips, and at
-/// least for `MIN_CONGESTED_US` microseconds.
-const CONGESTED_ROUND_TRIPS: u64 = 200;
-const MIN_CONGESTED_US: u64 = 1_000_000;
 /// The number of windows that Raft may have in flight. Data that waits for a lost datagram counts,
 /// too.
 const WINDOWS_IN_FLIGHT: usize = 2;
@@ -156,6 +148,7 @@ pub(super) struct CongestionWindow {
     arrivals: ArrivalRate,
     losses: LossRate,
     starvation: Starvation,
+    share: WindowShare,
     bytes: f64,
     /// Up to this size, the window grows by each acknowledged byte.
     slow_start_below: f64,
@@ -171,44 +164,6 @@ pub(super) struct CongestionWindow {
     next_burst_at: Time,
     /// Whether a datagram waits for the next burst although the window has room for it.
     awaits_burst: bool,
-}
-
-/// Detects losses that are too frequent to be random.
-#[derive(Debug, Default)]
-struct LossRate {
-    /// Number of datagrams in the current sample, and how many of them were lost.
-    datagrams: usize,
-    lost: usize,
-    /// Whether the loss rate of the previous sample was too high.
-    was_high: bool,
-    /// Whether the latest loss rate exceeded `HEAVY_LOSS_PERCENT`.
-    are_heavy: bool,
-    /// Until this time, losses count as congestion even if the queue on the path is short.
-    congested_until: Time,
-}
-
-impl LossRate {
-    fn are_frequent(&self, now: Time) -> bool {
-        now < self.congested_until
-    }
-
-    fn add(&mut self, arrived: usize, lost: usize, round_trip_us: u64, now: Time) {
-        self.datagrams += arrived + lost;
-        self.lost += lost;
-        let is_complete = self.datagrams >= LOSS_SAMPLE_DATAGRAMS;
-        if is_complete || self.lost >= MIN_HEAVY_LOSSES {
-            self.are_heavy = 100 * self.lost > HEAVY_LOSS_PERCENT * self.datagrams;
-        }
-        if !is_complete {
-            return;
-        }
-        let is_high = 100 * self.lost > MAX_RANDOM_LOSS_PERCENT * self.datagrams;
-        if is_high && self.was_high {
-            let congested_us = (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US);
-            self.congested_until = now.plus(congested_us);
-        }
-        (self.datagrams, self.lost, self.was_high) = (0, 0, is_high);
-    }
 }
 
 /// A period in which the window follows the cubic function.
@@ -251,6 +206,7 @@ impl CongestionWindow {
             arrivals: ArrivalRate::default(),
             losses: LossRate::default(),
             starvation: Starvation::default(),
+            share: WindowShare::new(),
             bytes: (INITIAL_DATAGRAMS * datagram_bytes) as f64,
             slow_start_below: f64::MAX,
             epoch: None,
@@ -282,6 +238,11 @@ impl CongestionWindow {
     /// Sets the longest queue that this window may cause.
     pub(super) fn set_queue_limit(&mut self, limit: QueueLimit) {
         self.queue_limit = limit;
+    }
+
+    /// Sets the priority of this path among those of the node.
+    pub(super) fn set_priority(&mut self, priority: Priority) {
+        self.share.set_priority(priority);
     }
 
     /// Sets the measured round trip time.
@@ -322,7 +283,8 @@ impl CongestionWindow {
     /// also counts data that waits for a lost datagram or for the disk of the receiver.
     pub(super) fn send_window(&self) -> usize {
         let shortest_ms = self.shortest_round_trip.long_term_us() as usize / 1_000;
-        let max_bytes = SEND_WINDOW_PER_MS.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
+        let bytes_per_ms = self.share.send_window_factor() * SEND_WINDOW_PER_MS;
+        let max_bytes = bytes_per_ms.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
         let windows = if self.losses.are_heavy { WINDOWS_AT_HEAVY_LOSS } else { WINDOWS_IN_FLIGHT };
         (windows * self.bytes as usize).clamp(MIN_WINDOW, max_bytes)
     }
@@ -345,7 +307,9 @@ impl CongestionWindow {
 
     /// Returns whether the window has room for another datagram.
     fn has_room(&self, bytes_in_flight: usize) -> bool {
-        (bytes_in_flight + self.datagram_bytes) as f64 <= self.bytes
+        let bytes = bytes_in_flight + self.datagram_bytes;
+        bytes as f64 <= self.share.usable_bytes(self.bytes)
+            || bytes <= MIN_DATAGRAMS * self.datagram_bytes
     }
 
     fn is_burst_over(&self) -> bool {
@@ -401,6 +365,7 @@ impl CongestionWindow {
         self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
         self.shortest_round_trip.add(self.round_trip_us);
         self.pause_if_due(now);
+        self.share.on_acked(acked / self.bytes, self.may_yield(now));
         let shortest_us = self.shortest_round_trip.recent_us();
         let queue_us = self.round_trip_us.saturating_sub(shortest_us);
         if self.bytes >= self.queue_limit.min_window_bytes {
@@ -483,6 +448,18 @@ impl CongestionWindow {
         shortest_us + (SHORT_QUEUE_SHARE * shortest_us).max(jitter_us as f64) + SHORT_QUEUE_US
     }
 
+    /// Returns whether a path with this jitter has more than a short queue.
+    fn has_queue(&self, jitter_us: u64) -> bool {
+        self.round_trip_us as f64 > self.with_short_queue_us(jitter_us)
+    }
+
+    /// Returns whether this path can leave a part of its window to other paths of the node. With many
+    /// losses, that part would probably go to a sender that ignores them.
+    fn may_yield(&self, now: Time) -> bool {
+        let has_many_losses = self.losses.are_many(now) || self.starvation.is_active(now);
+        self.has_queue(self.jitter.estimate_us()) && !has_many_losses
+    }
+
     /// Returns the largest window that keeps the queue on the path short at the current rate.
     /// Returns 0 after frequent losses, because the path may have no room for such a queue.
     fn short_queue_bytes(&self, now: Time) -> f64 {
@@ -495,9 +472,7 @@ impl CongestionWindow {
     /// Returns the minimum window after a loss, or 0 if none applies. Frequent or heavy losses
     /// without a queue count as random, although a router without room for one causes them, too.
     fn min_bytes(&self, now: Time) -> f64 {
-        let has_queue = self.round_trip_us as f64 > self.with_short_queue_us(0);
-        let are_losses_random =
-            (self.losses.are_heavy || self.losses.are_frequent(now)) && !has_queue;
+        let are_losses_random = self.losses.are_many(now) && !self.has_queue(0);
         if !are_losses_random && !self.starvation.is_active(now) {
             return 0.0;
         }

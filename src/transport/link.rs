@@ -24,7 +24,7 @@ use crate::raft::message::{
 };
 use crate::raft::message_size::MIN_LONG_MESSAGE_BYTES;
 
-use super::congestion::QueueLimit;
+use super::congestion::{Priority, QueueLimit};
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
 use super::datagram_writer::{APPEND_OVERHEAD_BYTES, DatagramWriter, SendContext};
@@ -163,6 +163,18 @@ impl Transport {
     /// Returns when the oldest long message started that is still arriving from this address.
     pub fn receiving_since(&self, address: SocketAddr, now: Time) -> Option<Time> {
         self.links[self.find_link(address)?].fragment_receiver.receiving_since(now)
+    }
+
+    /// Gives priority to the paths to the members that are behind, until the next call.
+    pub fn prioritize(&mut self, is_behind: impl Fn(NodeId) -> bool) {
+        let is_any_behind = self.links.iter().any(|link| is_behind(link.peer.node_id));
+        for link in &mut self.links {
+            link.fragment_sender.set_priority(match is_any_behind {
+                true if is_behind(link.peer.node_id) => Priority::High,
+                true => Priority::Low,
+                false => Priority::Normal,
+            });
+        }
     }
 
     /// Returns how many bytes of entries or snapshot data may be in flight to each node.

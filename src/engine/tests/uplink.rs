@@ -1,6 +1,8 @@
 //! A leader sends more than its uplink carries. It must tell its own queue from a longer route, and
 //! from the delays of busy hosts.
 
+mod catch_up;
+
 use std::collections::VecDeque;
 
 use crate::client::Request;
@@ -16,9 +18,11 @@ const MAX_DATAGRAM_BYTES: usize = 1_472;
 const VALUE_BYTES: usize = 16_000;
 const PENDING_COMMANDS: usize = 200;
 
-/// A network in which the datagrams of each node wait in one queue of unlimited length.
+/// A network in which the datagrams of each node wait in one queue. By default, it is unlimited.
 struct Uplinks {
     links: Vec<Bottleneck>,
+    /// A second bottleneck, for the datagrams to each node.
+    downlinks: Vec<Option<Bottleneck>>,
     /// The longest time that a datagram has waited, in microseconds.
     longest_wait_us: u64,
     /// Total length of the datagrams that each node has sent.
@@ -39,6 +43,7 @@ impl Uplinks {
     fn new(size: usize, has_default_timeouts: bool) -> Uplinks {
         Uplinks {
             links: vec![Bottleneck::new(1_000_000, u64::MAX); size],
+            downlinks: vec![None; size],
             longest_wait_us: 0,
             sent_bytes: vec![0; size],
             routes: SimNetwork::new(SimRng::new(1)),
@@ -98,7 +103,11 @@ impl Network for Uplinks {
         let Some(to) = to.filter(|_| bytes.len() <= MAX_DATAGRAM_BYTES) else { return Vec::new() };
         self.sent_bytes[from] += bytes.len() as u64;
         self.longest_wait_us = self.longest_wait_us.max(self.links[from].wait_us(now.0));
-        let sent_at = self.links[from].pass(bytes.len(), now.0).expect("the queue is unlimited");
+        let mut sent_at = self.links[from].pass(bytes.len(), now.0);
+        if let Some(downlink) = &mut self.downlinks[to] {
+            sent_at = sent_at.and_then(|at| downlink.pass(bytes.len(), at));
+        }
+        let Some(sent_at) = sent_at else { return Vec::new() };
         let mut arrivals = self.routes.send(sent_at, (from, to), bytes, &self.faults);
         for arrival in &mut arrivals {
             arrival.at = self.hosts.processed_at(to, arrival.at);
@@ -187,8 +196,12 @@ impl Load {
     }
 
     fn run(&mut self, seconds: u64) -> Usage {
+        self.run_us(seconds * SECOND)
+    }
+
+    fn run_us(&mut self, micros: u64) -> Usage {
         let Load { cluster, leader, tickets } = self;
-        let (end, mut commits) = (cluster.now + seconds * SECOND, 0);
+        let (end, mut commits) = (cluster.now + micros, 0);
         while cluster.advance(end) {
             while let Some(ticket) = tickets.pop_front_if(|it| cluster.result(*it).is_some()) {
                 cluster.answer(ticket).expect("a commit");
@@ -199,8 +212,9 @@ impl Load {
             }
         }
         let bytes = commits * VALUE_BYTES * (cluster.nodes.len() - 1);
+        let max_bytes = micros * cluster.network.links[0].bytes_per_second / SECOND;
         Usage {
-            percent: 100 * bytes as u64 / (seconds * cluster.network.links[0].bytes_per_second),
+            percent: 100 * bytes as u64 / max_bytes,
             longest_wait_ms: std::mem::take(&mut cluster.network.longest_wait_us) / MILLISECOND,
         }
     }

@@ -11,6 +11,16 @@ fn replicating() -> Progress {
     progress
 }
 
+#[test]
+fn a_follower_is_behind_only_if_a_larger_window_would_help_it() {
+    let mut progress = replicating();
+    progress.on_sent(2, Index(10), 50, Time(1_000));
+    assert_eq!([10, 11].map(|commit| progress.is_behind(Index(commit))), [false, true]);
+    progress.on_machine_state(3, true, false);
+    assert!(!progress.is_behind(Index(11)), "it rejects entries");
+    assert!(!Progress::new(Index(0), Time(0)).is_behind(Index(11)), "it has not replied");
+}
+
 /// A follower accepts a probe, but has not written the entries before it yet. The leader sends them
 /// again in appends of the usual size.
 #[test]

@@ -1,6 +1,8 @@
+mod priorities;
 mod router;
 mod rules;
 
+use super::loss_rate::LOSS_SAMPLE_DATAGRAMS;
 use super::*;
 
 const DATAGRAM: usize = 1_000;

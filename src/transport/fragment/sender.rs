@@ -20,7 +20,7 @@ use crate::limit::Limit;
 use crate::raft::environment::SendWindow;
 
 use super::super::bypass::{Bypass, BypassPath};
-use super::super::congestion::{CongestionWindow, QueueLimit};
+use super::super::congestion::{CongestionWindow, Priority, QueueLimit};
 use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::super::round_trip::RoundTrip;
 use super::arrival_order::ArrivalOrder;
@@ -152,6 +152,11 @@ impl FragmentSender {
     /// Sets the longest queue that this sender may cause on the path.
     pub fn set_queue_limit(&mut self, limit: QueueLimit) {
         self.window.set_queue_limit(limit);
+    }
+
+    /// Sets the priority of this path among those of the node.
+    pub fn set_priority(&mut self, priority: Priority) {
+        self.window.set_priority(priority);
     }
 
     /// Sets the size of the peer's socket buffer in bytes.

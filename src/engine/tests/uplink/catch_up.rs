@@ -1,0 +1,83 @@
+//! Followers keep up with a leader that is fully used, unless their own links are too slow.
+
+use super::*;
+
+impl Load {
+    /// Returns the follower that the tests slow down.
+    fn follower(&self) -> usize {
+        (self.leader + 1) % self.cluster.nodes.len()
+    }
+
+    /// Limits the rate at which a node receives.
+    fn limit_downlink(&mut self, node: usize, megabits: u64) {
+        let link = Bottleneck::new(megabits * 125_000, 30 * MILLISECOND);
+        self.cluster.network.downlinks[node] = Some(link);
+    }
+
+    /// Returns the number of committed entries that the slowest follower lacks.
+    fn lag(&self) -> u64 {
+        let ends = self.cluster.nodes.iter().map(|node| node.protocol.log().last_index());
+        let shortest = ends.min().expect("a node");
+        self.cluster.protocol(self.leader).commit_index().0.saturating_sub(shortest.0)
+    }
+}
+
+/// Found by the benchmark: one follower got less than the other, and kept needing snapshots.
+#[test]
+fn no_follower_falls_behind_while_the_uplink_is_full() {
+    for (size, loss_percent) in [(3, 0), (3, 1), (5, 1)] {
+        let mut load = Load::on_slow_links(size, 100, 1);
+        load.set_routes(1, loss_percent);
+        load.wait(SECOND);
+        let (usage, lag) = (load.run(5), load.lag());
+        assert!(lag < 150 && usage.percent >= 85, "{size} nodes: {lag} entries, {usage:?}");
+    }
+}
+
+#[test]
+fn a_follower_catches_up_while_the_uplink_is_full() {
+    let mut load = Load::on_slow_links(3, 20, 1);
+    let (follower, term) = (load.follower(), load.leader_term());
+    load.limit_downlink(follower, 2);
+    load.run(2);
+    assert!(load.lag() > 150, "{} entries", load.lag());
+    load.cluster.network.downlinks[follower] = None;
+    let usages = [(); 9].map(|()| load.run(2));
+    assert!(load.lag() < 30, "{} entries", load.lag());
+    assert!(usages.iter().all(|usage| usage.percent >= 40), "commits have waited: {usages:?}");
+    assert_eq!(load.leader_term(), term);
+}
+
+/// Each follower got one send window per round trip, however far it was behind. The same happens if
+/// the leader's processor is the limit, which virtual time cannot show.
+#[test]
+fn a_follower_catches_up_while_the_send_windows_are_full() {
+    let mut load = Load::on_slow_links(3, 100_000, 1);
+    load.wait(SECOND);
+    // Without an event, the load would start only with the next heartbeat.
+    load.cluster.request(load.leader, Request::from("first"));
+    load.run_us(20 * MILLISECOND);
+    // Another program occupies the link to the follower for 5 ms.
+    let (follower, mut link) = (load.follower(), load.cluster.network.links[load.leader]);
+    link.pass(link.bytes_per_second as usize / 200, load.cluster.now);
+    load.cluster.network.downlinks[follower] = Some(link);
+    load.run_us(5 * MILLISECOND);
+    assert!(load.lag() > 200, "{} entries", load.lag());
+    load.run_us(15 * MILLISECOND);
+    assert!(load.lag() < 100, "{} entries", load.lag());
+}
+
+#[test]
+fn a_follower_with_a_slow_link_does_not_slow_down_the_commits() {
+    for (round_trip_ms, loss_percent) in [(1, 0), (20, 1), (60, 0)] {
+        let commits = [50, 5].map(|megabits| {
+            let mut load = Load::on_slow_links(3, 1_000, round_trip_ms);
+            load.set_routes(round_trip_ms, loss_percent);
+            (0..3).for_each(|node| load.limit_downlink(node, 50));
+            load.limit_downlink(load.follower(), megabits);
+            load.run(4);
+            load.cluster.protocol(load.leader).commit_index().0
+        });
+        assert!(100 * commits[1] >= 95 * commits[0], "{round_trip_ms} ms: {commits:?}");
+    }
+}

@@ -1,0 +1,62 @@
+//! Detects losses that are too frequent to be random.
+
+use crate::ids::Time;
+
+/// Losses are frequent if two samples in a row have a higher loss rate than this, as in BBRv2. One
+/// sample is not enough: if several acknowledgements are lost, many datagrams seem to be lost.
+const MAX_RANDOM_LOSS_PERCENT: usize = 2;
+pub(super) const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
+/// Losses are heavy if one sample has a higher loss rate than this. The minimum window then applies
+/// without a second sample.
+const HEAVY_LOSS_PERCENT: usize = 5;
+/// With this number of losses, an incomplete sample can show heavy losses. A sender with little
+/// data needs many seconds to complete one.
+const MIN_HEAVY_LOSSES: usize = 20;
+/// After frequent losses, each loss counts as congestion for this number of round trips, and at
+/// least for `MIN_CONGESTED_US` microseconds.
+const CONGESTED_ROUND_TRIPS: u64 = 200;
+const MIN_CONGESTED_US: u64 = 1_000_000;
+
+/// The recent losses of one path.
+#[derive(Debug, Default)]
+pub(super) struct LossRate {
+    /// Number of datagrams in the current sample, and how many of them were lost.
+    datagrams: usize,
+    lost: usize,
+    /// Whether the loss rate of the previous sample was too high.
+    was_high: bool,
+    /// Whether the latest loss rate exceeded `HEAVY_LOSS_PERCENT`.
+    pub(super) are_heavy: bool,
+    /// Until this time, losses count as congestion even if the queue on the path is short.
+    pub(super) congested_until: Time,
+}
+
+impl LossRate {
+    pub(super) fn are_frequent(&self, now: Time) -> bool {
+        now < self.congested_until
+    }
+
+    /// Returns whether losses are frequent or heavy.
+    pub(super) fn are_many(&self, now: Time) -> bool {
+        self.are_heavy || self.are_frequent(now)
+    }
+
+    /// Records how many datagrams have arrived, and how many were lost.
+    pub(super) fn add(&mut self, arrived: usize, lost: usize, round_trip_us: u64, now: Time) {
+        self.datagrams += arrived + lost;
+        self.lost += lost;
+        let is_complete = self.datagrams >= LOSS_SAMPLE_DATAGRAMS;
+        if is_complete || self.lost >= MIN_HEAVY_LOSSES {
+            self.are_heavy = 100 * self.lost > HEAVY_LOSS_PERCENT * self.datagrams;
+        }
+        if !is_complete {
+            return;
+        }
+        let is_high = 100 * self.lost > MAX_RANDOM_LOSS_PERCENT * self.datagrams;
+        if is_high && self.was_high {
+            let congested_us = (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US);
+            self.congested_until = now.plus(congested_us);
+        }
+        (self.datagrams, self.lost, self.was_high) = (0, 0, is_high);
+    }
+}
