@@ -294,8 +294,17 @@ impl CongestionWindow {
         self.arrivals.throughput() >= FAST_BYTES_PER_US
     }
 
+    /// Returns the round trip time without the usual delays of the hosts. During these delays,
+    /// datagrams may wait in the receiver's buffer.
+    fn network_round_trip_us(&self) -> u64 {
+        let hosts_us = SHORT_QUEUE_US as u64 + self.jitter.estimate_us();
+        let shortest_us = self.shortest_round_trip.recent_us().min(self.round_trip_us);
+        self.round_trip_us.saturating_sub(hosts_us).max(shortest_us)
+    }
+
+    /// Limits the window to one receive buffer for each burst that can be in the network.
     fn limit(&mut self) {
-        let bursts = (self.round_trip_us as f64 / BURST_INTERVAL_US as f64).max(1.0);
+        let bursts = (self.network_round_trip_us() as f64 / BURST_INTERVAL_US as f64).max(1.0);
         let least = (MIN_DATAGRAMS * self.datagram_bytes) as f64;
         let most = (bursts * self.burst_bytes()).min(MAX_WINDOW as f64);
         self.bytes = self.bytes.min(most).max(least);

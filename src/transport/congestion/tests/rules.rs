@@ -69,6 +69,22 @@ fn a_window_that_exceeds_the_receive_buffer_is_sent_in_several_bursts() {
     assert_eq!((window.datagrams(), send_burst(&mut window, now)), (120, 75));
 }
 
+/// Found by the benchmark: datagrams waited in the buffer of a busy receiver. The window grew with
+/// the round trip, until the buffer overflowed.
+#[test]
+fn the_window_exceeds_the_receive_buffer_only_if_the_network_delays_datagrams() {
+    let datagrams = [2_500, 22_000].map(|round_trip_us| {
+        let (mut window, mut now) = (window(), Time(0));
+        window.set_buffer_bytes(100 * memory_bytes(DATAGRAM));
+        window.set_round_trip(200);
+        grow(&mut window, &mut now, 5);
+        window.set_round_trip(round_trip_us);
+        grow(&mut window, &mut now, 7);
+        window.datagrams()
+    });
+    assert_eq!(datagrams, [75, 20 * 75]);
+}
+
 #[test]
 fn a_receiver_with_a_tiny_buffer_gets_one_datagram_in_each_burst() {
     let mut window = window();
