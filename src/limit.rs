@@ -52,6 +52,7 @@ pub mod lowering {
 
     thread_local! {
         static SEED: Cell<Option<u64>> = const { Cell::new(None) };
+        static LOWERS_ALL: Cell<bool> = const { Cell::new(false) };
     }
 
     /// Lowers about half of all limits on this thread while `run` executes. The seed selects the
@@ -63,11 +64,19 @@ pub mod lowering {
         result
     }
 
+    /// Like `with_lowered_limits`, but lowers all limits.
+    pub fn with_all_limits_lowered<R>(seed: u64, run: impl FnOnce() -> R) -> R {
+        LOWERS_ALL.set(true);
+        let result = with_lowered_limits(seed, run);
+        LOWERS_ALL.set(false);
+        result
+    }
+
     /// Returns a value in `range` if the limit with these arguments is lowered. The result is the
     /// same during the whole run.
     pub(super) fn select(usual: u64, range: &RangeInclusive<u64>) -> Option<u64> {
         let (low, high) = (*range.start(), *range.end());
         let mut rng = Rng::new(Rng::new(SEED.get()?).next() ^ (usual << 32) ^ (low << 24) ^ high);
-        rng.next().is_multiple_of(2).then(|| rng.between(low, high))
+        (rng.next().is_multiple_of(2) || LOWERS_ALL.get()).then(|| rng.between(low, high))
     }
 }

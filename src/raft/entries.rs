@@ -145,7 +145,7 @@ fn count_for_append(log: &Log, selection: Selection) -> (usize, usize) {
         (count, size_bytes) = (count + 1, new_size_bytes);
     }
     match short {
-        Some(short) if size_bytes < MIN_LONG_MESSAGE_BYTES => short,
+        Some(short) if size_bytes < MIN_LONG_MESSAGE_BYTES.get() => short,
         _ => (count, size_bytes),
     }
 }

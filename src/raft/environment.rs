@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::ids::{Index, NodeId, Time};
 
-use super::message_size::{AppendLimits, LONG_MESSAGE_BYTES, fast_append_bytes};
+use super::message_size::{AppendLimits, LONG_APPEND_BYTES, fast_append_bytes};
 use super::progress::MIN_WINDOW;
 use super::trace::TraceLevel;
 use super::types::InternalEntry;
@@ -94,7 +94,7 @@ impl Environment {
         let window = self.send_window(member);
         let long_bytes = match window.is_fast {
             true => fast_append_bytes(pending_bytes.min(window.bytes)),
-            false => LONG_MESSAGE_BYTES,
+            false => LONG_APPEND_BYTES.get(),
         };
         Some(AppendLimits { short_bytes, long_bytes })
     }

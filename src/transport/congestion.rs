@@ -51,6 +51,7 @@ mod starvation;
 mod tests;
 
 use crate::ids::Time;
+use crate::limit::Limit;
 use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 
 use arrival_rate::{ArrivalRate, MIN_MEASUREMENT_US};
@@ -92,9 +93,9 @@ const WINDOWS_IN_FLIGHT: usize = 2;
 const WINDOWS_AT_HEAVY_LOSS: usize = 6;
 /// The limit of `send_window` for each millisecond of the shortest round trip time, in bytes. On
 /// short paths, a higher limit made large values 10 to 20 % slower.
-const SEND_WINDOW_PER_MS: usize = 1 << 20;
+const SEND_WINDOW_PER_MS: Limit<usize> = Limit::new(1 << 20, 8_000..=40_000);
 /// The minimum rate of a fast path, which is 1.2 Gbit/s. The longest append then takes 1.6 ms.
-const FAST_BYTES_PER_US: f64 = 150.0;
+const FAST_BYTES_PER_MS: Limit<u64> = Limit::new(150_000, 0..=50);
 /// The receive buffer that Linux grants by default, in bytes. It is assumed until the receiver
 /// reports its own.
 const DEFAULT_BUFFER_BYTES: usize = 425_984;
@@ -283,15 +284,15 @@ impl CongestionWindow {
     /// also counts data that waits for a lost datagram or for the disk of the receiver.
     pub(super) fn send_window(&self) -> usize {
         let shortest_ms = self.shortest_round_trip.long_term_us() as usize / 1_000;
-        let bytes_per_ms = self.share.send_window_factor() * SEND_WINDOW_PER_MS;
+        let bytes_per_ms = self.share.send_window_factor() * SEND_WINDOW_PER_MS.get();
         let max_bytes = bytes_per_ms.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
         let windows = if self.losses.are_heavy { WINDOWS_AT_HEAVY_LOSS } else { WINDOWS_IN_FLIGHT };
-        (windows * self.bytes as usize).clamp(MIN_WINDOW, max_bytes)
+        (windows * self.bytes as usize).max(MIN_WINDOW).min(max_bytes)
     }
 
-    /// Returns whether the path has recently carried at least `FAST_BYTES_PER_US`.
+    /// Returns whether the path has recently carried at least `FAST_BYTES_PER_MS`.
     pub(super) fn is_fast(&self) -> bool {
-        self.arrivals.throughput() >= FAST_BYTES_PER_US
+        self.arrivals.throughput() >= FAST_BYTES_PER_MS.get() as f64 / 1_000.0
     }
 
     /// Returns the round trip time without the usual delays of the hosts. During these delays,

@@ -277,7 +277,7 @@ impl Transport {
         let header = Header { version: PROTOCOL_VERSION, cluster, from, to };
         let client_bytes = envelope.message.client_bytes();
         let is_proposal = matches!(envelope.message.raft(), Some(RaftMessage::Propose(_)));
-        let is_short_proposal = is_proposal && client_bytes < MIN_LONG_MESSAGE_BYTES;
+        let is_short_proposal = is_proposal && client_bytes < MIN_LONG_MESSAGE_BYTES.get();
         let needs_fragments = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
             || is_proposal
             || client_bytes > 0 && !link.fragment_sender.try_bypass(client_bytes, now);

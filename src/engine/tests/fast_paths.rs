@@ -99,8 +99,8 @@ fn appends_shrink_while_datagrams_are_lost() {
     assert_eq!(commit(&mut cluster, MANY), 4);
 }
 
-/// The simulator has too little data for a fast path. Here, datagrams are lost and the leader is
-/// isolated while long appends are in transit. Only the longer values are shared with the log.
+/// The simulator has too little data for appends of this size. Here, datagrams are lost and the
+/// leader is isolated while they are in transit. Only the longer values are shared with the log.
 #[test]
 fn long_appends_survive_faults_and_a_leader_change() {
     for (seed, value_bytes) in [(1, 400), (2, VALUE_BYTES)] {

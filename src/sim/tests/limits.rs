@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::super::*;
 use super::seeds::run_on_all_cores;
 use crate::engine::EngineConfig;
-use crate::limit::lowering::with_lowered_limits;
+use crate::limit::lowering::{with_all_limits_lowered, with_lowered_limits};
 use crate::transport::path::DatagramLimits;
 use crate::{Entry, Fatal, Replicated};
 
@@ -145,4 +145,15 @@ fn all_properties_hold_with_slow_voters() {
     println!("{early_snapshots} early snapshots");
     let is_replay = std::env::var("FIRST").is_ok();
     assert!(early_snapshots > 0 || is_replay, "no leader has compacted its log early");
+}
+
+/// Some code runs only if several limits are low. For example, the appends on a fast path depend on
+/// four of them.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+fn all_properties_hold_with_all_limits_lowered() {
+    run_on_all_cores(seeds(40), |seed| {
+        let simulation = if seed & 4 == 0 { either_kind(seed) } else { with_slow_voters(seed) };
+        with_all_limits_lowered(seed, || simulation.run())
+    });
 }

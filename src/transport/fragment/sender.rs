@@ -38,7 +38,7 @@ const PACED_MESSAGES_PER_ROUND_TRIP: usize = MAX_IN_FLIGHT_MESSAGES.usual() / 2;
 /// Number of unanswered probes after which all fragments count as lost.
 const MAX_PROBES: u32 = 3;
 /// After a loss, messages get parities and appends do not grow for this many further fragments.
-const RECENT_LOSS_FRAGMENTS: u64 = 1_000;
+const RECENT_LOSS_FRAGMENTS: Limit<u64> = Limit::new(1_000, 1..=30);
 /// Time after the arrival of a message during which the same message need not be sent again.
 const RECENTLY_ARRIVED_US: u64 = 200_000;
 /// A part must have room for a fragment of minimum length and its header.
@@ -392,7 +392,7 @@ impl FragmentSender {
     fn count_losses(&mut self, lost: usize, now: Time) {
         self.window.count_losses(lost, now);
         if lost > 0 {
-            self.recent_loss_until = self.next_order + RECENT_LOSS_FRAGMENTS;
+            self.recent_loss_until = self.next_order + RECENT_LOSS_FRAGMENTS.get();
         }
     }
 

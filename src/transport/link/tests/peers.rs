@@ -155,7 +155,7 @@ fn a_long_append_is_not_repeated_shortly_after_its_arrival() {
 /// The leader may have had no room for the first one.
 #[test]
 fn only_a_short_proposal_is_repeated_shortly_after_its_arrival() {
-    for (length, is_repeated) in [(10, true), (MIN_LONG_MESSAGE_BYTES, false)] {
+    for (length, is_repeated) in [(10, true), (MIN_LONG_MESSAGE_BYTES.get(), false)] {
         let mut transport = transport("10.0.0.1:1");
         assert!(transfer(&mut transport, &proposal(length), Time(0)));
         assert_eq!(transfer(&mut transport, &proposal(length), Time(1)), is_repeated);
