@@ -15,7 +15,7 @@
 //! In both cases, snapshots replace the beginning of the log (`compaction`).
 //!
 //! `receive` handles datagrams, `requests` the requests of clients, and `jobs` the committed
-//! entries.
+//! entries. `paths` adapts the protocol and the transport to each other.
 
 mod applier;
 #[cfg(any(test, feature = "sim"))]
@@ -26,6 +26,7 @@ mod datagram_counters;
 mod freshness;
 mod jobs;
 mod pace;
+mod paths;
 mod receive;
 mod requests;
 #[cfg(test)]
@@ -34,7 +35,7 @@ mod ticks;
 mod trace_text;
 
 use std::collections::VecDeque;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 
 use crate::client::{Request, RequestResult};
 use crate::config::MAX_VALUE_BYTES;
@@ -55,7 +56,7 @@ use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::fragment::ProposalQueue;
 use crate::transport::reorder::ReorderBuffer;
-use crate::transport::{MAX_LONG_BYTES, PathEvent, Transport};
+use crate::transport::{MAX_LONG_BYTES, Transport};
 
 use self::compaction::Snapshotter;
 use self::freshness::{Freshness, LeaderCommit};
@@ -265,34 +266,6 @@ impl<T> Engine<T> {
         }
     }
 
-    /// Adapts the protocol to changes of the paths to other nodes.
-    fn process_path_events(&mut self) {
-        for event in self.transport.take_path_events() {
-            match event {
-                PathEvent::AppendLimit { address, bytes } => {
-                    self.protocol.set_append_bytes(address, Some(bytes));
-                }
-                PathEvent::Removed(address) => self.protocol.set_append_bytes(address, None),
-                PathEvent::Reduced { address, from_bytes, to_bytes } => {
-                    let mut peers = self.protocol.peers().iter();
-                    let peer = peers.find(|peer| peer.address == Some(address));
-                    let name = peer.map_or("a former peer", |peer| &peer.node.name);
-                    self.protocol.warn(format!(
-                        "datagrams to {name} ({address}) are limited to {to_bytes} bytes now, \
-                         because longer ones are lost; datagrams of up to {from_bytes} bytes \
-                         arrived before"
-                    ));
-                }
-            }
-        }
-    }
-
-    /// Records that the system rejected a datagram as too long.
-    pub(crate) fn refused(&mut self, to: SocketAddr, bytes: usize, now: Time) {
-        self.transport.on_send_rejected(to, bytes, now);
-        self.process_path_events();
-    }
-
     /// Accepts a request. Its result will be part of an `EngineOutput`.
     pub(crate) fn request(&mut self, ticket: T, request: Request, now: Time) {
         self.requests.add(ticket, request, now);
@@ -479,20 +452,6 @@ impl<T> Engine<T> {
         }
         // A received snapshot may be waiting for a flush without a write.
         more || self.protocol.has_assembled()
-    }
-
-    /// Passes the members that are behind to the transport, and its windows to the leader.
-    fn update_send_windows(&mut self, now: Time) {
-        let (leader, commit_index) = (self.protocol.leader_state(), self.protocol.commit_index());
-        self.transport.prioritize(|member| {
-            let progress = leader.and_then(|leader| leader.progress().get(&member));
-            progress.is_some_and(|progress| progress.is_behind(commit_index))
-        });
-        if leader.is_some() {
-            let windows = &mut self.protocol.environment_mut().send_windows;
-            windows.clear();
-            windows.extend(self.transport.send_windows(now));
-        }
     }
 
     fn leader(&self) -> (Term, Option<NodeId>) {

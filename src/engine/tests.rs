@@ -17,7 +17,7 @@ mod slow_voter;
 mod snapshots;
 mod uplink;
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use serde_json::json;
 

@@ -243,7 +243,7 @@ impl CongestionWindow {
 
     /// Sets the priority of this path among those of the node.
     pub(super) fn set_priority(&mut self, priority: Priority) {
-        self.share.set_priority(priority);
+        self.share.priority = priority;
     }
 
     /// Sets the measured round trip time.
@@ -315,11 +315,14 @@ impl CongestionWindow {
         }
     }
 
+    /// Returns how many bytes may be in flight with the current priority.
+    fn usable_bytes(&self) -> f64 {
+        (self.share.usable() * self.bytes).max((MIN_DATAGRAMS * self.datagram_bytes) as f64)
+    }
+
     /// Returns whether the window has room for another datagram.
     fn has_room(&self, bytes_in_flight: usize) -> bool {
-        let bytes = bytes_in_flight + self.datagram_bytes;
-        bytes as f64 <= self.share.usable_bytes(self.bytes)
-            || bytes <= MIN_DATAGRAMS * self.datagram_bytes
+        (bytes_in_flight + self.datagram_bytes) as f64 <= self.usable_bytes()
     }
 
     fn is_burst_over(&self) -> bool {
@@ -349,7 +352,7 @@ impl CongestionWindow {
             0 if self.bytes <= capacity => f64::MAX,
             0 => capacity,
             bursts => {
-                let bytes = (2 + missed) as f64 * self.bytes / (2 * bursts) as f64;
+                let bytes = (2 + missed) as f64 * self.usable_bytes() / (2 * bursts) as f64;
                 bytes.max(INITIAL_DATAGRAMS as f64 * datagram).min(capacity)
             }
         }
@@ -375,12 +378,12 @@ impl CongestionWindow {
         self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
         self.shortest_round_trip.add(self.round_trip_us);
         self.pause_if_due(now);
-        self.share.on_acked(acked / self.bytes, self.may_yield(now));
+        self.share.on_acked(acked / self.bytes, was_full, self.may_yield(now));
         let shortest_us = self.shortest_round_trip.recent_us();
         let queue_us = self.round_trip_us.saturating_sub(shortest_us);
         if self.bytes >= self.queue_limit.min_window_bytes {
             if queue_us > self.queue_limit.delay_us {
-                return self.shrink(acked);
+                return self.shrink(acked / self.share.usable());
             }
             if queue_us > self.queue_limit.slow_start_delay_us(shortest_us) {
                 self.slow_start_below = self.slow_start_below.min(self.bytes);

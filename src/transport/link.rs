@@ -165,14 +165,17 @@ impl Transport {
         self.links[self.find_link(address)?].fragment_receiver.receiving_since(now)
     }
 
-    /// Gives priority to the paths to the members that are behind, until the next call.
-    pub fn prioritize(&mut self, is_behind: impl Fn(NodeId) -> bool) {
-        let is_any_behind = self.links.iter().any(|link| is_behind(link.peer.node_id));
+    /// Sets the priority of the path to each node. A low one applies only while a path with a high
+    /// one has a full window. Otherwise, no path could use the freed capacity.
+    pub fn set_priorities(&mut self, priority_of: impl Fn(NodeId) -> Priority) {
+        let needs_capacity = self.links.iter().any(|link| {
+            link.fragment_sender.is_window_full()
+                && priority_of(link.peer.node_id) == Priority::High
+        });
         for link in &mut self.links {
-            link.fragment_sender.set_priority(match is_any_behind {
-                true if is_behind(link.peer.node_id) => Priority::High,
-                true => Priority::Low,
-                false => Priority::Normal,
+            link.fragment_sender.set_priority(match priority_of(link.peer.node_id) {
+                Priority::Low if !needs_capacity => Priority::Normal,
+                priority => priority,
             });
         }
     }

@@ -61,6 +61,7 @@ use self::fragment::parity::{self, Parity, Restored};
 use self::fragment::{Fragment, FragmentAck};
 use self::path::ProbeAnswer;
 
+pub use self::congestion::Priority;
 pub use self::fragment::MAX_LONG_BYTES;
 pub use self::link::{PartError, PathEvent, Transport};
 pub use crate::encoding::DecodeError;

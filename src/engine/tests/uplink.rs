@@ -177,6 +177,17 @@ impl Load {
         load
     }
 
+    /// Returns the follower that the tests slow down.
+    fn follower(&self) -> usize {
+        (self.leader + 1) % self.cluster.nodes.len()
+    }
+
+    /// Limits the rate at which a node receives.
+    fn limit_downlink(&mut self, node: usize, megabits: u64) {
+        let link = Bottleneck::new(megabits * 125_000, 30 * MILLISECOND);
+        self.cluster.network.downlinks[node] = Some(link);
+    }
+
     /// Runs without new commands.
     fn wait(&mut self, micros: u64) {
         let end = self.cluster.now + micros;
@@ -390,7 +401,9 @@ fn a_cluster_survives_the_loss_of_two_logs_in_a_row_although_the_uplink_is_full(
     let mut load = Load::on_slow_links(3, 20, 1);
     load.wait(SECOND);
     load.run(1);
-    load.cluster.restart((load.leader + 1) % 3, false);
+    // With more than half of the uplink, the node would catch up.
+    load.limit_downlink(load.follower(), 10);
+    load.cluster.restart(load.follower(), false);
     // Each commit takes more than two seconds, because it waits behind the pending commands.
     load.run(10);
     load.cluster.restart(load.leader, false);

@@ -4,13 +4,15 @@
 //! members get the same share of the leader's capacity, a member that is behind stays behind. With
 //! a slightly smaller share, it needs one snapshot after another.
 //!
-//! The leader therefore gives such members a high priority, and all others a low one:
+//! The leader therefore gives each path a priority:
 //!
-//! - With a high priority, Raft may have twice as much in flight on a short path. This helps if the
-//!   leader's processor is the limit: each flush sends at most one send window to each member.
-//! - With a low priority, a path uses less of its congestion window while it has a queue. If the
-//!   paths share a link, this leaves more of it to the others. If they do not, the queue becomes
-//!   shorter, and the rate stays the same. LEDBAT (RFC 6817) also yields when it measures a queue.
+//! - A member that is behind has a *high* one. Raft may then have twice as much in flight on a
+//!   short path, if the congestion window has room for it. This helps if the leader's processor is
+//!   the limit, because each flush sends at most one send window to each member.
+//! - While the congestion window of such a member is full, the others have a *low* one. A path then
+//!   *yields* if it has a queue: it uses less of its window, as in LEDBAT (RFC 6817). If the paths
+//!   share a link, this leaves more of it to the member that is behind. A path with a link of its
+//!   own only shortens its queue, and keeps its rate.
 //!
 //! No priority lets a path exceed its congestion window.
 
@@ -26,9 +28,9 @@ const SHARE_STEP: f64 = 0.125;
 /// The priority of a path, relative to the other paths of the same node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// Another member is behind.
+    /// The path yields to those with a high priority.
     Low,
-    /// No member is behind.
+    /// The path does not depend on the others.
     Normal,
     /// The member on this path is behind.
     High,
@@ -37,23 +39,18 @@ pub enum Priority {
 /// Tracks how much of its windows a path may use.
 #[derive(Debug)]
 pub(super) struct WindowShare {
-    priority: Priority,
-    /// The usable part of the congestion window, from `MIN_SHARE` to 1.
-    share: f64,
+    pub(super) priority: Priority,
+    usable: f64,
 }
 
 impl WindowShare {
     pub(super) fn new() -> WindowShare {
-        WindowShare { priority: Priority::Normal, share: 1.0 }
+        WindowShare { priority: Priority::Normal, usable: 1.0 }
     }
 
-    pub(super) fn set_priority(&mut self, priority: Priority) {
-        self.priority = priority;
-    }
-
-    /// Returns the usable part of a congestion window of this size.
-    pub(super) fn usable_bytes(&self, window_bytes: f64) -> f64 {
-        self.share * window_bytes
+    /// Returns the usable part of the congestion window, from `MIN_SHARE` to 1.
+    pub(super) fn usable(&self) -> f64 {
+        self.usable
     }
 
     /// Returns the factor for the limit of the send window.
@@ -62,10 +59,14 @@ impl WindowShare {
     }
 
     /// Records that this number of congestion windows has arrived, which is usually less than 1.
-    /// `may_yield` is whether the path could do with less data in flight.
-    pub(super) fn on_acked(&mut self, windows: f64, may_yield: bool) {
-        let yields = may_yield && self.priority == Priority::Low;
-        let step = if yields { -SHARE_STEP } else { SHARE_STEP };
-        self.share = (self.share + step * windows).clamp(MIN_SHARE, 1.0);
+    /// `may_yield` is whether the path can give up a part of its window. Like the window, the share
+    /// grows only if it was fully used.
+    pub(super) fn on_acked(&mut self, windows: f64, was_full: bool, may_yield: bool) {
+        let step = match self.priority {
+            Priority::Low if may_yield => -SHARE_STEP,
+            _ if was_full => SHARE_STEP,
+            _ => return,
+        };
+        self.usable = (self.usable + step * windows).clamp(MIN_SHARE, 1.0);
     }
 }

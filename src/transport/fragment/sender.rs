@@ -293,6 +293,11 @@ impl FragmentSender {
         }
     }
 
+    /// Returns whether fragments wait for the congestion window.
+    pub fn is_window_full(&self) -> bool {
+        self.is_window_full && !self.is_empty()
+    }
+
     /// Returns whether the queue is empty. Messages in flight are part of the queue.
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()

@@ -11,6 +11,13 @@ use crate::transport::frame;
 
 const CLUSTER: ClusterId = ClusterId(1);
 
+impl Transport {
+    /// Returns the priority of the path to an address.
+    pub(crate) fn priority(&self, address: SocketAddr) -> Priority {
+        self.links[self.find_link(address).expect("a link")].fragment_sender.priority()
+    }
+}
+
 fn instance(number: u64) -> NodeInstance {
     NodeInstance { node_id: NodeId(number), boot_id: BootId(number) }
 }
@@ -353,6 +360,20 @@ fn only_the_current_address_of_a_peer_has_a_send_window() {
     }
     let windows = transport.send_windows(Time(0)).filter(|(node, _)| *node == NodeId(2));
     assert_eq!(windows.collect::<Vec<_>>(), [(NodeId(2), SendWindow::new(0))]);
+}
+
+/// Found by a review: the others also yielded to a member that waited for its own disk.
+#[test]
+fn other_paths_yield_only_while_the_window_of_a_member_that_is_behind_is_full() {
+    let (behind, other) = (address("10.0.0.2:1"), address("10.0.0.3:1"));
+    let mut transport = transport("10.0.0.1:1");
+    transport.link_to_instance(other, instance(3));
+    let priorities = [(1, 3_000), (2, 100_000)].map(|(index, length)| {
+        transport.send(to_node_2(behind, append(index, length)), Time(0));
+        transport.set_priorities(|id| if id == NodeId(2) { Priority::High } else { Priority::Low });
+        transport.priority(other)
+    });
+    assert_eq!(priorities, [Priority::Normal, Priority::Low]);
 }
 
 /// The system forwards or drops the datagrams of a batch together.

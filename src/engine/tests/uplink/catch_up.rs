@@ -1,19 +1,9 @@
 //! Followers keep up with a leader that is fully used, unless their own links are too slow.
 
 use super::*;
+use crate::transport::Priority;
 
 impl Load {
-    /// Returns the follower that the tests slow down.
-    fn follower(&self) -> usize {
-        (self.leader + 1) % self.cluster.nodes.len()
-    }
-
-    /// Limits the rate at which a node receives.
-    fn limit_downlink(&mut self, node: usize, megabits: u64) {
-        let link = Bottleneck::new(megabits * 125_000, 30 * MILLISECOND);
-        self.cluster.network.downlinks[node] = Some(link);
-    }
-
     /// Returns the number of committed entries that the slowest follower lacks.
     fn lag(&self) -> u64 {
         let ends = self.cluster.nodes.iter().map(|node| node.protocol.log().last_index());
@@ -23,6 +13,7 @@ impl Load {
 }
 
 /// Found by the benchmark: one follower got less than the other, and kept needing snapshots.
+/// Pitfall: follower-stays-behind.
 #[test]
 fn no_follower_falls_behind_while_the_uplink_is_full() {
     for (size, loss_percent) in [(3, 0), (3, 1), (5, 1)] {
@@ -80,4 +71,20 @@ fn a_follower_with_a_slow_link_does_not_slow_down_the_commits() {
         });
         assert!(100 * commits[1] >= 95 * commits[0], "{round_trip_ms} ms: {commits:?}");
     }
+}
+
+/// Its forwarded commands would otherwise keep yielding to a path that it no longer uses.
+#[test]
+fn the_priorities_end_with_the_leadership() {
+    let mut load = Load::on_slow_links(3, 20, 1);
+    let priorities = |Load { cluster, leader, .. }: &Load| {
+        let addresses = [1, 2].map(|offset| cluster.network.address((leader + offset) % 3));
+        addresses.map(|address| cluster.nodes[*leader].transport.priority(address))
+    };
+    load.limit_downlink(load.follower(), 2);
+    load.run(1);
+    assert_eq!(priorities(&load), [Priority::High, Priority::Low]);
+    load.set_routes(1, 100);
+    load.wait(SECOND);
+    assert_eq!((load.leader_term(), priorities(&load)), (None, [Priority::Normal; 2]));
 }

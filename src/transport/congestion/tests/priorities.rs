@@ -2,6 +2,13 @@
 
 use super::*;
 
+impl CongestionWindow {
+    /// Returns the priority of the path.
+    pub(in crate::transport) fn priority(&self) -> Priority {
+        self.share.priority
+    }
+}
+
 /// Returns a window of 320 datagrams with a low priority, on a path with a queue of this length.
 fn with_low_priority(queue_us: u64) -> CongestionWindow {
     let mut window = window();
@@ -11,9 +18,12 @@ fn with_low_priority(queue_us: u64) -> CongestionWindow {
     window
 }
 
-/// Lets this number of windows arrive, without growth. Returns how many datagrams may be in flight.
+/// Lets this number of full windows arrive, but keeps the size of the window. Returns how many
+/// datagrams may be in flight.
 fn usable_after(window: &mut CongestionWindow, windows: usize) -> usize {
-    window.on_acked(windows * window.bytes as usize, false, Time(1_000_000));
+    let bytes = window.bytes;
+    window.on_acked(windows * bytes as usize, true, Time(1_000_000));
+    window.bytes = bytes;
     (0..).take_while(|count| window.has_room(count * DATAGRAM)).count()
 }
 
@@ -23,6 +33,33 @@ fn a_path_gives_up_two_thirds_of_its_window_and_takes_them_back_gradually() {
     assert_eq!([1, 1, 10].map(|windows| usable_after(&mut window, windows)), [280, 240, 106]);
     window.set_priority(Priority::Normal);
     assert_eq!([0, 1, 10].map(|windows| usable_after(&mut window, windows)), [106, 146, 320]);
+}
+
+/// Found by a review: the next burst would have been three times as long as any earlier one.
+#[test]
+fn a_path_with_little_traffic_does_not_take_its_window_back() {
+    let mut window = with_low_priority(20_000);
+    usable_after(&mut window, 10);
+    window.set_priority(Priority::Normal);
+    window.on_acked(3_200 * DATAGRAM, false, Time(1_000_000));
+    assert_eq!(usable_after(&mut window, 0), 106);
+}
+
+#[test]
+fn bursts_spread_the_usable_window_over_the_round_trip() {
+    let mut window = with_low_priority(20_000);
+    usable_after(&mut window, 4);
+    window.set_round_trip(10_000);
+    assert_eq!(window.burst(0), (160 / 5 * DATAGRAM) as f64);
+}
+
+#[test]
+fn a_long_queue_reduces_the_window_as_quickly_as_with_a_normal_priority() {
+    let mut window = with_low_priority(500_000);
+    usable_after(&mut window, 10);
+    window.arrivals.set_bytes_per_us(0.0);
+    window.on_acked(106 * DATAGRAM, true, Time(1_000_000));
+    assert_eq!(window.datagrams(), 224);
 }
 
 #[test]

@@ -72,7 +72,7 @@ fn a_window_that_exceeds_the_receive_buffer_is_sent_in_several_bursts() {
 /// Found by the benchmark: datagrams waited in the buffer of a busy receiver. The window grew with
 /// the round trip, until the buffer overflowed.
 #[test]
-fn the_window_exceeds_the_receive_buffer_only_if_the_network_delays_datagrams() {
+fn a_short_delay_does_not_let_the_window_exceed_the_receive_buffer() {
     let datagrams = [2_500, 22_000].map(|round_trip_us| {
         let (mut window, mut now) = (window(), Time(0));
         window.set_buffer_bytes(100 * memory_bytes(DATAGRAM));

@@ -10,6 +10,12 @@ impl FragmentSender {
         self.given_up
     }
 
+    /// Returns the priority of the path.
+    #[cfg(test)]
+    pub fn priority(&self) -> super::Priority {
+        self.window.priority()
+    }
+
     /// Like `poll_joined`, but calls `emit` with whole parts.
     pub fn poll(&mut self, now: Time, emit: &mut dyn FnMut(&[u8])) {
         self.poll_joined(now, &mut |head, data| {
