@@ -91,11 +91,16 @@ impl Bypass {
         }
     }
 
+    /// Returns the most bytes that may bypass the window in a round trip.
+    pub(super) fn max_bytes(&self, path: BypassPath) -> usize {
+        let max_bytes = if self.is_loopback { MAX_LOOPBACK_BYTES } else { MAX_BYTES };
+        max_bytes.min(path.buffer_bytes / 4)
+    }
+
     /// Returns whether this many bytes may exceed the window. If so, counts them as sent.
     pub(super) fn try_send(&mut self, bytes: usize, path: BypassPath, now: Time) -> bool {
         self.restart_count_after(path.assumed_round_trip_us().max(READ_TIME_US), now);
-        let max_bytes = if self.is_loopback { MAX_LOOPBACK_BYTES } else { MAX_BYTES };
-        let fits = self.bytes + bytes <= max_bytes.min(path.buffer_bytes / 4);
+        let fits = self.bytes + bytes <= self.max_bytes(path);
         let closed_us = CLOSED_ROUND_TRIPS * path.assumed_round_trip_us();
         let may_send = fits && self.lost_at.is_none_or(|at| now.since(at) >= closed_us);
         if may_send {

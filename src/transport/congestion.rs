@@ -282,12 +282,15 @@ impl CongestionWindow {
 
     /// Returns how many bytes Raft may have in flight. It is a multiple of the window, because Raft
     /// also counts data that waits for a lost datagram or for the disk of the receiver.
-    pub(super) fn send_window(&self) -> usize {
+    /// `bypass_bytes` need no room in the window, and do not make it grow.
+    pub(super) fn send_window(&self, bypass_bytes: usize) -> usize {
+        let factor = self.share.send_window_factor();
         let shortest_ms = self.shortest_round_trip.long_term_us() as usize / 1_000;
-        let bytes_per_ms = self.share.send_window_factor() * SEND_WINDOW_PER_MS.get();
+        let bytes_per_ms = factor * SEND_WINDOW_PER_MS.get();
         let max_bytes = bytes_per_ms.saturating_mul(shortest_ms.max(1)).min(MAX_WINDOW);
         let windows = if self.losses.are_heavy { WINDOWS_AT_HEAVY_LOSS } else { WINDOWS_IN_FLIGHT };
-        (windows * self.bytes as usize).max(MIN_WINDOW).min(max_bytes)
+        let min_bytes = MIN_WINDOW.max(factor * bypass_bytes);
+        (windows * self.bytes as usize).max(min_bytes).min(max_bytes)
     }
 
     /// Returns whether the path has recently carried at least `FAST_BYTES_PER_MS`.

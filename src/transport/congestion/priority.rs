@@ -7,8 +7,8 @@
 //! The leader therefore gives each path a priority:
 //!
 //! - A member that is behind has a *high* one. Raft may then have twice as much in flight on a
-//!   short path, if the congestion window has room for it. This helps if the leader's processor is
-//!   the limit, because each flush sends at most one send window to each member.
+//!   short path, if the path has room for it. This helps if the disks or the leader's processor are
+//!   the limit: each member then gets one send window per sync or flush.
 //! - While the congestion window of such a member is full, the others have a *low* one. A path then
 //!   *yields* if it has a queue: it uses less of its window, as in LEDBAT (RFC 6817). If the paths
 //!   share a link, this leaves more of it to the member that is behind. A path with a link of its
@@ -16,7 +16,7 @@
 //!
 //! No priority lets a path exceed its congestion window.
 
-/// The factor by which a high priority raises the limit of the send window.
+/// The factor by which a high priority raises the limits of the send window.
 const HIGH_WINDOW_FACTOR: usize = 2;
 /// A path may always use this share of its congestion window. The queue may belong to another
 /// program, and commits must continue while a member catches up.
@@ -53,7 +53,7 @@ impl WindowShare {
         self.usable
     }
 
-    /// Returns the factor for the limit of the send window.
+    /// Returns the factor for the limits of the send window.
     pub(super) fn send_window_factor(&self) -> usize {
         if self.priority == Priority::High { HIGH_WINDOW_FACTOR } else { 1 }
     }

@@ -112,9 +112,9 @@ fn only_long_paths_get_the_largest_send_window() {
     for (round_trip_us, expected) in [(500, 1 << 20), (3_000, 3 << 20), (20_000, MAX_WINDOW)] {
         let mut window = window();
         window.set_round_trip(round_trip_us);
-        assert_eq!(window.send_window(), MIN_WINDOW);
+        assert_eq!(window.send_window(0), MIN_WINDOW);
         grow(&mut window, &mut Time(0), 12);
-        assert_eq!(window.send_window(), expected, "round trips of {round_trip_us} us");
+        assert_eq!(window.send_window(0), expected, "round trips of {round_trip_us} us");
     }
 }
 

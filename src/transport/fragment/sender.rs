@@ -214,7 +214,8 @@ impl FragmentSender {
         // An empty queue has no deadline that would end the pause.
         let is_paused = !self.is_empty() && self.paused_until.is_some_and(|until| now < until);
         let has_room = self.queue.len() < MAX_IN_FLIGHT_MESSAGES.get();
-        let bytes = if has_room && !is_paused { self.window.send_window() } else { 0 };
+        let bypass_bytes = self.bypass.max_bytes(self.bypass_path());
+        let bytes = if has_room && !is_paused { self.window.send_window(bypass_bytes) } else { 0 };
         // A lost fragment delays all entries of its message, so messages stay short after a loss.
         let has_recent_loss = self.next_order < self.recent_loss_until;
         SendWindow { bytes, is_fast: self.window.is_fast() && !has_recent_loss }

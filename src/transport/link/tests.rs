@@ -362,6 +362,24 @@ fn only_the_current_address_of_a_peer_has_a_send_window() {
     assert_eq!(windows.collect::<Vec<_>>(), [(NodeId(2), SendWindow::new(0))]);
 }
 
+/// Found with real disks: all appends bypassed the congestion window, so it never grew. A follower
+/// whose window had started small kept needing snapshots.
+#[test]
+fn the_send_window_on_loopback_includes_what_bypasses_the_congestion_window() {
+    let windows_kib = |own, peer| {
+        let mut transport = transport(own);
+        let link = transport.link_to(address(peer));
+        let sender = &mut transport.links[link].fragment_sender;
+        sender.set_peer_buffer(4 << 20);
+        [Priority::Normal, Priority::High].map(|priority| {
+            sender.set_priority(priority);
+            sender.send_window(Time(0)).bytes >> 10
+        })
+    };
+    assert_eq!(windows_kib("127.0.0.1:1", "127.0.0.1:2"), [1_024, 2_048]);
+    assert_eq!(windows_kib("10.0.0.1:1", "10.0.0.2:1"), [256, 256]);
+}
+
 /// Found by a review: the others also yielded to a member that waited for its own disk.
 #[test]
 fn other_paths_yield_only_while_the_window_of_a_member_that_is_behind_is_full() {

@@ -91,8 +91,8 @@ fn a_high_priority_raises_the_send_window_only_if_the_path_has_room() {
         let mut window = window();
         window.set_round_trip(round_trip_us);
         window.set_priority(Priority::High);
-        assert_eq!(window.send_window(), MIN_WINDOW);
+        assert_eq!(window.send_window(0), MIN_WINDOW);
         grow(&mut window, &mut Time(0), 12);
-        assert_eq!(window.send_window(), expected, "round trips of {round_trip_us} us");
+        assert_eq!(window.send_window(0), expected, "round trips of {round_trip_us} us");
     }
 }
