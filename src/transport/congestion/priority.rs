@@ -1,4 +1,4 @@
-//! Lets a member catch up while the link or the processor of the leader is fully used.
+//! Lets a member catch up while the clients write as fast as the cluster can commit.
 //!
 //! A commit needs only a majority, so the log grows at the rate of the faster members. If all
 //! members get the same share of the leader's capacity, a member that is behind stays behind. With
