@@ -2,8 +2,8 @@
 //!
 //! A simulated cluster has little data, so it never fills a queue of thousands of elements. The
 //! code for a full queue would then never run during a fault. Some simulations therefore lower a
-//! random half of these limits (`sim/tests/limits.rs`), as those of FoundationDB do. Outside of the
-//! unit tests, a limit is a constant.
+//! random half of these limits, or all of them (`sim/tests/limits.rs`). FoundationDB tests in a
+//! similar way. Outside of the unit tests, a limit is a constant.
 
 use std::ops::RangeInclusive;
 

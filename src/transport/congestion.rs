@@ -282,7 +282,8 @@ impl CongestionWindow {
 
     /// Returns how many bytes Raft may have in flight. It is a multiple of the window, because Raft
     /// also counts data that waits for a lost datagram or for the disk of the receiver.
-    /// `bypass_bytes` need no room in the window, and do not make it grow.
+    /// `bypass_bytes` is the amount that may bypass the window. Such data does not make the window
+    /// grow, so this amount serves as a minimum.
     pub(super) fn send_window(&self, bypass_bytes: usize) -> usize {
         let factor = self.share.send_window_factor();
         let shortest_ms = self.shortest_round_trip.long_term_us() as usize / 1_000;
@@ -472,7 +473,8 @@ impl CongestionWindow {
     /// Returns whether this path can leave a part of its window to other paths of the node. With many
     /// losses, that part would probably go to a sender that ignores them.
     fn may_yield(&self, now: Time) -> bool {
-        let has_many_losses = self.losses.are_many(now) || self.starvation.is_active(now);
+        let has_many_losses =
+            self.losses.are_frequent_or_heavy(now) || self.starvation.is_active(now);
         self.has_queue(self.jitter.estimate_us()) && !has_many_losses
     }
 
@@ -488,7 +490,7 @@ impl CongestionWindow {
     /// Returns the minimum window after a loss, or 0 if none applies. Frequent or heavy losses
     /// without a queue count as random, although a router without room for one causes them, too.
     fn min_bytes(&self, now: Time) -> f64 {
-        let are_losses_random = self.losses.are_many(now) && !self.has_queue(0);
+        let are_losses_random = self.losses.are_frequent_or_heavy(now) && !self.has_queue(0);
         if !are_losses_random && !self.starvation.is_active(now) {
             return 0.0;
         }

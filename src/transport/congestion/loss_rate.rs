@@ -36,8 +36,7 @@ impl LossRate {
         now < self.congested_until
     }
 
-    /// Returns whether losses are frequent or heavy.
-    pub(super) fn are_many(&self, now: Time) -> bool {
+    pub(super) fn are_frequent_or_heavy(&self, now: Time) -> bool {
         self.are_heavy || self.are_frequent(now)
     }
 

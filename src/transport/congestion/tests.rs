@@ -41,6 +41,12 @@ fn grow(window: &mut CongestionWindow, now: &mut Time, round_trips: usize) -> Ve
     (0..round_trips).map(grow_once).collect()
 }
 
+/// Lets the window measure a jitter of 30 ms.
+fn add_jitter(window: &mut CongestionWindow) {
+    (0..80).for_each(|number| window.jitter.add(ROUND_TRIP_US + number % 2 * 60_000, 0, Time(0)));
+    assert_eq!(window.jitter.estimate_us(), 30_000);
+}
+
 fn mean(sizes: &[usize]) -> usize {
     sizes.iter().sum::<usize>() / sizes.len()
 }

@@ -392,6 +392,9 @@ fn other_paths_yield_only_while_the_window_of_a_member_that_is_behind_is_full() 
         transport.priority(other)
     });
     assert_eq!(priorities, [Priority::Normal, Priority::Low]);
+    let link = transport.link_to(behind);
+    transport.links[link].clear();
+    assert!(!transport.links[link].fragment_sender.is_window_full(), "no fragment waits");
 }
 
 /// The system forwards or drops the datagrams of a batch together.

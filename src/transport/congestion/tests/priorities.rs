@@ -68,6 +68,13 @@ fn a_path_with_a_short_queue_keeps_its_window() {
 }
 
 #[test]
+fn a_path_between_busy_hosts_keeps_its_window() {
+    let mut window = with_low_priority(20_000);
+    add_jitter(&mut window);
+    assert_eq!(usable_after(&mut window, 1), 320);
+}
+
+#[test]
 fn a_path_that_loses_many_datagrams_keeps_its_window() {
     let mut windows = [(); 3].map(|()| with_low_priority(20_000));
     windows[0].losses.congested_until = Time(u64::MAX);

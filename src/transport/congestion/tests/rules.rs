@@ -86,6 +86,13 @@ fn a_short_delay_does_not_let_the_window_exceed_the_receive_buffer() {
 }
 
 #[test]
+fn the_delays_of_busy_hosts_do_not_count_as_time_in_the_network() {
+    let mut window = window();
+    add_jitter(&mut window);
+    assert_eq!(window.network_round_trip_us(), ROUND_TRIP_US - 32_000);
+}
+
+#[test]
 fn a_receiver_with_a_tiny_buffer_gets_one_datagram_in_each_burst() {
     let mut window = window();
     window.set_buffer_bytes(DATAGRAM);
