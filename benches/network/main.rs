@@ -28,6 +28,7 @@
 //!                     implies --separate
 //!   --mbit N          limits the rate of all packets together, in megabits per second; implies
 //!                     --separate
+//!   --queue MS        with --mbit, drops packets that would have to wait longer (default: 20)
 //!   --congestion NAME congestion control of all TCP connections, for example cubic or bbr
 //!   --together        measures all systems at the same time, to show how they share the network
 //! ```
@@ -149,6 +150,10 @@ fn options() -> Result<Options, lexopt::Error> {
                 options.conditions.delay = Duration::from_secs_f64(seconds);
             }
             Long("mbit") => options.conditions.megabits = Some(args.value()?.parse()?),
+            Long("queue") => {
+                let millis = args.value()?.parse()?;
+                options.conditions.max_wait = Some(Duration::from_millis(millis));
+            }
             Long("congestion") => {
                 options.conditions.tcp_congestion = Some(args.value()?.string()?);
             }
@@ -190,6 +195,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         _ => CASES.to_vec(),
     };
     let mut systems = start_all(&network, &options)?;
+    if options.together {
+        // Otherwise, a cluster would first measure its round trip behind the queue of the other
+        // systems, and would take more of the network in the first round.
+        for system in &mut systems {
+            system.begin(1, 2_048, 0.5)?;
+            system.finish(0.5)?;
+        }
+    }
     // Indexed by case and system.
     let mut figures = vec![vec![Vec::new(); systems.len()]; cases.len()];
     let mut udp_shares = Vec::new();

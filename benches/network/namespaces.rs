@@ -46,6 +46,9 @@ pub struct Conditions {
     pub delay: Duration,
     /// The rate that all packets share, in megabits per second. Implies `separate`.
     pub megabits: Option<f64>,
+    /// How long a packet can wait if the rate is limited. Packets that would have to wait longer are
+    /// dropped, as by a router whose queue is full. `None` means 20 ms.
+    pub max_wait: Option<Duration>,
     /// The congestion control of TCP, for example `cubic`. `None` keeps the default of the system.
     pub tcp_congestion: Option<String>,
 }
@@ -80,7 +83,7 @@ impl Network {
         if delay.is_zero() && megabits.is_none() {
             network.add_bridge(&names[0], separate || loss_percent > 0.0)?;
         } else {
-            start_relay(&network.namespaces(), delay, megabits)?;
+            start_relay(&network.namespaces(), conditions)?;
         }
         if loss_percent > 0.0 {
             for node in &names[1..] {
@@ -150,12 +153,12 @@ pub fn address(number: usize) -> SocketAddr {
 }
 
 #[cfg(target_os = "linux")]
-fn start_relay(namespaces: &str, delay: Duration, megabits: Option<f64>) -> Result<(), String> {
-    relay::connect(namespaces, delay, megabits).map_err(|error| format!("no relay: {error}"))
+fn start_relay(namespaces: &str, conditions: &Conditions) -> Result<(), String> {
+    relay::connect(namespaces, conditions).map_err(|error| format!("no relay: {error}"))
 }
 
 #[cfg(not(target_os = "linux"))]
-fn start_relay(_: &str, _: Duration, _: Option<f64>) -> Result<(), String> {
+fn start_relay(_: &str, _: &Conditions) -> Result<(), String> {
     Err("a delay or a limited rate requires Linux".to_string())
 }
 

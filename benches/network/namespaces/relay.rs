@@ -15,7 +15,7 @@ use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use parking_lot::Mutex;
 use tun_rs::{DeviceBuilder, SyncDevice};
 
-use super::{MTU, NODES, address};
+use super::{Conditions, MTU, NODES, address};
 use crate::measure::hosts;
 
 /// Maximum number of packets of one node in transit. Further packets are dropped.
@@ -24,9 +24,8 @@ const MAX_PACKETS: usize = 65_536;
 /// for a relay that shares the CPU cores with the nodes.
 const SEND_QUEUE_LEN: u32 = 10_000;
 
-/// How long a packet can wait for a connection with a limited rate. Packets that would have to wait
-/// longer are dropped, as by a router whose queue is full.
-const MAX_QUEUE_TIME: Duration = Duration::from_millis(20);
+/// The default of `Conditions::max_wait`.
+const DEFAULT_MAX_WAIT: Duration = Duration::from_millis(20);
 
 /// Total length of the delivered UDP packets, and of the TCP packets, in bytes.
 static DELIVERED_BYTES: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
@@ -42,6 +41,7 @@ struct Connection {
     delay: Duration,
     /// The rate, or `None` if it is not limited.
     bytes_per_second: Option<f64>,
+    max_wait: Duration,
     /// The time at which the connection can transmit the next packet.
     free_at: Mutex<Instant>,
 }
@@ -53,7 +53,7 @@ impl Connection {
         let Some(bytes_per_second) = self.bytes_per_second else { return Some(now + self.delay) };
         let mut free_at = self.free_at.lock();
         let starts_at = now.max(*free_at);
-        if starts_at - now > MAX_QUEUE_TIME {
+        if starts_at - now > self.max_wait {
             return None;
         }
         *free_at = starts_at + Duration::from_secs_f64(bytes as f64 / bytes_per_second);
@@ -62,17 +62,14 @@ impl Connection {
 }
 
 /// Connects the namespaces. The network exists until this process ends.
-pub fn connect(
-    namespaces: &str,
-    delay: Duration,
-    megabits: Option<f64>,
-) -> Result<(), Box<dyn Error>> {
+pub fn connect(namespaces: &str, conditions: &Conditions) -> Result<(), Box<dyn Error>> {
     hosts::use_namespaces(namespaces);
     let devices: io::Result<Vec<_>> = (0..NODES).map(create_device).collect();
     let devices: Arc<[SyncDevice]> = devices?.into();
     let connection = Arc::new(Connection {
-        delay,
-        bytes_per_second: megabits.map(|megabits| megabits * 1e6 / 8.0),
+        delay: conditions.delay,
+        max_wait: conditions.max_wait.unwrap_or(DEFAULT_MAX_WAIT),
+        bytes_per_second: conditions.megabits.map(|megabits| megabits * 1e6 / 8.0),
         free_at: Mutex::new(Instant::now()),
     });
     for node in 0..NODES {
