@@ -13,10 +13,10 @@ impl<T> Engine<T> {
     /// Gives priority to the members that are behind, and passes the send windows to the leader.
     pub(super) fn update_send_windows(&mut self, now: Time) {
         let Some(leader) = self.protocol.leader_state() else {
-            return self.transport.set_priorities(|_| Priority::Normal);
+            return self.transport.set_priorities(now, |_| Priority::Normal);
         };
         let commit_index = self.protocol.commit_index();
-        self.transport.set_priorities(|member| {
+        self.transport.set_priorities(now, |member| {
             let progress = leader.progress().get(&member);
             progress.map_or(Priority::Low, |progress| priority_of(progress, commit_index))
         });

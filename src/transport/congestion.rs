@@ -25,8 +25,8 @@
 //!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006). The delays of
 //!   busy hosts do not count as a queue (`jitter`).
 //! - After more frequent losses, the limit is 128 KiB, or three times the capacity if that is less.
-//!   On a path with a long queue, they usually show congestion. There, this limit applies only
-//!   after losses have made the window tiny (`starvation`).
+//!   Such losses often show congestion. So this limit applies only for some time, and again after
+//!   losses have made the window tiny (`starvation`).
 //!
 //! Even without losses, the window shrinks if a queue delays the heartbeats (`queue_limit`), and
 //! when such a queue has emptied (`queue_growth`). While another member is behind, a path may use
@@ -382,7 +382,9 @@ impl CongestionWindow {
         self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
         self.shortest_round_trip.add(self.round_trip_us);
         self.pause_if_due(now);
-        self.share.on_acked(acked / self.bytes, was_full, self.may_yield(now));
+        if was_full {
+            self.share.on_acked(acked / self.bytes, self.may_yield());
+        }
         let shortest_us = self.shortest_round_trip.recent_us();
         let queue_us = self.round_trip_us.saturating_sub(shortest_us);
         if self.bytes >= self.queue_limit.min_window_bytes {
@@ -470,12 +472,16 @@ impl CongestionWindow {
         self.round_trip_us as f64 > self.with_short_queue_us(jitter_us)
     }
 
-    /// Returns whether this path can leave a part of its window to other paths of the node. With many
-    /// losses, that part would probably go to a sender that ignores them.
-    fn may_yield(&self, now: Time) -> bool {
-        let has_many_losses =
-            self.losses.are_frequent_or_heavy(now) || self.starvation.is_active(now);
-        self.has_queue(self.jitter.estimate_us()) && !has_many_losses
+    /// Returns whether the path loses many datagrams although it has at most a short queue. A router
+    /// without room for a longer queue has the same effect.
+    fn losses_seem_random(&self, now: Time) -> bool {
+        self.losses.are_frequent_or_heavy(now) && !self.has_queue(0)
+    }
+
+    /// Returns whether this path can leave a part of its window to other paths of the node. With heavy
+    /// losses at a long queue, that part would probably go to a sender that ignores them.
+    fn may_yield(&self) -> bool {
+        !(self.losses.are_heavy && self.has_queue(self.jitter.estimate_us()))
     }
 
     /// Returns the largest window that keeps the queue on the path short at the current rate.
@@ -487,10 +493,10 @@ impl CongestionWindow {
         self.arrivals.bytes_per_us() * self.with_short_queue_us(self.jitter.estimate_us())
     }
 
-    /// Returns the minimum window after a loss, or 0 if none applies. Frequent or heavy losses
-    /// without a queue count as random, although a router without room for one causes them, too.
+    /// Returns the minimum window after a loss, or 0 if none applies.
     fn min_bytes(&self, now: Time) -> f64 {
-        let are_losses_random = self.losses.are_frequent_or_heavy(now) && !self.has_queue(0);
+        let are_losses_random =
+            self.losses_seem_random(now) && self.starvation.tolerates_random_loss(now);
         if !are_losses_random && !self.starvation.is_active(now) {
             return 0.0;
         }
@@ -521,6 +527,9 @@ impl CongestionWindow {
         // path. Release it earlier.
         let is_shrinking = self.bytes < self.previous_max;
         self.previous_max = if is_shrinking { self.bytes * (1.0 + BETA) / 2.0 } else { self.bytes };
+        if self.losses_seem_random(now) {
+            self.starvation.on_random_loss(self.round_trip_us, now);
+        }
         let min_bytes = self.min_bytes(now).max(self.short_queue_bytes(now));
         self.bytes = (self.bytes * BETA).max(min_bytes.min(self.bytes));
         let datagrams = self.bytes / self.datagram_bytes as f64;

@@ -24,6 +24,7 @@ use crate::raft::message::{
 };
 use crate::raft::message_size::MIN_LONG_MESSAGE_BYTES;
 
+use super::catch_up::{CatchUp, PathUsage};
 use super::congestion::{Priority, QueueLimit};
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
@@ -59,6 +60,7 @@ pub struct Transport {
     context: SendContext,
     encoder: MessageEncoder,
     path_events: Vec<PathEvent>,
+    catch_up: CatchUp,
 }
 
 /// A change of the path to an address.
@@ -128,6 +130,7 @@ impl Transport {
             context: SendContext::new(sealer, receive_buffer_bytes),
             encoder: MessageEncoder::default(),
             path_events: Vec::new(),
+            catch_up: CatchUp::default(),
         }
     }
 
@@ -165,16 +168,20 @@ impl Transport {
         self.links[self.find_link(address)?].fragment_receiver.receiving_since(now)
     }
 
-    /// Sets the priority of the path to each node. A low one applies only while a path with a high
-    /// one has a full window. Otherwise, no path could use the freed capacity.
-    pub fn set_priorities(&mut self, priority_of: impl Fn(NodeId) -> Priority) {
-        let needs_capacity = self.links.iter().any(|link| {
-            link.fragment_sender.is_window_full()
-                && priority_of(link.peer.node_id) == Priority::High
+    /// Sets the priority of the path to each node. A low one applies only while it helps a path with
+    /// a high one (`catch_up`).
+    pub fn set_priorities(&mut self, now: Time, priority_of: impl Fn(NodeId) -> Priority) {
+        let paths = self.links.iter().map(|link| PathUsage {
+            address: link.writer.address,
+            priority: priority_of(link.peer.node_id),
+            is_window_full: link.fragment_sender.is_window_full(),
+            arrived_bytes: link.fragment_sender.arrived_bytes(),
+            round_trip_us: link.fragment_sender.round_trip_us(),
         });
+        let others_yield = self.catch_up.update(paths, now);
         for link in &mut self.links {
             link.fragment_sender.set_priority(match priority_of(link.peer.node_id) {
-                Priority::Low if !needs_capacity => Priority::Normal,
+                Priority::Low if !others_yield => Priority::Normal,
                 priority => priority,
             });
         }

@@ -20,6 +20,7 @@
 //! - `crypto` encrypts and authenticates datagrams. Without a secret it adds a checksum.
 //! - `fragment` transfers messages that are longer than a datagram, and all forwarded commands.
 //! - `congestion` limits the number of bytes in flight, and `bypass` exempts small amounts.
+//! - `catch_up` decides when the other paths leave capacity to a member that is behind.
 //! - `round_trip` measures the round trip time, and determines how long to wait for an answer.
 //! - `path` measures how long the datagrams on a path may be.
 //! - `reorder` buffers appends that arrive before their predecessors.
@@ -38,6 +39,7 @@
 //! without link-time optimization.
 
 mod bypass;
+mod catch_up;
 pub mod codec;
 mod congestion;
 pub mod crypto;

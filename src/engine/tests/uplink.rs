@@ -2,6 +2,8 @@
 //! from the delays of busy hosts.
 
 mod catch_up;
+mod fairness;
+mod tcp_stream;
 
 use std::collections::VecDeque;
 
@@ -14,6 +16,8 @@ use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::{Arrival, SimNetwork};
 use crate::sim::{Faults, SimRng};
 
+use tcp_stream::TcpStream;
+
 const MAX_DATAGRAM_BYTES: usize = 1_472;
 const VALUE_BYTES: usize = 16_000;
 const PENDING_COMMANDS: usize = 200;
@@ -23,6 +27,8 @@ struct Uplinks {
     links: Vec<Bottleneck>,
     /// A second bottleneck, for the datagrams to each node.
     downlinks: Vec<Option<Bottleneck>>,
+    /// A node, and a stream that shares its uplink.
+    tcp_stream: Option<(usize, TcpStream)>,
     /// The longest time that a datagram has waited, in microseconds.
     longest_wait_us: u64,
     /// Total length of the datagrams that each node has sent.
@@ -44,6 +50,7 @@ impl Uplinks {
         Uplinks {
             links: vec![Bottleneck::new(1_000_000, u64::MAX); size],
             downlinks: vec![None; size],
+            tcp_stream: None,
             longest_wait_us: 0,
             sent_bytes: vec![0; size],
             routes: SimNetwork::new(SimRng::new(1)),
@@ -101,6 +108,9 @@ impl Network for Uplinks {
 
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
         let Some(to) = to.filter(|_| bytes.len() <= MAX_DATAGRAM_BYTES) else { return Vec::new() };
+        if let Some((node, stream)) = &mut self.tcp_stream {
+            stream.run_until(&mut self.links[*node], now.0);
+        }
         self.sent_bytes[from] += bytes.len() as u64;
         self.longest_wait_us = self.longest_wait_us.max(self.links[from].wait_us(now.0));
         let mut sent_at = self.links[from].pass(bytes.len(), now.0);
@@ -177,6 +187,16 @@ impl Load {
         load
     }
 
+    /// Like `on_slow_links` with three nodes, but the uplinks drop datagrams that would have to wait
+    /// for more than `queue_ms`.
+    fn behind_queue(megabits: u64, round_trip_ms: u64, queue_ms: u64) -> Load {
+        let mut load = Load::on_slow_links(3, megabits, round_trip_ms);
+        let link = Bottleneck::new(megabits * 125_000, queue_ms * MILLISECOND);
+        load.cluster.network.links.fill(link);
+        load.wait(SECOND);
+        load
+    }
+
     /// Returns the follower that the tests slow down.
     fn follower(&self) -> usize {
         (self.leader + 1) % self.cluster.nodes.len()
@@ -186,6 +206,13 @@ impl Load {
     fn limit_downlink(&mut self, node: usize, megabits: u64) {
         let link = Bottleneck::new(megabits * 125_000, 30 * MILLISECOND);
         self.cluster.network.downlinks[node] = Some(link);
+    }
+
+    /// Starts a TCP stream on the uplink of the leader.
+    fn start_tcp_stream(&mut self, round_trip_ms: u64) {
+        let (now, link) = (self.cluster.now, &mut self.cluster.network.links[self.leader]);
+        let stream = TcpStream::start(round_trip_ms * MILLISECOND, link, now);
+        self.cluster.network.tcp_stream = Some((self.leader, stream));
     }
 
     /// Runs without new commands.

@@ -16,6 +16,10 @@ const MIN_HEAVY_LOSSES: usize = 20;
 /// least for `MIN_CONGESTED_US` microseconds.
 const CONGESTED_ROUND_TRIPS: u64 = 200;
 const MIN_CONGESTED_US: u64 = 1_000_000;
+/// If frequent losses return within the same time after this period, the next one is this many
+/// times as long. The growing window has then probably overflowed a short queue again, and other
+/// senders need long to recover from this.
+const RELAPSE_FACTOR: u64 = 4;
 
 /// The recent losses of one path.
 #[derive(Debug, Default)]
@@ -29,6 +33,8 @@ pub(super) struct LossRate {
     pub(super) are_heavy: bool,
     /// Until this time, losses count as congestion even if the queue on the path is short.
     pub(super) congested_until: Time,
+    /// Whether this period has started soon after the previous one.
+    is_relapse: bool,
 }
 
 impl LossRate {
@@ -53,9 +59,41 @@ impl LossRate {
         }
         let is_high = 100 * self.lost > MAX_RANDOM_LOSS_PERCENT * self.datagrams;
         if is_high && self.was_high {
-            let congested_us = (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US);
-            self.congested_until = now.plus(congested_us);
+            self.on_frequent(round_trip_us, now);
         }
         (self.datagrams, self.lost, self.was_high) = (0, 0, is_high);
+    }
+
+    /// Starts or extends the period in which losses count as congestion.
+    fn on_frequent(&mut self, round_trip_us: u64, now: Time) {
+        let period_us = (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US);
+        if !self.are_frequent(now) {
+            let had_period = self.congested_until > Time(0);
+            self.is_relapse = had_period && now.since(self.congested_until) < period_us;
+        }
+        let factor = if self.is_relapse { RELAPSE_FACTOR } else { 1 };
+        self.congested_until = now.plus(factor * period_us);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROUND_TRIP_US: u64 = 10_000;
+
+    /// Records frequent losses at this time, and returns the length of the period that follows. Both
+    /// are in round trips.
+    fn period_at(losses: &mut LossRate, round_trips: u64) -> u64 {
+        let now = Time(round_trips * ROUND_TRIP_US);
+        (0..2).for_each(|_| losses.add(LOSS_SAMPLE_DATAGRAMS, 30, ROUND_TRIP_US, now));
+        losses.congested_until.since(now) / ROUND_TRIP_US
+    }
+
+    #[test]
+    fn losses_that_return_soon_count_as_congestion_for_longer() {
+        let mut losses = LossRate::default();
+        let periods = [10, 100, 499, 600, 1_600].map(|at| period_at(&mut losses, at));
+        assert_eq!(periods, [200, 200, 800, 800, 200]);
     }
 }

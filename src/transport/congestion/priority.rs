@@ -9,17 +9,16 @@
 //! - A member that is behind has a *high* one. Raft may then have twice as much in flight on a
 //!   short path, if the path has room for it. This helps if the disks or the leader's processor are
 //!   the limit: each member then gets one send window per sync or flush.
-//! - While the congestion window of such a member is full, the others have a *low* one. A path then
-//!   *yields* if it has a queue: it uses less of its window, as in LEDBAT (RFC 6817). If the paths
-//!   share a link, this leaves more of it to the member that is behind. A path with a link of its
-//!   own only shortens its queue, and keeps its rate.
+//! - While it helps such a member, the others have a *low* one (`transport/catch_up.rs`). Their paths
+//!   then *yield*: they use less of their windows. If the paths share a link, this leaves more of it
+//!   to the member that is behind.
 //!
 //! No priority lets a path exceed its congestion window.
 
 /// The factor by which a high priority raises the limits of the send window.
 const HIGH_WINDOW_FACTOR: usize = 2;
-/// A path may always use this share of its congestion window. The queue may belong to another
-/// program, and commits must continue while a member catches up.
+/// A path may always use this share of its congestion window, so that commits continue while
+/// a member catches up.
 const MIN_SHARE: f64 = 1.0 / 3.0;
 /// The change of the share for each congestion window that arrives. A sudden increase would
 /// lengthen the queue so quickly that heartbeats seem to be missing.
@@ -58,15 +57,11 @@ impl WindowShare {
         if self.priority == Priority::High { HIGH_WINDOW_FACTOR } else { 1 }
     }
 
-    /// Records that this number of congestion windows has arrived, which is usually less than 1.
-    /// `may_yield` is whether the path can give up a part of its window. Like the window, the share
-    /// grows only if it was fully used.
-    pub(super) fn on_acked(&mut self, windows: f64, was_full: bool, may_yield: bool) {
-        let step = match self.priority {
-            Priority::Low if may_yield => -SHARE_STEP,
-            _ if was_full => SHARE_STEP,
-            _ => return,
-        };
+    /// Records that this number of congestion windows has arrived while the usable part was full.
+    /// The number is usually less than 1. `may_yield` is whether the path can give up a part.
+    pub(super) fn on_acked(&mut self, windows: f64, may_yield: bool) {
+        let yields = self.priority == Priority::Low && may_yield;
+        let step = if yields { -SHARE_STEP } else { SHARE_STEP };
         self.usable = (self.usable + step * windows).clamp(MIN_SHARE, 1.0);
     }
 }

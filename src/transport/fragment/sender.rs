@@ -65,6 +65,7 @@ pub struct FragmentSender {
     /// may have arrived or be lost.
     transmissions: VecDeque<Transmission>,
     bytes_in_flight: usize,
+    arrived_bytes: u64,
     window: CongestionWindow,
     bypass: Bypass,
     /// The send window is closed until this time (`pace_messages`).
@@ -106,6 +107,7 @@ impl FragmentSender {
             silence: Silence::default(),
             transmissions: VecDeque::new(),
             bytes_in_flight: 0,
+            arrived_bytes: 0,
             window: CongestionWindow::new(part_bytes),
             bypass: Bypass::default(),
             paused_until: None,
@@ -286,6 +288,16 @@ impl FragmentSender {
         self.silence.duration_us(now)
     }
 
+    /// Returns the average round trip time in microseconds, or 0 if it is unknown.
+    pub fn round_trip_us(&self) -> u64 {
+        self.round_trip.smoothed_us()
+    }
+
+    /// Returns the total size of the fragments that have arrived.
+    pub fn arrived_bytes(&self) -> u64 {
+        self.arrived_bytes
+    }
+
     fn bypass_path(&self) -> BypassPath {
         BypassPath {
             buffer_bytes: self.window.buffer_bytes(),
@@ -437,6 +449,7 @@ impl FragmentSender {
             }
         }
         self.window.on_acked(arrived_bytes, self.is_window_full, now);
+        self.arrived_bytes += arrived_bytes as u64;
         self.drop_finished_transmissions();
     }
 

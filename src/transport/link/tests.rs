@@ -380,19 +380,16 @@ fn the_send_window_on_loopback_includes_what_bypasses_the_congestion_window() {
     assert_eq!(windows_kib("10.0.0.1:1", "10.0.0.2:1"), [256, 256]);
 }
 
-/// Found by a review: the others also yielded to a member that waited for its own disk.
 #[test]
-fn other_paths_yield_only_while_the_window_of_a_member_that_is_behind_is_full() {
-    let (behind, other) = (address("10.0.0.2:1"), address("10.0.0.3:1"));
+fn a_window_is_full_only_while_fragments_wait_for_it() {
+    let there = address("10.0.0.2:1");
     let mut transport = transport("10.0.0.1:1");
-    transport.link_to_instance(other, instance(3));
-    let priorities = [(1, 3_000), (2, 100_000)].map(|(index, length)| {
-        transport.send(to_node_2(behind, append(index, length)), Time(0));
-        transport.set_priorities(|id| if id == NodeId(2) { Priority::High } else { Priority::Low });
-        transport.priority(other)
+    let link = transport.link_to(there);
+    let is_full = [(1, 3_000), (2, 100_000)].map(|(index, length)| {
+        transport.send(to_node_2(there, append(index, length)), Time(0));
+        transport.links[link].fragment_sender.is_window_full()
     });
-    assert_eq!(priorities, [Priority::Normal, Priority::Low]);
-    let link = transport.link_to(behind);
+    assert_eq!(is_full, [false, true]);
     transport.links[link].clear();
     assert!(!transport.links[link].fragment_sender.is_window_full(), "no fragment waits");
 }

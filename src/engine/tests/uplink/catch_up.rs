@@ -25,6 +25,19 @@ fn no_follower_falls_behind_while_the_uplink_is_full() {
     }
 }
 
+/// The paths did not yield, because they had many losses or no long queue.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn no_follower_falls_behind_with_frequent_losses_or_a_short_queue() {
+    let lags = [(100, 20, 3), (1_000, 1, 0)].map(|(megabits, queue_ms, loss_percent)| {
+        let mut load = Load::behind_queue(megabits, 1, queue_ms);
+        load.set_routes(1, loss_percent);
+        load.run(2_000 / megabits);
+        load.lag()
+    });
+    assert!(lags.iter().all(|lag| *lag < 300), "{lags:?}");
+}
+
 #[test]
 fn a_follower_catches_up_while_the_uplink_is_full() {
     let mut load = Load::on_slow_links(3, 20, 1);
@@ -73,6 +86,33 @@ fn a_follower_with_a_slow_link_does_not_slow_down_the_commits() {
     }
 }
 
+/// The other follower yielded, and the stream took the freed capacity.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_follower_with_a_slow_link_does_not_slow_down_the_commits_next_to_a_tcp_stream() {
+    for (round_trip_ms, queue_ms) in [(1, 60), (20, 20)] {
+        let percents = [1_000, 5].map(|megabits| {
+            let mut load = Load::behind_queue(100, round_trip_ms, queue_ms);
+            load.limit_downlink(load.follower(), megabits);
+            load.start_tcp_stream(round_trip_ms);
+            load.run(20).percent
+        });
+        assert!(100 * percents[1] >= 90 * percents[0], "{round_trip_ms} ms: {percents:?}");
+    }
+}
+
+/// The longer round trip counted as a queue, so the other follower kept yielding.
+#[test]
+fn a_follower_with_a_slow_link_does_not_slow_down_the_commits_on_a_longer_route() {
+    let mut load = Load::behind_queue(100, 1, 20);
+    load.limit_downlink(load.follower(), 5);
+    load.run(2);
+    load.set_routes(20, 0);
+    // If one follower gets the whole uplink, the result is almost 200 %.
+    let usage = load.run(4);
+    assert!(usage.percent >= 150, "{usage:?}");
+}
+
 /// Its forwarded commands would otherwise keep yielding to a path that it no longer uses.
 #[test]
 fn the_priorities_end_with_the_leadership() {
@@ -82,8 +122,10 @@ fn the_priorities_end_with_the_leadership() {
         addresses.map(|address| cluster.nodes[*leader].transport.priority(address))
     };
     load.limit_downlink(load.follower(), 2);
-    load.run(1);
-    assert_eq!(priorities(&load), [Priority::High, Priority::Low]);
+    while priorities(&load) != [Priority::High, Priority::Low] {
+        assert!(load.cluster.now < 10 * SECOND, "no path yields");
+        load.run_us(100 * MILLISECOND);
+    }
     load.set_routes(1, 100);
     load.wait(SECOND);
     assert_eq!((load.leader_term(), priorities(&load)), (None, [Priority::Normal; 2]));

@@ -63,24 +63,18 @@ fn a_long_queue_reduces_the_window_as_quickly_as_with_a_normal_priority() {
 }
 
 #[test]
-fn a_path_with_a_short_queue_keeps_its_window() {
-    assert_eq!(usable_after(&mut with_low_priority(5_000), 1), 320);
+fn a_path_with_heavy_losses_keeps_its_window_only_behind_a_long_queue() {
+    let mut windows = [20_000, 5_000, 20_000].map(with_low_priority);
+    add_jitter(&mut windows[2]);
+    windows.iter_mut().for_each(|window| window.count_losses(100, Time(1_000_000)));
+    assert_eq!(windows.map(|mut window| usable_after(&mut window, 1)), [320, 280, 280]);
 }
 
 #[test]
-fn a_path_between_busy_hosts_keeps_its_window() {
+fn a_path_with_little_traffic_keeps_its_window() {
     let mut window = with_low_priority(20_000);
-    add_jitter(&mut window);
-    assert_eq!(usable_after(&mut window, 1), 320);
-}
-
-#[test]
-fn a_path_that_loses_many_datagrams_keeps_its_window() {
-    let mut windows = [(); 3].map(|()| with_low_priority(20_000));
-    windows[0].losses.congested_until = Time(u64::MAX);
-    windows[1].count_losses(100, Time(1_000_000));
-    windows[2].starvation.on_reduced(2.0, ROUND_TRIP_US, Time(1_000_000));
-    assert_eq!(windows.map(|mut window| usable_after(&mut window, 1)), [320; 3]);
+    window.on_acked(3_200 * DATAGRAM, false, Time(1_000_000));
+    assert_eq!(usable_after(&mut window, 0), 320);
 }
 
 /// Otherwise nothing could be sent, and the share would never grow again.
