@@ -33,9 +33,9 @@ const MIN_TOTAL_RATE: f64 = 0.93;
 const MAX_TOTAL_RATE: f64 = 1.25;
 /// A member is too slow if it receives less than this, relative to a member that is not behind.
 const MIN_MEMBER_RATE: f64 = 0.875;
-/// But it is not too slow if its rate has grown by more than this share for each phase `Yielding`.
+/// A member is not too slow if its rate has grown by more than this share per phase `Yielding`.
 const MIN_GROWTH: f64 = 0.1;
-/// Number of phases `Yielding` after which the rates are measured again.
+/// Number of `Yielding` phases after which the rates are measured again.
 const YIELDING_PHASES: u32 = 4;
 /// Number of round trips for which a member is ignored after one, two, or more failures in a row.
 const BACKOFF_ROUND_TRIPS: [u64; 3] = [64, 256, 1_024];
@@ -194,7 +194,8 @@ impl CatchUp {
         self.history.get(&path.address).copied().unwrap_or_default()
     }
 
-    /// Unless its window is full, a member could not use the capacity that the others free.
+    /// Returns whether the other paths should yield to this one. It can use the freed capacity only
+    /// if its window is full.
     fn needs_capacity(&self, path: &PathUsage, now: Time) -> bool {
         path.is_window_full && path.priority == Priority::High && !self.is_ignored(path, now)
     }

@@ -9,9 +9,9 @@
 //! - A member that is behind has a *high* one. Raft may then have twice as much in flight on a
 //!   short path, if the path has room for it. This helps if the disks or the leader's processor are
 //!   the limit: each member then gets one send window per sync or flush.
-//! - While it helps such a member, the others have a *low* one (`transport/catch_up.rs`). Their paths
-//!   then *yield*: they use less of their windows. If the paths share a link, this leaves more of it
-//!   to the member that is behind.
+//! - The others can get a *low* one. Their paths then *yield*: they use less of their windows. If
+//!   the paths share a link, this leaves more of it to the member that is behind.
+//!   `transport/catch_up.rs` decides when they yield.
 //!
 //! No priority lets a path exceed its congestion window.
 

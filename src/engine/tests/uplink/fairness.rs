@@ -13,7 +13,7 @@ fn share_percent(round_trip_ms: u64, queue_ms: u64) -> u64 {
 }
 
 /// The losses at the full queue seemed random, so the minimum window applied, and caused more of
-/// them.
+/// them. Pitfall: own-losses-seem-random.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_leader_does_not_starve_a_stream_behind_a_short_queue() {
