@@ -30,10 +30,10 @@ use super::congestion::Priority;
 /// The lowest total rate while paths yield, relative to the rate before.
 const MIN_TOTAL_RATE: f64 = 0.93;
 /// If the total rate grows by more than this factor, the measured rates are outdated.
-const MAX_TOTAL_RATE: f64 = 1.25;
+const OUTDATED_FACTOR: f64 = 1.25;
 /// A member is too slow if it receives less than this, relative to a member that is not behind.
 const MIN_MEMBER_RATE: f64 = 0.875;
-/// A member is not too slow if its rate has grown by more than this share per phase `Yielding`.
+/// A member is not too slow if its rate has grown by more than this share per `Yielding` phase.
 const MIN_GROWTH: f64 = 0.1;
 /// Number of `Yielding` phases after which the rates are measured again.
 const YIELDING_PHASES: u32 = 4;
@@ -61,6 +61,7 @@ enum Phase {
     Idle,
     /// The paths take back the parts of their windows that they gave up in the last attempt.
     Settling,
+    /// No path yields, and the leader measures the rate of each one.
     Measuring,
     /// Contains the number of this phase, from 1 to `YIELDING_PHASES`.
     Yielding(u32),
@@ -84,7 +85,7 @@ struct PathHistory {
     start_bytes: u64,
     /// Whether the member needed more capacity at that time.
     needed_capacity: bool,
-    /// The rate in the last phase `Measuring`, in bytes per microsecond.
+    /// The rate in the last `Measuring` phase, in bytes per microsecond.
     measured_rate: f64,
     /// Number of attempts in a row in which the member was too slow.
     failures: usize,
@@ -120,7 +121,7 @@ impl CatchUp {
             Phase::Measuring if is_over => Phase::Yielding(1),
             Phase::Yielding(number) if is_over => {
                 let has_failed = self.ignore_slow_members(paths, number, round_trip_us, now);
-                let is_outdated = self.exceeds_measured_rate(paths, MAX_TOTAL_RATE, now);
+                let is_outdated = self.exceeds_measured_rate(paths, OUTDATED_FACTOR, now);
                 let is_last = has_failed || is_outdated || number == YIELDING_PHASES;
                 if is_last { Phase::Idle } else { Phase::Yielding(number + 1) }
             }
@@ -153,7 +154,7 @@ impl CatchUp {
         paths.iter().map(|path| self.rate(path, now)).sum::<f64>() > factor * measured
     }
 
-    /// Ignores the members that were too slow in the phase `Yielding` with this number. Returns
+    /// Ignores the members that were too slow in the `Yielding` phase with this number. Returns
     /// whether there was one.
     fn ignore_slow_members(
         &mut self,
@@ -163,14 +164,14 @@ impl CatchUp {
         now: Time,
     ) -> bool {
         let up_to_date = paths.iter().filter(|path| path.priority == Priority::Low);
-        let log_rate = up_to_date.map(|path| self.rate(path, now)).fold(0.0, f64::max);
+        let best_rate = up_to_date.map(|path| self.rate(path, now)).fold(0.0, f64::max);
         let mut has_failed = false;
         for path in paths {
             let (mut history, rate) = (self.history_of(path), self.rate(path, now));
             let is_faster = rate > (1.0 + MIN_GROWTH * f64::from(number)) * history.measured_rate;
             if path.priority == Priority::Low {
                 (history.failures, history.ignored_until) = (0, now);
-            } else if history.needed_capacity && rate < MIN_MEMBER_RATE * log_rate && !is_faster {
+            } else if history.needed_capacity && rate < MIN_MEMBER_RATE * best_rate && !is_faster {
                 history.failures = (history.failures + 1).min(BACKOFF_ROUND_TRIPS.len());
                 let backoff_us = BACKOFF_ROUND_TRIPS[history.failures - 1] * round_trip_us;
                 history.ignored_until = now.plus(backoff_us);

@@ -77,6 +77,16 @@ fn a_member_that_is_too_slow_is_ignored_for_longer_and_longer() {
     }
 }
 
+#[test]
+fn a_member_that_is_only_slightly_slower_is_not_ignored() {
+    let backoffs = [88, 87].map(|rate| {
+        let mut leader = Leader::after_measuring([100, rate]);
+        leader.run(32, [100, rate]);
+        leader.backoff(1)
+    });
+    assert_eq!(backoffs, [0, 64]);
+}
+
 /// After an outage, the window of a member needs many round trips to grow.
 #[test]
 fn a_member_is_not_too_slow_while_it_keeps_becoming_faster() {

@@ -16,9 +16,9 @@ const MIN_HEAVY_LOSSES: usize = 20;
 /// least for `MIN_CONGESTED_US` microseconds.
 const CONGESTED_ROUND_TRIPS: u64 = 200;
 const MIN_CONGESTED_US: u64 = 1_000_000;
-/// If frequent losses return within the same time after this period, the next one is this many
-/// times as long. The growing window has then probably overflowed a short queue again, and other
-/// senders need long to recover from this.
+/// If frequent losses return soon after such a period, the next period is this many times as long.
+/// The growing window has then probably overflowed a short queue again, and other senders recover
+/// slowly from this.
 const RELAPSE_FACTOR: u64 = 4;
 
 /// The recent losses of one path.
