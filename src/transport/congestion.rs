@@ -24,9 +24,8 @@
 //!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
 //!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006). The delays of
 //!   busy hosts do not count as a queue (`jitter`).
-//! - After more frequent losses, the limit is 128 KiB, or three times the capacity if that is less.
-//!   Such losses often show congestion. So this limit applies only for some time, and again after
-//!   losses have made the window tiny (`starvation`).
+//! - More frequent losses often show congestion. So the second limit applies only for some time, and
+//!   only if it causes few additional losses (`min_window`). It is at most three times the capacity.
 //!
 //! Even without losses, the window shrinks if a queue delays the heartbeats (`queue_limit`), and
 //! when such a queue has emptied (`queue_growth`). While another member is behind, a path may use
@@ -42,11 +41,11 @@
 mod arrival_rate;
 mod jitter;
 mod loss_rate;
+mod min_window;
 mod priority;
 mod queue_growth;
 mod queue_limit;
 mod shortest_round_trip;
-mod starvation;
 #[cfg(test)]
 mod tests;
 
@@ -57,10 +56,10 @@ use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 use arrival_rate::{ArrivalRate, MIN_MEASUREMENT_US};
 use jitter::Jitter;
 use loss_rate::LossRate;
+use min_window::{MinWindow, PathState};
 use priority::WindowShare;
 use queue_growth::QueueGrowth;
 use shortest_round_trip::ShortestRoundTrip;
-use starvation::Starvation;
 
 pub use priority::Priority;
 pub use queue_limit::QueueLimit;
@@ -71,12 +70,10 @@ const BETA: f64 = 0.7;
 const C: f64 = 0.4;
 /// Additive increase per round trip, in datagrams, that is as aggressive as Reno with this `BETA`.
 const RENO_INCREASE: f64 = 3.0 * (1.0 - BETA) / (1.0 + BETA);
-/// The initial window, and the minimum length of a burst on long paths, in datagrams.
+/// The initial window, and the usual minimum length of a burst on long paths, in datagrams.
 const INITIAL_DATAGRAMS: usize = 10;
-/// The minimum window, which applies if the node does not answer, in datagrams.
+/// The window if the node does not answer, and the minimum burst during many losses, in datagrams.
 const MIN_DATAGRAMS: usize = 2;
-/// The minimum window after frequent losses, in bytes.
-const MIN_BYTES: f64 = 131_072.0;
 /// The minimum window is at most this many times the capacity of the path.
 const MAX_OVERLOAD: f64 = 3.0;
 /// A queue on the path is short if it delays datagrams by at most this share of the shortest round
@@ -148,7 +145,7 @@ pub(super) struct CongestionWindow {
     queue_growth: QueueGrowth,
     arrivals: ArrivalRate,
     losses: LossRate,
-    starvation: Starvation,
+    min_window: MinWindow,
     share: WindowShare,
     bytes: f64,
     /// Up to this size, the window grows by each acknowledged byte.
@@ -190,7 +187,6 @@ struct BeforeLosses {
     bytes: f64,
     slow_start_below: f64,
     previous_max: f64,
-    starvation: Starvation,
 }
 
 impl CongestionWindow {
@@ -206,7 +202,7 @@ impl CongestionWindow {
             queue_growth: QueueGrowth::default(),
             arrivals: ArrivalRate::default(),
             losses: LossRate::default(),
-            starvation: Starvation::default(),
+            min_window: MinWindow::default(),
             share: WindowShare::new(),
             bytes: (INITIAL_DATAGRAMS * datagram_bytes) as f64,
             slow_start_below: f64::MAX,
@@ -357,7 +353,10 @@ impl CongestionWindow {
             0 => capacity,
             bursts => {
                 let bytes = (2 + missed) as f64 * self.usable_bytes() / (2 * bursts) as f64;
-                bytes.max(INITIAL_DATAGRAMS as f64 * datagram).min(capacity)
+                // A queue that is nearly full would drop most of a longer burst.
+                let min_datagrams =
+                    if self.losses.are_high() { MIN_DATAGRAMS } else { INITIAL_DATAGRAMS };
+                bytes.max(min_datagrams as f64 * datagram).min(capacity)
             }
         }
     }
@@ -379,14 +378,14 @@ impl CongestionWindow {
     pub(super) fn on_acked(&mut self, acked_bytes: usize, was_full: bool, now: Time) {
         let acked = acked_bytes as f64;
         self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now);
-        self.losses.add(acked_bytes.div_ceil(self.datagram_bytes), 0, self.round_trip_us, now);
+        self.count_datagrams(acked_bytes.div_ceil(self.datagram_bytes), 0, now);
         self.shortest_round_trip.add(self.round_trip_us);
         self.pause_if_due(now);
         if was_full {
             self.share.on_acked(acked / self.bytes, self.may_yield());
         }
         let shortest_us = self.shortest_round_trip.recent_us();
-        let queue_us = self.round_trip_us.saturating_sub(shortest_us);
+        let queue_us = self.queue_us();
         if self.bytes >= self.queue_limit.min_window_bytes {
             if queue_us > self.queue_limit.delay_us {
                 return self.shrink(acked / self.share.usable());
@@ -420,9 +419,8 @@ impl CongestionWindow {
         let increase = if epoch.reno < previous_max { RENO_INCREASE } else { 1.0 };
         epoch.reno += increase * datagram * acked / bytes;
         self.bytes = (bytes + (target - bytes) * acked / bytes).max(epoch.reno);
-        // Up to these sizes, the window grows as in slow start.
-        let if_starved = if self.starvation.is_active(now) { self.min_bytes(now) } else { 0.0 };
-        self.bytes = self.bytes.max(self.short_queue_bytes(now).max(if_starved).min(bytes + acked));
+        // Up to this size, the window grows as in slow start.
+        self.bytes = self.bytes.max(self.min_bytes(now).min(bytes + acked));
         self.limit();
     }
 
@@ -467,21 +465,31 @@ impl CongestionWindow {
         shortest_us + (SHORT_QUEUE_SHARE * shortest_us).max(jitter_us as f64) + SHORT_QUEUE_US
     }
 
-    /// Returns whether a path with this jitter has more than a short queue.
-    fn has_queue(&self, jitter_us: u64) -> bool {
-        self.round_trip_us as f64 > self.with_short_queue_us(jitter_us)
+    /// Returns whether the path has more than a short queue.
+    fn has_queue(&self) -> bool {
+        self.round_trip_us as f64 > self.with_short_queue_us(self.jitter.estimate_us())
     }
 
-    /// Returns whether the path loses many datagrams although it has at most a short queue. A router
-    /// without room for a longer queue has the same effect.
-    fn losses_seem_random(&self, now: Time) -> bool {
-        self.losses.are_frequent_or_heavy(now) && !self.has_queue(0)
+    /// Returns the part of the round trip that datagrams spend in queues.
+    fn queue_us(&self) -> u64 {
+        self.round_trip_us.saturating_sub(self.shortest_round_trip.recent_us())
+    }
+
+    fn path_state(&self) -> PathState {
+        // Unlike `has_queue`, this accepts a longer route after one measurement.
+        let same_route_us = self.shortest_round_trip.long_term_us() + self.queue_us();
+        PathState {
+            window: self.bytes / self.datagram_bytes as f64,
+            round_trip_us: self.round_trip_us,
+            queue_us: self.queue_us(),
+            has_queue: same_route_us as f64 > self.with_short_queue_us(self.jitter.estimate_us()),
+        }
     }
 
     /// Returns whether this path can leave a part of its window to other paths of the node. With heavy
     /// losses at a long queue, that part would probably go to a sender that ignores them.
     fn may_yield(&self) -> bool {
-        !(self.losses.are_heavy && self.has_queue(self.jitter.estimate_us()))
+        !(self.losses.are_heavy && self.has_queue())
     }
 
     /// Returns the largest window that keeps the queue on the path short at the current rate.
@@ -493,20 +501,25 @@ impl CongestionWindow {
         self.arrivals.bytes_per_us() * self.with_short_queue_us(self.jitter.estimate_us())
     }
 
-    /// Returns the minimum window after a loss, or 0 if none applies.
+    /// Returns the size below which a loss does not reduce the window, or 0.
     fn min_bytes(&self, now: Time) -> f64 {
-        let are_losses_random =
-            self.losses_seem_random(now) && self.starvation.tolerates_random_loss(now);
-        if !are_losses_random && !self.starvation.is_active(now) {
-            return 0.0;
-        }
-        let capacity = self.arrivals.bytes_per_us() * self.shortest_round_trip.recent_us() as f64;
-        MIN_BYTES.min(MAX_OVERLOAD * capacity)
+        // `throughput` follows a growing window more quickly.
+        let bytes_per_us = self.arrivals.bytes_per_us().max(self.arrivals.throughput());
+        let capacity = bytes_per_us * self.shortest_round_trip.recent_us() as f64;
+        let if_starved = self.min_window.bytes(self.datagram_bytes, now);
+        self.short_queue_bytes(now).max(if_starved.min(MAX_OVERLOAD * capacity))
     }
 
     /// Records that this number of datagrams was lost. `on_lost` reduces the window.
     pub(super) fn count_losses(&mut self, lost: usize, now: Time) {
-        self.losses.add(0, lost, self.round_trip_us, now);
+        self.count_datagrams(0, lost, now);
+    }
+
+    fn count_datagrams(&mut self, arrived: usize, lost: usize, now: Time) {
+        if arrived + lost > 0 {
+            self.losses.add(arrived, lost, self.round_trip_us, now);
+            self.min_window.add(arrived, lost, self.path_state(), now);
+        }
     }
 
     /// Reduces the window after a loss. Must be called at most once for each round trip.
@@ -520,20 +533,17 @@ impl CongestionWindow {
                 bytes: self.bytes,
                 slow_start_below: self.slow_start_below,
                 previous_max: self.previous_max,
-                starvation: self.starvation,
             });
         }
         // If the window did not reach its previous maximum, another sender needs a part of the
         // path. Release it earlier.
         let is_shrinking = self.bytes < self.previous_max;
         self.previous_max = if is_shrinking { self.bytes * (1.0 + BETA) / 2.0 } else { self.bytes };
-        if self.losses_seem_random(now) {
-            self.starvation.on_random_loss(self.round_trip_us, now);
+        if self.losses.are_frequent_or_heavy(now) && !self.has_queue() {
+            self.min_window.on_seemingly_random_loss(self.path_state(), now);
         }
-        let min_bytes = self.min_bytes(now).max(self.short_queue_bytes(now));
-        self.bytes = (self.bytes * BETA).max(min_bytes.min(self.bytes));
-        let datagrams = self.bytes / self.datagram_bytes as f64;
-        self.starvation.on_reduced(datagrams, self.round_trip_us, now);
+        self.bytes = (self.bytes * BETA).max(self.min_bytes(now).min(self.bytes));
+        self.min_window.on_reduced(self.path_state(), now);
         self.slow_start_below = self.bytes;
         self.epoch = None;
         self.limit();
@@ -544,7 +554,7 @@ impl CongestionWindow {
         let Some(before) = self.before_losses.take() else { return };
         self.bytes = self.bytes.max(before.bytes);
         (self.slow_start_below, self.previous_max) = (before.slow_start_below, before.previous_max);
-        self.starvation = before.starvation;
+        self.min_window.undo_since(before.first_at);
         self.epoch = None;
         self.limit();
     }

@@ -10,6 +10,9 @@
 //! fit into one (`PathEvent`). The protocol uses this limit to save work. Longer appends still
 //! arrive, in fragments.
 
+mod heartbeat_copy;
+mod tags;
+
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -19,9 +22,7 @@ use crate::membership::versions::PROTOCOL_VERSION;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::environment::SendWindow;
-use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, FetchChunkReply, InstallSnapshot, RaftMessage,
-};
+use crate::raft::message::{AppendEntries, AppendEntriesReply, AppendOutcome, RaftMessage};
 use crate::raft::message_size::MIN_LONG_MESSAGE_BYTES;
 
 use super::catch_up::{CatchUp, PathUsage};
@@ -35,6 +36,9 @@ use super::message_bytes::MessageSlice;
 use super::message_encoder::MessageEncoder;
 use super::path::{DatagramLimits, is_loopback};
 use super::{DatagramPart, DecodeError, codec, decode_part};
+
+use heartbeat_copy::HeartbeatCopy;
+use tags::{is_proposal_tag, long_tag};
 
 /// A long message is dropped if none of its fragments arrives within this time.
 const FRAGMENT_TIMEOUT_US: u64 = 10_000_000;
@@ -103,6 +107,7 @@ struct Link {
     peer: NodeInstance,
     fragment_sender: FragmentSender,
     fragment_receiver: FragmentReceiver,
+    heartbeat_copy: Option<HeartbeatCopy>,
     /// Received probes that have not been answered yet.
     probes: Vec<u64>,
     /// The last `PathEvent::AppendLimit`, in bytes.
@@ -198,7 +203,7 @@ impl Transport {
     /// the current one.
     pub fn drop_proposals(&mut self, leader: Option<SocketAddr>) {
         for link in self.links.iter_mut().filter(|link| Some(link.writer.address) != leader) {
-            link.fragment_sender.remove_tagged(|tag| tag & !u64::from(u32::MAX) == PROPOSE_TAG);
+            link.fragment_sender.remove_tagged(is_proposal_tag);
         }
     }
 
@@ -285,6 +290,10 @@ impl Transport {
         let link = &mut self.links[position];
         let Envelope { cluster, from, to, .. } = envelope;
         let header = Header { version: PROTOCOL_VERSION, cluster, from, to };
+        if let Some(RaftMessage::Heartbeat(heartbeat)) = envelope.message.raft() {
+            let needs_copy = link.fragment_sender.is_congested();
+            link.heartbeat_copy = needs_copy.then(|| HeartbeatCopy::new(header, heartbeat, now));
+        }
         let client_bytes = envelope.message.client_bytes();
         let is_proposal = matches!(envelope.message.raft(), Some(RaftMessage::Propose(_)));
         let is_short_proposal = is_proposal && client_bytes < MIN_LONG_MESSAGE_BYTES.get();
@@ -437,6 +446,7 @@ impl Link {
             peer: Envelope::ANYONE,
             fragment_sender,
             fragment_receiver: FragmentReceiver::new(MAX_LONG_BYTES, FRAGMENT_TIMEOUT_US),
+            heartbeat_copy: None,
             probes: Vec::new(),
             append_limit: None,
         }
@@ -466,6 +476,7 @@ impl Link {
     fn clear(&mut self) {
         self.fragment_sender.clear();
         self.fragment_receiver.clear();
+        self.heartbeat_copy = None;
         self.probes.clear();
     }
 
@@ -485,7 +496,10 @@ impl Link {
                 complete = self.fragment_receiver.on_parity(now, &parity)?;
             }
             DatagramPart::Restored(restored) => self.fragment_sender.on_restored(now, restored),
-            DatagramPart::FragmentAck(ack) => self.fragment_sender.on_ack(now, &ack),
+            DatagramPart::FragmentAck(ack) => {
+                self.fragment_sender.on_ack(now, &ack);
+                self.heartbeat_copy.iter_mut().for_each(HeartbeatCopy::on_ack);
+            }
             DatagramPart::Probe(number) if self.probes.len() < MAX_PROBE_ANSWERS => {
                 self.probes.push(number);
             }
@@ -503,6 +517,9 @@ impl Link {
     /// Writes the fragments and acknowledgements that are due.
     fn send_fragments(&mut self, header: &Header, context: &mut SendContext) {
         let (writer, now) = (&mut self.writer, context.now);
+        if let Some(copy) = self.heartbeat_copy.take_if(|copy| copy.is_due(now)) {
+            writer.push(&copy.header, &copy.encode(now), context);
+        }
         self.fragment_receiver.poll_acks(&mut |part| writer.push(header, part, context));
         let mut push = |head: &[u8], data: MessageSlice<'_>| {
             writer.push_joined(header, (head, &data), context)
@@ -533,48 +550,6 @@ fn assert_terms_are_sorted(append: &AppendEntries) {
     let entries = append.entries.iter().map(|entry| entry.term);
     let terms = std::iter::once(append.prev_log_term).chain(entries).chain([append.term]);
     assert!(terms.is_sorted(), "wrong terms after entry {}", append.prev_log_index);
-}
-
-/// The upper half of the tag of a long message with commands.
-const PROPOSE_TAG: u64 = 2 << 32;
-
-/// Returns a tag that identifies a message which may need fragments. Appends are identified by
-/// their range of entries, because a leader never rewrites its log within a term. Operations are
-/// identified by their first bytes, which contain session and sequence number. The tag is never 0.
-/// Returns `None` for messages without client data, which are normally short.
-fn long_tag(message: &Message, header: &Header) -> Option<u64> {
-    const APPEND: u64 = 1 << 32;
-    const CHUNK: u64 = 3 << 32;
-    let mut hasher = crc32fast::Hasher::new();
-    match message.raft()? {
-        RaftMessage::AppendEntries(append) => {
-            let count = append.entries.len() as u64;
-            for number in [append.prev_log_index.0, count, append.term.0, header.from.boot_id.0] {
-                hasher.update(&number.to_le_bytes());
-            }
-            Some(APPEND | u64::from(hasher.finalize()))
-        }
-        RaftMessage::Propose(propose) => {
-            for operation in &propose.operations {
-                hasher.update(&operation[..operation.len().min(32)]);
-            }
-            Some(PROPOSE_TAG | u64::from(hasher.finalize()))
-        }
-        RaftMessage::InstallSnapshot(chunk) => {
-            for number in [chunk.id.index.0, chunk.id.term.0, chunk.offset] {
-                hasher.update(&number.to_le_bytes());
-            }
-            Some(CHUNK | u64::from(hasher.finalize()))
-        }
-        RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk }) => {
-            let InstallSnapshot { term, id, offset, data, .. } = chunk;
-            for number in [term.0, follower.0, id.index.0, *offset, data.length()] {
-                hasher.update(&number.to_le_bytes());
-            }
-            Some(CHUNK | u64::from(hasher.finalize()))
-        }
-        _ => None,
-    }
 }
 
 /// Returns whether the peer received an append before its predecessor, so that it must be sent

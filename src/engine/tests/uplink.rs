@@ -349,6 +349,22 @@ fn a_busy_leader_keeps_its_role_behind_a_long_queue() {
     }
 }
 
+/// A full queue dropped the heartbeats to all followers, and the appends took too long to replace
+/// them. Pitfall: queue-drops-heartbeats.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_busy_leader_keeps_its_role_behind_a_queue_that_overflows() {
+    let has_election = |&(megabits, round_trip_ms, queue_ms): &(u64, u64, u64)| {
+        let mut load = Load::behind_queue(megabits, round_trip_ms, queue_ms);
+        let term = load.leader_term().expect("a leader");
+        load.start_tcp_stream(round_trip_ms);
+        load.run(20);
+        load.leader_term() != Some(term)
+    };
+    let paths = [(10, 2, 10), (10, 2, 20), (10, 10, 4), (15, 2, 10), (15, 10, 10), (20, 2, 10)];
+    assert_eq!(Vec::from_iter(paths.into_iter().filter(has_election)), []);
+}
+
 /// Found by a review: the replies kept arriving, but they were older than the election timeout.
 #[test]
 fn a_busy_leader_keeps_its_role_on_a_long_or_very_slow_path() {

@@ -6,8 +6,7 @@ use crate::ids::Time;
 /// sample is not enough: if several acknowledgements are lost, many datagrams seem to be lost.
 const MAX_RANDOM_LOSS_PERCENT: usize = 2;
 pub(super) const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
-/// Losses are heavy if one sample has a higher loss rate than this. The minimum window then applies
-/// without a second sample.
+/// Losses are heavy if one sample has a higher loss rate than this.
 const HEAVY_LOSS_PERCENT: usize = 5;
 /// With this number of losses, an incomplete sample can show heavy losses. A sender with little
 /// data needs many seconds to complete one.
@@ -44,6 +43,11 @@ impl LossRate {
 
     pub(super) fn are_frequent_or_heavy(&self, now: Time) -> bool {
         self.are_heavy || self.are_frequent(now)
+    }
+
+    /// Returns whether the latest loss rate was high or heavy, even if it was only one sample.
+    pub(super) fn are_high(&self) -> bool {
+        self.are_heavy || self.was_high
     }
 
     /// Records how many datagrams have arrived, and how many were lost.

@@ -7,6 +7,9 @@ use super::*;
 
 const DATAGRAM: usize = 1_000;
 const ROUND_TRIP_US: u64 = 50_000;
+/// The minimum window at the start of a trial, and its limit, in datagrams (`min_window`).
+const TRIAL_MINIMUM: usize = 96;
+const MAX_MINIMUM: usize = 327;
 
 fn window() -> CongestionWindow {
     let mut window = CongestionWindow::new(DATAGRAM);
@@ -107,7 +110,7 @@ fn the_window_stays_within_its_limits() {
     for _ in 0..20 {
         window.on_lost(Time(0));
     }
-    assert_eq!(window.datagrams(), 131);
+    assert_eq!(window.datagrams(), TRIAL_MINIMUM);
     window.on_unanswered();
     assert_eq!(window.datagrams(), 2);
     assert_eq!(grow(&mut window, &mut now, 5), [4, 8, 16, 32, 64]);
@@ -130,7 +133,7 @@ fn the_minimum_window_depends_on_the_capacity_of_the_path() {
     let (mut window, mut now) = (window(), Time(0));
     grow(&mut window, &mut now, 5);
     window.losses.congested_until = Time(u64::MAX);
-    for _ in 0..40 {
+    for _ in 0..32 {
         now = now.plus(ROUND_TRIP_US);
         window.on_acked(10 * DATAGRAM, true, now);
         window.on_lost(now);
@@ -149,15 +152,15 @@ fn heavy_losses_do_not_need_a_complete_sample() {
         for (arrived, lost) in samples {
             window.losses.add(*arrived, *lost, ROUND_TRIP_US, now);
         }
-        (0..5).for_each(|_| window.on_lost(now));
+        (0..6).for_each(|_| window.on_lost(now));
         window.datagrams()
     };
-    assert_eq!(size_after_losses(&[(200, 20)]), 131);
-    assert_eq!(size_after_losses(&[(1_000, 100), (10, 0)]), 131);
+    assert_eq!(size_after_losses(&[(200, 20)]), TRIAL_MINIMUM);
+    assert_eq!(size_after_losses(&[(1_000, 100), (10, 0)]), TRIAL_MINIMUM);
     // Too few losses, a rate that is too low, and losses that have ended.
-    assert_eq!(size_after_losses(&[(100, 19)]), 107);
-    assert_eq!(size_after_losses(&[(400, 20)]), 107);
-    assert_eq!(size_after_losses(&[(1_000, 100), (1_024, 0)]), 107);
+    assert_eq!(size_after_losses(&[(100, 19)]), 75);
+    assert_eq!(size_after_losses(&[(400, 20)]), 75);
+    assert_eq!(size_after_losses(&[(1_000, 100), (1_024, 0)]), 75);
 }
 
 /// While there is little to send, few datagrams arrive. This does not show that the path has
@@ -173,7 +176,7 @@ fn the_minimum_window_does_not_depend_on_how_much_is_sent() {
     for _ in 0..20 {
         window.on_lost(now);
     }
-    assert_eq!(window.datagrams(), 131);
+    assert_eq!(window.datagrams(), TRIAL_MINIMUM);
 }
 
 /// A path can become longer, for example because a tunnel uses another route.
@@ -195,7 +198,7 @@ fn the_minimum_window_adapts_to_a_longer_path() {
     };
     // Until it is measured after a pause, the longer round trip may only be a queue.
     assert!(datagrams_after_losses(false) < 20);
-    assert_eq!(datagrams_after_losses(true), 131);
+    assert_eq!(datagrams_after_losses(true), MAX_MINIMUM);
 }
 
 /// With the default limit of Linux, 184 datagrams fill the receive buffer of a node.
@@ -337,8 +340,8 @@ fn frequent_losses_reduce_the_window() {
         path.run(&mut window, &mut now, round_trips)[round_trips - 1]
     };
     assert!(size_after(1, 400) >= 1_000);
-    assert_eq!(size_after(3, 20), 131);
-    assert_eq!(size_after(1, 150), 131);
+    assert_eq!(size_after(3, 20), TRIAL_MINIMUM + 19);
+    assert_eq!(size_after(1, 150), MAX_MINIMUM);
     assert!(size_after(1, 300) >= 1_000);
 }
 
@@ -414,7 +417,7 @@ fn losses_that_do_not_end_leave_the_minimum_window_most_of_the_time() {
         window.datagrams()
     };
     let sizes: Vec<usize> = (0..1_000).map(grow_and_lose).collect();
-    assert!((120..=131).contains(&mean(&sizes)), "{sizes:?}");
+    assert!((300..=MAX_MINIMUM).contains(&mean(&sizes)), "{sizes:?}");
 }
 
 /// Found by the benchmark: on a slow path, the minimum window caused frequent losses, which kept
@@ -440,16 +443,16 @@ fn rare_losses_are_ignored_again_after_the_path_has_become_longer() {
         path.run(&mut window, &mut now, 700)[699]
     };
     let sizes = [(); 7].map(|()| size_after_period());
-    assert!(sizes[3] < 200 && sizes[6] >= 1_000, "{sizes:?}");
+    assert!(sizes[3] <= MAX_MINIMUM && sizes[6] >= 1_000, "{sizes:?}");
 }
 
 #[test]
 fn a_late_datagram_does_not_starve_the_sender() {
     let mut window = window();
     window.on_lost(Time(0));
-    assert!(window.starvation.is_active(Time(0)));
+    assert!(window.min_window.bytes(DATAGRAM, Time(0)) > 0.0);
     window.undo_losses();
-    assert!(!window.starvation.is_active(Time(0)));
+    assert_eq!(window.min_window.bytes(DATAGRAM, Time(0)), 0.0);
 }
 
 #[test]

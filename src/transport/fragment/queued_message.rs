@@ -45,6 +45,9 @@ pub(super) struct SentFragment {
     pub(super) first_order: u64,
     /// How often it counted as lost because later fragments had arrived before it.
     pub(super) overtaken_count: u32,
+    /// Whether the receiver had reported a gap in its place when it was last overtaken. Otherwise
+    /// only its acknowledgement may have been lost.
+    pub(super) was_reported_missing: bool,
     /// Whether the receiver has computed it from a parity.
     pub(super) is_restored: bool,
 }
@@ -59,6 +62,7 @@ impl SentFragment {
             order,
             first_order: order,
             overtaken_count: 0,
+            was_reported_missing: false,
             is_restored: false,
         }
     }
@@ -106,6 +110,8 @@ pub(super) struct QueuedMessage {
     sent_end: u64,
     /// Number of the newest acknowledgement that was processed.
     ack_number: u64,
+    /// The highest `FragmentAck::newest_order` of this message.
+    newest_order: u64,
     /// The highest number of fragments that had arrived at any time.
     arrived: u64,
     /// The group after the last one whose parity was sent, or 0.
@@ -140,6 +146,7 @@ impl QueuedMessage {
             lost: 0,
             sent_end: 0,
             ack_number: 0,
+            newest_order: 0,
             arrived: 0,
             parity_end: 0,
             parity_count: 0,
@@ -222,7 +229,10 @@ impl QueuedMessage {
     pub(super) fn on_lost(&mut self, transmission: Transmission, is_overtaken: bool) {
         let fragment = &mut self.sent[(transmission.index - self.prefix) as usize];
         fragment.state = FragmentState::Lost;
-        fragment.overtaken_count += u32::from(is_overtaken);
+        if is_overtaken {
+            fragment.overtaken_count += 1;
+            fragment.was_reported_missing = fragment.order < self.newest_order;
+        }
         self.in_flight -= 1;
         self.lost += 1;
     }
@@ -319,6 +329,7 @@ impl QueuedMessage {
             return None;
         }
         self.ack_number = ack.number;
+        self.newest_order = self.newest_order.max(ack.newest_order);
         if ack.prefix < self.prefix {
             // The receiver has dropped the message. Send everything after the prefix again.
             self.prefix = ack.prefix;

@@ -214,8 +214,7 @@ impl FragmentSender {
         let bypass_bytes = self.bypass.max_bytes(self.bypass_path());
         let bytes = if has_room && !is_paused { self.window.send_window(bypass_bytes) } else { 0 };
         // A lost fragment delays all entries of its message, so messages stay short after a loss.
-        let has_recent_loss = self.next_order < self.recent_loss_until;
-        SendWindow { bytes, is_fast: self.window.is_fast() && !has_recent_loss }
+        SendWindow { bytes, is_fast: self.window.is_fast() && !self.has_recent_loss() }
     }
 
     /// Closes the send window for a moment if many messages are queued. Otherwise, short messages
@@ -306,6 +305,15 @@ impl FragmentSender {
         self.is_window_full && !self.is_empty()
     }
 
+    /// Returns whether fragments wait for the window, and others have recently been lost.
+    pub fn is_congested(&self) -> bool {
+        self.is_window_full() && self.has_recent_loss()
+    }
+
+    fn has_recent_loss(&self) -> bool {
+        self.next_order < self.recent_loss_until
+    }
+
     /// Returns whether the queue is empty. Messages in flight are part of the queue.
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
@@ -377,7 +385,7 @@ impl FragmentSender {
     /// Returns the next group of the last message that needs a parity. Also returns the number of
     /// bytes in flight, including the earlier parities of this message.
     fn next_parity(&self) -> Option<(u64, usize)> {
-        let message = self.queue.back().filter(|_| self.next_order < self.recent_loss_until)?;
+        let message = self.queue.back().filter(|_| self.has_recent_loss())?;
         Some((message.next_parity()?, self.bytes_in_flight + message.parity_bytes()))
     }
 
@@ -463,7 +471,10 @@ impl FragmentSender {
             self.bypass.on_answered(*sent_at);
             self.window.set_round_trip(self.round_trip.smoothed_us());
         }
-        if was_repeated_needlessly && fragment.overtaken_count > 0 {
+        // Without one of these signs, the fragment was on time, but its acknowledgement was lost.
+        let was_late =
+            fragment.was_reported_missing || self.arrival_order.was_overtaken(newest_order);
+        if was_repeated_needlessly && was_late && fragment.overtaken_count > 0 {
             // It was not lost, because an earlier transmission has arrived (RFC 3522).
             self.round_trip.on_late(fragment.first_sent_at, now);
             self.window.undo_losses();

@@ -1,3 +1,4 @@
+mod heartbeats;
 mod peers;
 
 use super::*;

@@ -20,3 +20,24 @@ fn a_leader_does_not_starve_a_stream_behind_a_short_queue() {
     let percents = [share_percent(10, 3), share_percent(20, 4)];
     assert!(percents.iter().all(|percent| (33..=300).contains(percent)), "{percents:?}");
 }
+
+/// The fair window has about eight datagrams. So the sender counted as starved, and its minimum
+/// window was renewed again and again.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_leader_does_not_starve_a_stream_if_the_fair_window_is_tiny() {
+    let percents = [share_percent(1, 2), share_percent(10, 1)];
+    assert!(percents.iter().all(|percent| (50..=200).contains(percent)), "{percents:?}");
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_leader_does_not_overload_a_tiny_queue() {
+    for (megabits, round_trip_ms, queue_ms) in [(100, 1, 1), (20, 20, 4)] {
+        let mut load = Load::behind_queue(megabits, round_trip_ms, queue_ms);
+        let usage = load.run(20);
+        let max_bytes = 20 * megabits * 125_000;
+        let sent_percent = 100 * load.cluster.network.sent_bytes[load.leader] / max_bytes;
+        assert!(usage.percent >= 85 && sent_percent <= 108, "{usage:?}, sent {sent_percent} %");
+    }
+}

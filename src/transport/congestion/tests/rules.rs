@@ -238,3 +238,13 @@ fn a_late_datagram_does_not_reduce_a_window_that_has_grown_since_the_loss() {
     window.undo_losses();
     assert!(grown > 320 && window.datagrams() == grown, "{grown}, then {}", window.datagrams());
 }
+
+#[test]
+fn bursts_are_shorter_while_many_datagrams_are_lost() {
+    let bursts = [(1_020, 10), (1_000, 30), (100, 20)].map(|(arrived, lost)| {
+        let mut window = window();
+        window.losses.add(arrived, lost, ROUND_TRIP_US, Time(0));
+        send_burst(&mut window, Time(0))
+    });
+    assert_eq!(bursts, [INITIAL_DATAGRAMS, MIN_DATAGRAMS, MIN_DATAGRAMS]);
+}

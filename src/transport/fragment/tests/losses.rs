@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Returns how long 20 MiB take with round trips of 2 ms, in microseconds. With a window of 128
-/// KiB, they take more than 300 ms.
+/// Returns how long 20 MiB take with round trips of 2 ms, in microseconds. Even the largest
+/// minimum window needs 128 ms.
 fn transfer_time_us(loss_percent: u32) -> u64 {
     let mut link = FragmentLink::new(1_378, 40 * MIB, faults(loss_percent, 0, (1_000, 1_000)), 1);
     link.outgoing.set_peer_buffer(8 * MIB);
@@ -21,7 +21,7 @@ fn rare_losses_do_not_keep_the_window_small() {
 #[test]
 fn frequent_losses_keep_the_window_small() {
     let took_us = transfer_time_us(4);
-    assert!(took_us > 300_000, "{took_us} us");
+    assert!(took_us > 200_000, "{took_us} us");
 }
 
 /// The window and the bypass allow 128 KiB each per round trip.

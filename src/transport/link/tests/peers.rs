@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::raft::message::Propose;
+use crate::raft::message::{FetchChunkReply, InstallSnapshot};
 use crate::raft::snapshot::SnapshotMeta;
 use crate::transport::fragment::parity::{Parity, put_parity};
 use crate::transport::fragment::{self, Fragment, FragmentAck};
