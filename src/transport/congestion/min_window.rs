@@ -20,6 +20,9 @@
 //! modes for the same reason (Arun and Balakrishnan, 2018). The planned ends of periods are aligned
 //! on the node's clock, so similar paths of a node usually pause together. Otherwise each of them
 //! would take the losses that the others cause for background losses.
+//!
+//! Two kinds of periods tolerate more losses. On a *crowded* path, another sender seems to keep the
+//! queue full. A *trial* starts when losses first become frequent, before the sender is starved.
 
 #[cfg(test)]
 mod tests;
@@ -56,7 +59,8 @@ const CROWDED_LOSS_RATE: f64 = 0.25;
 const MARGIN_SHARE: f64 = 0.3;
 const MIN_MARGIN_DATAGRAMS: f64 = 12.0;
 
-/// If a path starts to lose datagrams after this number of round trips, it gets a *trial* period.
+/// Another trial requires this many round trips without seemingly random losses. A path that was
+/// idle for as long also forgets its background losses.
 const QUIET_ROUND_TRIPS: u64 = 1_024;
 /// The minimum at the start of a trial.
 const TRIAL_DATAGRAMS: f64 = 96.0;
@@ -65,7 +69,6 @@ const TRIAL_LOSS_RATE: f64 = 0.15;
 
 /// The approximate length of a period, in round trips.
 const PERIOD_ROUND_TRIPS: RangeInclusive<u64> = 16..=1_024;
-/// No other period has the length of a trial.
 const TRIAL_ROUND_TRIPS: u64 = 64;
 /// If a period starts within this number of round trips after a pause, it is `PERIOD_FACTOR` times
 /// as long as the previous one, unless that has failed.
@@ -134,6 +137,7 @@ struct Period {
     round_trips: u64,
     /// The size of the minimum window.
     datagrams: f64,
+    is_trial: bool,
     is_crowded: bool,
     tolerated_rate: f64,
     /// Number of losses beyond the tolerated ones since the last reduction. It can be negative.
@@ -163,7 +167,7 @@ pub(super) struct MinWindow {
     /// The current or last period.
     period: Period,
     pause_ends_at: Time,
-    /// The period before it, and the end of its pause.
+    /// The previous values of `period` and `pause_ends_at`, which `undo_since` restores.
     previous: (Period, Time),
     /// The length of the pause after the last failed period, or 0 if a long period has followed.
     pause_round_trips: u64,
@@ -251,6 +255,7 @@ impl MinWindow {
             let trial = Period {
                 round_trips: TRIAL_ROUND_TRIPS,
                 datagrams: TRIAL_DATAGRAMS,
+                is_trial: true,
                 tolerated_rate: self.tolerated_rate(TRIAL_LOSS_RATE),
                 ..Period::default()
             };
@@ -275,7 +280,7 @@ impl MinWindow {
         if self.period.round_trips == 0 || self.period.started_at < first_loss_at {
             return;
         }
-        if self.period.round_trips == TRIAL_ROUND_TRIPS {
+        if self.period.is_trial {
             self.last_random_loss_at = None;
         }
         (self.period, self.pause_ends_at) = std::mem::take(&mut self.previous);

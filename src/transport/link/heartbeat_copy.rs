@@ -13,7 +13,7 @@ use crate::raft::message::{Heartbeat, RaftMessage};
 
 use super::{Header, codec};
 
-/// An older heartbeat is not sent again, in microseconds. The node may no longer be the leader.
+/// The longest delay of a copy, in microseconds. Later, the node may no longer be the leader.
 const MAX_AGE_US: u64 = 100_000;
 
 /// The last heartbeat of a link, until it is sent again.
@@ -22,23 +22,24 @@ pub(super) struct HeartbeatCopy {
     pub(super) header: Header,
     heartbeat: Heartbeat,
     sent_at: Time,
-    is_due: bool,
+    /// Whether the peer has acknowledged fragments since then.
+    has_ack: bool,
 }
 
 impl HeartbeatCopy {
     /// Copies a heartbeat that is sent now.
     pub(super) fn new(header: Header, heartbeat: &Heartbeat, now: Time) -> HeartbeatCopy {
-        HeartbeatCopy { header, heartbeat: heartbeat.clone(), sent_at: now, is_due: false }
+        HeartbeatCopy { header, heartbeat: heartbeat.clone(), sent_at: now, has_ack: false }
     }
 
     /// Records that the peer has acknowledged fragments.
     pub(super) fn on_ack(&mut self) {
-        self.is_due = true;
+        self.has_ack = true;
     }
 
     /// Returns whether the copy must be sent now.
     pub(super) fn is_due(&self, now: Time) -> bool {
-        self.is_due && now.since(self.sent_at) <= MAX_AGE_US
+        self.has_ack && now.since(self.sent_at) <= MAX_AGE_US
     }
 
     /// Encodes the copy. Its delay counts towards `quorum_age_us`, or the follower would take its
