@@ -37,6 +37,7 @@
 //! - `warnings` reports problems that a person has to solve, and `failure` contains the reasons why
 //!   a node stops.
 
+pub mod backlog;
 pub mod message;
 pub mod outbox;
 pub mod ready;
@@ -55,6 +56,7 @@ mod lost_entries;
 mod membership_changes;
 #[cfg(test)]
 mod mutations;
+mod proposals;
 mod removal;
 mod snapshots;
 mod stalls;
@@ -68,8 +70,6 @@ use std::ops::Deref;
 
 use ::core::net::SocketAddr;
 
-use bytes::Bytes;
-
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::liveness::LivenessTracker;
 use crate::liveness::detector::FailureDetector;
@@ -81,16 +81,17 @@ use crate::membership::versions::ClusterVersions;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::environment::Environment;
 use crate::raft::event::{RaftEvent, Recipient};
-use crate::raft::message::{Propose, RaftMessage};
-use crate::raft::types::InternalEntry;
+use crate::raft::message::RaftMessage;
 use crate::raft::write_tracker::WriteRequest;
 use crate::raft::{PersistedState, Raft, RaftReady, StepError, WriteBatch};
 use crate::rng::{Generators, Seed};
 
+use self::backlog::Backlog;
 use self::disputes::Disputes;
 use self::handover::Handovers;
 use self::invariants::StateBefore;
 use self::outbox::Outbox;
+use self::proposals::DuplicateFilter;
 use self::ready::Ready;
 use self::stalls::StallDetector;
 use self::trace::{TraceEvent, TraceLevel};
@@ -117,6 +118,7 @@ pub struct Protocol {
     liveness: LivenessTracker,
     /// `None` if this node is not the leader.
     duties: Option<LeaderDuties>,
+    backlog: Backlog,
     stalls: StallDetector,
     disputes: Disputes,
     failure: Option<Failure>,
@@ -146,6 +148,10 @@ struct LeaderDuties {
     autopilot: Autopilot,
     detector: FailureDetector,
     handovers: Handovers,
+    /// Finds duplicate proposals.
+    duplicate_filter: DuplicateFilter,
+    /// Whether the leader accepts no proposals, so that the next leader can receive its whole log.
+    pauses_proposals: bool,
     /// Higher versions that all members support, and since when.
     supported_versions: Option<(ClusterVersions, Time)>,
     /// Whether the leader has handled its timeouts, and its members have to be assessed.
@@ -189,8 +195,10 @@ impl Protocol {
         );
         let me = NodeInstance { node_id: persisted.node_id, boot_id };
         let generators = Generators::new(seed);
+        let raft = Raft::new(config.raft.clone(), me, persisted, generators, now);
         let mut protocol = Protocol {
-            raft: Raft::new(config.raft.clone(), me, persisted, generators, now),
+            backlog: Backlog::new(config.unapplied, &raft),
+            raft,
             config,
             peers,
             liveness: LivenessTracker::default(),
@@ -272,6 +280,7 @@ impl Protocol {
                 self.update_stalls(now);
                 self.raft.step(from, message, now)?;
             }
+            Message::Propose(m) => self.on_propose(from.node_id, m)?,
             Message::Hello(m) => self.on_hello(cluster, from, to, m, now)?,
             Message::Bootstrapped(m) => self.on_bootstrapped(cluster, m, now)?,
             Message::MembershipHint(m) => self.on_membership_hint(cluster, from.node_id, m)?,
@@ -428,6 +437,8 @@ impl Protocol {
             autopilot: Autopilot::default(),
             detector,
             handovers: self.new_handovers(is_transfer, now),
+            duplicate_filter: DuplicateFilter::default(),
+            pauses_proposals: false,
             supported_versions: None,
             is_tick_due: false,
             last_tick: Index(0),
@@ -602,30 +613,17 @@ impl Protocol {
         WriteBatch { number: write.number, hard, from: write.from, entries, install }
     }
 
-    /// Appends a command of this node's own clients to the log and returns its index. The next
-    /// `flush` sends it to the followers. Fails if this node is not the leader, or if it currently
-    /// accepts no proposals.
-    pub fn propose(&mut self, command: Bytes) -> Result<Index, StepError> {
-        if self.failure.is_some() {
-            return Err(StepError::Failed);
-        }
-        self.raft.propose(command)
-    }
-
-    /// Like [`Raft::propose_all`], but returns false if this node has failed. Its clients then know
-    /// that their commands have no effect.
-    pub fn propose_all(&mut self, propose: Propose) -> bool {
-        self.failure.is_none() && self.raft.propose_all(propose)
-    }
-
     /// Like [`Raft::read`], but returns false if this node has failed.
-    pub fn read(&mut self, id: u64) -> bool {
-        self.failure.is_none() && self.raft.read(id)
+    pub fn read(&mut self, id: u64, now: Time) -> bool {
+        let is_accepted = self.failure.is_none() && self.raft.read(id);
+        self.process_events(now);
+        is_accepted
     }
 
     /// Records that the state machine has applied the log up to `index`.
     pub fn applied(&mut self, index: Index) {
-        if index > self.backlog().applied {
+        if index > self.unapplied().last_applied() {
+            self.backlog.on_applied(index);
             self.on_machine_progress();
         }
         self.raft.applied(index);
@@ -634,17 +632,6 @@ impl Protocol {
     /// See [`Raft::environment_mut`].
     pub fn environment_mut(&mut self) -> &mut Environment {
         self.raft.environment_mut()
-    }
-
-    /// Appends the cluster time in microseconds to the log. Does nothing if this node is not the
-    /// leader, or has not applied its previous tick.
-    pub fn tick_cluster_time(&mut self, time_us: u64) {
-        let Some(duties) = self.duties.as_mut().filter(|_| self.failure.is_none()) else { return };
-        if self.raft.backlog().applied >= duties.last_tick
-            && let Ok(index) = self.raft.propose_internal(InternalEntry::Tick(time_us))
-        {
-            duties.last_tick = index;
-        }
     }
 
     /// Prepares the stop of this node. A leader starts to transfer the leadership. Returns the time

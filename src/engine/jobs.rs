@@ -123,7 +123,7 @@ impl<T> Engine<T> {
         let entries =
             result.state.client_entries.saturating_sub(self.applier.state().client_entries);
         self.pace.report(entries, result.duration_us);
-        self.protocol.environment_mut().pace = self.pace.room();
+        self.protocol.set_pace(self.pace.room());
         self.process_applied(result, now)
     }
 
@@ -179,7 +179,7 @@ impl<T> Engine<T> {
             self.protocol.leads() && self.snapshotter.is_creating_for_member(self.applied());
         let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
         self.protocol.set_machine_busy_since(busy_since);
-        let waiting = self.protocol.backlog().unapplied_commits;
+        let waiting = self.protocol.unapplied_commits();
         match self.pace.watch(waiting, now) {
             Some(PaceChange::Behind) => self.protocol.warn(format!(
                 "the state machine is behind: {waiting} committed entries have not been applied \

@@ -195,7 +195,7 @@ impl<T> Engine<T> {
         );
         let pace = ApplyPace::new();
         if applier.is_elsewhere() {
-            protocol.environment_mut().pace = pace.room();
+            protocol.set_pace(pace.room());
         }
         Engine {
             requests: PendingRequests::new(
@@ -389,7 +389,7 @@ impl<T> Engine<T> {
             has_applied.then(|| LeaderView {
                 term: self.protocol.term(),
                 applied_us: self.applier.state().time_us,
-                may_append: !leader.pauses_proposals(),
+                may_append: !self.protocol.pauses_proposals(),
             })
         };
         if let Some(time_us) = self.ticks.next(leader, now) {

@@ -67,7 +67,7 @@ impl<T> Engine<T> {
     /// Passes a message to the protocol. Returns whether it was accepted. Invalid operations are
     /// rejected here, so that they never enter a log.
     fn step(&mut self, sender: Sender, envelope: Envelope, now: Time) -> bool {
-        if let Message::Raft(RaftMessage::Propose(propose)) = &envelope.message
+        if let Message::Propose(propose) = &envelope.message
             && propose.operations.iter().any(|operation| Operation::decode(operation).is_none())
         {
             self.counts.refuse(DecodeError::Malformed);

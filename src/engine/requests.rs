@@ -299,11 +299,7 @@ fn deadline_error(
         let names = names.join(", ");
         format!("there is no log on {names}, and the other voters are not a majority")
     } else {
-        match (
-            protocol.bootstrap_wait(now),
-            protocol.leader(),
-            protocol.backlog().unapplied_commits,
-        ) {
+        match (protocol.bootstrap_wait(now), protocol.leader(), protocol.unapplied_commits()) {
             (Some(BootstrapWait::ForVoters(names)), ..) => format!(
                 "the cluster is not bootstrapped yet, waiting for {} (if it already exists, ask \
                  one of its members to add this node)",

@@ -469,9 +469,9 @@ fn a_state_machine_whose_thread_starts_late_is_not_slow() {
         }
     }
     assert!(
-        engine.protocol().backlog().unapplied_commits <= 60,
+        engine.protocol().unapplied_commits() <= 60,
         "{}",
-        engine.protocol().backlog().unapplied_commits
+        engine.protocol().unapplied_commits()
     );
     assert!(output.results.len() > 900, "{}", output.results.len());
 }
@@ -505,10 +505,8 @@ fn a_leader_whose_state_machine_hangs_appends_no_ticks_while_it_hands_over() {
     engine.applier = Applier::elsewhere(&rsm);
     engine.applier.record_applied(state);
     engine.ticks = Ticks::new(Some(MILLISECOND));
-    engine.protocol.environment_mut().pace = 10;
-    cluster.run_until(4 * SECOND, |cluster| {
-        cluster.protocol(leader).leader_state().is_some_and(|it| it.pauses_proposals())
-    });
+    engine.protocol.set_pace(10);
+    cluster.run_until(4 * SECOND, |cluster| cluster.protocol(leader).pauses_proposals());
     let last_index = cluster.protocol(leader).log().last_index();
     cluster.run_until(SECOND, |cluster| !cluster.protocol(leader).leads());
     assert_eq!(cluster.protocol(leader).log().last_index(), last_index);

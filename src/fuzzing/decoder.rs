@@ -173,7 +173,7 @@ fn check_message(bytes: &[u8], message: &Message) {
 fn operations(message: &Message) -> impl Iterator<Item = &Bytes> {
     let (entries, operations): (&[LogEntry], &[Bytes]) = match message {
         Message::Raft(RaftMessage::AppendEntries(append)) => (&append.entries, &[]),
-        Message::Raft(RaftMessage::Propose(propose)) => (&[], &propose.operations),
+        Message::Propose(propose) => (&[], &propose.operations),
         _ => (&[], &[]),
     };
     let operations_in_entries = entries.iter().filter_map(|entry| match &entry.payload {
@@ -209,9 +209,7 @@ fn memory_of(message: &Message) -> usize {
             let Entries::Owned(entries) = &append.entries else { panic!("shared entries") };
             entries.capacity() * size_of::<LogEntry>() + members.sum::<usize>()
         }
-        Message::Raft(RaftMessage::Propose(propose)) => {
-            propose.operations.capacity() * size_of::<Bytes>()
-        }
+        Message::Propose(propose) => propose.operations.capacity() * size_of::<Bytes>(),
         _ => 0,
     }
 }

@@ -16,11 +16,11 @@ use crate::membership::message::{
 use crate::membership::settings::Settings;
 use crate::membership::{Member, MemberRole, Membership, RecordedConfChange, RemovedMember};
 use crate::operation;
-use crate::protocol::message::Message;
+use crate::protocol::message::{Message, Propose};
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, FetchChunk, FetchChunkReply,
     Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost, PreVote,
-    PreVoteReply, Propose, RaftMessage, ReadIndex, ReadIndexReply, RemovedNotice, RequestVote,
+    PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply, RemovedNotice, RequestVote,
     RequestVoteReply, TimeoutNow,
 };
 use crate::raft::snapshot::SnapshotMeta;
@@ -178,7 +178,7 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
         _ => {
             let retry = feed.flag();
             let operations = (0..feed.below(4)).map(|_| operation(feed, known)).collect();
-            Message::Raft(RaftMessage::Propose(Propose { retry, operations }))
+            Message::Propose(Propose { retry, operations })
         }
     }
 }

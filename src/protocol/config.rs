@@ -5,6 +5,8 @@ use crate::membership::peers::PeerConfig;
 use crate::membership::versions::SupportedVersions;
 use crate::raft::RaftConfig;
 
+use super::backlog::BacklogLimit;
+
 /// The validated configuration of a node.
 #[derive(Clone, Debug)]
 pub struct ProtocolConfig {
@@ -25,6 +27,9 @@ pub struct ProtocolConfig {
     pub failure_timeout_us: Option<u64>,
     /// Whether a majority of the voters may bootstrap the cluster.
     pub bootstrap_by_majority: bool,
+    /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
+    /// proposals.
+    pub unapplied: BacklogLimit,
     pub raft: RaftConfig,
 }
 
@@ -41,13 +46,13 @@ impl ProtocolConfig {
             max_feature_level: None,
             failure_timeout_us: Some(200_000),
             bootstrap_by_majority: false,
+            unapplied: BacklogLimit::DEFAULT,
             raft: RaftConfig {
                 heartbeat_us: 30_000,
                 election_timeout_us: (150_000, 300_000),
                 tail_entries: 10_000,
                 snapshot_bytes_per_second: None,
                 append_bytes: 1_000,
-                unapplied: crate::raft::backlog::BacklogLimit::DEFAULT,
             },
         }
     }

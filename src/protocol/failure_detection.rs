@@ -129,7 +129,8 @@ impl Protocol {
             self.raft.send_heartbeats(&assessment.probes, now);
         }
         for (member, entry) in assessment.entries {
-            if let Ok(index) = self.raft.propose_internal(InternalEntry::Liveness(entry)) {
+            if let Ok(index) = self.raft.propose(Payload::Internal(InternalEntry::Liveness(entry)))
+            {
                 duties.detector.on_proposed(member, index);
             }
         }
@@ -144,7 +145,7 @@ impl Protocol {
             if let Some(agreed) = agreed.filter(|agreed| *node_id != Some(agreed.instance.node_id))
             {
                 let entry = agreed.down_entry(self.liveness.up_since(name), timeout_us, now);
-                let _ = self.raft.propose_internal(InternalEntry::Liveness(entry));
+                let _ = self.raft.propose(Payload::Internal(InternalEntry::Liveness(entry)));
             }
         }
     }

@@ -9,7 +9,7 @@
 //! | its disk hangs (`stalls`) | elected as after a crash | steps down |
 //!
 //! While proposals are paused, the next leader can receive the whole log. The algorithm only
-//! provides the steps: `pause_proposals`, `ask_to_lead` and `step_down`.
+//! provides the steps: `ask_to_lead` and `step_down`.
 
 mod resignation;
 mod stalled_machine;
@@ -61,12 +61,12 @@ impl Protocol {
 
     /// Changes the handovers if this node is the leader. Pauses proposals while one is in progress.
     fn change_handovers(&mut self, change: impl FnOnce(&mut Handovers)) {
-        let (Some(leader), Some(duties)) = (self.raft.leader_state_mut(), &mut self.duties) else {
+        let Some(duties) = self.duties.as_mut().filter(|_| self.raft.leads()) else {
             return;
         };
         let handovers = &mut duties.handovers;
         change(handovers);
-        leader.pause_proposals(handovers.is_transferring() || handovers.stall.is_in_progress());
+        duties.pauses_proposals = handovers.is_transferring() || handovers.stall.is_in_progress();
     }
 
     /// Returns whether this leader transfers its leadership for a client, or because it stops. It
@@ -161,11 +161,10 @@ impl Protocol {
         }
         let (mut stall, max_silence_us) = (handovers.stall, leader.max_silence_us());
         let index = stall.required_index(self.commit_index(), max_silence_us, now);
-        let backlog = self.backlog();
         // The next tick waits until the first entry of the term and the last tick are applied.
         let last_tick = self.duties.as_ref().map_or(Index(0), |duties| duties.last_tick);
-        let blocks_ticks = backlog.applied < leader.term_start().max(last_tick);
-        let blocks_others = backlog.blocks_proposals || blocks_ticks;
+        let blocks_ticks = self.unapplied().last_applied() < leader.term_start().max(last_tick);
+        let blocks_others = self.backlog.blocks_proposals(&self.raft) || blocks_ticks;
         let is_needed = self.is_machine_unfit_to_lead(now)
             && blocks_others
             && now >= stall.earliest_at

@@ -1,10 +1,13 @@
 //! The messages between nodes: those of the Raft algorithm, and those about members.
 
+use bytes::Bytes;
+
 use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::membership::message::{
     Bootstrapped, ConfChangeReply, ConfChangeRequest, Hello, LogSummary, MembershipHint,
 };
 use crate::raft::message::{AppendEntries, RaftMessage};
+use crate::raft::types::LogEntry;
 
 /// A message with its sender and recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -27,6 +30,8 @@ impl Envelope {
 pub enum Message {
     /// A message for `Raft::step`. The protocol handles all others.
     Raft(RaftMessage),
+    /// Commands of clients, forwarded to the leader.
+    Propose(Propose),
     /// Introduces the sender and verifies the recipient (`membership::peers`).
     Hello(Hello),
     /// The bootstrap record or a later membership, for an uninitialized node in it.
@@ -64,6 +69,7 @@ impl Message {
     pub fn is_between_members(&self) -> bool {
         match self {
             Message::Raft(_)
+            | Message::Propose(_)
             | Message::ConfChange(_)
             | Message::ConfChangeReply(_)
             | Message::Stopping => true,
@@ -76,7 +82,16 @@ impl Message {
 
     /// Returns the approximate length of the entries, commands or snapshot data, in bytes.
     pub fn client_bytes(&self) -> usize {
-        self.raft().map_or(0, RaftMessage::client_bytes)
+        match self {
+            Message::Raft(RaftMessage::AppendEntries(append)) => {
+                append.entries.iter().map(LogEntry::size_bytes).sum()
+            }
+            Message::Propose(propose) => propose.operations.iter().map(Bytes::len).sum(),
+            _ => self
+                .raft()
+                .and_then(RaftMessage::chunk)
+                .map_or(0, |chunk| chunk.data.length() as usize),
+        }
     }
 }
 
@@ -84,4 +99,14 @@ impl From<RaftMessage> for Message {
     fn from(message: RaftMessage) -> Message {
         Message::Raft(message)
     }
+}
+
+/// Commands of clients, forwarded to the leader.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Propose {
+    /// Whether a leader may have received them before. The leader then checks for duplicates in its
+    /// log.
+    pub retry: bool,
+    /// The commands. The protocol does not interpret them.
+    pub operations: Vec<Bytes>,
 }

@@ -105,9 +105,12 @@ impl Protocol {
     /// Passes the current stalls to the algorithm. Must be called before each message and tick.
     pub(super) fn update_stalls(&mut self, now: Time) {
         self.detect_suspension(now);
+        let machine = self.stalls.machine_busy_us(now) >= FOLLOWER_STALL_US;
         self.raft.environment_mut().stalls = Stalls {
             disk: self.disk_stalled_for(now).is_some(),
-            machine: self.stalls.machine_busy_us(now) >= FOLLOWER_STALL_US,
+            machine,
+            is_poor_leader: machine || self.backlog.blocks_proposals(&self.raft),
+            is_log_full: self.backlog.is_log_full(&self.raft),
         };
     }
 

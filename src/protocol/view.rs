@@ -66,6 +66,11 @@ impl Protocol {
         }
     }
 
+    #[cfg(any(test, feature = "sim"))]
+    pub fn backlog_limit(&self) -> super::backlog::BacklogLimit {
+        self.config.unapplied
+    }
+
     /// Returns the number of messages that wait for a write.
     #[cfg(any(test, feature = "sim"))]
     pub fn awaiting_write_len(&self) -> usize {

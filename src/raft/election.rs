@@ -75,8 +75,8 @@ impl Raft {
             let term = self.hard_state.term;
             self.become_follower(term, None, now, "its election timeout has expired");
         }
-        let is_poor_leader = self.would_be_full() || self.environment.stalls.machine;
-        if self.environment.stalls.disk || is_poor_leader && self.election_timer.try_postpone() {
+        let stalls = self.environment.stalls;
+        if stalls.disk || stalls.is_poor_leader && self.election_timer.try_postpone() {
             self.reset_election_timer(now);
         } else if self.may_campaign() && !self.is_writing_vote() {
             self.become_pre_candidate(now);

@@ -21,9 +21,6 @@ pub struct Environment {
     pub send_windows: Vec<(NodeId, SendWindow)>,
     /// Messages that are processed now arrived after this time.
     pub caught_up_at: Time,
-    /// Maximum number of entries that may wait for the state machine, according to its speed. A
-    /// leader at this limit accepts no proposals, so that its clients get their replies in time.
-    pub pace: u64,
     /// Size of the received snapshot parts that wait for the disk, in bytes. A part stays in memory
     /// even if its transfer has ended, so this includes parts of earlier snapshots.
     pub unstored_bytes: usize,
@@ -53,13 +50,17 @@ impl SendWindow {
     }
 }
 
-/// Which parts of this node have made no progress for a long time.
+/// The effects of a disk or a state machine that is slow or hangs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stalls {
     /// The node starts no election, because it could not store its own vote.
     pub disk: bool,
-    /// The node postpones its first election, and reports the stall to the leader.
+    /// The node reports to the leader that its state machine hangs.
     pub machine: bool,
+    /// The node postpones its first election, so that another voter can win.
+    pub is_poor_leader: bool,
+    /// The node rejects new entries while it has committed ones to apply.
+    pub is_log_full: bool,
 }
 
 impl Environment {
@@ -69,7 +70,6 @@ impl Environment {
             append_bytes: BTreeMap::new(),
             send_windows: Vec::new(),
             caught_up_at: now,
-            pace: u64::MAX,
             unstored_bytes: 0,
             machine_index: Index(0),
             stalls: Stalls::default(),

@@ -9,7 +9,7 @@ use crate::rng::Generators;
 use super::environment::Environment;
 use super::event::{RaftEvent, SuspectedViolation};
 use super::leader::Leader;
-use super::message::{Heartbeat, Propose, RaftMessage, ReadIndex, TimeoutNow};
+use super::message::{Heartbeat, RaftMessage, ReadIndex, TimeoutNow};
 use super::snapshot::{Snapshot, SnapshotMeta};
 use super::snapshot_transfer::SnapshotReceiver;
 use super::trace::{RaftTrace, TraceLevel};
@@ -54,7 +54,6 @@ impl Raft {
             // The reply may come from a leader that was deposed since. The index is still valid,
             // because this leader was confirmed after the request.
             RaftMessage::ReadIndexReply(m) => self.answer_read(None, m.id, m.index),
-            RaftMessage::Propose(m) => return self.on_propose(from, m),
             RaftMessage::InstallSnapshot(m) => return self.on_install_snapshot(from, m, now),
             RaftMessage::InstallSnapshotReply(m) => {
                 return self.on_install_snapshot_reply(from, m, now);
@@ -93,7 +92,7 @@ impl Raft {
     /// Records that the state machine has applied the log up to `index`. This makes room for new
     /// entries.
     pub fn applied(&mut self, index: Index) {
-        self.backlog.advance(&self.log, index);
+        self.unapplied.advance(&self.log, index);
     }
 
     /// Ends a batch of inputs. Emits the messages that wait for this, such as appends and
@@ -123,36 +122,15 @@ impl Raft {
 
 /// Proposals and reads.
 impl Raft {
-    /// Appends a command of this node's own clients to the log and returns its index. The next
-    /// `ready` sends it to the followers. Fails if this node is not the leader, or if it currently
-    /// accepts no proposals (`backlog`).
-    pub fn propose(&mut self, command: Bytes) -> Result<Index, StepError> {
-        let leader = self.role.as_leader().ok_or(StepError::NotLeader)?;
-        if self.is_full(leader, self.me.node_id) {
-            return Err(StepError::Full);
-        }
-        self.on_accepted(self.me.node_id);
-        Ok(self.append_own(Payload::Client(command)))
-    }
-
-    /// Appends commands of this node's clients to the log, or sends them to the leader. Returns
-    /// false if no leader is known, if the leader cannot be reached, or if this node is the leader
-    /// and accepts no more proposals. In the last case, it may have appended some of the commands.
-    pub fn propose_all(&mut self, propose: Propose) -> bool {
-        match self.leader() {
-            Some(leader) if leader == self.me.node_id => self.on_propose(leader, propose).is_ok(),
-            Some(leader) => self.send(leader, RaftMessage::Propose(propose)),
-            None => false,
-        }
-    }
-
-    /// Appends an entry that the protocol itself creates. Fails if this node is not the leader.
-    pub fn propose_internal(&mut self, entry: InternalEntry) -> Result<Index, StepError> {
-        assert!(!matches!(entry, InternalEntry::Members(_)), "members change by `append_members`");
+    /// Appends an entry to the log and returns its index. The next `ready` sends it to the
+    /// followers. Fails if this node is not the leader.
+    pub fn propose(&mut self, payload: Payload) -> Result<Index, StepError> {
+        let has_members = matches!(payload, Payload::Internal(InternalEntry::Members(_)));
+        assert!(!has_members, "members change by `append_members`");
         if !self.leads() {
             return Err(StepError::NotLeader);
         }
-        Ok(self.append_own(Payload::Internal(entry)))
+        Ok(self.append_own(payload))
     }
 
     /// Requests an index for a linearizable read. The result is a `ReadState` with this `id`. Each

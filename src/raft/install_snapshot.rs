@@ -23,6 +23,7 @@ use super::snapshot_transfer::SnapshotSender;
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::LogEntry;
+use super::unapplied::Unapplied;
 
 /// Maximum size of the entries that a node keeps for followers that are slightly behind, although a
 /// snapshot covers these entries.
@@ -126,7 +127,7 @@ impl Raft {
         if leader.commit_wait.heartbeats(self.commit_index) % interval != 0 {
             return;
         }
-        let applied = self.backlog.applied;
+        let applied = self.unapplied.last_applied();
         let needed = self.index_needed_by_slow_voter(now);
         let wants_early_snapshot = needed.and_then(|it| self.early_base(applied, it)).is_some();
         if let Some(leader) = self.role.as_leader_mut() {
@@ -329,7 +330,7 @@ impl Raft {
         // The entry at this index is missing or conflicts with the snapshot. So none of the entries
         // after it belongs to the leader's log.
         self.log = Log::with_base(index, term);
-        self.backlog.installed(index);
+        self.unapplied = Unapplied::new(&self.log, index);
         self.commit_index = index;
         self.snapshots.drop_committed(index);
         let before = self.membership.current().cloned();

@@ -212,9 +212,7 @@ impl Raft {
             RaftMessage::InstallSnapshotReply(m) => {
                 assert!(m.received <= m.id.length, "the leader would reject {m:?}");
             }
-            RaftMessage::Propose(_)
-            | RaftMessage::ReadIndex(_)
-            | RaftMessage::FetchChunkReply(_) => {
+            RaftMessage::ReadIndex(_) | RaftMessage::FetchChunkReply(_) => {
                 assert!(self.leader() == Some(to), "{to} is not the leader: {message:?}");
             }
             _ => {}

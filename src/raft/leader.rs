@@ -14,7 +14,6 @@ use super::membership_history::MembershipHistory;
 use super::message::{AppendEntries, FetchChunk, InstallSnapshot, RaftMessage};
 use super::message_size::AppendLimits;
 use super::progress::Progress;
-use super::proposals::DuplicateFilter;
 use super::quorum;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
@@ -110,10 +109,6 @@ pub struct Leader {
     pub(super) rounds: VecDeque<(u64, Time)>,
     /// Reads that wait for a heartbeat round.
     pub(super) reads: ReadIndexQueue,
-    /// Finds duplicate proposals.
-    pub(super) duplicate_filter: DuplicateFilter,
-    /// Whether the leader accepts no proposals, so that the next leader can receive its whole log.
-    pub(super) pauses_proposals: bool,
     /// Limits the rate of snapshots to all followers together.
     pub(super) snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
@@ -169,17 +164,6 @@ impl Leader {
     /// snapshot.
     pub fn wants_early_snapshot(&self) -> bool {
         self.wants_early_snapshot
-    }
-
-    /// Starts or ends the pause of proposals before a leadership transfer (thesis §3.10).
-    pub fn pause_proposals(&mut self, pauses: bool) {
-        self.pauses_proposals = pauses;
-    }
-
-    /// Returns whether the leader appends neither commands nor ticks, so that another voter can
-    /// receive its whole log.
-    pub fn pauses_proposals(&self) -> bool {
-        self.pauses_proposals
     }
 
     /// Check-quorum (thesis §6.2): returns false if this leader has to step down, because it had no
@@ -361,6 +345,14 @@ impl Leader {
     pub fn set_first_contact(&mut self, member: NodeId, at: Time) {
         if let Some(progress) = self.progress.get_mut(&member) {
             progress.contact_at = progress.contact_at.max(at);
+        }
+    }
+
+    /// Records that a client of this member waits for the entries up to `index`. The member then
+    /// gets their commit immediately.
+    pub fn on_forwarded(&mut self, member: NodeId, index: Index) {
+        if let Some(progress) = self.progress.get_mut(&member) {
+            progress.commit_notifier.mark_forwarded(index);
         }
     }
 

@@ -4,11 +4,8 @@
 //! them, and the sequence numbers of a leader (`seq`) only for one term. Except in a `PreVote`,
 //! `term` is the current term of the sender.
 
-use bytes::Bytes;
-
 use super::entries::Entries;
 use super::snapshot::SnapshotMeta;
-use super::types::LogEntry;
 use crate::ids::{Index, NodeId, Term};
 use crate::snapshot_data::SnapshotData;
 
@@ -34,8 +31,6 @@ pub enum RaftMessage {
     /// Requests an index for a linearizable read (thesis §6.4).
     ReadIndex(ReadIndex),
     ReadIndexReply(ReadIndexReply),
-    /// Commands of clients, forwarded to the leader.
-    Propose(Propose),
     /// A chunk of a snapshot, for a follower that needs compacted entries (Raft §7).
     InstallSnapshot(InstallSnapshot),
     InstallSnapshotReply(InstallSnapshotReply),
@@ -52,17 +47,6 @@ pub enum RaftMessage {
 }
 
 impl RaftMessage {
-    /// Returns the approximate length of the entries, commands or snapshot data, in bytes.
-    pub fn client_bytes(&self) -> usize {
-        match self {
-            RaftMessage::AppendEntries(append) => {
-                append.entries.iter().map(LogEntry::size_bytes).sum()
-            }
-            RaftMessage::Propose(propose) => propose.operations.iter().map(Bytes::len).sum(),
-            _ => self.chunk().map_or(0, |chunk| chunk.data.length() as usize),
-        }
-    }
-
     /// Returns the term in the message, if it contains one.
     pub fn term(&self) -> Option<Term> {
         match self {
@@ -83,7 +67,6 @@ impl RaftMessage {
             RaftMessage::LogLost(m) => Some(m.term),
             RaftMessage::ReadIndex(_)
             | RaftMessage::ReadIndexReply(_)
-            | RaftMessage::Propose(_)
             | RaftMessage::Removed(_) => None,
         }
     }
@@ -246,16 +229,6 @@ pub struct ReadIndexReply {
     pub id: u64,
     /// The node can serve the read after it has applied this entry.
     pub index: Index,
-}
-
-/// Commands of clients, forwarded to the leader.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Propose {
-    /// Whether a leader may have received them before. The leader then checks for duplicates in its
-    /// log.
-    pub retry: bool,
-    /// The commands. The protocol does not interpret them.
-    pub operations: Vec<Bytes>,
 }
 
 /// A chunk of a snapshot. Chunks may be lost, duplicated and reordered, so each one states where it

@@ -64,7 +64,6 @@
 //! - Heartbeats are separate messages without entries.
 //! - When the logs of leader and follower differ, each round trip skips a whole term of both logs.
 
-pub mod backlog;
 pub mod entries;
 pub mod environment;
 pub mod event;
@@ -95,7 +94,6 @@ mod hard_state;
 mod inputs;
 mod install_snapshot;
 mod invariants;
-mod proposals;
 mod rate_limit;
 mod read_index;
 mod removal;
@@ -104,6 +102,7 @@ mod snapshot_state;
 mod step_error;
 #[cfg(test)]
 mod test_access;
+mod unapplied;
 mod view;
 
 use std::collections::VecDeque;
@@ -111,7 +110,6 @@ use std::collections::VecDeque;
 use crate::ids::{Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::rng::Generators;
 
-use self::backlog::{Backlog, BacklogLimit};
 use self::election_timer::ElectionTimer;
 use self::environment::Environment;
 use self::event::{RaftEvent, Recipient, SuspectedViolation};
@@ -123,6 +121,7 @@ use self::progress::Progress;
 use self::role_state::RoleState;
 use self::snapshot_state::SnapshotState;
 use self::trace::{RaftTrace, Reporting, TraceLevel};
+use self::unapplied::Unapplied;
 use self::write_tracker::WriteTracker;
 
 pub use self::hard_state::{HardState, PersistedState, WriteBatch};
@@ -143,9 +142,6 @@ pub struct RaftConfig {
     pub snapshot_bytes_per_second: Option<u64>,
     /// Maximum size of the entries in an append, in bytes, to a node without a limit of its own.
     pub append_bytes: usize,
-    /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
-    /// proposals.
-    pub unapplied: BacklogLimit,
 }
 
 /// The state of the Raft algorithm on one node. Outside of this module, only tests access its
@@ -159,7 +155,7 @@ pub struct Raft {
     pub(crate) log: Log,
     pub(crate) writes: WriteTracker,
     /// The part of the log that the state machine has not applied yet.
-    pub(crate) backlog: Backlog,
+    pub(crate) unapplied: Unapplied,
     pub(crate) commit_index: Index,
     pub(crate) snapshots: SnapshotState,
     pub(crate) membership: MembershipHistory,
@@ -193,7 +189,7 @@ impl Raft {
             me,
             hard_state: hard,
             writes: WriteTracker::recovered(log.last_index()),
-            backlog: Backlog::new(&log, commit_index),
+            unapplied: Unapplied::new(&log, commit_index),
             log,
             commit_index,
             snapshots,

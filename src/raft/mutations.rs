@@ -37,7 +37,7 @@ impl Raft {
     pub fn bug_removes_leader_entry(&mut self) {
         let last = self.log.last_index();
         if self.leads() && last > self.commit_index {
-            self.backlog.truncated(&self.log, last);
+            self.unapplied.truncated(&self.log, last);
             self.log.truncate_from(last);
         }
     }
@@ -49,9 +49,9 @@ impl Raft {
         if !self.leads() && self.log.entry(last).is_some_and(is_client) {
             let term = self.log.last_term();
             let other = LogEntry { term, payload: Payload::Client("something else".into()) };
-            self.backlog.truncated(&self.log, last);
+            self.unapplied.truncated(&self.log, last);
             self.log.truncate_from(last);
-            self.backlog.appended(other.size_bytes());
+            self.unapplied.appended(other.size_bytes());
             self.log.append(other);
         }
     }
@@ -113,7 +113,7 @@ impl Raft {
     /// Keeps the entries after the snapshot's index although the snapshot replaces them.
     pub fn bug_keeps_entries_after_snapshot(&mut self, tail: Vec<LogEntry>) {
         for entry in tail {
-            self.backlog.appended(entry.size_bytes());
+            self.unapplied.appended(entry.size_bytes());
             let index = self.log.append(entry);
             self.writes.appended(index);
         }

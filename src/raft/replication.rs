@@ -46,7 +46,7 @@ impl Raft {
             self.on_membership_changed(before);
         }
         let bytes = entry.size_bytes();
-        self.backlog.appended(bytes);
+        self.unapplied.appended(bytes);
         self.writes.add_bytes(bytes);
         self.log.append(entry);
         self.writes.appended(index);
@@ -91,7 +91,7 @@ impl Raft {
         );
         assert!(from <= self.log.last_index(), "truncation from {from} removes no entry");
         self.trace_step(|| format!("removes its entries from {from} on"));
-        self.backlog.truncated(&self.log, from);
+        self.unapplied.truncated(&self.log, from);
         self.log.truncate_from(from);
         self.emit(RaftEvent::Truncated(from));
         self.writes.truncated(from);
@@ -164,7 +164,7 @@ impl Raft {
     /// Sends one append if the member's window allows it. Returns whether it did. If the next entry
     /// is compacted, starts to send a snapshot instead.
     fn send_append(&mut self, member: NodeId, now: Time) -> bool {
-        let limits = self.environment.append_limits(member, self.backlog.bytes());
+        let limits = self.environment.append_limits(member, self.unapplied.bytes());
         let (Some(limits), Some(leader)) = (limits, self.role.as_leader_mut()) else {
             return false;
         };
@@ -231,8 +231,10 @@ impl Raft {
         if self.refuses_entries() && !self.has_entries(prev_log_index, &entries) {
             // The entries count as lost. The next heartbeat reply contains the reason.
             entries.clear();
-            let unapplied = self.unapplied();
-            self.trace_step(|| format!("rejects new entries: {unapplied} are not applied yet"));
+            let unapplied = self.unapplied_commits();
+            self.trace_step(|| {
+                format!("rejects new entries: {unapplied} commits are not applied yet")
+            });
         }
         let last = Index(prev_log_index.0 + entries.len() as u64);
         let last_term = entries.last().map(|entry| entry.term);
@@ -246,6 +248,12 @@ impl Raft {
             self.follow_commit(m.leader_commit);
         }
         Ok(())
+    }
+
+    /// Returns whether this follower rejects new entries. It does so only while it has committed
+    /// entries to apply. Otherwise, it could wait for a commit that depends on this follower.
+    pub(super) fn refuses_entries(&self) -> bool {
+        self.environment.stalls.is_log_full && self.unapplied_commits() > 0
     }
 
     fn send_append_reply(&mut self, to: NodeId, seq: u64, outcome: AppendOutcome) {

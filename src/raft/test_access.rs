@@ -39,7 +39,7 @@ impl Raft {
     }
 
     pub fn test_unapplied(&self) -> u64 {
-        self.unapplied()
+        self.log.last_index().0 - self.unapplied.last_applied().0
     }
 
     pub fn test_refuses_entries(&self) -> bool {
@@ -67,8 +67,6 @@ impl Leader {
             heartbeat_at,
             rounds,
             reads: _,
-            duplicate_filter: _,
-            pauses_proposals: _,
             snapshot_rate: _,
             needs_complete_snapshot: _,
             commit_wait: _,

@@ -10,6 +10,7 @@ use super::membership_history::MembershipHistory;
 use super::role::Role;
 use super::role_state::RoleState;
 use super::snapshot_state::SnapshotState;
+use super::unapplied::Unapplied;
 use super::write_tracker::WriteTracker;
 use super::{HardState, Raft};
 
@@ -25,17 +26,6 @@ pub struct Timers {
     pub leader_heard_at: Option<Time>,
     /// When this node last had contact with a majority. Not updated while it is the leader.
     pub quorum_at: Option<Time>,
-}
-
-/// How far the state machine is behind the log.
-#[derive(Clone, Copy, Debug)]
-pub struct BacklogStatus {
-    /// The last entry that the state machine has applied or received in a snapshot.
-    pub applied: Index,
-    /// Number of entries that it can apply now, but has not applied yet.
-    pub unapplied_commits: u64,
-    /// Whether this node would accept no proposals as a leader until it has applied some of them.
-    pub blocks_proposals: bool,
 }
 
 /// The components.
@@ -72,12 +62,13 @@ impl Raft {
     }
 
     /// Returns how far the state machine is behind the log.
-    pub fn backlog(&self) -> BacklogStatus {
-        BacklogStatus {
-            applied: self.backlog.applied,
-            unapplied_commits: self.unapplied_commits(),
-            blocks_proposals: self.would_be_full(),
-        }
+    pub fn unapplied(&self) -> &Unapplied {
+        &self.unapplied
+    }
+
+    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
+    pub fn unapplied_commits(&self) -> u64 {
+        self.applicable().0.saturating_sub(self.unapplied.last_applied().0)
     }
 
     /// Returns the latest snapshot, and the one that this node is receiving.
@@ -152,11 +143,6 @@ impl Raft {
         self.role.as_leader().is_some_and(|leader| {
             leader.has_committed_in_term(&self.membership, self.commit_index) && self.is_voter()
         })
-    }
-
-    /// Returns whether this node is the leader and accepts proposals of its own clients.
-    pub fn has_room(&self) -> bool {
-        self.role.as_leader().is_some_and(|leader| !self.is_full(leader, self.me.node_id))
     }
 }
 

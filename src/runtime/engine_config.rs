@@ -7,8 +7,8 @@ use crate::keyring::Keyring;
 use crate::membership::peers::PeerConfig;
 use crate::membership::versions::SupportedVersions;
 use crate::protocol::ProtocolConfig;
+use crate::protocol::backlog::BacklogLimit;
 use crate::raft::RaftConfig;
-use crate::raft::backlog::BacklogLimit;
 use crate::transport::path::DatagramLimits;
 
 /// Creates the settings of the engine for node `name`. `may_fragment` and `receive_buffer_bytes`
@@ -41,13 +41,13 @@ pub(crate) fn engine_config(
             max_feature_level: settings.max_feature_level,
             failure_timeout_us: Some(settings.failure_timeout_us),
             bootstrap_by_majority: settings.bootstrap_by_majority,
+            unapplied: BacklogLimit::DEFAULT,
             raft: RaftConfig {
                 heartbeat_us: settings.heartbeat_us,
                 election_timeout_us: settings.election_timeout_us,
                 tail_entries: settings.snapshot_every,
                 snapshot_bytes_per_second: settings.snapshot_bytes_per_second,
                 append_bytes: FIRST_APPEND_BYTES,
-                unapplied: BacklogLimit::DEFAULT,
             },
         },
         request_timeout_us: settings.request_timeout_us,

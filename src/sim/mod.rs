@@ -136,7 +136,7 @@ use serde_json::Value;
 use crate::callback_guard;
 use crate::checker::{Property, PropertyViolation};
 use crate::client::Request;
-use crate::raft::backlog::BacklogLimit;
+use crate::protocol::backlog::BacklogLimit;
 use crate::rsm::SESSION_SPAN;
 use crate::state_machine::sealed::IntoStateMachine;
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::client::Request;
 use crate::keyring::Keyring;
 use crate::membership::peers::PeerConfig;
-use crate::raft::backlog::BacklogLimit;
+use crate::protocol::backlog::BacklogLimit;
 use crate::state_machine::StateMachine;
 
 use super::SimRng;

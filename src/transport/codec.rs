@@ -70,11 +70,11 @@ use crate::membership::message::{
     Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
     ConfChangeRequest, LogSummary, MembershipHint, Permit,
 };
-use crate::protocol::message::Message;
+use crate::protocol::message::{Message, Propose};
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, FetchChunk, FetchChunkReply,
     Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost, PreVote,
-    PreVoteReply, Propose, RaftMessage, ReadIndex, ReadIndexReply, RemovedNotice, RequestVote,
+    PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply, RemovedNotice, RequestVote,
     RequestVoteReply, TimeoutNow,
 };
 
@@ -150,6 +150,7 @@ const OUTCOME_STALE: u8 = 2;
 pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
     match message {
         Message::Raft(message) => put_raft_message(message, out),
+        Message::Propose(propose) => put_propose(propose, out),
         Message::Hello(hello) => {
             out.push(KIND_HELLO);
             hello::put_hello(hello, out);
@@ -220,7 +221,6 @@ fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
         RaftMessage::ReadIndexReply(reply) => {
             put_numbers(KIND_READ_INDEX_REPLY, [reply.id, reply.index.0], out);
         }
-        RaftMessage::Propose(propose) => put_propose(propose, out),
         RaftMessage::InstallSnapshot(_) | RaftMessage::FetchChunkReply(_) => {
             let data = put_chunk_head(message, out);
             out.extend_from_slice(data);
@@ -262,6 +262,7 @@ pub fn decode_shared(message: &Bytes) -> Result<Message, DecodeError> {
 fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
     let from = &mut cursor;
     let message = match from.u8()? {
+        KIND_PROPOSE => Message::Propose(take_propose(from)?),
         KIND_HELLO => Message::Hello(hello::take_hello(from)?),
         KIND_BOOTSTRAPPED => Message::Bootstrapped(Bootstrapped {
             first: from.flag()?,
@@ -347,7 +348,6 @@ fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, Dec
             id: from.varint()?,
             index: take_index(from)?,
         }),
-        KIND_PROPOSE => RaftMessage::Propose(take_propose(from)?),
         KIND_INSTALL_SNAPSHOT => RaftMessage::InstallSnapshot(take_chunk(from)?),
         KIND_FETCH_CHUNK => RaftMessage::FetchChunk(FetchChunk {
             term: take_term(from)?,

@@ -295,7 +295,7 @@ impl Transport {
             link.heartbeat_copy = needs_copy.then(|| HeartbeatCopy::new(header, heartbeat, now));
         }
         let client_bytes = envelope.message.client_bytes();
-        let is_proposal = matches!(envelope.message.raft(), Some(RaftMessage::Propose(_)));
+        let is_proposal = matches!(envelope.message, Message::Propose(_));
         let is_short_proposal = is_proposal && client_bytes < MIN_LONG_MESSAGE_BYTES.get();
         let needs_fragments = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
             || is_proposal

@@ -20,7 +20,7 @@ use crate::ids::{Index, NodeInstance, Time};
 use crate::limit::Limit;
 use crate::operation::{self, Operation};
 use crate::protocol::Protocol;
-use crate::raft::message::Propose;
+use crate::protocol::message::Propose;
 use crate::raft::message_size::LONG_MESSAGE_BYTES;
 use crate::raft::types::Payload;
 use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};

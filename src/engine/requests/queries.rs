@@ -164,7 +164,7 @@ impl<T> Queries<T> {
             return;
         }
         let id = self.last_read_id + 1;
-        let sent = protocol.read(id);
+        let sent = protocol.read(id, now);
         if sent {
             self.last_read_id = id;
         }

@@ -97,7 +97,7 @@ fn only_the_commands_that_fit_into_the_queue_are_sent() {
 /// Sends commands that the leader drops. Returns the ticket of the first one.
 fn drop_commands(cluster: &mut Cluster, leader: usize, follower: usize, count: usize) -> u64 {
     let pause = |cluster: &mut Cluster, pauses| {
-        cluster.protocol_mut(leader).leader_state_mut().expect("it leads").pause_proposals(pauses);
+        cluster.protocol_mut(leader).pause_proposals(pauses);
     };
     pause(cluster, true);
     let ticket = cluster.sent_requests();

@@ -492,8 +492,7 @@ fn retry_delay_ms(value_bytes: usize) -> u64 {
     cluster.run_for(500 * MILLISECOND);
     let (last_index, sent_at) = (cluster.protocol(*leader).log().last_index(), cluster.now);
     let pause = |cluster: &mut EngineCluster<Uplinks>, pauses| {
-        let state = cluster.nodes[*leader].protocol_mut().leader_state_mut();
-        state.expect("it leads").pause_proposals(pauses);
+        cluster.nodes[*leader].protocol_mut().pause_proposals(pauses);
     };
     pause(cluster, true);
     cluster.request(follower, Request::from("dropped"));

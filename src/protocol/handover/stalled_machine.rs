@@ -1,5 +1,5 @@
 //! Lets another voter lead if the state machine of the leader hangs. This leader still sends
-//! heartbeats, but soon accepts no commands (`raft::backlog`) and appends no ticks. So it blocks
+//! heartbeats, but soon accepts no commands (`protocol::backlog`) and appends no ticks. So it blocks
 //! the clients of all nodes.
 //!
 //! The leader does not step down, because the state machine may hang on all nodes. Followers report

@@ -3,9 +3,9 @@
 
 use super::world::{MS, Plan, World};
 use crate::ids::Index;
+use crate::protocol::backlog::BacklogLimit;
+use crate::protocol::message::{Message, Propose};
 use crate::raft::StepError;
-use crate::raft::backlog::BacklogLimit;
-use crate::raft::message::{Propose, RaftMessage};
 
 const LIMIT: BacklogLimit = BacklogLimit { entries: 20, bytes: 1_000_000 };
 
@@ -51,7 +51,7 @@ fn large_commands_reach_the_limit_in_bytes() {
     let command = "x".repeat(1_000);
     assert_eq!((0..10).filter(|_| world.propose(0, &command)).count(), 4);
     let propose = Propose { retry: false, operations: vec![command.into(); 10] };
-    assert_eq!(world.forge(1, 0, RaftMessage::Propose(propose)), Err(StepError::Full));
+    assert_eq!(world.forge(1, 0, Message::Propose(propose)), Err(StepError::Full));
     assert_eq!(world.protocol(0).test_unapplied(), 5);
 }
 
@@ -67,7 +67,10 @@ fn entries_that_are_replaced_leave_the_backlog() {
         assert!(!by_snapshot || world.compact(0));
         world.network.restore_all_links();
         world.run_until(2_000 * MS, "c to catch up", World::is_settled);
-        assert_eq!((world.installs, world.protocol(2).backlog.bytes()), (by_snapshot.into(), 0));
+        assert_eq!(
+            (world.installs, world.protocol(2).unapplied().bytes()),
+            (by_snapshot.into(), 0)
+        );
     }
 }
 
@@ -169,7 +172,7 @@ fn one_message_does_not_exceed_the_limit() {
     let mut world = world();
     world.nodes[0].hangs_in_apply = true;
     let operations = (0..700).map(|number: u32| number.to_string().into()).collect();
-    let propose = RaftMessage::Propose(Propose { retry: false, operations });
+    let propose = Message::Propose(Propose { retry: false, operations });
     assert_eq!(world.forge(1, 0, propose), Err(StepError::Full));
     assert_eq!(world.protocol(0).test_unapplied(), LIMIT.entries + LIMIT.entries / 4 + 1);
 }
@@ -188,7 +191,7 @@ fn a_slow_state_machine_serves_the_clients_of_all_nodes() {
         }
         // The state machine applies an entry every 10 ms.
         let protocol = world.protocol(0);
-        let next = Index(protocol.applicable().0 + 1 - protocol.backlog().unapplied_commits.max(1));
+        let next = Index(protocol.applicable().0 + 1 - protocol.unapplied_commits().max(1));
         world.step(0, |protocol, _| protocol.applied(next));
         for (node_index, accepted) in accepted.iter_mut().enumerate() {
             let last_index = |world: &World| world.protocol(0).log().last_index().0;
@@ -198,7 +201,7 @@ fn a_slow_state_machine_serves_the_clients_of_all_nodes() {
             } else if round % 6 == 2 * node_index {
                 // A follower sends rejected commands again after 60 ms.
                 let operations = vec!["other".into(); 100];
-                let propose = RaftMessage::Propose(Propose { retry: false, operations });
+                let propose = Message::Propose(Propose { retry: false, operations });
                 _ = world.forge(node_index, 0, propose);
             }
             *accepted += last_index(&world) - before;

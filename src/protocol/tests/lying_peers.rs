@@ -15,7 +15,7 @@ use crate::liveness::{LivenessEntry, LivenessTable};
 use crate::membership::message::*;
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::Protocol;
-use crate::protocol::message::{Envelope, Message};
+use crate::protocol::message::{Envelope, Message, Propose};
 use crate::protocol::ready::Ready;
 use crate::raft::message::*;
 use crate::raft::role_state::RoleState;
@@ -213,8 +213,7 @@ impl Attack {
             12 => return Message::Stopping,
             13 => {
                 let operations = vec![Bytes::from_static(b"command"); 3];
-                return RaftMessage::Propose(Propose { retry: self.below(2) == 0, operations })
-                    .into();
+                return Message::Propose(Propose { retry: self.below(2) == 0, operations });
             }
             _ => return Message::ConfChange(self.request()),
         };
@@ -333,7 +332,7 @@ impl Attack {
                 let request = self.request();
                 self.node.change(request, self.now);
             }
-            10 => _ = self.node.read(self.seq),
+            10 => _ = self.node.read(self.seq, self.now),
             11..=16 => self.flush(),
             _ => self.lie(),
         }

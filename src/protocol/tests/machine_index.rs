@@ -6,7 +6,7 @@ use super::world::{MS, Plan, World};
 use crate::ids::Index;
 use crate::membership::message::ConfChange;
 use crate::protocol::Failure;
-use crate::raft::message::Propose;
+use crate::protocol::message::Propose;
 
 /// Restarts a node with a state machine that has applied the entries up to `applied`.
 fn restart_with_state(world: &mut World, node_index: usize, applied: Index) {

@@ -3,8 +3,8 @@
 use super::resign::{is_timeout_now, lose_requests_to_lead};
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::Index;
+use crate::protocol::backlog::BacklogLimit;
 use crate::protocol::message::Message;
-use crate::raft::backlog::BacklogLimit;
 use crate::raft::message::RaftMessage;
 
 const LIMIT: BacklogLimit = BacklogLimit { entries: 20, bytes: 1_000_000 };
@@ -71,7 +71,7 @@ fn an_entry_that_blocks_all_state_machines_causes_no_election() {
     (1..3).for_each(|node_index| set_hanging(&mut world, node_index, true));
     world.run_for(20_000 * MS);
     assert_eq!((world.leaders(), world.protocol(0).term()), (vec![0], term));
-    assert!(!world.leader_state(0).pauses_proposals());
+    assert!(!world.protocol(0).pauses_proposals());
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_voter_that_lacks_entries_is_not_asked_to_lead() {
     (0..2).for_each(|node_index| set_hanging(&mut world, node_index, true));
     fill(&mut world);
     lose_appends(&mut world, &[2], 5_000 * MS);
-    assert!(!world.leader_state(0).pauses_proposals(), "c may never catch up");
+    assert!(!world.protocol(0).pauses_proposals(), "c may never catch up");
     assert_eq!(world.protocol(2).term(), term);
     world.run_until(1_000 * MS, "c to lead", |world| world.leaders() == [2]);
 }
@@ -203,7 +203,7 @@ fn a_leader_accepts_commands_as_soon_as_its_state_machine_continues() {
     assert!((2..=4).contains(&asked.len()), "asked: {asked:?}");
     // An index that was already applied is no progress.
     world.step(0, |protocol, _| protocol.applied(Index(1)));
-    assert!(world.leader_state(0).pauses_proposals());
+    assert!(world.protocol(0).pauses_proposals());
     assert!(world.protocol(0).may_start_change());
     assert_eq!(world.warnings(0).len(), 1);
     set_hanging(&mut world, 0, false);
@@ -302,7 +302,7 @@ fn a_stalled_leader_pauses_proposals_until_a_voter_has_its_whole_log() {
     fill(&mut world);
     lose_appends(&mut world, &[1, 2], 200 * MS);
     assert_eq!(world.protocol(0).term(), term);
-    assert!(world.leader_state(0).pauses_proposals());
+    assert!(world.protocol(0).pauses_proposals());
     world.run_until(1_000 * MS, "another leader", |world| matches!(world.leaders()[..], [1 | 2]));
 }
 
@@ -399,7 +399,7 @@ fn a_stalled_leader_that_appends_commands_hands_over_to_a_distant_voter() {
         if world.leaders() != [0] {
             return;
         }
-        if step % 20 == 0 && !world.leader_state(0).pauses_proposals() {
+        if step % 20 == 0 && !world.protocol(0).pauses_proposals() {
             assert!(world.propose(0, "x"));
         }
         delayed.push_back(world.take_messages(|it| it.from == 2));

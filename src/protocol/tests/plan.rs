@@ -7,9 +7,9 @@ use crate::checker::DiskImage;
 use crate::ids::{ClusterId, Index, NodeId, Term};
 use crate::membership::peers::PeerConfig;
 use crate::membership::{Member, MemberRole, Membership};
+use crate::protocol::backlog::BacklogLimit;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::HardState;
-use crate::raft::backlog::BacklogLimit;
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     InstallSnapshot, InstallSnapshotReply, PreVoteReply, RaftMessage, RequestVoteReply,

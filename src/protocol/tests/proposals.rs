@@ -6,9 +6,9 @@ use bytes::Bytes;
 use super::world::{MS, Plan, World};
 use crate::ids::{Index, NodeId, Time};
 use crate::protocol::Protocol;
-use crate::raft::backlog::BacklogLimit;
+use crate::protocol::backlog::BacklogLimit;
+use crate::protocol::message::Propose;
 use crate::raft::leader::Leader;
-use crate::raft::message::Propose;
 use crate::raft::types::Payload;
 
 fn propose_again(world: &mut World, node_index: usize, operations: &[&'static str]) {
@@ -115,7 +115,7 @@ fn repeated_operations_of_a_lagging_follower_are_ignored() {
 /// counts the uncommitted entries of earlier leaders.
 #[test]
 fn a_new_leader_counts_uncommitted_entries_of_earlier_leaders() {
-    let uncommitted = |protocol: &Protocol| protocol.backlog.bytes();
+    let uncommitted = |protocol: &Protocol| protocol.unapplied().bytes();
     let mut world = World::with_logs(Plan::voters(3), &[&[1, 1, 1, 1], &[1, 1, 1, 1], &[1]], 1);
     world.expire_election_timer(0);
     world.run_until(2_000 * MS, "a leader", |world| {
@@ -156,7 +156,7 @@ fn the_start_of_a_round_is_known_for_late_replies() {
 #[test]
 fn entries_that_wait_for_the_leaders_disk_are_counted() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
-    let waiting = |world: &World| world.protocol(leader).backlog.bytes();
+    let waiting = |world: &World| world.protocol(leader).unapplied().bytes();
     assert_eq!(waiting(&world), 0);
     world.nodes[leader].holds_writes = true;
     for number in 0..50 {

@@ -87,7 +87,7 @@ fn a_read_of_an_earlier_instance_is_not_answered() {
     let (reader, other) = ((leader + 1) % 3, (leader + 2) % 3);
     world.run_for(100 * MS);
     world.events.clear();
-    world.step(reader, |protocol, _| protocol.read(1));
+    world.step(reader, |protocol, now| protocol.read(1, now));
     world.deliver(|flight| {
         matches!(flight.envelope.message, Message::Raft(RaftMessage::ReadIndex(ReadIndex { .. })))
     });
@@ -119,7 +119,9 @@ fn a_leader_keeps_a_limited_number_of_unconfirmed_reads() {
     world.isolate(&[leader]);
     // Each step starts a round of heartbeats.
     let accepted = [0..2_000, 2_000..4_000, 4_000..6_000].map(|ids| {
-        world.step(leader, |protocol, _| ids.filter(|id| protocol.read(*id)).count()).unwrap()
+        world
+            .step(leader, |protocol, now| ids.filter(|id| protocol.read(*id, now)).count())
+            .unwrap()
     });
     assert_eq!(accepted, [2_000, 2_000, 96]);
 }

@@ -6,8 +6,8 @@ use super::world::{MS, World};
 use crate::membership::message::{
     ConfChange, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
+use crate::protocol::message::Propose;
 use crate::protocol::trace::TraceEvent;
-use crate::raft::message::Propose;
 use crate::raft::types::{InternalEntry, Payload};
 
 impl World {
@@ -30,7 +30,9 @@ impl World {
         let id = node.last_read_id;
         let boot_id = node.protocol.as_ref()?.me().boot_id;
         self.history.read_asked(boot_id, id);
-        self.step(node_index, |protocol, _| protocol.read(id)).filter(|taken| *taken).map(|_| id)
+        self.step(node_index, |protocol, now| protocol.read(id, now))
+            .filter(|taken| *taken)
+            .map(|_| id)
     }
 
     /// Requests a configuration change or a leadership transfer from a node. Returns false if the

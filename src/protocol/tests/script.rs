@@ -411,7 +411,7 @@ fn show(flight: &Flight, word: &str) -> Option<String> {
         }
         Message::Raft(RaftMessage::ReadIndex(m)) => format!("read {}", m.id),
         Message::Raft(RaftMessage::ReadIndexReply(m)) => format!("read {} at {}", m.id, m.index),
-        Message::Raft(RaftMessage::Propose(m)) => format!("operations {}", m.operations.len()),
+        Message::Propose(m) => format!("operations {}", m.operations.len()),
         Message::Raft(RaftMessage::InstallSnapshot(m)) => {
             let end = m.offset + m.data.length();
             let SnapshotMeta { index, term, length, .. } = m.id;

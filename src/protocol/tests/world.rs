@@ -210,6 +210,7 @@ impl World {
             lost_log: self.nodes[node_index].lost_log.clone(),
             failure_timeout_us: self.plan.failure_timeout_us,
             bootstrap_by_majority: self.plan.by_majority,
+            unapplied: self.plan.unapplied,
             raft: RaftConfig {
                 heartbeat_us: heartbeat_us.unwrap_or(defaults.raft.heartbeat_us),
                 election_timeout_us: election_timeout_us
@@ -217,7 +218,6 @@ impl World {
                 tail_entries: self.plan.tail_entries,
                 append_bytes: self.plan.append_bytes,
                 snapshot_bytes_per_second: self.plan.snapshot_rate,
-                unapplied: self.plan.unapplied,
             },
             ..defaults
         }

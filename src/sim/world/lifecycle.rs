@@ -6,7 +6,7 @@ use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, Persistence};
 use crate::error::RequestError;
 use crate::ids::NodeInstance;
 use crate::protocol::ProtocolConfig;
-use crate::raft::backlog::BacklogLimit;
+use crate::protocol::backlog::BacklogLimit;
 use crate::raft::{PersistedState, RaftConfig};
 use crate::rsm::{ReplicatedState, ReplyLimits};
 use crate::state_machine::StateMachine;
@@ -110,10 +110,10 @@ impl SimWorld {
         EngineConfig {
             protocol: ProtocolConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
+                unapplied,
                 raft: RaftConfig {
                     tail_entries: self.scenario.snapshot_every / 2,
                     snapshot_bytes_per_second: self.scenario.snapshot_bytes_per_second,
-                    unapplied,
                     ..defaults.protocol.raft
                 },
                 ..defaults.protocol

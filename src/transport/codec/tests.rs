@@ -49,7 +49,7 @@ proptest! {
                 let entries: usize = append.entries.iter().map(entry_len).sum();
                 prop_assert!(length <= MAX_APPEND_BYTES + entries);
             }
-            Message::Raft(RaftMessage::Propose(propose)) => {
+            Message::Propose(propose) => {
                 let operation_len = |operation: &Bytes| {
                     varint_len(operation.len() as u64) + operation.len()
                 };

@@ -16,27 +16,27 @@ pub(super) fn long_tag(message: &Message, header: &Header) -> Option<u64> {
     const APPEND: u64 = 1 << 32;
     const CHUNK: u64 = 3 << 32;
     let mut hasher = crc32fast::Hasher::new();
-    match message.raft()? {
-        RaftMessage::AppendEntries(append) => {
+    match message {
+        Message::Raft(RaftMessage::AppendEntries(append)) => {
             let count = append.entries.len() as u64;
             for number in [append.prev_log_index.0, count, append.term.0, header.from.boot_id.0] {
                 hasher.update(&number.to_le_bytes());
             }
             Some(APPEND | u64::from(hasher.finalize()))
         }
-        RaftMessage::Propose(propose) => {
+        Message::Propose(propose) => {
             for operation in &propose.operations {
                 hasher.update(&operation[..operation.len().min(32)]);
             }
             Some(PROPOSE_TAG | u64::from(hasher.finalize()))
         }
-        RaftMessage::InstallSnapshot(chunk) => {
+        Message::Raft(RaftMessage::InstallSnapshot(chunk)) => {
             for number in [chunk.id.index.0, chunk.id.term.0, chunk.offset] {
                 hasher.update(&number.to_le_bytes());
             }
             Some(CHUNK | u64::from(hasher.finalize()))
         }
-        RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk }) => {
+        Message::Raft(RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk })) => {
             let InstallSnapshot { term, id, offset, data, .. } = chunk;
             for number in [term.0, follower.0, id.index.0, *offset, data.length()] {
                 hasher.update(&number.to_le_bytes());

@@ -1,7 +1,7 @@
 //! Tests how a link reacts to the parts that a peer sends, and which long messages it repeats.
 
 use super::*;
-use crate::raft::message::Propose;
+use crate::protocol::message::Propose;
 use crate::raft::message::{FetchChunkReply, InstallSnapshot};
 use crate::raft::snapshot::SnapshotMeta;
 use crate::transport::fragment::parity::{Parity, put_parity};
@@ -60,7 +60,7 @@ fn transfer(transport: &mut Transport, message: &Message, now: Time) -> bool {
 
 fn proposal(length: usize) -> Message {
     let operations = vec![vec![b'x'; length].into()];
-    Message::Raft(RaftMessage::Propose(Propose { retry: false, operations }))
+    Message::Propose(Propose { retry: false, operations })
 }
 
 fn queued_count(transport: &Transport) -> usize {
