@@ -93,6 +93,7 @@ use self::invariants::StateBefore;
 use self::outbox::Outbox;
 use self::proposals::DuplicateFilter;
 use self::ready::Ready;
+use self::removal::Removal;
 use self::stalls::StallDetector;
 use self::trace::{TraceEvent, TraceLevel};
 use self::warnings::ReportedProblems;
@@ -120,6 +121,7 @@ pub struct Protocol {
     duties: Option<LeaderDuties>,
     backlog: Backlog,
     stalls: StallDetector,
+    removal: Removal,
     disputes: Disputes,
     failure: Option<Failure>,
     reported: ReportedProblems,
@@ -204,6 +206,7 @@ impl Protocol {
             liveness: LivenessTracker::default(),
             duties: None,
             stalls: StallDetector::new(now),
+            removal: Removal::default(),
             disputes: Disputes::default(),
             failure: None,
             reported: ReportedProblems::new(now),
@@ -287,6 +290,7 @@ impl Protocol {
             Message::NewerLog(m) => self.on_newer_log(cluster, from.node_id, m)?,
             Message::ConfChange(m) => self.on_conf_change(from, m, now)?,
             Message::ConfChangeReply(m) => self.outbox.ready.changes.push(m),
+            Message::Removed(m) => self.on_removed(m, now),
             Message::Stopping => {
                 if let Some(duties) = &mut self.duties {
                     duties.detector.on_stopping(from, now);
@@ -326,7 +330,7 @@ impl Protocol {
         // cluster. The sender has sent the bootstrap record before it. A former member that had not
         // joined the cluster before its removal must not join it either.
         if self.hard_state().cluster.is_none()
-            && matches!(message.raft(), Some(RaftMessage::PreVote(_) | RaftMessage::Removed(_)))
+            && matches!(message, Message::Raft(RaftMessage::PreVote(_)) | Message::Removed(_))
         {
             return Err(StepError::ForeignCluster);
         }
@@ -345,6 +349,7 @@ impl Protocol {
     fn process_events(&mut self, now: Time) {
         assert!(!self.is_processing_events, "process_events was called recursively");
         self.is_processing_events = true;
+        self.update_removal();
         loop {
             while let Some(event) = self.raft.next_event() {
                 self.on_event(event, now);
@@ -406,6 +411,7 @@ impl Protocol {
                 if is_membership_new {
                     self.check_committed_versions();
                     self.on_members_committed();
+                    self.trace_removal();
                 }
                 self.step_down_without_vote(now);
                 self.drive_membership(now);
@@ -413,6 +419,7 @@ impl Protocol {
             RaftEvent::SnapshotInstalled => {
                 self.restore_liveness();
                 self.check_committed_versions();
+                self.trace_removal();
             }
             RaftEvent::ViolationReported { violation, leaders } => {
                 self.dispute(violation, &leaders, now);

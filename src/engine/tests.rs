@@ -280,7 +280,7 @@ fn a_node_that_lost_its_log_votes_again() {
     let read = cluster.request(lost, Request::query(&()));
     cluster.wait_for_answers(5 * SECOND);
     assert!(cluster.answer(write).is_ok() && cluster.answer(read).is_ok());
-    cluster.run_until(SECOND, |cluster| cluster.protocol(lost).test_is_voter());
+    cluster.run_until(SECOND, |cluster| cluster.protocol(lost).is_voter());
     assert_eq!(cluster.protocol(lost).role(), crate::status::Role::Follower);
     assert_eq!(cluster.protocol(lost).me().node_id, new_node_id);
     assert_eq!(cluster.committed(lost).len(), 21);

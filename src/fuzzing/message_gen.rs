@@ -11,7 +11,7 @@ use crate::liveness::LivenessEntry;
 use crate::membership::address::NodeAddress;
 use crate::membership::message::{
     Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
-    ConfChangeRequest, Hello, LogSummary, MembershipHint, Permit,
+    ConfChangeRequest, Hello, LogSummary, MembershipHint, Permit, RemovedNotice,
 };
 use crate::membership::settings::Settings;
 use crate::membership::{Member, MemberRole, Membership, RecordedConfChange, RemovedMember};
@@ -20,8 +20,8 @@ use crate::protocol::message::{Message, Propose};
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, FetchChunk, FetchChunkReply,
     Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost, PreVote,
-    PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply, RemovedNotice, RequestVote,
-    RequestVoteReply, TimeoutNow,
+    PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply, RequestVote, RequestVoteReply,
+    TimeoutNow,
 };
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::{InternalEntry, LogEntry, Payload};
@@ -140,10 +140,9 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             }))
         }
         15 => Message::Raft(RaftMessage::TimeoutNow(TimeoutNow { term: Term(number()) })),
-        16 => Message::Raft(RaftMessage::Removed(RemovedNotice {
-            index: Index(number()),
-            commit_term: Term(number()),
-        })),
+        16 => {
+            Message::Removed(RemovedNotice { index: Index(number()), commit_term: Term(number()) })
+        }
         19 => {
             let index = Index(number());
             Message::MembershipHint(MembershipHint { index, members: membership(feed, known) })

@@ -32,6 +32,16 @@ pub struct Hello {
     pub cluster_name: Option<String>,
 }
 
+/// Notifies the recipient that it is no longer a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RemovedNotice {
+    /// The index of a committed entry whose membership does not contain the recipient.
+    pub index: Index,
+    /// The term of the last entry that the sender knows to be committed. No entry of an earlier
+    /// term can add the recipient again.
+    pub commit_term: Term,
+}
+
 /// The bootstrap record, which is the first entry in the log of each member. If the sender has
 /// compacted this entry, the message contains the current membership instead.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

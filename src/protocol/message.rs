@@ -5,6 +5,7 @@ use bytes::Bytes;
 use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::membership::message::{
     Bootstrapped, ConfChangeReply, ConfChangeRequest, Hello, LogSummary, MembershipHint,
+    RemovedNotice,
 };
 use crate::raft::message::{AppendEntries, RaftMessage};
 use crate::raft::types::LogEntry;
@@ -43,6 +44,8 @@ pub enum Message {
     /// A configuration change or a leadership transfer, forwarded to the leader.
     ConfChange(ConfChangeRequest),
     ConfChangeReply(ConfChangeReply),
+    /// Notifies the recipient that it was removed from the cluster.
+    Removed(RemovedNotice),
     /// Announces to the leader that the sender stops now.
     Stopping,
 }
@@ -72,6 +75,7 @@ impl Message {
             | Message::Propose(_)
             | Message::ConfChange(_)
             | Message::ConfChangeReply(_)
+            | Message::Removed(_)
             | Message::Stopping => true,
             Message::Hello(_)
             | Message::Bootstrapped(_)

@@ -1,22 +1,40 @@
-//! Notifies former members of their removal, so that they stop sending requests. `raft::removal`
-//! handles the notices.
+//! Notifies former members of their removal, and handles these notices.
+//!
+//! A node is *removed* if the committed membership lists it as a former member, or if another node
+//! notifies it. It then starts no elections and sends no client requests to the leader. A leader
+//! ignores the messages of a former member, including newer terms. The only exception is a notice
+//! that the leader was removed. Followers ignore the candidacy of a former member while they hear
+//! from a leader (thesis §4.2.3). So a former member that follows the protocol cannot disturb the
+//! cluster.
 
-use crate::ids::{Index, NodeId, NodeInstance};
+use crate::ids::{Index, NodeId, NodeInstance, Time};
 use crate::membership::Membership;
-use crate::membership::message::Hello;
+use crate::membership::message::{Hello, RemovedNotice};
 use crate::protocol::message::Message;
 use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
-use crate::raft::message::RemovedNotice;
+use crate::raft::role::Role;
+use crate::raft::types::{InternalEntry, Payload};
 
 use super::Protocol;
+use super::trace::{TraceEvent, TraceLevel};
 
+/// What other nodes have reported about the removal of this node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Removal {
+    /// The latest notice. It becomes invalid when this node is added again.
+    pub(super) notice: Option<RemovedNotice>,
+    /// Whether the current removal was logged.
+    is_logged: bool,
+}
+
+/// The members.
 impl Protocol {
     /// Returns the notice for a node that the committed membership at `index` does not contain.
     pub(super) fn removed_notice(&self, index: Index) -> Message {
         let commit_term = self.log().term_at(self.commit_index());
         let commit_term = commit_term.expect("the commit index is within the log");
-        Message::Raft(RaftMessage::Removed(RemovedNotice { index, commit_term }))
+        Message::Removed(RemovedNotice { index, commit_term })
     }
 
     /// Notifies a node of its removal, and sends it the membership. If the node has contact only
@@ -53,9 +71,7 @@ impl Protocol {
     ) -> Result<(), StepError> {
         let requests_vote =
             matches!(message.raft(), Some(RaftMessage::PreVote(_) | RaftMessage::RequestVote(_)));
-        if !requests_vote && !self.leads()
-            || matches!(message, Message::Raft(RaftMessage::Removed(_)))
-        {
+        if !requests_vote && !self.leads() || matches!(message, Message::Removed(_)) {
             return Ok(());
         }
         let is_absent = |members: &Membership| !members.names(from.node_id);
@@ -92,5 +108,74 @@ impl Protocol {
         let earlier = memberships.before_current().filter(|_| may_be_lost);
         let mut others = earlier.into_iter().chain(self.peers.hints());
         self.leader().is_none() && others.any(|members| members.names(node_id))
+    }
+}
+
+/// The former member.
+impl Protocol {
+    /// Handles a notice that this node was removed.
+    pub(super) fn on_removed(&mut self, notice: RemovedNotice, now: Time) {
+        let was_removed = self.is_removed();
+        let is_active =
+            self.leader().is_some() || matches!(self.role(), Role::PreCandidate | Role::Candidate);
+        self.removal.notice = self.removal.notice.max(Some(notice));
+        self.update_removal();
+        if !was_removed && self.is_removed() {
+            if is_active {
+                self.raft.step_down("was removed", now);
+                self.process_events(now);
+            }
+            self.trace_removal();
+        }
+    }
+
+    /// Passes the effect of the latest notice to the algorithm. Must be called after each change of
+    /// the log or the commit index.
+    pub(super) fn update_removal(&mut self) {
+        if let Some(notice) = self.removal.notice {
+            self.raft.environment_mut().is_removed = self.is_notice_valid(notice);
+        }
+    }
+
+    /// Logs the removal of this node once.
+    pub(super) fn trace_removal(&mut self) {
+        let is_removed = self.is_removed();
+        let was_logged = std::mem::replace(&mut self.removal.is_logged, is_removed);
+        if is_removed && !was_logged {
+            let notice_index = self.removal.notice.map_or(Index(0), |notice| notice.index);
+            let index = notice_index.max(self.memberships().current_index());
+            self.trace(TraceLevel::Changes, || TraceEvent::Removed(index));
+        }
+    }
+
+    /// Returns false if the log contains a later membership than the notice, which may be committed.
+    fn is_notice_valid(&self, notice: RemovedNotice) -> bool {
+        let Some(members) = self.members() else { return false };
+        let members_index = self.memberships().current_index();
+        let is_newest = notice.index > members_index
+            || notice.index == members_index && !members.names(self.me().node_id);
+        is_newest || self.contradicts_latest_membership(notice)
+    }
+
+    /// Returns whether a notice proves that the latest membership in the log will never be
+    /// committed. That membership is later than the notice, and may contain this node again.
+    fn contradicts_latest_membership(&self, notice: RemovedNotice) -> bool {
+        let members_index = self.memberships().current_index();
+        let has_other_entry =
+            notice.index > self.commit_index() && !self.entry_removes_self(notice.index);
+        // The terms of committed entries never decrease.
+        let has_older_term = members_index > self.commit_index()
+            && self.log().term_at(members_index).is_some_and(|term| term < notice.commit_term);
+        has_other_entry || has_older_term
+    }
+
+    /// Returns whether the entry at `index` contains a membership without this node.
+    fn entry_removes_self(&self, index: Index) -> bool {
+        match self.log().entry(index).map(|entry| &entry.payload) {
+            Some(Payload::Internal(InternalEntry::Members(members))) => {
+                !members.names(self.me().node_id)
+            }
+            _ => false,
+        }
     }
 }

@@ -238,7 +238,6 @@ impl Protocol {
             RaftTrace::Role(why) => TraceEvent::Role(self.with_names(&why)),
             RaftTrace::Leader(leader) => TraceEvent::Leader(leader),
             RaftTrace::Members(index) => TraceEvent::Members(index),
-            RaftTrace::Removed(index) => TraceEvent::Removed(index),
             RaftTrace::Compacted(index) => TraceEvent::Compacted(index),
             RaftTrace::Installed(index) => TraceEvent::Installed(index),
             RaftTrace::Warning(text) => TraceEvent::Warning(self.with_names(&text)),

@@ -29,6 +29,18 @@
 //! - If replies are late, the timeouts become longer (`election_timer`).
 //! - The longer the votes for a leader took, the longer it may lead without contact with a
 //!   majority.
+//!
+//! # Elections without a vote
+//!
+//! Two kinds of nodes start elections although they are not voters according to their own logs,
+//! because they may be the only ones with the newest log:
+//!
+//! - a former voter whose removal is not known to be committed (thesis §4.2.2)
+//! - a node that has refused a pre-vote because its own log is newer. The candidate counts it as a
+//!   voter, and may need its vote.
+//!
+//! They need the votes of a majority in their own logs, and do not count themselves. When such a
+//! leader has committed its log, it transfers the leadership to a voter.
 
 use crate::ids::{NodeId, Term, Time};
 
@@ -46,6 +58,17 @@ use super::trace::{RaftTrace, TraceLevel};
 use super::types::Payload;
 
 impl Raft {
+    /// Returns whether this node starts elections without a vote, see the introduction of this
+    /// module.
+    pub(super) fn campaigns_without_vote(&self) -> bool {
+        let is_removal_uncommitted = || {
+            let before = self.membership.before_current();
+            self.membership.current_index() > self.commit_index
+                && before.is_some_and(|members| members.is_voter(self.me.node_id))
+        };
+        self.election_timer.refused_older_log || is_removal_uncommitted()
+    }
+
     /// Returns whether the current term, or the vote in it, is not durable yet.
     pub(super) fn is_writing_vote(&self) -> bool {
         !self.writes.is_completed(self.writes.hard_gate())
@@ -205,10 +228,10 @@ impl Raft {
     /// Warns once if the replies of a majority took longer than the longest election timeout.
     fn report_slow_replies(&mut self, reply_time_us: u64) {
         let (shortest_us, longest_us) = self.config.election_timeout_us;
-        if reply_time_us <= longest_us || self.reporting.slow_replies {
+        if reply_time_us <= longest_us || self.has_reported_slow_replies {
             return;
         }
-        self.reporting.slow_replies = true;
+        self.has_reported_slow_replies = true;
         self.warn(format!(
             "the other nodes took {} ms to answer, and the election timeout is {} to {} ms: \
              elections take long. Raise election_timeout_ms in the config file of all nodes",

@@ -28,6 +28,8 @@ pub struct Environment {
     /// committed.
     pub machine_index: Index,
     pub stalls: Stalls,
+    /// Whether this node was removed from the cluster, although its log may not show this.
+    pub is_removed: bool,
     /// The content of the first entry of a term, if this node is elected.
     pub first_entry: InternalEntry,
     /// Which events are traced.
@@ -73,6 +75,7 @@ impl Environment {
             unstored_bytes: 0,
             machine_index: Index(0),
             stalls: Stalls::default(),
+            is_removed: false,
             first_entry: InternalEntry::Empty,
             trace_level: TraceLevel::default(),
         }

@@ -61,7 +61,6 @@ impl Raft {
             RaftMessage::FetchChunk(m) => return self.on_fetch_chunk(from, m, now),
             RaftMessage::FetchChunkReply(m) => return self.on_fetch_chunk_reply(from, m, now),
             RaftMessage::TimeoutNow(m) => self.on_timeout_now(from, m, now),
-            RaftMessage::Removed(m) => self.on_removed(m, now),
             RaftMessage::LogLost(m) => {
                 if self.observe_leader(from, m.term, 0, now)? {
                     let lost = SuspectedViolation::EntriesLost { leader: from, index: m.index };

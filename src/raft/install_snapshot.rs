@@ -344,7 +344,6 @@ impl Raft {
         self.trace(TraceLevel::Changes, || RaftTrace::Installed(index));
         self.emit(RaftEvent::SnapshotInstalled);
         self.on_membership_changed(before);
-        self.trace_removal();
     }
 
     pub(super) fn on_install_snapshot_reply(

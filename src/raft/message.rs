@@ -39,8 +39,6 @@ pub enum RaftMessage {
     FetchChunkReply(FetchChunkReply),
     /// Asks the recipient to start an election immediately: a leadership transfer (thesis §3.10).
     TimeoutNow(TimeoutNow),
-    /// Notifies the recipient that it was removed from the cluster.
-    Removed(RemovedNotice),
     /// Notifies the recipient that it has lost acknowledged entries. It must start over with an
     /// empty log.
     LogLost(LogLost),
@@ -65,9 +63,7 @@ impl RaftMessage {
             RaftMessage::FetchChunkReply(m) => Some(m.chunk.term),
             RaftMessage::TimeoutNow(m) => Some(m.term),
             RaftMessage::LogLost(m) => Some(m.term),
-            RaftMessage::ReadIndex(_)
-            | RaftMessage::ReadIndexReply(_)
-            | RaftMessage::Removed(_) => None,
+            RaftMessage::ReadIndex(_) | RaftMessage::ReadIndexReply(_) => None,
         }
     }
 
@@ -285,16 +281,6 @@ pub struct FetchChunkReply {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TimeoutNow {
     pub term: Term,
-}
-
-/// Notifies the recipient that it is no longer a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RemovedNotice {
-    /// The index of a committed entry whose membership does not contain the recipient.
-    pub index: Index,
-    /// The term of the last entry that the sender knows to be committed. No entry of an earlier
-    /// term can add the recipient again.
-    pub commit_term: Term,
 }
 
 /// Notifies the recipient that it has lost acknowledged entries.

@@ -96,7 +96,6 @@ mod install_snapshot;
 mod invariants;
 mod rate_limit;
 mod read_index;
-mod removal;
 mod replication;
 mod snapshot_state;
 mod step_error;
@@ -120,7 +119,7 @@ use self::message::RaftMessage;
 use self::progress::Progress;
 use self::role_state::RoleState;
 use self::snapshot_state::SnapshotState;
-use self::trace::{RaftTrace, Reporting, TraceLevel};
+use self::trace::{RaftTrace, TraceLevel};
 use self::unapplied::Unapplied;
 use self::write_tracker::WriteTracker;
 
@@ -162,11 +161,10 @@ pub struct Raft {
     pub(crate) role: RoleState,
     pub(crate) election_timer: ElectionTimer,
     pub(crate) leader_contact: LeaderContact,
-    /// The latest notice from another node that this node was removed.
-    pub(crate) removal_notice: Option<message::RemovedNotice>,
     pub(crate) environment: Environment,
     pub(crate) random: Generators,
-    pub(crate) reporting: Reporting,
+    /// Whether a warning about slow replies was logged.
+    pub(crate) has_reported_slow_replies: bool,
     pub(crate) events: VecDeque<RaftEvent>,
 }
 
@@ -197,10 +195,9 @@ impl Raft {
             role: RoleState::follower(None),
             election_timer: ElectionTimer::new(now),
             leader_contact: LeaderContact::default(),
-            removal_notice: None,
             environment: Environment::new(now),
             random,
-            reporting: Reporting::default(),
+            has_reported_slow_replies: false,
             events: VecDeque::new(),
         };
         // Until the first heartbeat, it is unknown which entries the leader keeps.

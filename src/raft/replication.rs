@@ -366,9 +366,6 @@ impl Raft {
         let members = self.membership.at(index);
         let is_membership_new = members.is_some_and(|(since, _)| *since > before);
         self.emit(RaftEvent::Committed { before, index, is_membership_new });
-        if is_membership_new {
-            self.trace_removal();
-        }
     }
 
     /// Acknowledges the entries that are verified and durable.

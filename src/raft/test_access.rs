@@ -45,10 +45,6 @@ impl Raft {
     pub fn test_refuses_entries(&self) -> bool {
         self.refuses_entries()
     }
-
-    pub fn test_is_voter(&self) -> bool {
-        self.is_voter()
-    }
 }
 
 impl Leader {

@@ -14,15 +14,6 @@ pub enum TraceLevel {
     Messages,
 }
 
-/// The problems that a node has already logged.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Reporting {
-    /// This node was removed.
-    pub(super) removal: bool,
-    /// Replies take longer than the longest election timeout.
-    pub(super) slow_replies: bool,
-}
-
 /// A trace event of the algorithm. The protocol replaces the node ids in its texts by names.
 #[derive(Clone, Debug)]
 pub enum RaftTrace {
@@ -32,8 +23,6 @@ pub enum RaftTrace {
     Leader(Option<NodeId>),
     /// The membership has changed at this index.
     Members(Index),
-    /// This node was removed from the cluster at this index.
-    Removed(Index),
     /// This node has written a snapshot up to this index.
     Compacted(Index),
     /// A snapshot of the leader has replaced the log, up to this index.

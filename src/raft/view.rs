@@ -124,14 +124,19 @@ impl Raft {
         self.role.as_leader()
     }
 
+    /// Returns whether this node is a voter.
+    pub fn is_voter(&self) -> bool {
+        self.members().is_some_and(|members| members.is_voter(self.me.node_id))
+    }
+
     /// Returns whether this node is a former member, as far as it knows.
     pub fn is_removed(&self) -> bool {
         let Some(members) = self.members() else { return false };
         let is_committed = self.membership.current_index() <= self.commit_index;
-        is_committed && members.was_removed(self.me.node_id) || self.is_removed_by_notice(members)
+        is_committed && members.was_removed(self.me.node_id) || self.environment.is_removed
     }
 
-    /// Returns whether this node may start an election. This does not require a vote (`removal`).
+    /// Returns whether this node may start an election. This does not require a vote (`election`).
     pub fn may_campaign(&self) -> bool {
         (self.is_voter() || self.campaigns_without_vote()) && !self.is_removed()
     }

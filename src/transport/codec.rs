@@ -68,14 +68,14 @@ use crate::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
 use crate::ids::{Index, NodeId};
 use crate::membership::message::{
     Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
-    ConfChangeRequest, LogSummary, MembershipHint, Permit,
+    ConfChangeRequest, LogSummary, MembershipHint, Permit, RemovedNotice,
 };
 use crate::protocol::message::{Message, Propose};
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, FetchChunk, FetchChunkReply,
     Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost, PreVote,
-    PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply, RemovedNotice, RequestVote,
-    RequestVoteReply, TimeoutNow,
+    PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply, RequestVote, RequestVoteReply,
+    TimeoutNow,
 };
 
 use super::DecodeError;
@@ -159,6 +159,9 @@ pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
             out.extend_from_slice(&[KIND_BOOTSTRAPPED, u8::from(record.first)]);
             put_membership(&record.members, out);
         }
+        Message::Removed(notice) => {
+            put_numbers(KIND_REMOVED, [notice.index.0, notice.commit_term.0], out)
+        }
         Message::Stopping => out.push(KIND_STOPPING),
         Message::MembershipHint(hint) => {
             put_numbers(KIND_MEMBERSHIP_HINT, [hint.index.0], out);
@@ -238,9 +241,6 @@ fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
             put_varint(out, reply.received);
         }
         RaftMessage::TimeoutNow(request) => put_numbers(KIND_TIMEOUT_NOW, [request.term.0], out),
-        RaftMessage::Removed(notice) => {
-            put_numbers(KIND_REMOVED, [notice.index.0, notice.commit_term.0], out)
-        }
         RaftMessage::LogLost(notice) => {
             put_numbers(KIND_LOG_LOST, [notice.term.0, notice.index.0], out)
         }
@@ -277,6 +277,10 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
             last_index: take_index(from)?,
             members_index: take_index(from)?,
             members: take_membership(from)?,
+        }),
+        KIND_REMOVED => Message::Removed(RemovedNotice {
+            index: take_index(from)?,
+            commit_term: take_term(from)?,
         }),
         KIND_STOPPING => Message::Stopping,
         KIND_CONF_CHANGE => Message::ConfChange(ConfChangeRequest {
@@ -371,10 +375,6 @@ fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, Dec
         KIND_LOG_LOST => {
             RaftMessage::LogLost(LogLost { term: take_term(from)?, index: take_index(from)? })
         }
-        KIND_REMOVED => RaftMessage::Removed(RemovedNotice {
-            index: take_index(from)?,
-            commit_term: take_term(from)?,
-        }),
         _ => return Err(DecodeError::Kind),
     })
 }

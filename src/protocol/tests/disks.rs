@@ -389,7 +389,7 @@ fn a_follower_that_lost_acknowledged_entries_is_replaced() {
     let before = world.nodes[old].node_id;
     world.restart_with_empty_log(old);
     world.run_until(2_000 * MS, "the follower to become a voter again", |world| {
-        world.is_settled() && world.protocol(old).test_is_voter()
+        world.is_settled() && world.protocol(old).is_voter()
     });
     let members = world.protocol(leader).members().expect("there are members");
     assert!(members.was_removed(before));

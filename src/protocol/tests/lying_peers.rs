@@ -141,7 +141,7 @@ impl Attack {
         self.seq += 1;
         let (seq, index, leader_commit) = (self.near(self.seq), self.index(), self.index());
         Message::Raft(match self.below(40) {
-            0 => RaftMessage::Removed(RemovedNotice { index, commit_term: term }),
+            0 => return Message::Removed(RemovedNotice { index, commit_term: term }),
             1 => RaftMessage::LogLost(LogLost { term, index }),
             2 => return Message::MembershipHint(MembershipHint { index, members: self.members() }),
             3 => {

@@ -4,10 +4,11 @@
 use super::plan::messages_in;
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::{Index, Term};
+use crate::membership::message::RemovedNotice;
 use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
 use crate::raft::StepError;
-use crate::raft::message::{PreVote, RaftMessage, RemovedNotice, RequestVote, TimeoutNow};
+use crate::raft::message::{PreVote, RaftMessage, RequestVote, TimeoutNow};
 use crate::raft::role::Role;
 
 fn was_notified(world: &World, node_index: usize) -> bool {
@@ -196,7 +197,7 @@ fn a_voter_is_removed_only_when_its_removal_is_committed() {
     world.run_until(1_000 * MS, "a pre-vote", |world| world.role(0) == Some(Role::PreCandidate));
     // Another node reports that the entry is committed.
     let (index, commit_term) = (world.protocol(0).log().last_index(), Term(1));
-    world.forge(1, 0, RaftMessage::Removed(RemovedNotice { index, commit_term })).unwrap();
+    world.forge(1, 0, Message::Removed(RemovedNotice { index, commit_term })).unwrap();
     assert_eq!(world.role(0), Some(Role::Removed));
 }
 
@@ -212,7 +213,7 @@ fn a_member_that_was_added_again_ignores_the_late_notice_of_its_removal() {
     world.restart(2);
     world.run_for(10 * MS);
     assert!(world.protocol(2).commit_index() < index);
-    world.forge(1, 2, RaftMessage::Removed(RemovedNotice { index, commit_term })).unwrap();
+    world.forge(1, 2, Message::Removed(RemovedNotice { index, commit_term })).unwrap();
     assert_eq!(world.role(2), Some(Role::Follower));
 }
 
@@ -333,8 +334,7 @@ fn a_node_with_an_old_data_directory_is_notified_although_notices_are_lost() {
     world.crash(2);
     world.restore_lost_disk(2);
     world.start(2);
-    let removed =
-        |flight: &Flight| matches!(flight.envelope.message, Message::Raft(RaftMessage::Removed(_)));
+    let removed = |flight: &Flight| matches!(flight.envelope.message, Message::Removed(_));
     world.run_until(1_000 * MS, "the notices", |world| {
         world.events.values().filter(|flight| removed(flight)).count() == 2
     });

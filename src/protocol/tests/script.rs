@@ -431,7 +431,7 @@ fn show(flight: &Flight, word: &str) -> Option<String> {
         }
         Message::Raft(RaftMessage::TimeoutNow(m)) => format!("term {}", m.term),
         Message::MembershipHint(_) | Message::NewerLog(_) => return None,
-        Message::Raft(RaftMessage::Removed(m)) => format!("at {}", m.index),
+        Message::Removed(m) => format!("at {}", m.index),
         Message::Stopping => "stopping".to_string(),
         Message::Raft(RaftMessage::LogLost(m)) => format!("term {} up to {}", m.term, m.index),
         Message::ConfChange(m) => {

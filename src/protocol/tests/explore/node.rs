@@ -421,6 +421,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         duties,
         backlog: _,
         stalls: _,
+        removal,
         disputes: _,
         failure,
         reported: _,
@@ -440,15 +441,14 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         role,
         election_timer,
         leader_contact,
-        removal_notice,
         environment: _,
         random: _,
-        reporting: _,
+        has_reported_slow_replies: _,
         events,
     } = raft;
     assert!(events.is_empty(), "some events were not processed");
     (me, hard_state, log, commit_index, writes, membership).hash(hasher);
-    (snapshots, removal_notice, failure, election_timer.refused_older_log).hash(hasher);
+    (snapshots, removal.notice, failure, election_timer.refused_older_log).hash(hasher);
     let LeaderContact { leader, heard_at, newest, quorum_at: _ } = leader_contact;
     heard_at.is_some().hash(hasher);
     // Messages of older terms are ignored in any case.

@@ -118,7 +118,7 @@ pub const SOMETIMES: [(&str, Condition); 19] = [
     }),
     (VOTES_AGAIN, |_, state| elected_by_replacements(state).next().is_some()),
     (LEADS_AGAIN, |_, state| state.leaders().any(|node| log_number(node.me().node_id) > 1)),
-    (LEARNER_LEADS, |_, state| state.leaders().any(|node| !node.protocol.test_is_voter())),
+    (LEARNER_LEADS, |_, state| state.leaders().any(|node| !node.protocol.is_voter())),
     (SURVIVES, |_, state| {
         let committed = state.history.replacements.iter().any(|replacement| replacement.committed);
         committed && elected_by_replacements(state).any(|node| node.has_client_entry(u64::MAX))
