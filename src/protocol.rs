@@ -51,6 +51,7 @@ mod failure_detection;
 mod handover;
 mod hello;
 mod invariants;
+mod log_retention;
 mod log_summary;
 mod lost_entries;
 mod membership_changes;
@@ -90,6 +91,7 @@ use self::backlog::Backlog;
 use self::disputes::Disputes;
 use self::handover::Handovers;
 use self::invariants::StateBefore;
+use self::log_retention::SlowVoters;
 use self::outbox::Outbox;
 use self::proposals::DuplicateFilter;
 use self::ready::Ready;
@@ -120,6 +122,8 @@ pub struct Protocol {
     /// `None` if this node is not the leader.
     duties: Option<LeaderDuties>,
     backlog: Backlog,
+    /// The index after which the leader keeps its log, or the previous leader did (`log_retention`).
+    leader_keeps_after: Option<Index>,
     stalls: StallDetector,
     removal: Removal,
     disputes: Disputes,
@@ -150,6 +154,7 @@ struct LeaderDuties {
     autopilot: Autopilot,
     detector: FailureDetector,
     handovers: Handovers,
+    slow_voters: SlowVoters,
     /// Finds duplicate proposals.
     duplicate_filter: DuplicateFilter,
     /// Whether the leader accepts no proposals, so that the next leader can receive its whole log.
@@ -205,6 +210,7 @@ impl Protocol {
             peers,
             liveness: LivenessTracker::default(),
             duties: None,
+            leader_keeps_after: None,
             stalls: StallDetector::new(now),
             removal: Removal::default(),
             disputes: Disputes::default(),
@@ -219,6 +225,7 @@ impl Protocol {
             // No node has the id 0, so the log of each verified peer replaces this one.
             protocol.peers.set_newer_log(NodeId(0), lost);
         }
+        protocol.trim_recovered_log(now);
         protocol.update_peers();
         protocol.restore_liveness();
         protocol.check_committed_versions();
@@ -383,12 +390,14 @@ impl Protocol {
             }
             RaftEvent::SteppedDown => self.on_stepped_down(),
             RaftEvent::HeartbeatsSent => {
+                self.check_slow_voters(now);
                 self.hand_over_if_stalled(now);
                 self.notify_removed();
                 self.replace_lost_logs(now);
                 self.drive_membership(now);
                 self.raise_versions(now);
             }
+            RaftEvent::HeartbeatReceived { keep_from } => self.keep_entries_from(keep_from, now),
             RaftEvent::LeaderTicked => {
                 if let Some(duties) = &mut self.duties {
                     duties.is_tick_due = true;
@@ -444,6 +453,7 @@ impl Protocol {
             autopilot: Autopilot::default(),
             detector,
             handovers: self.new_handovers(is_transfer, now),
+            slow_voters: SlowVoters::default(),
             duplicate_filter: DuplicateFilter::default(),
             pauses_proposals: false,
             supported_versions: None,

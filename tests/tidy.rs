@@ -215,7 +215,7 @@ fn raft_has_a_small_interface() {
         let limit = match path.file_stem().and_then(|stem| stem.to_str()) {
             Some("mod") => 2,
             Some("inputs") => 26,
-            Some("view") => 24,
+            Some("view") => 25,
             // Only tests contain these modules.
             Some("mutations" | "test_access") => continue,
             _ => 0,

@@ -17,7 +17,7 @@
 //! continue the transfer after a restart.
 //!
 //! A leader takes a snapshot early if commits wait for a voter that is far behind
-//! (`raft/install_snapshot.rs`).
+//! (`protocol/log_retention/slow_voters.rs`).
 //!
 //! Saving a large state slows down the disk and the clients of the node. Each node therefore uses
 //! its own fraction of all limits, so that the nodes of a cluster rarely do this at the same time.
@@ -31,7 +31,6 @@ use crate::ids::{Index, NodeId, Time};
 use crate::limit::Limit;
 use crate::protocol::message::Message;
 use crate::protocol::ready::OutboundMessage;
-use crate::raft::leader::Leader;
 use crate::raft::message::RaftMessage;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotReceiver, StoredPart};
@@ -366,7 +365,7 @@ impl<T> Engine<T> {
     /// Returns the request for a snapshot after `last` has been applied, if one is due.
     pub(super) fn request_snapshot(&mut self, last: Index, now: Time) -> Option<SnapshotRequest> {
         let is_needed = self.protocol.needs_complete_snapshot();
-        let wants_early = self.protocol.leader_state().is_some_and(Leader::wants_early_snapshot);
+        let wants_early = self.protocol.wants_early_snapshot();
         let is_postponed =
             || self.protocol.snapshots().is_latest_in_transit() && self.snapshotter.can_postpone();
         let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed();

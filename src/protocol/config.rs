@@ -30,6 +30,9 @@ pub struct ProtocolConfig {
     /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
     /// proposals.
     pub unapplied: BacklogLimit,
+    /// Number of entries that are kept for followers that are slightly behind, although a snapshot
+    /// covers these entries.
+    pub tail_entries: u64,
     pub raft: RaftConfig,
 }
 
@@ -47,10 +50,10 @@ impl ProtocolConfig {
             failure_timeout_us: Some(200_000),
             bootstrap_by_majority: false,
             unapplied: BacklogLimit::DEFAULT,
+            tail_entries: 10_000,
             raft: RaftConfig {
                 heartbeat_us: 30_000,
                 election_timeout_us: (150_000, 300_000),
-                tail_entries: 10_000,
                 snapshot_bytes_per_second: None,
                 append_bytes: 1_000,
             },

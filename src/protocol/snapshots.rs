@@ -11,8 +11,11 @@ use super::Protocol;
 impl Protocol {
     /// Uses a snapshot that this node has written to compact the log.
     pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
-        self.raft.compact(snapshot, now);
+        let is_new = self.raft.add_snapshot(snapshot);
         self.process_events(now);
+        if is_new {
+            self.trim_log(now);
+        }
     }
 
     /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).

@@ -36,6 +36,8 @@ pub enum RaftEvent {
     SteppedDown,
     /// This leader has sent its regular heartbeats.
     HeartbeatsSent,
+    /// This follower has accepted a new heartbeat with this `Heartbeat::keep_from`.
+    HeartbeatReceived { keep_from: Index },
     /// This leader has handled its timeouts.
     LeaderTicked,
     /// A follower has answered an append or a heartbeat of this leader.

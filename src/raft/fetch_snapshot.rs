@@ -62,17 +62,6 @@ impl Raft {
             self.send(leader, RaftMessage::InstallSnapshotReply(reply));
         }
     }
-
-    /// Keeps the entries from `index` on, as the leader does, and removes earlier ones that a
-    /// snapshot covers. Learners need not keep any, because they do not become the leader.
-    pub(super) fn keep_entries_from(&mut self, index: Index, now: Time) {
-        let is_needed = index > Index(0) && self.is_voter();
-        let needed_after = is_needed.then(|| index.previous());
-        if self.snapshots.keep_after != needed_after {
-            self.snapshots.keep_after = needed_after;
-            self.trim(now);
-        }
-    }
 }
 
 /// The source.

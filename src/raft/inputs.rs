@@ -165,13 +165,13 @@ impl Raft {
 
 /// Snapshots.
 impl Raft {
-    /// Uses a snapshot that this node has written: removes the entries that it covers and that no
-    /// member needs.
-    pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
+    /// Makes a snapshot that this node has written the latest one. Returns false if the current one
+    /// is at least as good.
+    pub fn add_snapshot(&mut self, snapshot: Snapshot) -> bool {
         let index = snapshot.id.index;
         assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");
         if !self.snapshots.is_improved_by(&snapshot) {
-            return;
+            return false;
         }
         let term = self.log.term_at(index);
         assert!(term == Some(snapshot.id.term), "{:?} ends at an entry of {term:?}", snapshot.id);
@@ -183,7 +183,18 @@ impl Raft {
         self.snapshots.set_latest(snapshot);
         self.membership.covered(index);
         self.trace(TraceLevel::Changes, || RaftTrace::Compacted(index));
-        self.trim(now);
+        true
+    }
+
+    /// Removes the entries up to `index` (Raft §7). The latest snapshot must cover them.
+    pub fn compact_to(&mut self, index: Index) {
+        let covered = self.snapshots.latest_index();
+        assert!(index <= covered, "compacts up to {index}, but the snapshot ends at {covered}");
+        self.log.compact_to(index);
+        let base = self.log.base_index();
+        if let Some(leader) = self.role.as_leader_mut() {
+            leader.progress.values_mut().for_each(|progress| progress.on_compacted(base));
+        }
     }
 
     /// Replaces the log by a snapshot that was received and decoded (Raft Figure 13). The entries

@@ -1,8 +1,7 @@
-//! Log compaction and snapshot installation (Raft §7, Figure 13).
+//! Sends and installs snapshots (Raft §7, Figure 13).
 //!
-//! A node compacts its log after it has written a snapshot. If a follower needs an entry that the
-//! leader has compacted, the leader sends its snapshot instead. If commits wait for a voter that is
-//! far behind, the leader compacts its log early, so that this voter gets a snapshot.
+//! If a follower needs an entry that the leader has compacted, the leader sends its snapshot
+//! instead.
 //!
 //! Differences from Figure 13:
 //!
@@ -25,183 +24,12 @@ use super::trace::{RaftTrace, TraceLevel};
 use super::types::LogEntry;
 use super::unapplied::Unapplied;
 
-/// Maximum size of the entries that a node keeps for followers that are slightly behind, although a
-/// snapshot covers these entries.
-const MAX_TAIL_BYTES: Limit<usize> = Limit::new(16 * 1024 * 1024, 0..=5_000);
-/// The node keeps this many times more entries if its latest snapshot is incomplete. For a follower
-/// that needs a compacted entry, it would have to create a complete snapshot, which may be large.
-const LONG_TAIL_FACTOR: u64 = 16;
-/// Maximum size of the entries that are kept for members that are catching up. The limit is
-/// higher if the last complete snapshot was larger.
-const MAX_CATCH_UP_BYTES: Limit<usize> = Limit::new(64 * 1024 * 1024, 1_000..=100_000);
-/// The leader stops keeping entries for a member that has been silent for this many times the
-/// longest election timeout.
-const CATCH_UP_TIMEOUTS: Limit<u64> = Limit::new(10, 1..=3);
-/// Minimum time for which the leader keeps entries for a silent member that was receiving a
-/// snapshot, in microseconds. Otherwise the member would need a newer snapshot after a restart, and
-/// receive it from the beginning.
-const MIN_TRANSFER_PAUSE_US: Limit<u64> = Limit::new(60_000_000, 0..=2_000_000);
-/// Maximum length of a snapshot that is sent early. The limit also bounds the part of the log that
-/// `early_base` scans.
-const MAX_EARLY_SNAPSHOT_BYTES: u64 = 64 * 1024 * 1024;
-/// An early snapshot must save a voter at least this number of bytes.
-const MIN_SAVED_BYTES: Limit<usize> = Limit::new(1024 * 1024, 0..=1_000);
 /// A follower accepts no further chunks while it has to store more than this number of bytes.
 const MAX_UNSTORED_BYTES: Limit<usize> = Limit::new(32 * 1024 * 1024, 0..=2_000);
 /// The highest index at which a snapshot may end.
 const MAX_INDEX: Index = Index(u64::MAX / 2);
 
 impl Raft {
-    /// Removes the entries that the snapshot covers. Keeps the last ones, and those that a member
-    /// needs to catch up. Otherwise a member might never catch up, because the log is trimmed
-    /// during the transfer of each snapshot. The exception is a slow voter for which commits wait
-    /// (`early_base`).
-    pub(super) fn trim(&mut self, now: Time) {
-        let Some(snapshot) = self.snapshots.latest() else { return };
-        let index = snapshot.id.index;
-        let tail_entries = match snapshot.is_complete {
-            true => self.config.tail_entries,
-            false => self.config.tail_entries.saturating_mul(LONG_TAIL_FACTOR),
-        };
-        let tail = Index(index.0.saturating_sub(tail_entries));
-        let tail = self.index_within_bytes(index, MAX_TAIL_BYTES.get(), tail);
-        // The transfer of a large snapshot takes longer, so more entries must be kept.
-        let snapshot_length = usize::try_from(self.largest_snapshot().length);
-        let limit = MAX_CATCH_UP_BYTES.get().max(snapshot_length.unwrap_or(usize::MAX));
-        let max_silence_us = self.catch_up_silence_us();
-        let max_pause_us = max_silence_us.max(MIN_TRANSFER_PAUSE_US.get());
-        let leader = self.role.as_leader();
-        // A new leader keeps the entries that its predecessor kept, until its followers have had
-        // time to report what they need.
-        if leader.is_some_and(|leader| now.since(leader.silence_counts_from) > max_silence_us) {
-            self.snapshots.keep_after = None;
-        }
-        let needed =
-            leader.and_then(|leader| leader.oldest_index_needed(max_silence_us, max_pause_us, now));
-        let needed = needed.into_iter().chain(self.snapshots.keep_after).min();
-        let needed = self.index_within_bytes(index, limit, needed.unwrap_or(Index(u64::MAX)));
-        let old_base = self.log.base_index();
-        let slow_voter_needs = self.index_needed_by_slow_voter(now);
-        let early_base = slow_voter_needs.and_then(|it| self.early_base(index, it));
-        self.log.compact_to(match early_base {
-            Some(early_base) => tail.min(needed).max(early_base),
-            // The backlog limit bounds the log while commits wait, so no voter loses its entries.
-            None => tail.min(needed).min(slow_voter_needs.unwrap_or(index)),
-        });
-        let base = self.log.base_index();
-        assert!(base <= index, "compacts up to {base}, but the snapshot ends at {index}");
-        let Some(leader) = self.role.as_leader_mut() else { return };
-        leader.wants_early_snapshot = false;
-        let is_too_slow = leader.progress.iter().any(|(member, progress)| {
-            progress.awaits_snapshot_in(old_base..base) && leader.is_in_contact(*member, now)
-        });
-        leader.progress.values_mut().for_each(|progress| progress.on_compacted(base));
-        if early_base.is_some() {
-            self.warn(
-                "commits wait while a voter is far behind, so it gets a snapshot instead of the \
-                 missing entries; check the other voters, and the network of this one"
-                    .to_string(),
-            );
-        } else if is_too_slow {
-            self.warn(
-                "the transfer of a snapshot starts over, because the log grows faster than the \
-                 member receives it; check snapshot_bytes_per_second, and the member's network and \
-                 disk"
-                    .to_string(),
-            );
-        }
-    }
-
-    /// Returns for how long the leader keeps entries for a silent member, in microseconds.
-    fn catch_up_silence_us(&self) -> u64 {
-        self.config.election_timeout_us.1 * CATCH_UP_TIMEOUTS.get()
-    }
-
-    /// Asks for a new snapshot if commits wait while a voter is far behind. `trim` then removes
-    /// entries that this voter lacks. Called at each heartbeat.
-    pub(super) fn check_slow_voters(&mut self, now: Time) {
-        let Some(leader) = self.role.as_leader_mut() else { return };
-        leader.commit_wait.on_heartbeat(self.commit_index, self.log.last_index());
-        // While commits wait, the check may scan many entries. It runs once per election timeout.
-        let interval = self.config.election_timeout_us.1.div_ceil(self.config.heartbeat_us);
-        if leader.commit_wait.heartbeats(self.commit_index) % interval != 0 {
-            return;
-        }
-        let applied = self.unapplied.last_applied();
-        let needed = self.index_needed_by_slow_voter(now);
-        let wants_early_snapshot = needed.and_then(|it| self.early_base(applied, it)).is_some();
-        if let Some(leader) = self.role.as_leader_mut() {
-            leader.wants_early_snapshot = wants_early_snapshot;
-        }
-        if wants_early_snapshot && self.snapshots.latest_index() == applied {
-            self.trim(now);
-        }
-    }
-
-    /// Returns the index after which the slowest voter in contact needs entries. Returns `None`
-    /// until commits have waited for `catch_up_silence_us`.
-    ///
-    /// A voter does not call `on_commit` for the entries that it skips. So the other voters first
-    /// get some time to return, and a voter with a fast link gets this time to catch up.
-    fn index_needed_by_slow_voter(&self, now: Time) -> Option<Index> {
-        let (leader, members) = self.role.as_leader().zip(self.members())?;
-        let min_heartbeats = self.catch_up_silence_us() / self.config.heartbeat_us;
-        if leader.commit_wait.heartbeats(self.commit_index) < min_heartbeats {
-            return None;
-        }
-        let needed_after = |voter: NodeId| {
-            let needed = leader.progress.get(&voter)?.needed_after()?;
-            // A voter that needs compacted entries gets the latest snapshot anyway.
-            let is_compacted = needed < self.log.base_index();
-            Some(if is_compacted { self.snapshots.latest_index() } else { needed })
-        };
-        let voters = members.voters().filter_map(|voter| voter.node_id);
-        voters.filter(|voter| leader.is_in_contact(*voter, now)).filter_map(needed_after).min()
-    }
-
-    /// Returns the index up to which to compact the log, so that a voter gets the snapshot at
-    /// `index` instead of the entries after `needed`. Returns `None` unless the entries are much
-    /// larger in total. The length of the latest snapshot estimates that of a new one.
-    fn early_base(&self, index: Index, needed: Index) -> Option<Index> {
-        let length = match self.snapshots.latest() {
-            Some(_) => self.snapshots.sendable()?.id.length,
-            None => 0,
-        };
-        // The rate limit applies only to snapshots, so it can make the entries the faster way.
-        let rate = self.config.snapshot_bytes_per_second.unwrap_or(u64::MAX);
-        let allowed_bytes = rate.saturating_mul(self.catch_up_silence_us()) / 1_000_000;
-        if length > allowed_bytes.min(MAX_EARLY_SNAPSHOT_BYTES) {
-            return None;
-        }
-        let base =
-            self.index_within_bytes(index, 2 * length as usize + MIN_SAVED_BYTES.get(), needed);
-        (base > needed).then_some(base)
-    }
-
-    /// Returns the last complete snapshot, or a longer one that this node sends as a leader.
-    pub(super) fn largest_snapshot(&self) -> SnapshotMeta {
-        let followers = self.role.as_leader().into_iter().flat_map(|it| it.progress.values());
-        let sent = followers.filter_map(|progress| Some(progress.sender()?.id()));
-        sent.fold(self.snapshots.last_complete, |a, b| if b.length > a.length { b } else { a })
-    }
-
-    /// Returns the lowest index, but at least `least`, such that the entries after it up to `index`
-    /// have at most `limit` bytes.
-    fn index_within_bytes(&self, index: Index, limit: usize, least: Index) -> Index {
-        let mut bytes = 0;
-        let mut reached = index.max(least);
-        while reached > least
-            && let Some(entry) = self.log.entry(reached)
-        {
-            bytes += entry.size_bytes();
-            if bytes > limit {
-                break;
-            }
-            reached = reached.previous();
-        }
-        reached
-    }
-
     /// Sends all chunks that the windows and the rate limit allow. All members share this limit.
     /// Voters come first, because commits may wait for them.
     pub(super) fn send_chunks(&mut self, now: Time) {

@@ -58,27 +58,6 @@ impl QuorumReplies {
     }
 }
 
-/// Measures how long the first uncommitted entry has waited. The unit is heartbeats, so that a
-/// suspension of the node does not look like a long wait.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CommitWait {
-    commit_index: Index,
-    heartbeats: u64,
-}
-
-impl CommitWait {
-    pub(super) fn on_heartbeat(&mut self, commit_index: Index, last_index: Index) {
-        let is_waiting = commit_index == self.commit_index && commit_index < last_index;
-        let heartbeats = if is_waiting { self.heartbeats + 1 } else { 0 };
-        *self = CommitWait { commit_index, heartbeats };
-    }
-
-    /// Returns the number of heartbeats for which the entry after `commit_index` has waited.
-    pub(super) fn heartbeats(&self, commit_index: Index) -> u64 {
-        if commit_index == self.commit_index { self.heartbeats } else { 0 }
-    }
-}
-
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Leader {
@@ -113,10 +92,6 @@ pub struct Leader {
     pub(super) snapshot_rate: RateLimit,
     /// A member needs a snapshot, but the latest one is incomplete or unreadable.
     pub(super) needs_complete_snapshot: bool,
-    /// How long the first uncommitted entry has waited.
-    pub(super) commit_wait: CommitWait,
-    /// Commits wait for a voter that would catch up much sooner with a new snapshot.
-    pub(super) wants_early_snapshot: bool,
     /// The entries that were sent in the current flush.
     pub(super) selected: SelectedEntries,
 }
@@ -150,6 +125,11 @@ impl Leader {
         self.seq
     }
 
+    /// Returns the time of the election, or of the last addition of a member.
+    pub fn silence_counts_from(&self) -> Time {
+        self.silence_counts_from
+    }
+
     /// Returns when the next heartbeats are due.
     pub fn heartbeat_at(&self) -> Time {
         self.heartbeat_at
@@ -158,12 +138,6 @@ impl Leader {
     /// Returns whether a member needs a snapshot, but the latest one is incomplete or unreadable.
     pub fn needs_complete_snapshot(&self) -> bool {
         self.needs_complete_snapshot
-    }
-
-    /// Returns whether commits wait for a voter that would catch up much sooner with a new
-    /// snapshot.
-    pub fn wants_early_snapshot(&self) -> bool {
-        self.wants_early_snapshot
     }
 
     /// Check-quorum (thesis §6.2): returns false if this leader has to step down, because it had no
@@ -491,24 +465,6 @@ impl Leader {
         })
     }
 
-    /// Returns the index after which all entries are needed by followers that are catching up and
-    /// were heard within the last `max_silence_us`, or `max_pause_us` if they are receiving a
-    /// snapshot.
-    pub fn oldest_index_needed(
-        &self,
-        max_silence_us: u64,
-        max_pause_us: u64,
-        now: Time,
-    ) -> Option<Index> {
-        let is_in_contact = |progress: &&Progress| {
-            let max_us =
-                if progress.is_receiving_snapshot() { max_pause_us } else { max_silence_us };
-            now.since(progress.contact_at) <= max_us
-        };
-        let in_contact = self.progress.values().filter(is_in_contact);
-        in_contact.filter_map(|progress| progress.needed_after()).min()
-    }
-
     /// Returns the highest message number that a member has answered, or 0 if there is none. The
     /// leader itself has answered all.
     pub fn acked_seq(&self, member: NodeId) -> u64 {
@@ -550,18 +506,6 @@ mod tests {
         let mut replies = QuorumReplies::default();
         let checks = [(0, 30), (1, 60), (1, 90), (2, 1_000)];
         assert_eq!(checks.map(|(seq, now)| replies.check(seq, Time(now)).0), [0, 30, 30, 90]);
-    }
-
-    #[test]
-    fn the_wait_for_a_commit_starts_again_after_a_commit_and_in_an_idle_cluster() {
-        let mut wait = CommitWait::default();
-        let logs = [(5, 7), (5, 7), (5, 8), (6, 8), (6, 8), (8, 8), (8, 8), (8, 9)];
-        let counts = logs.map(|(commit_index, last_index)| {
-            wait.on_heartbeat(Index(commit_index), Index(last_index));
-            wait.heartbeats(Index(commit_index))
-        });
-        assert_eq!(counts, [0, 1, 2, 0, 1, 0, 0, 1]);
-        assert_eq!(wait.heartbeats(Index(9)), 0, "a commit between two heartbeats");
     }
 
     #[test]

@@ -134,9 +134,6 @@ pub struct RaftConfig {
     pub heartbeat_us: u64,
     /// The shortest and longest election timeout in microseconds.
     pub election_timeout_us: (u64, u64),
-    /// Number of entries that are kept for followers that are slightly behind, although a snapshot
-    /// covers these entries.
-    pub tail_entries: u64,
     /// Maximum rate at which this node sends snapshots, if there is a limit.
     pub snapshot_bytes_per_second: Option<u64>,
     /// Maximum size of the entries in an append, in bytes, to a node without a limit of its own.
@@ -200,16 +197,10 @@ impl Raft {
             has_reported_slow_replies: false,
             events: VecDeque::new(),
         };
-        // Until the first heartbeat, it is unknown which entries the leader keeps.
-        if raft.snapshots.last_complete.is_large() && raft.is_voter() {
-            raft.snapshots.keep_after = Some(raft.log.base_index());
-        }
         // This node may have been sending its snapshot file, and a new leader may need the rest.
         if raft.snapshots.latest().is_some_and(|latest| latest.data.in_memory().is_none()) {
             raft.snapshots.mark_in_transit(raft.snapshots.last_complete, now);
         }
-        // A crash may have come between the last snapshot and the compaction that follows it.
-        raft.trim(now);
         raft.reset_election_timer(now);
         raft
     }

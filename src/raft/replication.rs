@@ -130,7 +130,6 @@ impl Raft {
             self.send_heartbeats(&receivers, now);
             self.emit(RaftEvent::HeartbeatsSent);
             self.search_sources(now);
-            self.check_slow_voters(now);
             self.check_quorum(now);
         }
         self.emit(RaftEvent::LeaderTicked);
@@ -394,7 +393,7 @@ impl Raft {
             let quorum_at = Time(arrived_at.0.saturating_sub(m.quorum_age_us));
             self.leader_contact.quorum_at = Some(quorum_at);
             self.follow_commit(m.leader_commit);
-            self.keep_entries_from(m.keep_from, now);
+            self.emit(RaftEvent::HeartbeatReceived { keep_from: m.keep_from });
             if let Some(follower) = self.role.as_follower() {
                 (seq, verified) = (m.seq, follower.verified);
             }

@@ -26,9 +26,6 @@ pub struct SnapshotState {
     /// The large snapshot that this node is sending, and when it has sent the last chunk. `latest`
     /// may be a newer one.
     in_transit: Option<(SnapshotMeta, SnapshotData, Time)>,
-    /// The index after which this node keeps its log because its leader does, or because the
-    /// previous leader did.
-    pub keep_after: Option<Index>,
     /// A partially received snapshot from the leader.
     pub incoming: Option<SnapshotReceiver>,
     /// A complete snapshot from the leader that is not decoded yet.

@@ -65,8 +65,6 @@ impl Leader {
             reads: _,
             snapshot_rate: _,
             needs_complete_snapshot: _,
-            commit_wait: _,
-            wants_early_snapshot: _,
             selected: _,
         } = self;
         std::hash::Hash::hash(&(term_start, seq, heartbeat_at, rounds, progress), hasher);

@@ -9,6 +9,7 @@ use super::log::Log;
 use super::membership_history::MembershipHistory;
 use super::role::Role;
 use super::role_state::RoleState;
+use super::snapshot::SnapshotMeta;
 use super::snapshot_state::SnapshotState;
 use super::unapplied::Unapplied;
 use super::write_tracker::WriteTracker;
@@ -74,6 +75,13 @@ impl Raft {
     /// Returns the latest snapshot, and the one that this node is receiving.
     pub fn snapshots(&self) -> &SnapshotState {
         &self.snapshots
+    }
+
+    /// Returns the last complete snapshot, or a longer one that this node sends as a leader.
+    pub fn largest_snapshot(&self) -> SnapshotMeta {
+        let followers = self.role.as_leader().into_iter().flat_map(|it| it.progress.values());
+        let sent = followers.filter_map(|progress| Some(progress.sender()?.id()));
+        sent.fold(self.snapshots.last_complete, |a, b| if b.length > a.length { b } else { a })
     }
 
     /// Returns the memberships in the log.

@@ -42,10 +42,10 @@ pub(crate) fn engine_config(
             failure_timeout_us: Some(settings.failure_timeout_us),
             bootstrap_by_majority: settings.bootstrap_by_majority,
             unapplied: BacklogLimit::DEFAULT,
+            tail_entries: settings.snapshot_every,
             raft: RaftConfig {
                 heartbeat_us: settings.heartbeat_us,
                 election_timeout_us: settings.election_timeout_us,
-                tail_entries: settings.snapshot_every,
                 snapshot_bytes_per_second: settings.snapshot_bytes_per_second,
                 append_bytes: FIRST_APPEND_BYTES,
             },

@@ -211,11 +211,11 @@ impl World {
             failure_timeout_us: self.plan.failure_timeout_us,
             bootstrap_by_majority: self.plan.by_majority,
             unapplied: self.plan.unapplied,
+            tail_entries: self.plan.tail_entries,
             raft: RaftConfig {
                 heartbeat_us: heartbeat_us.unwrap_or(defaults.raft.heartbeat_us),
                 election_timeout_us: election_timeout_us
                     .unwrap_or(defaults.raft.election_timeout_us),
-                tail_entries: self.plan.tail_entries,
                 append_bytes: self.plan.append_bytes,
                 snapshot_bytes_per_second: self.plan.snapshot_rate,
             },

@@ -420,6 +420,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         liveness: _,
         duties,
         backlog: _,
+        leader_keeps_after,
         stalls: _,
         removal,
         disputes: _,
@@ -448,6 +449,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
     } = raft;
     assert!(events.is_empty(), "some events were not processed");
     (me, hard_state, log, commit_index, writes, membership).hash(hasher);
+    leader_keeps_after.hash(hasher);
     (snapshots, removal.notice, failure, election_timer.refused_older_log).hash(hasher);
     let LeaderContact { leader, heard_at, newest, quorum_at: _ } = leader_contact;
     heard_at.is_some().hash(hasher);
@@ -464,6 +466,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         autopilot,
         detector: _,
         handovers: _,
+        slow_voters: _,
         duplicate_filter: _,
         pauses_proposals: _,
         supported_versions: _,
@@ -508,7 +511,8 @@ fn started(instance: NodeInstance, disk: &DiskImage, bounds: &Bounds) -> Protoco
     let config = ProtocolConfig {
         failure_timeout_us: None,
         bootstrap_by_majority: bounds.bug == Bug::BootstrapsByMajority,
-        raft: RaftConfig { tail_entries: 0, append_bytes: bounds.append_bytes, ..defaults.raft },
+        tail_entries: 0,
+        raft: RaftConfig { append_bytes: bounds.append_bytes, ..defaults.raft },
         ..defaults
     };
     let saved = disk.saved(instance.node_id);

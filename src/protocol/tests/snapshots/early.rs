@@ -34,7 +34,7 @@ fn with_leader_a(plan: Plan) -> World {
 }
 
 fn wants_early_snapshot(world: &World) -> bool {
-    world.leader_state(0).wants_early_snapshot()
+    world.protocol(0).wants_early_snapshot()
 }
 
 #[test]
