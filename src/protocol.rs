@@ -48,6 +48,7 @@ mod config;
 mod disputes;
 mod failure;
 mod failure_detection;
+mod fetch_snapshot;
 mod handover;
 mod hello;
 mod invariants;
@@ -89,6 +90,7 @@ use crate::rng::{Generators, Seed};
 
 use self::backlog::Backlog;
 use self::disputes::Disputes;
+use self::fetch_snapshot::{FetchSources, SnapshotInTransit};
 use self::handover::Handovers;
 use self::invariants::StateBefore;
 use self::log_retention::SlowVoters;
@@ -124,6 +126,7 @@ pub struct Protocol {
     backlog: Backlog,
     /// The index after which the leader keeps its log, or the previous leader did (`log_retention`).
     leader_keeps_after: Option<Index>,
+    in_transit: Option<SnapshotInTransit>,
     stalls: StallDetector,
     removal: Removal,
     disputes: Disputes,
@@ -155,6 +158,7 @@ struct LeaderDuties {
     detector: FailureDetector,
     handovers: Handovers,
     slow_voters: SlowVoters,
+    fetch_sources: FetchSources,
     /// Finds duplicate proposals.
     duplicate_filter: DuplicateFilter,
     /// Whether the leader accepts no proposals, so that the next leader can receive its whole log.
@@ -211,6 +215,7 @@ impl Protocol {
             liveness: LivenessTracker::default(),
             duties: None,
             leader_keeps_after: None,
+            in_transit: None,
             stalls: StallDetector::new(now),
             removal: Removal::default(),
             disputes: Disputes::default(),
@@ -225,6 +230,7 @@ impl Protocol {
             // No node has the id 0, so the log of each verified peer replaces this one.
             protocol.peers.set_newer_log(NodeId(0), lost);
         }
+        protocol.keep_recovered_snapshot(now);
         protocol.trim_recovered_log(now);
         protocol.update_peers();
         protocol.restore_liveness();
@@ -291,6 +297,9 @@ impl Protocol {
                 self.raft.step(from, message, now)?;
             }
             Message::Propose(m) => self.on_propose(from.node_id, m)?,
+            Message::FetchChunk(m) => self.on_fetch_chunk(from.node_id, m, now)?,
+            Message::FetchChunkReply(m) => self.on_fetch_chunk_reply(from.node_id, m)?,
+            Message::LogLost(m) => self.on_log_lost(from.node_id, m, now)?,
             Message::Hello(m) => self.on_hello(cluster, from, to, m, now)?,
             Message::Bootstrapped(m) => self.on_bootstrapped(cluster, m, now)?,
             Message::MembershipHint(m) => self.on_membership_hint(cluster, from.node_id, m)?,
@@ -341,7 +350,7 @@ impl Protocol {
         {
             return Err(StepError::ForeignCluster);
         }
-        let term = message.raft().and_then(RaftMessage::term);
+        let term = message.term();
         if term.is_some_and(|term| self.hard_state().is_implausible(term)) {
             return Err(StepError::Malformed);
         }
@@ -378,6 +387,9 @@ impl Protocol {
         match event {
             // Drops the message if the recipient is not verified.
             RaftEvent::Message { to, message, write } => {
+                if let RaftMessage::InstallSnapshot(chunk) = &message {
+                    self.mark_in_transit(chunk.id, now);
+                }
                 self.send_after(write, to, message.into());
             }
             RaftEvent::ReadConfirmed(read) => self.outbox.ready.reads.push(read),
@@ -390,6 +402,7 @@ impl Protocol {
             }
             RaftEvent::SteppedDown => self.on_stepped_down(),
             RaftEvent::HeartbeatsSent => {
+                self.search_sources(now);
                 self.check_slow_voters(now);
                 self.hand_over_if_stalled(now);
                 self.notify_removed();
@@ -425,13 +438,17 @@ impl Protocol {
                 self.step_down_without_vote(now);
                 self.drive_membership(now);
             }
+            RaftEvent::SnapshotNeeded { follower, partial } => {
+                self.start_search(follower, partial, now)
+            }
+            RaftEvent::ChunkNeeded(chunk) => self.fetch_chunk(chunk),
             RaftEvent::SnapshotInstalled => {
                 self.restore_liveness();
                 self.check_committed_versions();
                 self.trace_removal();
             }
             RaftEvent::ViolationReported { violation, leaders } => {
-                self.dispute(violation, &leaders, now);
+                self.on_violation(violation, &leaders, now);
             }
             RaftEvent::TermsExhausted => self.fail(Failure::TermsExhausted),
         }
@@ -454,6 +471,7 @@ impl Protocol {
             detector,
             handovers: self.new_handovers(is_transfer, now),
             slow_voters: SlowVoters::default(),
+            fetch_sources: FetchSources::new(),
             duplicate_filter: DuplicateFilter::default(),
             pauses_proposals: false,
             supported_versions: None,
@@ -585,6 +603,7 @@ impl Protocol {
             let RaftReady { write, assembled } = self.raft.ready(now);
             (self.outbox.ready.write, self.outbox.ready.assembled) = (write, assembled);
             self.process_events(now);
+            self.release_unused_snapshot(now);
         } else {
             self.outbox.drop_messages();
         }

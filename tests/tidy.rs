@@ -85,7 +85,7 @@ const PROTOCOL_MODULES: [(&str, &[&str]); 4] = [
     ("membership", &["ids", "rng"]),
     ("liveness", &["ids", "membership"]),
     ("raft", &["ids", "limit", "rng", "rtt", "membership", "liveness", "snapshot"]),
-    ("protocol", &["ids", "limit", "rng", "membership", "liveness", "raft"]),
+    ("protocol", &["ids", "limit", "rng", "membership", "liveness", "raft", "snapshot"]),
 ];
 
 /// The protocol uses no clock, socket, file, thread, lock, global variable, logger, unseeded random

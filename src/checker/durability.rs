@@ -88,8 +88,10 @@ impl ClusterHistory {
 /// Returns the current term of the sender, or 0 if the message does not contain it. A `PreVote`
 /// contains only the term of a possible election.
 pub fn term_of(message: &Message) -> Term {
-    let message = message.raft().filter(|message| !matches!(message, RaftMessage::PreVote(_)));
-    message.and_then(RaftMessage::term).unwrap_or_default()
+    match message {
+        Message::Raft(RaftMessage::PreVote(_)) => Term(0),
+        _ => message.term().unwrap_or_default(),
+    }
 }
 
 /// Returns the index up to which the sender acknowledges its log with this message, or 0.

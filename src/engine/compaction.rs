@@ -29,9 +29,7 @@ use bytes::Bytes;
 use crate::encoding::snapshot;
 use crate::ids::{Index, NodeId, Time};
 use crate::limit::Limit;
-use crate::protocol::message::Message;
 use crate::protocol::ready::OutboundMessage;
-use crate::raft::message::RaftMessage;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotReceiver, StoredPart};
 
@@ -58,9 +56,7 @@ pub(crate) type ChunkResult = Result<OutboundMessage, (SnapshotMeta, io::Error)>
 
 /// Reads the snapshot data that a message of `EngineOutput::unread_chunks` refers to.
 pub(crate) fn read_chunk(mut message: OutboundMessage) -> ChunkResult {
-    if let Message::Raft(message) = &mut message.envelope.message
-        && let Some(chunk) = message.chunk_mut()
-    {
+    if let Some(chunk) = message.envelope.message.chunk_mut() {
         chunk.data = chunk.data.load().map_err(|error| (chunk.id, error))?.into();
     }
     Ok(message)
@@ -367,7 +363,7 @@ impl<T> Engine<T> {
         let is_needed = self.protocol.needs_complete_snapshot();
         let wants_early = self.protocol.wants_early_snapshot();
         let is_postponed =
-            || self.protocol.snapshots().is_latest_in_transit() && self.snapshotter.can_postpone();
+            || self.protocol.is_sending_latest_snapshot() && self.snapshotter.can_postpone();
         let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed();
         let starts_early = wants_early && self.snapshotter.can_start_early(last);
         if !is_due && !starts_early {
@@ -481,7 +477,7 @@ impl<T> Engine<T> {
         output: &mut EngineOutput<T>,
         now: Time,
     ) {
-        match message.envelope.message.raft().and_then(RaftMessage::chunk) {
+        match message.envelope.message.chunk() {
             Some(chunk) if chunk.data.in_memory().is_none() => output.unread_chunks.push(message),
             _ => self.transport.send(message, now),
         }

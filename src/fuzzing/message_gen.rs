@@ -16,12 +16,11 @@ use crate::membership::message::{
 use crate::membership::settings::Settings;
 use crate::membership::{Member, MemberRole, Membership, RecordedConfChange, RemovedMember};
 use crate::operation;
-use crate::protocol::message::{Message, Propose};
+use crate::protocol::message::{FetchChunk, FetchChunkReply, LogLost, Message, Propose};
 use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, FetchChunk, FetchChunkReply,
-    Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost, PreVote,
-    PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply, RequestVote, RequestVoteReply,
-    TimeoutNow,
+    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
+    InstallSnapshot, InstallSnapshotReply, PreVote, PreVoteReply, RaftMessage, ReadIndex,
+    ReadIndexReply, RequestVote, RequestVoteReply, TimeoutNow,
 };
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::{InternalEntry, LogEntry, Payload};
@@ -116,18 +115,11 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
         24 => {
             let InstallSnapshot { term, seq, id, offset, data } = chunk(feed, known);
             let (follower, length) = (member_id(feed, known), data.length());
-            Message::Raft(RaftMessage::FetchChunk(FetchChunk {
-                term,
-                seq,
-                follower,
-                id,
-                offset,
-                length,
-            }))
+            Message::FetchChunk(FetchChunk { term, seq, follower, id, offset, length })
         }
         25 => {
             let (follower, chunk) = (member_id(feed, known), chunk(feed, known));
-            Message::Raft(RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk }))
+            Message::FetchChunkReply(FetchChunkReply { follower, chunk })
         }
         14 => {
             let (term, seq, id) = (Term(number()), number(), snapshot_id(feed, known));
@@ -170,10 +162,7 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             Message::ConfChangeReply(ConfChangeReply { id, permit, outcome })
         }
         23 => Message::Stopping,
-        20 => Message::Raft(RaftMessage::LogLost(LogLost {
-            term: Term(number()),
-            index: Index(number()),
-        })),
+        20 => Message::LogLost(LogLost { term: Term(number()), index: Index(number()) }),
         _ => {
             let retry = feed.flag();
             let operations = (0..feed.below(4)).map(|_| operation(feed, known)).collect();

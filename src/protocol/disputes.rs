@@ -27,7 +27,7 @@
 use crate::ids::{NodeId, Term, Time};
 use crate::raft::event::SuspectedViolation;
 
-use super::{Failure, ObsoleteLog, Protocol};
+use super::{Failure, Protocol};
 
 /// Time to wait for the replies, as a multiple of the longest election timeout.
 const DISPUTE_TIMEOUTS: u64 = 5;
@@ -54,14 +54,13 @@ pub struct Disputes {
 }
 
 impl Protocol {
-    /// Starts to verify a violation that a message proves if `leaders` really lead in the current
-    /// term.
-    pub(super) fn dispute(&mut self, violation: SuspectedViolation, leaders: &[NodeId], now: Time) {
-        // Only one violation is verified at a time. Otherwise forged messages could cancel the
-        // challenges.
-        if self.disputes.open.as_ref().is_some_and(|open| now < open.ends_at) {
-            return;
-        }
+    /// Handles a violation that the algorithm has reported.
+    pub(super) fn on_violation(
+        &mut self,
+        violation: SuspectedViolation,
+        leaders: &[NodeId],
+        now: Time,
+    ) {
         let failure = match violation {
             SuspectedViolation::TwoLeaders { term, one, other } => {
                 Failure::TwoLeaders { term, one: self.name_of(one), other: self.name_of(other) }
@@ -69,11 +68,18 @@ impl Protocol {
             SuspectedViolation::CommittedContradicted { leader, index } => {
                 Failure::CommittedContradicted { leader: self.name_of(leader), index }
             }
-            SuspectedViolation::EntriesLost { leader, index } => {
-                let leader = self.name_of(leader);
-                Failure::LogObsolete(ObsoleteLog::EntriesLost { leader, index })
-            }
         };
+        self.dispute(failure, leaders, now);
+    }
+
+    /// Starts to verify a violation that a message proves if `leaders` really lead in the current
+    /// term.
+    pub(super) fn dispute(&mut self, failure: Failure, leaders: &[NodeId], now: Time) {
+        // Only one violation is verified at a time. Otherwise forged messages could cancel the
+        // challenges.
+        if self.disputes.open.as_ref().is_some_and(|open| now < open.ends_at) {
+            return;
+        }
         let me = self.me().node_id;
         let unconfirmed: Vec<_> = leaders.iter().copied().filter(|leader| *leader != me).collect();
         assert!(!unconfirmed.is_empty(), "no other node can confirm: {failure}");
@@ -123,7 +129,7 @@ impl Protocol {
                  denies: somebody forges messages; give the cluster a secret"
             ));
         }
-        if self.term() == term && self.leader() == Some(from) {
+        if self.follows(from, term) {
             self.raft.step_down("the messages of its leader were forged", now);
         }
     }

@@ -7,13 +7,29 @@
 //! follower. If there is none, the replacement would stop the cluster. In this case, the follower
 //! receives the entries again and remains a voter.
 
-use crate::ids::Time;
-use crate::protocol::message::Message;
-use crate::raft::message::{LogLost, RaftMessage};
+use crate::ids::{NodeId, Time};
+use crate::protocol::message::{LogLost, Message};
+use crate::raft::StepError;
 
-use super::Protocol;
+use super::{Failure, ObsoleteLog, Protocol};
 
 impl Protocol {
+    /// Handles a notice of the current leader. It could be forged, so the leader has to confirm its
+    /// term before this node gives up its log.
+    pub(super) fn on_log_lost(
+        &mut self,
+        from: NodeId,
+        m: LogLost,
+        now: Time,
+    ) -> Result<(), StepError> {
+        if !self.follows(from, m.term) {
+            return Ok(());
+        }
+        let reason = ObsoleteLog::EntriesLost { leader: self.name_of(from), index: m.index };
+        self.dispute(Failure::LogObsolete(reason), &[from], now);
+        Err(StepError::Disputed)
+    }
+
     /// Replaces the followers that have lost acknowledged entries, or sends the entries again.
     pub(super) fn replace_lost_logs(&mut self, now: Time) {
         let Some(leader) = self.leader_state() else { return };
@@ -22,7 +38,7 @@ impl Protocol {
             let members = self.members();
             if members.is_some_and(|members| self.reaches_majority(members, index, since)) {
                 let term = self.term();
-                self.send(member, Message::Raft(RaftMessage::LogLost(LogLost { term, index })));
+                self.send(member, Message::LogLost(LogLost { term, index }));
             } else if now.since(since) > self.config.raft.election_timeout_us.1 {
                 let last_index = self.log().last_index();
                 if let Some(leader) = self.raft.leader_state_mut() {

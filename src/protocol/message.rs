@@ -1,13 +1,14 @@
-//! The messages between nodes: those of the Raft algorithm, and those about members.
+//! The messages between nodes: those of the Raft algorithm, and those of the protocol.
 
 use bytes::Bytes;
 
-use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
 use crate::membership::message::{
     Bootstrapped, ConfChangeReply, ConfChangeRequest, Hello, LogSummary, MembershipHint,
     RemovedNotice,
 };
-use crate::raft::message::{AppendEntries, RaftMessage};
+use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
+use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::LogEntry;
 
 /// A message with its sender and recipient.
@@ -29,10 +30,17 @@ impl Envelope {
 /// A message for one recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Message {
-    /// A message for `Raft::step`. The protocol handles all others.
+    /// A message for `Raft::step`. The protocol handles all others. They never change the term or
+    /// the vote of their recipient, and do not delay its next election.
     Raft(RaftMessage),
     /// Commands of clients, forwarded to the leader.
     Propose(Propose),
+    /// Requests a chunk of a snapshot that the leader does not have (`fetch_snapshot`).
+    FetchChunk(FetchChunk),
+    FetchChunkReply(FetchChunkReply),
+    /// Notifies the recipient that it has lost acknowledged entries. It must start over with an
+    /// empty log.
+    LogLost(LogLost),
     /// Introduces the sender and verifies the recipient (`membership::peers`).
     Hello(Hello),
     /// The bootstrap record or a later membership, for an uninitialized node in it.
@@ -67,12 +75,44 @@ impl Message {
         }
     }
 
+    /// Returns the chunk of a snapshot in the message, if it contains one.
+    pub fn chunk(&self) -> Option<&InstallSnapshot> {
+        match self {
+            Message::Raft(RaftMessage::InstallSnapshot(chunk))
+            | Message::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
+            _ => None,
+        }
+    }
+
+    /// Returns the chunk of a snapshot in the message, if it contains one.
+    pub fn chunk_mut(&mut self) -> Option<&mut InstallSnapshot> {
+        match self {
+            Message::Raft(RaftMessage::InstallSnapshot(chunk))
+            | Message::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
+            _ => None,
+        }
+    }
+
+    /// Returns the term in the message, if it contains one.
+    pub fn term(&self) -> Option<Term> {
+        match self {
+            Message::Raft(message) => message.term(),
+            Message::FetchChunk(m) => Some(m.term),
+            Message::FetchChunkReply(m) => Some(m.chunk.term),
+            Message::LogLost(m) => Some(m.term),
+            _ => None,
+        }
+    }
+
     /// Returns whether only the members of one cluster exchange this message. The others also reach
     /// nodes that have not joined it yet.
     pub fn is_between_members(&self) -> bool {
         match self {
             Message::Raft(_)
             | Message::Propose(_)
+            | Message::FetchChunk(_)
+            | Message::FetchChunkReply(_)
+            | Message::LogLost(_)
             | Message::ConfChange(_)
             | Message::ConfChangeReply(_)
             | Message::Removed(_)
@@ -91,10 +131,7 @@ impl Message {
                 append.entries.iter().map(LogEntry::size_bytes).sum()
             }
             Message::Propose(propose) => propose.operations.iter().map(Bytes::len).sum(),
-            _ => self
-                .raft()
-                .and_then(RaftMessage::chunk)
-                .map_or(0, |chunk| chunk.data.length() as usize),
+            _ => self.chunk().map_or(0, |chunk| chunk.data.length() as usize),
         }
     }
 }
@@ -113,4 +150,34 @@ pub struct Propose {
     pub retry: bool,
     /// The commands. The protocol does not interpret them.
     pub operations: Vec<Bytes>,
+}
+
+/// Requests a chunk of a snapshot, which the leader passes on to a follower.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct FetchChunk {
+    pub term: Term,
+    /// The `seq` of the chunk; 0 if the leader only asks whether the recipient has the snapshot.
+    pub seq: u64,
+    /// The node that needs the chunk.
+    pub follower: NodeId,
+    pub id: SnapshotMeta,
+    /// The offset and the length of the chunk, in bytes.
+    pub offset: u64,
+    pub length: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct FetchChunkReply {
+    /// The node that needs the chunk.
+    pub follower: NodeId,
+    /// The requested chunk. Its data is empty if the sender does not have the snapshot.
+    pub chunk: InstallSnapshot,
+}
+
+/// Notifies the recipient that it has lost acknowledged entries.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct LogLost {
+    pub term: Term,
+    /// The last entry that the recipient had acknowledged.
+    pub index: Index,
 }

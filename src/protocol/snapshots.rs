@@ -33,8 +33,10 @@ impl Protocol {
         self.raft.incoming_snapshot()
     }
 
-    /// See [`Raft::on_unreadable_snapshot`].
+    /// Stops all transfers of a snapshot that cannot be read, and releases its file. Returns whether
+    /// this node needs a new snapshot from now on.
     pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
+        self.in_transit.take_if(|sent| sent.id == id);
         self.raft.on_unreadable_snapshot(id)
     }
 

@@ -3,7 +3,7 @@
 
 use ::core::net::SocketAddr;
 
-use crate::ids::{Index, NodeId, Time};
+use crate::ids::{Index, NodeId, Term, Time};
 use crate::membership::Membership;
 use crate::membership::peers::Peer;
 
@@ -23,6 +23,11 @@ impl Protocol {
     /// Returns the address of the current leader, if another node leads.
     pub fn leader_address(&self) -> Option<SocketAddr> {
         self.peers.by_node_id(self.leader()?)?.address
+    }
+
+    /// Returns whether `term` is the current one, and this node follows `leader` in it.
+    pub(super) fn follows(&self, leader: NodeId, term: Term) -> bool {
+        self.term() == term && self.leader() == Some(leader)
     }
 
     /// Returns when this node last heard from a peer. Returns `None` if the node id of the peer is

@@ -8,6 +8,7 @@ use crate::membership::Membership;
 
 use super::message::RaftMessage;
 use super::role::Role;
+use super::snapshot_transfer::{ChunkRequest, PartialSnapshot};
 use super::trace::RaftTrace;
 
 #[derive(Clone, Debug)]
@@ -54,11 +55,15 @@ pub enum RaftEvent {
         /// Whether this commits a new membership.
         is_membership_new: bool,
     },
+    /// A follower has a part of a snapshot that this leader lacks. The transfer waits for
+    /// `Leader::start_pending_transfer` or `Leader::abort_transfer`.
+    SnapshotNeeded { follower: NodeId, partial: PartialSnapshot },
+    /// The caller has to pass this chunk of such a snapshot to `Raft::provide_chunk`.
+    ChunkNeeded(ChunkRequest),
     /// A snapshot of the leader has replaced the log.
     SnapshotInstalled,
     /// A message proves a safety violation, if these nodes really lead in the current term.
     ViolationReported {
-        /// The violation, or that this node has lost entries.
         violation: SuspectedViolation,
         /// The supposed leaders.
         leaders: Vec<NodeId>,
@@ -92,13 +97,11 @@ pub struct MembershipChange {
     pub members: Membership,
 }
 
-/// A safety violation, or a log that lacks entries.
+/// A safety violation.
 #[derive(Clone, Debug)]
 pub enum SuspectedViolation {
     /// Two leaders in one term (Raft §5.2).
     TwoLeaders { term: Term, one: NodeId, other: NodeId },
     /// The log of a leader contradicts a committed entry of this node (Raft §5.4).
     CommittedContradicted { leader: NodeId, index: Index },
-    /// Entries up to `index` that this node had acknowledged to the leader are missing.
-    EntriesLost { leader: NodeId, index: Index },
 }

@@ -7,9 +7,9 @@ use crate::membership::Membership;
 use crate::rng::Generators;
 
 use super::environment::Environment;
-use super::event::{RaftEvent, SuspectedViolation};
+use super::event::RaftEvent;
 use super::leader::Leader;
-use super::message::{Heartbeat, RaftMessage, ReadIndex, TimeoutNow};
+use super::message::{Heartbeat, InstallSnapshot, RaftMessage, ReadIndex, TimeoutNow};
 use super::snapshot::{Snapshot, SnapshotMeta};
 use super::snapshot_transfer::SnapshotReceiver;
 use super::trace::{RaftTrace, TraceLevel};
@@ -58,15 +58,7 @@ impl Raft {
             RaftMessage::InstallSnapshotReply(m) => {
                 return self.on_install_snapshot_reply(from, m, now);
             }
-            RaftMessage::FetchChunk(m) => return self.on_fetch_chunk(from, m, now),
-            RaftMessage::FetchChunkReply(m) => return self.on_fetch_chunk_reply(from, m, now),
             RaftMessage::TimeoutNow(m) => self.on_timeout_now(from, m, now),
-            RaftMessage::LogLost(m) => {
-                if self.observe_leader(from, m.term, 0, now)? {
-                    let lost = SuspectedViolation::EntriesLost { leader: from, index: m.index };
-                    return Err(self.report_violation(lost, vec![from]));
-                }
-            }
         }
         Ok(())
     }
@@ -100,7 +92,6 @@ impl Raft {
         self.flush_leader(now);
         self.flush_follower();
         self.log.free_compacted_step(now);
-        self.snapshots.release_unused(now);
         let write = self.next_write(now);
         let assembled = self.snapshots.assembled.take_if(|_| write.is_none());
         self.check();
@@ -229,6 +220,14 @@ impl Raft {
         &mut self.snapshots.incoming
     }
 
+    /// Sends a chunk that `RaftEvent::ChunkNeeded` has requested. Its transfer must still be in
+    /// progress, and the snapshot must cover only committed entries.
+    pub fn provide_chunk(&mut self, follower: NodeId, chunk: InstallSnapshot) {
+        let sent = self.progress_mut(follower).and_then(|progress| Some(progress.sender()?.id()));
+        assert!(sent == Some(chunk.id), "{follower} receives {sent:?}, not {:?}", chunk.id);
+        self.send(follower, RaftMessage::InstallSnapshot(chunk));
+    }
+
     /// Stops all transfers of a snapshot that cannot be read. The members wait for another one.
     /// Returns whether this node needs a new snapshot from now on.
     pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
@@ -305,7 +304,8 @@ impl Raft {
     pub fn send_heartbeats(&mut self, members: &[NodeId], now: Time) -> u64 {
         let (term, leader_commit) = (self.hard_state.term, self.commit_index);
         let quorum_age_us = self.quorum_at(now).map_or(0, |at| now.since(at));
-        let keep_from = self.keep_from();
+        let is_large = self.largest_snapshot().is_large();
+        let keep_from = if is_large { self.log.base_index().next() } else { Index(0) };
         let Some(leader) = self.role.as_leader_mut() else { return 0 };
         leader.begin_round(self.config.heartbeat_us / 8, now);
         let seq = leader.next_seq();

@@ -6,7 +6,7 @@
 //! Differences from Figure 13:
 //!
 //! - Each chunk states which snapshot it belongs to, so a transfer can be resumed after a loss, or
-//!   with another leader (`fetch_snapshot`).
+//!   with another leader. The caller then provides the data (`RaftEvent::SnapshotNeeded`).
 //! - A follower acknowledges a snapshot in the same way as entries, when it is durable.
 
 use crate::ids::{Index, NodeId, Time};
@@ -18,7 +18,7 @@ use super::log::Log;
 use super::membership_history::MembershipHistory;
 use super::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
-use super::snapshot_transfer::SnapshotSender;
+use super::snapshot_transfer::{ChunkRequest, PartialSnapshot, SnapshotSender, SnapshotSource};
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::LogEntry;
@@ -46,30 +46,36 @@ impl Raft {
     fn send_chunk(&mut self, member: NodeId, now: Time) -> bool {
         let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
         let Some(leader) = self.role.as_leader_mut() else { return false };
-        let next = leader.next_chunk(member, self.hard_state.term, max_bytes, now);
-        let Some((to, message)) = next else { return false };
-        if let RaftMessage::InstallSnapshot(chunk) = &message {
-            self.snapshots.mark_in_transit(chunk.id, now);
-            self.trace_step(|| {
-                let (start, index) = (chunk.offset, chunk.id.index);
-                let end = start + chunk.data.length();
-                format!("sends {member} bytes {start} to {end} of the snapshot at {index}")
-            });
-        }
-        self.send(to, message)
+        let Some((chunk, data)) = leader.next_chunk(member, max_bytes, now) else { return false };
+        let Some(data) = data else {
+            self.emit(RaftEvent::ChunkNeeded(chunk));
+            return true;
+        };
+        let ChunkRequest { seq, id, offset, length, .. } = chunk;
+        self.trace_step(|| {
+            let (end, index) = (offset + length, id.index);
+            format!("sends {member} bytes {offset} to {end} of the snapshot at {index}")
+        });
+        let chunk = InstallSnapshot { term: self.hard_state.term, seq, id, offset, data };
+        self.send(member, RaftMessage::InstallSnapshot(chunk))
     }
 
     /// Starts to send a snapshot to a member that needs compacted entries, or continues an
     /// interrupted transfer. If the latest snapshot is incomplete or unreadable, waits for a new
     /// one.
-    pub(super) fn begin_snapshot(&mut self, member: NodeId, now: Time) {
+    pub(super) fn begin_snapshot(&mut self, member: NodeId) {
         let Some(progress) = self.progress_mut(member) else { return };
         if progress.resume_snapshot() {
             return;
         }
         let partial = progress.take_partial_snapshot();
-        let continued = partial.and_then(|partial| self.continued_transfer(partial, now));
-        let sender = continued.or_else(|| self.snapshots.sendable().map(SnapshotSender::new));
+        let sender = match partial.filter(|partial| self.should_continue(*partial)) {
+            Some(partial) => {
+                self.emit(RaftEvent::SnapshotNeeded { follower: member, partial });
+                Some(SnapshotSender::of(partial.id, SnapshotSource::Pending))
+            }
+            None => self.snapshots.sendable().map(SnapshotSender::new),
+        };
         let Some(leader) = self.role.as_leader_mut() else { return };
         let Some((sender, progress)) = sender.zip(leader.progress.get_mut(&member)) else {
             leader.needs_complete_snapshot = true;
@@ -80,6 +86,14 @@ impl Raft {
         self.trace_step(|| {
             format!("sends {member} the snapshot at {index}, because it needs compacted entries")
         });
+    }
+
+    /// Returns whether to send the rest of another leader's snapshot. The log must contain its last
+    /// entry, and the rest must be shorter than the own snapshot.
+    fn should_continue(&self, PartialSnapshot { id, received }: PartialSnapshot) -> bool {
+        let own = self.snapshots.sendable().map(|own| own.id);
+        let is_own_better = own.is_some_and(|own| own == id || own.length <= id.length - received);
+        !is_own_better && self.log.term_at(id.index) == Some(id.term)
     }
 
     pub(super) fn on_install_snapshot(
@@ -127,6 +141,16 @@ impl Raft {
         let reply = InstallSnapshotReply { term, seq, id, received };
         self.send(from, RaftMessage::InstallSnapshotReply(reply));
         Ok(())
+    }
+
+    /// Reports the part of a large snapshot that this node has, in reply to the append `seq`.
+    pub(super) fn report_partial_snapshot(&mut self, leader: NodeId, seq: u64) {
+        let Some(incoming) = &self.snapshots.incoming else { return };
+        let (id, received) = (incoming.id(), incoming.received());
+        if id.is_large() && received > 0 {
+            let reply = InstallSnapshotReply { term: self.hard_state.term, seq, id, received };
+            self.send(leader, RaftMessage::InstallSnapshotReply(reply));
+        }
     }
 
     /// Returns whether the log contains, or once contained, all entries that the snapshot covers.

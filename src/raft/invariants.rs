@@ -127,7 +127,6 @@ impl Raft {
             | RaftMessage::Heartbeat(_)
             | RaftMessage::CommitNotice(_)
             | RaftMessage::InstallSnapshot(_)
-            | RaftMessage::FetchChunk(_)
             | RaftMessage::TimeoutNow(_)
             | RaftMessage::ReadIndexReply(_) => self.check_leader_message(message),
             _ => self.check_follower_message(to, message),
@@ -176,7 +175,6 @@ impl Raft {
                 assert!(m.seq <= leader.seq, "{} is above number {}", m.seq, leader.seq);
                 (None, m.id.index)
             }
-            RaftMessage::FetchChunk(m) => (Some(m.seq).filter(|seq| *seq > 0), m.id.index),
             _ => return,
         };
         // Replies confirm reads and contacts by this number.
@@ -212,7 +210,7 @@ impl Raft {
             RaftMessage::InstallSnapshotReply(m) => {
                 assert!(m.received <= m.id.length, "the leader would reject {m:?}");
             }
-            RaftMessage::ReadIndex(_) | RaftMessage::FetchChunkReply(_) => {
+            RaftMessage::ReadIndex(_) => {
                 assert!(self.leader() == Some(to), "{to} is not the leader: {message:?}");
             }
             _ => {}

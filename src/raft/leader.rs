@@ -7,18 +7,19 @@ use std::ops::Bound;
 use crate::ids::{Index, NodeId, Term, Time};
 use crate::limit::Limit;
 use crate::membership::Membership;
+use crate::snapshot_data::SnapshotData;
 
 use super::entries::{SelectedEntries, Selection};
 use super::log::Log;
 use super::membership_history::MembershipHistory;
-use super::message::{AppendEntries, FetchChunk, InstallSnapshot, RaftMessage};
+use super::message::AppendEntries;
 use super::message_size::AppendLimits;
 use super::progress::Progress;
 use super::quorum;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
 use super::snapshot::SnapshotMeta;
-use super::snapshot_transfer::SnapshotSource;
+use super::snapshot_transfer::{ChunkRequest, SnapshotSource};
 use super::step_error::StepError;
 
 /// Number of heartbeat rounds whose start times are kept.
@@ -363,6 +364,21 @@ impl Leader {
         })
     }
 
+    /// Starts the transfer that waits since `RaftEvent::SnapshotNeeded`, because the caller can
+    /// provide its data now.
+    pub fn start_pending_transfer(&mut self, follower: NodeId) {
+        let sender = self.progress.get_mut(&follower).and_then(Progress::sender_mut);
+        let sender = sender.filter(|sender| matches!(sender.source, SnapshotSource::Pending));
+        sender.expect("a transfer waits for its data").source = SnapshotSource::Caller;
+    }
+
+    /// Stops the transfer of this snapshot to one follower.
+    pub fn abort_transfer(&mut self, follower: NodeId, id: SnapshotMeta) {
+        if let Some(progress) = self.progress.get_mut(&follower) {
+            progress.abort_snapshot_if(|sent| sent == id);
+        }
+    }
+
     /// Stops all transfers of this snapshot.
     pub(super) fn abort_transfers(&mut self, id: SnapshotMeta) {
         for progress in self.progress.values_mut() {
@@ -430,15 +446,13 @@ impl Leader {
     }
 
     /// Returns the next chunk of a snapshot for a follower, if its window allows one, and records
-    /// that it is sent now. If another member has the snapshot, returns the request for the chunk.
-    /// The first value is the recipient.
+    /// that it is sent now. Also returns its data, if this node has the snapshot.
     pub fn next_chunk(
         &mut self,
         follower: NodeId,
-        term: Term,
         max_bytes: usize,
         now: Time,
-    ) -> Option<(NodeId, RaftMessage)> {
+    ) -> Option<(ChunkRequest, Option<SnapshotData>)> {
         let seq = self.seq + 1;
         let progress = self.progress.get_mut(&follower)?;
         if !progress.may_send_chunk() || !self.snapshot_rate.allows(now) {
@@ -448,21 +462,12 @@ impl Leader {
         self.snapshot_rate.on_sent(length, now);
         self.seq = seq;
         let sender = progress.sender()?;
-        let id = sender.id();
-        Some(match &sender.source {
-            SnapshotSource::Own(data) => {
-                let data = data.slice(offset, length);
-                (
-                    follower,
-                    RaftMessage::InstallSnapshot(InstallSnapshot { term, seq, id, offset, data }),
-                )
-            }
-            SnapshotSource::Member(source) => (
-                *source,
-                RaftMessage::FetchChunk(FetchChunk { term, seq, follower, id, offset, length }),
-            ),
-            SnapshotSource::Unknown(_) => unreachable!("no chunk is sent without a source"),
-        })
+        let data = match &sender.source {
+            SnapshotSource::Own(data) => Some(data.slice(offset, length)),
+            SnapshotSource::Caller => None,
+            SnapshotSource::Pending => unreachable!("no chunk is sent without a source"),
+        };
+        Some((ChunkRequest { follower, seq, id: sender.id(), offset, length }, data))
     }
 
     /// Returns the highest message number that a member has answered, or 0 if there is none. The

@@ -6,7 +6,7 @@
 
 use super::entries::Entries;
 use super::snapshot::SnapshotMeta;
-use crate::ids::{Index, NodeId, Term};
+use crate::ids::{Index, Term};
 use crate::snapshot_data::SnapshotData;
 
 /// A message. If the Raft paper has a name for a message, this name is used.
@@ -34,14 +34,8 @@ pub enum RaftMessage {
     /// A chunk of a snapshot, for a follower that needs compacted entries (Raft §7).
     InstallSnapshot(InstallSnapshot),
     InstallSnapshotReply(InstallSnapshotReply),
-    /// Requests a chunk of a snapshot that the leader does not have (`fetch_snapshot`).
-    FetchChunk(FetchChunk),
-    FetchChunkReply(FetchChunkReply),
     /// Asks the recipient to start an election immediately: a leadership transfer (thesis §3.10).
     TimeoutNow(TimeoutNow),
-    /// Notifies the recipient that it has lost acknowledged entries. It must start over with an
-    /// empty log.
-    LogLost(LogLost),
 }
 
 impl RaftMessage {
@@ -59,29 +53,8 @@ impl RaftMessage {
             RaftMessage::CommitNotice(m) => Some(m.term),
             RaftMessage::InstallSnapshot(m) => Some(m.term),
             RaftMessage::InstallSnapshotReply(m) => Some(m.term),
-            RaftMessage::FetchChunk(m) => Some(m.term),
-            RaftMessage::FetchChunkReply(m) => Some(m.chunk.term),
             RaftMessage::TimeoutNow(m) => Some(m.term),
-            RaftMessage::LogLost(m) => Some(m.term),
             RaftMessage::ReadIndex(_) | RaftMessage::ReadIndexReply(_) => None,
-        }
-    }
-
-    /// Returns the chunk of a snapshot in the message, if it contains one.
-    pub fn chunk(&self) -> Option<&InstallSnapshot> {
-        match self {
-            RaftMessage::InstallSnapshot(chunk)
-            | RaftMessage::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
-            _ => None,
-        }
-    }
-
-    /// Returns the chunk of a snapshot in the message, if it contains one.
-    pub fn chunk_mut(&mut self) -> Option<&mut InstallSnapshot> {
-        match self {
-            RaftMessage::InstallSnapshot(chunk)
-            | RaftMessage::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
-            _ => None,
         }
     }
 }
@@ -255,38 +228,8 @@ pub struct InstallSnapshotReply {
     pub received: u64,
 }
 
-/// Requests a chunk of a snapshot, which the leader passes on to a follower.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct FetchChunk {
-    pub term: Term,
-    /// The `seq` of the chunk; 0 if the leader only asks whether the recipient has the snapshot.
-    pub seq: u64,
-    /// The node that needs the chunk.
-    pub follower: NodeId,
-    pub id: SnapshotMeta,
-    /// The offset and the length of the chunk, in bytes.
-    pub offset: u64,
-    pub length: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct FetchChunkReply {
-    /// The node that needs the chunk.
-    pub follower: NodeId,
-    /// The requested chunk. Its data is empty if the sender does not have the snapshot.
-    pub chunk: InstallSnapshot,
-}
-
 /// Asks a follower to take over the leadership.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TimeoutNow {
     pub term: Term,
-}
-
-/// Notifies the recipient that it has lost acknowledged entries.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct LogLost {
-    pub term: Term,
-    /// The last entry that the recipient had acknowledged.
-    pub index: Index,
 }

@@ -89,7 +89,6 @@ pub mod write_tracker;
 mod commit_notifier;
 mod election;
 mod election_timer;
-mod fetch_snapshot;
 mod hard_state;
 mod inputs;
 mod install_snapshot;
@@ -197,10 +196,6 @@ impl Raft {
             has_reported_slow_replies: false,
             events: VecDeque::new(),
         };
-        // This node may have been sending its snapshot file, and a new leader may need the rest.
-        if raft.snapshots.latest().is_some_and(|latest| latest.data.in_memory().is_none()) {
-            raft.snapshots.mark_in_transit(raft.snapshots.last_complete, now);
-        }
         raft.reset_election_timer(now);
         raft
     }

@@ -129,7 +129,6 @@ impl Raft {
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
             self.send_heartbeats(&receivers, now);
             self.emit(RaftEvent::HeartbeatsSent);
-            self.search_sources(now);
             self.check_quorum(now);
         }
         self.emit(RaftEvent::LeaderTicked);
@@ -174,7 +173,7 @@ impl Raft {
         }
         // A follower that rejects entries still gets a snapshot, because this replaces its backlog.
         if next_index.previous() < self.log.base_index() {
-            self.begin_snapshot(member, now);
+            self.begin_snapshot(member);
             return false;
         }
         if progress.is_full() {

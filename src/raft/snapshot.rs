@@ -2,7 +2,7 @@
 //!
 //! The protocol does not interpret the bytes of a snapshot. Two snapshots with the same
 //! `SnapshotMeta` have the same bytes, so a new leader can continue the transfer of the previous
-//! one (`fetch_snapshot`).
+//! one.
 
 use crate::ids::{Index, Term};
 use crate::liveness::LivenessTable;

@@ -2,15 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::ids::{Index, Term, Time};
-use crate::snapshot_data::SnapshotData;
+use crate::ids::{Index, Term};
 
 use super::snapshot::{Snapshot, SnapshotMeta};
 use super::snapshot_transfer::SnapshotReceiver;
 use super::step_error::StepError;
-
-/// A large snapshot is in transit for this time after a chunk of it was sent, in microseconds.
-const IN_TRANSIT_US: u64 = 3_000_000;
 
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, Hash))]
@@ -23,9 +19,6 @@ pub struct SnapshotState {
     /// The last complete snapshot, which is empty if there was none since the node started.
     /// `latest` may be a newer one.
     pub last_complete: SnapshotMeta,
-    /// The large snapshot that this node is sending, and when it has sent the last chunk. `latest`
-    /// may be a newer one.
-    in_transit: Option<(SnapshotMeta, SnapshotData, Time)>,
     /// A partially received snapshot from the leader.
     pub incoming: Option<SnapshotReceiver>,
     /// A complete snapshot from the leader that is not decoded yet.
@@ -56,30 +49,6 @@ impl SnapshotState {
         self.latest().filter(|snapshot| snapshot.is_complete && !self.is_unreadable)
     }
 
-    /// Returns the data of this snapshot if this node can send it, and records that it is in
-    /// transit.
-    pub fn mark_in_transit(&mut self, id: SnapshotMeta, now: Time) -> Option<SnapshotData> {
-        let latest = self.sendable().map(|latest| (latest.id, &latest.data));
-        let in_transit = self.in_transit.as_ref().map(|(id, data, _)| (*id, data));
-        let (_, data) = latest.into_iter().chain(in_transit).find(|(known, _)| *known == id)?;
-        let data = data.clone();
-        if id.is_large() {
-            self.in_transit = Some((id, data.clone(), now));
-        }
-        Some(data)
-    }
-
-    /// Releases the snapshot in transit if no chunk of it was sent recently.
-    pub fn release_unused(&mut self, now: Time) {
-        self.in_transit.take_if(|(.., sent_at)| now.since(*sent_at) > IN_TRANSIT_US);
-    }
-
-    /// Returns whether this node is sending its latest snapshot, and this is a large one.
-    pub fn is_latest_in_transit(&self) -> bool {
-        let in_transit = self.in_transit.as_ref().zip(self.latest());
-        in_transit.is_some_and(|((id, ..), latest)| *id == latest.id)
-    }
-
     /// Returns whether a new snapshot of this node should replace the latest one.
     pub fn is_improved_by(&self, snapshot: &Snapshot) -> bool {
         let is_repair = self.is_unreadable && snapshot.id.index == self.latest_index();
@@ -94,7 +63,6 @@ impl SnapshotState {
     /// Records that reading a part of this snapshot has failed. Returns whether it is the latest
     /// one, and was readable so far.
     pub fn on_unreadable(&mut self, id: SnapshotMeta) -> bool {
-        self.in_transit.take_if(|(sent, ..)| *sent == id);
         let is_latest = self.latest().is_some_and(|latest| latest.id == id);
         is_latest && !std::mem::replace(&mut self.is_unreadable, true)
     }

@@ -21,7 +21,7 @@
 //! parts (`SnapshotReceiver::take_part`), stores them, and installs the complete snapshot. After a
 //! restart, the transfer continues after the parts that were stored.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
@@ -102,21 +102,22 @@ impl PartialSnapshotReports {
 pub enum SnapshotSource {
     /// The leader has the snapshot itself.
     Own(SnapshotData),
-    /// The leader fetches them from this member (`fetch_snapshot`).
-    Member(NodeId),
-    /// The leader searches for a member that has the snapshot.
-    Unknown(SourceSearch),
+    /// The caller of the algorithm provides them (`RaftEvent::ChunkNeeded`).
+    Caller,
+    /// The caller has not found the snapshot yet (`RaftEvent::SnapshotNeeded`).
+    Pending,
 }
 
-/// The search for a member that has a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(test, derive(Hash))]
-pub struct SourceSearch {
-    pub started_at: Time,
-    /// How long to wait for members that do not answer, in microseconds.
-    pub timeout_us: u64,
-    /// The members that do not have the snapshot.
-    pub excluded: BTreeSet<NodeId>,
+/// The next chunk that a follower needs.
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkRequest {
+    pub follower: NodeId,
+    /// The number of the message that will contain the chunk.
+    pub seq: u64,
+    pub id: SnapshotMeta,
+    /// The offset and the length of the chunk, in bytes.
+    pub offset: u64,
+    pub length: u64,
 }
 
 /// The leader's side of a transfer to one follower.
@@ -206,7 +207,7 @@ impl SnapshotSender {
             true => self.bytes_in_flight < window,
             false => self.in_flight.is_empty(),
         };
-        self.is_any_left() && free && !matches!(self.source, SnapshotSource::Unknown(_))
+        self.is_any_left() && free && !matches!(self.source, SnapshotSource::Pending)
     }
 
     /// Returns whether some bytes were never sent, or were lost.

@@ -55,6 +55,7 @@
 //! can have any value, and the protocol checks them. Decoded operations are slices of the message
 //! or of one copy of it, so all operations of a message share one allocation.
 
+mod chunks;
 mod hello;
 
 use bytes::Bytes;
@@ -70,15 +71,16 @@ use crate::membership::message::{
     Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
     ConfChangeRequest, LogSummary, MembershipHint, Permit, RemovedNotice,
 };
-use crate::protocol::message::{Message, Propose};
+use crate::protocol::message::{FetchChunkReply, LogLost, Message, Propose};
 use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, FetchChunk, FetchChunkReply,
-    Heartbeat, HeartbeatReply, InstallSnapshot, InstallSnapshotReply, LogLost, PreVote,
-    PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply, RequestVote, RequestVoteReply,
-    TimeoutNow,
+    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
+    InstallSnapshotReply, PreVote, PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply,
+    RequestVote, RequestVoteReply, TimeoutNow,
 };
 
 use super::DecodeError;
+
+pub use self::chunks::put_chunk_head;
 
 /// Maximum number of entries or operations in a message. No datagram has room for more. The limit
 /// bounds the memory for a long message of empty entries, which take 1 byte each in the message and
@@ -151,6 +153,11 @@ pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
     match message {
         Message::Raft(message) => put_raft_message(message, out),
         Message::Propose(propose) => put_propose(propose, out),
+        Message::FetchChunk(request) => chunks::put_request(request, out),
+        Message::FetchChunkReply(m) => chunks::put_chunk(&m.chunk, Some(m.follower), out),
+        Message::LogLost(notice) => {
+            put_numbers(KIND_LOG_LOST, [notice.term.0, notice.index.0], out)
+        }
         Message::Hello(hello) => {
             out.push(KIND_HELLO);
             hello::put_hello(hello, out);
@@ -224,26 +231,13 @@ fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
         RaftMessage::ReadIndexReply(reply) => {
             put_numbers(KIND_READ_INDEX_REPLY, [reply.id, reply.index.0], out);
         }
-        RaftMessage::InstallSnapshot(_) | RaftMessage::FetchChunkReply(_) => {
-            let data = put_chunk_head(message, out);
-            out.extend_from_slice(data);
-        }
-        RaftMessage::FetchChunk(request) => {
-            put_numbers(KIND_FETCH_CHUNK, [request.term.0, request.seq], out);
-            out.extend_from_slice(&request.follower.0.to_le_bytes());
-            put_snapshot_meta(&request.id, out);
-            put_varint(out, request.offset);
-            put_varint(out, request.length);
-        }
+        RaftMessage::InstallSnapshot(chunk) => chunks::put_chunk(chunk, None, out),
         RaftMessage::InstallSnapshotReply(reply) => {
             put_numbers(KIND_INSTALL_SNAPSHOT_REPLY, [reply.term.0, reply.seq], out);
             put_snapshot_meta(&reply.id, out);
             put_varint(out, reply.received);
         }
         RaftMessage::TimeoutNow(request) => put_numbers(KIND_TIMEOUT_NOW, [request.term.0], out),
-        RaftMessage::LogLost(notice) => {
-            put_numbers(KIND_LOG_LOST, [notice.term.0, notice.index.0], out)
-        }
     }
 }
 
@@ -263,6 +257,14 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
     let from = &mut cursor;
     let message = match from.u8()? {
         KIND_PROPOSE => Message::Propose(take_propose(from)?),
+        KIND_FETCH_CHUNK => Message::FetchChunk(chunks::take_request(from)?),
+        KIND_FETCH_CHUNK_REPLY => Message::FetchChunkReply(FetchChunkReply {
+            follower: NodeId(from.u64()?),
+            chunk: chunks::take_chunk(from)?,
+        }),
+        KIND_LOG_LOST => {
+            Message::LogLost(LogLost { term: take_term(from)?, index: take_index(from)? })
+        }
         KIND_HELLO => Message::Hello(hello::take_hello(from)?),
         KIND_BOOTSTRAPPED => Message::Bootstrapped(Bootstrapped {
             first: from.flag()?,
@@ -352,19 +354,7 @@ fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, Dec
             id: from.varint()?,
             index: take_index(from)?,
         }),
-        KIND_INSTALL_SNAPSHOT => RaftMessage::InstallSnapshot(take_chunk(from)?),
-        KIND_FETCH_CHUNK => RaftMessage::FetchChunk(FetchChunk {
-            term: take_term(from)?,
-            seq: from.varint()?,
-            follower: NodeId(from.u64()?),
-            id: take_snapshot_meta(from)?,
-            offset: from.varint()?,
-            length: from.varint()?,
-        }),
-        KIND_FETCH_CHUNK_REPLY => RaftMessage::FetchChunkReply(FetchChunkReply {
-            follower: NodeId(from.u64()?),
-            chunk: take_chunk(from)?,
-        }),
+        KIND_INSTALL_SNAPSHOT => RaftMessage::InstallSnapshot(chunks::take_chunk(from)?),
         KIND_INSTALL_SNAPSHOT_REPLY => RaftMessage::InstallSnapshotReply(InstallSnapshotReply {
             term: take_term(from)?,
             seq: from.varint()?,
@@ -372,9 +362,6 @@ fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, Dec
             received: from.varint()?,
         }),
         KIND_TIMEOUT_NOW => RaftMessage::TimeoutNow(TimeoutNow { term: take_term(from)? }),
-        KIND_LOG_LOST => {
-            RaftMessage::LogLost(LogLost { term: take_term(from)?, index: take_index(from)? })
-        }
         _ => return Err(DecodeError::Kind),
     })
 }
@@ -409,35 +396,6 @@ pub fn put_append_head(append: &AppendEntries, out: &mut Vec<u8>) {
         count as u64,
     ];
     put_numbers(KIND_APPEND_ENTRIES, numbers, out);
-}
-
-/// Appends a message with a chunk of a snapshot, but without the data at its end. Returns the data.
-/// Panics if the message contains no chunk.
-pub fn put_chunk_head<'a>(message: &'a RaftMessage, out: &mut Vec<u8>) -> &'a Bytes {
-    let chunk = message.chunk().expect("the message contains a chunk");
-    if let RaftMessage::FetchChunkReply(reply) = message {
-        out.push(KIND_FETCH_CHUNK_REPLY);
-        out.extend_from_slice(&reply.follower.0.to_le_bytes());
-    } else {
-        out.push(KIND_INSTALL_SNAPSHOT);
-    }
-    put_varint(out, chunk.term.0);
-    put_varint(out, chunk.seq);
-    put_snapshot_meta(&chunk.id, out);
-    let data = chunk.data.in_memory().expect("the engine has read the chunk");
-    put_varint(out, chunk.offset);
-    put_varint(out, data.len() as u64);
-    data
-}
-
-fn take_chunk(from: &mut Reader<'_>) -> Result<InstallSnapshot, DecodeError> {
-    Ok(InstallSnapshot {
-        term: take_term(from)?,
-        seq: from.varint()?,
-        id: take_snapshot_meta(from)?,
-        offset: from.varint()?,
-        data: take_operation(from)?.into(),
-    })
 }
 
 fn take_append_entries(from: &mut Reader<'_>) -> Result<AppendEntries, DecodeError> {

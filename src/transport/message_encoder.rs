@@ -70,7 +70,7 @@ impl MessageEncoder {
                 codec::put_append_head(&append, &mut self.head);
                 self.entries_of(append, now)
             }
-            Message::Raft(message) if message.chunk().is_some() => {
+            message if message.chunk().is_some() => {
                 let data = codec::put_chunk_head(&message, &mut self.head);
                 Arc::new(MessageBody::from(data.clone()))
             }

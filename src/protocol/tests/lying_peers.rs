@@ -15,7 +15,7 @@ use crate::liveness::{LivenessEntry, LivenessTable};
 use crate::membership::message::*;
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::Protocol;
-use crate::protocol::message::{Envelope, Message, Propose};
+use crate::protocol::message::{Envelope, FetchChunk, FetchChunkReply, LogLost, Message, Propose};
 use crate::protocol::ready::Ready;
 use crate::raft::message::*;
 use crate::raft::role_state::RoleState;
@@ -142,7 +142,7 @@ impl Attack {
         let (seq, index, leader_commit) = (self.near(self.seq), self.index(), self.index());
         Message::Raft(match self.below(40) {
             0 => return Message::Removed(RemovedNotice { index, commit_term: term }),
-            1 => RaftMessage::LogLost(LogLost { term, index }),
+            1 => return Message::LogLost(LogLost { term, index }),
             2 => return Message::MembershipHint(MembershipHint { index, members: self.members() }),
             3 => {
                 return Message::NewerLog(LogSummary {
@@ -167,7 +167,8 @@ impl Attack {
             18 => {
                 let FetchChunkReply { follower, chunk } = self.fetched_chunk(term, seq);
                 let (id, offset, length) = (chunk.id, chunk.offset, chunk.data.length());
-                RaftMessage::FetchChunk(FetchChunk { term, seq, follower, id, offset, length })
+                let request = FetchChunk { term, seq, follower, id, offset, length };
+                return Message::FetchChunk(request);
             }
             16 | 17 => RaftMessage::CommitNotice(CommitNotice { term, leader_commit }),
             _ => {
@@ -201,7 +202,7 @@ impl Attack {
                 return RaftMessage::HeartbeatReply(reply).into();
             }
             16 | 17 => {
-                return RaftMessage::FetchChunkReply(self.fetched_chunk(term, seq)).into();
+                return Message::FetchChunkReply(self.fetched_chunk(term, seq));
             }
             9 | 10 | 18 | 19 => {
                 let id = self.snapshot_id();

@@ -4,12 +4,12 @@ use super::world::{Flight, MS, Plan, World};
 use crate::checker::DiskImage;
 use crate::ids::{Index, Term, Time};
 use crate::protocol::Protocol;
-use crate::protocol::message::{Envelope, Message};
+use crate::protocol::message::{Envelope, LogLost, Message};
 use crate::protocol::ready::Ready;
 use crate::raft::StepError;
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
-    LogLost, RaftMessage,
+    RaftMessage,
 };
 use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
@@ -307,7 +307,22 @@ fn notices_of_an_old_term_are_ignored() {
     let notice = CommitNotice { term, leader_commit: index };
     assert_eq!(world.forge(2, 1, RaftMessage::CommitNotice(notice)), Ok(()));
     assert_eq!(world.protocol(1).commit_index(), index.previous());
-    assert_eq!(world.forge(2, 1, RaftMessage::LogLost(LogLost { term, index })), Ok(()));
+    assert_eq!(world.forge(2, 1, Message::LogLost(LogLost { term, index })), Ok(()));
+}
+
+#[test]
+fn only_the_current_leader_can_report_lost_entries() {
+    let world = settled(&[&[1], &[1], &[1]], 1);
+    let (current, index) = (world.protocol(0).term(), world.protocol(0).commit_index());
+    for (from, term, is_disputed) in
+        [(2, current, false), (0, current.next(), false), (0, current, true)]
+    {
+        let envelope = world.envelope(from, 1, Message::LogLost(LogLost { term, index }));
+        let mut follower = world.protocol(1).clone();
+        assert_eq!(follower.receive(envelope, world.clock(1)).is_err(), is_disputed);
+        assert_eq!(follower.suspected_failure().is_some(), is_disputed, "{from} in term {term}");
+        assert_eq!(follower.term(), current);
+    }
 }
 
 /// Pitfall old-leader-messages: a repeated append is no sign that the leader is still running.

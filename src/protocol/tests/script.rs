@@ -423,17 +423,17 @@ fn show(flight: &Flight, word: &str) -> Option<String> {
         Message::Raft(RaftMessage::InstallSnapshotReply(m)) => {
             format!("term {} snapshot {}@{} has {}", m.term, m.id.index, m.id.term, m.received)
         }
-        Message::Raft(RaftMessage::FetchChunk(m)) => {
+        Message::FetchChunk(m) => {
             format!("term {} bytes from {}", m.term, m.offset)
         }
-        Message::Raft(RaftMessage::FetchChunkReply(m)) => {
+        Message::FetchChunkReply(m) => {
             format!("{} bytes", m.chunk.data.length())
         }
         Message::Raft(RaftMessage::TimeoutNow(m)) => format!("term {}", m.term),
         Message::MembershipHint(_) | Message::NewerLog(_) => return None,
         Message::Removed(m) => format!("at {}", m.index),
         Message::Stopping => "stopping".to_string(),
-        Message::Raft(RaftMessage::LogLost(m)) => format!("term {} up to {}", m.term, m.index),
+        Message::LogLost(m) => format!("term {} up to {}", m.term, m.index),
         Message::ConfChange(m) => {
             let suffix = if m.permit.is_some() { ", permitted" } else { "" };
             match &m.change {

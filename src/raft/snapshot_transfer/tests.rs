@@ -215,9 +215,9 @@ fn only_a_better_snapshot_replaces_the_latest_one() {
     let older = Snapshot { id: SnapshotMeta { index: Index(8), ..latest.id }, ..latest.clone() };
     let mut state = SnapshotState::new(Some(latest.clone()));
     assert!(!state.is_improved_by(&latest) && !state.is_improved_by(&incomplete));
-    assert!(state.mark_in_transit(latest.id, Time(0)).is_some());
+    assert!(state.sendable().is_some());
     assert!(!state.on_unreadable(older.id) && state.on_unreadable(latest.id));
-    assert!(state.mark_in_transit(latest.id, Time(0)).is_none(), "it is unreadable");
+    assert!(state.sendable().is_none(), "it is unreadable");
     assert!(state.is_improved_by(&latest) && !state.is_improved_by(&older));
     state.set_latest(incomplete);
     assert_eq!((state.sendable(), state.last_complete), (None, latest.id));

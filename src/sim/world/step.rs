@@ -5,7 +5,6 @@ use crate::engine::{EngineOutput, read_chunk};
 use crate::program_log::Fields;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::trace::TraceEvent;
-use crate::raft::message::RaftMessage;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::{DatagramBatch, datagrams};
 use crate::transport::{DatagramPart, decode_part, frame};
@@ -159,7 +158,7 @@ impl SimWorld {
         let mut has_failed_read = false;
         for message in output.unread_chunks.drain(..) {
             let Some(running) = &mut self.nodes[node_index].running else { break };
-            if let Message::Raft(RaftMessage::FetchChunkReply(reply)) = &message.envelope.message {
+            if let Message::FetchChunkReply(reply) = &message.envelope.message {
                 self.env.fetched_chunks += u64::from(reply.chunk.offset > 0);
             }
             let result = Box::new(read_chunk(message));

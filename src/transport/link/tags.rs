@@ -1,7 +1,7 @@
 //! Identifies long messages, so that a link does not queue one that is already in transit.
 
-use crate::protocol::message::Message;
-use crate::raft::message::{FetchChunkReply, InstallSnapshot, RaftMessage};
+use crate::protocol::message::{FetchChunkReply, Message};
+use crate::raft::message::{InstallSnapshot, RaftMessage};
 
 use super::Header;
 
@@ -36,7 +36,7 @@ pub(super) fn long_tag(message: &Message, header: &Header) -> Option<u64> {
             }
             Some(CHUNK | u64::from(hasher.finalize()))
         }
-        Message::Raft(RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk })) => {
+        Message::FetchChunkReply(FetchChunkReply { follower, chunk }) => {
             let InstallSnapshot { term, id, offset, data, .. } = chunk;
             for number in [term.0, follower.0, id.index.0, *offset, data.length()] {
                 hasher.update(&number.to_le_bytes());

@@ -420,6 +420,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         liveness: _,
         duties,
         backlog: _,
+        in_transit,
         leader_keeps_after,
         stalls: _,
         removal,
@@ -449,6 +450,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
     } = raft;
     assert!(events.is_empty(), "some events were not processed");
     (me, hard_state, log, commit_index, writes, membership).hash(hasher);
+    assert!(in_transit.is_none(), "the model has no large snapshots");
     leader_keeps_after.hash(hasher);
     (snapshots, removal.notice, failure, election_timer.refused_older_log).hash(hasher);
     let LeaderContact { leader, heard_at, newest, quorum_at: _ } = leader_contact;
@@ -467,6 +469,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         detector: _,
         handovers: _,
         slow_voters: _,
+        fetch_sources: _,
         duplicate_filter: _,
         pauses_proposals: _,
         supported_versions: _,

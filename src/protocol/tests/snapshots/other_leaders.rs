@@ -8,13 +8,12 @@ use bytes::Bytes;
 use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, received};
 use crate::ids::{Index, Term, Time};
-use crate::protocol::message::Message;
-use crate::raft::message::{
-    FetchChunk, FetchChunkReply, InstallSnapshot, InstallSnapshotReply, RaftMessage,
-};
+use crate::protocol::Protocol;
+use crate::protocol::message::{FetchChunk, FetchChunkReply, Message};
+use crate::raft::StepError;
+use crate::raft::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::{SnapshotReceiver, SnapshotSource};
-use crate::raft::{Raft, StepError};
 use crate::snapshot_data::{ReadAt, SnapshotData};
 
 /// The first leader, the second one, and the node that receives a snapshot.
@@ -65,7 +64,7 @@ fn change_leader(world: &mut World) {
 /// Returns the recorded chunks for the receiver.
 fn chunks(world: &World) -> Vec<&InstallSnapshot> {
     let sent = world.sent.iter().flatten().filter(|flight| flight.to == RECEIVER);
-    sent.filter_map(|flight: &Flight| flight.envelope.message.raft()?.chunk()).collect()
+    sent.filter_map(|flight: &Flight| flight.envelope.message.chunk()).collect()
 }
 
 /// Returns the time until the second leader sends its own snapshot, in milliseconds.
@@ -82,11 +81,11 @@ fn source(world: &World) -> Option<&SnapshotSource> {
 
 fn has_searched(world: &World) -> bool {
     let mut sent = world.sent.iter().flatten().map(|flight| &flight.envelope.message);
-    sent.any(|message| matches!(message, Message::Raft(RaftMessage::FetchChunk(_))))
+    sent.any(|message| matches!(message, Message::FetchChunk(_)))
 }
 
 fn wait_for_source(world: &mut World) {
-    let is_found = |world: &World| matches!(source(world), Some(SnapshotSource::Member(_)));
+    let is_found = |world: &World| matches!(source(world), Some(SnapshotSource::Caller));
     world.run_until(1_000 * MS, "a source", is_found);
 }
 
@@ -134,16 +133,16 @@ fn a_node_with_a_disk_postpones_its_next_snapshot_after_a_restart() {
 
     let (world, id) = half_transferred(3);
     for has_disk in [true, false] {
-        let before = world.protocol(FIRST).raft.clone();
-        let (config, me, random) = (before.config.clone(), before.me, before.random.clone());
+        let before = world.protocol(FIRST).clone();
+        let (config, boot_id) = (before.config.clone(), before.me.boot_id);
         let mut saved = before.into_saved();
         if let Some(snapshot) = saved.snapshot.as_mut().filter(|_| has_disk) {
             snapshot.data = SnapshotData::in_file(Arc::new(UnreadFile), 0, id.length);
         }
-        let mut raft = Raft::new(config, me, saved, random, Time(0));
-        assert_eq!(raft.snapshots().is_latest_in_transit(), has_disk);
-        raft.ready(Time(3_500 * MS));
-        assert!(!raft.snapshots().is_latest_in_transit());
+        let mut node = Protocol::new(config, saved, boot_id, Default::default(), Time(0));
+        assert_eq!(node.is_sending_latest_snapshot(), has_disk);
+        node.flush(Time(3_500 * MS), &mut Default::default());
+        assert!(!node.is_sending_latest_snapshot());
     }
 }
 
@@ -191,7 +190,7 @@ fn the_source_keeps_the_snapshot_in_transit() {
     change_leader(&mut world);
     world.start(FIRST);
     wait_for_source(&mut world);
-    assert!(world.protocol(FIRST).snapshots().is_latest_in_transit());
+    assert!(world.protocol(FIRST).is_sending_latest_snapshot());
     commit(&mut world, SECOND);
     assert!(world.compact(FIRST));
     world.run_until(8_000 * MS, "the snapshot", World::is_settled);
@@ -199,7 +198,37 @@ fn the_source_keeps_the_snapshot_in_transit() {
     world.run_for(3_100 * MS);
     let now = world.clock(FIRST);
     let mut first = world.protocol(FIRST).clone();
-    assert!(first.snapshots.mark_in_transit(id, now).is_none(), "the snapshot is never released");
+    assert!(first.mark_in_transit(id, now).is_none(), "the snapshot is never released");
+}
+
+#[test]
+fn an_unreadable_snapshot_is_no_longer_in_transit() {
+    let (world, id) = half_transferred(3);
+    let (mut first, now) = (world.protocol(FIRST).clone(), world.clock(FIRST));
+    assert!(first.mark_in_transit(id, now).is_some());
+    assert!(first.on_unreadable_snapshot(id));
+    assert!(first.mark_in_transit(id, now).is_none());
+}
+
+#[test]
+fn only_the_current_leader_gets_a_chunk() {
+    let (mut world, id) = half_transferred(5);
+    change_leader(&mut world);
+    world.start(FIRST);
+    wait_for_source(&mut world);
+    let (current, follower) = (world.protocol(SECOND).term(), world.nodes[RECEIVER].node_id);
+    for (from, term, replies) in [
+        (SECOND, current, 1),
+        (SECOND, Term(current.0 - 1), 0),
+        (SECOND, current.next(), 0),
+        (3, current, 0),
+    ] {
+        world.events.clear();
+        let request = FetchChunk { term, seq: 1, follower, id, offset: 0, length: 1 };
+        assert_eq!(world.forge(from, FIRST, Message::FetchChunk(request)), Ok(()));
+        assert_eq!(world.take_messages(|_| true).len(), replies, "node {from} in term {term}");
+        assert_eq!(world.protocol(FIRST).term(), current);
+    }
 }
 
 /// The leader waits as long as it would take to send the first half again. It waits less if it
@@ -248,7 +277,7 @@ fn a_transfer_without_progress_is_given_up_after_three_attempts() {
     change_leader(&mut world);
     world.start(FIRST);
     let is_fetched = |flight: &Flight| match &flight.envelope.message {
-        Message::Raft(RaftMessage::FetchChunkReply(reply)) => reply.chunk.data.length() > 1,
+        Message::FetchChunkReply(reply) => reply.chunk.data.length() > 1,
         _ => false,
     };
     for (seconds, is_given_up) in [(12, false), (5, true)] {
@@ -297,7 +326,7 @@ fn invalid_requests_and_replies_are_dropped() {
     let (term, follower) = (world.protocol(SECOND).term(), world.nodes[RECEIVER].node_id);
     for (offset, length) in [(0, 0), (0, 100_000), (id.length, 1), (u64::MAX, 2)] {
         let request =
-            RaftMessage::FetchChunk(FetchChunk { term, seq: 1, follower, id, offset, length });
+            Message::FetchChunk(FetchChunk { term, seq: 1, follower, id, offset, length });
         assert_eq!(world.forge(SECOND, FIRST, request), Err(StepError::Malformed));
     }
     let forged = Bytes::from_static(b"forged");
@@ -308,7 +337,7 @@ fn invalid_requests_and_replies_are_dropped() {
         (3, 1, 0, Ok(())),
     ] {
         let chunk = InstallSnapshot { term, seq, id, offset, data: forged.clone().into() };
-        let reply = RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk });
+        let reply = Message::FetchChunkReply(FetchChunkReply { follower, chunk });
         assert_eq!(world.forge(from, SECOND, reply), result);
     }
     // A reply to the previous leader, a late reply to the search, and a chunk that is too long.
@@ -316,7 +345,7 @@ fn invalid_requests_and_replies_are_dropped() {
     for (term, seq, data) in [(Term(term.0 - 1), 1, &forged), (term, 0, &forged), (term, 1, &long)]
     {
         let chunk = InstallSnapshot { term, seq, id, offset: 0, data: data.clone().into() };
-        let reply = RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk });
+        let reply = Message::FetchChunkReply(FetchChunkReply { follower, chunk });
         assert_eq!(world.forge(FIRST, SECOND, reply).is_err(), *data == long);
     }
     let reply = InstallSnapshotReply { term, seq: 1, id, received: id.length + 1 };
@@ -342,16 +371,16 @@ fn a_snapshot_of_uncommitted_entries_is_not_fetched() {
     world.sent = Some(Vec::new());
     world.run_for(200 * MS);
     let chunk = InstallSnapshot { term, seq: 0, id, offset: 0, data: vec![0].into() };
-    let reply = RaftMessage::FetchChunkReply(FetchChunkReply { follower, chunk });
+    let reply = Message::FetchChunkReply(FetchChunkReply { follower, chunk });
     world.forge(FIRST, SECOND, reply).expect("it is valid");
-    assert!(matches!(source(&world), Some(SnapshotSource::Unknown(_))));
+    assert!(matches!(source(&world), Some(SnapshotSource::Pending)));
     assert!(!has_searched(&world));
 }
 
 #[test]
 fn a_leader_that_is_elected_again_continues_without_a_search() {
     let (mut world, id) = half_transferred(3);
-    assert!(world.protocol(FIRST).snapshots().is_latest_in_transit());
+    assert!(world.protocol(FIRST).is_sending_latest_snapshot());
     world.propose(FIRST, "only the first leader has this entry");
     world.events.clear();
     world.restart(FIRST);

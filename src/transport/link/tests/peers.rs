@@ -1,8 +1,8 @@
 //! Tests how a link reacts to the parts that a peer sends, and which long messages it repeats.
 
 use super::*;
-use crate::protocol::message::Propose;
-use crate::raft::message::{FetchChunkReply, InstallSnapshot};
+use crate::protocol::message::{FetchChunkReply, Propose};
+use crate::raft::message::InstallSnapshot;
 use crate::raft::snapshot::SnapshotMeta;
 use crate::transport::fragment::parity::{Parity, put_parity};
 use crate::transport::fragment::{self, Fragment, FragmentAck};
@@ -172,9 +172,9 @@ fn only_a_chunk_with_the_same_offset_is_a_repetition() {
         let chunk = InstallSnapshot { term: Term(1), seq, id, offset, data };
         let passed_on = FetchChunkReply { follower: NodeId(3), chunk: chunk.clone() };
         for message in
-            [RaftMessage::InstallSnapshot(chunk), RaftMessage::FetchChunkReply(passed_on)]
+            [RaftMessage::InstallSnapshot(chunk).into(), Message::FetchChunkReply(passed_on)]
         {
-            transport.send(to_node_2(node_2(), Message::Raft(message)), Time(0));
+            transport.send(to_node_2(node_2(), message), Time(0));
         }
     }
     assert_eq!(queued_count(&transport), 4);
