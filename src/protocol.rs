@@ -418,7 +418,6 @@ impl Protocol {
             }
             RaftEvent::FollowerReplied => {
                 self.drive_leadership_transfer(now);
-                self.raft.confirm_reads();
                 if let Some(duties) = &mut self.duties {
                     duties.detector.on_reply(now);
                 }

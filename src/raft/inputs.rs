@@ -138,20 +138,6 @@ impl Raft {
             None => false,
         }
     }
-
-    /// Answers the reads whose round a majority has confirmed. The protocol calls this after it has
-    /// handled a reply, because the reply may have led to another membership.
-    pub fn confirm_reads(&mut self) {
-        let Some(members) = self.membership.current() else { return };
-        let leader = self.role.as_leader_mut().filter(|leader| leader.reads.has_rounds());
-        let Some(leader) = leader else { return };
-        let acked_seq = leader.quorum_seq(members);
-        let committed = leader.term_start..=self.commit_index;
-        for (read, index) in leader.reads.confirm(acked_seq) {
-            assert!(committed.contains(&index), "a read at {index}, not in {committed:?}");
-            self.answer_read(read.from, read.id, index);
-        }
-    }
 }
 
 /// Snapshots.
@@ -270,8 +256,9 @@ impl Raft {
             assert!(next.cluster == current.cluster, "a membership of another cluster");
         }
         let index = self.append_any_members(next, now);
-        // If the new membership has fewer voters, more entries may be committed.
+        // If the new membership has fewer voters, it may commit entries and confirm reads.
         self.advance_commit();
+        self.confirm_reads();
         index
     }
 

@@ -24,7 +24,6 @@
 //!   that the leader was removed (`protocol/removal.rs`).
 //! - It keeps the `Environment` up to date, above all the nodes that can be reached.
 //! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
-//! - After `FollowerReplied`, it calls `confirm_reads`.
 //! - After `Committed`, it lets a leader without a vote step down (thesis §4.2.2).
 //! - It decides when a leader hands over its role, and to which voter (`protocol/handover.rs`).
 //!

@@ -127,6 +127,19 @@ impl Raft {
         self.confirm_reads();
     }
 
+    /// Answers the reads whose round a majority has confirmed.
+    pub(super) fn confirm_reads(&mut self) {
+        let Some(members) = self.membership.current() else { return };
+        let leader = self.role.as_leader_mut().filter(|leader| leader.reads.has_rounds());
+        let Some(leader) = leader else { return };
+        let acked_seq = leader.quorum_seq(members);
+        let committed = leader.term_start..=self.commit_index;
+        for (read, index) in leader.reads.confirm(acked_seq) {
+            assert!(committed.contains(&index), "a read at {index}, not in {committed:?}");
+            self.answer_read(read.from, read.id, index);
+        }
+    }
+
     /// Sends the index of a confirmed read to `from`, or to this node if `from` is `None`.
     pub(super) fn answer_read(&mut self, from: Option<NodeInstance>, id: u64, index: Index) {
         match from {

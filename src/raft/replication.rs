@@ -499,6 +499,7 @@ impl Raft {
         }
         self.advance_commit();
         self.emit(RaftEvent::FollowerReplied);
+        self.confirm_reads();
         Ok(())
     }
 
@@ -522,6 +523,7 @@ impl Raft {
         progress.on_machine_state(m.seq, m.full, m.stalled);
         self.advance_commit();
         self.emit(RaftEvent::FollowerReplied);
+        self.confirm_reads();
         Ok(())
     }
 
