@@ -19,8 +19,11 @@
 //!
 //! # Modules
 //!
-//! - `config` contains the settings, `view` the functions that read the state, and `snapshots` the
-//!   inputs that concern snapshots.
+//! - `config` contains the settings, `view` the functions that read the state, and `environment` the
+//!   inputs that describe the network and the program. `leader_duties` is the state of a leader.
+//! - `proposals` forwards and appends commands, within the limits of `backlog`.
+//! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
+//!   to keep after a snapshot, and `fetch_snapshot` continues a transfer of another leader.
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
 //!   describes the end and the members of a log.
 //! - `membership_changes` and `removal` carry out what `membership` decides.
@@ -46,12 +49,14 @@ pub mod trace;
 mod bootstrap;
 mod config;
 mod disputes;
+mod environment;
 mod failure;
 mod failure_detection;
 mod fetch_snapshot;
 mod handover;
 mod hello;
 mod invariants;
+mod leader_duties;
 mod log_retention;
 mod log_summary;
 mod lost_entries;
@@ -74,14 +79,8 @@ use ::core::net::SocketAddr;
 
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::liveness::LivenessTracker;
-use crate::liveness::detector::FailureDetector;
-use crate::membership::address::NodeAddress;
-use crate::membership::autopilot::Autopilot;
-use crate::membership::conf_change::LeaderConfChanges;
 use crate::membership::peers::{BootstrapStatus, Peer, PeerTable};
-use crate::membership::versions::ClusterVersions;
 use crate::protocol::message::{Envelope, Message};
-use crate::raft::environment::Environment;
 use crate::raft::event::{RaftEvent, Recipient};
 use crate::raft::message::RaftMessage;
 use crate::raft::write_tracker::WriteRequest;
@@ -90,12 +89,10 @@ use crate::rng::{Generators, Seed};
 
 use self::backlog::Backlog;
 use self::disputes::Disputes;
-use self::fetch_snapshot::{FetchSources, SnapshotInTransit};
-use self::handover::Handovers;
+use self::fetch_snapshot::SnapshotInTransit;
 use self::invariants::StateBefore;
-use self::log_retention::SlowVoters;
+use self::leader_duties::LeaderDuties;
 use self::outbox::Outbox;
-use self::proposals::DuplicateFilter;
 use self::ready::Ready;
 use self::removal::Removal;
 use self::stalls::StallDetector;
@@ -146,29 +143,6 @@ pub struct Sender {
     /// cluster, and has addressed this node instance. Fragments are stored only if there is an
     /// address. An uninitialized node sends the cluster id 0, and accepts any cluster id.
     pub address: Option<SocketAddr>,
-}
-
-/// The decisions of a leader about the members of its cluster.
-#[derive(Clone, Debug)]
-struct LeaderDuties {
-    /// The changes that clients have requested.
-    conf_changes: LeaderConfChanges,
-    /// Progress of the nodes that join, and notices to those that have left.
-    autopilot: Autopilot,
-    detector: FailureDetector,
-    handovers: Handovers,
-    slow_voters: SlowVoters,
-    fetch_sources: FetchSources,
-    /// Finds duplicate proposals.
-    duplicate_filter: DuplicateFilter,
-    /// Whether the leader accepts no proposals, so that the next leader can receive its whole log.
-    pauses_proposals: bool,
-    /// Higher versions that all members support, and since when.
-    supported_versions: Option<(ClusterVersions, Time)>,
-    /// Whether the leader has handled its timeouts, and its members have to be assessed.
-    is_tick_due: bool,
-    /// The index of its last entry with the cluster time, or 0.
-    last_tick: Index,
 }
 
 impl Deref for Protocol {
@@ -453,36 +427,6 @@ impl Protocol {
         }
     }
 
-    fn on_became_leader(
-        &mut self,
-        previous_leader: Option<(NodeId, Time)>,
-        is_transfer: bool,
-        now: Time,
-    ) {
-        assert!(self.duties.is_none(), "elected again without stepping down");
-        let elected_in = self.disputes.elected_in;
-        assert!(elected_in < self.raft.term(), "elected again after term {elected_in}");
-        self.disputes.elected_in = self.raft.term();
-        let detector = self.new_detector(previous_leader, now);
-        self.duties = Some(LeaderDuties {
-            conf_changes: LeaderConfChanges::default(),
-            autopilot: Autopilot::default(),
-            detector,
-            handovers: self.new_handovers(is_transfer, now),
-            slow_voters: SlowVoters::default(),
-            fetch_sources: FetchSources::new(),
-            duplicate_filter: DuplicateFilter::default(),
-            pauses_proposals: false,
-            supported_versions: None,
-            is_tick_due: false,
-            last_tick: Index(0),
-        });
-        // The log of a leader contains all committed entries (Raft §5.4).
-        if let Some(leader) = self.leader_state() {
-            self.check_machine_index(leader.term_start());
-        }
-    }
-
     /// Stops this node if its state machine would skip `new_entry`, although this entry was appended
     /// after the start of this node.
     fn check_machine_index(&mut self, new_entry: Index) {
@@ -490,29 +434,6 @@ impl Protocol {
         if applied >= new_entry && self.failure.is_none() {
             self.fail(Failure::MachineAhead { applied, new_entry });
         }
-    }
-
-    /// Drops the requests for changes when the leader steps down. The nodes that sent them repeat
-    /// them to the next leader.
-    fn on_stepped_down(&mut self) {
-        assert!(self.duties.is_some(), "steps down without having led");
-        let duties = self.duties.take();
-        let pending = duties.and_then(|mut duties| duties.conf_changes.pending.take());
-        if let Some(name) = pending.as_ref().and_then(|pending| pending.added_name()) {
-            self.drop_pending_join(name);
-        }
-    }
-
-    /// Records that all messages that arrived before `at` have been received.
-    ///
-    /// If the process was suspended, the next messages may have waited in a socket buffer for a
-    /// long time. So the last contact to their senders counts from the latest `at`, not from the
-    /// time at which the messages are processed. Timeouts start when a message is processed,
-    /// because more messages may be waiting.
-    pub fn caught_up(&mut self, at: Time) {
-        self.peers.caught_up(at);
-        let caught_up_at = &mut self.raft.environment_mut().caught_up_at;
-        *caught_up_at = at.max(*caught_up_at);
     }
 
     /// Records that a write and all previous ones are complete.
@@ -664,11 +585,6 @@ impl Protocol {
         self.raft.applied(index);
     }
 
-    /// See [`Raft::environment_mut`].
-    pub fn environment_mut(&mut self) -> &mut Environment {
-        self.raft.environment_mut()
-    }
-
     /// Prepares the stop of this node. A leader starts to transfer the leadership. Returns the time
     /// at which the node stops at the latest, or `None` if it can stop immediately, because it is
     /// not the leader or no other node can take over.
@@ -701,36 +617,6 @@ impl Protocol {
             saved.log.truncate_from(new_entry);
         }
         saved
-    }
-
-    /// Records the IP addresses of a host name that `Ready::lookups` contained. An empty list means
-    /// that the name cannot be resolved.
-    pub fn resolved(&mut self, name: &NodeAddress, addresses: Vec<SocketAddr>) {
-        self.peers.on_resolved(name, addresses);
-        self.update_links();
-    }
-
-    /// Sets the maximum size of the entries in an append to an address, in bytes, or removes it.
-    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: Option<usize>) {
-        self.peers.set_append_bytes(address, bytes);
-        self.update_links();
-    }
-
-    /// Updates the set of peers after a change of the memberships that this node knows.
-    fn update_peers(&mut self) {
-        let hint = self.peers.membership_hint();
-        if hint.is_some_and(|(index, members)| self.has_membership(*index, members)) {
-            self.peers.forget_membership_hint();
-        }
-        self.peers.update(self.raft.members());
-        self.update_links();
-    }
-
-    /// Passes the verified nodes and the append size for each of them to the algorithm. Must be
-    /// called after each change of the verified instances or their addresses.
-    fn update_links(&mut self) {
-        self.peers.check();
-        self.raft.environment_mut().append_bytes = self.peers.links();
     }
 
     /// Stops this node and logs the reason.

@@ -207,15 +207,16 @@ fn public_functions(text: &str, of_type: &str) -> Vec<String> {
     names.map(str::to_string).collect()
 }
 
-/// `Raft` has few public functions, and they are in three files. Before you raise a limit, consider
+/// `Raft` has few public functions, and they are in four files. Before you raise a limit, consider
 /// a function of a component, or of the protocol.
 #[test]
 fn raft_has_a_small_interface() {
     for (path, text) in sources("src/raft") {
         let limit = match path.file_stem().and_then(|stem| stem.to_str()) {
             Some("mod") => 2,
-            Some("inputs") => 26,
-            Some("view") => 25,
+            Some("inputs") => 9,
+            Some("control") => 16,
+            Some("view") => 26,
             // Only tests contain these modules.
             Some("mutations" | "test_access") => continue,
             _ => 0,
@@ -243,14 +244,22 @@ fn raft_has_at_most_20_fields() {
 }
 
 /// The compiler prevents higher layers from changing `Raft` directly, as long as the protocol gives
-/// them no mutable reference to it or to its leader.
+/// them no mutable reference to it or to its components.
 #[test]
 fn higher_layers_do_not_bypass_the_protocol() {
     let root = include_str!("../src/protocol.rs");
     for field in fields(root, "Protocol") {
         assert!(!field.starts_with("pub"), "Protocol has the field {field}");
     }
-    let words = ["mut Raft", "mut Leader ", "mut Leader>", "AsMut", "BorrowMut"];
+    let words = [
+        "mut Raft",
+        "mut Leader ",
+        "mut Leader>",
+        "-> &mut Environment",
+        "&mut Option<",
+        "AsMut",
+        "BorrowMut",
+    ];
     let found = lines_with("src/protocol", &words);
     let only_for_tests = "#[cfg(test)]\nimpl std::ops::DerefMut for Protocol {
     fn deref_mut(&mut self) -> &mut Raft {";

@@ -31,7 +31,7 @@ use crate::ids::{Index, NodeId, Time};
 use crate::limit::Limit;
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::snapshot_transfer::{SnapshotReceiver, StoredPart};
+use crate::raft::snapshot_transfer::StoredPart;
 
 use super::{Engine, EngineOutput, Persistence, SnapshotFailure, SnapshotRequest};
 
@@ -412,7 +412,7 @@ impl<T> Engine<T> {
     /// Continues a transfer that was interrupted by a restart. The first `stored` bytes of the
     /// snapshot are on the disk.
     pub(crate) fn resume_snapshot(&mut self, id: SnapshotMeta, stored: u64) {
-        *self.protocol.incoming_snapshot() = Some(SnapshotReceiver::resumed(id, stored));
+        self.protocol.resume_receiving(id, stored);
         self.stored_snapshot = Some(id);
     }
 
@@ -420,19 +420,19 @@ impl<T> Engine<T> {
     /// part, in order, even if the snapshot was discarded.
     pub(crate) fn part_stored(&mut self, id: SnapshotMeta, result: io::Result<StoredPart>) {
         let bytes = self.unstored_parts.pop_front().expect("a part waits for the disk");
-        self.protocol.environment_mut().unstored_bytes -= bytes;
-        if self.protocol.incoming_snapshot().as_ref().is_none_or(|receiver| receiver.id() != id) {
+        self.protocol.on_part_stored(bytes);
+        if !self.protocol.is_receiving(id) {
             return;
         }
         match result {
             Ok(StoredPart::Incomplete) => {}
             Ok(StoredPart::Complete(snapshot)) => self.received_snapshot = Some(*snapshot),
             Ok(StoredPart::Invalid(reason)) => {
-                *self.protocol.incoming_snapshot() = None;
+                self.protocol.stop_receiving(id);
                 self.report_undecodable(id, reason);
             }
             // The caller reports the error.
-            Err(_) => *self.protocol.incoming_snapshot() = None,
+            Err(_) => self.protocol.stop_receiving(id),
         }
     }
 
@@ -446,24 +446,20 @@ impl<T> Engine<T> {
             if let Err(error) = self.protocol.install(snapshot, now) {
                 self.counts.drop_message(error);
             }
-            self.protocol.incoming_snapshot().take_if(|incoming| incoming.id() == id);
+            self.protocol.stop_receiving(id);
             // The log thread uses the file of an installed snapshot, so this file must not be
             // discarded.
             if self.protocol.snapshots().latest().is_some_and(|latest| latest.id == id) {
                 self.stored_snapshot = None;
             }
         }
-        let current = self.protocol.incoming_snapshot().as_ref().map(SnapshotReceiver::id);
-        if let Some(id) = self.stored_snapshot.take_if(|id| Some(*id) != current) {
+        if let Some(id) = self.stored_snapshot.take_if(|id| !self.protocol.is_receiving(*id)) {
             output.discard = Some(id);
         } else if output.part.is_none() {
-            let part_bytes = self.snapshot_part_bytes;
-            let receiver = self.protocol.incoming_snapshot().as_mut();
-            output.part = receiver.and_then(|receiver| receiver.take_part(part_bytes));
+            output.part = self.protocol.take_snapshot_part(self.snapshot_part_bytes);
             if let Some(part) = &output.part {
                 self.stored_snapshot = Some(part.id);
                 self.unstored_parts.push_back(part.data.len());
-                self.protocol.environment_mut().unstored_bytes += part.data.len();
             }
         }
         was_complete

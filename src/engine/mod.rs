@@ -183,7 +183,7 @@ impl<T> Engine<T> {
         let retry_interval_us = config.protocol.raft.heartbeat_us * 2;
         let election_timeout_us = config.protocol.raft.election_timeout_us.0;
         let mut protocol = Protocol::new(config.protocol, state, boot_id, seed, now);
-        protocol.environment_mut().machine_index = applier.machine_applied_index();
+        protocol.set_machine_index(applier.machine_applied_index());
         let sealer = DatagramSealer::new(config.secrets.as_ref(), protocol.me());
         let transport = Transport::new(
             protocol.me(),

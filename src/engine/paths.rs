@@ -20,9 +20,7 @@ impl<T> Engine<T> {
             let progress = leader.progress().get(&member);
             progress.map_or(Priority::Low, |progress| priority_of(progress, commit_index))
         });
-        let windows = &mut self.protocol.environment_mut().send_windows;
-        windows.clear();
-        windows.extend(self.transport.send_windows(now));
+        self.protocol.set_send_windows(self.transport.send_windows(now));
     }
 
     /// Adapts the protocol to changes of the paths to other nodes.

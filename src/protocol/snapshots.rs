@@ -4,7 +4,7 @@
 use crate::ids::Time;
 use crate::raft::StepError;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::snapshot_transfer::SnapshotReceiver;
+use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
 
 use super::Protocol;
 
@@ -28,9 +28,32 @@ impl Protocol {
         result
     }
 
-    /// See [`Raft::incoming_snapshot`].
-    pub fn incoming_snapshot(&mut self) -> &mut Option<SnapshotReceiver> {
-        self.raft.incoming_snapshot()
+    /// Continues to receive a snapshot after a restart. Its first `stored` bytes are on the disk.
+    pub fn resume_receiving(&mut self, id: SnapshotMeta, stored: u64) {
+        *self.raft.incoming_snapshot() = Some(SnapshotReceiver::resumed(id, stored));
+    }
+
+    /// Returns whether this node is receiving or storing this snapshot.
+    pub fn is_receiving(&self, id: SnapshotMeta) -> bool {
+        self.snapshots().incoming.as_ref().is_some_and(|receiver| receiver.id() == id)
+    }
+
+    /// Drops the received data of this snapshot.
+    pub fn stop_receiving(&mut self, id: SnapshotMeta) {
+        self.raft.incoming_snapshot().take_if(|receiver| receiver.id() == id);
+    }
+
+    /// Takes the next received part of a snapshot, if it has at least `min_bytes` or is the last
+    /// one. The caller stores it, and then calls `on_part_stored`.
+    pub fn take_snapshot_part(&mut self, min_bytes: usize) -> Option<SnapshotPart> {
+        let part = self.raft.incoming_snapshot().as_mut()?.take_part(min_bytes)?;
+        self.raft.environment_mut().unstored_bytes += part.data.len();
+        Some(part)
+    }
+
+    /// Records that a part of this length no longer waits for the disk.
+    pub fn on_part_stored(&mut self, bytes: usize) {
+        self.raft.environment_mut().unstored_bytes -= bytes;
     }
 
     /// Stops all transfers of a snapshot that cannot be read, and releases its file. Returns whether

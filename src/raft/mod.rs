@@ -20,35 +20,43 @@
 //! caller follows these rules:
 //!
 //! - It passes a message to `step` only if the sender is another verified node of this cluster, and
-//!   if the term is plausible. A leader gets no messages of former members, except for a notice
-//!   that the leader was removed (`protocol/removal.rs`).
+//!   if the term is plausible. A leader gets no messages of former members.
 //! - It keeps the `Environment` up to date, above all the nodes that can be reached.
 //! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
 //! - After `Committed`, it lets a leader without a vote step down (thesis §4.2.2).
-//! - It decides when a leader hands over its role, and to which voter (`protocol/handover.rs`).
+//!
+//! The caller also makes the decisions that the paper leaves open:
+//!
+//! | decision | made in `protocol` by |
+//! |---|---|
+//! | Does the log have room for more entries? | `backlog`, `proposals` |
+//! | Which entries are kept after a snapshot? | `log_retention` |
+//! | Who has the rest of another leader's snapshot? | `fetch_snapshot` |
+//! | Was this node removed while it was absent? | `removal` |
+//! | What happens to a follower that has lost entries? | `lost_entries` |
+//! | When does a leader hand over its role, and to which voter? | `handover` |
 //!
 //! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm stores
 //! and replicates them, but never reads names, addresses or the liveness of a member.
 //!
 //! # Modules
 //!
-//! - Interface: `inputs` contains all public functions that change the state, and `view` all that
-//!   read it. `environment` contains the values that the caller keeps up to date.
+//! - Interface: `inputs` contains the main loop, `control` the functions for the caller's decisions,
+//!   and `view` those that read the state. `environment` contains the values that the caller keeps
+//!   up to date.
 //! - Elections: `election`, `election_timer` and `leader_contact`.
 //! - Replication: `replication` sends and receives entries. `progress` and `inflights` track what
 //!   each follower has, `write_tracker` tracks what this node has on disk, and `quorum` decides
 //!   what is committed. `commit_notifier` decides when to send the commit index separately.
 //!   `entries` selects the entries of an append, and `message_size` limits their size.
-//! - Log: `log` stores the entries in memory, `install_snapshot` compacts it and installs
-//!   snapshots, and `snapshot_transfer` sends and receives a snapshot in chunks. `fetch_snapshot`
-//!   continues a transfer after a change of the leader. `backlog` limits how far the state machine
-//!   may lag behind.
+//! - Log: `log` stores the entries in memory, and `unapplied` tracks the state machine.
+//!   `install_snapshot` replaces the log by a snapshot, and `snapshot_transfer` sends and receives
+//!   a snapshot in chunks.
 //! - Data: `types` defines the entries, `snapshot` the snapshots, and `hard_state` the persistent
 //!   state.
-//! - Membership: `membership_history` contains the memberships in the log, and `removal` handles
-//!   nodes without a vote.
+//! - Membership: `membership_history` contains the memberships in the log.
 //! - Roles: `role_state` and `leader` contain the data of each role.
-//! - Client requests: `proposals` for commands, and `read_index` for linearizable reads.
+//! - Reads: `read_index` confirms linearizable reads.
 //! - Safety: `invariants` asserts the invariants of one node.
 //! - Messages and events: `message`, `event` and `trace`.
 //!
@@ -86,6 +94,7 @@ pub mod types;
 pub mod write_tracker;
 
 mod commit_notifier;
+mod control;
 mod election;
 mod election_timer;
 mod hard_state;

@@ -171,7 +171,7 @@ impl<'a> EventLoop<'a> {
         let mut events = Events::with_capacity(16);
         let mut gatherer = BatchGatherer::default();
         loop {
-            self.engine.protocol_mut().environment_mut().trace_level = self.logger.trace_level();
+            self.engine.protocol_mut().set_trace_level(self.logger.trace_level());
             let deadline = self.engine.deadline();
             if let Err(error) = self.wait(poll, &mut events, deadline) {
                 return StopReason::Failed(format!("cannot wait for datagrams: {error}"));

@@ -12,7 +12,7 @@ use crate::protocol::message::Propose;
 fn restart_with_state(world: &mut World, node_index: usize, applied: Index) {
     world.expects_failures = true;
     world.restart(node_index);
-    world.step(node_index, |protocol, _| protocol.environment_mut().machine_index = applied);
+    world.step(node_index, |protocol, _| protocol.set_machine_index(applied));
 }
 
 /// The log on the disk must not grow, or the node would accept the state after a restart.

@@ -136,7 +136,7 @@ fn a_node_that_warned_at_its_first_start_also_warns_of_a_lost_majority() {
 #[test]
 fn trace_events_of_the_algorithm_contain_names() {
     let (mut world, _) = World::bootstrapped(Plan::voters(3));
-    world.step(0, |protocol, _| protocol.environment_mut().trace_level = TraceLevel::Steps);
+    world.step(0, |protocol, _| protocol.set_trace_level(TraceLevel::Steps));
     let term = world.protocol(0).term().next();
     let reply = RequestVoteReply { term, granted: false };
     world.forge(2, 0, RaftMessage::RequestVoteReply(reply)).expect("it is accepted");

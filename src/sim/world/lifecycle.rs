@@ -63,7 +63,7 @@ impl SimWorld {
         if let Some((id, stored)) = interrupted_snapshot {
             engine.resume_snapshot(id, stored);
         }
-        engine.protocol_mut().environment_mut().trace_level = self.trace.level();
+        engine.protocol_mut().set_trace_level(self.trace.level());
         self.nodes[node_index].running =
             Some(RunningNode::new(engine, apply_thread, clock, interrupted_snapshot, self.now));
         self.env.trace.mark([self.now, 1, node_index as u64, last.0]);

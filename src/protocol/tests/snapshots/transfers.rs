@@ -105,7 +105,7 @@ fn a_restarted_leader_with_a_persistent_state_machine_replaces_an_unreadable_sna
     let applied = world.protocol(0).applicable();
     world.crash(1);
     world.restart(0);
-    world.step(0, |protocol, _| protocol.environment_mut().machine_index = applied);
+    world.step(0, |protocol, _| protocol.set_machine_index(applied));
     world.network.restore_all_links();
     world.run_until(5_000 * MS, "a to lead", |world| world.leaders() == [0]);
     let id = world.protocol(0).snapshots().latest().expect("the log is compacted").id;
@@ -259,7 +259,7 @@ fn the_leader_warns_if_the_log_grows_faster_than_a_snapshot_is_sent() {
 fn an_unreadable_snapshot_commits_no_entry_of_the_current_term() {
     let mut world = left_behind(Plan::voters(3), 9);
     let committed = world.protocol(0).commit_index();
-    world.step(0, |protocol, _| protocol.environment_mut().machine_index = committed.next());
+    world.step(0, |protocol, _| protocol.set_machine_index(committed.next()));
     world.isolate(&[0]);
     assert!(world.propose(0, "only a has this entry"));
     let id = world.protocol(0).snapshots().latest().expect("the log is compacted").id;
