@@ -159,6 +159,7 @@ impl Protocol {
         let (Some(leader), Some(duties)) = (self.raft.leader_state(), &mut self.duties) else {
             return;
         };
+        // An interrupted transfer of a fetched snapshot is not resumed. It starts with a new search.
         duties.fetch_sources.retain(|follower, _| fetched_snapshot(leader, *follower).is_some());
         for (follower, source) in duties.fetch_sources.clone() {
             if let FetchSource::Unknown(search) = source {

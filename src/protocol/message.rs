@@ -31,7 +31,7 @@ impl Envelope {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Message {
     /// A message for `Raft::step`. The protocol handles all others. They never change the term or
-    /// the vote of their recipient, and do not delay its next election.
+    /// the vote of their recipient, and do not count as a contact with the leader.
     Raft(RaftMessage),
     /// Commands of clients, forwarded to the leader.
     Propose(Propose),

@@ -19,7 +19,7 @@ use crate::raft::types::{InternalEntry, Payload};
 use super::Protocol;
 use super::trace::{TraceEvent, TraceLevel};
 
-/// What other nodes have reported about the removal of this node.
+/// The reports of other nodes about the removal of this node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Removal {
     /// The latest notice. It becomes invalid when this node is added again.
@@ -129,8 +129,8 @@ impl Protocol {
         }
     }
 
-    /// Passes the effect of the latest notice to the algorithm. Must be called after each change of
-    /// the log or the commit index.
+    /// Passes the effect of the latest notice to the algorithm. Called after each step, because the
+    /// effect depends on the log and the commit index.
     pub(super) fn update_removal(&mut self) {
         if let Some(notice) = self.removal.notice {
             self.raft.environment_mut().is_removed = self.is_notice_valid(notice);

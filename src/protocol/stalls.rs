@@ -41,7 +41,7 @@ pub(super) struct StallDetector {
     pub(super) resumed_at: Time,
     /// Like `resumed_at`, but includes suspensions that are shorter than the election timeout.
     running_since: Time,
-    /// The time of the last message or tick.
+    /// The time of the last Raft message or tick.
     active_at: Time,
     /// Since when the state machine has been working without a result.
     machine_busy_since: Option<Time>,
@@ -102,7 +102,8 @@ impl Protocol {
         (waiting_us > self.disk_stall_timeout_us()).then_some(waiting_us)
     }
 
-    /// Passes the current stalls to the algorithm. Must be called before each message and tick.
+    /// Passes the current stalls and the state of the `backlog` to the algorithm. Must be called
+    /// before each Raft message and each tick.
     pub(super) fn update_stalls(&mut self, now: Time) {
         self.detect_suspension(now);
         let machine = self.stalls.machine_busy_us(now) >= FOLLOWER_STALL_US;

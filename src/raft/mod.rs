@@ -23,6 +23,7 @@
 //!   if the term is plausible. A leader gets no messages of former members.
 //! - It keeps the `Environment` up to date, above all the nodes that can be reached.
 //! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
+//! - After `SnapshotNeeded`, it starts or aborts the transfer. This wait has no timeout.
 //! - After `Committed`, it lets a leader without a vote step down (thesis §4.2.2).
 //!
 //! The caller also makes the decisions that the paper leaves open:
