@@ -25,6 +25,8 @@ pub struct Hello {
     pub voters: u64,
     /// The last term in which the sender was elected since it started; 0 if there is none.
     pub led: Term,
+    /// Whether the sender leads, and replaces the recipient because it has lost entries.
+    pub confirms_lost_log: bool,
     pub versions: SupportedVersions,
     /// The sender's settings that have to fit those of the receiver.
     pub settings: Settings,

@@ -18,13 +18,15 @@
 //! ```
 //!
 //! If all of them confirm the term, the node stops. Until then it ignores the second leader, so it
-//! never follows two leaders in one term.
+//! never follows two leaders in one term. Before a node gives up its log, the reply must also
+//! confirm that the leader still replaces it (`lost_entries`).
 //!
 //! This protects against attackers that cannot read the node's traffic. Without a secret, they can
 //! still forge messages of the actual leader. They can append or contradict entries in this way,
 //! and they can start new terms.
 
 use crate::ids::{NodeId, Term, Time};
+use crate::membership::message::Hello;
 use crate::raft::event::SuspectedViolation;
 
 use super::{Failure, Protocol};
@@ -93,13 +95,13 @@ impl Protocol {
     }
 
     /// Handles the reply to a challenge, which contains the last term in which `from` was elected.
-    pub(super) fn on_elected_in(&mut self, from: NodeId, elected_in: Term, now: Time) {
-        let current_term = self.term();
+    pub(super) fn resolve_dispute(&mut self, from: NodeId, reply: &Hello, now: Time) {
+        let (current_term, elected_in) = (self.term(), reply.led);
         let Some(dispute) = &mut self.disputes.open else { return };
         // In a later term, lost entries and votes do not matter any more. This node may have
         // received the entries again, and may even lead.
-        let is_recovered =
-            matches!(dispute.failure, Failure::LogObsolete(_)) && dispute.term != current_term;
+        let is_lost_log = matches!(dispute.failure, Failure::LogObsolete(_));
+        let is_recovered = is_lost_log && dispute.term != current_term;
         if now >= dispute.ends_at || is_recovered {
             self.disputes.open = None;
             return;
@@ -108,7 +110,7 @@ impl Protocol {
             return;
         };
         let term = dispute.term;
-        if elected_in == term {
+        if elected_in == term && (!is_lost_log || reply.confirms_lost_log) {
             dispute.unconfirmed.remove(position);
             if dispute.unconfirmed.is_empty() {
                 let failure = dispute.failure.clone();
@@ -117,9 +119,9 @@ impl Protocol {
             return;
         }
         self.disputes.open = None;
-        // The supposed leader was elected again in a later term, so it may have led in the disputed
-        // term, which is over.
-        if elected_in > term {
+        // The message may be authentic, but outdated: the leader no longer replaces this node, or
+        // it was elected again in a later term.
+        if elected_in >= term {
             return;
         }
         if !std::mem::replace(&mut self.disputes.is_forgery_reported, true) {

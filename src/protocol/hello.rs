@@ -62,7 +62,7 @@ impl Protocol {
                     self.reported.incompatible.retain(|name| *name != hello.name);
                 }
                 self.report_different_settings(peer, &hello.settings);
-                self.on_elected_in(from.node_id, hello.led, now);
+                self.resolve_dispute(from.node_id, &hello, now);
                 (peer, true)
             }
             HelloOutcome::Known(peer) => {
@@ -164,6 +164,7 @@ impl Protocol {
             members: self.members_index_for(to.node_id),
             voters: self.voters_in_file(),
             led: self.disputes.elected_in,
+            confirms_lost_log: self.replaces_lost_log(to.node_id),
             versions: self.config.versions,
             settings: self.settings(),
             cluster_name: self.config.cluster_name.clone(),

@@ -10,12 +10,13 @@
 use crate::ids::{NodeId, Time};
 use crate::protocol::message::{LogLost, Message};
 use crate::raft::StepError;
+use crate::raft::progress::Progress;
 
 use super::{Failure, ObsoleteLog, Protocol};
 
 impl Protocol {
-    /// Handles a notice of the current leader. It could be forged, so the leader has to confirm its
-    /// term before this node gives up its log.
+    /// Handles a notice of the current leader. It could be outdated or forged, so the leader has to
+    /// confirm its decision before this node gives up its log (`disputes`).
     pub(super) fn on_log_lost(
         &mut self,
         from: NodeId,
@@ -30,13 +31,20 @@ impl Protocol {
         Err(StepError::Disputed)
     }
 
+    /// Returns whether this node leads, the member has lost acknowledged entries, and the other
+    /// voters can replace it.
+    pub(super) fn replaces_lost_log(&self, member: NodeId) -> bool {
+        let Some((leader, members)) = self.leader_state().zip(self.members()) else { return false };
+        let lost = leader.progress().get(&member).and_then(Progress::lost);
+        lost.is_some_and(|(index, since)| self.reaches_majority(members, index, since))
+    }
+
     /// Replaces the followers that have lost acknowledged entries, or sends the entries again.
     pub(super) fn replace_lost_logs(&mut self, now: Time) {
         let Some(leader) = self.leader_state() else { return };
         for (member, index, since) in leader.followers_with_lost_entries() {
             let name = self.name_of(member);
-            let members = self.members();
-            if members.is_some_and(|members| self.reaches_majority(members, index, since)) {
+            if self.replaces_lost_log(member) {
                 let term = self.term();
                 self.send(member, Message::LogLost(LogLost { term, index }));
             } else if now.since(since) > self.config.raft.election_timeout_us.1 {

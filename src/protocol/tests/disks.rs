@@ -1,10 +1,11 @@
 //! Disks that are slow or hang, and disks that were set back to an older state.
 
-use super::world::{MS, Plan, World};
+use super::world::{Flight, MS, Plan, World};
 use crate::ids::{Index, Time, WriteNumber};
-use crate::protocol::message::{Envelope, Message};
+use crate::protocol::message::{Envelope, LogLost, Message};
 use crate::protocol::ready::Ready;
 use crate::protocol::trace::TraceEvent;
+use crate::raft::StepError;
 use crate::raft::environment::SendWindow;
 use crate::raft::message::{Heartbeat, RaftMessage};
 use crate::raft::role::Role;
@@ -443,4 +444,36 @@ fn one_of_two_voters_gets_its_lost_entries_again() {
         world.history.times_committed(b"needs both") == 1
     });
     assert!(world.protocol(old).obsolete_log().is_none());
+}
+
+/// Found by a review. The leader has changed its decision, because the third voter has lost its log
+/// as well. Without the follower, the cluster could never commit an entry again.
+#[test]
+fn a_late_notice_of_lost_entries_does_not_erase_a_log_that_is_needed() {
+    let (mut world, [_, old, third]) = follower_with_an_old_disk(3);
+    world.start(old);
+    let is_notice = |flight: &Flight| matches!(flight.envelope.message, Message::LogLost(_));
+    world.run_until(1_000 * MS, "a notice", |world| world.events.values().any(is_notice));
+    let notices = world.take_messages(is_notice);
+    world.restart_with_empty_log(third);
+    let before = world.protocol(old).log().last_index();
+    world.run_until(1_000 * MS, "the lost entries", |world| {
+        world.protocol(old).log().last_index() > before
+    });
+    notices.into_iter().for_each(|notice| world.arrive(notice));
+    world.run_for(1_000 * MS);
+    assert_eq!(world.protocol(old).failure(), None);
+    assert!(world.is_settled());
+}
+
+/// Without a secret, two such datagrams would erase the logs of a majority.
+#[test]
+fn a_forged_notice_of_lost_entries_erases_no_log() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let (follower, term) = ((leader + 1) % 3, world.protocol(leader).term());
+    let notice = Message::LogLost(LogLost { term, index: Index(100) });
+    assert_eq!(world.forge(leader, follower, notice), Err(StepError::Disputed));
+    world.run_for(1_000 * MS);
+    assert_eq!(world.protocol(follower).suspected_failure(), None);
+    assert_eq!(world.protocol(follower).term(), term);
 }

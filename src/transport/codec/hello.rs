@@ -10,6 +10,7 @@
 //!     1  settings      n heartbeat_us, n minimum and n maximum election timeout,
 //!                      1 bootstrap by majority
 //!     2  cluster name  UTF-8
+//!     3  lost log      no content; present if `confirms_lost_log` is true
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
@@ -26,6 +27,7 @@ use super::take_index;
 
 const SETTINGS: u64 = 1;
 const CLUSTER_NAME: u64 = 2;
+const LOST_LOG: u64 = 3;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -53,7 +55,9 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
     let cluster_name = hello.cluster_name.as_ref().map(String::as_bytes);
     let is_valid = cluster_name.is_none_or(|name| (1..=MAX_NAME_BYTES).contains(&name.len()));
     assert!(is_valid, "an invalid cluster name: {:?}", hello.cluster_name);
-    let extensions = [(SETTINGS, Some(&settings[..])), (CLUSTER_NAME, cluster_name)];
+    let lost_log = hello.confirms_lost_log.then_some(&[][..]);
+    let extensions =
+        [(SETTINGS, Some(&settings[..])), (CLUSTER_NAME, cluster_name), (LOST_LOG, lost_log)];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
     for (tag, bytes) in present() {
@@ -88,6 +92,7 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
         match tag {
             SETTINGS => hello.settings = take_settings(&mut extension)?,
             CLUSTER_NAME => hello.cluster_name = Some(take_cluster_name(&mut extension)?),
+            LOST_LOG => hello.confirms_lost_log = true,
             _ => continue,
         }
         extension.finish()?;
@@ -157,6 +162,14 @@ mod tests {
         assert_eq!(decoded(&bytes), Ok(hello()));
         let named = Hello { cluster_name: Some("x".to_string()), ..hello() };
         assert_eq!(decoded(&encoded(&named)), Ok(named));
+    }
+
+    #[test]
+    fn the_confirmation_of_a_lost_log_is_an_empty_extension() {
+        let confirming = Hello { confirms_lost_log: true, ..hello() };
+        let bytes = encoded(&confirming);
+        assert!(bytes.ends_with(&[3, 0]), "{bytes:?}");
+        assert_eq!(decoded(&bytes), Ok(confirming));
     }
 
     /// A later version may add extensions with greater tags.
