@@ -544,7 +544,7 @@ impl Peer {
     /// Returns whether a node that was removed from the cluster should challenge this peer: the
     /// peer may have added it again, or may know who did.
     pub fn may_know_of_return(&self) -> bool {
-        self.is_claimed() || self.is_challenge_needed
+        self.is_claimed() || self.is_challenge_needed || self.has_stale_boot_id
     }
 
     /// Returns whether an instance uses this name that is not verified yet.

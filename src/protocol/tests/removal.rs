@@ -77,6 +77,29 @@ fn a_leader_challenges_the_instance_in_the_configuration() {
     assert_eq!(world.leaders(), [1]);
 }
 
+/// Found by a review. After its restart, c has verified b, but b has not verified c.
+#[test]
+fn a_member_that_is_added_again_finds_a_leader_that_has_its_old_boot_id() {
+    let mut world = World::with_spares(0);
+    world.run_for(1_000 * MS);
+    world.remove(0, 2);
+    world.run_for(1_000 * MS);
+    world.restart(2);
+    let b = world.nodes[1].node_id;
+    world.run_until(2_000 * MS, "c to verify b", |world| world.protocol(2).heard_at(b).is_some());
+    world.network.cut(2, 1);
+    world.run_for(20_000 * MS);
+    world.request_add(0, 2, false);
+    world.run_until(1_000 * MS, "c to be a member", |world| world.role_in_log(0, "c").is_some());
+    world.network.cut(0, 2);
+    world.run_for(20_000 * MS);
+    assert_eq!(world.role(2), Some(Role::Removed));
+    world.step(0, |protocol, now| protocol.resign(now));
+    world.run_until(1_000 * MS, "b to lead", |world| world.leaders() == [1]);
+    world.network.restore_all_links();
+    world.run_until(5_000 * MS, "c to follow", World::is_settled);
+}
+
 /// Pitfall removed-node-campaigns: a member was isolated when it was removed, and all other nodes
 /// have restarted since then. It is still notified of its removal.
 #[test]
