@@ -264,8 +264,12 @@ impl Protocol {
         let Envelope { cluster, from, to, message } = envelope;
         match message {
             Message::Raft(message) => {
-                if let RaftMessage::PreVote(request) = &message {
-                    self.explain_refusal(from.node_id, request);
+                match &message {
+                    RaftMessage::PreVote(request) => self.explain_refusal(from.node_id, request),
+                    RaftMessage::AppendEntries(_) | RaftMessage::InstallSnapshot(_) => {
+                        self.disputes.on_entries_received();
+                    }
+                    _ => {}
                 }
                 self.update_stalls(now);
                 self.raft.step(from, message, now)?;

@@ -55,6 +55,14 @@ pub struct Disputes {
     pub elected_in: Term,
 }
 
+impl Disputes {
+    /// Drops a report of lost entries, because the leader sends entries again. A confirmation that
+    /// is still in transit would be outdated.
+    pub(super) fn on_entries_received(&mut self) {
+        self.open.take_if(|dispute| matches!(dispute.failure, Failure::LogObsolete(_)));
+    }
+}
+
 impl Protocol {
     /// Handles a violation that the algorithm has reported.
     pub(super) fn on_violation(
@@ -95,8 +103,14 @@ impl Protocol {
     }
 
     /// Handles the reply to a challenge, which contains the last term in which `from` was elected.
-    pub(super) fn resolve_dispute(&mut self, from: NodeId, reply: &Hello, now: Time) {
-        let (current_term, elected_in) = (self.term(), reply.led);
+    pub(super) fn resolve_dispute(
+        &mut self,
+        from: NodeId,
+        reply: &Hello,
+        has_restarted: bool,
+        now: Time,
+    ) {
+        let (current_term, leader, elected_in) = (self.term(), self.leader(), reply.led);
         let Some(dispute) = &mut self.disputes.open else { return };
         // In a later term, lost entries and votes do not matter any more. This node may have
         // received the entries again, and may even lead.
@@ -110,7 +124,9 @@ impl Protocol {
             return;
         };
         let term = dispute.term;
-        if elected_in == term && (!is_lost_log || reply.confirms_lost_log) {
+        // Without a leader, this node is not replaced, and the others may need its vote.
+        let is_replaced = reply.confirms_lost_log && leader == Some(from);
+        if elected_in == term && (!is_lost_log || is_replaced) {
             dispute.unconfirmed.remove(position);
             if dispute.unconfirmed.is_empty() {
                 let failure = dispute.failure.clone();
@@ -119,9 +135,9 @@ impl Protocol {
             return;
         }
         self.disputes.open = None;
-        // The message may be authentic, but outdated: the leader no longer replaces this node, or
-        // it was elected again in a later term.
-        if elected_in >= term {
+        // The message may be authentic, but outdated: the leader no longer replaces this node, was
+        // elected again in a later term, or has forgotten its election in a restart.
+        if elected_in >= term || has_restarted {
             return;
         }
         if !std::mem::replace(&mut self.disputes.is_forgery_reported, true) {

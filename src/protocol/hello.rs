@@ -62,7 +62,7 @@ impl Protocol {
                     self.reported.incompatible.retain(|name| *name != hello.name);
                 }
                 self.report_different_settings(peer, &hello.settings);
-                self.resolve_dispute(from.node_id, &hello, now);
+                self.resolve_dispute(from.node_id, &hello, is_new, now);
                 (peer, true)
             }
             HelloOutcome::Known(peer) => {
@@ -73,7 +73,7 @@ impl Protocol {
             }
             HelloOutcome::Claims(peer) => (peer, false),
             HelloOutcome::Superseded(peer) => {
-                self.answer_superseded(peer, from, &hello);
+                self.answer_superseded(peer, from, &hello, now);
                 return Err(StepError::UnknownSender);
             }
         };
@@ -88,7 +88,7 @@ impl Protocol {
                     true => self.peers.challenge(position, address, &mut self.raft.random().secure),
                     false => 0,
                 };
-                self.send_hello(address, from, challenge, hello.challenge);
+                self.send_hello(address, from, challenge, hello.challenge, now);
             }
         }
         // The membership may be much longer than a `Hello`. So it is sent only to a peer that has
@@ -137,7 +137,7 @@ impl Protocol {
     /// Answers a node instance that a newer one has replaced. Both may run, for example if somebody
     /// has restored an old data directory, or if a removed member did not hear of its removal. The
     /// old instance gets an answer, but is not verified.
-    fn answer_superseded(&mut self, position: usize, from: NodeInstance, hello: &Hello) {
+    fn answer_superseded(&mut self, position: usize, from: NodeInstance, hello: &Hello, now: Time) {
         let mut addresses = self.peers.peers()[position].all_addresses().to_vec();
         // The new member may have another address.
         let former = self.members().and_then(|members| members.former(from.node_id));
@@ -145,7 +145,7 @@ impl Protocol {
         addresses.extend(old_address.filter(|address| !addresses.contains(address)));
         for address in addresses {
             if hello.challenge != 0 {
-                self.send_hello(address, from, 0, hello.challenge);
+                self.send_hello(address, from, 0, hello.challenge, now);
             }
             if (hello.challenge != 0 || hello.answer != 0)
                 && let Some(index) = self.removal_index(from.node_id)
@@ -155,7 +155,14 @@ impl Protocol {
         }
     }
 
-    fn send_hello(&mut self, address: SocketAddr, to: NodeInstance, challenge: u64, answer: u64) {
+    fn send_hello(
+        &mut self,
+        address: SocketAddr,
+        to: NodeInstance,
+        challenge: u64,
+        answer: u64,
+        now: Time,
+    ) {
         let hello = Hello {
             name: self.config.own.name.clone(),
             challenge,
@@ -164,7 +171,7 @@ impl Protocol {
             members: self.members_index_for(to.node_id),
             voters: self.voters_in_file(),
             led: self.disputes.elected_in,
-            confirms_lost_log: self.replaces_lost_log(to.node_id),
+            confirms_lost_log: self.replaces_lost_log(to.node_id, now),
             versions: self.config.versions,
             settings: self.settings(),
             cluster_name: self.config.cluster_name.clone(),
@@ -222,7 +229,7 @@ impl Protocol {
                 continue;
             }
             let challenge = self.peers.challenge(position, address, &mut self.raft.random().secure);
-            self.send_hello(address, Envelope::ANYONE, challenge, 0);
+            self.send_hello(address, Envelope::ANYONE, challenge, 0, now);
         }
     }
 

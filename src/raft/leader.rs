@@ -338,14 +338,6 @@ impl Leader {
         }
     }
 
-    /// Returns the followers that have lost acknowledged entries, up to which index, and when this
-    /// was detected.
-    pub fn followers_with_lost_entries(&self) -> Vec<(NodeId, Index, Time)> {
-        let followers = self.progress.iter();
-        let lost = followers.filter_map(|(member, progress)| Some((*member, progress.lost()?)));
-        lost.map(|(member, (index, since))| (member, index, since)).collect()
-    }
-
     /// Sends a follower the entries again that it had acknowledged and then lost.
     pub fn resend_lost_entries(&mut self, member: NodeId, last_index: Index) {
         if let Some(progress) = self.progress.get_mut(&member) {
@@ -521,7 +513,7 @@ mod tests {
         assert!(!leader.has_confirmed(follower, Index(0), now));
         leader.on_reply(follower, 1).expect("a valid reply");
         assert!(leader.has_confirmed(follower, Index(0), now));
-        leader.progress.get_mut(&follower).expect("the follower").become_lost(Index(0), now);
+        leader.progress.get_mut(&follower).expect("the follower").become_lost(Default::default());
         assert!(!leader.has_confirmed(follower, Index(0), now));
     }
 }

@@ -75,10 +75,20 @@ enum ProgressState {
     },
     Replicate(Inflights),
     Snapshot(Box<SnapshotSender>),
-    /// The follower lost acknowledged entries up to this index; the leader detected it at this
-    /// time. The follower gets no entries until it returns with a new node id, or until
+    /// The follower gets no entries until it returns with a new node id, or until
     /// `forget_acknowledged` is called.
-    Lost(Index, Time),
+    Lost(LostEntries),
+}
+
+/// Describes a follower that has lost acknowledged entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
+pub struct LostEntries {
+    /// The last entry that the follower had acknowledged.
+    pub acknowledged: Index,
+    /// When the leader detected the loss, and the end of its log at this time.
+    pub detected_at: Time,
+    pub leader_last_index: Index,
 }
 
 /// The progress of one follower, as seen by the leader.
@@ -295,12 +305,13 @@ impl Progress {
         (agrees_to < refused.acknowledged).then_some(refused.acknowledged)
     }
 
-    /// Records that the follower lost acknowledged entries up to `index`. Its later replies about
-    /// its log are ignored.
-    pub fn become_lost(&mut self, index: Index, now: Time) {
+    /// Records that the follower lost acknowledged entries. Its later replies about its log are
+    /// ignored.
+    pub fn become_lost(&mut self, lost: LostEntries) {
+        let index = lost.acknowledged;
         assert!(index <= self.match_index, "entry {index} was never acknowledged");
         self.forget_acknowledged(Index(0));
-        self.state = ProgressState::Lost(index, now);
+        self.state = ProgressState::Lost(lost);
     }
 
     /// Starts over with a follower that lost acknowledged entries. The next probe finds out where
@@ -312,9 +323,9 @@ impl Progress {
     }
 
     /// Returns up to which index the follower lost entries, and when this was detected.
-    pub fn lost(&self) -> Option<(Index, Time)> {
+    pub fn lost(&self) -> Option<LostEntries> {
         match self.state {
-            ProgressState::Lost(index, since) => Some((index, since)),
+            ProgressState::Lost(lost) => Some(lost),
             _ => None,
         }
     }

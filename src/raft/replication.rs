@@ -23,7 +23,7 @@ use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     RaftMessage,
 };
-use super::progress::Progress;
+use super::progress::{LostEntries, Progress};
 use super::quorum;
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
@@ -474,7 +474,7 @@ impl Raft {
             }
             AppendOutcome::Matched { .. } | AppendOutcome::Stale => (Index(0), Index(0)),
         };
-        let base = self.log.base_index();
+        let (base, leader_last_index) = (self.log.base_index(), self.log.last_index());
         let Some(progress) = self.record_reply(from, m.term, m.seq, now)? else { return Ok(()) };
         match m.outcome {
             AppendOutcome::Matched { index } => {
@@ -484,7 +484,11 @@ impl Raft {
             AppendOutcome::Mismatch { prev_log_index, .. } => {
                 match progress.lost_entries(m.seq, agrees_to) {
                     Some(lost) => {
-                        progress.become_lost(lost, now);
+                        progress.become_lost(LostEntries {
+                            acknowledged: lost,
+                            detected_at: now,
+                            leader_last_index,
+                        });
                         self.warn(format!(
                             "{from} lost entries up to {lost} that it had acknowledged: its disk \
                              or virtual machine was set back to an older state"

@@ -1,11 +1,10 @@
 //! Disks that are slow or hang, and disks that were set back to an older state.
 
-use super::world::{Flight, MS, Plan, World};
+use super::world::{MS, Plan, World};
 use crate::ids::{Index, Time, WriteNumber};
-use crate::protocol::message::{Envelope, LogLost, Message};
+use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
 use crate::protocol::trace::TraceEvent;
-use crate::raft::StepError;
 use crate::raft::environment::SendWindow;
 use crate::raft::message::{Heartbeat, RaftMessage};
 use crate::raft::role::Role;
@@ -352,128 +351,4 @@ fn new_warnings(ready: &Ready) -> impl Iterator<Item = String> {
         TraceEvent::Warning(text) => Some(text.clone()),
         _ => None,
     })
-}
-
-/// Creates a cluster and sets the disk of a stopped follower back to an older state, which lacks ten
-/// entries. Returns the leader, the follower, and a third node if there is one.
-fn follower_with_an_old_disk(voters: usize) -> (World, [usize; 3]) {
-    let (mut world, leader) = World::bootstrapped(Plan::voters(voters));
-    let (old, third) = ((leader + 1) % voters, (leader + 2) % voters);
-    let before = world.protocol(old).log().last_index();
-    for value in 0..10 {
-        assert!(world.propose(leader, &value.to_string()));
-    }
-    world.run_until(1_000 * MS, "ten commits", |world| {
-        world.is_settled() && world.protocol(old).commit_index().0 >= before.0 + 10
-    });
-    world.crash(old);
-    world.restore_old_disk(old, before.0);
-    (world, [leader, old, third])
-}
-
-/// Pitfall follower-lost-entries: the leader detects that a follower lacks entries that it had
-/// acknowledged. The follower gives up its log, returns with an empty one under a new node id, and
-/// becomes a voter again.
-#[test]
-fn a_follower_that_lost_acknowledged_entries_is_replaced() {
-    let (mut world, [leader, old, _]) = follower_with_an_old_disk(3);
-    world.start(old);
-    world.run_until(1_000 * MS, "the follower to give up its log", |world| {
-        world.protocol(old).obsolete_log().is_some()
-    });
-    let logged = world.warnings(leader);
-    let name = &world.nodes[old].name;
-    assert!(
-        logged.iter().any(|text| text.starts_with(&format!("{name} lost entries"))),
-        "{logged:?}"
-    );
-    let before = world.nodes[old].node_id;
-    world.restart_with_empty_log(old);
-    world.run_until(2_000 * MS, "the follower to become a voter again", |world| {
-        world.is_settled() && world.protocol(old).is_voter()
-    });
-    let members = world.protocol(leader).members().expect("there are members");
-    assert!(members.was_removed(before));
-    assert_eq!(members.voters().count(), 3);
-}
-
-/// The leader reports that a follower has lost entries, and the follower challenges the leader.
-/// Before the answer arrives, another leader sends these entries again.
-#[test]
-fn a_follower_that_received_its_lost_entries_again_keeps_its_log() {
-    let (mut world, [leader, old, third]) = follower_with_an_old_disk(3);
-    world.start(old);
-    world.run_until(1_000 * MS, "the report of the lost entries", |world| {
-        world.protocol(old).suspected_failure().is_some()
-    });
-    world.disconnect(leader, &[old, third]);
-    world.expire_election_timer(third);
-    world.run_until(2_000 * MS, "another leader with the follower's help", |world| {
-        world.role(third) == Some(Role::Leader)
-            && world.protocol(old).commit_index() == world.protocol(third).log().last_index()
-    });
-    world.network.restore_all_links();
-    world.run_for(5_000 * MS);
-    assert!(world.protocol(old).obsolete_log().is_none());
-    assert!(world.is_settled());
-}
-
-/// Pitfall follower-lost-entries: without this follower there is no majority, so it remains a voter
-/// and receives the lost entries again.
-#[test]
-fn a_follower_that_is_needed_gets_its_lost_entries_again() {
-    let (mut world, [leader, old, third]) = follower_with_an_old_disk(3);
-    world.crash(third);
-    world.start(old);
-    assert!(world.propose(leader, "needs both"));
-    world.run_until(2_000 * MS, "a commit by the two", |world| {
-        world.history.times_committed(b"needs both") == 1
-    });
-    assert!(world.protocol(old).obsolete_log().is_none());
-    assert_eq!(world.warnings(leader).len(), 2);
-}
-
-/// If one of two voters gave up its log, the leader would step down before the other one has
-/// returned, and nobody could become the leader any more.
-#[test]
-fn one_of_two_voters_gets_its_lost_entries_again() {
-    let (mut world, [leader, old, _]) = follower_with_an_old_disk(2);
-    world.start(old);
-    assert!(world.propose(leader, "needs both"));
-    world.run_until(2_000 * MS, "a commit by both", |world| {
-        world.history.times_committed(b"needs both") == 1
-    });
-    assert!(world.protocol(old).obsolete_log().is_none());
-}
-
-/// Found by a review. The leader has changed its decision, because the third voter has lost its log
-/// as well. Without the follower, the cluster could never commit an entry again.
-#[test]
-fn a_late_notice_of_lost_entries_does_not_erase_a_log_that_is_needed() {
-    let (mut world, [_, old, third]) = follower_with_an_old_disk(3);
-    world.start(old);
-    let is_notice = |flight: &Flight| matches!(flight.envelope.message, Message::LogLost(_));
-    world.run_until(1_000 * MS, "a notice", |world| world.events.values().any(is_notice));
-    let notices = world.take_messages(is_notice);
-    world.restart_with_empty_log(third);
-    let before = world.protocol(old).log().last_index();
-    world.run_until(1_000 * MS, "the lost entries", |world| {
-        world.protocol(old).log().last_index() > before
-    });
-    notices.into_iter().for_each(|notice| world.arrive(notice));
-    world.run_for(1_000 * MS);
-    assert_eq!(world.protocol(old).failure(), None);
-    assert!(world.is_settled());
-}
-
-/// Without a secret, two such datagrams would erase the logs of a majority.
-#[test]
-fn a_forged_notice_of_lost_entries_erases_no_log() {
-    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
-    let (follower, term) = ((leader + 1) % 3, world.protocol(leader).term());
-    let notice = Message::LogLost(LogLost { term, index: Index(100) });
-    assert_eq!(world.forge(leader, follower, notice), Err(StepError::Disputed));
-    world.run_for(1_000 * MS);
-    assert_eq!(world.protocol(follower).suspected_failure(), None);
-    assert_eq!(world.protocol(follower).term(), term);
 }

@@ -22,6 +22,7 @@ mod forged_members;
 mod high_latency;
 mod host_names;
 mod liveness;
+mod lost_entries;
 mod lying_peers;
 mod machine_index;
 mod machine_stall;

@@ -310,21 +310,6 @@ fn notices_of_an_old_term_are_ignored() {
     assert_eq!(world.forge(2, 1, Message::LogLost(LogLost { term, index })), Ok(()));
 }
 
-#[test]
-fn only_the_current_leader_can_report_lost_entries() {
-    let world = settled(&[&[1], &[1], &[1]], 1);
-    let (current, index) = (world.protocol(0).term(), world.protocol(0).commit_index());
-    for (from, term, is_disputed) in
-        [(2, current, false), (0, current.next(), false), (0, current, true)]
-    {
-        let envelope = world.envelope(from, 1, Message::LogLost(LogLost { term, index }));
-        let mut follower = world.protocol(1).clone();
-        assert_eq!(follower.receive(envelope, world.clock(1)).is_err(), is_disputed);
-        assert_eq!(follower.suspected_failure().is_some(), is_disputed, "{from} in term {term}");
-        assert_eq!(follower.term(), current);
-    }
-}
-
 /// Pitfall old-leader-messages: a repeated append is no sign that the leader is still running.
 #[test]
 fn a_repeated_append_does_not_delay_an_election() {

@@ -379,7 +379,7 @@ fn rejecting_an_acknowledged_entry_proves_that_it_was_lost() {
     assert_eq!(progress.lost_entries(4, Index(5)), None, "only a later entry is missing");
     assert_eq!(progress.lost_entries(4, Index(4)), Some(Index(5)));
 
-    progress.become_lost(Index(5), Time(5_000));
+    progress.become_lost(LostEntries { acknowledged: Index(5), ..Default::default() });
     progress.on_restart(Index(0), Index(7));
     progress.on_matched(4, Index(7), Time(5_000));
     assert_eq!((progress.match_index(), progress.may_send(true)), (Index(0), false));
