@@ -414,6 +414,13 @@ impl<T> Commands<T> {
                 break;
             }
             let retry = command.may_have_taken_effect;
+            if leads && !retry && !batch.operations.is_empty() {
+                // The older commands come first. Otherwise, new ones could always take all the room.
+                if !self.send_batch(protocol, &mut batch, &mut room, now) {
+                    return;
+                }
+                continue;
+            }
             let bytes = command.content.encode(session, seq, floor);
             if leads && !retry {
                 let Ok(index) = protocol.propose(bytes) else { break };

@@ -117,6 +117,19 @@ fn a_dropped_command_does_not_delay_the_commands_behind_it() {
     assert!(!cluster.is_answered(dropped));
 }
 
+/// Found by a review: new commands took all free room in the log, until the old ones timed out.
+#[test]
+fn a_busy_new_leader_appends_its_forwarded_commands_before_new_ones() {
+    let (mut cluster, leader, follower) = with_forwarding_follower(true);
+    cluster.protocol_mut(follower).set_pace(1);
+    let dropped = drop_commands(&mut cluster, leader, follower, 3);
+    cluster.request(leader, Request::transfer_leadership(format!("node{follower}")));
+    cluster.run_until(SECOND, |cluster| cluster.protocol(follower).leads());
+    cluster.request_together(follower, (0..100).map(|number| json!(number)));
+    cluster.answer_within(SECOND, dropped + 2).expect("an answer");
+    assert!(cluster.open_requests() > 90, "{} are left", cluster.open_requests());
+}
+
 /// The transport must send the repetition, although the same message has just arrived.
 #[test]
 fn dropped_commands_are_repeated_within_four_heartbeats() {
