@@ -59,6 +59,8 @@ pub struct LeaderConfChanges {
     /// Requests that wait until a new voter has caught up.
     promotion_waiters: Vec<AcceptedConfChange>,
     pub permits: Permits,
+    /// The highest number of a permit for which this leader has asked a voter to take over.
+    last_transfer_permit: Option<u64>,
 }
 
 /// A request that the leader has accepted.
@@ -147,8 +149,8 @@ pub struct LeaderView<'a> {
     pub may_change_members: bool,
     /// Whether the leader is already transferring its leadership.
     pub is_transferring: bool,
-    /// Returns whether a majority of the voters in this membership has the log up to this index, and
-    /// has answered a message that was sent after this time.
+    /// Returns whether a majority of the voters in this membership has stored the log up to this
+    /// index, has answered a message that was sent after this time, and is still in contact.
     pub reaches_majority: &'a dyn Fn(&Membership, Index, Time) -> bool,
     /// Returns whether this node has recently answered the leader.
     pub is_in_contact: &'a dyn Fn(NodeId) -> bool,
@@ -268,7 +270,9 @@ impl LeaderConfChanges {
         let may_change_members = leader.may_change_members;
         match (&pending.request.change, pending.stage) {
             (_, Stage::Reviewing(_)) if !may_change_members => ConfChangeStep::Wait,
-            (_, Stage::Reviewing(permit)) => pending.review(permit, leader),
+            (_, Stage::Reviewing(permit)) => {
+                pending.review(permit, self.last_transfer_permit, leader)
+            }
             (_, Stage::Waiting) if leader.is_transferring => ConfChangeStep::Wait,
             (ConfChange::Transfer { to }, Stage::Waiting) => begin_transfer(to, leader),
             (ConfChange::Transfer { .. }, Stage::Transferring(transfer)) => {
@@ -327,6 +331,10 @@ impl LeaderConfChanges {
             };
             assert!(may_follow, "{stage:?} after {:?}", pending.stage);
             pending.stage = stage;
+            if let Stage::Transferring(Transfer { asked_at: Some(_), .. }) = stage {
+                let number = pending.request.permit.map(|permit| permit.number);
+                self.last_transfer_permit = self.last_transfer_permit.max(number);
+            }
         }
     }
 
@@ -365,9 +373,17 @@ impl LeaderConfChanges {
 
 impl AcceptedConfChange {
     /// Finds out whether a request with an invalid permit was carried out.
-    fn review(&self, permit: Permit, leader: &LeaderView<'_>) -> ConfChangeStep {
+    fn review(
+        &self,
+        permit: Permit,
+        last_transfer_permit: Option<u64>,
+        leader: &LeaderView<'_>,
+    ) -> ConfChangeStep {
         let is_done = match &self.request.change {
-            ConfChange::Transfer { .. } if permit.term == leader.term => Some(false),
+            // A voter that was asked may still take over.
+            ConfChange::Transfer { .. } if permit.term == leader.term => {
+                (Some(permit.number) > last_transfer_permit).then_some(false)
+            }
             ConfChange::Transfer { to } => (to == leader.name).then_some(true),
             ConfChange::Add { .. } | ConfChange::Remove { .. } => {
                 leader.members.history.has(self.from, self.request.id, permit.last_index)

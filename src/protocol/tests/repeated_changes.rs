@@ -241,6 +241,23 @@ fn a_leader_ignores_a_request_with_a_permit_of_a_later_term() {
     assert_eq!(world.forge(1, 0, Message::ConfChange(request)), Err(StepError::NotLeader));
 }
 
+/// Found by a review. The request to lead is delayed, so c may still take over. A refusal would
+/// promise that the transfer has no effect.
+#[test]
+fn a_transfer_stays_unknown_if_the_leader_has_forgotten_its_reply() {
+    let mut world = World::with_spares(0);
+    world.run_for(100 * MS);
+    world.isolate(&[2]);
+    world.request_transfer(1, 2);
+    lose_outcome(&mut world);
+    for _ in 0..20 {
+        world.request_transfer(0, 0);
+    }
+    world.run_for(1_000 * MS);
+    assert!(world.repeat_change_request(1));
+    assert_eq!(world.outcome(1), ConfChangeOutcome::Unknown);
+}
+
 /// The permit of a transfer is used up, and newer replies have displaced its refusal. The leader
 /// is still the same, so it knows that the transfer did not happen.
 #[test]
