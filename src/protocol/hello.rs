@@ -46,6 +46,10 @@ impl Protocol {
         {
             return Err(StepError::UnknownSender);
         }
+        // The sender may want to add this node again, and all its verified peers may have failed.
+        if self.is_removed() && self.peers.by_name(&hello.name).is_none() {
+            self.peers.inquire_of_all(now);
+        }
         let is_foreign = self.is_foreign(cluster);
         let is_superseded = self.is_superseded(&hello, from.node_id);
         let outcome = self

@@ -100,6 +100,26 @@ fn a_member_that_is_added_again_finds_a_leader_that_has_its_old_boot_id() {
     world.run_until(5_000 * MS, "c to follow", World::is_settled);
 }
 
+/// Found by a review. Node c has verified only a, which fails. It has to ask b about the leader d.
+#[test]
+fn a_removed_node_can_be_added_by_a_leader_that_it_does_not_know() {
+    let mut world = World::with_spares(1);
+    world.run_for(1_000 * MS);
+    world.remove(0, 2);
+    world.run_for(1_000 * MS);
+    world.disconnect(2, &[1, 3]);
+    world.restart(2);
+    world.run_for(20_000 * MS);
+    world.start(3);
+    world.add(0, 3, true);
+    world.request_transfer(0, 3);
+    world.run_for(20_000 * MS);
+    assert_eq!((world.leaders(), world.role(2)), (vec![3], Some(Role::Removed)));
+    world.crash(0);
+    world.network.restore_all_links();
+    world.add(3, 2, true);
+}
+
 /// Pitfall removed-node-campaigns: a member was isolated when it was removed, and all other nodes
 /// have restarted since then. It is still notified of its removal.
 #[test]
