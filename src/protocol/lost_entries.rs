@@ -8,14 +8,19 @@
 //! receives the entries again and remains a voter.
 //!
 //! The leader can change its decision until the follower gives up its log. If another voter fails
-//! just after the last confirmation, a cluster of three has to wait for its return.
+//! just after the last confirmation, a cluster of three has to wait for its return. The same
+//! applies if the disk of this voter hangs, and it had nothing to write before the detection.
 
-use crate::ids::{NodeId, Time};
+use crate::ids::{Index, NodeId, Time};
 use crate::protocol::message::{LogLost, Message};
 use crate::raft::StepError;
-use crate::raft::progress::Progress;
+use crate::raft::progress::LostEntries;
 
 use super::{Failure, ObsoleteLog, Protocol};
+
+/// If the other voters answer, the leader waits this many times the longest election timeout for
+/// their disks.
+const SLOW_DISK_TIMEOUTS: u64 = 5;
 
 impl Protocol {
     /// Handles a notice of the current leader. It could be outdated or forged, so the leader has to
@@ -37,13 +42,21 @@ impl Protocol {
     /// Returns whether this node leads, the member has lost acknowledged entries, and the other
     /// voters can replace it.
     pub(super) fn replaces_lost_log(&self, member: NodeId, now: Time) -> bool {
-        let Some((leader, members)) = self.leader_state().zip(self.members()) else { return false };
-        let lost = leader.progress().get(&member).and_then(Progress::lost);
+        let lost = self.leader_state().and_then(|leader| leader.progress().get(&member)?.lost());
         // A voter whose disk hangs still answers heartbeats, but lacks the latest entries.
-        lost.is_some_and(|lost| {
-            let recently = Time(now.0.saturating_sub(leader.max_silence_us()));
-            self.reaches_majority(members, lost.leader_last_index, lost.detected_at.max(recently))
-        })
+        lost.is_some_and(|lost| self.others_have(lost.leader_last_index, lost, now))
+    }
+
+    /// Returns whether a majority has the log up to `index`, and has answered since the detection.
+    fn others_have(&self, index: Index, lost: LostEntries, now: Time) -> bool {
+        self.members().is_some_and(|it| self.reaches_majority(it, index, lost.detected_at, now))
+    }
+
+    /// Returns when the leader stops waiting for a majority without the follower.
+    fn resends_at(&self, lost: LostEntries, now: Time) -> Time {
+        let timeouts =
+            if self.others_have(lost.acknowledged, lost, now) { SLOW_DISK_TIMEOUTS } else { 1 };
+        lost.detected_at.plus(timeouts * self.config.raft.election_timeout_us.1)
     }
 
     /// Replaces the followers that have lost acknowledged entries, or sends the entries again.
@@ -56,13 +69,13 @@ impl Protocol {
             if self.replaces_lost_log(member, now) {
                 let (term, index) = (self.term(), lost.acknowledged);
                 self.send(member, Message::LogLost(LogLost { term, index }));
-            } else if now.since(lost.detected_at) > self.config.raft.election_timeout_us.1 {
+            } else if now > self.resends_at(lost, now) {
                 let last_index = self.log().last_index();
                 if let Some(leader) = self.raft.leader_state_mut() {
                     leader.resend_lost_entries(member, last_index);
                 }
                 self.warn(format!(
-                    "{name} receives its lost entries again and remains a voter, because there is \
+                    "{name} receives its lost entries again and keeps its log, because there is \
                      no majority without it"
                 ));
             }

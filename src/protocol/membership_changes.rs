@@ -262,7 +262,9 @@ impl Protocol {
             members,
             may_change_members: self.may_start_change(),
             is_transferring: self.is_transferring_leadership(),
-            reaches_majority: &|members, index, since| self.reaches_majority(members, index, since),
+            reaches_majority: &|members, index, since| {
+                self.reaches_majority(members, index, since, now)
+            },
             is_in_contact: &|node_id| leader.is_in_contact(node_id, now),
             can_take_over: &|node_id| {
                 self.has_whole_log(node_id) && leader.is_in_contact(node_id, now)
@@ -276,14 +278,24 @@ impl Protocol {
         duties.conf_changes.next_step(&view, &self.peers, now)
     }
 
-    /// Returns whether a majority of these voters has the log up to `index`, and has answered this
-    /// leader since `since`. Voters that have returned with another node id do not count, even if
-    /// they were heard recently: the previous node id cannot be reached any more.
-    pub(super) fn reaches_majority(&self, members: &Membership, index: Index, since: Time) -> bool {
+    /// Returns whether a majority of these voters has stored the log up to `index`, has answered this
+    /// leader since `since`, and is still in contact. Voters that have returned with another node id
+    /// do not count, because the previous node id cannot be reached any more.
+    pub(super) fn reaches_majority(
+        &self,
+        members: &Membership,
+        index: Index,
+        since: Time,
+        now: Time,
+    ) -> bool {
         let Some(leader) = self.leader_state() else { return false };
         quorum::is_majority(members, |voter| {
-            let is_reachable = self.peers.by_node_id(voter).is_some();
-            voter == self.me().node_id || is_reachable && leader.has_confirmed(voter, index, since)
+            if voter == self.me().node_id {
+                return self.writes().durable() >= index;
+            }
+            let is_reachable =
+                self.peers.by_node_id(voter).is_some() && leader.is_in_contact(voter, now);
+            is_reachable && leader.has_confirmed(voter, index, since)
         })
     }
 

@@ -114,6 +114,9 @@ pub struct Progress {
     /// still measures the round trip. Otherwise the round trip of a path that became slow would
     /// never be measured.
     timed_out: Option<(u64, Time)>,
+    /// Set when a late rejection contradicts `match_index`: the number of the leader's last message
+    /// at this time, and that index.
+    suspected_loss: Option<(u64, Index)>,
     /// Number of timeouts in a row.
     unanswered: u32,
     /// Whether the follower currently rejects entries.
@@ -144,6 +147,7 @@ impl Progress {
             window: MIN_WINDOW,
             datagram_bytes: usize::MAX,
             timed_out: None,
+            suspected_loss: None,
             unanswered: 0,
             full: false,
             stalled: true,
@@ -300,9 +304,27 @@ impl Progress {
         let refused = match &self.state {
             ProgressState::Probe { in_flight } => in_flight.filter(|sent| sent.seq == seq),
             ProgressState::Replicate(inflights) => inflights.find(seq),
-            ProgressState::Snapshot(_) | ProgressState::Lost(..) => None,
-        }?;
-        (agrees_to < refused.acknowledged).then_some(refused.acknowledged)
+            ProgressState::Snapshot(_) | ProgressState::Lost(..) => return None,
+        };
+        let suspected = self.suspected_loss.filter(|(last_seq, _)| seq > *last_seq);
+        let acknowledged =
+            refused.map(|sent| sent.acknowledged).or(suspected.map(|(_, index)| index));
+        acknowledged.filter(|index| agrees_to < *index)
+    }
+
+    /// Handles a rejection that proves no loss. If it contradicts `match_index`, the rejection of any
+    /// append after `last_seq` is a proof. On a slow path, no rejected append may be in flight any
+    /// more, because the leader has already repeated it.
+    pub fn suspect_loss(&mut self, agrees_to: Index, last_seq: u64) {
+        let is_new = self.suspected_loss.is_none_or(|(_, index)| index < self.match_index);
+        if agrees_to < self.match_index && is_new {
+            self.suspected_loss = Some((last_seq, self.match_index));
+        }
+    }
+
+    #[cfg(test)]
+    pub fn forget_suspected_loss(&mut self) {
+        self.suspected_loss = None;
     }
 
     /// Records that the follower lost acknowledged entries. Its later replies about its log are
@@ -317,7 +339,7 @@ impl Progress {
     /// Starts over with a follower that lost acknowledged entries. The next probe finds out where
     /// its log agrees with the leader's, which ends at `last_index`.
     pub fn forget_acknowledged(&mut self, last_index: Index) {
-        self.match_index = Index(0);
+        (self.match_index, self.suspected_loss) = (Index(0), None);
         self.unanswered = 0;
         self.become_probe(last_index.next());
     }

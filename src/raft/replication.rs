@@ -474,6 +474,7 @@ impl Raft {
             }
             AppendOutcome::Matched { .. } | AppendOutcome::Stale => (Index(0), Index(0)),
         };
+        let last_seq = self.role.as_leader().map_or(0, |leader| leader.seq);
         let (base, leader_last_index) = (self.log.base_index(), self.log.last_index());
         let Some(progress) = self.record_reply(from, m.term, m.seq, now)? else { return Ok(()) };
         match m.outcome {
@@ -495,6 +496,7 @@ impl Raft {
                         ));
                     }
                     None => {
+                        progress.suspect_loss(agrees_to, last_seq);
                         progress.on_mismatch(m.seq, prev_log_index, agree, now);
                     }
                 }

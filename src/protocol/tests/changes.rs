@@ -68,8 +68,9 @@ fn a_voter_that_lost_its_log_does_not_count_as_reachable() {
     hold(&mut world);
     assert!(world.protocol(0).membership.current_index() > world.protocol(0).commit_index());
     let without_b = world.protocol(0).members().unwrap().without("b");
-    let reaches_majority =
-        |world: &World| world.protocol(0).reaches_majority(&without_b, Index(0), Time(0));
+    let reaches_majority = |world: &World| {
+        world.protocol(0).reaches_majority(&without_b, Index(0), Time(0), world.clock(0))
+    };
     assert!(reaches_majority(&world));
     world.request_removal(0, 1);
     world.restart_with_empty_log(2);

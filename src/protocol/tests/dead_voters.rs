@@ -3,7 +3,7 @@
 
 use super::world::{MS, Plan, World};
 use crate::membership::MemberRole;
-use crate::membership::message::ConfChange;
+use crate::membership::message::{ConfChange, ConfChangeError, ConfChangeOutcome};
 use crate::sim::SimRng;
 use crate::sim::harness::SECOND;
 
@@ -32,6 +32,37 @@ fn a_joining_voter_does_not_stand_in_for_a_dead_one() {
         assert_eq!(world.role_in_log(3, "d"), Some(MemberRole::Voter));
         assert_eq!(world.role_in_log(3, &world.nodes[removed].name), None);
     }
+}
+
+/// Found by a review: b answers after the request, and fails while the request waits for the commit
+/// of another change.
+#[test]
+fn a_removal_that_has_waited_does_not_rely_on_an_old_contact() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(1));
+    world.run_for(SECOND);
+    [0, 2].into_iter().for_each(|node| world.nodes[node].holds_writes = true);
+    world.restart_with_empty_log(3);
+    world.run_until(SECOND, "the replacement of d", |world| !world.protocol(0).may_start_change());
+    world.request_removal(0, 2);
+    world.run_for(100 * MS);
+    world.crash(1);
+    world.run_for(800 * MS);
+    [0, 2].into_iter().for_each(|node| world.nodes[node].holds_writes = false);
+    world.run_for(SECOND);
+    assert_eq!(world.role_in_log(0, "c"), Some(MemberRole::Voter));
+    assert_eq!(world.outcome(0), ConfChangeOutcome::Refused(ConfChangeError::NoMajorityLeft));
+}
+
+/// Found by a review: without c, b would need the vote of a, which cannot store it.
+#[test]
+fn a_leader_whose_disk_hangs_does_not_count_itself_for_a_removal() {
+    let mut world = World::with_spares(0);
+    world.run_for(SECOND);
+    world.nodes[0].holds_writes = true;
+    world.propose(0, "x");
+    world.request_removal(0, 2);
+    world.run_until(5 * SECOND, "another leader", |world| matches!(world.leaders()[..], [1 | 2]));
+    assert_eq!(world.role_in_log(1, "c"), Some(MemberRole::Voter));
 }
 
 /// Found by a review: the member with the lowest node id got the whole rate. Here, a snapshot takes

@@ -1,4 +1,4 @@
-//! Disks that are slow or hang, and disks that were set back to an older state.
+//! Disks that are slow or hang.
 
 use super::world::{MS, Plan, World};
 use crate::ids::{Index, Time, WriteNumber};

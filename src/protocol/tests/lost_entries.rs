@@ -36,7 +36,7 @@ fn is_confirmation(flight: &Flight) -> bool {
 }
 
 /// Runs until such a message is sent, and takes it out of the network.
-fn hold_next(world: &mut World, which: fn(&Flight) -> bool) -> Flight {
+fn hold_next(world: &mut World, which: impl Fn(&Flight) -> bool + Copy) -> Flight {
     world.run_until(1_000 * MS, "the message", |world| world.events.values().any(which));
     world.take_messages(which).remove(0)
 }
@@ -193,18 +193,6 @@ fn a_follower_that_has_lost_its_leader_ignores_a_confirmation() {
     assert_eq!(world.protocol(old).failure(), None);
 }
 
-/// The third voter still answers heartbeats, but could not commit the replacement.
-#[test]
-fn a_follower_keeps_its_log_if_the_disk_of_the_third_voter_hangs() {
-    let (mut world, [leader, old, third]) = follower_with_an_old_disk(3);
-    world.nodes[third].holds_writes = true;
-    assert!(world.propose(leader, "needs both"));
-    world.start(old);
-    world.run_for(1_000 * MS);
-    assert_eq!(world.protocol(old).failure(), None);
-    assert_eq!(world.history.times_committed(b"needs both"), 1);
-}
-
 #[test]
 fn a_follower_keeps_its_log_if_the_third_voter_fails_after_the_first_notice() {
     let (mut world, [_, old, third]) = follower_with_an_old_disk(3);
@@ -228,4 +216,49 @@ fn a_restart_of_the_leader_causes_no_warning_about_forged_messages() {
     world.run_for(1_000 * MS);
     let warnings = world.warnings(old);
     assert!(!warnings.iter().any(|text| text.contains("forges")), "{warnings:?}");
+}
+
+/// This voter still sends or answers heartbeats, but could not commit the replacement.
+#[test]
+fn a_follower_keeps_its_log_if_the_disk_of_another_voter_hangs() {
+    for is_leader in [false, true] {
+        let (mut world, [leader, old, third]) = follower_with_an_old_disk(3);
+        world.nodes[if is_leader { leader } else { third }].holds_writes = true;
+        assert!(world.propose(leader, "needs the follower"));
+        world.start(old);
+        world.run_for(3_000 * MS);
+        assert_eq!(world.protocol(old).failure(), None, "the leader hangs: {is_leader}");
+        assert_eq!(world.history.times_committed(b"needs the follower"), 1);
+    }
+}
+
+#[test]
+fn a_follower_is_replaced_although_the_other_disks_are_slow() {
+    let (mut world, [leader, old, _]) = follower_with_an_old_disk(3);
+    world.write_us = (800 * MS, 800 * MS);
+    assert!(world.propose(leader, "x"));
+    world.start(old);
+    world.run_until(2_000 * MS, "its replacement", |it| it.protocol(old).obsolete_log().is_some());
+}
+
+/// Found by a review. Each probe takes 100 ms, so the leader has repeated it before it is rejected:
+/// a short one after a timeout, and a long one after a heartbeat has overtaken it. The copies are
+/// dropped, as in the transport.
+#[test]
+fn lost_entries_are_detected_although_each_rejection_is_late() {
+    for bytes in [1, 100_000] {
+        let (mut world, [leader, old, _]) = follower_with_an_old_disk(3);
+        assert!(world.propose(leader, &"x".repeat(bytes)));
+        world.start(old);
+        let is_probe =
+            |flight: &Flight| flight.to == old && flight.envelope.message.append().is_some();
+        run_without(&mut world, 500, is_probe);
+        for _ in 0..2 {
+            let probe = hold_next(&mut world, is_probe);
+            run_without(&mut world, 100, is_probe);
+            world.arrive(probe);
+            run_without(&mut world, 5, is_probe);
+        }
+        assert!(world.progress(leader, old).lost().is_some(), "{bytes} bytes");
+    }
 }

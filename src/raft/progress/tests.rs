@@ -512,3 +512,19 @@ fn a_rejection_never_moves_the_probe_before_an_entry_that_matches() {
     assert!(progress.on_mismatch(2, Index(5), Index(1), Time(1_000)));
     assert_eq!(progress.next_index(), Index(4));
 }
+
+#[test]
+fn a_late_rejection_proves_a_loss_only_if_its_append_was_sent_after_a_suspicion() {
+    let mut progress = Progress::new(Index(5), Time(0));
+    progress.on_matched(9, Index(5), Time(0));
+    progress.suspect_loss(Index(3), 10);
+    progress.suspect_loss(Index(3), 20);
+    let proves_loss = [8, 10, 11].map(|seq| progress.lost_entries(seq, Index(3)).is_some());
+    assert_eq!(proves_loss, [false, false, true]);
+    progress.on_matched(21, Index(7), Time(0));
+    assert_eq!(progress.lost_entries(11, Index(5)), None, "it acknowledged entry 7 later");
+    progress.suspect_loss(Index(5), 30);
+    assert_eq!(progress.lost_entries(31, Index(5)), Some(Index(7)));
+    progress.forget_acknowledged(Index(7));
+    assert_eq!(progress.lost_entries(31, Index(3)), None, "this loss was handled");
+}

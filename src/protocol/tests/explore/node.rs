@@ -289,6 +289,9 @@ impl ModelNode {
         if bounds.explores_verification() {
             self.number_appends(sends);
         }
+        if let Some(leader) = self.protocol.leader_state_mut() {
+            leader.test_progress_mut().values_mut().for_each(|it| it.forget_suspected_loss());
+        }
         self.sort_waiting_messages();
         if self.writes.is_empty() && self.protocol.failure().is_none() {
             reset_write_numbers(&mut self.protocol);
