@@ -121,7 +121,7 @@ pub struct Protocol {
     /// `None` if this node is not the leader.
     duties: Option<LeaderDuties>,
     backlog: Backlog,
-    /// The index after which the leader keeps its log, or the previous leader did (`log_retention`).
+    /// The leader keeps the entries after this index. A new leader starts with the previous value.
     leader_keeps_after: Option<Index>,
     in_transit: Option<SnapshotInTransit>,
     stalls: StallDetector,

@@ -39,6 +39,9 @@ use super::{MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership, RecordedCon
 
 /// Time after which a new node that does not answer is unreachable, in microseconds.
 const VERIFICATION_TIMEOUT_US: u64 = 2_000_000;
+/// Before a voter is removed or replaced, the others must have stored the log. If they answer, the
+/// leader waits this many times as long for their disks as for an answer.
+pub const SLOW_DISK_TIMEOUTS: u64 = 5;
 /// Maximum time that a request waits until the host name of the new node was looked up, in
 /// microseconds. If a name server does not answer, the system usually asks the next one after five
 /// seconds. Clients wait for ten seconds by default.
@@ -380,7 +383,7 @@ impl AcceptedConfChange {
         leader: &LeaderView<'_>,
     ) -> ConfChangeStep {
         let is_done = match &self.request.change {
-            // A voter that was asked may still take over.
+            // A voter that was asked may still take over. Later permits have asked no voter.
             ConfChange::Transfer { .. } if permit.term == leader.term => {
                 (Some(permit.number) > last_transfer_permit).then_some(false)
             }
@@ -409,12 +412,16 @@ impl AcceptedConfChange {
         // can neither commit anything else nor elect a leader. Voters that are missing may reply
         // soon, or be replaced by new node ids.
         let last_index = self.request.permit.map_or(Index(0), |permit| permit.last_index);
-        let has_majority = |members| (leader.reaches_majority)(members, last_index, self.since);
         // A majority is also needed with the voters that are catching up. Otherwise fewer copies
         // than intended would be enough for a commit.
         let later = next.with_joining_voters();
-        if member.is_voter() && !(has_majority(&next) && has_majority(&later)) {
-            return match now.since(self.since) > leader.max_silence_us {
+        let has_majority = |index| {
+            [&next, &later].iter().all(|it| (leader.reaches_majority)(it, index, self.since))
+        };
+        // This does not detect a disk that hangs after it has stored `last_index`.
+        if member.is_voter() && !has_majority(last_index) {
+            let timeouts = if has_majority(Index(0)) { SLOW_DISK_TIMEOUTS } else { 1 };
+            return match now.since(self.since) > timeouts * leader.max_silence_us {
                 true => ConfChangeStep::End(Err(ConfChangeError::NoMajorityLeft)),
                 false => ConfChangeStep::Wait,
             };

@@ -30,8 +30,8 @@
 //!
 //! A leadership transfer does not change the membership, so it is not in the history. It succeeded
 //! if its target is the leader now. It failed if the leader that issued the permit is still the
-//! leader. Otherwise the outcome is unknown, and the transfer is not repeated: it might undo a
-//! later one.
+//! leader, and has asked no voter to lead for this permit or a later one. Otherwise the outcome is
+//! unknown, and the transfer is not repeated: it might undo a later one.
 
 use std::collections::VecDeque;
 

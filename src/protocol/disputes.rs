@@ -124,7 +124,7 @@ impl Protocol {
             return;
         };
         let term = dispute.term;
-        // Without a leader, this node is not replaced, and the others may need its vote.
+        // Keep the log unless the sender still leads: an election may need this node's vote.
         let is_replaced = reply.confirms_lost_log && leader == Some(from);
         if elected_in == term && (!is_lost_log || is_replaced) {
             dispute.unconfirmed.remove(position);

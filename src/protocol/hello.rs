@@ -46,7 +46,7 @@ impl Protocol {
         {
             return Err(StepError::UnknownSender);
         }
-        // The sender may want to add this node again, and all its verified peers may have failed.
+        // The sender may want to add this node again. The verified peers may all have failed.
         if self.is_removed() && self.peers.by_name(&hello.name).is_none() {
             self.peers.inquire_of_all(now);
         }

@@ -9,7 +9,8 @@
 //! | as a leader, all that a member needs | members that are catching up | `MAX_CATCH_UP_BYTES` |
 //! | as a voter, all that its leader keeps | the same members, if this node is elected | the same |
 //!
-//! If commits wait for a voter that is far behind, `slow_voters` overrides these rules.
+//! The second limit rises to the length of the snapshot, and the last row applies only to large
+//! snapshots. If commits wait for a voter that is far behind, `slow_voters` overrides these rules.
 
 mod slow_voters;
 
@@ -61,7 +62,7 @@ impl Protocol {
         }
     }
 
-    /// Removes the entries that the latest snapshot covers and that no member needs.
+    /// Removes the entries that the latest snapshot covers, except those that the table above keeps.
     pub(super) fn trim_log(&mut self, now: Time) {
         let Some(snapshot) = self.snapshots().latest() else { return };
         let (index, tail_base) = (snapshot.id.index, self.tail_base(snapshot));
@@ -94,7 +95,7 @@ impl Protocol {
         }
     }
 
-    /// A new leader keeps the entries that its predecessor kept, until its followers have had time
+    /// Stops keeping the entries that the previous leader kept, once the followers have had time
     /// to report what they need.
     fn forget_entries_of_previous_leader(&mut self, now: Time) {
         let since = self.leader_state().map(|leader| leader.silence_counts_from());

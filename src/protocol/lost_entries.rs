@@ -5,22 +5,19 @@
 //! the leader notifies it at each heartbeat, and the follower starts over with a new node id. Until
 //! the replacement is committed, the leader needs a majority of the current voters without the
 //! follower. If there is none, the replacement would stop the cluster. In this case, the follower
-//! receives the entries again and remains a voter.
+//! keeps its log and receives the entries again.
 //!
 //! The leader can change its decision until the follower gives up its log. If another voter fails
-//! just after the last confirmation, a cluster of three has to wait for its return. The same
-//! applies if the disk of this voter hangs, and it had nothing to write before the detection.
+//! just after the last confirmation, a cluster of three stops until that voter returns. The leader
+//! also cannot detect a hung disk that has nothing to write.
 
 use crate::ids::{Index, NodeId, Time};
+use crate::membership::conf_change::SLOW_DISK_TIMEOUTS;
 use crate::protocol::message::{LogLost, Message};
 use crate::raft::StepError;
 use crate::raft::progress::LostEntries;
 
 use super::{Failure, ObsoleteLog, Protocol};
-
-/// If the other voters answer, the leader waits this many times the longest election timeout for
-/// their disks.
-const SLOW_DISK_TIMEOUTS: u64 = 5;
 
 impl Protocol {
     /// Handles a notice of the current leader. It could be outdated or forged, so the leader has to
@@ -54,8 +51,7 @@ impl Protocol {
 
     /// Returns when the leader stops waiting for a majority without the follower.
     fn resends_at(&self, lost: LostEntries, now: Time) -> Time {
-        let timeouts =
-            if self.others_have(lost.acknowledged, lost, now) { SLOW_DISK_TIMEOUTS } else { 1 };
+        let timeouts = if self.others_have(Index(0), lost, now) { SLOW_DISK_TIMEOUTS } else { 1 };
         lost.detected_at.plus(timeouts * self.config.raft.election_timeout_us.1)
     }
 

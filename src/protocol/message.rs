@@ -38,8 +38,8 @@ pub enum Message {
     /// Requests a chunk of a snapshot that the leader does not have (`fetch_snapshot`).
     FetchChunk(FetchChunk),
     FetchChunkReply(FetchChunkReply),
-    /// Notifies the recipient that it has lost acknowledged entries. It must start over with an
-    /// empty log.
+    /// Notifies the recipient that it has lost acknowledged entries. If the leader confirms this,
+    /// the recipient starts over with an empty log.
     LogLost(LogLost),
     /// Introduces the sender and verifies the recipient (`membership::peers`).
     Hello(Hello),

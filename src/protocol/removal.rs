@@ -28,7 +28,7 @@ pub(super) struct Removal {
     is_logged: bool,
 }
 
-/// The members.
+/// Sends the notices.
 impl Protocol {
     /// Returns the notice for a node that the committed membership at `index` does not contain.
     pub(super) fn removed_notice(&self, index: Index) -> Message {
@@ -111,7 +111,7 @@ impl Protocol {
     }
 }
 
-/// The former member.
+/// Handles the removal of this node.
 impl Protocol {
     /// Handles a notice that this node was removed.
     pub(super) fn on_removed(&mut self, notice: RemovedNotice, now: Time) {
@@ -148,7 +148,8 @@ impl Protocol {
         }
     }
 
-    /// Returns false if the log contains a later membership than the notice, which may be committed.
+    /// Returns whether the notice still applies. A later membership overrides it, unless that
+    /// membership can never be committed.
     fn is_notice_valid(&self, notice: RemovedNotice) -> bool {
         let Some(members) = self.members() else { return false };
         let members_index = self.memberships().current_index();

@@ -16,8 +16,8 @@ use super::{Raft, StepError};
 
 /// Snapshots.
 impl Raft {
-    /// Makes a snapshot that this node has written the latest one. Returns false if the current one
-    /// is at least as good.
+    /// Records a snapshot that this node has written. Returns whether it replaces the latest one
+    /// (`SnapshotState::is_improved_by`).
     pub fn add_snapshot(&mut self, snapshot: Snapshot) -> bool {
         let index = snapshot.id.index;
         assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");

@@ -59,7 +59,7 @@ pub struct Stalls {
     pub disk: bool,
     /// The node reports to the leader that its state machine hangs.
     pub machine: bool,
-    /// The node postpones its first election, so that another voter can win.
+    /// The node postpones an election once, so that another voter can win.
     pub is_poor_leader: bool,
     /// The node rejects new entries while it has committed ones to apply.
     pub is_log_full: bool,

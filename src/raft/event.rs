@@ -97,7 +97,7 @@ pub struct MembershipChange {
     pub members: Membership,
 }
 
-/// A safety violation.
+/// A safety violation, unless the message that shows it is forged.
 #[derive(Clone, Debug)]
 pub enum SuspectedViolation {
     /// Two leaders in one term (Raft §5.2).

@@ -6,7 +6,7 @@
 //! Differences from Figure 13:
 //!
 //! - Each chunk states which snapshot it belongs to, so a transfer can be resumed after a loss, or
-//!   with another leader. The caller then provides the data (`RaftEvent::SnapshotNeeded`).
+//!   with another leader. In the second case, the caller provides the data (`SnapshotNeeded`).
 //! - A follower acknowledges a snapshot in the same way as entries, when it is durable.
 
 use crate::ids::{Index, NodeId, Time};
@@ -89,7 +89,7 @@ impl Raft {
     }
 
     /// Returns whether to send the rest of another leader's snapshot. The log must contain its last
-    /// entry, and the rest must be shorter than the own snapshot.
+    /// entry, and the rest must be shorter than this leader's snapshot.
     fn should_continue(&self, PartialSnapshot { id, received }: PartialSnapshot) -> bool {
         let own = self.snapshots.sendable().map(|own| own.id);
         let is_own_better = own.is_some_and(|own| own == id || own.length <= id.length - received);

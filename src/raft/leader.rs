@@ -356,7 +356,7 @@ impl Leader {
         })
     }
 
-    /// Starts the transfer that waits since `RaftEvent::SnapshotNeeded`, because the caller can
+    /// Starts the transfer that has been pending since `RaftEvent::SnapshotNeeded`. The caller can
     /// provide its data now.
     pub fn start_pending_transfer(&mut self, follower: NodeId) {
         let sender = self.progress.get_mut(&follower).and_then(Progress::sender_mut);

@@ -91,6 +91,15 @@ pub struct LostEntries {
     pub leader_last_index: Index,
 }
 
+/// Records that a rejection has contradicted an acknowledgement. It may only have been delayed.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(test, derive(Hash))]
+struct SuspectedLoss {
+    acknowledged: Index,
+    /// All messages with higher numbers were sent after the acknowledgement.
+    last_seq: u64,
+}
+
 /// The progress of one follower, as seen by the leader.
 #[derive(Clone, Debug)]
 #[cfg_attr(test, derive(Hash))]
@@ -114,9 +123,7 @@ pub struct Progress {
     /// still measures the round trip. Otherwise the round trip of a path that became slow would
     /// never be measured.
     timed_out: Option<(u64, Time)>,
-    /// Set when a late rejection contradicts `match_index`: the number of the leader's last message
-    /// at this time, and that index.
-    suspected_loss: Option<(u64, Index)>,
+    suspected_loss: Option<SuspectedLoss>,
     /// Number of timeouts in a row.
     unanswered: u32,
     /// Whether the follower currently rejects entries.
@@ -298,27 +305,26 @@ impl Progress {
     /// `seq` proves that it lost acknowledged entries. `agrees_to` is the last index at which its
     /// log can agree with the leader's.
     ///
-    /// A late rejection proves nothing. Only the rejection of an append that was sent after the
-    /// acknowledgement does.
+    /// This requires that the append was sent after the acknowledgement.
     pub fn lost_entries(&self, seq: u64, agrees_to: Index) -> Option<Index> {
         let refused = match &self.state {
             ProgressState::Probe { in_flight } => in_flight.filter(|sent| sent.seq == seq),
             ProgressState::Replicate(inflights) => inflights.find(seq),
             ProgressState::Snapshot(_) | ProgressState::Lost(..) => return None,
         };
-        let suspected = self.suspected_loss.filter(|(last_seq, _)| seq > *last_seq);
+        let suspected = self.suspected_loss.filter(|it| seq > it.last_seq);
         let acknowledged =
-            refused.map(|sent| sent.acknowledged).or(suspected.map(|(_, index)| index));
+            refused.map(|sent| sent.acknowledged).or(suspected.map(|it| it.acknowledged));
         acknowledged.filter(|index| agrees_to < *index)
     }
 
-    /// Handles a rejection that proves no loss. If it contradicts `match_index`, the rejection of any
-    /// append after `last_seq` is a proof. On a slow path, no rejected append may be in flight any
-    /// more, because the leader has already repeated it.
+    /// Handles a rejection that proves no loss. On a slow path, the leader repeats each append before
+    /// its rejection arrives, and so forgets when it was sent. A second contradiction is then the
+    /// proof, if it answers an append after `last_seq`, the leader's latest message.
     pub fn suspect_loss(&mut self, agrees_to: Index, last_seq: u64) {
-        let is_new = self.suspected_loss.is_none_or(|(_, index)| index < self.match_index);
+        let is_new = self.suspected_loss.is_none_or(|it| it.acknowledged < self.match_index);
         if agrees_to < self.match_index && is_new {
-            self.suspected_loss = Some((last_seq, self.match_index));
+            self.suspected_loss = Some(SuspectedLoss { acknowledged: self.match_index, last_seq });
         }
     }
 
@@ -386,6 +392,7 @@ impl Progress {
     /// `verified`. Appends that were sent before the heartbeat and end after this index are lost.
     /// Returns whether there were any in the state `Replicate`.
     pub fn on_heartbeat_reply(&mut self, seq: u64, verified: Index, now: Time) -> bool {
+        self.suspected_loss.take_if(|it| seq > it.last_seq && verified >= it.acknowledged);
         match &mut self.state {
             ProgressState::Probe { in_flight } => {
                 if in_flight.is_none_or(|sent| sent.seq < seq && sent.last > verified) {

@@ -65,6 +65,15 @@ fn a_leader_whose_disk_hangs_does_not_count_itself_for_a_removal() {
     assert_eq!(world.role_in_log(1, "c"), Some(MemberRole::Voter));
 }
 
+#[test]
+fn a_removal_waits_for_disks_that_are_only_slow() {
+    let mut world = World::with_spares(0);
+    world.run_for(SECOND);
+    world.write_us = (800 * MS, 800 * MS);
+    world.propose(0, "x");
+    world.remove(0, 2);
+}
+
 /// Found by a review: the member with the lowest node id got the whole rate. Here, a snapshot takes
 /// ten seconds, and nothing is committed until c has it.
 #[test]

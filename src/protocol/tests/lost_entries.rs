@@ -35,7 +35,7 @@ fn is_confirmation(flight: &Flight) -> bool {
     matches!(&flight.envelope.message, Message::Hello(hello) if hello.confirms_lost_log)
 }
 
-/// Runs until such a message is sent, and takes it out of the network.
+/// Runs until a selected message is sent, and takes it out of the network.
 fn hold_next(world: &mut World, which: impl Fn(&Flight) -> bool + Copy) -> Flight {
     world.run_until(1_000 * MS, "the message", |world| world.events.values().any(which));
     world.take_messages(which).remove(0)
@@ -142,7 +142,7 @@ fn a_late_notice_of_lost_entries_does_not_erase_a_log_that_is_needed() {
     assert!(world.is_settled());
 }
 
-/// Without a secret, two such datagrams would erase the logs of a majority.
+/// Without a secret, two forged notices would erase the logs of a majority.
 #[test]
 fn a_forged_notice_of_lost_entries_erases_no_log() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
@@ -218,7 +218,7 @@ fn a_restart_of_the_leader_causes_no_warning_about_forged_messages() {
     assert!(!warnings.iter().any(|text| text.contains("forges")), "{warnings:?}");
 }
 
-/// This voter still sends or answers heartbeats, but could not commit the replacement.
+/// The other voter still sends or answers heartbeats, but could not commit the replacement.
 #[test]
 fn a_follower_keeps_its_log_if_the_disk_of_another_voter_hangs() {
     for is_leader in [false, true] {

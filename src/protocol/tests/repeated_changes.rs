@@ -241,7 +241,7 @@ fn a_leader_ignores_a_request_with_a_permit_of_a_later_term() {
     assert_eq!(world.forge(1, 0, Message::ConfChange(request)), Err(StepError::NotLeader));
 }
 
-/// Found by a review. The request to lead is delayed, so c may still take over. A refusal would
+/// Found by a review. The leader cannot know whether c will still take over. A refusal would
 /// promise that the transfer has no effect.
 #[test]
 fn a_transfer_stays_unknown_if_the_leader_has_forgotten_its_reply() {

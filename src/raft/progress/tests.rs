@@ -528,3 +528,15 @@ fn a_late_rejection_proves_a_loss_only_if_its_append_was_sent_after_a_suspicion(
     progress.forget_acknowledged(Index(7));
     assert_eq!(progress.lost_entries(31, Index(3)), None, "this loss was handled");
 }
+
+/// Otherwise, a forged rejection would need to guess only one of very many numbers.
+#[test]
+fn a_later_heartbeat_reply_with_the_entries_ends_a_suspicion() {
+    for (seq, verified, is_suspected) in [(10, 5, true), (11, 4, true), (11, 5, false)] {
+        let mut progress = Progress::new(Index(5), Time(0));
+        progress.on_matched(9, Index(5), Time(0));
+        progress.suspect_loss(Index(3), 10);
+        progress.on_heartbeat_reply(seq, Index(verified), Time(0));
+        assert_eq!(progress.lost_entries(12, Index(3)).is_some(), is_suspected);
+    }
+}
