@@ -39,8 +39,8 @@ use super::{MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership, RecordedCon
 
 /// Time after which a new node that does not answer is unreachable, in microseconds.
 const VERIFICATION_TIMEOUT_US: u64 = 2_000_000;
-/// Before a voter is removed or replaced, the others must have stored the log. If they answer, the
-/// leader waits this many times as long for their disks as for an answer.
+/// Before a voter is removed or replaced, the other voters must have stored the log. The leader
+/// waits one timeout for their answers, and this number of timeouts for their disks.
 pub const SLOW_DISK_TIMEOUTS: u64 = 5;
 /// Maximum time that a request waits until the host name of the new node was looked up, in
 /// microseconds. If a name server does not answer, the system usually asks the next one after five
@@ -420,7 +420,8 @@ impl AcceptedConfChange {
         };
         // This does not detect a disk that hangs after it has stored `last_index`.
         if member.is_voter() && !has_majority(last_index) {
-            let timeouts = if has_majority(Index(0)) { SLOW_DISK_TIMEOUTS } else { 1 };
+            let has_answers = has_majority(Index(0));
+            let timeouts = if has_answers { SLOW_DISK_TIMEOUTS } else { 1 };
             return match now.since(self.since) > timeouts * leader.max_silence_us {
                 true => ConfChangeStep::End(Err(ConfChangeError::NoMajorityLeft)),
                 false => ConfChangeStep::Wait,

@@ -420,10 +420,7 @@ impl PeerTable {
         is_superseded: bool,
         now: Time,
     ) -> Option<HelloOutcome> {
-        let Ok(position) = self.position_of(&hello.name) else {
-            self.inquire(now);
-            return None;
-        };
+        let position = self.position_of(&hello.name).ok()?;
         let peer = &mut self.peers[position];
         peer.active_at = Some(now);
         if is_superseded {

@@ -46,9 +46,8 @@ impl Protocol {
         {
             return Err(StepError::UnknownSender);
         }
-        // The sender may want to add this node again. The verified peers may all have failed.
-        if self.is_removed() && self.peers.by_name(&hello.name).is_none() {
-            self.peers.inquire_of_all(now);
+        if self.peers.by_name(&hello.name).is_none() {
+            self.ask_about_unknown_node(now);
         }
         let is_foreign = self.is_foreign(cluster);
         let is_superseded = self.is_superseded(&hello, from.node_id);
@@ -217,7 +216,15 @@ impl Protocol {
             if members.named(&former.name).is_none() {
                 self.peers.record_claim(&former.name, from, true, now);
             }
-        } else if self.is_removed() {
+        } else {
+            self.ask_about_unknown_node(now);
+        }
+    }
+
+    /// Asks the peers about a sender that this node does not know. A removed node also asks those
+    /// that it has not verified, because it does not challenge them otherwise.
+    fn ask_about_unknown_node(&mut self, now: Time) {
+        if self.is_removed() {
             self.peers.inquire_of_all(now);
         } else {
             self.peers.inquire(now);

@@ -41,17 +41,18 @@ impl Protocol {
     pub(super) fn replaces_lost_log(&self, member: NodeId, now: Time) -> bool {
         let lost = self.leader_state().and_then(|leader| leader.progress().get(&member)?.lost());
         // A voter whose disk hangs still answers heartbeats, but lacks the latest entries.
-        lost.is_some_and(|lost| self.others_have(lost.leader_last_index, lost, now))
+        lost.is_some_and(|lost| self.is_stored_by_majority(lost.leader_last_index, lost, now))
     }
 
     /// Returns whether a majority has the log up to `index`, and has answered since the detection.
-    fn others_have(&self, index: Index, lost: LostEntries, now: Time) -> bool {
+    fn is_stored_by_majority(&self, index: Index, lost: LostEntries, now: Time) -> bool {
         self.members().is_some_and(|it| self.reaches_majority(it, index, lost.detected_at, now))
     }
 
     /// Returns when the leader stops waiting for a majority without the follower.
     fn resends_at(&self, lost: LostEntries, now: Time) -> Time {
-        let timeouts = if self.others_have(Index(0), lost, now) { SLOW_DISK_TIMEOUTS } else { 1 };
+        let has_answers = self.is_stored_by_majority(Index(0), lost, now);
+        let timeouts = if has_answers { SLOW_DISK_TIMEOUTS } else { 1 };
         lost.detected_at.plus(timeouts * self.config.raft.election_timeout_us.1)
     }
 

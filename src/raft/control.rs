@@ -93,7 +93,7 @@ impl Raft {
     pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
         let needs_snapshot = self.snapshots.on_unreadable(id);
         if let Some(leader) = self.role.as_leader_mut() {
-            leader.abort_transfers(id);
+            leader.abort_all_transfers(id);
             self.recover_commit_index();
         }
         needs_snapshot

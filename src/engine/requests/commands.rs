@@ -6,6 +6,7 @@
 //! The replicated session applies each sequence number once, no matter how often it was sent
 //! (`rsm`).
 
+mod batch;
 mod forward_window;
 mod retry_timer;
 
@@ -21,17 +22,15 @@ use crate::limit::Limit;
 use crate::operation::{self, Operation};
 use crate::protocol::Protocol;
 use crate::protocol::message::Propose;
-use crate::raft::message_size::LONG_MESSAGE_BYTES;
 use crate::raft::types::Payload;
 use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
 use crate::transport::fragment::{ProposalQueue, QueueRoom};
 
+use self::batch::ProposalBatch;
 use self::forward_window::ForwardWindow;
 use self::retry_timer::RetryTimer;
 use super::{Deadline, Delivery, PendingRequest, RequestState};
 
-/// Maximum number of commands in a message.
-const MAX_BATCH_LEN: Limit<usize> = Limit::new(4096, 1..=4);
 /// Additional time before a command is sent again, in microseconds per byte. A long command takes
 /// longer to reach the leader and to return in the log. Lost fragments are repeated separately, and
 /// the same message is not sent again while it is in transit.
@@ -572,32 +571,6 @@ fn decode_command(bytes: &[u8]) -> (CommandBuf, Option<Box<str>>) {
         panic!("this node has encoded an invalid command");
     };
     (CommandBuf::new(&bytes[command.value_range]), command.id.map(Box::from))
-}
-
-/// Collects commands for one message.
-#[derive(Default)]
-struct ProposalBatch {
-    retry: bool,
-    operations: Vec<Bytes>,
-    /// Sequence number and size of each command.
-    commands: Vec<(u64, usize)>,
-    size_bytes: usize,
-}
-
-impl ProposalBatch {
-    fn has_room(&self, bytes: &Bytes, retry: bool) -> bool {
-        self.operations.is_empty()
-            || self.retry == retry
-                && self.operations.len() < MAX_BATCH_LEN.get()
-                && self.size_bytes + bytes.len() + 8 <= LONG_MESSAGE_BYTES
-    }
-
-    fn push(&mut self, seq: u64, bytes: Bytes, retry: bool) {
-        self.retry = retry;
-        self.size_bytes += bytes.len() + 8;
-        self.commands.push((seq, bytes.len()));
-        self.operations.push(bytes);
-    }
 }
 
 #[cfg(test)]
