@@ -43,12 +43,14 @@ pub struct SendWindow {
     pub bytes: usize,
     /// Whether the path is fast and reliable enough for longer appends (`fast_append_bytes`).
     pub is_fast: bool,
+    /// When the transport queued the oldest message that has not arrived yet.
+    pub oldest_queued_at: Option<Time>,
 }
 
 impl SendWindow {
     /// Creates the window of a path that is not known to be fast.
     pub fn new(bytes: usize) -> SendWindow {
-        SendWindow { bytes, is_fast: false }
+        SendWindow { bytes, is_fast: false, oldest_queued_at: None }
     }
 }
 
@@ -112,7 +114,8 @@ mod tests {
         let (mut environment, member) = (Environment::new(Time(0)), NodeId(1));
         environment.append_bytes.insert(member, 1_200);
         let sizes = [256 << 10, 512 << 10, 8 << 20].map(|bytes| {
-            environment.send_windows = vec![(member, SendWindow { bytes, is_fast: true })];
+            environment.send_windows =
+                vec![(member, SendWindow { is_fast: true, ..SendWindow::new(bytes) })];
             environment.append_limits(member, 32 << 20).expect("a known member").long_bytes
         });
         assert_eq!(sizes, [59_000, 118_000, 236_000]);

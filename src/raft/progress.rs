@@ -32,13 +32,15 @@
 //! In the first two cases, only the lost appends are sent again (`inflights`). In the third case,
 //! the leader probes again, starting after the last entry that is known to match.
 //!
-//! The transport repeats the lost parts of a message that is longer than a datagram. The leader
-//! therefore waits at least two seconds for the reply to such a message. The timeout starts again
-//! whenever the reply to a heartbeat shows that an append waits for the follower's disk.
+//! The transport repeats the lost parts of the messages in its queue (`send_queue`), which include
+//! all that are longer than a datagram. The leader therefore waits at least two seconds for their
+//! replies. The timeout starts again whenever the reply to a heartbeat shows that an append waits in
+//! this queue, or for the follower's disk.
 //!
 //! After two timeouts in a row, the leader sends no more entries until the follower replies to a
 //! heartbeat. So a dead follower costs only heartbeats.
 
+mod send_queue;
 mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -46,7 +48,9 @@ mod tests;
 use crate::ids::{Index, Time};
 use crate::rtt::RttEstimate;
 
+use self::send_queue::SendQueue;
 use super::commit_notifier::CommitNotifier;
+use super::environment::SendWindow;
 use super::inflights::{InflightAppend, Inflights};
 use super::snapshot_transfer::{PartialSnapshotReports, SnapshotSender};
 
@@ -117,6 +121,7 @@ pub struct Progress {
     storing: Option<Index>,
     /// Number of bytes that may be in flight. The last message may exceed it.
     window: usize,
+    queue: SendQueue,
     /// Appends of up to this many bytes fit into a datagram.
     pub datagram_bytes: usize,
     /// The number of the last append or chunk that timed out, and when it was sent. Its late reply
@@ -152,6 +157,7 @@ impl Progress {
             partial: PartialSnapshotReports::default(),
             storing: None,
             window: MIN_WINDOW,
+            queue: SendQueue::default(),
             datagram_bytes: usize::MAX,
             timed_out: None,
             suspected_loss: None,
@@ -199,10 +205,11 @@ impl Progress {
         accepts_entries && self.next_index <= commit_index
     }
 
-    /// Sets the number of bytes that may be in flight. With 0, no appends or chunks are sent.
-    pub fn set_window(&mut self, bytes: usize) {
-        assert!(bytes <= MAX_WINDOW, "a window of {bytes} bytes");
-        self.window = bytes;
+    /// Records the state of the path. With a window of 0 bytes, no appends or chunks are sent.
+    pub fn set_window(&mut self, window: SendWindow, now: Time) {
+        assert!(window.bytes <= MAX_WINDOW, "a window of {} bytes", window.bytes);
+        self.window = window.bytes;
+        self.queue.update(window.oldest_queued_at, now);
     }
 
     /// Returns whether an append may be sent now. `pending` is true if the log has entries from
@@ -389,13 +396,17 @@ impl Progress {
     }
 
     /// Handles the reply to the heartbeat `seq`: the follower has verified the leader's log up to
-    /// `verified`. Appends that were sent before the heartbeat and end after this index are lost.
-    /// Returns whether there were any in the state `Replicate`.
+    /// `verified`. Appends that were sent before the heartbeat and end after this index are lost,
+    /// unless they are still queued. Returns whether there were any in the state `Replicate`.
     pub fn on_heartbeat_reply(&mut self, seq: u64, verified: Index, now: Time) -> bool {
         self.suspected_loss.take_if(|it| seq > it.last_seq && verified >= it.acknowledged);
+        self.queue.on_activity(now);
+        let is_lost = |sent: InflightAppend| {
+            sent.seq < seq && sent.last > verified && !self.queue.may_contain(sent.at)
+        };
         match &mut self.state {
             ProgressState::Probe { in_flight } => {
-                if in_flight.is_none_or(|sent| sent.seq < seq && sent.last > verified) {
+                if in_flight.is_none_or(is_lost) {
                     self.unanswered = 0;
                     self.state = ProgressState::Probe { in_flight: None };
                 }
@@ -404,7 +415,7 @@ impl Progress {
             ProgressState::Replicate(inflights) => {
                 inflights.on_received(verified, now);
                 let front = inflights.front();
-                let lost = front.is_some_and(|sent| sent.seq < seq && sent.last > verified);
+                let lost = front.is_some_and(is_lost);
                 // The follower was a candidate in the meantime and has to verify its log again.
                 // Until then it does not commit these entries.
                 let forgotten = front.is_none() && verified < self.match_index;
@@ -468,11 +479,14 @@ impl Progress {
     /// Returns when the oldest message in flight times out, or `None` if nothing is in flight.
     pub fn deadline(&self) -> Option<Time> {
         let (_, sent_at, bytes) = self.oldest_in_flight()?;
-        let least_us = if bytes > self.datagram_bytes { LONG_REPLY_TIMEOUT_US } else { 0 };
-        // An append that waits for the follower's disk is not lost.
+        let is_repeated_by_transport = bytes > self.datagram_bytes || !self.queue.is_empty();
+        let least_us = if is_repeated_by_transport { LONG_REPLY_TIMEOUT_US } else { 0 };
+        // An append that waits in the queue or for the follower's disk is not lost.
+        let queued_until = sent_at.max(self.queue.active_at());
         let since = match &self.state {
-            ProgressState::Replicate(inflights) => sent_at.max(inflights.received_at()),
-            _ => sent_at,
+            ProgressState::Replicate(inflights) => queued_until.max(inflights.received_at()),
+            ProgressState::Probe { .. } => queued_until,
+            ProgressState::Snapshot(_) | ProgressState::Lost(..) => sent_at,
         };
         Some(since.plus(self.reply_timeout_us().max(least_us)))
     }

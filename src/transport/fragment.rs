@@ -44,6 +44,7 @@ mod silence;
 mod tests;
 
 pub use queue_room::{ProposalQueue, QueueRoom};
+pub use queued_message::QueuedKind;
 pub use receiver::FragmentReceiver;
 pub use sender::FragmentSender;
 

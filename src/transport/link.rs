@@ -30,7 +30,9 @@ use super::congestion::{Priority, QueueLimit};
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
 use super::datagram_writer::{APPEND_OVERHEAD_BYTES, DatagramWriter, SendContext};
-use super::fragment::{FragmentReceiver, FragmentSender, MAX_LONG_BYTES, ProposalQueue};
+use super::fragment::{
+    FragmentReceiver, FragmentSender, MAX_LONG_BYTES, ProposalQueue, QueuedKind,
+};
 use super::frame::{DatagramFrame, Header};
 use super::message_bytes::MessageSlice;
 use super::message_encoder::MessageEncoder;
@@ -295,18 +297,24 @@ impl Transport {
             link.heartbeat_copy = needs_copy.then(|| HeartbeatCopy::new(header, heartbeat, now));
         }
         let client_bytes = envelope.message.client_bytes();
-        let is_proposal = matches!(envelope.message, Message::Propose(_));
-        let is_short_proposal = is_proposal && client_bytes < MIN_LONG_MESSAGE_BYTES.get();
+        let kind = match envelope.message {
+            Message::Propose(_) if client_bytes < MIN_LONG_MESSAGE_BYTES.get() => {
+                QueuedKind::ShortProposal
+            }
+            Message::Propose(_) => QueuedKind::LongProposal,
+            _ => QueuedKind::Other,
+        };
         let needs_fragments = client_bytes + APPEND_OVERHEAD_BYTES > link.writer.part_limit()
-            || is_proposal
+            || kind != QueuedKind::Other
             || client_bytes > 0 && !link.fragment_sender.try_bypass(client_bytes, now);
         let tag = if needs_fragments { long_tag(&envelope.message, &header) } else { None };
         // Do not send or encode a long message again while it is in transit. Lost fragments are
         // repeated separately. A short proposal that has arrived is cheap to repeat, and the leader
         // may have had no room for it.
         let sender = &link.fragment_sender;
-        let is_in_transit =
-            |tag| sender.has_tag(tag) || !is_short_proposal && sender.has_arrived(tag, now);
+        let is_in_transit = |tag| {
+            sender.has_tag(tag) || kind != QueuedKind::ShortProposal && sender.has_arrived(tag, now)
+        };
         if tag.is_some_and(|tag| link.peer == envelope.to && is_in_transit(tag)) {
             return;
         }
@@ -326,11 +334,7 @@ impl Transport {
         let position = self.link_to_instance(address, to);
         let link = &mut self.links[position];
         // If the queue is full, the message is lost, like a datagram in a congested network.
-        if is_proposal {
-            link.fragment_sender.push_proposal(tag.unwrap_or(0), bytes, is_short_proposal, now);
-        } else {
-            link.fragment_sender.push(tag.unwrap_or(0), bytes);
-        }
+        link.fragment_sender.enqueue(tag.unwrap_or(0), kind, bytes, now);
         link.fragment_sender.pace_messages(now);
         link.send_fragments(&header, &mut self.context);
     }

@@ -76,12 +76,14 @@ pub(super) struct Transmission {
     pub(super) order: u64,
 }
 
-/// The properties of a message with forwarded commands.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Proposal {
-    pub(super) queued_at: Time,
-    /// Whether its fragments may exceed the congestion window, within the limits of `bypass`.
-    pub(super) may_bypass: bool,
+/// The content of a queued message, as far as the sender has to know it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QueuedKind {
+    /// Forwarded commands that may exceed the congestion window, within the limits of `bypass`.
+    ShortProposal,
+    /// Other forwarded commands.
+    LongProposal,
+    Other,
 }
 
 /// A message that is queued or in flight.
@@ -90,8 +92,8 @@ pub(super) struct QueuedMessage {
     pub(super) id: u64,
     /// Identifies the message for the user of `FragmentSender`.
     pub(super) tag: u64,
-    /// Set if it contains forwarded commands.
-    pub(super) proposal: Option<Proposal>,
+    pub(super) kind: QueuedKind,
+    pub(super) queued_at: Time,
     bytes: MessageBytes,
     /// Maximum length of the parts that contain its fragments.
     pub(super) part_bytes: usize,
@@ -135,7 +137,8 @@ impl QueuedMessage {
         QueuedMessage {
             id,
             tag,
-            proposal: None,
+            kind: QueuedKind::Other,
+            queued_at: Time(0),
             part_bytes,
             fragment_bytes,
             count,
@@ -157,7 +160,7 @@ impl QueuedMessage {
     /// Splits the message again, for parts of another length. All its fragments count as unsent.
     pub(super) fn split_again(&mut self, id: u64, part_bytes: usize) {
         let unsent = QueuedMessage::new(id, self.tag, std::mem::take(&mut self.bytes), part_bytes);
-        *self = QueuedMessage { proposal: self.proposal, ..unsent };
+        *self = QueuedMessage { kind: self.kind, queued_at: self.queued_at, ..unsent };
     }
 
     /// Returns the length of the message in bytes.
@@ -178,7 +181,7 @@ impl QueuedMessage {
 
     /// Returns whether the fragments may exceed the congestion window.
     pub(super) fn may_bypass(&self) -> bool {
-        self.proposal.is_some_and(|proposal| proposal.may_bypass)
+        self.kind == QueuedKind::ShortProposal
     }
 
     /// Returns whether a fragment can be sent for the first time.

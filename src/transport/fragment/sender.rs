@@ -21,7 +21,7 @@ use super::super::round_trip::RoundTrip;
 use super::arrival_order::ArrivalOrder;
 use super::parity::Restored;
 use super::queue_room::{MAX_QUEUE, ProposalQueue, QueueRoom};
-use super::queued_message::{Proposal, QueuedMessage, SentFragment, Transmission};
+use super::queued_message::{QueuedKind, QueuedMessage, SentFragment, Transmission};
 use super::silence::Silence;
 use super::{FragmentAck, MIN_FRAGMENT_BYTES};
 
@@ -163,36 +163,28 @@ impl FragmentSender {
 
     /// Adds a message to the end of the queue. `tag` identifies it in later calls of `has_tag` and
     /// `has_arrived`. Returns `false` if the queue is full.
-    pub fn push(&mut self, tag: u64, bytes: impl Into<MessageBytes>) -> bool {
-        let bytes = bytes.into();
+    pub fn enqueue(&mut self, tag: u64, kind: QueuedKind, bytes: MessageBytes, now: Time) -> bool {
         let length = bytes.len();
         assert!(length > 0, "a message has a kind byte");
         if !self.room().take(length) {
             return false;
         }
         self.queued_bytes += length;
-        self.queue.push_back(QueuedMessage::new(self.next_id, tag, bytes, self.part_bytes));
+        let mut message = QueuedMessage::new(self.next_id, tag, bytes, self.part_bytes);
+        (message.kind, message.queued_at) = (kind, now);
+        self.queue.push_back(message);
         self.next_id += 1;
         true
-    }
-
-    /// Like `push`, for forwarded commands. If `may_bypass` is true, they may exceed the congestion
-    /// window (`bypass`).
-    pub fn push_proposal(&mut self, tag: u64, bytes: MessageBytes, may_bypass: bool, now: Time) {
-        if self.push(tag, bytes)
-            && let Some(message) = self.queue.back_mut()
-        {
-            message.proposal = Some(Proposal { queued_at: now, may_bypass });
-        }
     }
 
     /// Returns the state of the queue for forwarded commands. They have no room while the send
     /// window is closed, so that they are collected for a longer message.
     pub fn proposal_queue(&self, now: Time) -> ProposalQueue {
         let is_closed = self.send_window(now).bytes == 0;
+        let oldest = self.queue.iter().find(|message| message.kind != QueuedKind::Other);
         ProposalQueue {
             room: if is_closed { QueueRoom { messages: 0, bytes: 0 } } else { self.room() },
-            oldest_at: self.queue.iter().find_map(|message| Some(message.proposal?.queued_at)),
+            oldest_at: oldest.map(|message| message.queued_at),
             round_trip_us: self.round_trip.smoothed_us(),
         }
     }
@@ -214,7 +206,8 @@ impl FragmentSender {
         let bypass_bytes = self.bypass.max_bytes(self.bypass_path());
         let bytes = if has_room && !is_paused { self.window.send_window(bypass_bytes) } else { 0 };
         // A lost fragment delays all entries of its message, so messages stay short after a loss.
-        SendWindow { bytes, is_fast: self.window.is_fast() && !self.has_recent_loss() }
+        let is_fast = self.window.is_fast() && !self.has_recent_loss();
+        SendWindow { bytes, is_fast, oldest_queued_at: self.queue.front().map(|it| it.queued_at) }
     }
 
     /// Closes the send window for a moment if many messages are queued. Otherwise, short messages

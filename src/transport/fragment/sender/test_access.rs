@@ -5,6 +5,11 @@ use crate::ids::Time;
 use super::{FragmentSender, MAX_QUEUE, QueuedMessage};
 
 impl FragmentSender {
+    /// Like `enqueue`, if the kind and the time do not matter.
+    pub fn push(&mut self, tag: u64, bytes: impl Into<super::MessageBytes>) -> bool {
+        self.enqueue(tag, super::QueuedKind::Other, bytes.into(), Time(0))
+    }
+
     /// Returns the number of messages that were given up.
     pub fn given_up(&self) -> u64 {
         self.given_up

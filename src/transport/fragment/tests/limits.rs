@@ -80,7 +80,12 @@ fn the_limit_applies_to_the_total_of_all_messages() {
 #[test]
 fn a_proposal_that_is_split_again_is_still_in_transit() {
     let mut sender = FragmentSender::new(1_400, 1 << 20, 10_000_000);
-    sender.push_proposal(1, bytes::Bytes::from(vec![0; 5_000]).into(), true, Time(7));
+    sender.enqueue(
+        1,
+        QueuedKind::ShortProposal,
+        bytes::Bytes::from(vec![0; 5_000]).into(),
+        Time(7),
+    );
     sender.set_part_bytes(1_100);
     assert_eq!(sender.proposal_queue(Time(9)).oldest_at, Some(Time(7)));
 }

@@ -30,7 +30,7 @@ fn losses_of_proposals_reduce_a_full_window() {
     let mut link = FragmentLink::new(1_378, 40 * MIB, faults(4, 0, (1_000, 1_000)), 1);
     link.outgoing.set_peer_buffer(8 * MIB);
     for tag in 0..500 {
-        link.outgoing.push_proposal(tag, message(1, 40_000).into(), true, link.now);
+        link.outgoing.enqueue(tag, QueuedKind::ShortProposal, message(1, 40_000).into(), link.now);
     }
     let took_us = link.run();
     assert!(took_us > 130_000, "{took_us} us");
