@@ -103,16 +103,23 @@ impl<File: ReadAt> ActiveSegment<File> {
         manifest: &mut Manifest,
         last_segment: &LastSegment,
     ) -> Result<ActiveSegment<File>, StorageError> {
-        if last_segment.end.at > manifest.synced.max(FRAMES_AT) {
-            // The node relies on the recovered records, so it needs evidence that they are durable.
-            manifest.synced = last_segment.end.at;
-            node_file::write(files, manifest)?;
-        }
         let name = file_names::segment(manifest.newest_segment);
         let file = files.open(&name).doing(|| format!("open {}", files.describe(&name)))?;
         let LastSegment { len, end, .. } = *last_segment;
         let salt = Salt::new(manifest.node_id, manifest.newest_segment);
-        Ok(ActiveSegment::new(file, name, salt, len, end))
+        let mut segment = ActiveSegment::new(file, name, salt, len, end);
+        if end.at > manifest.synced.max(FRAMES_AT) {
+            // The node relies on the recovered records, so it needs evidence that they are durable.
+            match node_file::write(files, &Manifest { synced: end.at, ..manifest.clone() }) {
+                Ok(()) => manifest.synced = end.at,
+                // Marks need no space. They suffice if `node` states that there are records.
+                Err(error) if error.is_shortage() && manifest.synced > FRAMES_AT => {
+                    segment.marked = 0
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(segment)
     }
 
     /// Returns the end of the last frame.

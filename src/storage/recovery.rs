@@ -115,14 +115,26 @@ pub(super) fn read_running<F: ReadFiles>(files: &F) -> Result<Option<RecoveredDi
     loop {
         attempts += 1;
         let listing = list(files)?;
-        let result = read_with(files, &listing, None, read_growing_segment);
-        let is_repeated = previous.as_ref() == Some(&listing);
-        if result.is_ok() || attempts == MAX_ATTEMPTS || is_repeated && list(files)? == listing {
-            return result;
+        let error = match read_with(files, &listing, None, read_growing_segment) {
+            Ok(recovered) => return Ok(recovered),
+            Err(error) => error,
+        };
+        if previous.as_ref() == Some(&listing) && list(files)? == listing {
+            return Err(error);
+        }
+        if attempts == MAX_ATTEMPTS {
+            return Err(as_temporary(error));
         }
         previous = Some(listing);
         thread::sleep(RETRY_INTERVAL);
     }
+}
+
+/// Converts a report of damage that may only be an effect of the running node.
+fn as_temporary(error: StorageError) -> StorageError {
+    let StorageError::Damaged { file, problem, .. } = error else { return error };
+    let reason = format!("{problem}; the node keeps changing its files, so try again");
+    StorageError::Io { doing: format!("read {file}"), source: io::Error::other(reason) }
 }
 
 /// Reads the directory. Returns `None` if it contains no log yet. If `node_name` is given, this node

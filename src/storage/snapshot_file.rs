@@ -96,6 +96,15 @@ impl<F: FileSystem> SnapshotFile<F> {
         Ok(())
     }
 
+    /// Makes the last blocks of a previous process durable. If their sync has failed, they may exist
+    /// only in the page cache, and no later sync would write them.
+    fn rewrite_last_blocks(&self) -> io::Result<()> {
+        let length = (self.written - DATA_AT).min(BLOCKS_PER_SYNC * self.block_bytes as u64);
+        let start = self.written - length;
+        self.files.write_at(&self.file, start, &self.file.read_vec_at(start, length)?)?;
+        self.files.sync(&self.file)
+    }
+
     fn write_head(&self, origin: Origin, id: SnapshotMeta) -> io::Result<()> {
         let head = SnapshotHead { node_id: self.owner.0, origin, id };
         self.files.write_at(&self.file, 0, &head.encode())
@@ -167,7 +176,7 @@ impl<F: FileSystem> IncomingSnapshot<F> {
     }
 
     /// Opens the file of an interrupted transfer. Returns `None` if it contains no valid block of
-    /// such a transfer.
+    /// such a transfer, or after an error.
     pub(super) fn resume(
         files: F,
         name: &str,
@@ -200,7 +209,8 @@ impl<F: FileSystem> IncomingSnapshot<F> {
         (file.written, file.synced) = (DATA_AT + received, DATA_AT + received);
         (file.checksums_at, file.is_kept) = (Some(DATA_AT + id.length), true);
         file.checksums = checksums;
-        (received > 0).then_some(IncomingSnapshot { id, file })
+        (received > 0 && file.rewrite_last_blocks().is_ok())
+            .then_some(IncomingSnapshot { id, file })
     }
 
     pub(super) fn file_name(&self) -> &str {

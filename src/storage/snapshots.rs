@@ -119,8 +119,9 @@ impl<F: FileSystem> SnapshotWriter<F> {
             file.finish(snapshot.id).map(drop)
         };
         let save = || -> io::Result<()> {
-            // A new snapshot also replaces an equal one, whose file may be damaged.
-            if !is_complete(&temporary)? {
+            // A new snapshot also replaces an equal one, whose file may be damaged. If the snapshot
+            // is in memory, a temporary file is left from an attempt whose sync may have failed.
+            if snapshot.data.in_memory().is_some() || !is_complete(&temporary)? {
                 // The log repeats the call if it had no space for the record.
                 if origin == Origin::Received && is_complete(&name)? {
                     return Ok(());

@@ -98,7 +98,7 @@ impl<F: FileSystem> Wal<F> {
         let listing = recovery::list(&files)?;
         let recovered = recovery::read(&files, &listing, Some(node_name))?;
         recovered.as_ref().map_or(Ok(()), |recovered| check(&recovered.saved))?;
-        let incoming = recovered.as_ref().and_then(|recovered| {
+        let mut incoming = recovered.as_ref().and_then(|recovered| {
             let (node_id, log) = (recovered.manifest.node_id, &recovered.saved.log);
             let writer = SnapshotWriter::new(files.clone(), node_id, block_bytes(segment_bytes));
             writer.resume(&listing.temporary_files, log)
@@ -119,49 +119,36 @@ impl<F: FileSystem> Wal<F> {
         for OrphanFile { name, reason } in recovered.iter().flat_map(|it| &it.orphans) {
             messages.push(format!("{}: removed: {reason}", remove(name, reason)?));
         }
-        let recovered = match recovered {
+        let mut recovered = match recovered {
             Some(recovered) => recovered,
             None => create_log(&files, node_name, new_node_id)?,
         };
         messages.extend(recovered.messages.iter().cloned());
-        let (wal, saved) = Wal::continue_log(files, recovered, segment_bytes)?;
+        let mut active = open_active_segment(&files, &mut recovered, segment_bytes);
+        // The file of a transfer has reserved the space for its whole snapshot.
+        if let Some(transfer) =
+            incoming.take_if(|_| active.as_ref().is_err_and(StorageError::is_shortage))
+        {
+            let name = transfer.file_name().to_string();
+            // The space of an open file would be freed only later (`os_file`).
+            drop(transfer);
+            temporary_files.push(remove(&name, "a temporary file")?);
+            active = open_active_segment(&files, &mut recovered, segment_bytes);
+        }
+        let (wal, saved) = Wal::continue_log(files, recovered, active?, segment_bytes);
         let wal = Wal { incoming, ..wal };
         Ok((wal, Recovered { saved, messages, temporary_files }))
     }
 
-    /// Continues the recovered log in its last segment. If that contains the remains of a crash,
-    /// continues in a new one, so that they are never overwritten. The same applies if files were
-    /// removed: one of them may be the next segment, which can return after a loss of power if the
-    /// file system cannot sync directories. It would then still follow the end of the last segment.
+    /// Continues the recovered log in this segment.
     fn continue_log(
         files: F,
         recovered: RecoveredDir,
+        active: ActiveSegment<F::File>,
         segment_bytes: u64,
-    ) -> Result<(Wal<F>, PersistedState), StorageError> {
-        let RecoveredDir { mut manifest, saved, mut segments, last_segment, orphans, .. } =
-            recovered;
-        let hard = saved.hard.clone();
-        let (last_index, last_term) = (saved.log.last_index(), saved.log.last_term());
-        let checkpoint = Checkpoint { hard: hard.clone(), last_index, last_term };
-        let old_number = manifest.newest_segment;
-        if let Some(last_segment) = &last_segment {
-            rewrite_unsynced(&files, old_number, last_segment)?;
-        }
-        let active = match &last_segment {
-            Some(last_segment) if last_segment.is_clean && orphans.is_empty() => {
-                ActiveSegment::reopen(&files, &mut manifest, last_segment)?
-            }
-            _ => {
-                let end =
-                    last_segment.map_or(SegmentEnd::default(), |last_segment| last_segment.end);
-                let active =
-                    ActiveSegment::create(&files, &mut manifest, end, checkpoint, segment_bytes)?;
-                if old_number > 0 {
-                    free_space_after(&files, &file_names::segment(old_number), end.at);
-                }
-                active
-            }
-        };
+    ) -> (Wal<F>, PersistedState) {
+        let RecoveredDir { manifest, saved, mut segments, .. } = recovered;
+        let (hard, last_index) = (saved.hard.clone(), saved.log.last_index());
         if segments.last().is_none_or(|info| info.number < manifest.newest_segment) {
             segments.push(SegmentInfo::new(manifest.newest_segment, last_index));
         }
@@ -180,7 +167,7 @@ impl<F: FileSystem> Wal<F> {
             installing: None,
             failure,
         };
-        Ok((wal, saved))
+        (wal, saved)
     }
 
     /// Appends the records in one write. They are durable after the next `sync`. Snapshots that
@@ -473,6 +460,35 @@ impl<F: FileSystem> Wal<F> {
         self.terms.remove_before(base);
         Ok(())
     }
+}
+
+/// Opens the last segment of the recovered log. If that contains the remains of a crash, creates a
+/// new one, so that they are never overwritten. The same applies if files were removed: one of them
+/// may be the next segment, which can return after a loss of power if the file system cannot sync
+/// directories. It would then still follow the end of the last segment.
+///
+/// After a shortage, the call can be repeated.
+fn open_active_segment<F: FileSystem>(
+    files: &F,
+    recovered: &mut RecoveredDir,
+    segment_bytes: u64,
+) -> Result<ActiveSegment<F::File>, StorageError> {
+    let RecoveredDir { manifest, saved, last_segment, orphans, .. } = recovered;
+    let old_number = manifest.newest_segment;
+    if let Some(last_segment) = last_segment {
+        rewrite_unsynced(files, old_number, last_segment)?;
+        if last_segment.is_clean && orphans.is_empty() {
+            return ActiveSegment::reopen(files, manifest, last_segment);
+        }
+    }
+    let (last_index, last_term) = (saved.log.last_index(), saved.log.last_term());
+    let checkpoint = Checkpoint { hard: saved.hard.clone(), last_index, last_term };
+    let end = last_segment.as_ref().map_or(SegmentEnd::default(), |it| it.end);
+    let active = ActiveSegment::create(files, manifest, end, checkpoint, segment_bytes)?;
+    if old_number > 0 {
+        free_space_after(files, &file_names::segment(old_number), end.at);
+    }
+    Ok(active)
 }
 
 /// Creates the file `node` in a new directory. After a crash, the next start repeats this or

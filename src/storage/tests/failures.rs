@@ -348,3 +348,33 @@ fn only_a_shortage_is_ignored_when_a_mark_is_written() {
         assert_eq!((wal.mark().is_ok(), wal.sync().is_ok()), (is_ignored, is_ignored));
     }
 }
+
+/// Pitfall failed-sync-retried: the file looks complete, because it could not be removed either.
+#[test]
+fn a_snapshot_is_written_again_after_its_sync_has_failed() {
+    let (files, mut wal) = log_with_snapshot(Index(5));
+    let newer = snapshot(Index(10), Term(1));
+    files.fail_next(FileOperation::Sync, ErrorKind::StorageFull);
+    // All operations after the sync fail, too.
+    files.crash_at(files.operations() + 3);
+    assert!(wal.snapshot_writer().save(&newer).is_err_and(|error| error.is_shortage()));
+    files.clear_faults();
+    assert_eq!(recovery::list(&files).unwrap().temporary_files.len(), 1);
+    wal.snapshot_writer().save(&newer).unwrap();
+    wal.trim(Index(10)).unwrap();
+    files.crash(&mut |_| 0);
+    assert_eq!(loaded(open(&files).unwrap().1.saved.snapshot).unwrap(), Some(newer));
+}
+
+/// Pitfall full-disk: the marks replace the file `node` as the evidence for the last records.
+#[test]
+fn a_start_after_a_clean_stop_needs_no_space() {
+    let (files, mut wal) = new_log();
+    wal.append(&[vote(2, 9)]).unwrap();
+    wal.sync().unwrap();
+    files.restart();
+    files.set_size_limit(Some(used_bytes(&files)));
+    let (wal, recovered) = open(&files).unwrap();
+    assert_eq!(recovered.saved.hard, hard(2, 9));
+    assert!(wal.lacks_mark());
+}

@@ -234,6 +234,21 @@ fn a_log_can_be_read_although_the_node_disturbs_two_attempts() {
     assert!(files.content("log-1").is_none(), "the node has removed no segment");
 }
 
+/// The remedy for damage would make the operator give up an intact directory.
+#[test]
+fn a_log_that_changes_during_all_attempts_is_not_reported_as_damaged() {
+    let (files, mut wal) = new_log();
+    let start_segment = |name: &str| {
+        if name == "node" {
+            wal.append(&[append(1, vec![entry(1, &[0; 3000])])]).unwrap();
+        }
+        Ok(())
+    };
+    let node = BusyNode { files: &files, before_open: RefCell::new(start_segment) };
+    let error = recovery::read_running(&node).map(drop).unwrap_err();
+    assert!(matches!(error, StorageError::Io { .. }), "{error}");
+}
+
 /// The files of a node that appends and syncs two records during each read of its segment.
 #[derive(Clone)]
 struct AppendingNode {

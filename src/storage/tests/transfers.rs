@@ -1,6 +1,7 @@
 //! Tests of snapshots that a leader sends in parts.
 
 use super::super::file_names;
+use super::super::format::FRAMES_AT;
 use super::super::sim_fs::FileOperation;
 use super::*;
 use crate::encoding::snapshot::SnapshotSink;
@@ -244,4 +245,31 @@ fn a_damaged_snapshot_does_not_matter_if_there_is_a_newer_one() {
     files.restart();
     let recovered = open(&files).expect("the newest snapshot is intact").1;
     assert_eq!(recovered.saved.snapshot, Some(snapshot(Index(2), Term(1))));
+}
+
+/// Pitfall failed-sync-retried: the blocks are valid in the page cache, but not on the disk.
+#[test]
+fn a_resumed_transfer_does_not_rely_on_a_failed_sync() {
+    let (files, mut wal) = new_log();
+    let ((id, data), mut store) = (large_snapshot(), wal.take_snapshot_store());
+    store.store(&part(id, &data, 0..900)).expect("there is no error");
+    files.fail_next(FileOperation::Sync, io::ErrorKind::Other);
+    // The process dies after three more blocks, their checksums and the sync.
+    files.crash_at(files.operations() + 6);
+    assert!(store.store(&part(id, &data, 900..5_000)).is_err());
+    files.restart();
+    complete(&files, &mut open(&files).expect("the log is valid").0, 4 * SMALL_SEGMENT_BYTES / 16);
+    files.crash(&mut |_| 0);
+    open(&files).expect("the snapshot is durable");
+}
+
+/// Pitfall full-disk: after an unfinished write, a start needs space for a new segment.
+#[test]
+fn a_start_gives_up_a_transfer_if_it_needs_the_space() {
+    let files = interrupted_after(5_000);
+    files.damage("log-1", |bytes| bytes[FRAMES_AT as usize] = 1);
+    files.set_size_limit(Some(2 * SMALL_SEGMENT_BYTES + 1_000));
+    let (mut wal, recovered) = open(&files).expect("there is enough space");
+    assert_eq!(wal.take_snapshot_store().incoming(), None);
+    assert_eq!((recovered.temporary_files.len(), recovered.messages.len()), (1, 1));
 }
