@@ -114,8 +114,10 @@ pub(super) struct QueuedMessage {
     ack_number: u64,
     /// The highest `FragmentAck::newest_order` of this message.
     newest_order: u64,
-    /// The highest number of fragments that had arrived at any time.
+    /// The highest number of fragments that had arrived at any time. It is reset when the transfer
+    /// starts over, but only once, so that a receiver cannot keep the message queued without end.
     arrived: u64,
+    has_started_over: bool,
     /// The group after the last one whose parity was sent, or 0.
     parity_end: u64,
     /// Number of parities that were sent.
@@ -151,6 +153,7 @@ impl QueuedMessage {
             ack_number: 0,
             newest_order: 0,
             arrived: 0,
+            has_started_over: false,
             parity_end: 0,
             parity_count: 0,
             progress_at: None,
@@ -337,6 +340,9 @@ impl QueuedMessage {
             // The receiver has dropped the message. Send everything after the prefix again.
             self.prefix = ack.prefix;
             self.sent.clear();
+            if !self.has_started_over {
+                (self.arrived, self.has_started_over) = (0, true);
+            }
             return Some(Vec::new());
         }
         let new = self.sent.len().min((ack.prefix - self.prefix) as usize);

@@ -293,6 +293,21 @@ fn a_message_that_the_receiver_dropped_is_sent_again() {
     assert_eq!(world.delivered, [sent]);
 }
 
+/// Found by a review: the second transfer was given up before it got as far as the first one.
+#[test]
+fn a_slow_transfer_that_starts_over_is_not_given_up() {
+    let mut world = FragmentLink::new(1_348, MIB, faults(0, 0, (50_000, 50_000)), 1);
+    world.outgoing.set_peer_buffer(1);
+    assert!(world.outgoing.push(1, message(1, MIB)));
+    let restarts_at = world.now.plus(2 * TIMEOUT_US);
+    while world.now < restarts_at {
+        assert!(world.step(), "the transfer is too fast");
+    }
+    world.incoming.clear();
+    world.run();
+    assert_eq!(world.delivered.len(), 1);
+}
+
 /// The first fragment is late, and the receiver has dropped two later ones. These two are sent
 /// again as soon as an acknowledgement shows this.
 #[test]
