@@ -335,8 +335,8 @@ mod tests {
             assert_eq!((saved.node_id, &saved.hard), (state.node_id, &state.hard), "seed {seed}");
             let entries = |log: &Log| Vec::from_iter(log.from(Index(6)).map(|(_, e)| e.clone()));
             assert_eq!(entries(&saved.log), entries(&state.log), "seed {seed}");
-            let data = saved.snapshot.expect("a snapshot").data.load().expect("readable");
-            assert!(data.ends_with(b"the state"), "seed {seed}");
+            let data = snapshot::state_bytes(&saved.snapshot.expect("a snapshot"));
+            assert_eq!(data, "the state", "seed {seed}");
         }
     }
 
@@ -352,8 +352,8 @@ mod tests {
         assert_eq!(saved.log.from(Index(6)).filter(is_command).count(), 50);
         let members = saved.members().expect("a membership");
         assert!(members.members.len() == 1 && members.is_voter(saved.node_id), "{members:?}");
-        let data = saved.snapshot.expect("a snapshot").data.load().expect("readable");
-        assert!(data.ends_with(b"the state"));
+        let data = snapshot::state_bytes(&saved.snapshot.expect("a snapshot"));
+        assert_eq!(data, "the state");
         members.cluster
     }
 

@@ -1,30 +1,38 @@
 //! The encoding of snapshots, for the transfer and for the disk.
 //!
 //! ```text
-//!   1 version (7)
+//!   1 version (8)
 //!   8 length of everything before the state of the user's state machine
 //!   1 whether the snapshot is complete. Otherwise, the state machine stores its state itself,
-//!     and the rest is empty
+//!     and the snapshot does not contain it
 //!   n index, n term         the last entry that the snapshot covers
 //!   n members index         the entry that contains the membership
 //!   membership              encoded as in an entry
 //!   n count, then each      liveness of the members, sorted by name: name, n index, and the
 //!                           liveness as in an entry
 //!   the replicated state without the user's state machine (`rsm::snapshot`)
-//!   the rest                the state of the user's state machine
+//!   the state of the user's state machine
+//!   8 fingerprint           XXH64 of all bytes before it. Version 7 has none
 //! ```
 //!
 //! `SnapshotMeta` contains the length and the checksum of these bytes. A received snapshot is
 //! verified once, after its last byte has arrived.
+//!
+//! The fingerprint is never read. It ensures that different snapshots have different checksums, so
+//! that a follower does not join their parts. If a state consists of records that end with their own
+//! CRC-32, its CRC-32 depends only on their lengths.
 //!
 //! The state of the user's state machine can be larger than the free memory. It is therefore
 //! written to a `SnapshotSink` and read with a `SnapshotReader`. Everything before it is small.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::hash::Hasher;
 use std::io;
+use std::ops::Range;
 
 use bytes::Bytes;
+use twox_hash::XxHash64;
 
 use crate::ids::{Index, Term};
 use crate::liveness::{LivenessEntry, LivenessTable, MemberLiveness};
@@ -39,7 +47,10 @@ use super::entry::{
 };
 use super::reader::{Reader, put_varint};
 
-const VERSION: u8 = 7;
+const VERSION: u8 = 8;
+/// The oldest version that can be read.
+const VERSION_WITHOUT_FINGERPRINT: u8 = 7;
+const FINGERPRINT_BYTES: u64 = 8;
 /// Length of the first three fields.
 const PREFIX_BYTES: u64 = 10;
 
@@ -141,6 +152,7 @@ impl SnapshotDraft {
             sink,
             length: 0,
             checksum: crc32fast::Hasher::new(),
+            fingerprint: XxHash64::default(),
             failure: None,
         };
         io::Write::write_all(&mut encoder, &head)?;
@@ -168,6 +180,7 @@ pub struct SnapshotEncoder<S> {
     sink: S,
     length: u64,
     checksum: crc32fast::Hasher,
+    fingerprint: XxHash64,
     /// The first error. The state machine may have ignored it.
     failure: Option<io::Error>,
 }
@@ -180,6 +193,7 @@ impl<S: SnapshotSink> SnapshotEncoder<S> {
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
         self.checksum.update(bytes);
+        self.fingerprint.write(bytes);
         self.sink.append(bytes)
     }
 
@@ -189,9 +203,10 @@ impl<S: SnapshotSink> SnapshotEncoder<S> {
     }
 
     /// Completes the snapshot. Returns an error if a write has failed.
-    pub fn finish(self) -> io::Result<Snapshot> {
-        let SnapshotEncoder { draft, sink, length, checksum, failure } = self;
-        failure.map_or(Ok(()), Err)?;
+    pub fn finish(mut self) -> io::Result<Snapshot> {
+        self.take_failure().map_or(Ok(()), Err)?;
+        self.append(&self.fingerprint.finish().to_le_bytes())?;
+        let SnapshotEncoder { draft, sink, length, checksum, .. } = self;
         let SnapshotDraft { at: (index, term), members, liveness, is_complete, .. } = draft;
         let id = SnapshotMeta { index, term, length, checksum: checksum.finalize() };
         let (members_index, members) = members;
@@ -250,8 +265,8 @@ pub fn open(
     if checksum != id.checksum {
         return Ok(Err(DecodeError::Checksum));
     }
-    let head = match head_length(&data)? {
-        Ok(length) => data.slice(0, length).load()?,
+    let head = match machine_range(&data)? {
+        Ok(machine) => data.slice(0, machine.start).load()?,
         Err(error) => return Ok(Err(error)),
     };
     Ok(decode_head(id, &head).map(|header| {
@@ -266,20 +281,30 @@ pub fn open_bytes(id: SnapshotMeta, bytes: Bytes) -> Result<Snapshot, DecodeErro
     open(id, bytes.into(), checksum).expect("reading memory does not fail")
 }
 
-/// Returns the length of everything before the state of the user's state machine.
-fn head_length(data: &SnapshotData) -> io::Result<Result<u64, DecodeError>> {
+/// Returns the position of the state of the user's state machine.
+fn machine_range(data: &SnapshotData) -> io::Result<Result<Range<u64>, DecodeError>> {
     let prefix = data.slice(0, data.length().min(PREFIX_BYTES)).load()?;
-    let length = take_prefix(&mut Reader::over(&prefix)).map(|(length, _)| length);
-    let is_possible = |length: &u64| (PREFIX_BYTES..=data.length()).contains(length);
-    Ok(length.and_then(|length| Some(length).filter(is_possible).ok_or(DecodeError::Malformed)))
+    Ok(take_prefix(&mut Reader::over(&prefix)).and_then(|prefix| {
+        let end = data.length().saturating_sub(prefix.fingerprint_bytes);
+        let is_possible = (PREFIX_BYTES..=end).contains(&prefix.head_bytes);
+        if is_possible { Ok(prefix.head_bytes..end) } else { Err(DecodeError::Malformed) }
+    }))
 }
 
-/// Returns the length of the head, and whether the snapshot is complete.
-fn take_prefix(from: &mut Reader<'_>) -> Result<(u64, bool), DecodeError> {
-    if from.u8()? != VERSION {
-        return Err(DecodeError::Version);
-    }
-    Ok((from.u64()?, from.flag()?))
+/// The meaning of the first three fields.
+struct Prefix {
+    fingerprint_bytes: u64,
+    head_bytes: u64,
+    is_complete: bool,
+}
+
+fn take_prefix(from: &mut Reader<'_>) -> Result<Prefix, DecodeError> {
+    let fingerprint_bytes = match from.u8()? {
+        VERSION => FINGERPRINT_BYTES,
+        VERSION_WITHOUT_FINGERPRINT => 0,
+        _ => return Err(DecodeError::Version),
+    };
+    Ok(Prefix { fingerprint_bytes, head_bytes: from.u64()?, is_complete: from.flag()? })
 }
 
 fn decode_head(id: SnapshotMeta, head: &Bytes) -> Result<SnapshotHeader, DecodeError> {
@@ -300,12 +325,12 @@ fn decode_head(id: SnapshotMeta, head: &Bytes) -> Result<SnapshotHeader, DecodeE
 pub fn state(snapshot: &Snapshot) -> io::Result<(Bytes, Option<SnapshotReader>)> {
     let data = &snapshot.data;
     let invalid = |error: DecodeError| io::Error::new(io::ErrorKind::InvalidData, error.name());
-    let head_length = head_length(data)?.map_err(invalid)?;
-    let head = data.slice(0, head_length).load()?;
+    let machine = machine_range(data)?.map_err(invalid)?;
+    let head = data.slice(0, machine.start).load()?;
     let mut reader = Reader::shared(&head);
     take_header(&mut reader).map_err(invalid)?;
     let state = head.slice(head.len() - reader.left()..);
-    let rest = || data.slice(head_length, data.length() - head_length);
+    let rest = || data.slice(machine.start, machine.end - machine.start);
     Ok((state, snapshot.is_complete.then(|| rest().reader())))
 }
 
@@ -326,7 +351,7 @@ struct SnapshotHeader {
 
 /// Decodes everything before the replicated state.
 fn take_header(from: &mut Reader<'_>) -> Result<SnapshotHeader, DecodeError> {
-    let (_, is_complete) = take_prefix(from)?;
+    let Prefix { is_complete, .. } = take_prefix(from)?;
     let index = Index(from.varint()?);
     let term = take_term(from)?;
     let members_index = Index(from.varint()?);
@@ -471,6 +496,18 @@ mod tests {
         ] {
             assert_eq!(open_bytes(id, whole.clone()), Err(DecodeError::Malformed));
         }
+    }
+
+    /// Pitfall mixed-snapshot-chunks: the CRC-32 of a record that ends with its own CRC-32 depends
+    /// only on its length. Two nodes may write such records in a different order.
+    #[test]
+    fn records_with_their_own_checksums_do_not_cause_equal_ids() {
+        let id_of = |records: [&[u8]; 2]| {
+            let records = records.map(|it| [it, &crc32fast::hash(it).to_le_bytes()].concat());
+            make((Index(300), Term(7)), (Index(12), &members()), &liveness(), &records.concat()).id
+        };
+        assert_ne!(id_of([b"one", b"two"]), id_of([b"two", b"one"]));
+        assert_eq!(id_of([b"one", b"two"]), id_of([b"one", b"two"]));
     }
 
     /// A valid checksum does not prove that the sender follows the protocol.
