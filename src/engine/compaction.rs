@@ -86,7 +86,7 @@ pub(super) struct Snapshotter {
     /// Snapshots for other members are not requested before this time. It is set after a failure.
     complete_at: Time,
     /// Whether the last requested snapshot was for another member.
-    is_for_member: bool,
+    pub(super) is_for_member: bool,
     /// Number of snapshots that failed since the last one that was created.
     failures: u32,
     /// Whether the state machine stores its state itself, so that regular snapshots are incomplete.
@@ -321,6 +321,7 @@ impl<T> Engine<T> {
             SnapshotStage::Created(Err(SnapshotFailure::Storage(_)))
                 if self.snapshotter.covered > self.snapshotter.requested => {}
             SnapshotStage::Created(Err(SnapshotFailure::Storage(_))) => {
+                self.snapshotter.forget_request();
                 let retry_us = self.snapshotter.next_retry_us();
                 self.snapshotter.retry_at = Some(now.plus(retry_us));
             }
@@ -358,6 +359,12 @@ impl<T> Engine<T> {
         }
     }
 
+    /// Returns whether the user's state machine had applied entries after `index` before this start.
+    /// It can then neither create a snapshot at this index, nor answer queries.
+    pub(super) fn is_machine_ahead_of(&self, index: Index) -> bool {
+        index < self.applier.machine_applied_index()
+    }
+
     /// Returns the request for a snapshot after `last` has been applied, if one is due.
     pub(super) fn request_snapshot(&mut self, last: Index, now: Time) -> Option<SnapshotRequest> {
         let is_needed = self.protocol.needs_complete_snapshot();
@@ -366,7 +373,7 @@ impl<T> Engine<T> {
             || self.protocol.is_sending_latest_snapshot() && self.snapshotter.can_postpone();
         let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed();
         let starts_early = wants_early && self.snapshotter.can_start_early(last);
-        if !is_due && !starts_early {
+        if !is_due && !starts_early || self.is_machine_ahead_of(last) {
             return None;
         }
         let is_complete = is_needed && now >= self.snapshotter.complete_at;

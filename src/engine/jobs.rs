@@ -51,8 +51,7 @@ impl<T> Engine<T> {
         let last = Index(self.protocol.applicable().0.min(before.0 + max_entries)).max(before);
         // After a restart, the user's state machine may be ahead of the log. Its replies would then
         // contain entries that are not known to be committed. A removed node refuses all requests.
-        let may_answer =
-            last >= self.applier.machine_applied_index() && !self.protocol.is_removed();
+        let may_answer = !self.is_machine_ahead_of(last) && !self.protocol.is_removed();
         let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
         let bytes =
             entries(self.protocol.log(), before, last).map(|(_, entry)| entry.memory_bytes());

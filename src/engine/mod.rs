@@ -299,7 +299,8 @@ impl<T> Engine<T> {
         }
         let snapshot_at = self.snapshotter.due_at(self.protocol.needs_complete_snapshot());
         let deadline = self.protocol.deadline().min(requests).min(self.transport.deadline());
-        let others = [snapshot_at.filter(|_| can_apply), self.ticks.deadline()];
+        let can_snapshot = can_apply && !self.is_machine_ahead_of(self.applying_index);
+        let others = [snapshot_at.filter(|_| can_snapshot), self.ticks.deadline()];
         others.into_iter().flatten().fold(deadline, Time::min)
     }
 
@@ -468,6 +469,10 @@ impl<T> Engine<T> {
         self.counts_at_leader_change.clone_from(&self.counts);
         if self.protocol.leader().is_some() {
             self.transport.drop_proposals(self.protocol.leader_address());
+            if !self.protocol.leads() {
+                // They belong to an earlier term, and would delay the messages of the new leader.
+                self.transport.drop_appends_and_chunks();
+            }
         }
         self.requests.on_leader_change();
         true

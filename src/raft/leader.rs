@@ -270,13 +270,15 @@ impl Leader {
         self.progress.iter().filter(is_receiver).map(|(member, _)| *member).collect()
     }
 
-    /// Returns the other voters, except those that have not answered for a long time.
+    /// Returns the other voters, except those that are silent or far behind (`read_index`).
     pub fn voters_for_reads(&self, members: &Membership, now: Time) -> Vec<NodeId> {
         let voters = members.voters().filter_map(|voter| voter.node_id);
-        let is_in_contact = |voter: &NodeId| {
-            self.progress.get(voter).is_some_and(|progress| !self.is_silent(progress, now))
+        let is_included = |voter: &NodeId| {
+            self.progress.get(voter).is_some_and(|progress| {
+                !self.is_silent(progress, now) && self.reads.includes(*voter, progress.acked_seq)
+            })
         };
-        voters.filter(is_in_contact).collect()
+        voters.filter(is_included).collect()
     }
 
     /// Returns when the next timeout of the leader is due.
@@ -304,6 +306,7 @@ impl Leader {
         now: Time,
     ) {
         self.progress.retain(|node_id, _| members.names(*node_id));
+        self.reads.set_members(members);
         for node_id in members.members.iter().filter_map(|member| member.node_id) {
             if node_id == self.me || self.progress.contains_key(&node_id) {
                 continue;

@@ -12,8 +12,9 @@
 //!   minimum window may be unconfirmed (`QueueLimit`). Loopback has no such queues.
 //!
 //! All other client data is sent in fragments, which the window limits. The fragments of short
-//! proposals may exceed it under the first two conditions. Otherwise, commands would wait while the
-//! window grows, for example after each change of the leader.
+//! proposals may exceed it under the first two conditions, while the path has no queue and few
+//! losses. Otherwise, commands would wait while the window grows, for example after each change of
+//! the leader.
 
 use crate::ids::Time;
 

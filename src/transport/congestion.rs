@@ -465,6 +465,13 @@ impl CongestionWindow {
         shortest_us + (SHORT_QUEUE_SHARE * shortest_us).max(jitter_us as f64) + SHORT_QUEUE_US
     }
 
+    /// Returns whether a queue or many losses show that the path has no spare capacity.
+    pub(super) fn is_path_full(&self, now: Time) -> bool {
+        let is_measured = self.shortest_round_trip.recent_us() > 0;
+        let has_many_losses = self.losses.are_high() || self.losses.are_frequent(now);
+        has_many_losses || is_measured && self.path_state().has_queue
+    }
+
     /// Returns whether the path has more than a short queue.
     fn has_queue(&self) -> bool {
         self.round_trip_us as f64 > self.with_short_queue_us(self.jitter.estimate_us())

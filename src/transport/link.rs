@@ -40,7 +40,7 @@ use super::path::{DatagramLimits, is_loopback};
 use super::{DatagramPart, DecodeError, codec, decode_part};
 
 use heartbeat_copy::HeartbeatCopy;
-use tags::{is_proposal_tag, long_tag};
+use tags::{is_append_or_chunk_tag, is_proposal_tag, long_tag};
 
 /// A long message is dropped if none of its fragments arrives within this time.
 const FRAGMENT_TIMEOUT_US: u64 = 10_000_000;
@@ -206,6 +206,13 @@ impl Transport {
     pub fn drop_proposals(&mut self, leader: Option<SocketAddr>) {
         for link in self.links.iter_mut().filter(|link| Some(link.writer.address) != leader) {
             link.fragment_sender.remove_tagged(is_proposal_tag);
+        }
+    }
+
+    /// Drops the entries and snapshot data that have not arrived yet.
+    pub fn drop_appends_and_chunks(&mut self) {
+        for link in &mut self.links {
+            link.fragment_sender.remove_tagged(is_append_or_chunk_tag);
         }
     }
 

@@ -1,6 +1,9 @@
 //! Snapshots that a node with a disk saves, cannot save, or receives from the leader.
 
+use serde_json::Value;
+
 use super::*;
+use crate::error::BoxError;
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::StoredPart;
 
@@ -105,4 +108,63 @@ fn next_start_deletes_the_log_before_the_snapshot() {
     let mut output = EngineOutput::default();
     engine.flush(&mut output, Time(2));
     assert_eq!(output.trim, Some(Index(snapshot.0 - 10)));
+}
+
+/// A state machine with its own storage that has applied the entries up to 60.
+struct AheadMachine;
+
+impl crate::StateMachine for AheadMachine {
+    fn apply(&mut self, _: &Entry) -> Value {
+        Value::Null
+    }
+
+    fn query(&self, _: &Value) -> Value {
+        Value::Null
+    }
+
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(Vec::new())
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+
+    fn applied(&self) -> u64 {
+        60
+    }
+}
+
+/// Returns a single node with more than 100 entries and no snapshot. One is due every 40 entries.
+fn with_a_snapshot_due() -> Engine<u64> {
+    let (mut cluster, _) = Cluster::with_leader(1, false, 5);
+    cluster.request_together(0, (0..100).map(|number| json!(number)));
+    cluster.wait_for_answers(SECOND);
+    let mut engine = cluster.nodes.remove(0);
+    engine.snapshotter = Snapshotter::new(40, None, NodeId(8), None);
+    engine
+}
+
+/// Found by a review: the snapshot failed with a warning, and a member had to wait for the next one.
+#[test]
+fn no_snapshot_is_requested_while_the_state_machine_is_ahead() {
+    let mut engine = with_a_snapshot_due();
+    let rsm =
+        ReplicatedState::new("a", engine.protocol.me(), Some(Box::new(AheadMachine)), Vec::new());
+    engine.applier = Applier::elsewhere(&rsm);
+    let is_requested = [59, 60].map(|it| engine.request_snapshot(Index(it), Time(0)).is_some());
+    assert_eq!(is_requested, [false, true]);
+}
+
+/// Found by a review: if the second attempt was for a member and failed too, no third one followed.
+#[test]
+fn a_snapshot_that_was_not_stored_is_still_due_after_a_failed_one_for_a_member() {
+    let mut engine = with_a_snapshot_due();
+    for is_for_member in [false, true] {
+        engine.snapshotter.on_requested(Index(60), Time(0));
+        engine.snapshotter.is_for_member = is_for_member;
+        engine.snapshot_written(Err(SnapshotFailure::Storage("no space".to_string())));
+        engine.drive_compaction(&mut EngineOutput::default(), Time(0));
+    }
+    assert!(engine.request_snapshot(Index(60), Time(10 * SECOND)).is_some());
 }

@@ -69,6 +69,9 @@ pub struct FragmentSender {
     is_window_full: bool,
     /// Losses of transmissions up to this one have already reduced the window.
     reduced_up_to: u64,
+    /// Transmissions up to this one were in flight during an interruption. Their losses say nothing
+    /// about the loss rate of the path.
+    interrupted_up_to: u64,
     round_trip: RoundTrip,
     /// When a new fragment of any message last arrived.
     progress_at: Time,
@@ -108,6 +111,7 @@ impl FragmentSender {
             paused_until: None,
             is_window_full: false,
             reduced_up_to: 0,
+            interrupted_up_to: 0,
             round_trip: RoundTrip::default(),
             progress_at: Time(0),
             given_up: 0,
@@ -353,6 +357,7 @@ impl FragmentSender {
                 let may_send = self.window.may_send(self.bytes_in_flight, now)
                     || is_probe
                     || message.may_bypass()
+                        && !self.window.is_path_full(now)
                         && self.bypass.try_send(message.window_bytes(), path, now);
                 if !may_send {
                     self.is_window_full = true;
@@ -419,6 +424,7 @@ impl FragmentSender {
         let Some(position) = in_flight.position(|message| message.id == ack.id) else {
             return;
         };
+        self.detect_interruption(now);
         // Only transmissions that have taken place can be acknowledged.
         let newest_order = ack.newest_order.min(self.next_order - 1);
         let message = &mut self.queue[position];

@@ -5,16 +5,17 @@ use crate::raft::message::{InstallSnapshot, RaftMessage};
 
 use super::Header;
 
-/// The upper half of the tag of a long message with commands.
+/// The upper half of a tag is the kind of its message.
+const KIND_BITS: u64 = u64::MAX << 32;
+const APPEND_TAG: u64 = 1 << 32;
 const PROPOSE_TAG: u64 = 2 << 32;
+const CHUNK_TAG: u64 = 3 << 32;
 
 /// Returns a tag that identifies a message which may need fragments. Appends are identified by
 /// their range of entries, because a leader never rewrites its log within a term. Operations are
 /// identified by their first bytes, which contain session and sequence number. The tag is never 0.
 /// Returns `None` for messages without client data, which are normally short.
 pub(super) fn long_tag(message: &Message, header: &Header) -> Option<u64> {
-    const APPEND: u64 = 1 << 32;
-    const CHUNK: u64 = 3 << 32;
     let mut hasher = crc32fast::Hasher::new();
     match message {
         Message::Raft(RaftMessage::AppendEntries(append)) => {
@@ -22,7 +23,7 @@ pub(super) fn long_tag(message: &Message, header: &Header) -> Option<u64> {
             for number in [append.prev_log_index.0, count, append.term.0, header.from.boot_id.0] {
                 hasher.update(&number.to_le_bytes());
             }
-            Some(APPEND | u64::from(hasher.finalize()))
+            Some(APPEND_TAG | u64::from(hasher.finalize()))
         }
         Message::Propose(propose) => {
             for operation in &propose.operations {
@@ -34,14 +35,14 @@ pub(super) fn long_tag(message: &Message, header: &Header) -> Option<u64> {
             for number in [chunk.id.index.0, chunk.id.term.0, chunk.offset] {
                 hasher.update(&number.to_le_bytes());
             }
-            Some(CHUNK | u64::from(hasher.finalize()))
+            Some(CHUNK_TAG | u64::from(hasher.finalize()))
         }
         Message::FetchChunkReply(FetchChunkReply { follower, chunk }) => {
             let InstallSnapshot { term, id, offset, data, .. } = chunk;
             for number in [term.0, follower.0, id.index.0, *offset, data.length()] {
                 hasher.update(&number.to_le_bytes());
             }
-            Some(CHUNK | u64::from(hasher.finalize()))
+            Some(CHUNK_TAG | u64::from(hasher.finalize()))
         }
         _ => None,
     }
@@ -49,5 +50,10 @@ pub(super) fn long_tag(message: &Message, header: &Header) -> Option<u64> {
 
 /// Returns whether a tag belongs to a message with forwarded commands.
 pub(super) fn is_proposal_tag(tag: u64) -> bool {
-    tag & !u64::from(u32::MAX) == PROPOSE_TAG
+    tag & KIND_BITS == PROPOSE_TAG
+}
+
+/// Returns whether a tag belongs to a message with entries or snapshot data.
+pub(super) fn is_append_or_chunk_tag(tag: u64) -> bool {
+    matches!(tag & KIND_BITS, APPEND_TAG | CHUNK_TAG)
 }

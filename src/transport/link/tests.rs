@@ -138,6 +138,19 @@ fn an_acknowledged_fragment_opens_the_bypass_again() {
     assert_eq!(bypassed_kib(&mut sender, 200_000), 64);
 }
 
+/// Found by a review: the whole round trip of the first probe counted as a queue.
+#[test]
+fn short_proposals_exceed_the_window_of_an_unused_link() {
+    let mut sender = FragmentSender::new(1_348, MAX_LONG_BYTES, FRAGMENT_TIMEOUT_US);
+    sender.set_first_round_trip(100_000);
+    for tag in 0..50 {
+        sender.enqueue(tag, QueuedKind::ShortProposal, Bytes::from(vec![7; 1_000]).into(), Time(0));
+    }
+    let mut sent = 0;
+    sender.poll(Time(0), &mut |_| sent += 1);
+    assert_eq!(sent, 50);
+}
+
 /// Found by a review: the links to former members reduced the minimum windows for good.
 #[test]
 fn only_peers_that_answer_share_the_queue() {
@@ -360,7 +373,7 @@ fn only_the_current_address_of_a_peer_has_a_send_window() {
         send_value(&mut transport, address("10.0.0.3:1"), byte);
     }
     let windows = transport.send_windows(Time(0)).filter(|(node, _)| *node == NodeId(2));
-    assert_eq!(windows.collect::<Vec<_>>(), [(NodeId(2), SendWindow::new(0))]);
+    assert_eq!(windows.map(|(_, window)| window.bytes).collect::<Vec<_>>(), [0]);
 }
 
 /// Found with real disks: all appends bypassed the congestion window, so it never grew. A follower

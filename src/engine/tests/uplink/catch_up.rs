@@ -5,26 +5,10 @@ use crate::transport::Priority;
 
 impl Load {
     /// Returns the number of committed entries that the slowest follower lacks.
-    fn lag(&self) -> u64 {
+    pub(super) fn lag(&self) -> u64 {
         let ends = self.cluster.nodes.iter().map(|node| node.protocol.log().last_index());
         let shortest = ends.min().expect("a node");
         self.cluster.protocol(self.leader).commit_index().0.saturating_sub(shortest.0)
-    }
-
-    /// Requests commands of 1 KB at a fixed rate, whether or not they are committed.
-    fn run_paced(&mut self, kilobits_per_second: u64, micros: u64) {
-        let interval_us = 8 * SECOND / kilobits_per_second;
-        for _ in 0..micros / interval_us {
-            self.cluster.request(self.leader, Request::bytes([b'x'; 1_000]));
-            self.wait(interval_us);
-        }
-    }
-
-    /// Drops all datagrams to a node, until `limit_downlink` is called.
-    fn cut_downlink(&mut self, node: usize) {
-        let mut link = Bottleneck::new(1, 1);
-        link.pass(MAX_DATAGRAM_BYTES, self.cluster.now);
-        self.cluster.network.downlinks[node] = Some(link);
     }
 }
 
@@ -145,32 +129,4 @@ fn the_priorities_end_with_the_leadership() {
     load.set_routes(1, 100);
     load.wait(SECOND);
     assert_eq!((load.leader_term(), priorities(&load)), (None, [Priority::Normal; 2]));
-}
-
-/// Returns how many entries a follower lacks 8 s after its link was interrupted for 600 ms. The
-/// commands need this share of the link.
-fn lag_after_interruption(megabits: u64, round_trip_ms: u64, percent: u64) -> u64 {
-    let mut load = Load::on_slow_links(3, 1_000, round_trip_ms);
-    let (follower, kilobits) = (load.follower(), 10 * percent * megabits);
-    load.limit_downlink(follower, megabits);
-    load.wait(SECOND);
-    load.run_paced(kilobits, 2 * SECOND);
-    load.cut_downlink(follower);
-    load.run_paced(kilobits, 600 * MILLISECOND);
-    assert!(load.lag() > 10, "the link was not interrupted");
-    load.limit_downlink(follower, megabits);
-    load.run_paced(kilobits, 8 * SECOND);
-    load.lag()
-}
-
-/// Found by a review. The leader repeated probes and appends that still waited in the transport,
-/// each time with other entries. The copies filled the link, so the follower fell further behind.
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn a_follower_with_a_slow_link_catches_up_after_an_interruption() {
-    let lags =
-        [(1, 1), (1, 100), (2, 1), (2, 20), (5, 1), (5, 20)].map(|(megabits, round_trip_ms)| {
-            [30, 60, 80].map(|percent| lag_after_interruption(megabits, round_trip_ms, percent))
-        });
-    assert!(lags.as_flattened().iter().all(|lag| *lag <= 2), "{lags:?}");
 }

@@ -37,6 +37,17 @@ impl FragmentSender {
         }
     }
 
+    /// Checks whether an acknowledgement ends an interruption: nothing has arrived for two timeouts,
+    /// although fragments were in flight.
+    pub(super) fn detect_interruption(&mut self, now: Time) {
+        let is_long_ago = |at| now.since(at) > self.round_trip.timeout_us(2);
+        if is_long_ago(self.progress_at)
+            && self.first_in_flight().is_some_and(|(_, first)| is_long_ago(first.sent_at))
+        {
+            self.interrupted_up_to = self.next_order - 1;
+        }
+    }
+
     /// Marks the fragments as lost that are late although later ones have arrived.
     pub(super) fn find_lost(&mut self, now: Time) {
         self.arrival_order.on_poll();
@@ -52,7 +63,7 @@ impl FragmentSender {
                 newest_lost = first.order;
             }
             self.on_lost(first, true);
-            lost += 1;
+            lost += usize::from(first.order > self.interrupted_up_to);
         }
         self.count_losses(lost, now);
         // Reduce the window at most once for each round trip.
