@@ -139,7 +139,8 @@ impl RaftNode {
         let directory = config.settings().data_dir.as_ref().map(|dir| dir.join(name));
         let mailbox = Arc::new(Mailbox::new(name, waker, directory));
         let saved = PersistedState::empty(NodeId(runtime::random_nonzero()?));
-        let stopped_node = Box::new(StoppedNode { poll, saved, contradiction: None });
+        let stopped_node =
+            Box::new(StoppedNode { poll, saved, contradiction: None, lost_log: None });
         let (thread, error) = spawn(&mailbox, &config, stopped_node, 1);
         if let Some(error) = error {
             return Err(error);
@@ -157,7 +158,7 @@ impl RaftNode {
     /// directory again, and blocks until this is done. The node then continues with its log, term
     /// and vote, as after a crash. There is one exception: after a panic in the library itself, the
     /// memory of a node may be inconsistent. Without `data_dir`, it then starts with an empty log
-    /// and joins the cluster as a new member.
+    /// like a new process: it joins the cluster of the other nodes in its config as a new member.
     ///
     /// See [`RaftNode`] for an example.
     ///
@@ -225,9 +226,9 @@ impl RaftNode {
     /// otherwise with [`RequestError::Stopped`]. This function blocks until the node's threads have
     /// ended and the socket and the directory are released. Another `RaftNode` can then use them
     /// immediately.
-    /// It waits for the current call of `apply` and for pending writes, so it blocks for as long as
-    /// the disk hangs. If this call of `apply` panics, the node counts as failed. Does nothing if
-    /// the node is stopped.
+    /// It waits for the current call of `apply` or `restore` and for pending writes, so it blocks
+    /// for as long as the disk hangs. If this call panics, the node counts as failed. Does nothing
+    /// if the node is stopped.
     ///
     /// In a callback of a node (`apply`, `on_commit`, a waker), this function does not block, and
     /// a running node stops soon afterwards. A node that was never started then keeps its socket
@@ -470,8 +471,8 @@ fn spawn(
     let (mailbox, config) = (Arc::clone(mailbox), config.clone());
     let name = mailbox.name.clone();
     let thread_main = move || {
-        let StoppedNode { poll, saved, .. } = *thread_slot.lock().take()?;
-        Some(NodeThread { mailbox, config, resources: prepared, poll, saved, run }.run())
+        let stopped_node = *thread_slot.lock().take()?;
+        Some(NodeThread { mailbox, config, resources: prepared, stopped_node, run }.run())
     };
     let result = std::thread::Builder::new().name(name.clone()).spawn(thread_main);
     match (result, stopped_slot) {

@@ -28,6 +28,7 @@ use crate::error::{Error, RequestError};
 use crate::ids::NodeId;
 use crate::keyring::Keyring;
 use crate::mailbox::{Mailbox, NodeInput, RunState};
+use crate::membership::message::LogSummary;
 use crate::protocol::summarize_lost_log;
 use crate::raft::PersistedState;
 use crate::storage::Contradiction;
@@ -48,8 +49,7 @@ pub(crate) struct NodeThread {
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) config: Config,
     pub(crate) resources: NodeResources,
-    pub(crate) poll: Poll,
-    pub(crate) saved: PersistedState,
+    pub(crate) stopped_node: StoppedNode,
     pub(crate) run: u64,
 }
 
@@ -60,6 +60,9 @@ pub(crate) struct StoppedNode {
     /// Set if a leader has contradicted a committed entry, so that the node must not start again
     /// with `saved`. A node with a disk stores this on the disk instead.
     pub(crate) contradiction: Option<Contradiction>,
+    /// The obsolete log that the node has given up, until it has another one (see
+    /// `ProtocolConfig::lost_log`). A node with a disk reads this from the disk instead.
+    pub(crate) lost_log: Option<LogSummary>,
 }
 
 impl NodeThread {
@@ -69,7 +72,9 @@ impl NodeThread {
         // User code that runs in this thread (wakers, a logger, `applied` and the destructor of the
         // state machine) must not wait for this node.
         let _guard = callback_guard::enter();
-        let NodeThread { mailbox, config, resources, mut poll, saved, run } = self;
+        let NodeThread { mailbox, config, mut resources, stopped_node, run } = self;
+        let StoppedNode { mut poll, saved, mut lost_log, .. } = stopped_node;
+        resources.lost_log = resources.lost_log.or(lost_log.clone());
         let (mut saved, mut contradiction, mut was_started) = (Some(saved), None, false);
         let has_disk = resources.disk.is_some();
         // Reports the result of the start to the caller of `RaftNode::start`.
@@ -95,8 +100,16 @@ impl NodeThread {
                 if !log_is_obsolete || mailbox.run_state() == RunState::Failed {
                     return Ok::<(), Error>(());
                 }
+                // Without a disk, the log is in `saved`.
+                lost_log = saved.as_ref().and_then(summarize_lost_log);
                 let retry = ShortageRetry { mailbox: &mailbox, config: &config, run };
-                match restart_with_empty_log(&retry, secrets.as_ref(), &poll, &mut saved)? {
+                match restart_with_empty_log(
+                    &retry,
+                    secrets.as_ref(),
+                    &poll,
+                    &mut saved,
+                    lost_log.as_ref(),
+                )? {
                     Some(restarted) => event_loop = restarted,
                     None => return Ok(()),
                 }
@@ -133,7 +146,8 @@ impl NodeThread {
         // one.
         let saved =
             saved.unwrap_or_else(|| PersistedState::empty(NodeId(random_nonzero().unwrap_or(0))));
-        StoppedNode { poll, saved, contradiction }
+        let lost_log = lost_log.filter(|_| !has_disk && saved.hard.cluster.is_none());
+        StoppedNode { poll, saved, contradiction, lost_log }
     }
 }
 
@@ -160,6 +174,7 @@ fn restart_with_empty_log<'a>(
     secrets: Option<&Keyring>,
     poll: &Poll,
     saved: &mut Option<PersistedState>,
+    lost_log: Option<&LogSummary>,
 ) -> Result<Option<EventLoop<'a>>, Error> {
     let ShortageRetry { mailbox, config, run } = *retry;
     // This must not be repeated when the new log exists, because it would rename the new log, too.
@@ -167,8 +182,6 @@ fn restart_with_empty_log<'a>(
     if renamed.is_none() {
         return Ok(None);
     }
-    // Without a disk, the log is in `saved`.
-    let lost_log = saved.as_ref().and_then(summarize_lost_log);
     let empty = PersistedState::empty(NodeId(random_nonzero()?));
     mailbox.published.lock().reset_to(&empty);
     *saved = Some(empty);
@@ -177,7 +190,7 @@ fn restart_with_empty_log<'a>(
         mailbox.reject_queued();
         let mut resources =
             open_resources(config, &mailbox.name, secrets.cloned(), poll.registry())?;
-        resources.lost_log = resources.lost_log.or(lost_log.clone());
+        resources.lost_log = resources.lost_log.or(lost_log.cloned());
         let event_loop = EventLoop::new(mailbox, config, resources, saved, run)?;
         // Requests must be accepted before the end of a shortage is reported.
         mailbox.set_unavailable(None);

@@ -459,11 +459,13 @@ impl<'a> EventLoop<'a> {
             // exit and be started again.
             self.disk = None;
         }
-        // The state machine may have failed just before a stop, or before the log became obsolete.
-        let reason = match (reason, self.engine.fatal_error()) {
-            (StopReason::Stopped | StopReason::LogObsolete(_), Some(error)) => {
-                StopReason::Failed(error.to_string())
-            }
+        // The node may have failed just before a stop, or before the log became obsolete.
+        let failure = match self.engine.protocol().obsolete_log() {
+            Some(_) => self.engine.fatal_error().map(str::to_string),
+            None => self.engine.failure(),
+        };
+        let reason = match (reason, failure) {
+            (StopReason::Stopped | StopReason::LogObsolete(_), Some(it)) => StopReason::Failed(it),
             (reason, _) => reason,
         };
         let error = match reason {
