@@ -40,6 +40,7 @@
 //! After two timeouts in a row, the leader sends no more entries until the follower replies to a
 //! heartbeat. So a dead follower costs only heartbeats.
 
+mod lost_entries;
 mod send_queue;
 mod snapshots;
 #[cfg(test)]
@@ -48,9 +49,10 @@ mod tests;
 use crate::ids::{Index, Time};
 use crate::rtt::RttEstimate;
 
+pub use self::lost_entries::LostEntries;
+use self::lost_entries::SuspectedLoss;
 use self::send_queue::SendQueue;
 use super::commit_notifier::CommitNotifier;
-use super::environment::SendWindow;
 use super::inflights::{InflightAppend, Inflights};
 use super::snapshot_transfer::{PartialSnapshotReports, SnapshotSender};
 
@@ -84,26 +86,6 @@ enum ProgressState {
     Lost(LostEntries),
 }
 
-/// Describes a follower that has lost acknowledged entries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(test, derive(Hash))]
-pub struct LostEntries {
-    /// The last entry that the follower had acknowledged.
-    pub acknowledged: Index,
-    /// When the leader detected the loss, and the end of its log at this time.
-    pub detected_at: Time,
-    pub leader_last_index: Index,
-}
-
-/// Records that a rejection has contradicted an acknowledgement. It may only have been delayed.
-#[derive(Clone, Copy, Debug)]
-#[cfg_attr(test, derive(Hash))]
-struct SuspectedLoss {
-    acknowledged: Index,
-    /// All messages with higher numbers were sent after the acknowledgement.
-    last_seq: u64,
-}
-
 /// The progress of one follower, as seen by the leader.
 #[derive(Clone, Debug)]
 #[cfg_attr(test, derive(Hash))]
@@ -121,7 +103,8 @@ pub struct Progress {
     storing: Option<Index>,
     /// Number of bytes that may be in flight. The last message may exceed it.
     window: usize,
-    queue: SendQueue,
+    /// The messages that the transport has not delivered yet.
+    pub queue: SendQueue,
     /// Appends of up to this many bytes fit into a datagram.
     pub datagram_bytes: usize,
     /// The number of the last append or chunk that timed out, and when it was sent. Its late reply
@@ -205,11 +188,10 @@ impl Progress {
         accepts_entries && self.next_index <= commit_index
     }
 
-    /// Records the state of the path. With a window of 0 bytes, no appends or chunks are sent.
-    pub fn set_window(&mut self, window: SendWindow, now: Time) {
-        assert!(window.bytes <= MAX_WINDOW, "a window of {} bytes", window.bytes);
-        self.window = window.bytes;
-        self.queue.update(window.oldest_queued_at, now);
+    /// Sets the number of bytes that may be in flight. With 0, no appends or chunks are sent.
+    pub fn set_window(&mut self, bytes: usize) {
+        assert!(bytes <= MAX_WINDOW, "a window of {bytes} bytes");
+        self.window = bytes;
     }
 
     /// Returns whether an append may be sent now. `pending` is true if the log has entries from
@@ -308,63 +290,6 @@ impl Progress {
         self.check();
     }
 
-    /// Returns the last entry that the follower had acknowledged, if its rejection of the append
-    /// `seq` proves that it lost acknowledged entries. `agrees_to` is the last index at which its
-    /// log can agree with the leader's.
-    ///
-    /// This requires that the append was sent after the acknowledgement.
-    pub fn lost_entries(&self, seq: u64, agrees_to: Index) -> Option<Index> {
-        let refused = match &self.state {
-            ProgressState::Probe { in_flight } => in_flight.filter(|sent| sent.seq == seq),
-            ProgressState::Replicate(inflights) => inflights.find(seq),
-            ProgressState::Snapshot(_) | ProgressState::Lost(..) => return None,
-        };
-        let suspected = self.suspected_loss.filter(|it| seq > it.last_seq);
-        let acknowledged =
-            refused.map(|sent| sent.acknowledged).or(suspected.map(|it| it.acknowledged));
-        acknowledged.filter(|index| agrees_to < *index)
-    }
-
-    /// Handles a rejection that proves no loss. On a slow path, the leader repeats each append before
-    /// its rejection arrives, and so forgets when it was sent. A second contradiction is then the
-    /// proof, if it answers an append after `last_seq`, the leader's latest message.
-    pub fn suspect_loss(&mut self, agrees_to: Index, last_seq: u64) {
-        let is_new = self.suspected_loss.is_none_or(|it| it.acknowledged < self.match_index);
-        if agrees_to < self.match_index && is_new {
-            self.suspected_loss = Some(SuspectedLoss { acknowledged: self.match_index, last_seq });
-        }
-    }
-
-    #[cfg(test)]
-    pub fn forget_suspected_loss(&mut self) {
-        self.suspected_loss = None;
-    }
-
-    /// Records that the follower lost acknowledged entries. Its later replies about its log are
-    /// ignored.
-    pub fn become_lost(&mut self, lost: LostEntries) {
-        let index = lost.acknowledged;
-        assert!(index <= self.match_index, "entry {index} was never acknowledged");
-        self.forget_acknowledged(Index(0));
-        self.state = ProgressState::Lost(lost);
-    }
-
-    /// Starts over with a follower that lost acknowledged entries. The next probe finds out where
-    /// its log agrees with the leader's, which ends at `last_index`.
-    pub fn forget_acknowledged(&mut self, last_index: Index) {
-        (self.match_index, self.suspected_loss) = (Index(0), None);
-        self.unanswered = 0;
-        self.become_probe(last_index.next());
-    }
-
-    /// Returns up to which index the follower lost entries, and when this was detected.
-    pub fn lost(&self) -> Option<LostEntries> {
-        match self.state {
-            ProgressState::Lost(lost) => Some(lost),
-            _ => None,
-        }
-    }
-
     /// Handles the rejection of the append `seq`. `refused` is its `prev_log_index`, and the two
     /// logs agree at most up to `agree`. Returns whether the progress changed: an outdated
     /// rejection is ignored.
@@ -399,7 +324,7 @@ impl Progress {
     /// `verified`. Appends that were sent before the heartbeat and end after this index are lost,
     /// unless they are still queued. Returns whether there were any in the state `Replicate`.
     pub fn on_heartbeat_reply(&mut self, seq: u64, verified: Index, now: Time) -> bool {
-        self.suspected_loss.take_if(|it| seq > it.last_seq && verified >= it.acknowledged);
+        self.end_disproved_suspicion(seq, verified);
         self.queue.on_activity(now);
         let is_lost = |sent: InflightAppend| {
             sent.seq < seq && sent.last > verified && !self.queue.may_contain(sent.at)

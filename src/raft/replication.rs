@@ -147,7 +147,8 @@ impl Raft {
         {
             let window = self.environment.send_window(member);
             if let Some(progress) = self.progress_mut(member) {
-                progress.set_window(window, now);
+                progress.set_window(window.bytes);
+                progress.queue.update(window.oldest_queued_at, now);
             }
             while self.send_append(member, now) {}
             self.send_commit_notice(member, now);

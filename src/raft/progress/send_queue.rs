@@ -9,7 +9,7 @@ use crate::ids::Time;
 /// The leader's view of the transport's queue for one follower.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(Hash))]
-pub(super) struct SendQueue {
+pub struct SendQueue {
     /// See `SendWindow::oldest_queued_at`.
     oldest_at: Option<Time>,
     active_at: Time,
@@ -17,7 +17,7 @@ pub(super) struct SendQueue {
 
 impl SendQueue {
     /// Records when the oldest message was queued. `None` if the queue is empty.
-    pub(super) fn update(&mut self, oldest_at: Option<Time>, now: Time) {
+    pub fn update(&mut self, oldest_at: Option<Time>, now: Time) {
         if oldest_at != self.oldest_at {
             self.on_activity(now);
             self.oldest_at = oldest_at;

@@ -227,7 +227,7 @@ fn the_window_limits_the_bytes_in_flight() {
     assert!(!progress.may_send(false));
     progress.on_matched(2, Index(1), Time(500));
     assert!(progress.may_send(true), "a reply makes room");
-    progress.set_window(SendWindow::new(0), Time(0));
+    progress.set_window(0);
     assert!(!progress.may_send(true), "the transport has no room");
 }
 
@@ -440,7 +440,7 @@ fn a_received_append_makes_no_more_room_when_it_is_synced() {
 #[test]
 fn the_largest_window_can_be_filled() {
     let mut progress = replicating();
-    progress.set_window(SendWindow::new(MAX_WINDOW), Time(0));
+    progress.set_window(MAX_WINDOW);
     progress.on_sent(2, Index(1), MAX_WINDOW - 1, Time(2_000));
     assert!(progress.may_send(true));
 }

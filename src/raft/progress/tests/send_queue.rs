@@ -2,10 +2,6 @@
 
 use super::*;
 
-fn set_queue(progress: &mut Progress, oldest_queued_at: Option<Time>, now: Time) {
-    progress.set_window(SendWindow { oldest_queued_at, ..SendWindow::new(MIN_WINDOW) }, now);
-}
-
 /// Returns a follower with a probe in flight, and one with an append, both sent at 2 ms.
 fn with_one_in_flight() -> [Progress; 2] {
     [Progress::new(Index(0), Time(0)), replicating()].map(|mut progress| {
@@ -18,7 +14,7 @@ fn with_one_in_flight() -> [Progress; 2] {
 fn an_overtaken_append_is_repeated_only_if_it_is_not_queued() {
     for (queued_at, is_repeated) in [(Some(2_000), false), (Some(2_001), true), (None, true)] {
         for mut progress in with_one_in_flight() {
-            set_queue(&mut progress, queued_at.map(Time), Time(3_000));
+            progress.queue.update(queued_at.map(Time), Time(3_000));
             progress.on_heartbeat_reply(3, Index(0), Time(4_000));
             assert_eq!(progress.may_send(false), is_repeated, "{progress:?}");
         }
@@ -28,10 +24,10 @@ fn an_overtaken_append_is_repeated_only_if_it_is_not_queued() {
 #[test]
 fn a_queued_append_times_out_only_if_the_follower_is_silent() {
     for mut progress in with_one_in_flight() {
-        set_queue(&mut progress, Some(Time(2_000)), Time(3_000));
+        progress.queue.update(Some(Time(2_000)), Time(3_000));
         assert_eq!(progress.deadline(), Some(Time(2_000 + LONG_REPLY_TIMEOUT_US)));
         progress.on_heartbeat_reply(3, Index(0), Time(900_000));
-        set_queue(&mut progress, Some(Time(2_000)), Time(950_000));
+        progress.queue.update(Some(Time(2_000)), Time(950_000));
         assert_eq!(progress.deadline(), Some(Time(900_000 + LONG_REPLY_TIMEOUT_US)));
     }
 }
@@ -39,8 +35,8 @@ fn a_queued_append_times_out_only_if_the_follower_is_silent() {
 #[test]
 fn the_usual_timeout_starts_when_the_queue_is_empty() {
     for mut progress in with_one_in_flight() {
-        set_queue(&mut progress, Some(Time(2_000)), Time(3_000));
-        set_queue(&mut progress, None, Time(900_000));
+        progress.queue.update(Some(Time(2_000)), Time(3_000));
+        progress.queue.update(None, Time(900_000));
         assert_eq!(progress.deadline(), Some(Time(900_000 + progress.reply_timeout_us())));
     }
 }

@@ -114,9 +114,9 @@ fn a_transfer_without_replies_is_restarted() {
 #[test]
 fn a_dead_follower_gets_no_chunks_after_two_timeouts() {
     let (mut progress, id) = sending_snapshot();
-    progress.set_window(SendWindow::new(0), Time(0));
+    progress.set_window(0);
     assert!(!progress.may_send_chunk(), "the transport has no room");
-    progress.set_window(SendWindow::new(MIN_WINDOW), Time(0));
+    progress.set_window(MIN_WINDOW);
     for seq in 1..=2 {
         progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
         assert!(progress.on_tick(Time(1_000_000)));
