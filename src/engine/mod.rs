@@ -470,7 +470,7 @@ impl<T> Engine<T> {
         if self.protocol.leader().is_some() {
             self.transport.drop_proposals(self.protocol.leader_address());
             if !self.protocol.leads() {
-                // They belong to an earlier term, and would delay the messages of the new leader.
+                // Queued data of an earlier term would delay the messages of the new leader.
                 self.transport.drop_appends_and_chunks();
             }
         }

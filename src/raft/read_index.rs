@@ -33,7 +33,7 @@ use super::step_error::StepError;
 
 /// Maximum number of reads that a leader keeps. It drops further ones, and their nodes ask again.
 const MAX_PENDING_READS: Limit<usize> = Limit::new(4096, 2..=6);
-/// A voter is far behind if it has answered none of this many rounds that a majority has confirmed.
+/// A voter is far behind if it has not answered any of the last `RECENT_ROUNDS` confirmed rounds.
 const RECENT_ROUNDS: Limit<usize> = Limit::new(32, 1..=3);
 
 /// A read that waits for its index. `from` is `None` for a read of this node. It includes the boot

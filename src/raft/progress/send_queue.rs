@@ -1,4 +1,4 @@
-//! Tells an append that waits in the transport from one that is lost.
+//! Distinguishes appends that wait in the transport from lost ones.
 //!
 //! The transport queues messages that do not fit into the congestion window, and repeats their lost
 //! parts itself. Heartbeats overtake this queue. If the leader also repeated a queued append, the
