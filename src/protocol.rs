@@ -20,7 +20,9 @@
 //! # Modules
 //!
 //! - `config` contains the settings, `view` the functions that read the state, and `environment` the
-//!   inputs that describe the network and the program. `leader_duties` is the state of a leader.
+//!   inputs that describe the network and the program. `leader_duties` is the state of a leader,
+//!   and `followers` its data about each follower.
+//! - `raft_messages` shows the messages of the algorithm to the modules that extend it.
 //! - `proposals` forwards and appends commands, within the limits of `backlog`.
 //! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
 //!   to keep after a snapshot, and `fetch_snapshot` continues a transfer of another leader.
@@ -53,6 +55,7 @@ mod environment;
 mod failure;
 mod failure_detection;
 mod fetch_snapshot;
+mod followers;
 mod handover;
 mod hello;
 mod invariants;
@@ -64,6 +67,7 @@ mod membership_changes;
 #[cfg(test)]
 mod mutations;
 mod proposals;
+mod raft_messages;
 mod removal;
 mod snapshots;
 mod stalls;
@@ -263,17 +267,7 @@ impl Protocol {
         }
         let Envelope { cluster, from, to, message } = envelope;
         match message {
-            Message::Raft(message) => {
-                match &message {
-                    RaftMessage::PreVote(request) => self.explain_refusal(from.node_id, request),
-                    RaftMessage::AppendEntries(_) | RaftMessage::InstallSnapshot(_) => {
-                        self.disputes.on_entries_received();
-                    }
-                    _ => {}
-                }
-                self.update_stalls(now);
-                self.raft.step(from, message, now)?;
-            }
+            Message::Raft(m) => self.on_raft_message(from, m, now)?,
             Message::Propose(m) => self.on_propose(from.node_id, m)?,
             Message::FetchChunk(m) => self.on_fetch_chunk(from.node_id, m, now)?,
             Message::FetchChunkReply(m) => self.on_fetch_chunk_reply(from.node_id, m)?,
@@ -363,12 +357,8 @@ impl Protocol {
 
     fn on_event(&mut self, event: RaftEvent, now: Time) {
         match event {
-            // Drops the message if the recipient is not verified.
             RaftEvent::Message { to, message, write } => {
-                if let RaftMessage::InstallSnapshot(chunk) = &message {
-                    self.mark_in_transit(chunk.id, now);
-                }
-                self.send_after(write, to, message.into());
+                self.send_raft_message(write, to, message, now);
             }
             RaftEvent::ReadConfirmed(read) => self.outbox.ready.reads.push(read),
             RaftEvent::Trace { term, role, trace } => self.on_raft_trace(term, role, trace),

@@ -1,5 +1,7 @@
 //! The state of the protocol that exists only while this node leads.
 
+use std::collections::BTreeMap;
+
 use crate::ids::{Index, NodeId, Time};
 use crate::liveness::detector::FailureDetector;
 use crate::membership::autopilot::Autopilot;
@@ -8,6 +10,7 @@ use crate::membership::versions::ClusterVersions;
 
 use super::Protocol;
 use super::fetch_snapshot::FetchSources;
+use super::followers::FollowerRecord;
 use super::handover::Handovers;
 use super::log_retention::SlowVoters;
 use super::proposals::DuplicateFilter;
@@ -20,6 +23,7 @@ pub(super) struct LeaderDuties {
     /// Progress of the nodes that join, and notices to those that have left.
     pub(super) autopilot: Autopilot,
     pub(super) detector: FailureDetector,
+    pub(super) followers: BTreeMap<NodeId, FollowerRecord>,
     pub(super) handovers: Handovers,
     pub(super) slow_voters: SlowVoters,
     pub(super) fetch_sources: FetchSources,
@@ -51,6 +55,7 @@ impl Protocol {
             conf_changes: LeaderConfChanges::default(),
             autopilot: Autopilot::default(),
             detector,
+            followers: BTreeMap::new(),
             handovers: self.new_handovers(is_transfer, now),
             slow_voters: SlowVoters::default(),
             fetch_sources: FetchSources::new(),

@@ -1,6 +1,10 @@
 //! Followers that have lost acknowledged entries, for example because their virtual machine was
 //! reset to an older state.
 //!
+//! Raft assumes that this cannot happen. The leader detects it if a follower rejects an append for
+//! lack of an entry that it had acknowledged before this append was sent. The leader then pauses the
+//! replication to this follower.
+//!
 //! Such a follower may have lost its votes as well, so it is replaced like a node without a log:
 //! the leader notifies it at each heartbeat, and the follower starts over with a new node id. Until
 //! the replacement is committed, the leader needs a majority of the current voters without the
@@ -15,10 +19,12 @@ use crate::ids::{Index, NodeId, Time};
 use crate::membership::conf_change::SLOW_DISK_TIMEOUTS;
 use crate::protocol::message::{LogLost, Message};
 use crate::raft::StepError;
-use crate::raft::progress::LostEntries;
+use crate::raft::message::{AppendEntriesReply, AppendOutcome, HeartbeatReply};
 
+use super::followers::{AcknowledgedEntries, Loss};
 use super::{Failure, ObsoleteLog, Protocol};
 
+/// The follower.
 impl Protocol {
     /// Handles a notice of the current leader. It could be outdated or forged, so the leader has to
     /// confirm its decision before this node gives up its log (`disputes`).
@@ -35,42 +41,78 @@ impl Protocol {
         self.dispute(Failure::LogObsolete(reason), &[from], now);
         Err(StepError::Disputed)
     }
+}
+
+/// The leader.
+impl Protocol {
+    /// Records an acknowledgement, or checks whether a rejection proves a loss.
+    pub(super) fn check_append_reply(&mut self, from: NodeId, m: &AppendEntriesReply, now: Time) {
+        let leader_last_index = self.log().last_index();
+        let Some((leader, follower)) = self.follower_mut(from, m.term) else { return };
+        let entries = &mut follower.acknowledged;
+        match m.outcome {
+            _ if entries.loss.is_some() => {}
+            AppendOutcome::Matched { index } => entries.on_matched(index, leader.seq()),
+            AppendOutcome::Mismatch { hint_index, .. }
+                if entries.are_contradicted_by(m.seq, hint_index) =>
+            {
+                entries.loss = Some(Loss { detected_at: now, leader_last_index });
+                leader.pause(from);
+                let (index, name) = (entries.last_index, self.name_of(from));
+                self.warn(format!(
+                    "{name} lost entries up to {index} that it had acknowledged: its disk or \
+                     virtual machine was set back to an older state"
+                ));
+            }
+            AppendOutcome::Mismatch { .. } | AppendOutcome::Stale => {}
+        }
+    }
+
+    /// Records the entries that the reply to a heartbeat acknowledges.
+    pub(super) fn record_acknowledged(&mut self, from: NodeId, m: &HeartbeatReply) {
+        let Some((leader, follower)) = self.follower_mut(from, m.term) else { return };
+        if follower.acknowledged.loss.is_none() {
+            follower.acknowledged.on_matched(m.matched, leader.seq());
+            follower.acknowledged.on_verified(m.verified, m.seq);
+        }
+    }
 
     /// Returns whether this node leads, the member has lost acknowledged entries, and the other
     /// voters can replace it.
     pub(super) fn replaces_lost_log(&self, member: NodeId, now: Time) -> bool {
-        let lost = self.leader_state().and_then(|leader| leader.progress().get(&member)?.lost());
+        let loss = self.follower(member).and_then(|follower| follower.acknowledged.loss);
         // A voter whose disk hangs still answers heartbeats, but lacks the latest entries.
-        lost.is_some_and(|lost| self.is_stored_by_majority(lost.leader_last_index, lost, now))
+        loss.is_some_and(|loss| self.is_stored_by_majority(loss.leader_last_index, loss, now))
     }
 
     /// Returns whether a majority has the log up to `index`, and has answered since the detection.
-    fn is_stored_by_majority(&self, index: Index, lost: LostEntries, now: Time) -> bool {
-        self.members().is_some_and(|it| self.reaches_majority(it, index, lost.detected_at, now))
+    fn is_stored_by_majority(&self, index: Index, loss: Loss, now: Time) -> bool {
+        self.members().is_some_and(|it| self.reaches_majority(it, index, loss.detected_at, now))
     }
 
     /// Returns when the leader stops waiting for a majority without the follower.
-    fn resends_at(&self, lost: LostEntries, now: Time) -> Time {
-        let has_answers = self.is_stored_by_majority(Index(0), lost, now);
+    fn resends_at(&self, loss: Loss, now: Time) -> Time {
+        let has_answers = self.is_stored_by_majority(Index(0), loss, now);
         let timeouts = if has_answers { SLOW_DISK_TIMEOUTS } else { 1 };
-        lost.detected_at.plus(timeouts * self.config.raft.election_timeout_us.1)
+        loss.detected_at.plus(timeouts * self.config.raft.election_timeout_us.1)
     }
 
     /// Replaces the followers that have lost acknowledged entries, or sends the entries again.
     pub(super) fn replace_lost_logs(&mut self, now: Time) {
-        let Some(leader) = self.leader_state() else { return };
-        let losses =
-            leader.progress().iter().filter_map(|(member, it)| Some((*member, it.lost()?)));
-        for (member, lost) in losses.collect::<Vec<_>>() {
-            let name = self.name_of(member);
+        let Some(duties) = &self.duties else { return };
+        let losses = duties.followers.iter().filter_map(|(member, follower)| {
+            Some((*member, follower.acknowledged.last_index, follower.acknowledged.loss?))
+        });
+        let (term, last_index) = (self.term(), self.log().last_index());
+        for (member, index, loss) in losses.collect::<Vec<_>>() {
             if self.replaces_lost_log(member, now) {
-                let (term, index) = (self.term(), lost.acknowledged);
                 self.send(member, Message::LogLost(LogLost { term, index }));
-            } else if now > self.resends_at(lost, now) {
-                let last_index = self.log().last_index();
-                if let Some(leader) = self.raft.leader_state_mut() {
-                    leader.resend_lost_entries(member, last_index);
-                }
+            } else if now > self.resends_at(loss, now)
+                && let Some((leader, follower)) = self.follower_mut(member, term)
+            {
+                follower.acknowledged = AcknowledgedEntries::default();
+                leader.resume(member, last_index);
+                let name = self.name_of(member);
                 self.warn(format!(
                     "{name} receives its lost entries again and keeps its log, because there is \
                      no majority without it"

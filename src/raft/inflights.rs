@@ -41,8 +41,6 @@ pub struct InflightAppend {
     pub bytes: usize,
     /// When it was sent.
     pub at: Time,
-    /// The last entry that the follower had acknowledged when it was sent.
-    pub acknowledged: Index,
 }
 
 /// The state of an append in flight, as far as the leader knows.
@@ -129,11 +127,6 @@ impl Inflights {
         let slot = self.first_lost_slot()?;
         let before = slot.checked_sub(1).map_or(match_index, |before| self.at(before).last);
         Some((before.next(), self.at(slot).last))
-    }
-
-    /// Returns the append `seq` if it is in flight.
-    pub fn find(&self, seq: u64) -> Option<InflightAppend> {
-        self.slots.iter().find(|one| one.sent.seq == seq).map(|one| one.sent)
     }
 
     pub fn has_lost(&self) -> bool {

@@ -341,18 +341,22 @@ impl Leader {
         }
     }
 
-    /// Sends a follower the entries again that it had acknowledged and then lost.
-    pub fn resend_lost_entries(&mut self, member: NodeId, last_index: Index) {
-        if let Some(progress) = self.progress.get_mut(&member) {
-            progress.forget_acknowledged(last_index);
-        }
+    /// Stops the replication to a follower, and forgets its acknowledgements. It still receives
+    /// heartbeats.
+    pub fn pause(&mut self, follower: NodeId) {
+        self.progress.get_mut(&follower).expect("a follower").pause();
+    }
+
+    /// Continues the replication to a paused follower. `last_index` is the end of the log.
+    pub fn resume(&mut self, follower: NodeId, last_index: Index) {
+        self.progress.get_mut(&follower).expect("a follower").resume(last_index);
     }
 
     /// Returns whether a follower has the log up to `index`, and has answered a heartbeat round
-    /// that started after `since`. Returns false if it has lost acknowledged entries.
+    /// that started after `since`. Returns false if it is paused.
     pub fn has_confirmed(&self, member: NodeId, index: Index, since: Time) -> bool {
         self.progress.get(&member).is_some_and(|progress| {
-            progress.lost().is_none()
+            !progress.is_paused()
                 && progress.acked_seq > 0
                 && progress.contact_at >= since
                 && progress.match_index() >= index
@@ -394,7 +398,7 @@ impl Leader {
 
     /// Returns whether this leader is in contact with a majority that can acknowledge new entries.
     pub fn can_commit(&self, members: &Membership, now: Time) -> bool {
-        let is_ready = |it: &Progress| !it.is_receiving_snapshot() && it.lost().is_none();
+        let is_ready = |it: &Progress| !it.is_receiving_snapshot() && !it.is_paused();
         quorum::reached_by_majority(members, |voter| {
             let is_ready = self.progress.get(&voter).is_some_and(is_ready);
             voter == self.me || is_ready && self.is_in_contact(voter, now)
@@ -509,14 +513,14 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_confirms_nothing_before_its_first_reply_or_after_it_lost_entries() {
+    fn a_follower_confirms_nothing_before_its_first_reply_or_while_it_is_paused() {
         let (follower, now) = (NodeId(2), Time(0));
         let mut leader = Leader { seq: 1, ..Leader::new(NodeId(1), Index(1), 1_000, now) };
         leader.progress.insert(follower, Progress::new(Index(0), now));
         assert!(!leader.has_confirmed(follower, Index(0), now));
         leader.on_reply(follower, 1).expect("a valid reply");
         assert!(leader.has_confirmed(follower, Index(0), now));
-        leader.progress.get_mut(&follower).expect("the follower").become_lost(Default::default());
+        leader.pause(follower);
         assert!(!leader.has_confirmed(follower, Index(0), now));
     }
 }

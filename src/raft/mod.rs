@@ -34,7 +34,7 @@
 //! | Which entries are kept after a snapshot? | `log_retention` |
 //! | Who has the rest of another leader's snapshot? | `fetch_snapshot` |
 //! | Was this node removed while it was absent? | `removal` |
-//! | What happens to a follower that has lost entries? | `lost_entries` |
+//! | Has a follower lost entries, and what happens to it? | `lost_entries` |
 //! | When does a leader hand over its role, and to which voter? | `handover` |
 //!
 //! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm stores

@@ -15,9 +15,8 @@
 //! - *Snapshot*: sends the chunks of a snapshot within the same window, until the follower's log
 //!   reaches the snapshot's index (`snapshot_transfer`). If this is interrupted, the same snapshot
 //!   is continued, because the follower has stored a part of it (`snapshots`).
-//! - *Lost*: sends no entries. The follower has lost entries that it had acknowledged, for example
-//!   because its virtual machine was reset to an older state. `protocol::lost_entries` decides how
-//!   to continue.
+//! - *Paused*: sends no entries, and ignores acknowledgements. Only the caller starts and ends this
+//!   state (`Leader::pause`).
 //!
 //! The window is an input: the congestion control of the transport determines it.
 //!
@@ -40,7 +39,6 @@
 //! After two timeouts in a row, the leader sends no more entries until the follower replies to a
 //! heartbeat. So a dead follower costs only heartbeats.
 
-mod lost_entries;
 mod send_queue;
 mod snapshots;
 #[cfg(test)]
@@ -49,8 +47,6 @@ mod tests;
 use crate::ids::{Index, Time};
 use crate::rtt::RttEstimate;
 
-pub use self::lost_entries::LostEntries;
-use self::lost_entries::SuspectedLoss;
 use self::send_queue::SendQueue;
 use super::commit_notifier::CommitNotifier;
 use super::inflights::{InflightAppend, Inflights};
@@ -76,14 +72,10 @@ const MAX_TIMEOUTS: u32 = 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
 enum ProgressState {
-    Probe {
-        in_flight: Option<InflightAppend>,
-    },
+    Probe { in_flight: Option<InflightAppend> },
     Replicate(Inflights),
     Snapshot(Box<SnapshotSender>),
-    /// The follower gets no entries until it returns with a new node id, or until
-    /// `forget_acknowledged` is called.
-    Lost(LostEntries),
+    Paused,
 }
 
 /// The progress of one follower, as seen by the leader.
@@ -111,7 +103,6 @@ pub struct Progress {
     /// still measures the round trip. Otherwise the round trip of a path that became slow would
     /// never be measured.
     timed_out: Option<(u64, Time)>,
-    suspected_loss: Option<SuspectedLoss>,
     /// Number of timeouts in a row.
     unanswered: u32,
     /// Whether the follower currently rejects entries.
@@ -143,7 +134,6 @@ impl Progress {
             queue: SendQueue::default(),
             datagram_bytes: usize::MAX,
             timed_out: None,
-            suspected_loss: None,
             unanswered: 0,
             full: false,
             stalled: true,
@@ -175,7 +165,7 @@ impl Progress {
     pub fn next_append(&self) -> (Index, Option<Index>) {
         let lost = match &self.state {
             ProgressState::Replicate(inflights) => inflights.first_lost(self.match_index),
-            ProgressState::Probe { .. } | ProgressState::Snapshot(_) | ProgressState::Lost(..) => {
+            ProgressState::Probe { .. } | ProgressState::Snapshot(_) | ProgressState::Paused => {
                 None
             }
         };
@@ -206,14 +196,13 @@ impl Progress {
             ProgressState::Replicate(inflights) => {
                 inflights.has_lost() || pending && inflights.has_room(self.window)
             }
-            ProgressState::Snapshot(_) | ProgressState::Lost(..) => false,
+            ProgressState::Snapshot(_) | ProgressState::Paused => false,
         }
     }
 
     /// Records that the append `seq` was sent, which ends with the entry at `last`.
     pub fn on_sent(&mut self, seq: u64, last: Index, size_bytes: usize, now: Time) {
-        let acknowledged = self.match_index;
-        let sent = InflightAppend { seq, last, bytes: size_bytes, at: now, acknowledged };
+        let sent = InflightAppend { seq, last, bytes: size_bytes, at: now };
         match &mut self.state {
             ProgressState::Probe { in_flight } => *in_flight = Some(sent),
             ProgressState::Replicate(inflights) => {
@@ -225,7 +214,7 @@ impl Progress {
             ProgressState::Snapshot(_) => {
                 panic!("an append was sent during the transfer of a snapshot")
             }
-            ProgressState::Lost(..) => panic!("an append was sent to a follower that lost entries"),
+            ProgressState::Paused => panic!("an append was sent to a paused follower"),
         }
         self.check();
     }
@@ -240,7 +229,7 @@ impl Progress {
 
     /// Handles the reply to `seq`: the follower's log matches up to `index`.
     pub fn on_matched(&mut self, seq: u64, index: Index, now: Time) {
-        if self.lost().is_some() {
+        if self.is_paused() {
             return;
         }
         self.match_index = self.match_index.max(index);
@@ -263,7 +252,6 @@ impl Progress {
                 self.become_replicate();
                 // The follower has received the entries of the probe, but has not written them yet.
                 // They are sent again only if it has not written all entries before them either.
-                // `sent` is kept as it was, because `lost_entries` needs the time of sending.
                 if taken
                     && is_previous_written
                     && sent.last > self.match_index
@@ -281,7 +269,7 @@ impl Progress {
                     self.become_replicate();
                 }
             }
-            ProgressState::Lost(..) => unreachable!("acknowledgements are ignored in this state"),
+            ProgressState::Paused => unreachable!("acknowledgements are ignored in this state"),
         }
         self.unanswered = 0;
         if let Some(sample) = measured {
@@ -312,7 +300,7 @@ impl Progress {
                     self.become_probe(agree.next());
                 }
             }
-            ProgressState::Probe { .. } | ProgressState::Snapshot(_) | ProgressState::Lost(..) => {
+            ProgressState::Probe { .. } | ProgressState::Snapshot(_) | ProgressState::Paused => {
                 return false;
             }
         }
@@ -324,7 +312,6 @@ impl Progress {
     /// `verified`. Appends that were sent before the heartbeat and end after this index are lost,
     /// unless they are still queued. Returns whether there were any in the state `Replicate`.
     pub fn on_heartbeat_reply(&mut self, seq: u64, verified: Index, now: Time) -> bool {
-        self.end_disproved_suspicion(seq, verified);
         self.queue.on_activity(now);
         let is_lost = |sent: InflightAppend| {
             sent.seq < seq && sent.last > verified && !self.queue.may_contain(sent.at)
@@ -368,7 +355,7 @@ impl Progress {
                 }
                 false
             }
-            ProgressState::Lost(..) => false,
+            ProgressState::Paused => false,
         }
     }
 
@@ -396,7 +383,7 @@ impl Progress {
             ProgressState::Probe { in_flight } => *in_flight,
             ProgressState::Replicate(inflights) => inflights.front(),
             ProgressState::Snapshot(sender) => return sender.oldest_in_flight(),
-            ProgressState::Lost(..) => None,
+            ProgressState::Paused => None,
         };
         append.map(|sent| (sent.seq, sent.at, sent.bytes))
     }
@@ -411,7 +398,7 @@ impl Progress {
         let since = match &self.state {
             ProgressState::Replicate(inflights) => queued_until.max(inflights.received_at()),
             ProgressState::Probe { .. } => queued_until,
-            ProgressState::Snapshot(_) | ProgressState::Lost(..) => sent_at,
+            ProgressState::Snapshot(_) | ProgressState::Paused => sent_at,
         };
         Some(since.plus(self.reply_timeout_us().max(least_us)))
     }
@@ -429,7 +416,7 @@ impl Progress {
             ProgressState::Probe { in_flight } => *in_flight = None,
             ProgressState::Replicate(_) => self.become_probe(self.match_index.next()),
             ProgressState::Snapshot(sender) => sender.give_up(),
-            ProgressState::Lost(..) => unreachable!("nothing is in flight in this state"),
+            ProgressState::Paused => unreachable!("nothing is in flight in this state"),
         }
         true
     }
@@ -440,13 +427,30 @@ impl Progress {
     /// Otherwise it probes at `last_index`, as after an election: the reply contains the end of the
     /// follower's log.
     pub fn on_restart(&mut self, base: Index, last_index: Index) {
-        if self.lost().is_some() {
+        if self.is_paused() {
             return;
         }
         (self.full, self.stalled) = (false, true);
         self.unanswered = 0;
         let known = self.match_index > Index(0) && self.match_index >= base;
         self.become_probe(if known { self.match_index } else { last_index }.next());
+    }
+
+    /// Forgets all acknowledgements, and sends no entries until `resume` is called.
+    pub fn pause(&mut self) {
+        (self.match_index, self.unanswered) = (Index(0), 0);
+        self.become_probe(Index(1));
+        self.state = ProgressState::Paused;
+    }
+
+    /// Ends a pause with a probe at `last_index`, as after an election.
+    pub fn resume(&mut self, last_index: Index) {
+        assert!(self.is_paused(), "resumes a follower in the state {:?}", self.state);
+        self.become_probe(last_index.next());
+    }
+
+    pub fn is_paused(&self) -> bool {
+        matches!(self.state, ProgressState::Paused)
     }
 
     /// Returns how long to wait for a reply, in microseconds.
@@ -501,7 +505,7 @@ impl Progress {
                 in_flight.iter_mut().for_each(|sent| sent.seq = number(sent.seq));
             }
             ProgressState::Replicate(inflights) => inflights.number(number),
-            ProgressState::Snapshot(_) | ProgressState::Lost(..) => {}
+            ProgressState::Snapshot(_) | ProgressState::Paused => {}
         }
     }
 
@@ -523,7 +527,7 @@ impl Progress {
                 let index = sender.id().index;
                 assert!(index > self.match_index, "sends a snapshot at {index}, which matches");
             }
-            ProgressState::Probe { .. } | ProgressState::Lost(..) => {}
+            ProgressState::Probe { .. } | ProgressState::Paused => {}
         }
     }
 }

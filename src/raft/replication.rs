@@ -23,7 +23,7 @@ use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     RaftMessage,
 };
-use super::progress::{LostEntries, Progress};
+use super::progress::Progress;
 use super::quorum;
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
@@ -468,15 +468,14 @@ impl Raft {
         // The follower's hint excludes entries whose terms are too high for the leader's log. The
         // leader then excludes its own entries in the same way. So each round trip skips at least
         // one term (Raft §5.3).
-        let (agrees_to, agree) = match m.outcome {
+        let agree = match m.outcome {
             AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term } => {
                 let agrees_to = hint_index.min(prev_log_index.previous());
-                (agrees_to, self.log.find_conflict_by_term(agrees_to, hint_term).0)
+                self.log.find_conflict_by_term(agrees_to, hint_term).0
             }
-            AppendOutcome::Matched { .. } | AppendOutcome::Stale => (Index(0), Index(0)),
+            AppendOutcome::Matched { .. } | AppendOutcome::Stale => Index(0),
         };
-        let last_seq = self.role.as_leader().map_or(0, |leader| leader.seq);
-        let (base, leader_last_index) = (self.log.base_index(), self.log.last_index());
+        let base = self.log.base_index();
         let Some(progress) = self.record_reply(from, m.term, m.seq, now)? else { return Ok(()) };
         match m.outcome {
             AppendOutcome::Matched { index } => {
@@ -484,23 +483,7 @@ impl Raft {
                 progress.end_unneeded_snapshot(base);
             }
             AppendOutcome::Mismatch { prev_log_index, .. } => {
-                match progress.lost_entries(m.seq, agrees_to) {
-                    Some(lost) => {
-                        progress.become_lost(LostEntries {
-                            acknowledged: lost,
-                            detected_at: now,
-                            leader_last_index,
-                        });
-                        self.warn(format!(
-                            "{from} lost entries up to {lost} that it had acknowledged: its disk \
-                             or virtual machine was set back to an older state"
-                        ));
-                    }
-                    None => {
-                        progress.suspect_loss(agrees_to, last_seq);
-                        progress.on_mismatch(m.seq, prev_log_index, agree, now);
-                    }
-                }
+                progress.on_mismatch(m.seq, prev_log_index, agree, now);
             }
             AppendOutcome::Stale => {}
         }

@@ -80,8 +80,6 @@
 //! - Messages that wait for the same write are sorted, and duplicates are removed. These messages
 //!   are sent together, to a network that duplicates and reorders them anyway.
 //! - In runs without `leader_stickiness`, nodes forget when they last heard from a leader.
-//! - A leader forgets that a late rejection has contradicted an acknowledgement. So the runs do not
-//!   cover `Progress::suspect_loss`. No disk of the model is set back to an older state.
 //! - The reasons for a challenge are removed, because a challenge is always possible within the
 //!   limits of the run.
 //! - Each node numbers the events of its peer table (`membership::peers::canonical`), but it

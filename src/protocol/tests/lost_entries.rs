@@ -253,12 +253,10 @@ fn lost_entries_are_detected_although_each_rejection_is_late() {
         let is_probe =
             |flight: &Flight| flight.to == old && flight.envelope.message.append().is_some();
         run_without(&mut world, 500, is_probe);
-        for _ in 0..2 {
-            let probe = hold_next(&mut world, is_probe);
-            run_without(&mut world, 100, is_probe);
-            world.arrive(probe);
-            run_without(&mut world, 5, is_probe);
-        }
-        assert!(world.progress(leader, old).lost().is_some(), "{bytes} bytes");
+        let probe = hold_next(&mut world, is_probe);
+        run_without(&mut world, 100, is_probe);
+        world.arrive(probe);
+        run_without(&mut world, 5, is_probe);
+        assert!(world.progress(leader, old).is_paused(), "{bytes} bytes");
     }
 }

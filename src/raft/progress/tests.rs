@@ -111,8 +111,7 @@ fn appends_in_flight_match_a_simple_model() {
                         }
                         let new = rng.between(1, 60_000) as usize;
                         let bytes = position.map_or(new, |position| model[position].bytes);
-                        let acknowledged = progress.match_index();
-                        let sent = InflightAppend { seq, last, bytes, at: Time(now), acknowledged };
+                        let sent = InflightAppend { seq, last, bytes, at: Time(now) };
                         progress.on_sent(seq, last, new, Time(now));
                         all_sent.push(sent);
                         match position {
@@ -367,35 +366,6 @@ fn buffered_appends_do_not_measure_the_round_trip() {
     assert_eq!(progress.round_trip, measured);
 }
 
-/// The follower acknowledged the entries up to 5, and later rejects an append that continues them.
-#[test]
-fn rejecting_an_acknowledged_entry_proves_that_it_was_lost() {
-    let mut progress = replicating();
-    progress.on_sent(2, Index(5), 100, Time(2_000));
-    assert_eq!(progress.lost_entries(2, Index(0)), None, "nothing had been acknowledged");
-    progress.on_sent(3, Index(6), 100, Time(2_000));
-    progress.on_matched(2, Index(5), Time(3_000));
-    assert_eq!(progress.lost_entries(3, Index(0)), None, "it was sent before the acknowledgement");
-    progress.on_sent(4, Index(7), 100, Time(4_000));
-    assert_eq!(progress.lost_entries(4, Index(5)), None, "only a later entry is missing");
-    assert_eq!(progress.lost_entries(4, Index(4)), Some(Index(5)));
-
-    progress.become_lost(LostEntries { acknowledged: Index(5), ..Default::default() });
-    progress.on_restart(Index(0), Index(7));
-    progress.on_matched(4, Index(7), Time(5_000));
-    assert_eq!((progress.match_index(), progress.may_send(true)), (Index(0), false));
-}
-
-/// A follower first rejects a probe, because it is still installing a snapshot, and then accepts a
-/// copy of it. The late rejection does not prove that it has lost the snapshot.
-#[test]
-fn the_late_rejection_of_an_accepted_probe_proves_nothing() {
-    let mut progress = Progress::new(Index(10), Time(0));
-    progress.on_sent(1, Index(20), 100, Time(0));
-    progress.on_matched(1, Index(10), Time(1_000));
-    assert_eq!(progress.lost_entries(1, Index(5)), None);
-}
-
 /// The round trip time is published, and limits how long the leader waits for a reply.
 #[test]
 fn a_suspension_does_not_change_the_round_trip_time() {
@@ -515,29 +485,14 @@ fn a_rejection_never_moves_the_probe_before_an_entry_that_matches() {
 }
 
 #[test]
-fn a_late_rejection_proves_a_loss_only_if_its_append_was_sent_after_a_suspicion() {
-    let mut progress = Progress::new(Index(5), Time(0));
-    progress.on_matched(9, Index(5), Time(0));
-    progress.suspect_loss(Index(3), 10);
-    progress.suspect_loss(Index(3), 20);
-    let proves_loss = [8, 10, 11].map(|seq| progress.lost_entries(seq, Index(3)).is_some());
-    assert_eq!(proves_loss, [false, false, true]);
-    progress.on_matched(21, Index(7), Time(0));
-    assert_eq!(progress.lost_entries(11, Index(5)), None, "it acknowledged entry 7 later");
-    progress.suspect_loss(Index(5), 30);
-    assert_eq!(progress.lost_entries(31, Index(5)), Some(Index(7)));
-    progress.forget_acknowledged(Index(7));
-    assert_eq!(progress.lost_entries(31, Index(3)), None, "this loss was handled");
-}
-
-/// Otherwise, a forged rejection would need to guess only one of very many numbers.
-#[test]
-fn a_later_heartbeat_reply_with_the_entries_ends_a_suspicion() {
-    for (seq, verified, is_suspected) in [(10, 5, true), (11, 4, true), (11, 5, false)] {
-        let mut progress = Progress::new(Index(5), Time(0));
-        progress.on_matched(9, Index(5), Time(0));
-        progress.suspect_loss(Index(3), 10);
-        progress.on_heartbeat_reply(seq, Index(verified), Time(0));
-        assert_eq!(progress.lost_entries(12, Index(3)).is_some(), is_suspected);
-    }
+fn neither_a_restart_nor_an_acknowledgement_ends_a_pause() {
+    let mut progress = replicating();
+    progress.on_sent(2, Index(5), 100, Time(2_000));
+    progress.on_matched(2, Index(5), Time(3_000));
+    progress.pause();
+    progress.on_restart(Index(0), Index(7));
+    progress.on_matched(4, Index(7), Time(5_000));
+    assert_eq!((progress.match_index(), progress.may_send(true)), (Index(0), false));
+    progress.resume(Index(7));
+    assert_eq!((progress.next_index(), progress.may_send(false)), (Index(8), true));
 }

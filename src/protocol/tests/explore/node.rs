@@ -289,8 +289,9 @@ impl ModelNode {
         if bounds.explores_verification() {
             self.number_appends(sends);
         }
-        if let Some(leader) = self.protocol.leader_state_mut() {
-            leader.test_progress_mut().values_mut().for_each(|it| it.forget_suspected_loss());
+        if let Some(leader) = self.protocol.leader_state().filter(|_| bounds.bug == Bug::None) {
+            let reports_loss = leader.progress().values().any(|it| it.is_paused());
+            assert!(!reports_loss, "detects lost entries, although no disk was set back");
         }
         self.sort_waiting_messages();
         if self.writes.is_empty() && self.protocol.failure().is_none() {
@@ -328,6 +329,11 @@ impl ModelNode {
     fn number_appends(&mut self, sends: &mut [Envelope]) {
         if !self.protocol.leads() {
             self.appends_sent.clear();
+        }
+        // An acknowledgement of this step arrived before the appends of this step were sent.
+        for (member, follower) in self.protocol.duties.iter_mut().flat_map(|it| &mut it.followers) {
+            let last_sent = self.appends_sent.get(member).copied().unwrap_or(0);
+            follower.acknowledged.seq = follower.acknowledged.seq.min(last_sent);
         }
         let mut numbers: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
         for envelope in sends {
@@ -470,6 +476,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         conf_changes,
         autopilot,
         detector: _,
+        followers,
         handovers: _,
         slow_voters: _,
         fetch_sources: _,
@@ -482,6 +489,9 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
     {
         assert!(conf_changes.is_idle(), "the model has no configuration changes");
         autopilot.hash(hasher);
+        for node_id in raft.leader_state().into_iter().flat_map(|it| it.progress().keys()) {
+            followers.get(node_id).cloned().unwrap_or_default().hash(hasher);
+        }
     }
     hash_role(role, hasher);
     peers.hash_all(hasher);

@@ -1,0 +1,57 @@
+//! Passes messages to and from the algorithm. On the way, the modules that extend Raft read them or
+//! add to them, so the algorithm does not depend on these extensions.
+
+use crate::ids::{NodeInstance, Time, WriteNumber};
+use crate::raft::StepError;
+use crate::raft::event::Recipient;
+use crate::raft::message::RaftMessage;
+
+use super::Protocol;
+
+impl Protocol {
+    /// Passes the message of a verified member to the algorithm. Other modules read a reply only
+    /// after the algorithm has validated it.
+    pub(super) fn on_raft_message(
+        &mut self,
+        from: NodeInstance,
+        message: RaftMessage,
+        now: Time,
+    ) -> Result<(), StepError> {
+        self.update_stalls(now);
+        match message {
+            RaftMessage::PreVote(ref request) => {
+                self.explain_refusal(from.node_id, request);
+                self.raft.step(from, message, now)?;
+            }
+            RaftMessage::AppendEntries(_) | RaftMessage::InstallSnapshot(_) => {
+                self.disputes.on_entries_received();
+                self.raft.step(from, message, now)?;
+            }
+            RaftMessage::AppendEntriesReply(reply) => {
+                self.raft.step(from, RaftMessage::AppendEntriesReply(reply.clone()), now)?;
+                self.check_append_reply(from.node_id, &reply, now);
+            }
+            RaftMessage::HeartbeatReply(reply) => {
+                self.raft.step(from, RaftMessage::HeartbeatReply(reply.clone()), now)?;
+                self.record_acknowledged(from.node_id, &reply);
+            }
+            _ => self.raft.step(from, message, now)?,
+        }
+        Ok(())
+    }
+
+    /// Sends a message of the algorithm when the write is complete. Drops the message if the
+    /// recipient is not verified.
+    pub(super) fn send_raft_message(
+        &mut self,
+        write: WriteNumber,
+        to: Recipient,
+        message: RaftMessage,
+        now: Time,
+    ) {
+        if let RaftMessage::InstallSnapshot(chunk) = &message {
+            self.mark_in_transit(chunk.id, now);
+        }
+        self.send_after(write, to, message.into());
+    }
+}
