@@ -22,7 +22,8 @@
 //! - `config` contains the settings, `view` the functions that read the state, and `environment` the
 //!   inputs that describe the network and the program. `leader_duties` is the state of a leader,
 //!   and `followers` its data about each follower.
-//! - `raft_messages` shows the messages of the algorithm to the modules that extend it.
+//! - `raft_messages` shows the messages of the algorithm to the modules that extend it, and
+//!   `heartbeats` adds their fields.
 //! - `proposals` forwards and appends commands, within the limits of `backlog`.
 //! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
 //!   to keep after a snapshot, and `fetch_snapshot` continues a transfer of another leader.
@@ -57,6 +58,7 @@ mod failure_detection;
 mod fetch_snapshot;
 mod followers;
 mod handover;
+mod heartbeats;
 mod hello;
 mod invariants;
 mod leader_duties;
@@ -124,6 +126,8 @@ pub struct Protocol {
     liveness: LivenessTracker,
     /// `None` if this node is not the leader.
     duties: Option<LeaderDuties>,
+    /// When this node last had contact with a majority. Not updated while it is the leader.
+    last_quorum_at: Option<Time>,
     backlog: Backlog,
     /// The leader keeps the entries after this index. A new leader starts with the previous value.
     leader_keeps_after: Option<Index>,
@@ -192,6 +196,7 @@ impl Protocol {
             peers,
             liveness: LivenessTracker::default(),
             duties: None,
+            last_quorum_at: None,
             leader_keeps_after: None,
             in_transit: None,
             stalls: StallDetector::new(now),
@@ -368,7 +373,7 @@ impl Protocol {
             RaftEvent::BecameLeader { previous_leader, is_transfer } => {
                 self.on_became_leader(previous_leader, is_transfer, now);
             }
-            RaftEvent::SteppedDown => self.on_stepped_down(),
+            RaftEvent::SteppedDown { quorum_at } => self.on_stepped_down(quorum_at),
             RaftEvent::HeartbeatsSent => {
                 self.search_sources(now);
                 self.check_slow_voters(now);
@@ -378,7 +383,7 @@ impl Protocol {
                 self.drive_membership(now);
                 self.raise_versions(now);
             }
-            RaftEvent::HeartbeatReceived { keep_from } => self.keep_entries_from(keep_from, now),
+            RaftEvent::HeartbeatReceived(heartbeat) => self.on_heartbeat(&heartbeat, now),
             RaftEvent::LeaderTicked => {
                 if let Some(duties) = &mut self.duties {
                     duties.is_tick_due = true;

@@ -313,6 +313,11 @@ impl PeerTable {
         self.caught_up_at = self.caught_up_at.max(at);
     }
 
+    /// Returns the time after which the messages arrived that are processed now.
+    pub fn caught_up_at(&self) -> Time {
+        self.caught_up_at
+    }
+
     pub fn peers(&self) -> &[Peer] {
         &self.peers
     }

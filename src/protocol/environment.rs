@@ -36,8 +36,6 @@ impl Protocol {
     /// because more messages may be waiting.
     pub fn caught_up(&mut self, at: Time) {
         self.peers.caught_up(at);
-        let caught_up_at = &mut self.raft.environment_mut().caught_up_at;
-        *caught_up_at = at.max(*caught_up_at);
     }
 
     /// Records the IP addresses of a host name that `Ready::lookups` contained. An empty list means

@@ -92,6 +92,12 @@ impl Protocol {
         both.is_some_and(|(sent, latest)| sent.id == latest.id)
     }
 
+    /// Returns whether this node has a large snapshot, or fetches one for a follower.
+    pub(super) fn has_large_snapshot(&self) -> bool {
+        let fetches = self.duties.as_ref().is_some_and(|duties| !duties.fetch_sources.is_empty());
+        self.snapshots().last_complete.is_large() || self.in_transit.is_some() || fetches
+    }
+
     /// Marks a snapshot file as in transit after a start. This node may have been sending it, and a
     /// new leader may need the rest.
     pub(super) fn keep_recovered_snapshot(&mut self, now: Time) {

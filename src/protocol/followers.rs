@@ -6,12 +6,14 @@ use crate::raft::leader::Leader;
 
 use super::Protocol;
 
-/// The data about one follower. It exists from the first reply of the follower in this term.
+/// The data about one follower. It is created when it is first needed.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(Hash))]
 pub(super) struct FollowerRecord {
     /// For `lost_entries`.
     pub(super) acknowledged: AcknowledgedEntries,
+    /// Whether its current instance has reported that its state machine is not stalled.
+    pub(super) has_working_machine: bool,
 }
 
 impl Protocol {
@@ -19,6 +21,11 @@ impl Protocol {
     pub(super) fn follower(&self, node_id: NodeId) -> Option<&FollowerRecord> {
         self.leader_state()?.progress().get(&node_id)?;
         self.duties.as_ref()?.followers.get(&node_id)
+    }
+
+    /// Returns whether the state machine of a follower is known to work.
+    pub(super) fn has_working_machine(&self, node_id: NodeId) -> bool {
+        self.follower(node_id).is_some_and(|follower| follower.has_working_machine)
     }
 
     /// Returns this leader and its record of a follower, if this node leads in `term`.

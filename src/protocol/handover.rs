@@ -98,19 +98,25 @@ impl Protocol {
         let after_stall = stall.pending_request(now).filter(|(asked, _)| members.is_voter(*asked));
         let asked = resignation.and_then(|resignation| resignation.asked_voter());
         let asked = asked.or(after_stall.map(|(asked, _)| asked));
-        asked.or(*requested).or_else(|| self.best_voter(|_| true, now))
+        asked.or(*requested).or_else(|| self.best_voter(|_, _| true, now))
     }
 
     /// Returns the voter with the longest log among the suitable ones that have recently replied.
     /// Among equal logs, it prefers a voter whose state machine works.
-    fn best_voter(&self, is_suitable: impl Fn(&Progress) -> bool, now: Time) -> Option<NodeId> {
+    fn best_voter(
+        &self,
+        is_suitable: impl Fn(NodeId, &Progress) -> bool,
+        now: Time,
+    ) -> Option<NodeId> {
         let leader = self.leader_state()?;
         let voters = self.members()?.voters().filter_map(|member| member.node_id);
         voters
             .filter(|voter| leader.is_in_contact(*voter, now))
             .filter_map(|voter| Some((voter, leader.progress().get(&voter)?)))
-            .filter(|(_, progress)| is_suitable(progress))
-            .max_by_key(|(_, it)| (it.match_index(), !it.is_stalled(), it.contact_at))
+            .filter(|(voter, progress)| is_suitable(*voter, progress))
+            .max_by_key(|(voter, it)| {
+                (it.match_index(), self.has_working_machine(*voter), it.contact_at)
+            })
             .map(|(voter, _)| voter)
     }
 
@@ -169,7 +175,8 @@ impl Protocol {
             && blocks_others
             && now >= stall.earliest_at
             && !handovers.is_transferring();
-        let works = |it: &Progress| !it.is_stalled() && it.match_index() >= index;
+        let works =
+            |voter, it: &Progress| self.has_working_machine(voter) && it.match_index() >= index;
         match is_needed.then(|| self.best_voter(works, now)).flatten() {
             Some(successor) => {
                 if !stall.is_in_progress() {

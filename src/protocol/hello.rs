@@ -194,8 +194,9 @@ impl Protocol {
             };
             self.trace(TraceLevel::Changes, || event);
             let (base_index, last_index) = (self.log().base_index(), self.log().last_index());
-            if let Some(leader) = self.raft.leader_state_mut() {
+            if let Some((leader, follower)) = self.follower_mut(instance.node_id, self.term()) {
                 leader.on_restart(instance.node_id, base_index, last_index);
+                follower.has_working_machine = false;
             }
         }
         self.send_bootstrap_record(position);
@@ -247,7 +248,7 @@ impl Protocol {
     /// Returns the properties of this node that determine which peers it challenges.
     pub(super) fn challenge_policy(&self) -> ChallengePolicy {
         let me = self.me().node_id;
-        let (quorum_at, resumed_at) = (self.timers().quorum_at, self.stalls.resumed_at);
+        let (quorum_at, resumed_at) = (self.last_quorum_at, self.stalls.resumed_at);
         let timed_out_at = quorum_at.map(|at| at.plus(self.config.raft.election_timeout_us.1));
         ChallengePolicy {
             uninitialized: self.hard_state().cluster.is_none(),

@@ -73,8 +73,9 @@ impl Protocol {
 
     /// Drops the requests for changes when the leader steps down. The nodes that sent them repeat
     /// them to the next leader.
-    pub(super) fn on_stepped_down(&mut self) {
+    pub(super) fn on_stepped_down(&mut self, quorum_at: Option<Time>) {
         assert!(self.duties.is_some(), "steps down without having led");
+        self.last_quorum_at = quorum_at;
         let duties = self.duties.take();
         let pending = duties.and_then(|mut duties| duties.conf_changes.pending.take());
         if let Some(name) = pending.as_ref().and_then(|pending| pending.added_name()) {

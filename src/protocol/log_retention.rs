@@ -123,10 +123,12 @@ impl Protocol {
             now.since(progress.contact_at) <= self.catch_up_silence_us().max(min_us)
         };
         let followers = self.leader_state().into_iter().flat_map(|it| it.progress().values());
-        let needed = followers.filter(is_in_contact).filter_map(Progress::needed_after);
+        let needed = followers.clone().filter(is_in_contact).filter_map(Progress::needed_after);
         let needed = needed.chain(self.leader_keeps_after).min().unwrap_or(index);
         // The transfer of a large snapshot takes longer, so more entries must be kept.
-        let snapshot_length = usize::try_from(self.largest_snapshot().length).unwrap_or(usize::MAX);
+        let sent = followers.filter_map(|progress| Some(progress.sender()?.id().length));
+        let longest = sent.fold(self.snapshots().last_complete.length, u64::max);
+        let snapshot_length = usize::try_from(longest).unwrap_or(usize::MAX);
         self.index_within_bytes(index, MAX_CATCH_UP_BYTES.get().max(snapshot_length), needed)
     }
 

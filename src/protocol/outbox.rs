@@ -95,8 +95,7 @@ impl Protocol {
         to: Recipient,
         message: Message,
     ) -> bool {
-        let (Recipient::Node(node_id) | Recipient::Instance(NodeInstance { node_id, .. })) = to;
-        let peer = self.peers.by_node_id(node_id);
+        let peer = self.peers.by_node_id(to.node_id());
         let known = peer.and_then(|peer| peer.verified.zip(peer.address));
         let Some((verified, address)) = known else { return false };
         if matches!(to, Recipient::Instance(instance) if instance != verified) {

@@ -34,6 +34,7 @@ impl Protocol {
             RaftMessage::HeartbeatReply(reply) => {
                 self.raft.step(from, RaftMessage::HeartbeatReply(reply.clone()), now)?;
                 self.record_acknowledged(from.node_id, &reply);
+                self.record_machine_state(from.node_id, &reply);
             }
             _ => self.raft.step(from, message, now)?,
         }
@@ -46,11 +47,16 @@ impl Protocol {
         &mut self,
         write: WriteNumber,
         to: Recipient,
-        message: RaftMessage,
+        mut message: RaftMessage,
         now: Time,
     ) {
-        if let RaftMessage::InstallSnapshot(chunk) = &message {
-            self.mark_in_transit(chunk.id, now);
+        match &mut message {
+            RaftMessage::Heartbeat(m) => self.complete_heartbeat(m, to.node_id(), now),
+            RaftMessage::HeartbeatReply(m) => m.stalled = self.is_machine_stalled(now),
+            RaftMessage::InstallSnapshot(m) => {
+                self.mark_in_transit(m.id, now);
+            }
+            _ => {}
         }
         self.send_after(write, to, message.into());
     }

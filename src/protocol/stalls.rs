@@ -102,15 +102,19 @@ impl Protocol {
         (waiting_us > self.disk_stall_timeout_us()).then_some(waiting_us)
     }
 
+    /// Returns whether this node reports to its leader that its state machine hangs.
+    pub(super) fn is_machine_stalled(&self, now: Time) -> bool {
+        self.stalls.machine_busy_us(now) >= FOLLOWER_STALL_US
+    }
+
     /// Passes the current stalls and the state of the `backlog` to the algorithm. Must be called
     /// before each Raft message and each tick.
     pub(super) fn update_stalls(&mut self, now: Time) {
         self.detect_suspension(now);
-        let machine = self.stalls.machine_busy_us(now) >= FOLLOWER_STALL_US;
         self.raft.environment_mut().stalls = Stalls {
             disk: self.disk_stalled_for(now).is_some(),
-            machine,
-            is_poor_leader: machine || self.backlog.blocks_proposals(&self.raft),
+            is_poor_leader: self.is_machine_stalled(now)
+                || self.backlog.blocks_proposals(&self.raft),
             is_log_full: self.backlog.is_log_full(&self.raft),
         };
     }

@@ -30,6 +30,19 @@ impl Protocol {
         self.term() == term && self.leader() == Some(leader)
     }
 
+    /// Returns when this node last had contact with a majority, directly or through its leader.
+    pub fn quorum_at(&self, now: Time) -> Option<Time> {
+        match self.leader_state() {
+            Some(leader) => self.members().map(|members| leader.quorum_at(members, now)),
+            None => self.last_quorum_at,
+        }
+    }
+
+    #[cfg(test)]
+    pub fn set_quorum_at(&mut self, at: Time) {
+        self.last_quorum_at = Some(at);
+    }
+
     /// Returns when this node last heard from a peer. Returns `None` if the node id of the peer is
     /// not verified.
     pub fn heard_at(&self, node_id: NodeId) -> Option<Time> {

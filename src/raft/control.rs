@@ -164,18 +164,11 @@ impl Raft {
     /// messages confirm this round.
     pub fn send_heartbeats(&mut self, members: &[NodeId], now: Time) -> u64 {
         let (term, leader_commit) = (self.hard_state.term, self.commit_index);
-        let quorum_age_us = self.quorum_at(now).map_or(0, |at| now.since(at));
-        let is_large = self.largest_snapshot().is_large();
-        let keep_from = if is_large { self.log.base_index().next() } else { Index(0) };
         let Some(leader) = self.role.as_leader_mut() else { return 0 };
         leader.begin_round(self.config.heartbeat_us / 8, now);
         let seq = leader.next_seq();
         for member in members {
-            // A member that the leader does not hear is disconnected, although it hears the leader.
-            let progress = self.leader_state().and_then(|leader| leader.progress.get(member));
-            let silence_us = progress.map_or(0, |progress| now.since(progress.contact_at));
-            let quorum_age_us = quorum_age_us.max(silence_us);
-            let heartbeat = Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from };
+            let heartbeat = Heartbeat { term, seq, leader_commit, ..Heartbeat::default() };
             self.send(*member, RaftMessage::Heartbeat(heartbeat));
         }
         seq

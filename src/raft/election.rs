@@ -384,8 +384,7 @@ impl Raft {
         assert!(!has_two, "follows {leader:?} after {previous_leader:?} in term {term}");
         if let Some(leader) = self.role.as_leader() {
             let quorum_at = self.members().map(|members| leader.quorum_at(members, now));
-            self.leader_contact.quorum_at = quorum_at;
-            self.emit(RaftEvent::SteppedDown);
+            self.emit(RaftEvent::SteppedDown { quorum_at });
         }
         if is_new_term {
             self.hard_state.term = term;

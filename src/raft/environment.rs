@@ -19,8 +19,6 @@ pub struct Environment {
     /// The window of each member, according to the congestion control of the transport. Members
     /// that are not listed have `MIN_WINDOW` bytes.
     pub send_windows: Vec<(NodeId, SendWindow)>,
-    /// Messages that are processed now arrived after this time.
-    pub caught_up_at: Time,
     /// Size of the received snapshot parts that wait for the disk, in bytes. A part stays in memory
     /// even if its transfer has ended, so this includes parts of earlier snapshots.
     pub unstored_bytes: usize,
@@ -59,8 +57,6 @@ impl SendWindow {
 pub struct Stalls {
     /// The node starts no election, because it could not store its own vote.
     pub disk: bool,
-    /// The node reports to the leader that its state machine hangs.
-    pub machine: bool,
     /// The node postpones an election once, so that another voter can win.
     pub is_poor_leader: bool,
     /// The node rejects new entries while it has committed ones to apply.
@@ -68,12 +64,11 @@ pub struct Stalls {
 }
 
 impl Environment {
-    /// Creates the environment of a node that starts now and cannot reach other nodes yet.
-    pub(super) fn new(now: Time) -> Environment {
+    /// Creates the environment of a node that cannot reach other nodes yet.
+    pub(super) fn new() -> Environment {
         Environment {
             append_bytes: BTreeMap::new(),
             send_windows: Vec::new(),
-            caught_up_at: now,
             unstored_bytes: 0,
             machine_index: Index(0),
             stalls: Stalls::default(),
@@ -111,7 +106,7 @@ mod tests {
 
     #[test]
     fn the_window_and_the_maximum_size_limit_an_append_on_a_fast_path() {
-        let (mut environment, member) = (Environment::new(Time(0)), NodeId(1));
+        let (mut environment, member) = (Environment::new(), NodeId(1));
         environment.append_bytes.insert(member, 1_200);
         let sizes = [256 << 10, 512 << 10, 8 << 20].map(|bytes| {
             environment.send_windows =

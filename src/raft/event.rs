@@ -6,7 +6,7 @@
 use crate::ids::{Index, NodeId, NodeInstance, Term, Time, WriteNumber};
 use crate::membership::Membership;
 
-use super::message::RaftMessage;
+use super::message::{Heartbeat, RaftMessage};
 use super::role::Role;
 use super::snapshot_transfer::{ChunkRequest, PartialSnapshot};
 use super::trace::RaftTrace;
@@ -34,11 +34,14 @@ pub enum RaftEvent {
         is_transfer: bool,
     },
     /// This node is not the leader any more.
-    SteppedDown,
+    SteppedDown {
+        /// When it last had contact with a majority.
+        quorum_at: Option<Time>,
+    },
     /// This leader has sent its regular heartbeats.
     HeartbeatsSent,
-    /// This follower has accepted a new heartbeat with this `Heartbeat::keep_from`.
-    HeartbeatReceived { keep_from: Index },
+    /// This follower has accepted a new heartbeat.
+    HeartbeatReceived(Heartbeat),
     /// This leader has handled its timeouts.
     LeaderTicked,
     /// A follower has answered an append or a heartbeat of this leader.
@@ -87,6 +90,15 @@ pub enum Recipient {
     Node(NodeId),
     /// This instance. The message is useless for another one.
     Instance(NodeInstance),
+}
+
+impl Recipient {
+    pub fn node_id(self) -> NodeId {
+        match self {
+            Recipient::Node(node_id) => node_id,
+            Recipient::Instance(instance) => instance.node_id,
+        }
+    }
 }
 
 /// A change of the latest membership in the log.

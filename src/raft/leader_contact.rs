@@ -1,4 +1,4 @@
-//! The last contact of a node with a leader, and through the leader with a majority.
+//! The last contact of a node with a leader.
 
 use crate::ids::{NodeId, Term, Time};
 
@@ -11,8 +11,6 @@ pub struct LeaderContact {
     pub heard_at: Option<Time>,
     /// The term and number of its newest message.
     pub newest: (Term, u64),
-    /// When the node last had contact with a majority, as far as it knows.
-    pub quorum_at: Option<Time>,
 }
 
 impl LeaderContact {

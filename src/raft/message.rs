@@ -144,7 +144,8 @@ pub enum AppendOutcome {
     Stale,
 }
 
-/// Shows that the leader is alive.
+/// Shows that the leader is alive. Only the caller of the algorithm sets and reads `quorum_age_us`
+/// and `keep_from`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Heartbeat {
     pub term: Term,
@@ -172,7 +173,8 @@ pub struct HeartbeatReply {
     pub verified: Index,
     /// Whether the node currently rejects entries, because its state machine is too far behind.
     pub full: bool,
-    /// Whether its state machine has returned no result for a long time (`Stalls`).
+    /// Whether its state machine has returned no result for a long time. Only the caller of the
+    /// algorithm sets and reads this field.
     pub stalled: bool,
 }
 

@@ -38,7 +38,8 @@
 //! | When does a leader hand over its role, and to which voter? | `handover` |
 //!
 //! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm stores
-//! and replicates them, but never reads names, addresses or the liveness of a member.
+//! and replicates them, but never reads names, addresses or the liveness of a member. Heartbeats
+//! and their replies also have fields that only the caller uses (`protocol/heartbeats.rs`).
 //!
 //! # Modules
 //!
@@ -200,7 +201,7 @@ impl Raft {
             role: RoleState::follower(None),
             election_timer: ElectionTimer::new(now),
             leader_contact: LeaderContact::default(),
-            environment: Environment::new(now),
+            environment: Environment::new(),
             random,
             has_reported_slow_replies: false,
             events: VecDeque::new(),

@@ -107,8 +107,6 @@ pub struct Progress {
     unanswered: u32,
     /// Whether the follower currently rejects entries.
     full: bool,
-    /// Whether the state machine of the follower is stalled, or its state is not known yet.
-    stalled: bool,
     /// `None` before the first measurement.
     round_trip: Option<RttEstimate>,
     /// The highest `seq` of the leader that the follower has answered.
@@ -136,7 +134,6 @@ impl Progress {
             timed_out: None,
             unanswered: 0,
             full: false,
-            stalled: true,
             round_trip: None,
             acked_seq: 0,
             contact_at,
@@ -359,22 +356,17 @@ impl Progress {
         }
     }
 
-    /// Records whether the follower currently rejects entries, and whether its state machine is
-    /// stalled, as stated in its reply to the heartbeat `seq`. Late replies are ignored.
-    pub fn on_machine_state(&mut self, seq: u64, full: bool, stalled: bool) {
+    /// Records whether the follower currently rejects entries, as stated in its reply to the
+    /// heartbeat `seq`. Late replies are ignored.
+    pub fn set_full(&mut self, seq: u64, full: bool) {
         if seq >= self.acked_seq {
-            (self.full, self.stalled) = (full, stalled);
+            self.full = full;
         }
     }
 
     /// Returns whether the follower currently rejects entries.
     pub fn is_full(&self) -> bool {
         self.full
-    }
-
-    /// Returns whether the state machine of the follower is stalled, or may be stalled.
-    pub fn is_stalled(&self) -> bool {
-        self.stalled
     }
 
     /// Returns the oldest message in flight: its number, when it was sent, and its size in bytes.
@@ -430,7 +422,7 @@ impl Progress {
         if self.is_paused() {
             return;
         }
-        (self.full, self.stalled) = (false, true);
+        self.full = false;
         self.unanswered = 0;
         let known = self.match_index > Index(0) && self.match_index >= base;
         self.become_probe(if known { self.match_index } else { last_index }.next());

@@ -117,6 +117,9 @@ impl Raft {
 
     /// Handles the timeouts of the leader: unanswered messages and heartbeats.
     pub(super) fn tick_leader(&mut self, now: Time) {
+        if self.role.as_leader().is_some_and(|leader| now >= leader.heartbeat_at) {
+            self.check_quorum(now);
+        }
         let Some((leader, members)) = self.role.as_leader_mut().zip(self.membership.current())
         else {
             return;
@@ -129,7 +132,6 @@ impl Raft {
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
             self.send_heartbeats(&receivers, now);
             self.emit(RaftEvent::HeartbeatsSent);
-            self.check_quorum(now);
         }
         self.emit(RaftEvent::LeaderTicked);
     }
@@ -389,11 +391,8 @@ impl Raft {
         let mut seq = 0;
         let mut verified = Index(0);
         if self.observe_leader(from, m.term, m.seq, now)? {
-            let arrived_at = self.environment.caught_up_at;
-            let quorum_at = Time(arrived_at.0.saturating_sub(m.quorum_age_us));
-            self.leader_contact.quorum_at = Some(quorum_at);
             self.follow_commit(m.leader_commit);
-            self.emit(RaftEvent::HeartbeatReceived { keep_from: m.keep_from });
+            self.emit(RaftEvent::HeartbeatReceived(m.clone()));
             if let Some(follower) = self.role.as_follower() {
                 (seq, verified) = (m.seq, follower.verified);
             }
@@ -402,9 +401,8 @@ impl Raft {
             true => Index(0),
             false => verified.min(self.writes.durable()),
         };
-        let (full, stalled) = (self.refuses_entries(), self.environment.stalls.machine);
-        let term = self.hard_state.term;
-        let reply = HeartbeatReply { term, seq, matched, verified, full, stalled };
+        let (term, full) = (self.hard_state.term, self.refuses_entries());
+        let reply = HeartbeatReply { term, seq, matched, verified, full, ..Default::default() };
         let reply = RaftMessage::HeartbeatReply(reply);
         if seq > 0 {
             // A member whose disk is slow must not look dead after an election, so the reply does
@@ -510,7 +508,7 @@ impl Raft {
             progress.end_unneeded_snapshot(base);
         }
         progress.on_heartbeat_reply(m.seq, m.verified, now);
-        progress.on_machine_state(m.seq, m.full, m.stalled);
+        progress.set_full(m.seq, m.full);
         self.advance_commit();
         self.emit(RaftEvent::FollowerReplied);
         self.confirm_reads();

@@ -9,7 +9,6 @@ use super::log::Log;
 use super::membership_history::MembershipHistory;
 use super::role::Role;
 use super::role_state::RoleState;
-use super::snapshot::SnapshotMeta;
 use super::snapshot_state::SnapshotState;
 use super::unapplied::Unapplied;
 use super::write_tracker::WriteTracker;
@@ -25,8 +24,6 @@ pub struct Timers {
     pub pre_vote_attempts: u64,
     /// When this node last heard from a leader while it was not the leader itself.
     pub leader_heard_at: Option<Time>,
-    /// When this node last had contact with a majority. Not updated while it is the leader.
-    pub quorum_at: Option<Time>,
 }
 
 /// The components.
@@ -75,13 +72,6 @@ impl Raft {
     /// Returns the latest snapshot, and the one that this node is receiving.
     pub fn snapshots(&self) -> &SnapshotState {
         &self.snapshots
-    }
-
-    /// Returns the last complete snapshot, or a longer one that this node sends as a leader.
-    pub fn largest_snapshot(&self) -> SnapshotMeta {
-        let followers = self.role.as_leader().into_iter().flat_map(|it| it.progress.values());
-        let sent = followers.filter_map(|progress| Some(progress.sender()?.id()));
-        sent.fold(self.snapshots.last_complete, |a, b| if b.length > a.length { b } else { a })
     }
 
     /// Returns the memberships in the log.
@@ -181,17 +171,6 @@ impl Raft {
             campaigns_at: may_campaign.then_some(self.election_timer.deadline),
             pre_vote_attempts: self.election_timer.pre_vote_attempts,
             leader_heard_at: self.leader_contact.heard_at,
-            quorum_at: self.leader_contact.quorum_at,
-        }
-    }
-
-    /// Returns when this node last had contact with a majority, as far as it knows.
-    pub fn quorum_at(&self, now: Time) -> Option<Time> {
-        match &self.role {
-            RoleState::Leader(leader) => {
-                self.members().map(|members| leader.quorum_at(members, now))
-            }
-            _ => self.leader_contact.quorum_at,
         }
     }
 }

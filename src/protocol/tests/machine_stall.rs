@@ -74,6 +74,36 @@ fn an_entry_that_blocks_all_state_machines_causes_no_election() {
     assert!(!world.protocol(0).pauses_proposals());
 }
 
+/// Returns whether node 0 counts the state machine of node 1 as working.
+fn is_known_to_work(world: &World) -> bool {
+    world.protocol(0).has_working_machine(world.nodes[1].node_id)
+}
+
+fn is_heartbeat_reply(flight: &Flight) -> bool {
+    let is_reply = matches!(flight.envelope.message, Message::Raft(RaftMessage::HeartbeatReply(_)));
+    is_reply && flight.from == 1
+}
+
+#[test]
+fn a_late_heartbeat_reply_does_not_end_a_stall() {
+    let mut world = world(3, 0);
+    world.run_until(100 * MS, "a reply", |world| world.events.values().any(is_heartbeat_reply));
+    let late = world.take_messages(is_heartbeat_reply);
+    set_hanging(&mut world, 1, true);
+    world.run_for(2_100 * MS);
+    late.into_iter().for_each(|flight| world.arrive(flight));
+    assert!(!is_known_to_work(&world));
+}
+
+#[test]
+fn the_state_machine_of_a_restarted_follower_is_unknown_until_its_first_reply() {
+    let mut world = world(3, 0);
+    world.run_until(100 * MS, "a reply", is_known_to_work);
+    world.restart(1);
+    world.run_until(500 * MS, "the verification", |world| !is_known_to_work(world));
+    world.run_until(100 * MS, "the next reply", is_known_to_work);
+}
+
 #[test]
 fn a_suspension_of_the_process_is_no_stall() {
     let mut world = world(3, 0);
@@ -81,9 +111,9 @@ fn a_suspension_of_the_process_is_no_stall() {
     world.nodes[1].clock_offset += 60_000 * MS;
     world.tick(1);
     world.run_for(100 * MS);
-    assert!(!world.progress(0, 1).is_stalled());
+    assert!(is_known_to_work(&world));
     world.run_for(2_000 * MS);
-    assert!(world.progress(0, 1).is_stalled());
+    assert!(!is_known_to_work(&world));
 }
 
 /// Found by a review: a node reads its socket before it handles its timeouts.
@@ -99,7 +129,7 @@ fn a_suspension_is_detected_although_a_heartbeat_has_arrived_during_it() {
     world.nodes[1].clock_offset += 60_000 * MS;
     waiting.into_iter().for_each(|flight| world.arrive(flight));
     world.run_for(100 * MS);
-    assert!(!world.progress(0, 1).is_stalled());
+    assert!(is_known_to_work(&world));
 }
 
 #[test]

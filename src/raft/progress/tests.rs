@@ -17,7 +17,7 @@ fn a_follower_is_behind_only_if_a_larger_window_would_help_it() {
     let mut progress = replicating();
     progress.on_sent(2, Index(10), 50, Time(1_000));
     assert_eq!([10, 11].map(|commit| progress.is_behind(Index(commit))), [false, true]);
-    progress.on_machine_state(3, true, false);
+    progress.set_full(3, true);
     assert!(!progress.is_behind(Index(11)), "it rejects entries");
     assert!(!Progress::new(Index(0), Time(0)).is_behind(Index(11)), "it has not replied");
 }
@@ -449,13 +449,13 @@ fn only_the_reply_to_a_later_message_shows_a_loss_or_ends_a_probe() {
 }
 
 #[test]
-fn a_late_heartbeat_reply_does_not_change_the_state_of_the_machine() {
+fn a_late_heartbeat_reply_does_not_mark_the_follower_as_full() {
     let mut progress = replicating();
     for (seq, is_behind) in [(3, false), (2, true)] {
         progress.on_reply(seq, None);
-        progress.on_machine_state(seq, is_behind, is_behind);
+        progress.set_full(seq, is_behind);
     }
-    assert!(!progress.is_full() && !progress.is_stalled());
+    assert!(!progress.is_full());
 }
 
 /// The log of the leader ends at 20. A probe before its start would lead to a snapshot, and one at
@@ -465,11 +465,11 @@ fn a_restarted_follower_is_probed_at_its_last_match_or_at_the_end() {
     for (matched, base, next) in [(5, 5, 6), (5, 6, 21), (0, 0, 21)] {
         let mut progress = replicating();
         progress.on_matched(1, Index(matched), Time(1_000));
-        progress.on_machine_state(2, true, false);
+        progress.set_full(2, true);
         progress.unanswered = MAX_TIMEOUTS;
         progress.on_restart(Index(base), Index(20));
         assert_eq!(progress.next_index(), Index(next));
-        assert!(progress.may_send(false) && !progress.is_full() && progress.is_stalled());
+        assert!(progress.may_send(false) && !progress.is_full());
     }
 }
 

@@ -327,7 +327,7 @@ fn the_members_of_an_earlier_run_are_replaced_in_the_status() {
 fn a_contact_with_a_majority_before_the_start_is_not_published() {
     with_event_loop(|event_loop, _| {
         for (quorum_at, is_published) in [(Time(0), false), (Time(1), true)] {
-            event_loop.engine.protocol_mut().leader_contact.quorum_at = Some(quorum_at);
+            event_loop.engine.protocol_mut().set_quorum_at(quorum_at);
             assert!(event_loop.process_output(Time(1)).is_ok());
             assert_eq!(event_loop.mailbox.published.lock().quorum_at.is_some(), is_published);
         }

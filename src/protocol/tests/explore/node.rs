@@ -428,6 +428,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         peers,
         liveness: _,
         duties,
+        last_quorum_at: _,
         backlog: _,
         in_transit,
         leader_keeps_after,
@@ -462,7 +463,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
     assert!(in_transit.is_none(), "the model has no large snapshots");
     leader_keeps_after.hash(hasher);
     (snapshots, removal.notice, failure, election_timer.refused_older_log).hash(hasher);
-    let LeaderContact { leader, heard_at, newest, quorum_at: _ } = leader_contact;
+    let LeaderContact { leader, heard_at, newest } = leader_contact;
     heard_at.is_some().hash(hasher);
     // Messages of older terms are ignored in any case.
     (newest.0 == hard_state.term).then_some((leader, newest.1)).hash(hasher);
