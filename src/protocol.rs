@@ -26,7 +26,8 @@
 //!   `heartbeats` adds their fields.
 //! - `proposals` forwards and appends commands, within the limits of `backlog`.
 //! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
-//!   to keep after a snapshot, and `fetch_snapshot` continues a transfer of another leader.
+//!   to keep after a snapshot. `choose_snapshot` decides which snapshot a follower gets. If it has a
+//!   `partial_snapshot` of another leader, `fetch_snapshot` provides the rest.
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
 //!   describes the end and the members of a log.
 //! - `membership_changes` and `removal` carry out what `membership` decides.
@@ -50,6 +51,7 @@ pub mod ready;
 pub mod trace;
 
 mod bootstrap;
+mod choose_snapshot;
 mod config;
 mod disputes;
 mod environment;
@@ -68,6 +70,7 @@ mod lost_entries;
 mod membership_changes;
 #[cfg(test)]
 mod mutations;
+mod partial_snapshot;
 mod proposals;
 mod raft_messages;
 mod removal;
@@ -410,9 +413,7 @@ impl Protocol {
                 self.step_down_without_vote(now);
                 self.drive_membership(now);
             }
-            RaftEvent::SnapshotNeeded { follower, partial } => {
-                self.start_search(follower, partial, now)
-            }
+            RaftEvent::SnapshotNeeded(follower) => self.on_snapshot_needed(follower, now),
             RaftEvent::ChunkNeeded(chunk) => self.fetch_chunk(chunk),
             RaftEvent::SnapshotInstalled => {
                 self.restore_liveness();
@@ -519,6 +520,9 @@ impl Protocol {
     pub fn flush(&mut self, now: Time, ready: &mut Ready) {
         self.process_events(now);
         if self.failure.is_none() {
+            if let Some(duties) = &mut self.duties {
+                duties.needs_complete_snapshot = false;
+            }
             let RaftReady { write, assembled } = self.raft.ready(now);
             (self.outbox.ready.write, self.outbox.ready.assembled) = (write, assembled);
             self.process_events(now);

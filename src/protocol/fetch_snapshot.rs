@@ -33,13 +33,14 @@ use bytes::Bytes;
 use crate::ids::{NodeId, Time};
 use crate::raft::StepError;
 use crate::raft::leader::Leader;
-use crate::raft::message::InstallSnapshot;
+use crate::raft::message::{InstallSnapshot, RaftMessage};
 use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::snapshot_transfer::{ChunkRequest, PartialSnapshot, SnapshotSource};
+use crate::raft::snapshot_transfer::{ChunkRequest, SnapshotSource};
 use crate::snapshot_data::SnapshotData;
 
 use super::Protocol;
 use super::message::{FetchChunk, FetchChunkReply, Message};
+use super::partial_snapshot::PartialSnapshot;
 
 /// A large snapshot is in transit for this time after a chunk of it was sent, in microseconds.
 const IN_TRANSIT_US: u64 = 3_000_000;
@@ -250,9 +251,10 @@ impl Protocol {
                 });
             }
             Some(FetchSource::Member(source)) if *source == from && chunk.seq != SEARCH_SEQ => {
-                match length {
-                    0 => leader.abort_transfer(follower, id),
-                    _ => self.raft.provide_chunk(follower, chunk),
+                if length == 0 {
+                    leader.abort_transfer(follower, id);
+                } else {
+                    self.send(follower, RaftMessage::InstallSnapshot(chunk).into());
                 }
             }
             Some(FetchSource::Member(_)) | None => {}

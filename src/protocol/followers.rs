@@ -5,6 +5,7 @@ use crate::ids::{Index, NodeId, Term, Time};
 use crate::raft::leader::Leader;
 
 use super::Protocol;
+use super::partial_snapshot::PartialSnapshotReports;
 
 /// The data about one follower. It is created when it is first needed.
 #[derive(Clone, Debug, Default)]
@@ -14,6 +15,8 @@ pub(super) struct FollowerRecord {
     pub(super) acknowledged: AcknowledgedEntries,
     /// Whether its current instance has reported that its state machine is not stalled.
     pub(super) has_working_machine: bool,
+    /// For `choose_snapshot`.
+    pub(super) partial_snapshot: PartialSnapshotReports,
 }
 
 impl Protocol {

@@ -27,6 +27,8 @@ pub(super) struct LeaderDuties {
     pub(super) handovers: Handovers,
     pub(super) slow_voters: SlowVoters,
     pub(super) fetch_sources: FetchSources,
+    /// Whether a follower needed a snapshot in the last flush, and none could be sent.
+    pub(super) needs_complete_snapshot: bool,
     /// Finds duplicate proposals.
     pub(super) duplicate_filter: DuplicateFilter,
     /// Whether the leader accepts no proposals, so that the next leader can receive its whole log.
@@ -59,6 +61,7 @@ impl Protocol {
             handovers: self.new_handovers(is_transfer, now),
             slow_voters: SlowVoters::default(),
             fetch_sources: FetchSources::new(),
+            needs_complete_snapshot: false,
             duplicate_filter: DuplicateFilter::default(),
             pauses_proposals: false,
             supported_versions: None,

@@ -50,11 +50,13 @@ impl Protocol {
         let leader_last_index = self.log().last_index();
         let Some((leader, follower)) = self.follower_mut(from, m.term) else { return };
         let entries = &mut follower.acknowledged;
+        // The transfer of a snapshot uses many numbers, and a forged rejection could use any of them.
+        let expects_rejections = || leader.progress()[&from].sender().is_none();
         match m.outcome {
             _ if entries.loss.is_some() => {}
             AppendOutcome::Matched { index } => entries.on_matched(index, leader.seq()),
             AppendOutcome::Mismatch { hint_index, .. }
-                if entries.are_contradicted_by(m.seq, hint_index) =>
+                if entries.are_contradicted_by(m.seq, hint_index) && expects_rejections() =>
             {
                 entries.loss = Some(Loss { detected_at: now, leader_last_index });
                 leader.pause(from);

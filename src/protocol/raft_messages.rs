@@ -35,6 +35,11 @@ impl Protocol {
                 self.raft.step(from, RaftMessage::HeartbeatReply(reply.clone()), now)?;
                 self.record_acknowledged(from.node_id, &reply);
                 self.record_machine_state(from.node_id, &reply);
+                self.forget_unneeded_reports(from.node_id, reply.term);
+            }
+            RaftMessage::InstallSnapshotReply(reply) => {
+                self.raft.step(from, RaftMessage::InstallSnapshotReply(reply.clone()), now)?;
+                self.record_partial_snapshot(from.node_id, &reply);
             }
             _ => self.raft.step(from, message, now)?,
         }
@@ -53,6 +58,11 @@ impl Protocol {
         match &mut message {
             RaftMessage::Heartbeat(m) => self.complete_heartbeat(m, to.node_id(), now),
             RaftMessage::HeartbeatReply(m) => m.stalled = self.is_machine_stalled(now),
+            RaftMessage::AppendEntriesReply(m) => {
+                if let Some(report) = self.partial_snapshot_report(m) {
+                    self.send_after(write, to, RaftMessage::InstallSnapshotReply(report).into());
+                }
+            }
             RaftMessage::InstallSnapshot(m) => {
                 self.mark_in_transit(m.id, now);
             }

@@ -71,8 +71,7 @@ impl Protocol {
     /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
     /// it.
     pub fn needs_complete_snapshot(&self) -> bool {
-        let is_requested =
-            self.leader_state().is_some_and(|leader| leader.needs_complete_snapshot());
+        let is_requested = self.duties.as_ref().is_some_and(|it| it.needs_complete_snapshot);
         is_requested || self.snapshots().is_unreadable()
     }
 }

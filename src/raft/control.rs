@@ -7,9 +7,9 @@ use crate::rng::Generators;
 
 use super::environment::Environment;
 use super::leader::Leader;
-use super::message::{Heartbeat, InstallSnapshot, RaftMessage, TimeoutNow};
+use super::message::{Heartbeat, RaftMessage, TimeoutNow};
 use super::snapshot::{Snapshot, SnapshotMeta};
-use super::snapshot_transfer::SnapshotReceiver;
+use super::snapshot_transfer::{SnapshotReceiver, SnapshotSender};
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::{InternalEntry, LogEntry, Payload};
 use super::{Raft, StepError};
@@ -80,12 +80,19 @@ impl Raft {
         &mut self.snapshots.incoming
     }
 
-    /// Sends a chunk that `RaftEvent::ChunkNeeded` has requested. Its transfer must still be in
-    /// progress, and the snapshot must cover only committed entries.
-    pub fn provide_chunk(&mut self, follower: NodeId, chunk: InstallSnapshot) {
-        let sent = self.progress_mut(follower).and_then(|progress| Some(progress.sender()?.id()));
-        assert!(sent == Some(chunk.id), "{follower} receives {sent:?}, not {:?}", chunk.id);
-        self.send(follower, RaftMessage::InstallSnapshot(chunk));
+    /// Starts a transfer after `RaftEvent::SnapshotNeeded`. The log must continue the snapshot.
+    pub fn send_snapshot(&mut self, follower: NodeId, sender: SnapshotSender, now: Time) {
+        let SnapshotMeta { index, term, .. } = sender.id();
+        assert!(
+            self.log.term_at(index) == Some(term),
+            "the log lacks the end of {:?}",
+            sender.id()
+        );
+        self.progress_mut(follower).expect("a follower").become_snapshot(sender);
+        self.trace_step(|| {
+            format!("sends {follower} the snapshot at {index}, because it needs compacted entries")
+        });
+        self.send_chunks(now);
     }
 
     /// Stops all transfers of a snapshot that cannot be read. The members wait for another one.

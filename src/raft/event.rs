@@ -8,7 +8,7 @@ use crate::membership::Membership;
 
 use super::message::{Heartbeat, RaftMessage};
 use super::role::Role;
-use super::snapshot_transfer::{ChunkRequest, PartialSnapshot};
+use super::snapshot_transfer::ChunkRequest;
 use super::trace::RaftTrace;
 
 #[derive(Clone, Debug)]
@@ -58,10 +58,11 @@ pub enum RaftEvent {
         /// Whether this commits a new membership.
         is_membership_new: bool,
     },
-    /// A follower has a part of a snapshot that this leader lacks. The transfer waits for
-    /// `Leader::start_pending_transfer` or `Leader::abort_transfer`.
-    SnapshotNeeded { follower: NodeId, partial: PartialSnapshot },
-    /// The caller has to pass this chunk of such a snapshot to `Raft::provide_chunk`.
+    /// This follower needs compacted entries. The event is repeated until the caller passes a
+    /// snapshot to `Raft::send_snapshot`.
+    SnapshotNeeded(NodeId),
+    /// The caller has to send this chunk (`SnapshotSource::Caller`). The snapshot must cover only
+    /// committed entries.
     ChunkNeeded(ChunkRequest),
     /// A snapshot of the leader has replaced the log.
     SnapshotInstalled,

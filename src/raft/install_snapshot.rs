@@ -1,12 +1,11 @@
 //! Sends and installs snapshots (Raft §7, Figure 13).
 //!
-//! If a follower needs an entry that the leader has compacted, the leader sends its snapshot
-//! instead.
+//! If a follower needs an entry that the leader has compacted, the leader sends a snapshot
+//! instead. The caller chooses it (`RaftEvent::SnapshotNeeded`).
 //!
 //! Differences from Figure 13:
 //!
-//! - Each chunk states which snapshot it belongs to, so a transfer can be resumed after a loss, or
-//!   with another leader. In the second case, the caller provides the data (`SnapshotNeeded`).
+//! - Each chunk states which snapshot it belongs to, so a transfer can be resumed after a loss.
 //! - A follower acknowledges a snapshot in the same way as entries, when it is durable.
 
 use crate::ids::{Index, NodeId, Time};
@@ -18,7 +17,7 @@ use super::log::Log;
 use super::membership_history::MembershipHistory;
 use super::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
-use super::snapshot_transfer::{ChunkRequest, PartialSnapshot, SnapshotSender, SnapshotSource};
+use super::snapshot_transfer::ChunkRequest;
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::LogEntry;
@@ -60,40 +59,12 @@ impl Raft {
         self.send(member, RaftMessage::InstallSnapshot(chunk))
     }
 
-    /// Starts to send a snapshot to a member that needs compacted entries, or continues an
-    /// interrupted transfer. If the latest snapshot is incomplete or unreadable, waits for a new
-    /// one.
+    /// Continues the interrupted transfer to a member that needs compacted entries, or requests a
+    /// snapshot from the caller.
     pub(super) fn begin_snapshot(&mut self, member: NodeId) {
-        let Some(progress) = self.progress_mut(member) else { return };
-        if progress.resume_snapshot() {
-            return;
+        if self.progress_mut(member).is_some_and(|progress| !progress.resume_snapshot()) {
+            self.emit(RaftEvent::SnapshotNeeded(member));
         }
-        let partial = progress.take_partial_snapshot();
-        let sender = match partial.filter(|partial| self.should_continue(*partial)) {
-            Some(partial) => {
-                self.emit(RaftEvent::SnapshotNeeded { follower: member, partial });
-                Some(SnapshotSender::of(partial.id, SnapshotSource::Pending))
-            }
-            None => self.snapshots.sendable().map(SnapshotSender::new),
-        };
-        let Some(leader) = self.role.as_leader_mut() else { return };
-        let Some((sender, progress)) = sender.zip(leader.progress.get_mut(&member)) else {
-            leader.needs_complete_snapshot = true;
-            return;
-        };
-        let index = sender.id().index;
-        progress.become_snapshot(sender);
-        self.trace_step(|| {
-            format!("sends {member} the snapshot at {index}, because it needs compacted entries")
-        });
-    }
-
-    /// Returns whether to send the rest of another leader's snapshot. The log must contain its last
-    /// entry, and the rest must be shorter than this leader's snapshot.
-    fn should_continue(&self, PartialSnapshot { id, received }: PartialSnapshot) -> bool {
-        let own = self.snapshots.sendable().map(|own| own.id);
-        let is_own_better = own.is_some_and(|own| own == id || own.length <= id.length - received);
-        !is_own_better && self.log.term_at(id.index) == Some(id.term)
     }
 
     pub(super) fn on_install_snapshot(
@@ -141,16 +112,6 @@ impl Raft {
         let reply = InstallSnapshotReply { term, seq, id, received };
         self.send(from, RaftMessage::InstallSnapshotReply(reply));
         Ok(())
-    }
-
-    /// Reports the part of a large snapshot that this node has, in reply to the append `seq`.
-    pub(super) fn report_partial_snapshot(&mut self, leader: NodeId, seq: u64) {
-        let Some(incoming) = &self.snapshots.incoming else { return };
-        let (id, received) = (incoming.id(), incoming.received());
-        if id.is_large() && received > 0 {
-            let reply = InstallSnapshotReply { term: self.hard_state.term, seq, id, received };
-            self.send(leader, RaftMessage::InstallSnapshotReply(reply));
-        }
     }
 
     /// Returns whether the log contains, or once contained, all entries that the snapshot covers.

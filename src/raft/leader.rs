@@ -91,8 +91,6 @@ pub struct Leader {
     pub(super) reads: ReadIndexQueue,
     /// Limits the rate of snapshots to all followers together.
     pub(super) snapshot_rate: RateLimit,
-    /// A member needs a snapshot, but the latest one is incomplete or unreadable.
-    pub(super) needs_complete_snapshot: bool,
     /// The entries that were sent in the current flush.
     pub(super) selected: SelectedEntries,
 }
@@ -134,11 +132,6 @@ impl Leader {
     /// Returns when the next heartbeats are due.
     pub fn heartbeat_at(&self) -> Time {
         self.heartbeat_at
-    }
-
-    /// Returns whether a member needs a snapshot, but the latest one is incomplete or unreadable.
-    pub fn needs_complete_snapshot(&self) -> bool {
-        self.needs_complete_snapshot
     }
 
     /// Check-quorum (thesis §6.2): returns false if this leader has to step down, because it had no
@@ -363,8 +356,7 @@ impl Leader {
         })
     }
 
-    /// Starts the transfer that has been pending since `RaftEvent::SnapshotNeeded`. The caller can
-    /// provide its data now.
+    /// Starts a transfer with `SnapshotSource::Pending`. The caller can provide its data now.
     pub fn start_pending_transfer(&mut self, follower: NodeId) {
         let sender = self.progress.get_mut(&follower).and_then(Progress::sender_mut);
         let sender = sender.filter(|sender| matches!(sender.source, SnapshotSource::Pending));

@@ -217,13 +217,10 @@ pub struct InstallSnapshot {
 }
 
 /// The reply to a chunk. The complete snapshot is acknowledged like entries when it is durable.
-///
-/// A follower that has a part of a large snapshot also sends this reply before it rejects an
-/// append.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct InstallSnapshotReply {
     pub term: Term,
-    /// The `seq` of the chunk or append; 0 if it was from an old term.
+    /// The `seq` of the answered message; 0 if it was from an old term.
     pub seq: u64,
     pub id: SnapshotMeta,
     /// The number of bytes from the start of the snapshot that were received without a gap.

@@ -23,7 +23,8 @@
 //!   if the term is plausible. A leader gets no messages of former members.
 //! - It keeps the `Environment` up to date, above all the nodes that can be reached.
 //! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
-//! - After `SnapshotNeeded`, it starts or aborts the transfer. This wait has no timeout.
+//! - After `SnapshotNeeded`, it provides a snapshot. It starts or aborts each pending transfer.
+//!   These waits have no timeout.
 //! - After `Committed`, it lets a leader without a vote step down (thesis §4.2.2).
 //!
 //! The caller also makes the decisions that the paper leaves open:
@@ -32,7 +33,7 @@
 //! |---|---|
 //! | Does the log have room for more entries? | `backlog`, `proposals` |
 //! | Which entries are kept after a snapshot? | `log_retention` |
-//! | Who has the rest of another leader's snapshot? | `fetch_snapshot` |
+//! | Which snapshot does a follower get? | `choose_snapshot`, `fetch_snapshot` |
 //! | Was this node removed while it was absent? | `removal` |
 //! | Has a follower lost entries, and what happens to it? | `lost_entries` |
 //! | When does a leader hand over its role, and to which voter? | `handover` |

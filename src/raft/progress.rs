@@ -50,7 +50,7 @@ use crate::rtt::RttEstimate;
 use self::send_queue::SendQueue;
 use super::commit_notifier::CommitNotifier;
 use super::inflights::{InflightAppend, Inflights};
-use super::snapshot_transfer::{PartialSnapshotReports, SnapshotSender};
+use super::snapshot_transfer::SnapshotSender;
 
 /// The window of a path whose capacity is low or unknown, in bytes.
 pub const MIN_WINDOW: usize = 256 * 1024;
@@ -88,8 +88,6 @@ pub struct Progress {
     /// The transfer of a snapshot that was interrupted. It continues if the follower still needs a
     /// snapshot, because the follower may have stored a part of it.
     interrupted: Option<Box<SnapshotSender>>,
-    /// The parts of large snapshots that the follower has reported during probes.
-    partial: PartialSnapshotReports,
     /// Index of a snapshot that the follower has received completely, but has not installed in
     /// time. Its disk may only be slow, so the log after this index is still needed.
     storing: Option<Index>,
@@ -126,7 +124,6 @@ impl Progress {
             next_index: last_index.next(),
             state: ProgressState::Probe { in_flight: None },
             interrupted: None,
-            partial: PartialSnapshotReports::default(),
             storing: None,
             window: MIN_WINDOW,
             queue: SendQueue::default(),
@@ -441,6 +438,10 @@ impl Progress {
         self.become_probe(last_index.next());
     }
 
+    pub fn is_probing(&self) -> bool {
+        matches!(self.state, ProgressState::Probe { .. })
+    }
+
     pub fn is_paused(&self) -> bool {
         matches!(self.state, ProgressState::Paused)
     }
@@ -479,8 +480,7 @@ impl Progress {
 
     fn become_replicate(&mut self) {
         self.state = ProgressState::Replicate(Inflights::default());
-        (self.interrupted, self.partial) = (None, PartialSnapshotReports::default());
-        self.storing = None;
+        (self.interrupted, self.storing) = (None, None);
         self.next_index = self.match_index.next();
         self.check();
     }

@@ -142,7 +142,6 @@ impl Raft {
         self.flush_reads(now);
         if let Some(leader) = self.role.as_leader_mut() {
             leader.snapshot_rate.reset_waiting();
-            leader.needs_complete_snapshot = false;
         }
         let mut last = None;
         while let Some(member) = self.role.as_leader().and_then(|leader| leader.member_after(last))
@@ -279,7 +278,6 @@ impl Raft {
         });
         let outcome =
             AppendOutcome::Mismatch { prev_log_index: m.prev_log_index, hint_index, hint_term };
-        self.report_partial_snapshot(from, m.seq);
         self.send_append_reply(from, m.seq, outcome);
         Ok(())
     }

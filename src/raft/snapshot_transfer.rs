@@ -47,9 +47,6 @@ const UNANSWERED_AFTER_US: u64 = 5_000_000;
 /// Number of successive attempts without progress after which a partial transfer is given up. In
 /// this time, a stalled disk of the follower usually recovers.
 const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 12;
-/// Number of attempts without progress after which the leader stops fetching another member's
-/// snapshot. It is low, because the leader can send its own snapshot instead.
-const MAX_FETCH_ATTEMPTS: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -62,40 +59,6 @@ struct SnapshotChunk {
     at: Time,
 }
 
-/// The part of a snapshot that a follower has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(test, derive(Hash))]
-pub struct PartialSnapshot {
-    pub id: SnapshotMeta,
-    /// The follower has all bytes below this offset.
-    pub received: u64,
-}
-
-/// Remembers which part of a snapshot a follower has reported, and how often.
-#[derive(Clone, Debug, Default)]
-#[cfg_attr(test, derive(Hash))]
-pub struct PartialSnapshotReports {
-    /// The last report, until the leader has considered it.
-    new: Option<PartialSnapshot>,
-    /// The longest part that the leader has considered, and the attempts since it has grown.
-    longest: Option<(PartialSnapshot, u32)>,
-}
-
-impl PartialSnapshotReports {
-    pub fn add(&mut self, partial: PartialSnapshot) {
-        self.new = Some(partial);
-    }
-
-    /// Takes the last report. Returns `None` if several transfers have added nothing to this part.
-    pub fn take(&mut self) -> Option<PartialSnapshot> {
-        let new = self.new.take()?;
-        let same = self.longest.filter(|(old, _)| old.id == new.id && old.received >= new.received);
-        let (longest, attempts) = same.unwrap_or((new, 0));
-        self.longest = Some((longest, attempts.saturating_add(1)));
-        (attempts < MAX_FETCH_ATTEMPTS).then_some(new)
-    }
-}
-
 /// Where the leader gets the chunks of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -104,7 +67,7 @@ pub enum SnapshotSource {
     Own(SnapshotData),
     /// The caller of the algorithm provides them (`RaftEvent::ChunkNeeded`).
     Caller,
-    /// The caller has not found the snapshot yet (`RaftEvent::SnapshotNeeded`).
+    /// The caller cannot provide them yet (`Leader::start_pending_transfer`).
     Pending,
 }
 
@@ -163,8 +126,8 @@ impl SnapshotSender {
 
     /// Creates another transfer of the same snapshot. Its first reply shows which part the follower
     /// has stored. Returns `None` if the follower has received everything, or nothing new in several
-    /// attempts. The snapshot may then be damaged. Also returns `None` if the snapshot belongs to
-    /// another member, which may have failed.
+    /// attempts. The snapshot may then be damaged. Also returns `None` if the caller provides
+    /// the chunks, because it may have lost access to them.
     pub fn restarted(&self) -> Option<SnapshotSender> {
         if self.received >= self.id.length || !matches!(self.source, SnapshotSource::Own(_)) {
             return None;

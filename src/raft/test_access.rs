@@ -64,7 +64,6 @@ impl Leader {
             rounds,
             reads: _,
             snapshot_rate: _,
-            needs_complete_snapshot: _,
             selected: _,
         } = self;
         std::hash::Hash::hash(&(term_start, seq, heartbeat_at, rounds, progress), hasher);

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use crate::ids::{Index, Time};
 use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::snapshot_transfer::{PartialSnapshot, SnapshotSender};
+use crate::raft::snapshot_transfer::SnapshotSender;
 
 use super::{MAX_TIMEOUTS, Progress, ProgressState};
 
@@ -18,11 +18,6 @@ impl Progress {
         };
         self.state = ProgressState::Snapshot(sender);
         true
-    }
-
-    /// Takes the part of a snapshot that the follower has reported, if it still needs the rest.
-    pub fn take_partial_snapshot(&mut self) -> Option<PartialSnapshot> {
-        self.partial.take().filter(|partial| partial.id.index > self.match_index)
     }
 
     /// Starts this transfer, because the leader has compacted the next entry.
@@ -62,12 +57,9 @@ impl Progress {
         Some((offset, length as u64))
     }
 
-    /// Handles the reply to the chunk or probe `seq`. The follower has all bytes of the snapshot
-    /// below `received`.
+    /// Handles the reply to the chunk `seq`. The follower has all bytes of the snapshot below
+    /// `received`.
     pub fn on_received(&mut self, seq: u64, id: SnapshotMeta, received: u64, now: Time) {
-        if matches!(self.state, ProgressState::Probe { .. }) && id.is_large() {
-            self.partial.add(PartialSnapshot { id, received });
-        }
         let ProgressState::Snapshot(sender) = &mut self.state else { return };
         if sender.id() != id {
             return;

@@ -181,17 +181,6 @@ fn the_missing_part_of_a_lost_chunk_is_sent_again() {
     assert_eq!(send_all(&mut sender, 3, 1_000), [(300, 700)]);
 }
 
-#[test]
-fn only_attempts_without_progress_count_for_a_partial_snapshot() {
-    let mut reports = PartialSnapshotReports::default();
-    for (length, received) in [(1_000, 100), (1_000, 200), (2_000, 200)] {
-        for attempt in 0..=MAX_FETCH_ATTEMPTS {
-            reports.add(PartialSnapshot { id: snapshot(length).id, received });
-            assert_eq!(reports.take().is_some(), attempt < MAX_FETCH_ATTEMPTS);
-        }
-    }
-}
-
 /// With a low rate limit, there are many seconds between two chunks.
 #[test]
 fn a_slow_transfer_does_not_start_over() {

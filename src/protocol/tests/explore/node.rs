@@ -481,6 +481,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         handovers: _,
         slow_voters: _,
         fetch_sources: _,
+        needs_complete_snapshot: _,
         duplicate_filter: _,
         pauses_proposals: _,
         supported_versions: _,

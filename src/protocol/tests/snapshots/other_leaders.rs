@@ -10,8 +10,11 @@ use super::{bounds, received};
 use crate::ids::{Index, Term, Time};
 use crate::protocol::Protocol;
 use crate::protocol::message::{FetchChunk, FetchChunkReply, Message};
+use crate::protocol::partial_snapshot::PartialSnapshot;
 use crate::raft::StepError;
-use crate::raft::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
+use crate::raft::message::{
+    AppendEntriesReply, AppendOutcome, InstallSnapshot, InstallSnapshotReply, RaftMessage,
+};
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::{SnapshotReceiver, SnapshotSource};
 use crate::snapshot_data::{ReadAt, SnapshotData};
@@ -390,4 +393,33 @@ fn a_leader_that_is_elected_again_continues_without_a_search() {
     world.run_until(8_000 * MS, "the snapshot", World::is_settled);
     assert_eq!((world.leader(), bounds(&world, RECEIVER).0), (Some(FIRST), id.index.0));
     assert!(!has_searched(&world));
+}
+
+#[test]
+fn a_forged_rejection_during_a_transfer_proves_no_loss_of_entries() {
+    let (mut world, _) = half_transferred(3);
+    let term = world.protocol(FIRST).term();
+    world.crash(RECEIVER);
+    world.run_for(100 * MS);
+    let seq = world.protocol(FIRST).leader_state().expect("the leader").seq();
+    let (prev_log_index, hint_index) = (Index(1), Index(0));
+    let outcome = AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term: Term(0) };
+    let from = world.nodes[RECEIVER].node_id;
+    let reply = AppendEntriesReply { term, seq, outcome };
+    world.step(FIRST, |leader, now| leader.check_append_reply(from, &reply, now));
+    assert!(world.progress(FIRST, RECEIVER).is_receiving_snapshot());
+}
+
+/// Otherwise the leader might later wait for a snapshot that no member has any more.
+#[test]
+fn the_report_of_a_follower_that_needs_no_snapshot_is_forgotten() {
+    let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, FIRST);
+    let (from, term) = (world.nodes[RECEIVER].node_id, world.protocol(FIRST).term());
+    let partial = PartialSnapshot { id: SnapshotMeta::default(), received: 1 };
+    world.step(FIRST, |leader, _| {
+        leader.follower_mut(from, term).expect("a follower").1.partial_snapshot.add(partial);
+    });
+    world.run_for(100 * MS);
+    let follower = world.protocol(FIRST).follower(from).expect("a follower");
+    assert_eq!(follower.partial_snapshot.clone().take(), None);
 }
