@@ -25,9 +25,9 @@ use crate::entry::Entry;
 use crate::error::{Error, RequestError};
 use crate::ids::{NodeId, Time, WriteNumber};
 use crate::membership::address::NodeAddress;
+use crate::protocol::StoredPart;
 use crate::raft::PersistedState;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::snapshot_transfer::StoredPart;
 use crate::recorder::{Recorder, RequestLabel};
 use crate::status::{MemberStatus, Role};
 

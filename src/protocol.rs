@@ -27,12 +27,13 @@
 //! - `proposals` forwards and appends commands, within the limits of `backlog`.
 //! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
 //!   to keep after a snapshot. `choose_snapshot` decides which snapshot a follower gets. If it has a
-//!   `partial_snapshot` of another leader, `fetch_snapshot` provides the rest.
+//!   `partial_snapshot` of another leader, `fetch_snapshot` provides the rest. `machine_index`
+//!   handles state machines with their own storage.
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
 //!   describes the end and the members of a log.
 //! - `membership_changes` and `removal` carry out what `membership` decides.
 //! - `handover` lets another voter lead, for example because `stalls` has detected that the disk or
-//!   the state machine hangs.
+//!   the state machine hangs. `stop` contains the steps of a clean stop.
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
 //! - `disputes` verifies reported safety violations, and `lost_entries` replaces members whose
 //!   disks were reset.
@@ -67,6 +68,7 @@ mod leader_duties;
 mod log_retention;
 mod log_summary;
 mod lost_entries;
+mod machine_index;
 mod membership_changes;
 #[cfg(test)]
 mod mutations;
@@ -76,6 +78,7 @@ mod raft_messages;
 mod removal;
 mod snapshots;
 mod stalls;
+mod stop;
 #[cfg(test)]
 mod tests;
 mod versions;
@@ -90,7 +93,7 @@ use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumb
 use crate::liveness::LivenessTracker;
 use crate::membership::peers::{BootstrapStatus, Peer, PeerTable};
 use crate::protocol::message::{Envelope, Message};
-use crate::raft::event::{RaftEvent, Recipient};
+use crate::raft::event::RaftEvent;
 use crate::raft::message::RaftMessage;
 use crate::raft::write_tracker::WriteRequest;
 use crate::raft::{PersistedState, Raft, RaftReady, StepError, WriteBatch};
@@ -111,10 +114,15 @@ use self::warnings::ReportedProblems;
 pub use self::config::ProtocolConfig;
 pub use self::failure::{Failure, ObsoleteLog};
 pub use self::log_summary::summarize_lost_log;
+pub use self::snapshots::StoredPart;
 
 /// Time without contact after which a peer may have moved to another address, as a multiple of the
 /// longest election timeout.
 const MOVED_AFTER_TIMEOUTS: u64 = 10;
+/// The term in a message may be at most this much higher than that of this node. The limit is more
+/// than the number of elections in 20 years. Without it, a single forged message could use up all
+/// terms.
+const MAX_TERM_GAP: u64 = 1 << 32;
 
 /// The protocol state of one node.
 ///
@@ -135,6 +143,12 @@ pub struct Protocol {
     /// The leader keeps the entries after this index. A new leader starts with the previous value.
     leader_keeps_after: Option<Index>,
     in_transit: Option<SnapshotInTransit>,
+    /// Size of the received snapshot parts that wait for the disk, in bytes. A part stays in memory
+    /// even if its transfer has ended, so this includes parts of earlier snapshots.
+    unstored_bytes: usize,
+    /// The last entry that the user's state machine had applied before this start. This entry is
+    /// committed.
+    machine_index: Index,
     stalls: StallDetector,
     removal: Removal,
     disputes: Disputes,
@@ -186,7 +200,7 @@ impl Protocol {
             &config.own.name,
             config.others.clone(),
             moved_after,
-            config.raft.append_bytes,
+            config.append_bytes,
             now,
         );
         let me = NodeInstance { node_id: persisted.node_id, boot_id };
@@ -202,6 +216,8 @@ impl Protocol {
             last_quorum_at: None,
             leader_keeps_after: None,
             in_transit: None,
+            unstored_bytes: 0,
+            machine_index: Index(0),
             stalls: StallDetector::new(now),
             removal: Removal::default(),
             disputes: Disputes::default(),
@@ -331,7 +347,7 @@ impl Protocol {
             return Err(StepError::ForeignCluster);
         }
         let term = message.term();
-        if term.is_some_and(|term| self.hard_state().is_implausible(term)) {
+        if term.is_some_and(|term| term.0.saturating_sub(self.term().0) > MAX_TERM_GAP) {
             return Err(StepError::Malformed);
         }
         self.check_cluster(*cluster, now)?;
@@ -373,6 +389,7 @@ impl Protocol {
             // The voters must know the cluster before they vote. Then a majority of them can
             // continue even if this node loses its log afterwards.
             RaftEvent::PreVoteStarted => self.send_bootstrap_record_to_all(),
+            RaftEvent::PreVoteWon { reply_time_us } => self.report_slow_replies(reply_time_us),
             RaftEvent::BecameLeader { previous_leader, is_transfer } => {
                 self.on_became_leader(previous_leader, is_transfer, now);
             }
@@ -427,19 +444,11 @@ impl Protocol {
         }
     }
 
-    /// Stops this node if its state machine would skip `new_entry`, although this entry was appended
-    /// after the start of this node.
-    fn check_machine_index(&mut self, new_entry: Index) {
-        let applied = self.environment().machine_index;
-        if applied >= new_entry && self.failure.is_none() {
-            self.fail(Failure::MachineAhead { applied, new_entry });
-        }
-    }
-
     /// Records that a write and all previous ones are complete.
     pub fn written(&mut self, number: WriteNumber, now: Time) {
         self.process_events(now);
         self.raft.written(number, now);
+        self.stalls.disk_load.on_completed(number, now);
         self.report_disk_stall(now);
         // The messages that waited for this write are sent before new ones.
         self.outbox.on_written(|write| self.raft.writes().is_completed(write));
@@ -524,6 +533,9 @@ impl Protocol {
                 duties.needs_complete_snapshot = false;
             }
             let RaftReady { write, assembled } = self.raft.ready(now);
+            if let Some(write) = write {
+                self.stalls.disk_load.on_issued(write, now);
+            }
             (self.outbox.ready.write, self.outbox.ready.assembled) = (write, assembled);
             self.process_events(now);
             self.release_unused_snapshot(now);
@@ -586,40 +598,6 @@ impl Protocol {
             self.on_machine_progress();
         }
         self.raft.applied(index);
-    }
-
-    /// Prepares the stop of this node. A leader starts to transfer the leadership. Returns the time
-    /// at which the node stops at the latest, or `None` if it can stop immediately, because it is
-    /// not the leader or no other node can take over.
-    pub fn resign(&mut self, now: Time) -> Option<Time> {
-        if self.failure.is_some() {
-            return None;
-        }
-        let stops_at = self.start_resignation(now);
-        self.process_events(now);
-        stops_at
-    }
-
-    /// Announces to the leader that this node stops now. Returns false if no other node leads.
-    pub fn announce_stop(&mut self, now: Time) -> bool {
-        self.process_events(now);
-        let Some(leader) = self.leader().filter(|_| !self.leads()) else { return false };
-        let write = self.writes().cluster_gate();
-        self.failure.is_none() && self.send_after(write, Recipient::Node(leader), Message::Stopping)
-    }
-
-    /// Returns the state that a restart would find if all writes were complete.
-    pub fn into_saved(self) -> PersistedState {
-        let term_start = self.leader_state().map(|leader| leader.term_start());
-        let mut saved = self.raft.into_saved();
-        // This leader has neither sent nor applied the entries of its term. With them, a log in
-        // memory would grow with each start, until it reaches the index of the state machine.
-        if let Some(Failure::MachineAhead { new_entry, .. }) = self.failure
-            && term_start == Some(new_entry)
-        {
-            saved.log.truncate_from(new_entry);
-        }
-        saved
     }
 
     /// Stops this node and logs the reason.

@@ -185,6 +185,13 @@ fn raft_uses_only_node_ids() {
     assert!(found.is_empty(), "the Raft algorithm uses more than node ids:\n{}", found.join("\n"));
 }
 
+/// Only the protocol reads these parts of heartbeats, entries and snapshots.
+#[test]
+fn raft_does_not_read_the_data_of_its_extensions() {
+    let parts = [".quorum_age_us", ".keep_from", ".stalled", ".liveness", ".is_large("];
+    assert_eq!(lines_with("src/raft", &parts), [""; 0]);
+}
+
 /// The protocol calls functions of `Raft`, but does not use its fields. Only tests do.
 #[test]
 fn protocol_does_not_use_fields_of_raft() {
@@ -216,7 +223,7 @@ fn raft_has_a_small_interface() {
             Some("mod") => 2,
             Some("inputs") => 9,
             Some("control") => 16,
-            Some("view") => 26,
+            Some("view") => 23,
             // Only tests contain these modules.
             Some("mutations" | "test_access") => continue,
             _ => 0,
@@ -256,6 +263,7 @@ fn higher_layers_do_not_bypass_the_protocol() {
         "mut Leader ",
         "mut Leader>",
         "-> &mut Environment",
+        "mut SnapshotState",
         "&mut Option<",
         "AsMut",
         "BorrowMut",

@@ -29,9 +29,9 @@ use bytes::Bytes;
 use crate::encoding::snapshot;
 use crate::ids::{Index, NodeId, Time};
 use crate::limit::Limit;
+use crate::protocol::StoredPart;
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::snapshot_transfer::StoredPart;
 
 use super::{Engine, EngineOutput, Persistence, SnapshotFailure, SnapshotRequest};
 

@@ -33,6 +33,8 @@ pub struct ProtocolConfig {
     /// Number of entries that are kept for followers that are slightly behind, although a snapshot
     /// covers these entries.
     pub tail_entries: u64,
+    /// Maximum size of the entries in an append, in bytes, to a node without a limit of its own.
+    pub append_bytes: usize,
     pub raft: RaftConfig,
 }
 
@@ -51,11 +53,11 @@ impl ProtocolConfig {
             bootstrap_by_majority: false,
             unapplied: BacklogLimit::DEFAULT,
             tail_entries: 10_000,
+            append_bytes: 1_000,
             raft: RaftConfig {
                 heartbeat_us: 30_000,
                 election_timeout_us: (150_000, 300_000),
                 snapshot_bytes_per_second: None,
-                append_bytes: 1_000,
             },
         }
     }

@@ -1,9 +1,9 @@
-//! The inputs that describe the network, the state machine and the program. They update the peer
+//! The inputs that describe the network and the program. They update the peer
 //! table and the `Environment` of the algorithm.
 
 use ::core::net::SocketAddr;
 
-use crate::ids::{Index, NodeId, Time};
+use crate::ids::{NodeId, Time};
 use crate::membership::address::NodeAddress;
 use crate::raft::environment::SendWindow;
 
@@ -14,11 +14,6 @@ impl Protocol {
     /// Selects the events for the log of the program.
     pub fn set_trace_level(&mut self, level: TraceLevel) {
         self.raft.environment_mut().trace_level = level;
-    }
-
-    /// Records the last entry that the user's state machine had applied before this start.
-    pub fn set_machine_index(&mut self, index: Index) {
-        self.raft.environment_mut().machine_index = index;
     }
 
     /// Replaces the windows of all members.

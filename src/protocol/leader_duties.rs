@@ -72,6 +72,7 @@ impl Protocol {
         if let Some(leader) = self.leader_state() {
             self.check_machine_index(leader.term_start());
         }
+        self.recover_commit_index();
     }
 
     /// Drops the requests for changes when the leader steps down. The nodes that sent them repeat

@@ -2,11 +2,26 @@
 //! (`engine/compaction.rs`).
 
 use crate::ids::Time;
+use crate::limit::Limit;
 use crate::raft::StepError;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
 
 use super::Protocol;
+
+/// A follower accepts no further chunks while it has to store more than this number of bytes.
+const MAX_UNSTORED_BYTES: Limit<usize> = Limit::new(32 * 1024 * 1024, 0..=2_000);
+
+/// The result of storing a `SnapshotPart`.
+#[derive(Debug)]
+pub enum StoredPart {
+    /// The part is stored, and more will follow.
+    Incomplete,
+    /// All bytes are stored, and the snapshot can be installed.
+    Complete(Box<Snapshot>),
+    /// All bytes were received, but they are not a valid snapshot. Contains the reason.
+    Invalid(&'static str),
+}
 
 impl Protocol {
     /// Uses a snapshot that this node has written to compact the log.
@@ -30,7 +45,7 @@ impl Protocol {
 
     /// Continues to receive a snapshot after a restart. Its first `stored` bytes are on the disk.
     pub fn resume_receiving(&mut self, id: SnapshotMeta, stored: u64) {
-        *self.raft.incoming_snapshot() = Some(SnapshotReceiver::resumed(id, stored));
+        self.raft.snapshots_mut().incoming = Some(SnapshotReceiver::resumed(id, stored));
     }
 
     /// Returns whether this node is receiving or storing this snapshot.
@@ -40,27 +55,37 @@ impl Protocol {
 
     /// Drops the received data of this snapshot.
     pub fn stop_receiving(&mut self, id: SnapshotMeta) {
-        self.raft.incoming_snapshot().take_if(|receiver| receiver.id() == id);
+        self.raft.snapshots_mut().incoming.take_if(|receiver| receiver.id() == id);
     }
 
     /// Takes the next received part of a snapshot, if it has at least `min_bytes` or is the last
     /// one. The caller stores it, and then calls `on_part_stored`.
     pub fn take_snapshot_part(&mut self, min_bytes: usize) -> Option<SnapshotPart> {
-        let part = self.raft.incoming_snapshot().as_mut()?.take_part(min_bytes)?;
-        self.raft.environment_mut().unstored_bytes += part.data.len();
+        let part = self.raft.snapshots_mut().incoming.as_mut()?.take_part(min_bytes)?;
+        self.set_unstored_bytes(self.unstored_bytes + part.data.len());
         Some(part)
     }
 
     /// Records that a part of this length no longer waits for the disk.
     pub fn on_part_stored(&mut self, bytes: usize) {
-        self.raft.environment_mut().unstored_bytes -= bytes;
+        self.set_unstored_bytes(self.unstored_bytes - bytes);
+    }
+
+    fn set_unstored_bytes(&mut self, bytes: usize) {
+        self.unstored_bytes = bytes;
+        self.raft.environment_mut().accepts_chunks = bytes <= MAX_UNSTORED_BYTES.get();
     }
 
     /// Stops all transfers of a snapshot that cannot be read, and releases its file. Returns whether
     /// this node needs a new snapshot from now on.
     pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
         self.in_transit.take_if(|sent| sent.id == id);
-        self.raft.on_unreadable_snapshot(id)
+        let needs_snapshot = self.raft.snapshots_mut().on_unreadable(id);
+        if let Some(leader) = self.raft.leader_state_mut() {
+            leader.abort_all_transfers(id);
+        }
+        self.recover_commit_index();
+        needs_snapshot
     }
 
     /// Returns whether a complete snapshot waits for the next flush that returns no write.

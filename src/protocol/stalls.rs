@@ -1,6 +1,6 @@
 //! Detects that the disk or the state machine of this node hangs. Such a node is useless as a
 //! leader: it could continue to send heartbeats, but could not complete any request. It therefore
-//! avoids elections (`raft::environment::Stalls`), and gives up the leadership (`handover`).
+//! avoids elections (`raft::environment::Elections`), and gives up the leadership (`handover`).
 //!
 //! A disk that is only slow or busy is not stalled, because the next leader may have the same disk
 //! and the same load. So the timeout grows with the duration of the last write, and with the size
@@ -9,9 +9,12 @@
 //!
 //! A suspension of the whole process is no stall, so the timeouts start again after it.
 
-use crate::ids::Time;
-use crate::raft::environment::Stalls;
+mod disk_load;
 
+use crate::ids::Time;
+use crate::raft::environment::Elections;
+
+use self::disk_load::DiskLoad;
 use super::Protocol;
 
 /// A disk has at least this many times the longest election timeout to complete a sync.
@@ -45,6 +48,7 @@ pub(super) struct StallDetector {
     active_at: Time,
     /// Since when the state machine has been working without a result.
     machine_busy_since: Option<Time>,
+    pub(super) disk_load: DiskLoad,
     /// The number of syncs of the log, and when it last changed.
     log_syncs: u64,
     synced_at: Time,
@@ -59,6 +63,7 @@ impl StallDetector {
             running_since: now,
             active_at: now,
             machine_busy_since: None,
+            disk_load: DiskLoad::default(),
             log_syncs: 0,
             synced_at: now,
             is_disk_reported: false,
@@ -95,6 +100,11 @@ impl Protocol {
         self.stalls.log_syncs
     }
 
+    /// Returns since when the disk has completed no write although one is pending.
+    pub fn disk_busy_since(&self) -> Option<Time> {
+        self.stalls.disk_load.waiting_since()
+    }
+
     /// Returns for how long the disk has made no progress, in microseconds. Returns `None` if the
     /// disk is not stalled.
     pub fn disk_stalled_for(&self, now: Time) -> Option<u64> {
@@ -111,12 +121,17 @@ impl Protocol {
     /// before each Raft message and each tick.
     pub(super) fn update_stalls(&mut self, now: Time) {
         self.detect_suspension(now);
-        self.raft.environment_mut().stalls = Stalls {
-            disk: self.disk_stalled_for(now).is_some(),
-            is_poor_leader: self.is_machine_stalled(now)
-                || self.backlog.blocks_proposals(&self.raft),
-            is_log_full: self.backlog.is_log_full(&self.raft),
+        let elections = if self.disk_stalled_for(now).is_some() {
+            // This node could not store its own vote.
+            Elections::Forbidden
+        } else if self.is_machine_stalled(now) || self.backlog.blocks_proposals(&self.raft) {
+            Elections::Postponed
+        } else {
+            Elections::Allowed
         };
+        let is_log_full = self.backlog.is_log_full(&self.raft);
+        let environment = self.raft.environment_mut();
+        (environment.elections, environment.is_log_full) = (elections, is_log_full);
     }
 
     /// Detects a suspension of this node: it has missed a timeout by more than the longest election
@@ -174,7 +189,7 @@ impl Protocol {
     /// Returns since when the disk has completed nothing although a write is pending. A sync or a
     /// suspension of this node restarts this time. But only a complete write ends a stall.
     fn disk_silent_since(&self) -> Option<Time> {
-        let since = self.writes().waiting_since()?;
+        let since = self.disk_busy_since()?;
         Some(if self.stalls.is_disk_reported {
             since
         } else {
@@ -186,8 +201,8 @@ impl Protocol {
     /// It does not change while the node waits for a write.
     fn disk_stall_timeout_us(&self) -> u64 {
         let least_us = self.config.raft.election_timeout_us.1 * DISK_STALL_TIMEOUTS;
-        let syncs_us = self.writes().last_write_us().saturating_mul(MAX_WRITE_SLOWDOWN);
-        let data_us = self.writes().batch_bytes() / MIN_DISK_BYTES_PER_US;
+        let syncs_us = self.stalls.disk_load.last_write_us().saturating_mul(MAX_WRITE_SLOWDOWN);
+        let data_us = self.stalls.disk_load.batch_bytes() / MIN_DISK_BYTES_PER_US;
         syncs_us.saturating_add(data_us).max(least_us).min(MAX_DISK_STALL_TIMEOUT_US)
     }
 }

@@ -240,7 +240,6 @@ impl Protocol {
             RaftTrace::Members(index) => TraceEvent::Members(index),
             RaftTrace::Compacted(index) => TraceEvent::Compacted(index),
             RaftTrace::Installed(index) => TraceEvent::Installed(index),
-            RaftTrace::Warning(text) => TraceEvent::Warning(self.with_names(&text)),
             RaftTrace::Step(text) => TraceEvent::Step(self.with_names(&text)),
         };
         self.outbox.ready.trace.push(TraceRecord { term, role, event });

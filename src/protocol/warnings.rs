@@ -4,6 +4,7 @@
 //! - Too few of the other nodes answer: three seconds after the first start, and after ten seconds
 //!   without a majority. The warning contains every address at which they were tried.
 //! - A majority has lost its logs.
+//! - Replies take longer than the election timeout.
 //! - The config file differs from the membership, or contradicts the files of other nodes: it names
 //!   other voters or another cluster, or its settings are incompatible.
 //! - Another node supports none of the protocol versions of this node.
@@ -48,6 +49,8 @@ pub struct ReportedProblems {
     pub incompatible: Vec<String>,
     /// Whether it was logged that a majority has lost its logs.
     pub quorum_loss: bool,
+    /// Whether it was logged that replies take longer than the election timeout.
+    pub slow_replies: bool,
     /// Whether it was logged that the cluster of this node cannot elect a leader.
     pub hopeless_cluster: bool,
 }
@@ -64,6 +67,22 @@ impl ReportedProblems {
 }
 
 impl Protocol {
+    /// Warns once if the replies of a majority took longer than the longest election timeout.
+    pub(super) fn report_slow_replies(&mut self, reply_time_us: u64) {
+        let (shortest_us, longest_us) = self.config.raft.election_timeout_us;
+        if reply_time_us <= longest_us || self.reported.slow_replies {
+            return;
+        }
+        self.reported.slow_replies = true;
+        self.warn(format!(
+            "the other nodes took {} ms to answer, and the election timeout is {} to {} ms: \
+             elections take long. Raise election_timeout_ms in the config file of all nodes",
+            reply_time_us / 1000,
+            shortest_us / 1000,
+            longest_us / 1000
+        ));
+    }
+
     /// Warns once if the cluster cannot be bootstrapped because voters do not answer.
     pub(super) fn report_missing_voters(&mut self, now: Time) {
         let since = self.peers.started_at();

@@ -9,7 +9,8 @@ use super::environment::Environment;
 use super::leader::Leader;
 use super::message::{Heartbeat, RaftMessage, TimeoutNow};
 use super::snapshot::{Snapshot, SnapshotMeta};
-use super::snapshot_transfer::{SnapshotReceiver, SnapshotSender};
+use super::snapshot_state::SnapshotState;
+use super::snapshot_transfer::SnapshotSender;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::{InternalEntry, LogEntry, Payload};
 use super::{Raft, StepError};
@@ -74,12 +75,6 @@ impl Raft {
         Ok(())
     }
 
-    /// Returns the snapshot that the leader is sending. The caller can replace it, to continue a
-    /// transfer after a restart, or to end one that failed.
-    pub fn incoming_snapshot(&mut self) -> &mut Option<SnapshotReceiver> {
-        &mut self.snapshots.incoming
-    }
-
     /// Starts a transfer after `RaftEvent::SnapshotNeeded`. The log must continue the snapshot.
     pub fn send_snapshot(&mut self, follower: NodeId, sender: SnapshotSender, now: Time) {
         let SnapshotMeta { index, term, .. } = sender.id();
@@ -93,17 +88,6 @@ impl Raft {
             format!("sends {follower} the snapshot at {index}, because it needs compacted entries")
         });
         self.send_chunks(now);
-    }
-
-    /// Stops all transfers of a snapshot that cannot be read. The members wait for another one.
-    /// Returns whether this node needs a new snapshot from now on.
-    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
-        let needs_snapshot = self.snapshots.on_unreadable(id);
-        if let Some(leader) = self.role.as_leader_mut() {
-            leader.abort_all_transfers(id);
-            self.recover_commit_index();
-        }
-        needs_snapshot
     }
 }
 
@@ -141,6 +125,14 @@ impl Raft {
         self.advance_commit();
         self.confirm_reads();
         index
+    }
+
+    /// Raises the commit index of this leader to an entry of an earlier term. The caller must know
+    /// that this entry is committed.
+    pub fn restore_commit_index(&mut self, index: Index) {
+        let is_earlier = self.role.as_leader().is_some_and(|leader| index < leader.term_start);
+        assert!(is_earlier, "entry {index} is not from a term before that of this leader");
+        self.commit_to(index);
     }
 
     /// Starts a pre-vote without waiting for the election timeout.
@@ -187,6 +179,12 @@ impl Raft {
     /// Returns the data of the leader's role, or `None` if this node is not the leader.
     pub fn leader_state_mut(&mut self) -> Option<&mut Leader> {
         self.role.as_leader_mut()
+    }
+
+    /// Returns the snapshots. The caller can mark the latest one as unreadable, and can replace the
+    /// incoming one: to continue a transfer after a restart, or to end one that failed.
+    pub fn snapshots_mut(&mut self) -> &mut SnapshotState {
+        &mut self.snapshots
     }
 
     /// Returns the values that the caller keeps up to date.

@@ -46,6 +46,7 @@ use crate::ids::{NodeId, Term, Time};
 
 use super::Raft;
 use super::election_timer::MAX_LATE_REPLY_DOUBLINGS;
+use super::environment::Elections;
 use super::event::{RaftEvent, SuspectedViolation};
 use super::leader::Leader;
 use super::message::{
@@ -98,8 +99,12 @@ impl Raft {
             let term = self.hard_state.term;
             self.become_follower(term, None, now, "its election timeout has expired");
         }
-        let stalls = self.environment.stalls;
-        if stalls.disk || stalls.is_poor_leader && self.election_timer.try_postpone() {
+        let skips_election = match self.environment.elections {
+            Elections::Allowed => false,
+            Elections::Postponed => self.election_timer.try_postpone(),
+            Elections::Forbidden => true,
+        };
+        if skips_election {
             self.reset_election_timer(now);
         } else if self.may_campaign() && !self.is_writing_vote() {
             self.become_pre_candidate(now);
@@ -147,7 +152,7 @@ impl Raft {
             return;
         }
         self.election_timer.repeats_requests_at = now.plus(self.config.heartbeat_us);
-        if !self.environment.stalls.disk {
+        if self.environment.elections != Elections::Forbidden {
             self.send_vote_requests();
         }
     }
@@ -220,32 +225,19 @@ impl Raft {
         let reply_time_us =
             now.since(pre_candidate.started_at).min(self.election_timer.late_reply_us);
         if self.members().is_some_and(|members| pre_candidate.would_win(members)) {
-            self.report_slow_replies(reply_time_us);
+            self.emit(RaftEvent::PreVoteWon { reply_time_us });
             self.become_candidate(false, now);
         }
-    }
-
-    /// Warns once if the replies of a majority took longer than the longest election timeout.
-    fn report_slow_replies(&mut self, reply_time_us: u64) {
-        let (shortest_us, longest_us) = self.config.election_timeout_us;
-        if reply_time_us <= longest_us || self.has_reported_slow_replies {
-            return;
-        }
-        self.has_reported_slow_replies = true;
-        self.warn(format!(
-            "the other nodes took {} ms to answer, and the election timeout is {} to {} ms: \
-             elections take long. Raise election_timeout_ms in the config file of all nodes",
-            reply_time_us / 1000,
-            shortest_us / 1000,
-            longest_us / 1000
-        ));
     }
 
     /// Handles a leadership transfer. This node starts an election immediately, without a pre-vote
     /// (thesis §3.10).
     pub(super) fn on_timeout_now(&mut self, from: NodeId, m: TimeoutNow, now: Time) {
         let is_from_leader = m.term == self.hard_state.term && self.leader() == Some(from);
-        if is_from_leader && self.may_campaign() && !self.environment.stalls.disk {
+        if is_from_leader
+            && self.may_campaign()
+            && self.environment.elections != Elections::Forbidden
+        {
             self.trace_step(|| format!("takes over the leadership from {from}"));
             self.become_candidate(true, now);
         }
@@ -361,7 +353,6 @@ impl Raft {
         self.emit(RaftEvent::BecameLeader { previous_leader, is_transfer });
         self.trace(TraceLevel::Changes, || RaftTrace::Role("was elected".to_string()));
         self.trace(TraceLevel::Changes, || RaftTrace::Leader(Some(me)));
-        self.recover_commit_index();
         // An entry of its own term commits all previous entries (Raft §8).
         self.append_own(Payload::Internal(self.environment.first_entry.clone()));
         assert!(self.log.last_index() == term_start, "the term does not start at {term_start}");

@@ -1,8 +1,8 @@
-//! The facts about the network, the state machine and the program that the algorithm depends on.
+//! The limits and settings that the caller changes while the algorithm runs.
 
 use std::collections::BTreeMap;
 
-use crate::ids::{Index, NodeId, Time};
+use crate::ids::{NodeId, Time};
 
 use super::message_size::{AppendLimits, LONG_APPEND_BYTES, fast_append_bytes};
 use super::progress::MIN_WINDOW;
@@ -19,13 +19,11 @@ pub struct Environment {
     /// The window of each member, according to the congestion control of the transport. Members
     /// that are not listed have `MIN_WINDOW` bytes.
     pub send_windows: Vec<(NodeId, SendWindow)>,
-    /// Size of the received snapshot parts that wait for the disk, in bytes. A part stays in memory
-    /// even if its transfer has ended, so this includes parts of earlier snapshots.
-    pub unstored_bytes: usize,
-    /// The last entry that the user's state machine had applied before this start. This entry is
-    /// committed.
-    pub machine_index: Index,
-    pub stalls: Stalls,
+    /// Whether the caller has room for more chunks of a snapshot.
+    pub accepts_chunks: bool,
+    /// Whether this node rejects new entries while it has committed ones to apply.
+    pub is_log_full: bool,
+    pub elections: Elections,
     /// Whether this node was removed from the cluster, although its log may not show this.
     pub is_removed: bool,
     /// The content of the first entry of a term, if this node is elected.
@@ -52,15 +50,14 @@ impl SendWindow {
     }
 }
 
-/// The effects of a disk or a state machine that is slow or hangs.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Stalls {
-    /// The node starts no election, because it could not store its own vote.
-    pub disk: bool,
-    /// The node postpones an election once, so that another voter can win.
-    pub is_poor_leader: bool,
-    /// The node rejects new entries while it has committed ones to apply.
-    pub is_log_full: bool,
+/// Whether a node starts elections. It votes in any case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Elections {
+    Allowed,
+    /// The node skips its first election timeout, so that another voter can win.
+    Postponed,
+    /// The node requests no votes.
+    Forbidden,
 }
 
 impl Environment {
@@ -69,9 +66,9 @@ impl Environment {
         Environment {
             append_bytes: BTreeMap::new(),
             send_windows: Vec::new(),
-            unstored_bytes: 0,
-            machine_index: Index(0),
-            stalls: Stalls::default(),
+            accepts_chunks: true,
+            is_log_full: false,
+            elections: Elections::Allowed,
             is_removed: false,
             first_entry: InternalEntry::Empty,
             trace_level: TraceLevel::default(),

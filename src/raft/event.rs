@@ -26,6 +26,11 @@ pub enum RaftEvent {
     Trace { term: Term, role: Role, trace: RaftTrace },
     /// This node is about to request pre-votes.
     PreVoteStarted,
+    /// A majority has granted its pre-votes.
+    PreVoteWon {
+        /// The time that the replies took if some were late, in microseconds.
+        reply_time_us: u64,
+    },
     /// This node was elected.
     BecameLeader {
         /// The previous leader, and when this node last heard from it.

@@ -9,11 +9,6 @@ use super::role::Role;
 use super::snapshot::Snapshot;
 use super::types::LogEntry;
 
-/// The term in a message may be at most this much higher than that of this node. The limit is more
-/// than the number of elections in 20 years. Without it, a single forged message could use up all
-/// terms.
-const MAX_TERM_GAP: u64 = 1 << 32;
-
 /// The part of the persistent state that must be durable before any message depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -23,13 +18,6 @@ pub struct HardState {
     pub term: Term,
     /// The candidate that received this node's vote in the current term.
     pub voted_for: Option<NodeId>,
-}
-
-impl HardState {
-    /// Returns whether the term in a message is much too high.
-    pub fn is_implausible(&self, term: Term) -> bool {
-        term.0.saturating_sub(self.term.0) > MAX_TERM_GAP
-    }
 }
 
 /// A write with its complete content. `entries` replace the log from `from` on.

@@ -93,7 +93,7 @@ impl Raft {
     /// Records that a write and all previous ones are complete.
     pub fn written(&mut self, number: WriteNumber, now: Time) {
         let vote_issued_at = self.writes.hard_waits_since();
-        self.writes.complete(number, now);
+        self.writes.complete(number);
         if vote_issued_at.is_some_and(|at| at < now) {
             self.on_vote_written(now);
         }

@@ -9,7 +9,6 @@
 //! - A follower acknowledges a snapshot in the same way as entries, when it is durable.
 
 use crate::ids::{Index, NodeId, Time};
-use crate::limit::Limit;
 
 use super::Raft;
 use super::event::RaftEvent;
@@ -23,8 +22,6 @@ use super::trace::{RaftTrace, TraceLevel};
 use super::types::LogEntry;
 use super::unapplied::Unapplied;
 
-/// A follower accepts no further chunks while it has to store more than this number of bytes.
-const MAX_UNSTORED_BYTES: Limit<usize> = Limit::new(32 * 1024 * 1024, 0..=2_000);
 /// The highest index at which a snapshot may end.
 const MAX_INDEX: Index = Index(u64::MAX / 2);
 
@@ -102,7 +99,7 @@ impl Raft {
             self.trace_step(|| "accepts no snapshot until the last one is written".to_string());
             return Ok(());
         }
-        if self.environment.unstored_bytes > MAX_UNSTORED_BYTES.get() {
+        if !self.environment.accepts_chunks {
             return Err(StepError::Full);
         }
         // The message numbers start again with each term.

@@ -101,9 +101,6 @@ impl Raft {
     pub(super) fn check_incoming(&self, from: NodeId, message: &RaftMessage) {
         assert!(from != self.me.node_id, "a message from this node itself: {message:?}");
         assert!(self.hard_state.cluster.is_some(), "an uninitialized node got {message:?}");
-        let is_implausible =
-            message.term().is_some_and(|term| self.hard_state.is_implausible(term));
-        assert!(!is_implausible, "the term is much too high: {message:?}");
     }
 
     /// Asserts that a new message agrees with the state of this node. It is sent after `write`.

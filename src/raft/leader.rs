@@ -371,7 +371,7 @@ impl Leader {
     }
 
     /// Stops all transfers of this snapshot.
-    pub(super) fn abort_all_transfers(&mut self, id: SnapshotMeta) {
+    pub fn abort_all_transfers(&mut self, id: SnapshotMeta) {
         for progress in self.progress.values_mut() {
             progress.abort_snapshot_if(|sent| sent == id);
         }

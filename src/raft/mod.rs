@@ -32,6 +32,7 @@
 //! | decision | made in `protocol` by |
 //! |---|---|
 //! | Does the log have room for more entries? | `backlog`, `proposals` |
+//! | May this node start an election? | `stalls` |
 //! | Which entries are kept after a snapshot? | `log_retention` |
 //! | Which snapshot does a follower get? | `choose_snapshot`, `fetch_snapshot` |
 //! | Was this node removed while it was absent? | `removal` |
@@ -73,6 +74,9 @@
 //!   members.
 //! - Heartbeats are separate messages without entries.
 //! - When the logs of leader and follower differ, each round trip skips a whole term of both logs.
+//! - Timeouts grow if replies are slow, and late votes still count (`election`).
+//! - Only the lost appends and chunks are sent again, within a window (`progress`).
+//! - Learners that have been silent for long get fewer heartbeats (`leader`).
 
 pub mod entries;
 pub mod environment;
@@ -146,8 +150,6 @@ pub struct RaftConfig {
     pub election_timeout_us: (u64, u64),
     /// Maximum rate at which this node sends snapshots, if there is a limit.
     pub snapshot_bytes_per_second: Option<u64>,
-    /// Maximum size of the entries in an append, in bytes, to a node without a limit of its own.
-    pub append_bytes: usize,
 }
 
 /// The state of the Raft algorithm on one node. Outside of this module, only tests access its
@@ -170,8 +172,6 @@ pub struct Raft {
     pub(crate) leader_contact: LeaderContact,
     pub(crate) environment: Environment,
     pub(crate) random: Generators,
-    /// Whether a warning about slow replies was logged.
-    pub(crate) has_reported_slow_replies: bool,
     pub(crate) events: VecDeque<RaftEvent>,
 }
 
@@ -204,7 +204,6 @@ impl Raft {
             leader_contact: LeaderContact::default(),
             environment: Environment::new(),
             random,
-            has_reported_slow_replies: false,
             events: VecDeque::new(),
         };
         raft.reset_election_timer(now);
@@ -264,9 +263,5 @@ impl Raft {
             let (term, role) = (self.hard_state.term, self.role());
             self.emit(RaftEvent::Trace { term, role, trace: event() });
         }
-    }
-
-    fn warn(&mut self, text: String) {
-        self.trace(TraceLevel::Changes, || RaftTrace::Warning(text));
     }
 }

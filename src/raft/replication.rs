@@ -253,7 +253,7 @@ impl Raft {
     /// Returns whether this follower rejects new entries. It does so only while it has committed
     /// entries to apply. Otherwise, it could wait for a commit that depends on this follower.
     pub(super) fn refuses_entries(&self) -> bool {
-        self.environment.stalls.is_log_full && self.unapplied_commits() > 0
+        self.environment.is_log_full && self.unapplied_commits() > 0
     }
 
     fn send_append_reply(&mut self, to: NodeId, seq: u64, outcome: AppendOutcome) {
@@ -334,25 +334,8 @@ impl Raft {
         self.commit_to(reached);
     }
 
-    /// Raises the commit index to the last entry that the state machine had applied before the node
-    /// started. The log of a leader contains all committed entries (Raft §5.4).
-    ///
-    /// If the state machine stores its state itself, it can be ahead of the latest snapshot.
-    /// Another member may need a snapshot before it can acknowledge any entry. If the latest one is
-    /// incomplete or unreadable, the leader has to create another one. This is only possible when
-    /// all entries that the state machine has applied are committed.
-    pub(super) fn recover_commit_index(&mut self) {
-        let is_unsendable =
-            self.snapshots.latest().is_some() && self.snapshots.sendable().is_none();
-        let applied = self.environment.machine_index;
-        // The state machine cannot have applied an entry of this term before the node started.
-        if is_unsendable && self.role.as_leader().is_some_and(|it| applied < it.term_start) {
-            self.commit_to(applied);
-        }
-    }
-
     /// Sets the commit index, unless it is higher already.
-    fn commit_to(&mut self, index: Index) {
+    pub(super) fn commit_to(&mut self, index: Index) {
         if index <= self.commit_index {
             return;
         }

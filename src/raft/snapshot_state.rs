@@ -67,7 +67,7 @@ impl SnapshotState {
         is_latest && !std::mem::replace(&mut self.is_unreadable, true)
     }
 
-    pub fn set_latest(&mut self, snapshot: Snapshot) {
+    pub(super) fn set_latest(&mut self, snapshot: Snapshot) {
         let (index, latest) = (snapshot.id.index, self.latest_index());
         assert!(index >= latest, "a snapshot at {index} replaces one at {latest}");
         if snapshot.is_complete {
@@ -85,7 +85,7 @@ impl SnapshotState {
     /// that contained it. Returns the number of bytes that were received without a gap, or `None`
     /// if the chunk is ignored: the leader has replaced its snapshot by a newer one, or another
     /// snapshot is complete and has to be installed first.
-    pub fn receive(
+    pub(super) fn receive(
         &mut self,
         id: SnapshotMeta,
         message: (Term, u64),
@@ -114,7 +114,7 @@ impl SnapshotState {
     }
 
     /// Drops the snapshot that is being received if it covers only committed entries.
-    pub fn drop_committed(&mut self, commit_index: Index) {
+    pub(super) fn drop_committed(&mut self, commit_index: Index) {
         self.incoming.take_if(|receiver| receiver.id().index <= commit_index);
     }
 }

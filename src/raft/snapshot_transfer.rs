@@ -298,17 +298,6 @@ pub struct SnapshotPart {
     pub data: Vec<u8>,
 }
 
-/// The result of storing a `SnapshotPart`.
-#[derive(Debug)]
-pub enum StoredPart {
-    /// The part is stored, and more will follow.
-    Incomplete,
-    /// All bytes are stored, and the snapshot can be installed.
-    Complete(Box<Snapshot>),
-    /// All bytes were received, but they are not a valid snapshot. Contains the reason.
-    Invalid(&'static str),
-}
-
 /// The follower's side of a transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -419,7 +408,7 @@ impl SnapshotReceiver {
     }
 
     /// Takes the data up to the first gap, if it has at least `least` bytes or is the last part.
-    /// The caller stores it, and counts it in `Environment::unstored_bytes` until then.
+    /// The caller stores it.
     pub fn take_part(&mut self, least: usize) -> Option<SnapshotPart> {
         let is_due = self.data.len() >= least || self.is_complete();
         if !is_due || self.data.is_empty() {

@@ -27,7 +27,5 @@ pub enum RaftTrace {
     Compacted(Index),
     /// A snapshot of the leader has replaced the log, up to this index.
     Installed(Index),
-    /// A problem that a person should know about.
-    Warning(String),
     Step(String),
 }

@@ -25,6 +25,8 @@ pub struct WriteRequest {
     pub install: bool,
     /// The first index that changed; `None` if the log did not change.
     pub from: Option<Index>,
+    /// The approximate size of the new entries in bytes.
+    pub bytes: u64,
 }
 
 /// The writes that are pending, and what has to be written next.
@@ -35,54 +37,13 @@ pub struct WriteTracker {
     completed: WriteNumber,
     durable: Index,
     outstanding: VecDeque<PendingWrite>,
-    /// When the last write completed.
-    completed_at: Time,
     unwritten_from: Option<Index>,
+    /// Size of the entries that were appended since the last write, in bytes.
+    unwritten_bytes: u64,
     installed: bool,
     hard_dirty: bool,
     /// The last write that contains term, vote and cluster.
     hard_in: WriteNumber,
-    load: DiskLoad,
-}
-
-/// Measures the work and the speed of the disk. It affects only the detection of stalls.
-#[derive(Clone, Debug, Default)]
-struct DiskLoad {
-    /// Size of all entries that were appended since the start, in bytes.
-    appended_bytes: u64,
-    /// The value of `appended_bytes` when each pending write was issued, the oldest first.
-    issued_bytes: VecDeque<u64>,
-    /// The same for the last completed write.
-    completed_bytes: u64,
-    batch_bytes: u64,
-    last_write_us: u64,
-}
-
-impl DiskLoad {
-    fn on_issued(&mut self) {
-        self.issued_bytes.push_back(self.appended_bytes);
-        if self.issued_bytes.len() == 1 {
-            self.start_batch();
-        }
-    }
-
-    /// Records that the oldest pending write is complete, `write_us` after it was issued.
-    fn on_completed(&mut self, write_us: u64) {
-        self.completed_bytes = self.issued_bytes.pop_front().expect("a write is pending");
-        self.last_write_us = write_us;
-        self.start_batch();
-    }
-
-    /// Records that the disk starts to work on all pending writes.
-    fn start_batch(&mut self) {
-        self.batch_bytes = self.issued_bytes.back().map_or(0, |end| end - self.completed_bytes);
-    }
-}
-
-/// The exploration does not model time, so the load must not distinguish its states.
-#[cfg(test)]
-impl std::hash::Hash for DiskLoad {
-    fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
 }
 
 /// A write that is not complete yet.
@@ -144,7 +105,7 @@ impl WriteTracker {
 
     /// Records that the next write contains another entry of this size.
     pub fn add_bytes(&mut self, bytes: usize) {
-        self.load.appended_bytes += bytes as u64;
+        self.unwritten_bytes += bytes as u64;
     }
 
     /// Records that entries were appended from `from` on.
@@ -171,23 +132,6 @@ impl WriteTracker {
         self.installed = true;
     }
 
-    /// Returns since when the disk has completed nothing although a write is pending.
-    pub fn waiting_since(&self) -> Option<Time> {
-        self.outstanding.front().map(|write| write.issued_at.max(self.completed_at))
-    }
-
-    /// Returns the size of the entries that were pending at `waiting_since`, in bytes. The disk may
-    /// write all of them before it completes a write. Later writes wait for the next batch.
-    pub fn batch_bytes(&self) -> u64 {
-        self.load.batch_bytes
-    }
-
-    /// Returns the time from the issue to the completion of the last completed write, in
-    /// microseconds.
-    pub fn last_write_us(&self) -> u64 {
-        self.load.last_write_us
-    }
-
     /// Returns the next write, or `None` if nothing changed. `last_index` is the end of the log.
     pub fn issue(&mut self, last_index: Index, now: Time) -> Option<WriteRequest> {
         if !self.hard_dirty && !self.installed && self.unwritten_from.is_none() {
@@ -201,6 +145,7 @@ impl WriteTracker {
             hard: self.hard_dirty,
             install: std::mem::take(&mut self.installed),
             from: self.unwritten_from.take(),
+            bytes: std::mem::take(&mut self.unwritten_bytes),
         };
         if write.hard {
             self.hard_in = write.number;
@@ -208,7 +153,6 @@ impl WriteTracker {
         }
         let (number, issued_at) = (write.number, now);
         self.outstanding.push_back(PendingWrite { number, end: last_index, issued_at });
-        self.load.on_issued();
         Some(write)
     }
 
@@ -222,14 +166,13 @@ impl WriteTracker {
     }
 
     /// Records that all writes up to `number` are complete.
-    pub fn complete(&mut self, number: WriteNumber, now: Time) {
+    pub fn complete(&mut self, number: WriteNumber) {
         assert!(number <= self.issued, "write {number:?} was never issued");
-        while let Some(&PendingWrite { number: done, end, issued_at }) = self.outstanding.front() {
+        while let Some(&PendingWrite { number: done, end, .. }) = self.outstanding.front() {
             if done > number {
                 break;
             }
             self.outstanding.pop_front();
-            self.load.on_completed(now.since(issued_at));
             // A truncation lowers both.
             assert!(end >= self.durable, "durable {} after a write up to {end}", self.durable);
             self.durable = end;
@@ -237,7 +180,6 @@ impl WriteTracker {
         self.completed = self.completed.max(number);
         let pending = self.issued.0 - self.completed.0;
         assert!(self.outstanding.len() as u64 == pending, "{pending} writes are pending: {self:?}");
-        self.completed_at = now;
     }
 }
 
@@ -257,9 +199,9 @@ mod tests {
         let second = durability.issue(Index(10), Time(0)).unwrap();
         assert_eq!(durability.durable(), Index(5));
 
-        durability.complete(first.number, Time(9));
+        durability.complete(first.number);
         assert_eq!(durability.durable(), Index(6), "7 to 9 of the first write were truncated");
-        durability.complete(second.number, Time(9));
+        durability.complete(second.number);
         assert_eq!(durability.durable(), Index(10));
     }
 
@@ -270,7 +212,7 @@ mod tests {
         assert_eq!(durability.durable(), Index(2));
         let write = durability.issue(Index(2), Time(0)).unwrap();
         assert_eq!(write.from, Some(Index(3)));
-        durability.complete(write.number, Time(9));
+        durability.complete(write.number);
         assert_eq!(durability.durable(), Index(2));
     }
 
@@ -280,18 +222,16 @@ mod tests {
         let mut durability = WriteTracker::recovered(Index(5));
         durability.appended(Index(6));
         let old = durability.issue(Index(9), Time(7)).unwrap();
-        assert_eq!(durability.waiting_since(), Some(Time(7)));
         durability.appended(Index(10));
         durability.installed(Index(4));
         durability.appended(Index(101));
         let new = durability.issue(Index(101), Time(8)).unwrap();
         assert_eq!((new.install, new.from), (true, Some(Index(101))));
         assert_eq!(durability.durable(), Index(4));
-        durability.complete(old.number, Time(9));
+        durability.complete(old.number);
         assert_eq!(durability.durable(), Index(4));
-        durability.complete(new.number, Time(9));
+        durability.complete(new.number);
         assert_eq!(durability.durable(), Index(101));
-        assert_eq!(durability.waiting_since(), None);
         assert_eq!(durability.issue(Index(101), Time(9)), None);
     }
 
@@ -305,7 +245,7 @@ mod tests {
         let write = durability.issue(Index(0), Time(0)).unwrap();
         assert_eq!((write.number, write.hard, write.from), (gate, true, None));
         assert_eq!(durability.hard_gate(), gate);
-        durability.complete(gate, Time(9));
+        durability.complete(gate);
         assert!(durability.is_completed(gate));
         assert_eq!(durability.issue(Index(0), Time(0)), None);
     }

@@ -43,11 +43,11 @@ pub(crate) fn engine_config(
             bootstrap_by_majority: settings.bootstrap_by_majority,
             unapplied: BacklogLimit::DEFAULT,
             tail_entries: settings.snapshot_every,
+            append_bytes: FIRST_APPEND_BYTES,
             raft: RaftConfig {
                 heartbeat_us: settings.heartbeat_us,
                 election_timeout_us: settings.election_timeout_us,
                 snapshot_bytes_per_second: settings.snapshot_bytes_per_second,
-                append_bytes: FIRST_APPEND_BYTES,
             },
         },
         request_timeout_us: settings.request_timeout_us,

@@ -219,7 +219,7 @@ impl<'a> EventLoop<'a> {
         if self.has_work(deadline) {
             return self.sleep(poll, events, deadline);
         }
-        let writing_since = self.engine.protocol().writes().waiting_since();
+        let writing_since = self.engine.protocol().disk_busy_since();
         let waited_us = writing_since.map(|since| self.now().since(since));
         let mut spin = SpinWait::start(self.spin_limit.max_time(waited_us));
         while spin.spin(None) {
@@ -343,7 +343,7 @@ impl<'a> EventLoop<'a> {
     fn take_run_input(&mut self, input: RunInput, now: Time) -> Result<(), StopReason> {
         match input {
             RunInput::Written(number) => {
-                if let Some(since) = self.engine.protocol().writes().waiting_since() {
+                if let Some(since) = self.engine.protocol().disk_busy_since() {
                     self.spin_limit.on_written(now.since(since));
                 }
                 self.engine.protocol_mut().written(number, now);

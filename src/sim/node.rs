@@ -13,8 +13,8 @@ use crate::client::Request;
 use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure, perform};
 use crate::ids::{NodeId, Time, WriteNumber};
 use crate::membership::address::NodeAddress;
+use crate::protocol::StoredPart;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::snapshot_transfer::StoredPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::ReplicatedState;
 

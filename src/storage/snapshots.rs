@@ -14,9 +14,10 @@ use std::sync::Arc;
 use crate::encoding::snapshot::SnapshotSink;
 use crate::encoding::{self, DecodeError};
 use crate::ids::{Index, NodeId, Term};
+use crate::protocol::StoredPart;
 use crate::raft::log::Log;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
-use crate::raft::snapshot_transfer::{SnapshotPart, StoredPart};
+use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::snapshot_data::SnapshotData;
 
 use super::checked_file::Checksums;

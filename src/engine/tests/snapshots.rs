@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::*;
 use crate::error::BoxError;
+use crate::protocol::StoredPart;
 use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::snapshot_transfer::StoredPart;
 
 #[test]
 fn the_pause_after_a_storage_failure_doubles_up_to_a_limit() {

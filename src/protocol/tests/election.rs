@@ -8,6 +8,7 @@ use crate::ids::{Index, Term, Time};
 use crate::protocol::failure::Failure;
 use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
+use crate::raft::environment::Elections;
 use crate::raft::message::{
     Heartbeat, PreVote, RaftMessage, RequestVote, RequestVoteReply, TimeoutNow,
 };
@@ -182,7 +183,8 @@ fn a_transfer_needs_the_current_term_and_a_working_disk() {
         [(1, false, Role::Follower), (2, true, Role::Follower), (2, false, Role::Candidate)]
     {
         world.step(1, |protocol, now| {
-            protocol.environment_mut().stalls.disk = hangs;
+            protocol.environment_mut().elections =
+                if hangs { Elections::Forbidden } else { Elections::Allowed };
             let message = RaftMessage::TimeoutNow(TimeoutNow { term: Term(term) });
             protocol.step(leader, message, now).unwrap();
         });

@@ -294,7 +294,7 @@ fn an_installation_replaces_everything_that_depends_on_the_log() {
     let snapshot = world.take_snapshot(leader).expect("a snapshot");
     let (mut protocol, now) = (world.protocol(behind).clone(), world.clock(behind));
     let (committed, mut ready) = (protocol.commit_index(), Ready::default());
-    *protocol.incoming_snapshot() = Some(SnapshotReceiver::resumed(snapshot.id, 1));
+    protocol.snapshots_mut().incoming = Some(SnapshotReceiver::resumed(snapshot.id, 1));
     protocol.install(snapshot, now).unwrap();
     protocol.flush(now, &mut ready);
     assert_eq!(ready.truncated, Some(committed.next()));

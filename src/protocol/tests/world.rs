@@ -212,11 +212,11 @@ impl World {
             bootstrap_by_majority: self.plan.by_majority,
             unapplied: self.plan.unapplied,
             tail_entries: self.plan.tail_entries,
+            append_bytes: self.plan.append_bytes,
             raft: RaftConfig {
                 heartbeat_us: heartbeat_us.unwrap_or(defaults.raft.heartbeat_us),
                 election_timeout_us: election_timeout_us
                     .unwrap_or(defaults.raft.election_timeout_us),
-                append_bytes: self.plan.append_bytes,
                 snapshot_bytes_per_second: self.plan.snapshot_rate,
             },
             ..defaults

@@ -473,7 +473,7 @@ fn a_stored_transfer_continues_after_a_restart_until_it_is_abandoned() {
     snapshot_store().store(&SnapshotPart { id, offset: 0, data: vec![7; BLOCK_BYTES] }).unwrap();
 
     let mut event_loop = start(&config, &poll, &mailbox);
-    let transfer = event_loop.engine.protocol_mut().incoming_snapshot().take();
+    let transfer = event_loop.engine.protocol_mut().snapshots_mut().incoming.take();
     let transfer = transfer.expect("the transfer continues");
     assert_eq!((transfer.id(), transfer.received()), (id, BLOCK_BYTES as u64));
     flush(&mut event_loop, Time(0));
@@ -492,7 +492,7 @@ fn a_shortage_lasts_from_a_failed_part_of_a_transfer_to_the_next_stored_one() {
     for (offset, is_shortage) in [(1, true), (0, false)] {
         let mut transfer = SnapshotReceiver::resumed(snapshot.id, offset);
         transfer.take(offset, snapshot.data.load().unwrap().slice(offset as usize..));
-        *event_loop.engine.protocol_mut().incoming_snapshot() = Some(transfer);
+        event_loop.engine.protocol_mut().snapshots_mut().incoming = Some(transfer);
         flush(&mut event_loop, Time(0));
         let stored = next_run_input(&event_loop);
         assert!(event_loop.take_run_input(stored, Time(0)).is_ok());

@@ -5,8 +5,9 @@ use super::super::format::FRAMES_AT;
 use super::super::sim_fs::FileOperation;
 use super::*;
 use crate::encoding::snapshot::SnapshotSink;
+use crate::protocol::StoredPart;
 use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::snapshot_transfer::{SnapshotPart, StoredPart};
+use crate::raft::snapshot_transfer::SnapshotPart;
 
 const AT: (Index, Term) = (Index(50), Term(2));
 

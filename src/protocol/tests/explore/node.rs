@@ -23,7 +23,7 @@ use crate::raft::role_state::{Candidate, Follower, PreCandidate, RoleState};
 use crate::raft::snapshot::Snapshot;
 use crate::raft::types::{LogEntry, Payload};
 use crate::raft::write_tracker::WriteTracker;
-use crate::raft::{Raft, RaftConfig, WriteBatch};
+use crate::raft::{Raft, WriteBatch};
 use crate::rng::Seed;
 
 /// The time of all events.
@@ -432,6 +432,8 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         backlog: _,
         in_transit,
         leader_keeps_after,
+        unstored_bytes: _,
+        machine_index: _,
         stalls: _,
         removal,
         disputes: _,
@@ -455,7 +457,6 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         leader_contact,
         environment: _,
         random: _,
-        has_reported_slow_replies: _,
         events,
     } = raft;
     assert!(events.is_empty(), "some events were not processed");
@@ -530,7 +531,7 @@ fn started(instance: NodeInstance, disk: &DiskImage, bounds: &Bounds) -> Protoco
         failure_timeout_us: None,
         bootstrap_by_majority: bounds.bug == Bug::BootstrapsByMajority,
         tail_entries: 0,
-        raft: RaftConfig { append_bytes: bounds.append_bytes, ..defaults.raft },
+        append_bytes: bounds.append_bytes,
         ..defaults
     };
     let saved = disk.saved(instance.node_id);

@@ -370,7 +370,7 @@ fn a_snapshot_of_uncommitted_entries_is_not_fetched() {
     let (term, follower) = (world.protocol(SECOND).term(), world.nodes[RECEIVER].node_id);
     let id = SnapshotMeta { index: world.protocol(SECOND).log().last_index(), term, ..id };
     let incoming = Some(SnapshotReceiver::resumed(id, id.length / 2));
-    world.step(RECEIVER, |protocol, _| *protocol.incoming_snapshot() = incoming);
+    world.step(RECEIVER, |protocol, _| protocol.snapshots_mut().incoming = incoming);
     world.sent = Some(Vec::new());
     world.run_for(200 * MS);
     let chunk = InstallSnapshot { term, seq: 0, id, offset: 0, data: vec![0].into() };
