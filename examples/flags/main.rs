@@ -16,6 +16,7 @@
 //!
 //! The program limits neither the number of clients nor the duration of a request. If other machines
 //! can connect, use a reverse proxy that limits both. Otherwise, a slow client delays the shutdown.
+//! There is no authentication either: even a web page could change the flags, by DNS rebinding.
 
 use std::{collections::BTreeMap, env, future::Future, time::Duration};
 

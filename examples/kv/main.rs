@@ -32,6 +32,9 @@
 //!   the next commands only after it has sent the replies to the earlier ones. If the client sends
 //!   everything first, both can wait for each other, and the node closes the connection after
 //!   `CLIENT_TIMEOUT`.
+//! - Only trusted clients should have access. There is no authentication, and the limits apply to
+//!   single requests: each connection can occupy a core, and more than 64 MiB for its replies. With
+//!   `--redb`, a request for many missing keys next to large values can block all nodes for long.
 //! - If the node fails, for example because the disk is full, the program ends with exit code 1, so
 //!   that a supervisor can restart it.
 

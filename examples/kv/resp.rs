@@ -38,7 +38,7 @@ pub struct Pipeline {
 
 impl Pipeline {
     pub fn parse(input: &[u8]) -> Pipeline {
-        let mut pipeline = Pipeline::default();
+        let (mut pipeline, mut has_multi) = (Pipeline::default(), false);
         while pipeline.commands.len() < MAX_PIPELINE_LEN {
             let rest = &input[pipeline.used..];
             let (words, length) = match command(rest) {
@@ -59,16 +59,26 @@ impl Pipeline {
                 break;
             }
             pipeline.used += length;
-            if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"QUIT")) {
+            if has_name(&words, "QUIT") {
                 pipeline.last_reply = Some(Frame::SimpleString(b"OK".to_vec()));
                 break;
             }
+            has_multi |= has_name(&words, "MULTI");
+            // A transaction that started earlier can fill the whole request.
+            let is_last = !has_multi && has_name(&words, "EXEC");
             if !words.is_empty() {
                 pipeline.commands.push(words); // empty lines are ignored
+            }
+            if is_last {
+                break;
             }
         }
         pipeline
     }
+}
+
+fn has_name(words: &Words, name: &str) -> bool {
+    words.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 /// Returns the first command and its length. Returns `None` if the command is incomplete.
@@ -80,8 +90,7 @@ fn command(input: &[u8]) -> Result<Option<(Words, usize)>, String> {
     let Some(count) = line.strip_prefix(b"*") else {
         let words = parse_inline(line).ok_or("unbalanced quotes in request")?;
         // A web page can send HTTP requests to this port, with commands in the body.
-        let is = |name: &[u8]| words.first().is_some_and(|word| word.eq_ignore_ascii_case(name));
-        if is(b"POST") || is(b"Host:") {
+        if has_name(&words, "POST") || has_name(&words, "Host:") {
             return Err("HTTP is not supported".to_string());
         }
         if words.len() > MAX_WORDS {

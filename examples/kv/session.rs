@@ -53,6 +53,13 @@ impl Session {
     pub fn step(&mut self, words: Words) -> Step {
         let kind = match kind(&words) {
             Ok(kind) => kind,
+            Err(_) if words[0].eq_ignore_ascii_case(b"EXEC") => {
+                self.transaction = None;
+                return Step::Reply(error(
+                    "EXECABORT Transaction discarded because of: wrong number of arguments for \
+                     'exec' command",
+                ));
+            }
             Err(failure) => return Step::Reply(self.fail_transaction(failure)),
         };
         let name = words[0].to_ascii_uppercase();

@@ -281,7 +281,10 @@ impl Storage for Disk {
         })))
     }
     fn clear(&mut self) {
-        self.values().retain(|_, _| false).expect(BROKEN);
+        // `retain` would copy several pages for each key.
+        let open = self.open.as_ref().expect(BROKEN);
+        open.delete_table(VALUES).expect(BROKEN);
+        open.open_table(VALUES).expect(BROKEN);
     }
     fn applied(&self) -> u64 {
         let reading = self.database.begin_read().expect(BROKEN);

@@ -93,6 +93,11 @@ pub const ANSWERS: &[(&str, &str)] = &[
         "OK\nQUEUED\n(error) ERR wrong number of arguments for 'get' command\nQUEUED\n(error) \
          EXECABORT Transaction discarded because of previous errors.\n\"3\"",
     ),
+    (
+        "multi\nincr t\nexec x\nget t",
+        "OK\nQUEUED\n(error) EXECABORT Transaction discarded because of: wrong number of arguments \
+         for 'exec' command\n\"3\"",
+    ),
     ("exec", "(error) ERR EXEC without MULTI"),
     ("discard", "(error) ERR DISCARD without MULTI"),
 ];

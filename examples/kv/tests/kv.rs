@@ -198,6 +198,9 @@ fn transactions_are_atomic() {
     talk(0, "MULTI\r\nMGET n nothing\r\nHELLO 3\r\n", &["+OK", "+QUEUED", "+QUEUED"]);
     let hello = ["%2", "$6", "server", "$7", "kontiki", "$5", "proto", ":3"];
     talk(0, "EXEC\r\n", &[&["*2", "*2", "$1", "4", "$-1"][..], &hello].concat());
+    // The transaction and the next command together would exceed `max_value_bytes`.
+    talk(1, &format!("MULTI\r\nSET a {}\r\n", "a".repeat(1_045_000)), &["+OK", "+QUEUED"]);
+    talk(1, &format!("EXEC\r\nSET b {}\r\n", "b".repeat(10_000)), &["*1", "+OK", "+OK"]);
     // More bytes than a node buffers for a client that may never send EXEC.
     let set = format!("SET n {}\r\n", "a".repeat(200_000));
     talk(1, "MULTI\r\n", &["+OK"]);

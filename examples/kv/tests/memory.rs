@@ -1,4 +1,4 @@
-//! The memory for saving and restoring a large database.
+//! The memory and the disk space for saving and restoring a large database.
 
 use std::path::Path;
 use std::{env, fs};
@@ -50,4 +50,19 @@ fn snapshots_of_a_database_are_never_whole_in_memory() {
     let peak_mb = peak.trim().trim_end_matches(" kB").parse::<usize>().unwrap() / 1024;
     println!("{peak_mb} MB of memory for a state of {STATE_MB} MB");
     assert!(peak_mb < STATE_MB, "{peak_mb} MB of memory for a state of {STATE_MB} MB");
+}
+
+/// If the old keys were removed one by one, the database would copy several pages for each of them.
+#[test]
+fn a_restore_over_many_keys_needs_little_disk_space() {
+    let folder = TempDir::new();
+    let path = folder.path().join("a.redb");
+    let mut disk = Disk::open(&path).unwrap();
+    (0..3_000_u32).for_each(|number| disk.set(&number.to_le_bytes(), b"value"));
+    let mut store = Store::new(Box::new(disk));
+    assert!(store.persist(5).unwrap());
+    let before = fs::metadata(&path).unwrap().len();
+    store.load_snapshot(&store.save_snapshot().unwrap()).unwrap();
+    let after = fs::metadata(&path).unwrap().len();
+    assert!(after <= 4 * before, "the file grew from {before} to {after} bytes");
 }
