@@ -327,12 +327,13 @@ fn rare_losses_are_ignored_although_the_hosts_are_busy() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn the_queue_that_eight_followers_share_does_not_grow() {
-    for (loss_percent, max_wait_ms) in [(0, 1_100), (1, 320)] {
+    for (loss_percent, max_wait_ms, max_peak_ms) in [(0, 1_100, 1_100), (1, 320, 500)] {
         let mut load = Load::new(9);
         load.set_routes(20, loss_percent);
         load.run(360);
         // With losses, a single peak can be much higher than the others.
         let usages = [(); 3].map(|()| load.run(120));
+        assert!(usages.iter().all(|usage| usage.longest_wait_ms <= max_peak_ms), "{usages:?}");
         let short = usages.iter().filter(|usage| usage.longest_wait_ms <= max_wait_ms);
         assert!(short.count() >= 2 && usages.iter().all(|usage| usage.percent >= 85), "{usages:?}");
     }
