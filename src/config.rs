@@ -325,8 +325,8 @@ impl Config {
     }
 
     /// Changes some keys, and validates the result. The argument is an object with the same keys as
-    /// a config file. The key `nodes` replaces all nodes. Other clones of this config are not
-    /// changed.
+    /// a config file. The key `nodes` replaces all nodes, and `secret` and `secret_file` replace each
+    /// other. Other clones of this config are not changed.
     ///
     /// A relative `data_dir` or `secret_file` in the argument is relative to the current directory,
     /// even if the config was loaded from a file.
@@ -352,9 +352,10 @@ impl Config {
             return Err(validate::not_an_object("the keys", &keys));
         };
         let replaces_data_dir = new_keys.contains_key("data_dir");
-        let replaces_secret =
-            new_keys.contains_key("secret") || new_keys.contains_key("secret_file");
+        let is_secret = |key: &String| key == "secret" || key == "secret_file";
+        let replaces_secret = new_keys.keys().any(is_secret);
         let mut keys = self.inner.keys.clone();
+        keys.retain(|key, _| !(replaces_secret && is_secret(key)));
         keys.extend(new_keys);
         let mut settings = validate::validate(&keys)?;
         settings.data_dir = match replaces_data_dir {

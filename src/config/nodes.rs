@@ -125,9 +125,18 @@ fn host_problem(name: &str) -> Option<&'static str> {
     match () {
         _ if name.len() > MAX_HOST_BYTES => Some("is too long for a host name"),
         _ if name.parse::<IpAddr>().is_ok() => Some("is an IP address"),
+        _ if ends_with_number(name) => Some("looks like an invalid IP address"),
         _ if !labels.clone().all(is_label) => Some("is not a host name"),
         _ => None,
     }
+}
+
+/// Returns whether the system may take this name for an IPv4 address in an old notation. For example,
+/// it resolves `192.168.001.010` to `192.168.1.8`.
+fn ends_with_number(name: &str) -> bool {
+    let last = name.rsplit('.').next().unwrap_or(name).to_ascii_lowercase();
+    let (digits, radix) = last.strip_prefix("0x").map_or((last.as_str(), 10), |hex| (hex, 16));
+    u32::from_str_radix(digits, radix).is_ok()
 }
 
 fn check_host(key_path: &str, value: Option<&Value>) -> Result<Option<String>, Error> {
@@ -172,6 +181,10 @@ fn check_ip(key_path: &str, value: Option<&Value>) -> Result<IpAddr, Error> {
         if text.contains('%') {
             let problem = "has a zone, which is only valid on one machine";
             return error(problem, "use an address that is valid on all nodes");
+        }
+        if ends_with_number(text) {
+            let remedy = "write four numbers from 0 to 255, without leading zeros";
+            return error("is not an IP address", remedy);
         }
         return error("is not an IP address", "write a host name as \"host\" instead of \"ip\"");
     };

@@ -295,3 +295,14 @@ fn listen_addresses_must_suit_the_addresses_of_the_nodes() {
         assert!(text.starts_with(&format!("listen_at: {listen}")), "{text}");
     }
 }
+
+#[test]
+fn a_secret_and_a_secret_file_replace_each_other() {
+    let mut config = Config::new([("a", "127.0.0.1:1")]).unwrap();
+    let secret = "0123456789abcdef".repeat(4);
+    for (key, value) in [("secret_file", "x"), ("secret", &secret), ("secret_file", "y")] {
+        config = config.with(json!({ key: value })).unwrap();
+        let is_file = matches!(config.inner.settings.secret, Some(SecretSource::File(_)));
+        assert_eq!(is_file, key == "secret_file");
+    }
+}

@@ -229,10 +229,18 @@ fn invalid_host_names_are_rejected() {
         assert_rejected(host(json!(bad)), at, &["host name", "\"node0.example\""]);
     }
     assert_rejected(host(json!("10.0.0.1")), at, &["is an IP address", "as \"ip\""]);
+    // The system would resolve them as numbers, the first one as 192.168.1.8.
+    for bad in ["192.168.001.010", "10.0.1", "0", "0X7f000001", "10.0.0.256"] {
+        assert_rejected(host(json!(bad)), at, &["looks like an invalid IP address"]);
+        let ip = with_node(json!({"ip": bad, "port": 1}));
+        assert_rejected(ip, "nodes.node1.ip", &["without leading zeros"]);
+    }
     assert_rejected(host(json!(7)), at, &["7 (a number)"]);
     let both = with_node(json!({"host": "a", "ip": "10.0.0.1", "port": 1}));
     assert_rejected(both, at, &["cannot be combined with ip"]);
-    for good in ["a", "node-0.kontiki.default.svc.cluster.local", "a.b.", "under_score", "1a"] {
+    for good in
+        ["a", "node-0.kontiki.default.svc.cluster.local", "a.b.", "under_score", "1a", "1.2.a"]
+    {
         assert!(Config::try_from(host(json!(good))).is_ok(), "{good}");
     }
     let same = json!({"nodes": {"a": {"host": "X.y", "port": 1}, "b": {"host": "x.Y", "port": 1}}});
