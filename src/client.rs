@@ -327,6 +327,11 @@ impl Request {
     }
 
     fn add(name: String, address: NodeAddress, voter: bool) -> Request {
+        // The conversions normalize an address that the caller has built from a variant.
+        let address = match address {
+            NodeAddress::Ip(address) => NodeAddress::from(address),
+            NodeAddress::Host(host, port) => NodeAddress::from((host, port)),
+        };
         let checked = check_name(&name).and_then(|()| check_address(&address));
         Request::from_change(checked.map(|()| ConfChange::Add { name, address, voter }))
     }

@@ -111,8 +111,7 @@ impl RaftNode {
     ///   because another process uses it), the disk is full, or no thread can be created.
     /// - [`Error::Storage`]: The log is damaged, or belongs to another node or cluster.
     ///   [`inspect`](crate::inspect) shows details.
-    /// - [`Error::Machine`]: The state machine cannot be created. Or it has applied more entries
-    ///   than the log contains, and the cluster has no other member.
+    /// - [`Error::Machine`]: The state machine cannot be created.
     ///
     /// ```
     /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
@@ -170,6 +169,8 @@ impl RaftNode {
     /// - [`Error::Storage`], or [`Error::Failed`] without `data_dir`: The node stopped because a
     ///   leader contradicted one of its committed entries. It cannot start with the same log again.
     ///   The error contains instructions.
+    /// - [`Error::Machine`]: The state machine has applied more entries than the log contains, and
+    ///   the cluster has no other member.
     /// - [`Error::Failed`]: This function was called in a callback of a node (`apply`, `on_commit`,
     ///   a waker) while this node was not running, or the process was [forked](RaftNode#fork) after
     ///   the node was created.

@@ -64,6 +64,10 @@ use crate::status::Liveness;
 /// it, so their state would differ. Only send new kinds of commands when all nodes run the new
 /// version. See
 /// [`guide::state_machines`](crate::guide::state_machines#new-versions-of-your-program).
+///
+/// A skipped command stays in the log. If a later version can decode it, only the nodes that have no
+/// later snapshot apply it. So if the metric has risen, wait until all nodes have taken a snapshot
+/// before you install such a version.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a replicated type",
     note = "implement `kontiki::Replicated` for `{Self}`"
@@ -151,7 +155,7 @@ impl fmt::Display for Fatal {
 ///
 /// All types that implement `Serialize` and `Deserialize` are converted to JSON. JSON is readable
 /// in log messages, and tolerates new fields. [`Restorable`] describes its limits. In a reply, the
-/// keys of each map are sorted, so use a list of pairs if their order matters. For another format,
+/// keys of a map can change their order, so use a list of pairs if it matters. For another format,
 /// implement this trait for a type without these two traits:
 ///
 /// ```
@@ -234,7 +238,10 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 
     fn from_reply(reply: &Reply, _: Internal) -> Result<T, BoxError> {
         match reply.bytes() {
-            [] => Ok(T::deserialize(&reply.value)?),
+            // Some types can only be parsed from text, for example an empty tuple variant.
+            [] => Ok(T::deserialize(&reply.value).or_else(|error| {
+                serde_json::from_str(&reply.value.to_string()).map_err(|_| error)
+            })?),
             json => T::decode(json),
         }
     }

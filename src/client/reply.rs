@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde_core::Deserialize;
+use serde_core::{Deserialize, de};
 use serde_json::{Value, json};
 
 use crate::entry::Output;
@@ -80,11 +80,12 @@ impl Reply {
         self.bytes.as_deref().map_or(&[], |bytes| bytes)
     }
 
-    /// Parses the value as `T`, which can borrow from the reply.
+    /// Parses the value as `T`, which can borrow from the reply. If the result consists of
+    /// [`bytes`](Reply::bytes), parses them as JSON.
     ///
     /// # Errors
     ///
-    /// Returns an error if the value is not a valid `T`.
+    /// Returns an error if the value is not a valid `T`, or is [not available](Reply::value_kept).
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
@@ -98,7 +99,11 @@ impl Reply {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
-        T::deserialize(&self.value)
+        match self.bytes() {
+            _ if !self.value_kept => Err(de::Error::custom("the result is not available")),
+            [] => T::deserialize(&self.value),
+            json => serde_json::from_slice(json),
+        }
     }
 }
 

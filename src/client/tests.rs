@@ -312,3 +312,22 @@ fn waiting_in_a_callback_does_not_block() {
     let (_sender, second) = pending();
     assert_eq!(second.wait(), Err(RequestError::InCallback));
 }
+
+/// Otherwise, the address would differ from the same one in a config.
+#[test]
+fn the_address_of_a_new_member_is_normalized() {
+    let mapped = NodeAddress::Ip("[::ffff:10.0.0.4]:1".parse().unwrap());
+    let upper_case = NodeAddress::Host("Node3.example".to_string(), 1);
+    for (address, expected) in [(mapped, "10.0.0.4:1"), (upper_case, "node3.example:1")] {
+        let requests = [address, expected.into()].map(|it| Request::add_member("a", it));
+        assert_eq!(format!("{:?}", requests[0]), format!("{:?}", requests[1]));
+    }
+}
+
+/// `value` is `Null` in both cases, which must not be taken for `None`.
+#[test]
+fn a_reply_without_a_json_value_is_not_parsed_as_null() {
+    let text = Output::Bytes(u128::MAX.to_string().into());
+    assert_eq!(Reply::new(1, 1, Some(text)).parse::<Option<u128>>().unwrap(), Some(u128::MAX));
+    assert!(Reply::new(1, 1, None).parse::<Option<u8>>().is_err());
+}

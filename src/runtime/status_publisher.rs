@@ -90,7 +90,7 @@ impl<'a> StatusPublisher<'a> {
         published.election_at = protocol.timers().campaigns_at.map(moment);
         // Programs use new commands when this version has risen, so it must be committed.
         if let Some((_, members)) = protocol.memberships().at(protocol.commit_index()) {
-            published.program_version = members.versions.program;
+            published.program_version = published.program_version.max(members.versions.program);
         }
         let is_new_term = published.term != protocol.term().0;
         let force = force || published.role != role || is_new_term;

@@ -348,6 +348,26 @@ fn replies_can_contain_integers_of_128_bits() {
     }
 }
 
+/// `serde_json` can parse this variant from text, but not from a `Value`.
+#[test]
+fn a_reply_can_be_an_empty_tuple_variant() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Done {
+        Done(),
+    }
+
+    impl Replicated for Done {
+        type Command = ();
+        type Reply = Done;
+        fn apply(&mut self, (): (), _: &Entry) -> Result<Done, Fatal> {
+            Ok(Done::Done())
+        }
+    }
+
+    let node = single(|config| config.state_machine(|_| Done::Done()));
+    assert_eq!(Client::<Done>::new(&node).command(()).wait(), Ok(Done::Done()));
+}
+
 /// An error in `apply` stops the node. The message contains the entry, so that the cause can be
 /// found.
 #[test]

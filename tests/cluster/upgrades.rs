@@ -1,6 +1,6 @@
 //! Rolling upgrades to a new version of the program.
 
-use kontiki::{Entry, Fatal, Replicated, prometheus};
+use kontiki::{Entry, Fatal, Replicated, Role, prometheus};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -78,4 +78,22 @@ fn a_node_without_a_majority_does_not_report_an_uncommitted_version() {
     assert_eq!(cluster.status_of(0).program_version, 0);
     cluster.restart(1);
     until("the committed version", || cluster.status_of(0).program_version == 2);
+}
+
+/// The snapshot has the old version, and without a majority, the node commits no later entry.
+#[test]
+fn the_program_version_does_not_fall_after_a_stop() {
+    let mut cluster = ClusterBuilder::voters(2)
+        .durable()
+        .keys(json!({ "snapshot_every": 100 }))
+        .configure(|config| config.state_machine(|_| Versions::default()).program_version(1))
+        .start();
+    (0..130).for_each(|_| drop(ask(cluster.node(0), json!(null))));
+    (0..2).for_each(|node_index| restart_with_version(&mut cluster, node_index, 2));
+    until("version 2", || cluster.status_of(0).program_version == 2);
+    cluster.drop_node(1);
+    cluster.node(0).stop();
+    cluster.node(0).start().expect("the node starts again");
+    until("a pre-vote", || cluster.status_of(0).role == Role::PreCandidate);
+    assert_eq!(cluster.status_of(0).program_version, 2);
 }
