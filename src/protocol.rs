@@ -33,7 +33,7 @@
 //!   describes the end and the members of a log.
 //! - `membership_changes` and `removal` carry out what `membership` decides.
 //! - `handover` lets another voter lead, for example because `stalls` has detected that the disk or
-//!   the state machine hangs. `stop` contains the steps of a clean stop.
+//!   the state machine hangs. `stop` ends the work of a node.
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
 //! - `disputes` verifies reported safety violations, and `lost_entries` replaces members whose
 //!   disks were reset.

@@ -1,5 +1,5 @@
 //! The functions with which the caller carries out its decisions about snapshots, members and the
-//! leadership. The paper describes these steps, but leaves open when to take them.
+//! leadership. The paper describes most of these steps, but leaves open when to take them.
 
 use crate::ids::{ClusterId, Index, NodeId, Term, Time};
 use crate::membership::Membership;

@@ -28,7 +28,7 @@ pub enum RaftEvent {
     PreVoteStarted,
     /// A majority has granted its pre-votes.
     PreVoteWon {
-        /// The time that the replies took if some were late, in microseconds.
+        /// The time that the replies took, in microseconds. It is 0 if no reply was late.
         reply_time_us: u64,
     },
     /// This node was elected.
@@ -63,7 +63,7 @@ pub enum RaftEvent {
         /// Whether this commits a new membership.
         is_membership_new: bool,
     },
-    /// This follower needs compacted entries. The event is repeated until the caller passes a
+    /// A follower needs compacted entries. The event is repeated until the caller passes a
     /// snapshot to `Raft::send_snapshot`.
     SnapshotNeeded(NodeId),
     /// The caller has to send this chunk (`SnapshotSource::Caller`). The snapshot must cover only

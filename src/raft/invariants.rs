@@ -97,7 +97,7 @@ impl Raft {
         assert!(is_durable || !candidate.granted.contains(&me), "the own vote counts too early");
     }
 
-    /// Asserts what the protocol verifies before it passes a message on.
+    /// Asserts that the protocol has checked the sender and the cluster of a message.
     pub(super) fn check_incoming(&self, from: NodeId, message: &RaftMessage) {
         assert!(from != self.me.node_id, "a message from this node itself: {message:?}");
         assert!(self.hard_state.cluster.is_some(), "an uninitialized node got {message:?}");

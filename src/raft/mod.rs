@@ -20,11 +20,12 @@
 //! caller follows these rules:
 //!
 //! - It passes a message to `step` only if the sender is another verified node of this cluster, and
-//!   if the term is plausible. A leader gets no messages of former members.
+//!   if its term is not far ahead (`MAX_TERM_GAP`). A leader gets no messages of former members.
 //! - It keeps the `Environment` up to date, above all the nodes that can be reached.
 //! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
 //! - After `SnapshotNeeded`, it provides a snapshot. It starts or aborts each pending transfer.
 //!   These waits have no timeout.
+//! - It passes only committed entries to `restore_commit_index`.
 //! - After `Committed`, it lets a leader without a vote step down (thesis §4.2.2).
 //!
 //! The caller also makes the decisions that the paper leaves open:
