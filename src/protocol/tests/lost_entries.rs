@@ -1,9 +1,10 @@
 //! Followers that return without entries that they had acknowledged.
 
 use super::world::{Flight, MS, Plan, World};
-use crate::ids::Index;
+use crate::ids::{Index, Term};
 use crate::protocol::message::{LogLost, Message};
 use crate::raft::StepError;
+use crate::raft::message::{AppendEntriesReply, AppendOutcome, RaftMessage};
 use crate::raft::role::Role;
 
 /// Creates a cluster and sets the disk of a stopped follower back to an older state, which lacks ten
@@ -73,6 +74,8 @@ fn a_follower_that_lost_acknowledged_entries_is_replaced() {
     let members = world.protocol(leader).members().expect("there are members");
     assert!(members.was_removed(before));
     assert_eq!(members.voters().count(), 3);
+    let duties = world.protocol(leader).duties.as_ref().expect("the leader");
+    assert!(!duties.followers.contains_key(&before), "the leader keeps data of a former member");
 }
 
 /// The leader reports that a follower has lost entries, and the follower challenges the leader.
@@ -259,4 +262,57 @@ fn lost_entries_are_detected_although_each_rejection_is_late() {
         run_without(&mut world, 5, is_probe);
         assert!(world.progress(leader, old).is_paused(), "{bytes} bytes");
     }
+}
+
+/// Answers the leader's latest message with a rejection that reports an empty log. Returns whether
+/// the leader accepts it as the proof of a loss.
+pub(super) fn is_rejection_accepted(
+    world: &mut World,
+    leader: usize,
+    from: usize,
+    term: Term,
+) -> bool {
+    let seq = world.protocol(leader).leader_state().expect("the leader").seq();
+    let (prev_log_index, hint_index) = (Index(1), Index(0));
+    let outcome = AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term: Term(0) };
+    let reply = RaftMessage::AppendEntriesReply(AppendEntriesReply { term, seq, outcome });
+    world.forge(from, leader, reply).expect("a valid reply");
+    world.progress(leader, from).is_paused()
+}
+
+#[test]
+fn only_the_rejection_of_an_unanswered_message_of_this_term_proves_a_loss() {
+    let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, 0);
+    let term = world.protocol(0).term();
+    world.run_for(100 * MS);
+    world.run_until(100 * MS, "all replies", |world| world.events.is_empty());
+    assert!(!is_rejection_accepted(&mut world, 0, 1, term), "the heartbeat was answered");
+    world.isolate(&[1]);
+    world.run_for(50 * MS);
+    assert!(!is_rejection_accepted(&mut world, 0, 1, Term(1)), "the numbers of another term");
+    for _ in 0..2 {
+        assert!(is_rejection_accepted(&mut world, 0, 1, term));
+        assert_eq!(world.warnings(0).len(), 1, "a duplicate is no further loss");
+    }
+}
+
+#[test]
+fn the_loss_of_an_entry_that_only_a_heartbeat_reply_has_acknowledged_is_detected() {
+    let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, 0);
+    let before = world.protocol(1).log().last_index();
+    assert!(world.propose(0, "x"));
+    let is_reply = |it: &Flight| {
+        matches!(it.envelope.message, Message::Raft(RaftMessage::AppendEntriesReply(_)))
+    };
+    let is_acknowledged = |world: &World| world.progress(0, 1).match_index() > before;
+    for _ in 0..20 {
+        world.run_until(100 * MS, "a reply", |it| {
+            is_acknowledged(it) || it.events.values().any(is_reply)
+        });
+        world.take_messages(is_reply);
+    }
+    world.crash(1);
+    world.restore_old_disk(1, before.0);
+    world.start(1);
+    world.run_until(1_000 * MS, "the detection", |world| world.progress(0, 1).is_paused());
 }

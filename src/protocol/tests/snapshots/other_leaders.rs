@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::super::lost_entries::is_rejection_accepted;
 use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, received};
 use crate::ids::{Index, Term, Time};
@@ -12,9 +13,7 @@ use crate::protocol::Protocol;
 use crate::protocol::message::{FetchChunk, FetchChunkReply, Message};
 use crate::protocol::partial_snapshot::PartialSnapshot;
 use crate::raft::StepError;
-use crate::raft::message::{
-    AppendEntriesReply, AppendOutcome, InstallSnapshot, InstallSnapshotReply, RaftMessage,
-};
+use crate::raft::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::{SnapshotReceiver, SnapshotSource};
 use crate::snapshot_data::{ReadAt, SnapshotData};
@@ -395,21 +394,6 @@ fn a_leader_that_is_elected_again_continues_without_a_search() {
     assert!(!has_searched(&world));
 }
 
-#[test]
-fn a_forged_rejection_during_a_transfer_proves_no_loss_of_entries() {
-    let (mut world, _) = half_transferred(3);
-    let term = world.protocol(FIRST).term();
-    world.crash(RECEIVER);
-    world.run_for(100 * MS);
-    let seq = world.protocol(FIRST).leader_state().expect("the leader").seq();
-    let (prev_log_index, hint_index) = (Index(1), Index(0));
-    let outcome = AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term: Term(0) };
-    let from = world.nodes[RECEIVER].node_id;
-    let reply = AppendEntriesReply { term, seq, outcome };
-    world.step(FIRST, |leader, now| leader.check_append_reply(from, &reply, now));
-    assert!(world.progress(FIRST, RECEIVER).is_receiving_snapshot());
-}
-
 /// Otherwise the leader might later wait for a snapshot that no member has any more.
 #[test]
 fn the_report_of_a_follower_that_needs_no_snapshot_is_forgotten() {
@@ -422,4 +406,25 @@ fn the_report_of_a_follower_that_needs_no_snapshot_is_forgotten() {
     world.run_for(100 * MS);
     let follower = world.protocol(FIRST).follower(from).expect("a follower");
     assert_eq!(follower.partial_snapshot.clone().take(), None);
+}
+
+#[test]
+fn a_forged_rejection_during_a_transfer_proves_no_loss_of_entries() {
+    let (mut world, _) = half_transferred(3);
+    let term = world.protocol(FIRST).term();
+    world.isolate(&[RECEIVER]);
+    world.run_for(100 * MS);
+    assert!(!is_rejection_accepted(&mut world, FIRST, RECEIVER, term));
+}
+
+#[test]
+fn voters_keep_entries_for_a_large_transfer_although_the_latest_snapshot_is_small() {
+    let (mut world, _) = half_transferred(3);
+    for leader in [FIRST, SECOND] {
+        if leader == SECOND {
+            change_leader(&mut world);
+        }
+        world.step(leader, |it, _| it.snapshots_mut().last_complete = SnapshotMeta::default());
+        assert!(world.protocol(leader).has_large_snapshot(), "node {leader}");
+    }
 }

@@ -266,3 +266,34 @@ fn an_unreadable_snapshot_commits_no_entry_of_the_current_term() {
     world.step(0, |protocol, _| protocol.on_unreadable_snapshot(id));
     assert_eq!(world.protocol(0).commit_index(), committed);
 }
+
+#[test]
+fn a_new_leader_without_a_readable_snapshot_commits_what_its_state_machine_has_applied() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    world.propose(0, "y");
+    world.run_for(5 * MS);
+    let applied = world.protocol(0).applicable();
+    let id = world.protocol(0).snapshots().latest().expect("the log is compacted").id;
+    world.crash(1);
+    world.restart(0);
+    world.step(0, |protocol, _| {
+        protocol.set_machine_index(applied);
+        protocol.on_unreadable_snapshot(id)
+    });
+    world.network.restore_all_links();
+    world.run_until(5_000 * MS, "a commit", |world| world.protocol(0).applicable() == applied);
+}
+
+#[test]
+fn a_follower_accepts_no_chunks_while_too_many_wait_for_its_disk() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    world.step(2, |protocol, _| {
+        protocol.unstored_bytes = 40 << 20;
+        protocol.on_part_stored(1 << 20);
+    });
+    world.network.restore_all_links();
+    world.run_for(1_000 * MS);
+    assert_eq!((received(&world, 2), world.installs), (0, 0));
+    world.step(2, |protocol, _| protocol.on_part_stored(10 << 20));
+    world.run_until(2_000 * MS, "the snapshot", World::is_settled);
+}
