@@ -168,3 +168,19 @@ fn a_snapshot_that_was_not_stored_is_still_due_after_a_failed_one_for_a_member()
     }
     assert!(engine.request_snapshot(Index(60), Time(10 * SECOND)).is_some());
 }
+
+/// A deadline in the past would keep the thread of the node busy.
+#[test]
+fn a_snapshot_sets_no_deadline_while_the_state_machine_is_ahead() {
+    let (mut cluster, _) = Cluster::with_leader(1, false, 5);
+    cluster.run_for(3 * SECOND);
+    let mut engine = cluster.nodes.remove(0);
+    engine.snapshotter.on_requested(engine.applied(), Time(0));
+    engine.snapshot_written(Err(SnapshotFailure::Storage("no space".to_string())));
+    engine.drive_compaction(&mut EngineOutput::default(), Time(0));
+    assert_eq!(engine.deadline(), Time(2 * SECOND));
+    let rsm =
+        ReplicatedState::new("a", engine.protocol.me(), Some(Box::new(AheadMachine)), Vec::new());
+    engine.applier = Applier::elsewhere(&rsm);
+    assert!(engine.deadline() >= Time(3 * SECOND));
+}
