@@ -351,8 +351,18 @@ fn check_final_agreement(world: &mut SimWorld, recovery: Range<u64>) -> StepResu
     let members_agree = |world: &SimWorld| {
         matches!(cluster_state(world), ClusterState::Settled | ClusterState::MembersSettled)
     };
+    let member_count = |world: &SimWorld| {
+        let leader = world.leader().and_then(|leader| world.protocol(leader))?;
+        Some(leader.members()?.members.len())
+    };
+    let count_before = member_count(world);
     if !world.run_until_true(agree_by, members_agree)? {
-        return Err(recovery_violation(world, "nodes do not agree after the last request", SECOND));
+        // A member that was added in this second may need a snapshot.
+        let has_new_member = count_before.is_some() && member_count(world) > count_before;
+        if !(has_new_member && world.run_until_true(recovery.end.max(agree_by), members_agree)?) {
+            let what = "nodes do not agree after the last request";
+            return Err(recovery_violation(world, what, SECOND));
+        }
     }
     // A removed node that has just restarted seems passive until its first election timeout.
     // It may then campaign, and must be notified of its removal within the recovery limit.

@@ -87,6 +87,14 @@ fn a_member_that_is_added_after_the_recovery_may_catch_up() {
     repeat(Simulation::of_members(34_101_481));
 }
 
+/// This seed gave a false alarm. A member was added just after the last request. The leader's
+/// snapshot was unreadable, and the next one was due after two seconds.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_member_that_is_added_after_the_last_request_may_wait_for_a_snapshot() {
+    repeat(Simulation::of_members(65_113_547));
+}
+
 /// This seed gave a false alarm. A voter was isolated while a spare was added, and both other
 /// voters then lost their logs. It could find the spare only with a newer config file.
 #[test]
