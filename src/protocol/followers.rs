@@ -11,11 +11,13 @@ use super::partial_snapshot::PartialSnapshotReports;
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(Hash))]
 pub(super) struct FollowerRecord {
-    /// For `lost_entries`.
+    /// The entries that it must not lose (`lost_entries`).
     pub(super) acknowledged: AcknowledgedEntries,
+    /// The number of the last append that was sent to it.
+    pub(super) last_append_seq: u64,
     /// Whether its current instance has reported that its state machine is not stalled.
     pub(super) has_working_machine: bool,
-    /// For `choose_snapshot`.
+    /// The part of an earlier leader's snapshot that it has reported (`choose_snapshot`).
     pub(super) partial_snapshot: PartialSnapshotReports,
 }
 

@@ -19,7 +19,7 @@ use crate::ids::{Index, NodeId, Time};
 use crate::membership::conf_change::SLOW_DISK_TIMEOUTS;
 use crate::protocol::message::{LogLost, Message};
 use crate::raft::StepError;
-use crate::raft::message::{AppendEntriesReply, AppendOutcome, HeartbeatReply};
+use crate::raft::message::{AppendEntries, AppendEntriesReply, AppendOutcome, HeartbeatReply};
 
 use super::followers::{AcknowledgedEntries, Loss};
 use super::{Failure, ObsoleteLog, Protocol};
@@ -45,18 +45,25 @@ impl Protocol {
 
 /// The leader.
 impl Protocol {
+    /// Records that an append is sent to a follower.
+    pub(super) fn record_append(&mut self, to: NodeId, m: &AppendEntries) {
+        if let Some((_, follower)) = self.follower_mut(to, m.term) {
+            follower.last_append_seq = m.seq;
+        }
+    }
+
     /// Records an acknowledgement, or checks whether a rejection proves a loss.
     pub(super) fn check_append_reply(&mut self, from: NodeId, m: &AppendEntriesReply, now: Time) {
         let leader_last_index = self.log().last_index();
         let Some((leader, follower)) = self.follower_mut(from, m.term) else { return };
         let entries = &mut follower.acknowledged;
-        // The transfer of a snapshot uses many numbers, and a forged rejection could use any of them.
-        let expects_rejections = || leader.progress()[&from].sender().is_none();
+        // A forged rejection could use the number of a later heartbeat or chunk.
+        let may_answer_append = m.seq <= follower.last_append_seq;
         match m.outcome {
             _ if entries.loss.is_some() => {}
             AppendOutcome::Matched { index } => entries.on_matched(index, leader.seq()),
             AppendOutcome::Mismatch { hint_index, .. }
-                if entries.are_contradicted_by(m.seq, hint_index) && expects_rejections() =>
+                if may_answer_append && entries.are_contradicted_by(m.seq, hint_index) =>
             {
                 entries.loss = Some(Loss { detected_at: now, leader_last_index });
                 leader.pause(from);

@@ -58,6 +58,7 @@ impl Protocol {
         match &mut message {
             RaftMessage::Heartbeat(m) => self.complete_heartbeat(m, to.node_id(), now),
             RaftMessage::HeartbeatReply(m) => m.stalled = self.is_machine_stalled(now),
+            RaftMessage::AppendEntries(m) => self.record_append(to.node_id(), m),
             RaftMessage::AppendEntriesReply(m) => {
                 if let Some(report) = self.partial_snapshot_report(m) {
                     self.send_after(write, to, RaftMessage::InstallSnapshotReply(report).into());

@@ -264,36 +264,20 @@ fn lost_entries_are_detected_although_each_rejection_is_late() {
     }
 }
 
-/// Answers the leader's latest message with a rejection that reports an empty log. Returns whether
+/// Answers the message `seq` with a rejection that reports an empty log. Returns whether
 /// the leader accepts it as the proof of a loss.
 pub(super) fn is_rejection_accepted(
     world: &mut World,
     leader: usize,
     from: usize,
     term: Term,
+    seq: u64,
 ) -> bool {
-    let seq = world.protocol(leader).leader_state().expect("the leader").seq();
     let (prev_log_index, hint_index) = (Index(1), Index(0));
     let outcome = AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term: Term(0) };
     let reply = RaftMessage::AppendEntriesReply(AppendEntriesReply { term, seq, outcome });
     world.forge(from, leader, reply).expect("a valid reply");
     world.progress(leader, from).is_paused()
-}
-
-#[test]
-fn only_the_rejection_of_an_unanswered_message_of_this_term_proves_a_loss() {
-    let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, 0);
-    let term = world.protocol(0).term();
-    world.run_for(100 * MS);
-    world.run_until(100 * MS, "all replies", |world| world.events.is_empty());
-    assert!(!is_rejection_accepted(&mut world, 0, 1, term), "the heartbeat was answered");
-    world.isolate(&[1]);
-    world.run_for(50 * MS);
-    assert!(!is_rejection_accepted(&mut world, 0, 1, Term(1)), "the numbers of another term");
-    for _ in 0..2 {
-        assert!(is_rejection_accepted(&mut world, 0, 1, term));
-        assert_eq!(world.warnings(0).len(), 1, "a duplicate is no further loss");
-    }
 }
 
 #[test]
@@ -315,4 +299,30 @@ fn the_loss_of_an_entry_that_only_a_heartbeat_reply_has_acknowledged_is_detected
     world.restore_old_disk(1, before.0);
     world.start(1);
     world.run_until(1_000 * MS, "the detection", |world| world.progress(0, 1).is_paused());
+}
+
+#[test]
+fn only_the_rejection_of_an_unanswered_append_of_this_term_proves_a_loss() {
+    let mut world = World::with_leader(Plan::voters(3), &[&[1], &[1], &[1]], 1, 0);
+    let term = world.protocol(0).term();
+    let is_append = |it: &Flight| it.to == 1 && it.envelope.message.append().is_some();
+    let lose_append = |world: &mut World| {
+        hold_next(world, is_append).envelope.message.append().expect("an append").seq
+    };
+    assert!(world.propose(0, "x"));
+    let old = lose_append(&mut world);
+    for _ in 0..5 {
+        lose_append(&mut world);
+    }
+    assert!(!is_rejection_accepted(&mut world, 0, 1, term, old), "a later heartbeat was answered");
+    let seq = lose_append(&mut world);
+    world.isolate(&[1]);
+    world.run_for(200 * MS);
+    let latest = world.protocol(0).leader_state().expect("the leader").seq();
+    assert!(!is_rejection_accepted(&mut world, 0, 1, term, latest), "the number of a heartbeat");
+    assert!(!is_rejection_accepted(&mut world, 0, 1, Term(1), seq), "a number of another term");
+    for _ in 0..2 {
+        assert!(is_rejection_accepted(&mut world, 0, 1, term, seq));
+        assert_eq!(world.warnings(0).len(), 1, "a duplicate is no further loss");
+    }
 }

@@ -13,6 +13,7 @@ use crate::encoding;
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::membership::message::Hello;
 use crate::membership::{Member, MemberRole};
+use crate::protocol::followers::FollowerRecord;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::tests::plan::{CLUSTER, MS, initial_disk, name, neighbor};
 use crate::protocol::{LeaderDuties, Protocol, ProtocolConfig};
@@ -293,6 +294,10 @@ impl ModelNode {
             let reports_loss = leader.progress().values().any(|it| it.is_paused());
             assert!(!reports_loss, "detects lost entries, although no disk was set back");
         }
+        // This limit only excludes forged rejections, which the model does not contain.
+        for follower in self.protocol.duties.iter_mut().flat_map(|it| it.followers.values_mut()) {
+            follower.last_append_seq = u64::MAX;
+        }
         self.sort_waiting_messages();
         if self.writes.is_empty() && self.protocol.failure().is_none() {
             reset_write_numbers(&mut self.protocol);
@@ -493,7 +498,8 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         assert!(conf_changes.is_idle(), "the model has no configuration changes");
         autopilot.hash(hasher);
         for node_id in raft.leader_state().into_iter().flat_map(|it| it.progress().keys()) {
-            followers.get(node_id).cloned().unwrap_or_default().hash(hasher);
+            let follower = followers.get(node_id).cloned().unwrap_or_default();
+            FollowerRecord { last_append_seq: 0, ..follower }.hash(hasher);
         }
     }
     hash_role(role, hasher);

@@ -414,7 +414,8 @@ fn a_forged_rejection_during_a_transfer_proves_no_loss_of_entries() {
     let term = world.protocol(FIRST).term();
     world.isolate(&[RECEIVER]);
     world.run_for(100 * MS);
-    assert!(!is_rejection_accepted(&mut world, FIRST, RECEIVER, term));
+    let seq = world.protocol(FIRST).leader_state().expect("the leader").seq();
+    assert!(!is_rejection_accepted(&mut world, FIRST, RECEIVER, term, seq));
 }
 
 #[test]
