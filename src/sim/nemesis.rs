@@ -351,15 +351,12 @@ fn check_final_agreement(world: &mut SimWorld, recovery: Range<u64>) -> StepResu
     let members_agree = |world: &SimWorld| {
         matches!(cluster_state(world), ClusterState::Settled | ClusterState::MembersSettled)
     };
-    let member_count = |world: &SimWorld| {
-        let leader = world.leader().and_then(|leader| world.protocol(leader))?;
-        Some(leader.members()?.members.len())
-    };
-    let count_before = member_count(world);
+    let earlier_members = world.leader().and_then(|it| world.protocol(it)?.members().cloned());
     if !world.run_until_true(agree_by, members_agree)? {
         // A member that was added in this second may need a snapshot.
-        let has_new_member = count_before.is_some() && member_count(world) > count_before;
-        if !(has_new_member && world.run_until_true(recovery.end.max(agree_by), members_agree)?) {
+        let may_wait =
+            earlier_members.is_some_and(|it| members::awaits_only_new_members(world, &it));
+        if !(may_wait && world.run_until_true(recovery.end.max(agree_by), members_agree)?) {
             let what = "nodes do not agree after the last request";
             return Err(recovery_violation(world, what, SECOND));
         }

@@ -39,3 +39,21 @@ fn a_former_member_may_learn_of_its_removal_late() {
     check_final_agreement(&mut world, started_at..started_at + MAX_RECOVERY_US).unwrap();
     assert!(world.now > started_at + SECOND, "the notice was not late");
 }
+
+#[test]
+fn a_new_member_gives_the_other_members_no_more_time_to_agree() {
+    let simulation = Simulation::new(1).voters(3).learners(0).spares(1).clients(1);
+    let mut world = SimWorld::new(simulation.scenario, Faults::NONE, Trace::new(None));
+    world.start_all().unwrap();
+    world.run_to(2 * SECOND).unwrap();
+    world.nodes[2].running.as_mut().unwrap().pause(6 * SECOND);
+    world.stop_clients();
+    world.run_to(4 * SECOND).unwrap();
+    let peer = world.peer_config(3, world.sites[3]);
+    let request = Request::add_learner(peer.name, peer.address);
+    let open_request = world.clients.conf_change(&request);
+    world.send_request(0, request, open_request);
+    let violation = check_final_agreement(&mut world, 0..20 * SECOND).unwrap_err();
+    assert!(violation.what.starts_with("nodes do not agree"), "{violation}");
+    assert!(members::is_member(&world, 3), "no member was added");
+}

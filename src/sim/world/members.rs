@@ -277,24 +277,40 @@ pub(in crate::sim) fn cluster_state(world: &SimWorld) -> ClusterState {
     let leaders: Vec<&&Protocol> =
         nodes.iter().filter(|protocol| protocol.role() == Role::Leader).collect();
     match leaders[..] {
-        [leader] if are_members_settled(world, leader) => match are_others_passive(world, leader) {
-            true => ClusterState::Settled,
-            false => ClusterState::MembersSettled,
-        },
+        [leader] if are_members_settled(world, leader, |_| true) => {
+            match are_others_passive(world, leader) {
+                true => ClusterState::Settled,
+                false => ClusterState::MembersSettled,
+            }
+        }
         [] if world.down.is_empty() && is_stopped(world, &nodes) => ClusterState::Stopped,
         _ => ClusterState::Recovering,
     }
 }
 
-/// Returns whether all members agree with this leader, except for those that stay down.
-fn are_members_settled(world: &SimWorld, leader: &Protocol) -> bool {
+/// Returns whether the `earlier` members agree with the leader, but a newer member does not.
+pub(in crate::sim) fn awaits_only_new_members(world: &SimWorld, earlier: &Membership) -> bool {
+    world.leader().and_then(|leader| world.protocol(leader)).is_some_and(|leader| {
+        are_members_settled(world, leader, |name| earlier.named(name).is_some())
+            && !are_members_settled(world, leader, |_| true)
+    })
+}
+
+/// Returns whether the members with the selected names agree with this leader, except for those that
+/// stay down.
+fn are_members_settled(
+    world: &SimWorld,
+    leader: &Protocol,
+    is_selected: impl Fn(&str) -> bool,
+) -> bool {
     let Some(members) = leader.members() else { return false };
     let last = leader.log().last_index();
     leader.commit_index() == last
         && (0..world.nodes.len()).filter(|it| !world.down.contains(it)).all(|node_index| {
             let Some(running) = world.running(node_index) else { return false };
             let protocol = running.engine.protocol();
-            let Some(member) = members.named(&world.nodes[node_index].name) else { return true };
+            let member = members.named(&world.nodes[node_index].name);
+            let Some(member) = member.filter(|it| is_selected(&it.name)) else { return true };
             member.role != MemberRole::PromotingLearner
                 && members.names(protocol.me().node_id)
                 && protocol.leader() == Some(leader.me().node_id)
