@@ -69,7 +69,8 @@ use crate::protocol::message::Envelope;
 
 use super::DecodeError;
 use super::frame::{
-    self, COMMON_HEADER_BYTES, DatagramFrame, Header, Integrity, SEALED_HEADER_BYTES, TAG_BYTES,
+    self, COMMON_HEADER_BYTES, Checksummer, DatagramFrame, Header, Integrity, SEALED_HEADER_BYTES,
+    TAG_BYTES,
 };
 
 use self::replay_window::ReplayWindow;
@@ -83,7 +84,7 @@ const SALT: &[u8] = b"kontiki seal 1";
 #[derive(Debug)]
 pub enum DatagramSealer {
     /// With a checksum, for trusted networks.
-    Checksum,
+    Checksum(Checksummer),
     /// With a secret.
     Secret(Box<Sealed>),
 }
@@ -123,7 +124,9 @@ struct Sender {
 impl DatagramSealer {
     /// Creates the sealer of the node instance `own`. Without secrets it uses checksums.
     pub fn new(secrets: Option<&Keyring>, own: NodeInstance) -> DatagramSealer {
-        let Some(secrets) = secrets else { return DatagramSealer::Checksum };
+        let Some(secrets) = secrets else {
+            return DatagramSealer::Checksum(Checksummer::default());
+        };
         let sources: Vec<KeySource> = secrets.iter().map(KeySource::new).collect();
         let key = sources[0].key(own, 0);
         let (counter, senders) = (0, BTreeMap::new());
@@ -142,7 +145,7 @@ impl DatagramSealer {
     /// Returns the integrity protection to pass to `FrameWriter::begin`.
     pub fn integrity(&self) -> Integrity {
         match self {
-            DatagramSealer::Checksum => Integrity::Checksum,
+            DatagramSealer::Checksum(_) => Integrity::Checksum,
             DatagramSealer::Secret(_) => Integrity::Seal,
         }
     }
@@ -159,7 +162,7 @@ impl DatagramSealer {
     /// frame must have been started with `integrity()`.
     pub fn seal(&mut self, buffer: &mut Vec<u8>, start: usize) {
         match self {
-            DatagramSealer::Checksum => frame::write_checksum(&mut buffer[start..]),
+            DatagramSealer::Checksum(checksummer) => checksummer.write(&mut buffer[start..]),
             DatagramSealer::Secret(sealed) => sealed.seal(buffer, start),
         }
     }
@@ -173,7 +176,7 @@ impl DatagramSealer {
         verified: impl IntoIterator<Item = NodeInstance>,
     ) -> Result<DatagramFrame<'a>, DecodeError> {
         match self {
-            DatagramSealer::Checksum => frame::open(datagram),
+            DatagramSealer::Checksum(checksummer) => checksummer.open(datagram),
             DatagramSealer::Secret(sealed) => sealed.open(datagram, verified),
         }
     }

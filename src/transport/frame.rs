@@ -35,6 +35,8 @@
 //! The lengths of all parts are checked before the first part is returned, so a frame is accepted
 //! as a whole or not at all.
 
+use crc32fast::Hasher;
+
 use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
 
 use super::DecodeError;
@@ -250,18 +252,58 @@ impl FrameWriter {
     }
 }
 
-/// Computes the checksum of a datagram, which must contain a complete header.
-fn checksum(datagram: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&datagram[..COMMON_HEADER_BYTES]);
-    hasher.update(&datagram[HEADER_BYTES..]);
-    hasher.finalize()
+/// Writes and verifies the checksums of datagrams.
+///
+/// All fragments of a message have the same header, so the checksum of the last header is reused.
+#[derive(Debug, Default)]
+pub struct Checksummer {
+    /// The last header, and the state of the checksum after it.
+    last: Option<([u8; COMMON_HEADER_BYTES], Hasher)>,
 }
 
-/// Writes the checksum into a datagram, which must contain a complete header.
+impl Checksummer {
+    /// Writes the checksum into a datagram, which must contain a complete header.
+    pub fn write(&mut self, datagram: &mut [u8]) {
+        let sum = self.checksum(datagram);
+        datagram[COMMON_HEADER_BYTES..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
+    }
+
+    /// Opens a datagram with a checksum. Checks everything except for the contents of the parts.
+    #[inline(always)]
+    pub fn open<'a>(&mut self, datagram: &'a [u8]) -> Result<DatagramFrame<'a>, DecodeError> {
+        let (header, mut cursor) = read_header(datagram, Integrity::Checksum)?;
+        if cursor.u32()? != self.checksum(datagram) {
+            return Err(DecodeError::Checksum);
+        }
+        DatagramFrame::of(header, cursor.rest())
+    }
+
+    fn checksum(&mut self, datagram: &[u8]) -> u32 {
+        let header = datagram.first_chunk().expect("the header is complete");
+        let mut hasher = match &self.last {
+            Some((last, hasher)) if last == header => hasher.clone(),
+            _ => {
+                let mut hasher = Hasher::new();
+                hasher.update(header);
+                self.last = Some((*header, hasher.clone()));
+                hasher
+            }
+        };
+        hasher.update(&datagram[HEADER_BYTES..]);
+        hasher.finalize()
+    }
+}
+
+/// Writes the checksum into a single datagram.
+#[cfg(any(test, fuzzing))]
 pub fn write_checksum(datagram: &mut [u8]) {
-    let sum = checksum(datagram);
-    datagram[COMMON_HEADER_BYTES..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
+    Checksummer::default().write(datagram);
+}
+
+/// Opens a single datagram with a checksum.
+#[cfg(any(test, fuzzing))]
+pub fn open(datagram: &[u8]) -> Result<DatagramFrame<'_>, DecodeError> {
+    Checksummer::default().open(datagram)
 }
 
 /// An opened datagram with a valid checksum or seal. The lengths of its parts are valid, but their
@@ -272,16 +314,6 @@ pub struct DatagramFrame<'a> {
     pub header: Header,
     /// The parts, each with its kind byte and body.
     pub parts: Parts<'a>,
-}
-
-/// Opens a datagram with a checksum. Checks everything except for the contents of the parts.
-#[inline(always)]
-pub fn open(datagram: &[u8]) -> Result<DatagramFrame<'_>, DecodeError> {
-    let (header, mut cursor) = read_header(datagram, Integrity::Checksum)?;
-    if cursor.u32()? != checksum(datagram) {
-        return Err(DecodeError::Checksum);
-    }
-    DatagramFrame::of(header, cursor.rest())
 }
 
 /// Decodes the header of a datagram that must have this kind of integrity protection. Returns a
@@ -417,11 +449,13 @@ mod tests {
     #[test]
     fn every_flipped_bit_is_detected() {
         let datagram = frame_of(&[vec![1; 3], vec![2; 200], vec![3]], 1_400);
-        assert!(open(&datagram).is_ok());
+        let mut checksummer = Checksummer::default();
         for bit in 0..datagram.len() * 8 {
+            assert!(checksummer.open(&datagram).is_ok(), "before bit {bit}");
             let mut flipped = datagram.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(open(&flipped).is_err(), "bit {bit}");
+            // The second call reuses the checksum of the damaged header.
+            assert!((0..2).all(|_| checksummer.open(&flipped).is_err()), "bit {bit}");
         }
     }
 

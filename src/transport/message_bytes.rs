@@ -8,6 +8,7 @@
 //! The head belongs to one receiver. The body is the same for all receivers, and refers to long
 //! values in the log. These values are copied only once for each receiver: into the datagram.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,6 +24,9 @@ pub struct MessageBytes {
     body: Option<Arc<MessageBody>>,
     /// The total length of head and body, in bytes.
     len: usize,
+    /// Number of shared values before the end of the last range that was read. The next fragment
+    /// usually starts there, and then needs no search.
+    values_read: Cell<usize>,
 }
 
 /// The end of a message.
@@ -57,7 +61,12 @@ impl MessageBytes {
     /// Creates a message with a copy of this head.
     pub fn new(head: &[u8], body: Arc<MessageBody>) -> MessageBytes {
         let len = head.len() + body.len();
-        MessageBytes { head: Bytes::copy_from_slice(head), body: Some(body), len }
+        MessageBytes {
+            head: Bytes::copy_from_slice(head),
+            body: Some(body),
+            len,
+            values_read: Cell::new(0),
+        }
     }
 
     /// Returns the length in bytes.
@@ -74,7 +83,7 @@ impl MessageBytes {
 
 impl From<Bytes> for MessageBytes {
     fn from(head: Bytes) -> MessageBytes {
-        MessageBytes { len: head.len(), head, body: None }
+        MessageBytes { len: head.len(), head, ..MessageBytes::default() }
     }
 }
 
@@ -101,9 +110,21 @@ impl MessageBody {
         self.values[..count].last().map_or(0, |last| last.end() - last.copied_before)
     }
 
-    /// Appends the bytes in this range.
-    fn append_to(&self, Range { start: mut at, end }: Range<usize>, out: &mut Vec<u8>) {
-        let first = self.values.partition_point(|value| value.end() <= at);
+    /// Returns the number of values that end at or before `at`. Tries `guess` first.
+    fn values_before(&self, at: usize, guess: usize) -> usize {
+        let is_before = |value: &SharedValue| value.end() <= at;
+        let (before, after) = self.values.split_at(guess);
+        if before.last().is_none_or(is_before) && !after.first().is_some_and(is_before) {
+            return guess;
+        }
+        self.values.partition_point(is_before)
+    }
+
+    /// Appends the bytes in this range, and updates `MessageBytes::values_read`.
+    fn append_to(&self, range: Range<usize>, values_read: &Cell<usize>, out: &mut Vec<u8>) {
+        let Range { start: mut at, end } = range;
+        let first = self.values_before(at, values_read.get());
+        values_read.set(first);
         let mut shared_bytes = self.shared_bytes(first);
         for value in self.values[first..].iter().take_while(|value| value.start < end) {
             if at < value.start {
@@ -115,6 +136,7 @@ impl MessageBody {
             out.extend_from_slice(&bytes[at - value.start..value_end - value.start]);
             at = value_end;
             shared_bytes += value.len;
+            values_read.set(values_read.get() + usize::from(at == value.end()));
         }
         if at < end {
             out.extend_from_slice(&self.copied[at - shared_bytes..end - shared_bytes]);
@@ -150,13 +172,13 @@ impl MessageSlice<'_> {
 
     /// Appends the bytes.
     pub fn append_to(&self, out: &mut Vec<u8>) {
-        let Some(MessageBytes { head, body, .. }) = self.message else { return };
+        let Some(MessageBytes { head, body, values_read, .. }) = self.message else { return };
         let Range { start, end } = self.range;
         if start < head.len() {
             out.extend_from_slice(&head[start..end.min(head.len())]);
         }
         if let Some(body) = body.as_ref().filter(|_| end > head.len()) {
-            body.append_to(start.saturating_sub(head.len())..end - head.len(), out);
+            body.append_to(start.saturating_sub(head.len())..end - head.len(), values_read, out);
         }
     }
 }
@@ -183,6 +205,8 @@ mod tests {
                     let mut found = Vec::new();
                     bytes.slice(start..end).append_to(&mut found);
                     assert_eq!(found, whole[start..end], "{start}..{end}");
+                    let values_read = [4, 7, 9, 13].partition_point(|value_end| *value_end <= end);
+                    assert!(end <= 2 || bytes.values_read.get() == values_read, "{start}..{end}");
                 }
             }
         }

@@ -50,7 +50,7 @@ fn opened(seal: &mut DatagramSealer, datagram: &[u8]) -> Result<Vec<u8>, DecodeE
 fn inner(seal: &mut DatagramSealer) -> &mut Sealed {
     match seal {
         DatagramSealer::Secret(sealed) => sealed,
-        DatagramSealer::Checksum => panic!("not sealed"),
+        DatagramSealer::Checksum(_) => panic!("not sealed"),
     }
 }
 

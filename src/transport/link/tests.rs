@@ -30,7 +30,14 @@ fn address(text: &str) -> SocketAddr {
 /// Returns the transport of node 1.
 fn transport(own_address: &str) -> Transport {
     let (own, limits) = (instance(1), DatagramLimits::WHOLE);
-    Transport::new(own, address(own_address), limits, 8 << 20, 150_000, DatagramSealer::Checksum)
+    Transport::new(
+        own,
+        address(own_address),
+        limits,
+        8 << 20,
+        150_000,
+        DatagramSealer::new(None, own),
+    )
 }
 
 /// Returns a message from node 1 to node 2.
@@ -251,8 +258,8 @@ fn long_messages_to_a_new_address_have_new_numbers() {
     for (number, there) in ["10.0.0.2:1", "10.0.0.3:1", "10.0.0.2:1"].into_iter().enumerate() {
         let there = address(there);
         transport.send(to_node_2(there, append(number as u64, 3_000)), Time(0));
-        for mut datagram in finish(&mut transport, there) {
-            let frame = DatagramSealer::Checksum.open(&mut datagram, []);
+        for datagram in finish(&mut transport, there) {
+            let frame = frame::open(&datagram);
             for part in frame.expect("a frame").parts {
                 let part = decode_part(part, PROTOCOL_VERSION);
                 // Datagrams can also contain probes.
@@ -293,8 +300,8 @@ fn probes_are_sent_to_the_receiver_of_long_datagrams() {
         let mut batches = Vec::new();
         transport.finish(CLUSTER, peers.clone(), Time(now), &mut batches);
         for (_, datagram) in datagrams(&batches) {
-            let mut datagram = datagram.to_vec();
-            let frame = DatagramSealer::Checksum.open(&mut datagram, []);
+            let datagram = datagram.to_vec();
+            let frame = frame::open(&datagram);
             let frame = frame.expect("a frame");
             assert_eq!(frame.header.to, instance(2));
             let parts = frame.parts.map(|part| decode_part(part, PROTOCOL_VERSION));
