@@ -41,7 +41,8 @@
 //!   does not support them.
 //! - `message` defines the messages. `outbox` sends them when the state that they depend on is
 //!   durable. `ready` defines the output, and `trace` the events for the log of the program.
-//! - `invariants` asserts what an input must never change.
+//! - `input_error` contains the reasons why an input is rejected. `invariants` asserts what an
+//!   input must never change.
 //! - `warnings` reports problems that a person has to solve, and `failure` contains the reasons why
 //!   a node stops.
 
@@ -63,6 +64,7 @@ mod followers;
 mod handover;
 mod heartbeats;
 mod hello;
+mod input_error;
 mod invariants;
 mod leader_duties;
 mod log_retention;
@@ -113,6 +115,7 @@ use self::warnings::ReportedProblems;
 
 pub use self::config::ProtocolConfig;
 pub use self::failure::{Failure, ObsoleteLog};
+pub use self::input_error::InputError;
 pub use self::log_summary::summarize_lost_log;
 pub use self::snapshots::StoredPart;
 
@@ -257,7 +260,7 @@ impl Protocol {
 
     /// Like `receive_from`, for a message whose sender has not been looked up yet.
     #[cfg(test)]
-    pub fn receive(&mut self, envelope: Envelope, now: Time) -> Result<(), StepError> {
+    pub fn receive(&mut self, envelope: Envelope, now: Time) -> Result<(), InputError> {
         let sender = self.find_sender(envelope.cluster, envelope.from, envelope.to);
         self.receive_from(sender, envelope, now)
     }
@@ -269,9 +272,9 @@ impl Protocol {
         sender: Sender,
         envelope: Envelope,
         now: Time,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), InputError> {
         if self.failure.is_some() {
-            return Err(StepError::Failed);
+            return Err(InputError::Failed);
         }
         self.process_events(now);
         let before = StateBefore::of(&self.raft);
@@ -282,7 +285,7 @@ impl Protocol {
     }
 
     /// Verifies the sender of a message and passes the message on.
-    fn route(&mut self, sender: Sender, envelope: Envelope, now: Time) -> Result<(), StepError> {
+    fn route(&mut self, sender: Sender, envelope: Envelope, now: Time) -> Result<(), InputError> {
         if !matches!(envelope.message, Message::Hello(_)) {
             self.verify(sender, &envelope, now)?;
         }
@@ -313,7 +316,7 @@ impl Protocol {
     }
 
     /// Checks that a verified instance of another node has sent the message to this instance.
-    fn verify(&mut self, sender: Sender, envelope: &Envelope, now: Time) -> Result<(), StepError> {
+    fn verify(&mut self, sender: Sender, envelope: &Envelope, now: Time) -> Result<(), InputError> {
         let (me, from, to) = (self.me(), envelope.from, envelope.to);
         if to != me {
             // The sender does not know yet that this node has restarted.
@@ -321,22 +324,22 @@ impl Protocol {
                 self.peers.on_stale_boot_id(from, now);
                 self.challenge_sender(from, now);
             }
-            return Err(StepError::WrongInstance);
+            return Err(InputError::WrongInstance);
         }
         if !sender.position.is_some_and(|position| self.peers.heard(position, from, now)) {
             self.challenge_sender(from, now);
-            return Err(StepError::NotVerified);
+            return Err(InputError::NotVerified);
         }
         // A node that is to be added can be verified with a copy of this node's log.
         if from.node_id == me.node_id {
-            return Err(StepError::UnknownSender);
+            return Err(InputError::UnknownSender);
         }
         Ok(())
     }
 
     /// Checks that a message comes from a member of this node's cluster, and has a plausible term.
     /// An uninitialized node joins the cluster of the sender.
-    fn admit(&mut self, envelope: &Envelope, now: Time) -> Result<(), StepError> {
+    fn admit(&mut self, envelope: &Envelope, now: Time) -> Result<(), InputError> {
         let Envelope { cluster, from, message, .. } = envelope;
         // A pre-vote must not change any state, so it does not make an uninitialized node join the
         // cluster. The sender has sent the bootstrap record before it. A former member that had not
@@ -344,11 +347,11 @@ impl Protocol {
         if self.hard_state().cluster.is_none()
             && matches!(message, Message::Raft(RaftMessage::PreVote(_)) | Message::Removed(_))
         {
-            return Err(StepError::ForeignCluster);
+            return Err(InputError::ForeignCluster);
         }
         let term = message.term();
         if term.is_some_and(|term| term.0.saturating_sub(self.term().0) > MAX_TERM_GAP) {
-            return Err(StepError::Malformed);
+            return Err(StepError::Malformed.into());
         }
         self.check_cluster(*cluster, now)?;
         assert!(self.hard_state().cluster == Some(*cluster), "a message of another cluster");

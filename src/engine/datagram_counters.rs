@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::raft::StepError;
+use crate::protocol::InputError;
 use crate::transport::DecodeError;
 
 /// Numbers of received datagrams, and of rejected datagrams and messages.
@@ -13,7 +13,7 @@ pub(crate) struct DatagramCounters {
     /// Number of datagrams or parts that could not be decoded.
     refused: BTreeMap<DecodeError, u64>,
     /// Number of messages that the protocol dropped.
-    dropped: BTreeMap<StepError, u64>,
+    dropped: BTreeMap<InputError, u64>,
 }
 
 impl DatagramCounters {
@@ -23,7 +23,7 @@ impl DatagramCounters {
     }
 
     /// Counts a message that the protocol dropped.
-    pub(crate) fn drop_message(&mut self, error: StepError) {
+    pub(crate) fn drop_message(&mut self, error: InputError) {
         *self.dropped.entry(error).or_default() += 1;
     }
 
@@ -45,7 +45,7 @@ impl DatagramCounters {
     /// Returns the number of `Hello` messages from nodes that use another protocol version. All
     /// versions can decode them.
     fn dropped_hellos(&self) -> u64 {
-        self.dropped.get(&StepError::OtherVersion).copied().unwrap_or(0)
+        self.dropped.get(&InputError::OtherVersion).copied().unwrap_or(0)
     }
 
     /// Returns the number of datagrams that are encrypted with another secret, or not encrypted
@@ -84,7 +84,7 @@ impl DatagramCounters {
     /// Lists the reasons that have occurred, with their counts.
     pub(crate) fn describe(&self) -> String {
         let refused = self.refused.iter().map(|(error, count)| format!("{} {count}", error.name()));
-        let dropped = self.dropped.iter().map(|(error, count)| format!("{error:?} {count}"));
+        let dropped = self.dropped.iter().map(|(error, count)| format!("{error} {count}"));
         Vec::from_iter(refused.chain(dropped)).join(", ")
     }
 }
@@ -92,12 +92,13 @@ impl DatagramCounters {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::StepError;
 
     #[test]
     fn the_description_contains_each_reason_that_has_occurred() {
         let mut counts = DatagramCounters::default();
         assert_eq!(counts.describe(), "");
-        counts.drop_message(StepError::NotLeader);
+        counts.drop_message(StepError::NotLeader.into());
         counts.refuse(DecodeError::Kind);
         counts.refuse(DecodeError::Kind);
         assert_eq!((counts.describe().as_str(), counts.lost()), ("kind 2, NotLeader 1", 3));
@@ -117,8 +118,8 @@ mod tests {
     fn all_datagrams_of_other_versions_are_counted_together() {
         let mut counts = DatagramCounters::default();
         counts.refuse(DecodeError::Version);
-        counts.drop_message(StepError::OtherVersion);
-        counts.drop_message(StepError::Outdated);
+        counts.drop_message(InputError::OtherVersion);
+        counts.drop_message(StepError::Outdated.into());
         assert_eq!((counts.other_version(), counts.ignored(), counts.damaged()), (2, 1, 0));
     }
 }

@@ -3,9 +3,8 @@
 
 use crate::ids::Time;
 use crate::operation::Operation;
-use crate::protocol::Sender;
 use crate::protocol::message::{Envelope, Message};
-use crate::raft::StepError;
+use crate::protocol::{InputError, Sender};
 use crate::raft::message::RaftMessage;
 use crate::transport::frame::Header;
 use crate::transport::reorder::ReorderBuffer;
@@ -37,7 +36,7 @@ impl<T> Engine<T> {
                 }
                 Some(Err(PartError::Invalid(error))) => self.counts.refuse(error),
                 Some(Err(PartError::UnverifiedSender)) => {
-                    self.counts.drop_message(StepError::NotVerified);
+                    self.counts.drop_message(InputError::NotVerified);
                 }
             }
         }

@@ -11,7 +11,7 @@ use crate::protocol::trace::{BootstrapWait, TraceEvent, TraceLevel};
 use crate::raft::StepError;
 use crate::raft::types::{InternalEntry, LogEntry, Payload};
 
-use super::{Failure, ObsoleteLog, Protocol};
+use super::{Failure, InputError, ObsoleteLog, Protocol};
 
 /// Limits of the interval at which an uninitialized node logs what it waits for, in microseconds. In
 /// between, the interval doubles each time.
@@ -172,19 +172,19 @@ impl Protocol {
         cluster: ClusterId,
         m: Bootstrapped,
         now: Time,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), InputError> {
         if m.members.cluster != cluster || cluster.0 == 0 {
-            return Err(StepError::Malformed);
+            return Err(StepError::Malformed.into());
         }
         // The record becomes entry 1, so it must not name a later change.
         if m.first && m.members.history.last_index() > Index(1) {
-            return Err(StepError::Malformed);
+            return Err(StepError::Malformed.into());
         }
         if self.is_foreign(cluster) {
-            return Err(StepError::ForeignCluster);
+            return Err(InputError::ForeignCluster);
         }
         if !m.members.names(self.me().node_id) {
-            return Err(StepError::WrongInstance);
+            return Err(InputError::WrongInstance);
         }
         if self.log().is_empty() {
             self.join_cluster(cluster, m.first.then_some(m.members), now);
@@ -196,11 +196,15 @@ impl Protocol {
     /// Checks the cluster of a message that was sent to this node instance. An uninitialized node
     /// joins the cluster: other nodes send it such messages only if their membership contains its
     /// node id.
-    pub(super) fn check_cluster(&mut self, cluster: ClusterId, now: Time) -> Result<(), StepError> {
+    pub(super) fn check_cluster(
+        &mut self,
+        cluster: ClusterId,
+        now: Time,
+    ) -> Result<(), InputError> {
         match self.hard_state().cluster {
-            _ if cluster.0 == 0 => Err(StepError::Malformed),
+            _ if cluster.0 == 0 => Err(StepError::Malformed.into()),
             Some(own) if own == cluster => Ok(()),
-            Some(_) => Err(StepError::ForeignCluster),
+            Some(_) => Err(InputError::ForeignCluster),
             None => {
                 self.join_cluster(cluster, None, now);
                 Ok(())

@@ -14,9 +14,9 @@ use crate::protocol::trace::{TraceEvent, TraceLevel};
 use crate::raft::StepError;
 use crate::raft::message::PreVote;
 
-use super::Protocol;
 use super::log_summary::summarize;
 use super::warnings::FAILED_ELECTIONS;
+use super::{InputError, Protocol};
 
 impl Protocol {
     pub(super) fn on_hello(
@@ -26,13 +26,13 @@ impl Protocol {
         to: NodeInstance,
         hello: Hello,
         now: Time,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), InputError> {
         if to != Envelope::ANYONE && to != self.me() {
-            return Err(StepError::WrongInstance);
+            return Err(InputError::WrongInstance);
         }
         if from.node_id.0 == 0 || from.boot_id.0 == 0 || hello.is_uninitialized != (cluster.0 == 0)
         {
-            return Err(StepError::Malformed);
+            return Err(StepError::Malformed.into());
         }
         if let Err(error) = self.check_compatibility(&hello) {
             // The `Hello` with the challenge tells the sender why it is ignored.
@@ -44,7 +44,7 @@ impl Protocol {
         let has_other_name = self.known_name(from.node_id).is_some_and(|name| name != hello.name);
         if has_other_name && !self.peers.by_name(&hello.name).is_some_and(|peer| peer.pending_join)
         {
-            return Err(StepError::UnknownSender);
+            return Err(InputError::UnknownSender);
         }
         if self.peers.by_name(&hello.name).is_none() {
             self.ask_about_unknown_node(now);
@@ -54,7 +54,7 @@ impl Protocol {
         let outcome = self
             .peers
             .on_hello(&hello, cluster, from, is_foreign, is_superseded, now)
-            .ok_or(StepError::UnknownSender)?;
+            .ok_or(InputError::UnknownSender)?;
         let (position, is_verified_now) = match outcome {
             HelloOutcome::Verified { peer, is_new, has_moved } => {
                 if is_new || has_moved {
@@ -77,7 +77,7 @@ impl Protocol {
             HelloOutcome::Claims(peer) => (peer, false),
             HelloOutcome::Superseded(peer) => {
                 self.answer_superseded(peer, from, &hello, now);
-                return Err(StepError::UnknownSender);
+                return Err(InputError::UnknownSender);
             }
         };
         if hello.challenge != 0 {
@@ -114,20 +114,20 @@ impl Protocol {
     }
 
     /// Returns an error if the sender can never communicate with this node.
-    fn check_compatibility(&mut self, hello: &Hello) -> Result<(), StepError> {
+    fn check_compatibility(&mut self, hello: &Hello) -> Result<(), InputError> {
         let (own, other) = (self.config.versions.protocol, hello.versions.protocol);
         if !own.overlaps(other) {
             self.report_incompatible(&hello.name, || {
                 format!("supports the protocol versions {other}, and this node {own}")
             });
-            return Err(StepError::OtherVersion);
+            return Err(InputError::OtherVersion);
         }
         let names = self.config.cluster_name.clone().zip(hello.cluster_name.as_ref());
         if let Some((own, other)) = names.filter(|(own, other)| own != *other) {
             self.report_incompatible(&hello.name, || {
                 format!("belongs to the cluster {other:?}, and this node to {own:?}")
             });
-            return Err(StepError::ForeignCluster);
+            return Err(InputError::ForeignCluster);
         }
         Ok(())
     }
@@ -351,12 +351,12 @@ impl Protocol {
         cluster: ClusterId,
         from: NodeId,
         log: LogSummary,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), InputError> {
         if log.members.cluster != cluster || self.hard_state().cluster != Some(cluster) {
-            return Err(StepError::ForeignCluster);
+            return Err(InputError::ForeignCluster);
         }
         if !log.is_newer_than(self.last_entry()) {
-            return Err(StepError::Outdated);
+            return Err(StepError::Outdated.into());
         }
         if self.peers.set_newer_log(from, log) {
             self.update_peers();
@@ -383,18 +383,18 @@ impl Protocol {
         cluster: ClusterId,
         from: NodeId,
         hint: MembershipHint,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), InputError> {
         if hint.members.cluster != cluster || cluster.0 == 0 {
-            return Err(StepError::Malformed);
+            return Err(StepError::Malformed.into());
         }
         if self.is_foreign(cluster) {
-            return Err(StepError::ForeignCluster);
+            return Err(InputError::ForeignCluster);
         }
         // A member supports the versions of its cluster. So either the sender was removed, or the
         // message is forged.
         let mut versions = hint.members.versions;
         if !self.peers.by_node_id(from).is_some_and(|sender| sender.supports(versions)) {
-            return Err(StepError::NoMember);
+            return Err(InputError::NoMember);
         }
         // While there is a leader, the committed log decides about the program version. This node
         // may be unable to read the log if the feature level is too high.

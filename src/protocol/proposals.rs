@@ -20,9 +20,9 @@ use crate::raft::log::Log;
 use crate::raft::progress::Progress;
 use crate::raft::types::{InternalEntry, Payload};
 
-use super::Protocol;
 use super::backlog::Proposer;
 use super::message::{Message, Propose};
+use super::{InputError, Protocol};
 
 /// Number of entries at the end of the log in which committed duplicates are found.
 const RECENT_ENTRIES: Limit<u64> = Limit::new(65_536, 1..=20);
@@ -66,13 +66,13 @@ impl Protocol {
     /// Appends a command of this node's own clients to the log and returns its index. The next
     /// `flush` sends it to the followers. Fails if this node is not the leader, or if it currently
     /// accepts no proposals.
-    pub fn propose(&mut self, command: Bytes) -> Result<Index, StepError> {
+    pub fn propose(&mut self, command: Bytes) -> Result<Index, InputError> {
         if self.failure.is_some() {
-            return Err(StepError::Failed);
+            return Err(InputError::Failed);
         }
         self.check_room(Proposer::Leader)?;
         self.backlog.on_accepted(Proposer::Leader);
-        self.raft.propose(Payload::Client(command))
+        Ok(self.raft.propose(Payload::Client(command))?)
     }
 
     /// Appends commands of this node's clients to the log, or sends them to the leader. Returns

@@ -11,13 +11,12 @@ use crate::ids::{Index, NodeId, NodeInstance, Time};
 use crate::membership::Membership;
 use crate::membership::message::{Hello, RemovedNotice};
 use crate::protocol::message::Message;
-use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 use crate::raft::types::{InternalEntry, Payload};
 
-use super::Protocol;
 use super::trace::{TraceEvent, TraceLevel};
+use super::{InputError, Protocol};
 
 /// The reports of other nodes about the removal of this node.
 #[derive(Clone, Debug, Default)]
@@ -68,7 +67,7 @@ impl Protocol {
         &mut self,
         from: NodeInstance,
         message: &Message,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), InputError> {
         let requests_vote =
             matches!(message.raft(), Some(RaftMessage::PreVote(_) | RaftMessage::RequestVote(_)));
         if !requests_vote && !self.leads() || matches!(message, Message::Removed(_)) {
@@ -79,7 +78,7 @@ impl Protocol {
         let hint = hint.filter(|(_, members)| is_absent(members)).map(|(index, _)| *index);
         let Some(index) = self.removal_index(from.node_id).or(hint) else { return Ok(()) };
         self.notify_of_removal(from, index);
-        if self.leads() { Err(StepError::NoMember) } else { Ok(()) }
+        if self.leads() { Err(InputError::NoMember) } else { Ok(()) }
     }
 
     /// Returns the index at which a former member was removed, if this is committed.

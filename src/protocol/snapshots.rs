@@ -7,7 +7,7 @@ use crate::raft::StepError;
 use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
 
-use super::Protocol;
+use super::{InputError, Protocol};
 
 /// A follower accepts no further chunks while it has to store more than this number of bytes.
 const MAX_UNSTORED_BYTES: Limit<usize> = Limit::new(32 * 1024 * 1024, 0..=2_000);
@@ -34,13 +34,19 @@ impl Protocol {
     }
 
     /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).
-    pub fn install(&mut self, snapshot: Snapshot, now: Time) -> Result<(), StepError> {
+    pub fn install(&mut self, snapshot: Snapshot, now: Time) -> Result<(), InputError> {
         if self.failure.is_some() {
-            return Err(StepError::Failed);
+            return Err(InputError::Failed);
+        }
+        if Some(snapshot.members.cluster) != self.hard_state().cluster {
+            return Err(InputError::ForeignCluster);
+        }
+        if !snapshot.is_complete {
+            return Err(StepError::Malformed.into());
         }
         let result = self.raft.install(snapshot);
         self.process_events(now);
-        result
+        Ok(result?)
     }
 
     /// Continues to receive a snapshot after a restart. Its first `stored` bytes are on the disk.

@@ -53,13 +53,9 @@ impl Raft {
     /// in it are committed, but they are neither acknowledged nor applied before the snapshot is
     /// durable.
     pub fn install(&mut self, snapshot: Snapshot) -> Result<(), StepError> {
+        let cluster = snapshot.members.cluster;
+        assert!(self.hard_state.cluster == Some(cluster), "a snapshot of another cluster");
         if snapshot.id.term > self.hard_state.term {
-            return Err(StepError::Malformed);
-        }
-        if Some(snapshot.members.cluster) != self.hard_state.cluster {
-            return Err(StepError::ForeignCluster);
-        }
-        if !snapshot.is_complete {
             return Err(StepError::Malformed);
         }
         // The entries may have arrived while the snapshot was decoded, together with later ones

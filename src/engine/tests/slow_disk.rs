@@ -5,6 +5,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::*;
+use crate::protocol::InputError;
 use crate::raft::StepError;
 use crate::raft::snapshot::SnapshotMeta;
 
@@ -28,7 +29,7 @@ fn send_snapshot(cluster: &mut Cluster, leader: usize, index: u64) -> (Vec<u64>,
         let message = Message::Raft(RaftMessage::InstallSnapshot(chunk));
         let result =
             engine.protocol.receive(Envelope { cluster: cluster_id, from, to, message }, now);
-        assert!(matches!(result, Ok(()) | Err(StepError::Full)), "{result:?}");
+        assert!(matches!(result, Ok(()) | Err(InputError::Step(StepError::Full))), "{result:?}");
         let mut output = EngineOutput::default();
         engine.flush(&mut output, now);
         parts.extend(output.part.map(|part| part.data.len() as u64));

@@ -51,7 +51,7 @@ fn large_commands_reach_the_limit_in_bytes() {
     let command = "x".repeat(1_000);
     assert_eq!((0..10).filter(|_| world.propose(0, &command)).count(), 4);
     let propose = Propose { retry: false, operations: vec![command.into(); 10] };
-    assert_eq!(world.forge(1, 0, Message::Propose(propose)), Err(StepError::Full));
+    assert_eq!(world.forge(1, 0, Message::Propose(propose)), Err(StepError::Full.into()));
     assert_eq!(world.protocol(0).test_unapplied(), 5);
 }
 
@@ -173,7 +173,7 @@ fn one_message_does_not_exceed_the_limit() {
     world.nodes[0].hangs_in_apply = true;
     let operations = (0..700).map(|number: u32| number.to_string().into()).collect();
     let propose = Message::Propose(Propose { retry: false, operations });
-    assert_eq!(world.forge(1, 0, propose), Err(StepError::Full));
+    assert_eq!(world.forge(1, 0, propose), Err(StepError::Full.into()));
     assert_eq!(world.protocol(0).test_unapplied(), LIMIT.entries + LIMIT.entries / 4 + 1);
 }
 

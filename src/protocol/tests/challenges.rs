@@ -5,6 +5,7 @@
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::{BootId, ClusterId, NodeId, NodeInstance, Time};
 use crate::membership::message::{Hello, MembershipHint};
+use crate::protocol::InputError;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
@@ -93,7 +94,7 @@ fn unknown_senders_cause_no_messages_to_former_members() {
     world.run_for(60_000 * MS);
 
     world.sent = Some(Vec::new());
-    assert_eq!(world.forge_claim(leader, "stranger", 1), Err(StepError::UnknownSender));
+    assert_eq!(world.forge_claim(leader, "stranger", 1), Err(InputError::UnknownSender));
     world.run_for(5_000 * MS);
     let sent = world.sent.take().expect("messages were recorded");
     assert_eq!(sent.iter().filter(|flight| flight.to == former).count(), 0);
@@ -196,10 +197,10 @@ fn invalid_hellos_are_rejected() {
         world.step(0, |protocol, now| protocol.receive(envelope, now)).expect("a runs")
     };
     assert_eq!(receive(false, |_| ()), Ok(()));
-    assert_eq!(receive(true, |_| ()), Err(StepError::Malformed), "it names a cluster");
-    assert_eq!(receive(false, |it| it.from.node_id = NodeId(0)), Err(StepError::Malformed));
-    assert_eq!(receive(false, |it| it.from.boot_id = BootId(0)), Err(StepError::Malformed));
-    assert_eq!(receive(false, |it| it.to.boot_id = BootId(7)), Err(StepError::WrongInstance));
+    assert_eq!(receive(true, |_| ()), Err(StepError::Malformed.into()), "it names a cluster");
+    assert_eq!(receive(false, |it| it.from.node_id = NodeId(0)), Err(StepError::Malformed.into()));
+    assert_eq!(receive(false, |it| it.from.boot_id = BootId(0)), Err(StepError::Malformed.into()));
+    assert_eq!(receive(false, |it| it.to.boot_id = BootId(7)), Err(InputError::WrongInstance));
 }
 
 /// An attacker can send a `Hello`, so a node must not send a challenge for each one.

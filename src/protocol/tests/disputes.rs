@@ -5,7 +5,7 @@ use super::world::{MS, Plan, World};
 use crate::ids::{Index, Term};
 use crate::membership::message::{Hello, MembershipHint};
 use crate::protocol::message::Message;
-use crate::protocol::{Failure, Protocol};
+use crate::protocol::{Failure, InputError, Protocol};
 use crate::raft::StepError;
 use crate::raft::message::{AppendEntries, Heartbeat, RaftMessage};
 use crate::raft::role::Role;
@@ -37,7 +37,7 @@ impl Trio {
     }
 
     /// Delivers a forged message to the victim. `from` is the supposed sender.
-    fn forge(&mut self, from: usize, message: impl Into<Message>) -> Result<(), StepError> {
+    fn forge(&mut self, from: usize, message: impl Into<Message>) -> Result<(), InputError> {
         self.world.forge(from, self.victim, message)
     }
 
@@ -65,7 +65,7 @@ fn contradiction(term: Term) -> RaftMessage {
 fn a_forged_second_leader_does_not_stop_a_node() {
     let mut trio = Trio::new();
     for _ in 0..50 {
-        assert_eq!(trio.forge(trio.named, heartbeat(trio.term())), Err(StepError::Disputed));
+        assert_eq!(trio.forge(trio.named, heartbeat(trio.term())), Err(StepError::Disputed.into()));
         trio.world.run_for(7 * MS);
         assert!(trio.victim_follows_the_leader());
     }
@@ -79,7 +79,7 @@ fn a_forged_heartbeat_does_not_stop_the_leader() {
     let mut trio = Trio::new();
     std::mem::swap(&mut trio.leader, &mut trio.victim);
     let (term, me) = (trio.term(), trio.world.protocol(trio.victim).me().node_id);
-    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed));
+    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed.into()));
     trio.world.run_for(100 * MS);
     let leader = trio.world.protocol(trio.victim);
     assert_eq!((leader.failure(), leader.leader(), leader.term()), (None, Some(me), term));
@@ -101,7 +101,7 @@ fn a_node_that_follows_an_impostor_returns_to_the_leader() {
 fn a_forged_contradiction_does_not_stop_a_node() {
     let mut trio = Trio::new();
     let next = trio.term().next();
-    assert_eq!(trio.forge(trio.named, contradiction(next)), Err(StepError::Disputed));
+    assert_eq!(trio.forge(trio.named, contradiction(next)), Err(StepError::Disputed.into()));
     trio.world.run_for(2_000 * MS);
     let protocols = [0, 1, 2].map(|node_index| trio.world.protocol(node_index));
     assert!(protocols.iter().all(|protocol| protocol.failure().is_none()));
@@ -114,7 +114,7 @@ fn a_real_second_leader_stops_a_node() {
     let mut trio = Trio::new();
     let term = trio.term();
     trio.protocol_mut(trio.named).disputes.elected_in = term;
-    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed));
+    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed.into()));
     trio.world.run_for(100 * MS);
     let failure = trio.world.protocol(trio.victim).failure().expect("it stops").to_string();
     assert!(failure.contains(&format!("are leaders in term {term}")), "{failure}");
@@ -133,10 +133,10 @@ fn a_lost_challenge_is_repeated_although_a_replaced_instance_sends_hellos() {
     let term = trio.term();
     trio.protocol_mut(named).disputes.elected_in = term;
     trio.world.network.cut(victim, named);
-    assert_eq!(trio.forge(named, heartbeat(term)), Err(StepError::Disputed));
+    assert_eq!(trio.forge(named, heartbeat(term)), Err(StepError::Disputed.into()));
     trio.world.run_for(20 * MS);
     let result = trio.world.step(victim, |protocol, now| protocol.receive(of_replaced, now));
-    assert_eq!(result, Some(Err(StepError::UnknownSender)));
+    assert_eq!(result, Some(Err(InputError::UnknownSender)));
     trio.world.network.restore_all_links();
     let has_stopped = |world: &World| world.protocol(victim).failure().is_some();
     trio.world.run_until(1_000 * MS, "the confirmation", has_stopped);
@@ -147,7 +147,10 @@ fn a_lost_challenge_is_repeated_although_a_replaced_instance_sends_hellos() {
 #[test]
 fn a_leader_that_contradicts_committed_entries_stops_a_node() {
     let mut trio = Trio::new();
-    assert_eq!(trio.forge(trio.leader, contradiction(trio.term())), Err(StepError::Disputed));
+    assert_eq!(
+        trio.forge(trio.leader, contradiction(trio.term())),
+        Err(StepError::Disputed.into())
+    );
     trio.world.run_for(100 * MS);
     let failure = trio.world.protocol(trio.victim).failure().expect("it stops").to_string();
     assert!(failure.contains("contradicts the committed entry"), "{failure}");
@@ -180,7 +183,7 @@ fn a_forged_program_version_does_not_stop_a_node() {
 fn a_forged_message_cannot_use_up_all_terms() {
     let mut trio = Trio::new();
     for term in [u64::MAX, u64::MAX - 1, 1 << 40] {
-        assert_eq!(trio.forge(trio.named, heartbeat(Term(term))), Err(StepError::Malformed));
+        assert_eq!(trio.forge(trio.named, heartbeat(Term(term))), Err(StepError::Malformed.into()));
     }
     assert!(trio.victim_follows_the_leader());
 }
@@ -221,8 +224,11 @@ fn a_failed_node_starts_no_election_and_no_handover() {
 #[test]
 fn a_forged_message_does_not_cancel_an_open_dispute() {
     let mut trio = Trio::new();
-    assert_eq!(trio.forge(trio.leader, contradiction(trio.term())), Err(StepError::Disputed));
-    assert_eq!(trio.forge(trio.named, heartbeat(trio.term())), Err(StepError::Disputed));
+    assert_eq!(
+        trio.forge(trio.leader, contradiction(trio.term())),
+        Err(StepError::Disputed.into())
+    );
+    assert_eq!(trio.forge(trio.named, heartbeat(trio.term())), Err(StepError::Disputed.into()));
     trio.world.run_for(100 * MS);
     assert!(trio.world.protocol(trio.victim).failure().is_some());
 }
@@ -232,7 +238,7 @@ fn a_real_second_leader_stops_a_node_in_a_later_term() {
     let mut trio = Trio::new();
     let term = trio.term();
     trio.protocol_mut(trio.named).disputes.elected_in = term;
-    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed));
+    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed.into()));
     trio.forge(trio.leader, heartbeat(term.next())).expect("a new term");
     trio.world.run_for(100 * MS);
     assert!(trio.world.protocol(trio.victim).failure().is_some());
@@ -244,7 +250,7 @@ fn a_leader_of_a_later_term_is_not_reported_as_forged() {
     let mut trio = Trio::new();
     let term = trio.term();
     trio.protocol_mut(trio.named).disputes.elected_in = term.next();
-    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed));
+    assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed.into()));
     trio.world.run_for(100 * MS);
     assert!(trio.victim_follows_the_leader());
     assert_eq!(trio.world.warnings(trio.victim), [""; 0]);

@@ -10,9 +10,9 @@ use crate::membership::message::{
     Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeRequest, Hello,
     LogSummary, MembershipHint,
 };
-use crate::protocol::Protocol;
 use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
+use crate::protocol::{InputError, Protocol};
 use crate::raft::StepError;
 use crate::raft::message::{AppendEntries, Heartbeat, RaftMessage};
 use crate::raft::types::{InternalEntry, LogEntry, Payload};
@@ -27,7 +27,7 @@ fn cluster() -> (World, Membership) {
 }
 
 /// Returns a copy of b after a has sent it this membership as a committed entry.
-fn append(world: &World, members: Membership) -> Result<Protocol, StepError> {
+fn append(world: &World, members: Membership) -> Result<Protocol, InputError> {
     let mut protocol = world.protocol(1).clone();
     let (term, prev_log_index) = protocol.last_entry();
     let payload = Payload::Internal(InternalEntry::Members(Box::new(members)));
@@ -62,11 +62,11 @@ fn request(leader: &mut Protocol, change: ConfChange, now: Time) -> Ready {
 fn a_history_that_names_a_later_entry_is_rejected() {
     let (world, mut members) = cluster();
     members.history.forgotten = Index(1_000);
-    assert_eq!(append(&world, members.clone()).err(), Some(StepError::Malformed));
+    assert_eq!(append(&world, members.clone()).err(), Some(StepError::Malformed.into()));
 
     let record = Message::Bootstrapped(Bootstrapped { first: true, members: members.clone() });
     let result = world.protocol(1).clone().receive(world.envelope(0, 1, record), Time(world.now));
-    assert_eq!(result, Err(StepError::Malformed));
+    assert_eq!(result, Err(StepError::Malformed.into()));
 
     // The encoder accepts no such snapshot, so the test changes the index from 1,000 to 999.
     let liveness = LivenessTable::default();
@@ -83,7 +83,7 @@ fn a_history_that_names_a_later_entry_is_rejected() {
 fn a_membership_of_another_cluster_is_rejected() {
     let (world, mut members) = cluster();
     members.cluster.0 ^= 1;
-    assert_eq!(append(&world, members).err(), Some(StepError::Malformed));
+    assert_eq!(append(&world, members).err(), Some(StepError::Malformed.into()));
 }
 
 /// The log of an exported node contains such a membership, too.
@@ -149,13 +149,13 @@ fn messages_from_a_copy_of_the_own_log_are_rejected() {
     assert_eq!(protocol.receive(envelope(Message::Hello(hello)), now), Ok(()));
     let heartbeat = Heartbeat { term: term.next(), seq: 1, ..Heartbeat::default() };
     let result = protocol.receive(envelope(Message::Raft(RaftMessage::Heartbeat(heartbeat))), now);
-    assert_eq!(result, Err(StepError::UnknownSender));
+    assert_eq!(result, Err(InputError::UnknownSender));
     assert!(protocol.leads());
 }
 
 #[test]
 fn messages_with_the_members_of_another_cluster_are_rejected() {
-    use StepError::{ForeignCluster, Malformed};
+    let (foreign, malformed) = (InputError::ForeignCluster, StepError::Malformed.into());
     let (world, members) = cluster();
     let receive = |cluster, of_members| {
         let members = Membership { cluster: of_members, ..members.clone() };
@@ -172,9 +172,9 @@ fn messages_with_the_members_of_another_cluster_are_rejected() {
     };
     let (own, other, none) = (members.cluster, ClusterId(5), ClusterId(0));
     assert_eq!(receive(own, own), [None; 3]);
-    assert_eq!(receive(other, other), [Some(ForeignCluster); 3]);
-    assert_eq!(receive(own, other), [Malformed, Malformed, ForeignCluster].map(Some));
-    assert_eq!(receive(none, none), [Malformed, Malformed, ForeignCluster].map(Some));
+    assert_eq!(receive(other, other), [Some(foreign); 3]);
+    assert_eq!(receive(own, other), [malformed, malformed, foreign].map(Some));
+    assert_eq!(receive(none, none), [malformed, malformed, foreign].map(Some));
 }
 
 /// A node never leaves a cluster that had a leader, so it must not join one by mistake.
@@ -183,12 +183,12 @@ fn an_uninitialized_node_joins_only_a_cluster_that_exists_and_names_it() {
     let mut world = World::new(Plan::voters(3));
     world.start_nodes(0..2);
     world.run_for(100 * MS);
-    assert_eq!(world.forge(0, 1, Message::Stopping), Err(StepError::Malformed));
+    assert_eq!(world.forge(0, 1, Message::Stopping), Err(StepError::Malformed.into()));
     let members = cluster().1.without("b");
     let cluster = members.cluster;
     let record = Message::Bootstrapped(Bootstrapped { first: true, members });
     let envelope = Envelope { cluster, ..world.envelope(0, 1, record) };
     let result = world.step(1, |protocol, now| protocol.receive(envelope, now));
-    assert_eq!(result, Some(Err(StepError::WrongInstance)));
+    assert_eq!(result, Some(Err(InputError::WrongInstance)));
     assert_eq!(world.protocol(1).hard_state().cluster, None);
 }

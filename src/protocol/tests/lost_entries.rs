@@ -151,7 +151,7 @@ fn a_forged_notice_of_lost_entries_erases_no_log() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
     let (follower, term) = ((leader + 1) % 3, world.protocol(leader).term());
     let notice = Message::LogLost(LogLost { term, index: Index(100) });
-    assert_eq!(world.forge(leader, follower, notice), Err(StepError::Disputed));
+    assert_eq!(world.forge(leader, follower, notice), Err(StepError::Disputed.into()));
     world.run_for(1_000 * MS);
     assert_eq!(world.protocol(follower).suspected_failure(), None);
     assert_eq!(world.protocol(follower).term(), term);

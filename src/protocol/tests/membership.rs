@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::{BootId, Index, NodeInstance};
+use crate::protocol::InputError;
 use crate::protocol::message::{Envelope, Message};
-use crate::raft::StepError;
 use crate::raft::message::{AppendEntriesReply, AppendOutcome, PreVoteReply, RaftMessage};
 use crate::raft::role::Role;
 
@@ -47,7 +47,7 @@ fn acknowledgements_of_a_replaced_instance_do_not_count() {
     let before = world.protocol(leader).commit_index();
     let old = acknowledgement[0].envelope.clone();
     let taken = world.step(leader, |protocol, now| protocol.receive(old, now)).unwrap();
-    assert_eq!(taken, Err(StepError::NotVerified));
+    assert_eq!(taken, Err(InputError::NotVerified));
     // The new instance claims to have all entries, but it is not a voter.
     let index = world.protocol(leader).log().last_index();
     let (term, seq) = (world.protocol(leader).term(), world.leader_state(leader).seq());
@@ -116,12 +116,12 @@ fn messages_to_an_earlier_instance_are_dropped() {
     let envelope = Envelope { to: old, ..world.envelope(0, 1, message) };
     let before = world.protocol(1).term();
     let taken = world.step(1, |protocol, now| protocol.receive(envelope.clone(), now)).unwrap();
-    assert_eq!(taken, Err(StepError::WrongInstance));
+    assert_eq!(taken, Err(InputError::WrongInstance));
     let stranger = NodeInstance { boot_id: BootId(5), ..world.protocol(0).me() };
     let me = world.protocol(1).me();
     let forged = Envelope { from: stranger, to: me, ..envelope };
     let taken = world.step(1, |protocol, now| protocol.receive(forged, now)).unwrap();
-    assert_eq!(taken, Err(StepError::NotVerified));
+    assert_eq!(taken, Err(InputError::NotVerified));
     assert_eq!(world.protocol(1).term(), before);
 }
 

@@ -3,8 +3,8 @@
 use super::world::{Flight, World};
 use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::membership::message::Hello;
+use crate::protocol::InputError;
 use crate::protocol::message::{Envelope, Message};
-use crate::raft::StepError;
 
 impl World {
     /// Drops all messages between a node and `others`.
@@ -59,13 +59,13 @@ impl World {
         from: usize,
         to: usize,
         message: impl Into<Message>,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), InputError> {
         let envelope = self.envelope(from, to, message);
         self.step(to, |protocol, now| protocol.receive(envelope, now)).expect("the node runs")
     }
 
     /// Delivers a `Hello` from an instance that does not exist. `number` selects the instance.
-    pub fn forge_claim(&mut self, to: usize, name: &str, number: u64) -> Result<(), StepError> {
+    pub fn forge_claim(&mut self, to: usize, name: &str, number: u64) -> Result<(), InputError> {
         let from = NodeInstance { node_id: NodeId(1 << 40 | number), boot_id: BootId(number) };
         let hello = Hello { name: name.to_string(), is_uninitialized: true, ..Hello::default() };
         let message = Message::Hello(hello);

@@ -193,7 +193,7 @@ fn a_repeated_heartbeat_proves_no_contact_with_a_majority() {
         protocol.caught_up(now);
         protocol.receive(old.envelope, now)
     });
-    assert_eq!(repeated, Some(Err(StepError::Outdated)));
+    assert_eq!(repeated, Some(Err(StepError::Outdated.into())));
     assert_eq!(quorum_at(&world), before);
 }
 

@@ -5,9 +5,9 @@ use super::plan::messages_in;
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::{Index, Term};
 use crate::membership::message::RemovedNotice;
+use crate::protocol::InputError;
 use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
-use crate::raft::StepError;
 use crate::raft::message::{PreVote, RaftMessage, RequestVote, TimeoutNow};
 use crate::raft::role::Role;
 
@@ -405,7 +405,7 @@ fn a_leader_drops_the_messages_of_a_removed_member() {
     messages.extend([RaftMessage::RequestVote(ask), RaftMessage::TimeoutNow(TimeoutNow { term })]);
     for message in messages {
         let what = format!("{message:?}");
-        assert_eq!(world.forge(2, 0, message), Err(StepError::NoMember), "{what}");
+        assert_eq!(world.forge(2, 0, message), Err(InputError::NoMember), "{what}");
         assert_eq!((world.leaders(), world.protocol(0).term()), (vec![0], Term(1)), "{what}");
     }
 }

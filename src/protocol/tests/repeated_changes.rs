@@ -238,7 +238,7 @@ fn a_leader_ignores_a_request_with_a_permit_of_a_later_term() {
     let request = copies(&mut world).pop().expect("a request with a permit");
     let Message::ConfChange(mut request) = request.envelope.message else { unreachable!() };
     request.permit.as_mut().expect("a permit").term.0 += 1;
-    assert_eq!(world.forge(1, 0, Message::ConfChange(request)), Err(StepError::NotLeader));
+    assert_eq!(world.forge(1, 0, Message::ConfChange(request)), Err(StepError::NotLeader.into()));
 }
 
 /// Found by a review. The leader cannot know whether c will still take over. A refusal would

@@ -3,9 +3,9 @@
 use super::world::{Flight, MS, Plan, World};
 use crate::checker::DiskImage;
 use crate::ids::{Index, Term, Time};
-use crate::protocol::Protocol;
 use crate::protocol::message::{Envelope, LogLost, Message};
 use crate::protocol::ready::Ready;
+use crate::protocol::{InputError, Protocol};
 use crate::raft::StepError;
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
@@ -212,7 +212,7 @@ fn no_append_removes_the_bootstrap_record() {
     let protocol = world.nodes[1].protocol.as_mut().expect("it runs");
     assert_eq!(
         protocol.step(leader, RaftMessage::AppendEntries(append), now),
-        Err(StepError::Malformed)
+        Err(StepError::Malformed.into())
     );
     // Nor does an append at the highest index cause an overflow.
     let append =
@@ -289,7 +289,7 @@ fn acknowledgements_count_only_in_their_term_and_within_the_log() {
     for (term, index, result) in [
         (Term(1), last, Ok(())),
         (Term(1), last.next(), Ok(())),
-        (Term(2), last.next(), Err(StepError::Malformed)),
+        (Term(2), last.next(), Err(StepError::Malformed.into())),
     ] {
         for reply in acknowledgements(term, seq, index) {
             assert_eq!(world.forge(1, 0, reply), result, "entry {index} in term {term}");
@@ -335,7 +335,7 @@ fn an_append_after_an_impossible_entry_is_rejected() {
         let append =
             AppendEntries { term, prev_log_index, prev_log_term, entries, ..Default::default() };
         let result = world.forge(0, 1, RaftMessage::AppendEntries(append));
-        assert_eq!(result, Err(StepError::Malformed), "after {prev_log_index}");
+        assert_eq!(result, Err(StepError::Malformed.into()), "after {prev_log_index}");
     }
 }
 
@@ -349,7 +349,8 @@ fn no_invalid_snapshot_replaces_the_log() {
     snapshots[0].id.term = Term(3);
     snapshots[1].members.cluster.0 += 1;
     snapshots[2].is_complete = false;
-    let errors = [StepError::Malformed, StepError::ForeignCluster, StepError::Malformed];
+    let errors =
+        [StepError::Malformed.into(), InputError::ForeignCluster, StepError::Malformed.into()];
     for (snapshot, error) in snapshots.into_iter().zip(errors) {
         let result = world.step(2, |protocol, now| protocol.install(snapshot, now));
         assert_eq!(result, Some(Err(error)));

@@ -208,7 +208,7 @@ fn a_snapshot_of_another_term_at_the_same_index_is_refused() {
         let taken = protocol.receive(m, world.clock(node_index));
         assert_eq!(
             taken,
-            if fails { Err(StepError::Disputed) } else { Ok(()) },
+            if fails { Err(StepError::Disputed.into()) } else { Ok(()) },
             "{node_index}, {index}"
         );
         let contradicted =
@@ -265,7 +265,7 @@ fn an_append_that_contradicts_the_base_violates_safety() {
     for append in [across, behind] {
         let mut protocol = world.protocol(2).clone();
         let m = world.envelope(0, 2, RaftMessage::AppendEntries(append));
-        assert_eq!(protocol.receive(m, world.clock(2)), Err(StepError::Disputed));
+        assert_eq!(protocol.receive(m, world.clock(2)), Err(StepError::Disputed.into()));
         let contradicted =
             Failure::CommittedContradicted { leader: "a".to_string(), index: Index(9) };
         assert_eq!(protocol.suspected_failure(), Some(&contradicted));

@@ -21,7 +21,7 @@ use crate::membership::peers::PeerConfig;
 use crate::membership::versions::SupportedVersions;
 use crate::protocol::ready::{ReadState, Ready};
 use crate::protocol::trace::TraceEvent;
-use crate::protocol::{ObsoleteLog, Protocol, ProtocolConfig};
+use crate::protocol::{InputError, ObsoleteLog, Protocol, ProtocolConfig};
 use crate::raft::leader::Leader;
 use crate::raft::progress::Progress;
 use crate::raft::role::Role;
@@ -102,7 +102,7 @@ pub struct Protocols {
     /// The end of the host names in the config files.
     pub domain: &'static str,
     /// Number of rejected messages, by reason.
-    pub rejected: BTreeMap<StepError, u64>,
+    pub rejected: BTreeMap<InputError, u64>,
     /// All messages that were sent, including dropped ones. Recorded only if the test sets it.
     pub sent: Option<Vec<Flight>>,
     /// (a, b): the config file of node a contains node b as a learner.
@@ -532,7 +532,7 @@ impl World {
         }
         let message = envelope.message.clone();
         if let Some(Err(refused)) = self.step(to, |protocol, now| protocol.receive(envelope, now)) {
-            assert_ne!(refused, StepError::Malformed, "from {from} to {to}: {message:?}");
+            assert_ne!(refused, StepError::Malformed.into(), "from {from} to {to}: {message:?}");
             *self.rejected.entry(refused).or_default() += 1;
         }
     }

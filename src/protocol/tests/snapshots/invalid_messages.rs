@@ -6,6 +6,7 @@ use super::super::world::{Plan, World};
 use super::{LATER_SEQ, left_behind};
 use crate::checker::check_bounds;
 use crate::ids::{Index, Term, Time};
+use crate::protocol::InputError;
 use crate::protocol::message::Message;
 use crate::protocol::ready::Ready;
 use crate::raft::StepError;
@@ -126,7 +127,11 @@ fn an_invalid_chunk_is_rejected() {
     for chunk in bad {
         let mut protocol = world.protocol(2).clone();
         let m = world.envelope(0, 2, RaftMessage::InstallSnapshot(chunk.clone()));
-        assert_eq!(protocol.receive(m, Time(world.now)), Err(StepError::Malformed), "{chunk:?}");
+        assert_eq!(
+            protocol.receive(m, Time(world.now)),
+            Err(StepError::Malformed.into()),
+            "{chunk:?}"
+        );
         assert!(protocol.snapshots.incoming.is_none() && protocol.leader().is_none());
     }
 }
@@ -154,7 +159,7 @@ fn chunks_of_many_snapshots_stay_within_the_limits() {
         let chunk = InstallSnapshot { term: protocol.term(), seq, id, offset, data };
         let m = world.envelope(0, 2, RaftMessage::InstallSnapshot(chunk));
         let taken = protocol.receive(m, Time(now));
-        assert!(matches!(taken, Ok(()) | Err(StepError::Full)), "{taken:?}");
+        assert!(matches!(taken, Ok(()) | Err(InputError::Step(StepError::Full))), "{taken:?}");
         check_bounds(&protocol).unwrap();
         now += 10;
         protocol.flush(Time(now), &mut ready);

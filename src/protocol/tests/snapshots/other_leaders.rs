@@ -329,13 +329,13 @@ fn invalid_requests_and_replies_are_dropped() {
     for (offset, length) in [(0, 0), (0, 100_000), (id.length, 1), (u64::MAX, 2)] {
         let request =
             Message::FetchChunk(FetchChunk { term, seq: 1, follower, id, offset, length });
-        assert_eq!(world.forge(SECOND, FIRST, request), Err(StepError::Malformed));
+        assert_eq!(world.forge(SECOND, FIRST, request), Err(StepError::Malformed.into()));
     }
     let forged = Bytes::from_static(b"forged");
     for (from, seq, offset, result) in [
-        (FIRST, 1, id.length - 1, Err(StepError::Malformed)),
-        (FIRST, u64::MAX, 0, Err(StepError::Malformed)),
-        (RECEIVER, 1, 0, Err(StepError::Malformed)),
+        (FIRST, 1, id.length - 1, Err(StepError::Malformed.into())),
+        (FIRST, u64::MAX, 0, Err(StepError::Malformed.into())),
+        (RECEIVER, 1, 0, Err(StepError::Malformed.into())),
         (3, 1, 0, Ok(())),
     ] {
         let chunk = InstallSnapshot { term, seq, id, offset, data: forged.clone().into() };
@@ -352,7 +352,7 @@ fn invalid_requests_and_replies_are_dropped() {
     }
     let reply = InstallSnapshotReply { term, seq: 1, id, received: id.length + 1 };
     let result = world.forge(RECEIVER, SECOND, RaftMessage::InstallSnapshotReply(reply));
-    assert_eq!(result, Err(StepError::Malformed));
+    assert_eq!(result, Err(StepError::Malformed.into()));
     world.run_until(8_000 * MS, "the snapshot", World::is_settled);
     assert!(chunks(&world).iter().all(|chunk| chunk.data.in_memory() != Some(&forged)));
 }
