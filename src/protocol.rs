@@ -28,7 +28,8 @@
 //! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
 //!   to keep after a snapshot. `choose_snapshot` decides which snapshot a follower gets. If it has a
 //!   `partial_snapshot` of another leader, `fetch_snapshot` provides the rest. `machine_index`
-//!   handles state machines with their own storage.
+//!   handles state machines with their own storage, and `latest_snapshot` the snapshots that cannot
+//!   be sent.
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
 //!   describes the end and the members of a log.
 //! - `membership_changes` and `removal` carry out what `membership` decides.
@@ -66,6 +67,7 @@ mod heartbeats;
 mod hello;
 mod input_error;
 mod invariants;
+mod latest_snapshot;
 mod leader_duties;
 mod log_retention;
 mod log_summary;
@@ -105,6 +107,7 @@ use self::backlog::Backlog;
 use self::disputes::Disputes;
 use self::fetch_snapshot::SnapshotInTransit;
 use self::invariants::StateBefore;
+use self::latest_snapshot::SnapshotStatus;
 use self::leader_duties::LeaderDuties;
 use self::outbox::Outbox;
 use self::ready::Ready;
@@ -145,6 +148,7 @@ pub struct Protocol {
     backlog: Backlog,
     /// The leader keeps the entries after this index. A new leader starts with the previous value.
     leader_keeps_after: Option<Index>,
+    snapshot_status: SnapshotStatus,
     in_transit: Option<SnapshotInTransit>,
     /// Size of the received snapshot parts that wait for the disk, in bytes. A part stays in memory
     /// even if its transfer has ended, so this includes parts of earlier snapshots.
@@ -218,6 +222,7 @@ impl Protocol {
             duties: None,
             last_quorum_at: None,
             leader_keeps_after: None,
+            snapshot_status: SnapshotStatus::default(),
             in_transit: None,
             unstored_bytes: 0,
             machine_index: Index(0),
@@ -235,6 +240,7 @@ impl Protocol {
             // No node has the id 0, so the log of each verified peer replaces this one.
             protocol.peers.set_newer_log(NodeId(0), lost);
         }
+        protocol.on_new_snapshot();
         protocol.keep_recovered_snapshot(now);
         protocol.trim_recovered_log(now);
         protocol.update_peers();
@@ -436,6 +442,7 @@ impl Protocol {
             RaftEvent::SnapshotNeeded(follower) => self.on_snapshot_needed(follower, now),
             RaftEvent::ChunkNeeded(chunk) => self.fetch_chunk(chunk),
             RaftEvent::SnapshotInstalled => {
+                self.on_new_snapshot();
                 self.restore_liveness();
                 self.check_committed_versions();
                 self.trace_removal();

@@ -96,21 +96,21 @@ impl Protocol {
     /// Returns whether this node has a large snapshot, or fetches one for a follower.
     pub(super) fn has_large_snapshot(&self) -> bool {
         let fetches = self.duties.as_ref().is_some_and(|duties| !duties.fetch_sources.is_empty());
-        self.snapshots().last_complete.is_large() || self.in_transit.is_some() || fetches
+        self.snapshot_status.last_complete.is_large() || self.in_transit.is_some() || fetches
     }
 
     /// Marks a snapshot file as in transit after a start. This node may have been sending it, and a
     /// new leader may need the rest.
     pub(super) fn keep_recovered_snapshot(&mut self, now: Time) {
         if self.snapshots().latest().is_some_and(|latest| latest.data.in_memory().is_none()) {
-            self.mark_in_transit(self.snapshots().last_complete, now);
+            self.mark_in_transit(self.snapshot_status.last_complete, now);
         }
     }
 
     /// Returns the data of this snapshot if this node can send it, and records that it is in
     /// transit.
     pub(super) fn mark_in_transit(&mut self, id: SnapshotMeta, now: Time) -> Option<SnapshotData> {
-        let latest = self.snapshots().sendable().map(|latest| (latest.id, &latest.data));
+        let latest = self.sendable_snapshot().map(|latest| (latest.id, &latest.data));
         let in_transit = self.in_transit.as_ref().map(|sent| (sent.id, &sent.data));
         let (_, data) = latest.into_iter().chain(in_transit).find(|(known, _)| *known == id)?;
         let data = data.clone();

@@ -45,7 +45,7 @@ impl Protocol {
     /// compaction that follows it.
     pub(super) fn trim_recovered_log(&mut self, now: Time) {
         // Until the first heartbeat, it is unknown which entries the leader keeps.
-        if self.snapshots().last_complete.is_large() && self.is_voter() {
+        if self.snapshot_status.last_complete.is_large() && self.is_voter() {
             self.leader_keeps_after = Some(self.log().base_index());
         }
         self.trim_log(now);
@@ -127,7 +127,7 @@ impl Protocol {
         let needed = needed.chain(self.leader_keeps_after).min().unwrap_or(index);
         // The transfer of a large snapshot takes longer, so more entries must be kept.
         let sent = followers.filter_map(|progress| Some(progress.sender()?.id().length));
-        let longest = sent.fold(self.snapshots().last_complete.length, u64::max);
+        let longest = sent.fold(self.snapshot_status.last_complete.length, u64::max);
         let snapshot_length = usize::try_from(longest).unwrap_or(usize::MAX);
         self.index_within_bytes(index, MAX_CATCH_UP_BYTES.get().max(snapshot_length), needed)
     }

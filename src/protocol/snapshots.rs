@@ -26,7 +26,11 @@ pub enum StoredPart {
 impl Protocol {
     /// Uses a snapshot that this node has written to compact the log.
     pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
-        let is_new = self.raft.add_snapshot(snapshot);
+        let is_new = self.is_better_snapshot(&snapshot);
+        if is_new {
+            self.raft.add_snapshot(snapshot);
+            self.on_new_snapshot();
+        }
         self.process_events(now);
         if is_new {
             self.trim_log(now);
@@ -86,7 +90,7 @@ impl Protocol {
     /// this node needs a new snapshot from now on.
     pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
         self.in_transit.take_if(|sent| sent.id == id);
-        let needs_snapshot = self.raft.snapshots_mut().on_unreadable(id);
+        let needs_snapshot = self.mark_unreadable(id);
         if let Some(leader) = self.raft.leader_state_mut() {
             leader.abort_all_transfers(id);
         }
@@ -97,12 +101,5 @@ impl Protocol {
     /// Returns whether a complete snapshot waits for the next flush that returns no write.
     pub fn has_assembled(&self) -> bool {
         self.failure.is_none() && self.snapshots().assembled.is_some()
-    }
-
-    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
-    /// it.
-    pub fn needs_complete_snapshot(&self) -> bool {
-        let is_requested = self.duties.as_ref().is_some_and(|it| it.needs_complete_snapshot);
-        is_requested || self.snapshots().is_unreadable()
     }
 }

@@ -17,14 +17,10 @@ use super::{Raft, StepError};
 
 /// Snapshots.
 impl Raft {
-    /// Records a snapshot that this node has written. Returns whether it replaces the latest one
-    /// (`SnapshotState::is_improved_by`).
-    pub fn add_snapshot(&mut self, snapshot: Snapshot) -> bool {
+    /// Records a snapshot that this node has written. It must not be older than the latest one.
+    pub fn add_snapshot(&mut self, snapshot: Snapshot) {
         let index = snapshot.id.index;
         assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");
-        if !self.snapshots.is_improved_by(&snapshot) {
-            return false;
-        }
         let term = self.log.term_at(index);
         assert!(term == Some(snapshot.id.term), "{:?} ends at an entry of {term:?}", snapshot.id);
         let members_index = self.membership.at(index).map(|(since, _)| *since);
@@ -35,7 +31,6 @@ impl Raft {
         self.snapshots.set_latest(snapshot);
         self.membership.covered(index);
         self.trace(TraceLevel::Changes, || RaftTrace::Compacted(index));
-        true
     }
 
     /// Removes the entries up to `index` (Raft §7). The latest snapshot must cover them.
@@ -177,8 +172,8 @@ impl Raft {
         self.role.as_leader_mut()
     }
 
-    /// Returns the snapshots. The caller can mark the latest one as unreadable, and can replace the
-    /// incoming one: to continue a transfer after a restart, or to end one that failed.
+    /// Returns the snapshots. The caller can replace the incoming one: to continue a transfer after
+    /// a restart, or to end one that failed.
     pub fn snapshots_mut(&mut self) -> &mut SnapshotState {
         &mut self.snapshots
     }

@@ -14,11 +14,6 @@ pub struct SnapshotState {
     /// The latest snapshot. It covers the compacted part of the log, and perhaps more. A snapshot
     /// from the leader may still have to be written.
     latest: Option<Snapshot>,
-    /// Whether reading a part of `latest` has failed.
-    is_unreadable: bool,
-    /// The last complete snapshot, which is empty if there was none since the node started.
-    /// `latest` may be a newer one.
-    pub last_complete: SnapshotMeta,
     /// A partially received snapshot from the leader.
     pub incoming: Option<SnapshotReceiver>,
     /// A complete snapshot from the leader that is not decoded yet.
@@ -28,11 +23,7 @@ pub struct SnapshotState {
 impl SnapshotState {
     /// Creates the state of a node that starts with this snapshot.
     pub fn new(latest: Option<Snapshot>) -> SnapshotState {
-        let mut state = SnapshotState::default();
-        if let Some(snapshot) = latest {
-            state.set_latest(snapshot);
-        }
-        state
+        SnapshotState { latest, ..SnapshotState::default() }
     }
 
     pub fn latest(&self) -> Option<&Snapshot> {
@@ -44,36 +35,10 @@ impl SnapshotState {
         self.latest.as_ref().map_or(Index(0), |snapshot| snapshot.id.index)
     }
 
-    /// Returns the latest snapshot if another node can use it.
-    pub fn sendable(&self) -> Option<&Snapshot> {
-        self.latest().filter(|snapshot| snapshot.is_complete && !self.is_unreadable)
-    }
-
-    /// Returns whether a new snapshot of this node should replace the latest one.
-    pub fn is_improved_by(&self, snapshot: &Snapshot) -> bool {
-        let is_repair = self.is_unreadable && snapshot.id.index == self.latest_index();
-        is_repair || snapshot.improves_on(self.latest())
-    }
-
-    /// Returns whether reading a part of the latest snapshot has failed.
-    pub fn is_unreadable(&self) -> bool {
-        self.is_unreadable
-    }
-
-    /// Records that reading a part of this snapshot has failed. Returns whether it is the latest
-    /// one, and was readable so far.
-    pub fn on_unreadable(&mut self, id: SnapshotMeta) -> bool {
-        let is_latest = self.latest().is_some_and(|latest| latest.id == id);
-        is_latest && !std::mem::replace(&mut self.is_unreadable, true)
-    }
-
     pub(super) fn set_latest(&mut self, snapshot: Snapshot) {
         let (index, latest) = (snapshot.id.index, self.latest_index());
         assert!(index >= latest, "a snapshot at {index} replaces one at {latest}");
-        if snapshot.is_complete {
-            self.last_complete = snapshot.id;
-        }
-        (self.latest, self.is_unreadable) = (Some(snapshot), false);
+        self.latest = Some(snapshot);
     }
 
     /// Takes the latest snapshot out of the state.

@@ -100,7 +100,7 @@ impl Protocol {
     /// larger in total. The length of the latest snapshot estimates that of a new one.
     pub(super) fn early_base(&self, index: Index, needed: Index) -> Option<Index> {
         let length = match self.snapshots().latest() {
-            Some(_) => self.snapshots().sendable()?.id.length,
+            Some(_) => self.sendable_snapshot()?.id.length,
             None => 0,
         };
         // The rate limit applies only to snapshots, so it can make the entries the faster way.

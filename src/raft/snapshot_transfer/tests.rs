@@ -198,21 +198,6 @@ fn a_slow_transfer_does_not_start_over() {
 }
 
 #[test]
-fn only_a_better_snapshot_replaces_the_latest_one() {
-    let latest = snapshot(100_000);
-    let incomplete = Snapshot { is_complete: false, ..snapshot(10) };
-    let older = Snapshot { id: SnapshotMeta { index: Index(8), ..latest.id }, ..latest.clone() };
-    let mut state = SnapshotState::new(Some(latest.clone()));
-    assert!(!state.is_improved_by(&latest) && !state.is_improved_by(&incomplete));
-    assert!(state.sendable().is_some());
-    assert!(!state.on_unreadable(older.id) && state.on_unreadable(latest.id));
-    assert!(state.sendable().is_none(), "it is unreadable");
-    assert!(state.is_improved_by(&latest) && !state.is_improved_by(&older));
-    state.set_latest(incomplete);
-    assert_eq!((state.sendable(), state.last_complete), (None, latest.id));
-}
-
-#[test]
 fn chunks_too_far_ahead_are_dropped() {
     let id = SnapshotMeta { length: 1 << 30, ..snapshot(1).id };
     let mut receiver = SnapshotReceiver::new(id);

@@ -435,6 +435,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         duties,
         last_quorum_at: _,
         backlog: _,
+        snapshot_status,
         in_transit,
         leader_keeps_after,
         unstored_bytes: _,
@@ -467,7 +468,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
     assert!(events.is_empty(), "some events were not processed");
     (me, hard_state, log, commit_index, writes, membership).hash(hasher);
     assert!(in_transit.is_none(), "the model has no large snapshots");
-    leader_keeps_after.hash(hasher);
+    (leader_keeps_after, snapshot_status).hash(hasher);
     (snapshots, removal.notice, failure, election_timer.refused_older_log).hash(hasher);
     let LeaderContact { leader, heard_at, newest } = leader_contact;
     heard_at.is_some().hash(hasher);

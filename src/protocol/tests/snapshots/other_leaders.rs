@@ -103,6 +103,15 @@ fn voters_keep_the_entries_that_their_leader_keeps() {
     assert_eq!(bounds(&world, SECOND), (last, last + 1), "the entries are not needed any more");
 }
 
+/// Otherwise, the leader could later search for a snapshot that it has dropped itself.
+#[test]
+fn the_reply_to_a_chunk_is_no_report_of_a_partial_snapshot() {
+    let (world, _) = half_transferred(3);
+    let mut leader = world.protocol(FIRST).clone();
+    let (_, follower) = leader.follower_mut(world.nodes[RECEIVER].node_id, leader.term()).unwrap();
+    assert_eq!(follower.partial_snapshot.take(), None);
+}
+
 /// The leader repeats only the first chunk, whose reply shows what the receiver has.
 #[test]
 fn the_rest_of_a_snapshot_is_fetched_from_the_restarted_leader() {
@@ -425,7 +434,7 @@ fn voters_keep_entries_for_a_large_transfer_although_the_latest_snapshot_is_smal
         if leader == SECOND {
             change_leader(&mut world);
         }
-        world.step(leader, |it, _| it.snapshots_mut().last_complete = SnapshotMeta::default());
+        world.step(leader, |it, _| it.snapshot_status.last_complete = SnapshotMeta::default());
         assert!(world.protocol(leader).has_large_snapshot(), "node {leader}");
     }
 }

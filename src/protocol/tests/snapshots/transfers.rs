@@ -2,8 +2,10 @@
 
 use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, left_behind, received};
+use crate::ids::Index;
 use crate::protocol::message::Message;
 use crate::raft::message::RaftMessage;
+use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 
 /// Waits until the first chunk was acknowledged and several other chunks are in transit.
 fn wait_for_more_chunks(world: &mut World) {
@@ -93,6 +95,35 @@ fn an_unreadable_snapshot_is_replaced() {
     world.save(0, snapshot);
     world.run_until(1_000 * MS, "the new snapshot", World::is_settled);
     assert!(!world.protocol(0).needs_complete_snapshot());
+}
+
+#[test]
+fn only_a_better_snapshot_replaces_the_latest_one() {
+    let world = left_behind(Plan::voters(3), 9);
+    let mut node = world.protocol(0).clone();
+    let latest = node.snapshots().latest().expect("the log is compacted").clone();
+    let with_id = |id| Snapshot { id, ..latest.clone() };
+    let older = with_id(SnapshotMeta { index: Index(8), ..latest.id });
+    let other = with_id(SnapshotMeta { checksum: !latest.id.checksum, ..latest.id });
+    let incomplete = Snapshot { is_complete: false, ..other };
+    assert!(!node.is_better_snapshot(&latest) && !node.is_better_snapshot(&incomplete));
+    assert!(node.sendable_snapshot().is_some());
+    assert!(!node.on_unreadable_snapshot(older.id) && node.on_unreadable_snapshot(latest.id));
+    assert!(node.sendable_snapshot().is_none(), "it is unreadable");
+    assert!(node.is_better_snapshot(&latest) && !node.is_better_snapshot(&older));
+    node.compact(incomplete, world.clock(0));
+    assert_eq!((node.sendable_snapshot(), node.snapshot_status.last_complete), (None, latest.id));
+}
+
+#[test]
+fn a_received_snapshot_replaces_an_unreadable_one() {
+    let mut world = left_behind(Plan::voters(3), 9);
+    assert!(world.compact(2));
+    let id = world.protocol(2).snapshots().latest().expect("the log is compacted").id;
+    assert_eq!(world.step(2, |protocol, _| protocol.on_unreadable_snapshot(id)), Some(true));
+    world.network.restore_all_links();
+    world.run_until(2_000 * MS, "the snapshot", World::is_settled);
+    assert_eq!(world.protocol(2).sendable_snapshot().map(|it| it.id.index), Some(Index(9)));
 }
 
 /// Found by a review: a state machine that is ahead of the commit index cannot create a snapshot.
