@@ -156,6 +156,8 @@ pub struct Protocol {
     /// The last entry that the user's state machine had applied before this start. This entry is
     /// committed.
     machine_index: Index,
+    /// The last of the entries with which the node started and that are still in its log.
+    recovered_index: Index,
     stalls: StallDetector,
     removal: Removal,
     disputes: Disputes,
@@ -215,6 +217,7 @@ impl Protocol {
         let raft = Raft::new(config.raft.clone(), me, persisted, generators, now);
         let mut protocol = Protocol {
             backlog: Backlog::new(config.unapplied, &raft),
+            recovered_index: raft.log().last_index(),
             raft,
             config,
             peers,
@@ -426,6 +429,7 @@ impl Protocol {
             }
             RaftEvent::MembershipChanged(change) => self.on_membership_changed(*change, now),
             RaftEvent::Truncated(from) => {
+                self.recovered_index = self.recovered_index.min(from.previous());
                 let lowest = &mut self.outbox.ready.truncated;
                 *lowest = Some(lowest.map_or(from, |lowest| lowest.min(from)));
             }

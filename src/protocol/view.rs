@@ -12,8 +12,11 @@ use super::failure::{Failure, ObsoleteLog};
 
 impl Protocol {
     /// Returns the committed membership and the index of its entry, as far as this node knows.
+    /// After a start, the node does not know what is committed. Most or all of its log is, so the
+    /// result is then the latest membership with which the node started.
     pub fn members_agreed(&self) -> Option<&(Index, Membership)> {
-        self.memberships().agreed(self.commit_index())
+        let index = self.commit_index().max(self.recovered_index);
+        self.memberships().at(index.max(self.memberships().first_index()))
     }
 
     pub fn peers(&self) -> &[Peer] {

@@ -11,25 +11,15 @@ use super::types::{InternalEntry, Payload};
 
 /// The memberships in the log. The latest one is in force (Raft §6).
 #[derive(Clone, Debug, Default)]
+#[cfg_attr(test, derive(Hash))]
 pub struct MembershipHistory {
     history: VecDeque<(Index, Membership)>,
-    /// The last of the entries with which the node started and that are still in its log.
-    recovered_index: Index,
-}
-
-/// The algorithm does not depend on `recovered_index`.
-#[cfg(test)]
-impl std::hash::Hash for MembershipHistory {
-    fn hash<H: std::hash::Hasher>(&self, hasher: &mut H) {
-        self.history.hash(hasher);
-    }
 }
 
 impl MembershipHistory {
     /// Returns the membership in the snapshot, and all later ones in the log.
     pub fn of(snapshot: Option<&Snapshot>, log: &Log) -> MembershipHistory {
-        let mut memberships =
-            MembershipHistory { recovered_index: log.last_index(), ..Default::default() };
+        let mut memberships = MembershipHistory::default();
         let mut covered = Index(0);
         if let Some(snapshot) = snapshot {
             memberships.push(snapshot.members_index, &snapshot.members);
@@ -46,13 +36,6 @@ impl MembershipHistory {
     /// Returns the membership that is in force at `index`, and the index of its entry.
     pub fn at(&self, index: Index) -> Option<&(Index, Membership)> {
         self.history.iter().rev().find(|(since, _)| *since <= index)
-    }
-
-    /// Returns the committed membership, and the index of its entry. After a start, the node does
-    /// not know what is committed. Most or all of its log is, so the result is then the latest
-    /// membership with which the node started.
-    pub fn agreed(&self, commit_index: Index) -> Option<&(Index, Membership)> {
-        self.at(commit_index.max(self.recovered_index).max(self.first_index()))
     }
 
     /// Returns the index of the committed membership if it lists this node id as a former member.
@@ -75,7 +58,7 @@ impl MembershipHistory {
     }
 
     /// Returns the index of the oldest membership that is still needed.
-    fn first_index(&self) -> Index {
+    pub fn first_index(&self) -> Index {
         self.history.front().map_or(Index(0), |(index, _)| *index)
     }
 
@@ -96,7 +79,6 @@ impl MembershipHistory {
 
     /// Removes the memberships from `from` on, after a truncation. Returns whether there were any.
     pub fn truncate_from(&mut self, from: Index) -> bool {
-        self.recovered_index = self.recovered_index.min(from.previous());
         let before = self.history.len();
         self.history.retain(|(index, _)| *index < from);
         self.history.len() != before

@@ -440,6 +440,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         leader_keeps_after,
         unstored_bytes: _,
         machine_index: _,
+        recovered_index: _,
         stalls: _,
         removal,
         disputes: _,
