@@ -21,11 +21,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
+use crate::internal_entry::InternalEntry;
 use crate::protocol::outbox::MAX_AWAITING_WRITE;
 use crate::protocol::{Failure, Protocol};
 use crate::raft::HardState;
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 use crate::status::Role;
 
 pub use self::disk_image::DiskImage;
@@ -365,7 +366,7 @@ impl ClusterHistory {
             ensure(&PROGRESS, progress.next_index() > progress.match_index(), || {
                 format!("{member}: next {} match {}", progress.next_index(), progress.match_index())
             })?;
-            let is_other_member = members.names(*member) && *member != protocol.me().node_id;
+            let is_other_member = members.is_member(*member) && *member != protocol.me().node_id;
             ensure(&PROGRESS, is_other_member, || {
                 format!("{member} is tracked but is not another member")
             })?;

@@ -18,12 +18,13 @@ use std::slice;
 use crate::encoding::snapshot::{self, SnapshotDraft};
 use crate::error::Error;
 use crate::ids::{ClusterId, Index, NodeId, Term};
+use crate::internal_entry::InternalEntry;
 use crate::membership::address::NodeAddress;
 use crate::membership::{MAX_VOTERS, Member, MemberRole, Membership};
 use crate::raft::log::Log;
-use crate::raft::snapshot::Snapshot;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 use crate::raft::{HardState, PersistedState, WriteBatch};
+use crate::snapshot::Snapshot;
 use crate::storage::{self, FileSystem, SnapshotWriter, Wal};
 
 /// Size of the entries in one write, in bytes. This limits the memory for encoding them.
@@ -92,7 +93,7 @@ fn old_log_end(state: &PersistedState) -> Option<Index> {
         end = end.previous();
     }
     let is_whole_term = log.term_at(end) != Some(term);
-    (is_whole_term && state.members()?.names(state.node_id)).then_some(end)
+    (is_whole_term && state.members()?.is_member(state.node_id)).then_some(end)
 }
 
 /// Returns index and term of the last entry that a cluster has created. Operators compare them to

@@ -196,6 +196,7 @@ pub mod fuzzing;
 pub mod guide;
 mod health;
 mod ids;
+mod internal_entry;
 mod keyring;
 mod limit;
 mod liveness;
@@ -216,6 +217,7 @@ mod runtime;
 #[cfg(any(test, feature = "sim"))]
 #[cfg_attr(docsrs, doc(cfg(feature = "sim")))]
 pub mod sim;
+mod snapshot;
 mod snapshot_data;
 mod spin_wait;
 mod state_machine;

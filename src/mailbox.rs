@@ -27,8 +27,8 @@ use crate::ids::{NodeId, Time, WriteNumber};
 use crate::membership::address::NodeAddress;
 use crate::protocol::StoredPart;
 use crate::raft::PersistedState;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::recorder::{Recorder, RequestLabel};
+use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::status::{MemberStatus, Role};
 
 /// Maximum number of pending requests of a node.

@@ -79,13 +79,16 @@ fn lines_with(folder: &str, words: &[&str]) -> Vec<String> {
 }
 
 /// The modules of the protocol, from the lowest to the highest, each with the other modules that it
-/// may use. `snapshot` stands for `snapshot_data`, because names are compared up to the first
-/// underscore.
+/// may use. Names are compared up to the first underscore, so `internal` stands for
+/// `internal_entry`, and `snapshot` includes `snapshot_data`.
 const PROTOCOL_MODULES: [(&str, &[&str]); 4] = [
     ("membership", &["ids", "rng"]),
     ("liveness", &["ids", "membership"]),
-    ("raft", &["ids", "limit", "rng", "rtt", "membership", "liveness", "snapshot"]),
-    ("protocol", &["ids", "limit", "rng", "membership", "liveness", "raft", "snapshot"]),
+    ("raft", &["ids", "limit", "rng", "rtt", "membership", "internal", "snapshot"]),
+    (
+        "protocol",
+        &["ids", "limit", "rng", "membership", "liveness", "raft", "internal", "snapshot"],
+    ),
 ];
 
 /// The protocol uses no clock, socket, file, thread, lock, global variable, logger, unseeded random
@@ -128,7 +131,7 @@ fn protocol_is_deterministic() {
         "log::log",
     ];
     let modules = PROTOCOL_MODULES.map(|(module, _)| module);
-    for module in modules.into_iter().chain(["ids", "rng", "rtt"]) {
+    for module in modules.into_iter().chain(["ids", "internal_entry", "rng", "rtt", "snapshot"]) {
         let mut found = lines_with(&format!("src/{module}"), &impure);
         // Without locks and atomics, an `Arc` only shares immutable data, like `Bytes`.
         found.retain(|line| !line.ends_with("use std::sync::Arc;"));
@@ -166,21 +169,14 @@ fn protocol_modules_use_only_lower_modules() {
     }
 }
 
-/// The Raft algorithm identifies other nodes only by their node ids. Of `membership` and
-/// `liveness`, it uses only the data in log entries, snapshots and messages.
+/// The Raft algorithm identifies other nodes only by their node ids. Of `membership`, it uses
+/// only the data in log entries and snapshots.
 #[test]
 fn raft_uses_only_node_ids() {
     let names = ["SocketAddr", ".address", ".name.", ".name)", ".name,", "named(", "name_of"];
     let logic = ["peers::", "conf_change::", "autopilot::", "permits::", "detector::"];
-    let types = [
-        "Envelope",
-        "membership::message",
-        "LivenessChange",
-        "LivenessUpdate",
-        "Hello",
-        "ConfChangeRequest",
-        ".versions",
-    ];
+    let types =
+        ["Envelope", "membership::message", "Liveness", "Hello", "ConfChangeRequest", ".versions"];
     let found = lines_with("src/raft", &[&names[..], &logic, &types].concat());
     assert!(found.is_empty(), "the Raft algorithm uses more than node ids:\n{}", found.join("\n"));
 }
@@ -188,7 +184,7 @@ fn raft_uses_only_node_ids() {
 /// Only the protocol reads these parts of heartbeats, entries and snapshots.
 #[test]
 fn raft_does_not_read_the_data_of_its_extensions() {
-    let parts = [".quorum_age_us", ".keep_from", ".stalled", ".liveness", ".is_large("];
+    let parts = [".quorum_age_us", ".keep_from", ".stalled", ".liveness", ".is_large(", "::Tick"];
     assert_eq!(lines_with("src/raft", &parts), [""; 0]);
 }
 
@@ -288,7 +284,7 @@ fn only_one_module_calls_the_logger() {
 }
 
 /// All modules of the library. A module uses only modules in lines above its own.
-const LAYERS: [&[&str]; 16] = [
+const LAYERS: [&[&str]; 17] = [
     &[
         "clock",
         "error",
@@ -302,6 +298,7 @@ const LAYERS: [&[&str]; 16] = [
     ],
     &["callback_guard", "keyring", "limit", "membership"],
     &["liveness"],
+    &["internal_entry", "snapshot"],
     &["raft"],
     &["encoding", "event", "protocol"],
     &["checker", "entry", "operation"],

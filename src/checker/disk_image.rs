@@ -10,9 +10,9 @@ use crate::protocol::Protocol;
 use crate::raft::PersistedState;
 #[cfg(test)]
 use crate::raft::log::Log;
-use crate::raft::snapshot::Snapshot;
 use crate::raft::types::LogEntry;
 use crate::raft::{HardState, WriteBatch};
+use crate::snapshot::Snapshot;
 
 /// The data of one log after its completed writes. The disk of a wiped node is kept, because the
 /// checks still refer to it.

@@ -118,8 +118,9 @@ pub fn vote_in(envelope: &Envelope) -> Option<NodeId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::internal_entry::InternalEntry;
     use crate::raft::message::AppendEntriesReply;
-    use crate::raft::types::{InternalEntry, LogEntry, Payload};
+    use crate::raft::types::{LogEntry, Payload};
     use crate::raft::{HardState, WriteBatch};
 
     /// Seed 41110298 with `--members` gave a false alarm: three writes completed at once, and the

@@ -8,8 +8,9 @@ use crate::liveness::{LivenessTable, LivenessUpdate};
 use crate::membership::Membership;
 
 use super::{ClusterHistory, Property, PropertyResult, ensure};
+use crate::internal_entry::InternalEntry;
 use crate::protocol::Protocol;
-use crate::raft::types::{InternalEntry, Payload};
+use crate::raft::types::Payload;
 
 /// The liveness table of a node is the result of the entries that it has committed.
 pub const ONE_VIEW: Property = Property {

@@ -36,6 +36,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use bytes::Bytes;
 
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
+use crate::internal_entry::InternalEntry;
 use crate::liveness::{LivenessEntry, MAX_RELAPSES};
 use crate::membership::address::NodeAddress;
 use crate::membership::versions::ClusterVersions;
@@ -43,7 +44,7 @@ use crate::membership::{
     ConfChangeHistory, MAX_FORMER, MAX_HISTORY, MAX_MEMBERS, Member, MemberRole, Membership,
     RecordedConfChange, RemovedMember,
 };
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 
 use super::DecodeError;
 use super::reader::{Reader, put_varint};

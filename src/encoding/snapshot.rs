@@ -37,7 +37,7 @@ use twox_hash::XxHash64;
 use crate::ids::{Index, Term};
 use crate::liveness::{LivenessEntry, LivenessTable, MemberLiveness};
 use crate::membership::{MAX_MEMBERS, Membership};
-use crate::raft::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
+use crate::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
 use crate::snapshot_data::{SnapshotData, SnapshotReader};
 
 use super::DecodeError;

@@ -31,7 +31,7 @@ use crate::ids::{Index, NodeId, Time};
 use crate::limit::Limit;
 use crate::protocol::StoredPart;
 use crate::protocol::ready::OutboundMessage;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 use super::{Engine, EngineOutput, Persistence, SnapshotFailure, SnapshotRequest};
 

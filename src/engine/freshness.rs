@@ -81,7 +81,8 @@ impl Freshness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{InternalEntry, LogEntry, Payload};
+    use crate::internal_entry::InternalEntry;
+    use crate::raft::types::{LogEntry, Payload};
 
     /// Records the commit indexes, with the times 0, 1 and so on, before any entry is applied.
     /// Returns `fresh_at` after each entry of a log with the terms 1, 1, 2 and 2.

@@ -5,6 +5,7 @@ use std::mem::size_of;
 use bytes::Bytes;
 
 use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::internal_entry::InternalEntry;
 use crate::keyring::Keyring;
 use crate::membership::versions::PROTOCOL_VERSION;
 use crate::membership::{Member, Membership};
@@ -12,7 +13,7 @@ use crate::operation;
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::entries::Entries;
 use crate::raft::message::RaftMessage;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::frame::{
     self, FrameWriter, HEADER_BYTES, Header, Integrity, MAX_PARTS, SEALED_HEADER_BYTES,

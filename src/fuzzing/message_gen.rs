@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::encoding::command_buf::CommandBuf;
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
+use crate::internal_entry::InternalEntry;
 use crate::liveness::LivenessEntry;
 #[cfg(test)]
 use crate::membership::address::NodeAddress;
@@ -22,8 +23,8 @@ use crate::raft::message::{
     InstallSnapshot, InstallSnapshotReply, PreVote, PreVoteReply, RaftMessage, ReadIndex,
     ReadIndexReply, RequestVote, RequestVoteReply, TimeoutNow,
 };
-use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
+use crate::snapshot::SnapshotMeta;
 use crate::transport::codec;
 
 use super::Feed;

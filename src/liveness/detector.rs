@@ -200,7 +200,7 @@ impl FailureDetector {
     /// Updates the members, except the leader itself. The silence of new members starts now.
     /// Returns their node ids.
     pub fn set_members(&mut self, members: &Membership, leader: NodeId, now: Time) -> Vec<NodeId> {
-        self.members.retain(|node_id, _| members.names(*node_id));
+        self.members.retain(|node_id, _| members.is_member(*node_id));
         let node_ids = members.members.iter().filter_map(|member| member.node_id);
         let is_new = |node_id: &NodeId| *node_id != leader && !self.members.contains_key(node_id);
         let new: Vec<NodeId> = node_ids.filter(is_new).collect();

@@ -480,7 +480,7 @@ fn add_verified(
     let role = if voter { MemberRole::PromotingLearner } else { MemberRole::Learner };
     let node_id = peer.verified.map(|instance| instance.node_id);
     // The node uses the log of a member under another name. It must not count twice.
-    if node_id.is_some_and(|node_id| leader.members.names(node_id)) {
+    if node_id.is_some_and(|node_id| leader.members.is_member(node_id)) {
         return ConfChangeStep::End(Err(ConfChangeError::AlreadyMember));
     }
     let (name, address) = (peer.node.name.clone(), address.clone());

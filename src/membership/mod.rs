@@ -210,8 +210,7 @@ impl Membership {
         self.voters().any(|member| member.node_id == Some(node_id))
     }
 
-    /// Returns whether this node id is a member.
-    pub fn names(&self, node_id: NodeId) -> bool {
+    pub fn is_member(&self, node_id: NodeId) -> bool {
         self.member(node_id).is_some()
     }
 
@@ -405,7 +404,7 @@ mod tests {
         assert_eq!(without.without("nobody"), without);
         let again =
             without.with(member("c", 3, MemberRole::PromotingLearner)).expect("an allowed change");
-        assert!(!again.was_removed(NodeId(3)) && again.names(NodeId(3)));
+        assert!(!again.was_removed(NodeId(3)) && again.is_member(NodeId(3)));
     }
 
     /// Returns a membership in which `c` was removed and a new `c` was added at another address.

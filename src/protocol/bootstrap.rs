@@ -6,10 +6,11 @@ use crate::membership::message::Bootstrapped;
 use crate::membership::peers::{BootstrapStatus, Prospect, fingerprint};
 use crate::membership::{Member, Membership};
 
+use crate::internal_entry::InternalEntry;
 use crate::protocol::message::Message;
 use crate::protocol::trace::{BootstrapWait, TraceEvent, TraceLevel};
 use crate::raft::StepError;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 
 use super::{Failure, InputError, ObsoleteLog, Protocol};
 
@@ -183,7 +184,7 @@ impl Protocol {
         if self.is_foreign(cluster) {
             return Err(InputError::ForeignCluster);
         }
-        if !m.members.names(self.me().node_id) {
+        if !m.members.is_member(self.me().node_id) {
             return Err(InputError::WrongInstance);
         }
         if self.log().is_empty() {

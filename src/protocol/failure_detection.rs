@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use crate::ids::{Index, NodeId, Time};
+use crate::internal_entry::InternalEntry;
 use crate::liveness::detector::{
     ClusterView, Contact, FailureDetector, MemberView, overdue_after_us,
 };
@@ -12,7 +13,7 @@ use crate::membership::{Member, Membership};
 use crate::protocol::trace::{TraceEvent, TraceLevel};
 use crate::raft::Raft;
 use crate::raft::leader::Leader;
-use crate::raft::types::{InternalEntry, Payload};
+use crate::raft::types::Payload;
 
 use super::Protocol;
 

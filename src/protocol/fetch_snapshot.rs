@@ -34,8 +34,8 @@ use crate::ids::{NodeId, Time};
 use crate::raft::StepError;
 use crate::raft::leader::Leader;
 use crate::raft::message::{InstallSnapshot, RaftMessage};
-use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::{ChunkRequest, SnapshotSource};
+use crate::snapshot::SnapshotMeta;
 use crate::snapshot_data::SnapshotData;
 
 use super::Protocol;

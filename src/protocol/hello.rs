@@ -402,7 +402,7 @@ impl Protocol {
             versions.program = 0;
         }
         // A node that was removed does not have to support the versions of the cluster.
-        if self.hard_state().cluster.is_none() || hint.members.names(self.me().node_id) {
+        if self.hard_state().cluster.is_none() || hint.members.is_member(self.me().node_id) {
             self.check_versions(versions);
         }
         if !self.has_membership(hint.index, &hint.members) {

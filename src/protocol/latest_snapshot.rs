@@ -7,7 +7,7 @@
 //!
 //! In both cases, the engine creates another snapshot, which may cover the same entries.
 
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 use super::Protocol;
 

@@ -17,7 +17,7 @@ mod slow_voters;
 use crate::ids::{Index, Time};
 use crate::limit::Limit;
 use crate::raft::progress::Progress;
-use crate::raft::snapshot::Snapshot;
+use crate::snapshot::Snapshot;
 
 use super::Protocol;
 

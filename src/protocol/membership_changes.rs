@@ -101,7 +101,7 @@ impl Protocol {
         self.peers.members_changed(before.as_ref(), &members);
         self.update_peers();
         let Some(duties) = &mut self.duties else { return };
-        duties.followers.retain(|node_id, _| members.names(*node_id));
+        duties.followers.retain(|node_id, _| members.is_member(*node_id));
         for node_id in duties.detector.set_members(&members, self.raft.me().node_id, now) {
             // The node may have replied before it became a member.
             let heard_at = self.peers.by_node_id(node_id).and_then(|peer| peer.heard_at);

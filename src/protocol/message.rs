@@ -8,8 +8,8 @@ use crate::membership::message::{
     RemovedNotice,
 };
 use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
-use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::LogEntry;
+use crate::snapshot::SnapshotMeta;
 
 /// A message with its sender and recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -1,6 +1,6 @@
 //! The part of a large snapshot that a follower has received from an earlier leader.
 
-use crate::raft::snapshot::SnapshotMeta;
+use crate::snapshot::SnapshotMeta;
 
 /// Number of attempts without progress after which the leader stops fetching another member's
 /// snapshot. It is low, because the leader can send its own snapshot instead.

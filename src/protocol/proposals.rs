@@ -14,11 +14,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::ids::{Index, NodeId};
+use crate::internal_entry::InternalEntry;
 use crate::limit::Limit;
 use crate::raft::StepError;
 use crate::raft::log::Log;
 use crate::raft::progress::Progress;
-use crate::raft::types::{InternalEntry, Payload};
+use crate::raft::types::Payload;
 
 use super::backlog::Proposer;
 use super::message::{Message, Propose};

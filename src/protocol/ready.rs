@@ -13,8 +13,8 @@ use crate::ids::Index;
 use crate::membership::address::NodeAddress;
 use crate::membership::message::ConfChangeReply;
 use crate::protocol::message::Envelope;
-use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::write_tracker::WriteRequest;
+use crate::snapshot::SnapshotMeta;
 
 use super::trace::TraceRecord;
 

@@ -8,12 +8,13 @@
 //! cluster.
 
 use crate::ids::{Index, NodeId, NodeInstance, Time};
+use crate::internal_entry::InternalEntry;
 use crate::membership::Membership;
 use crate::membership::message::{Hello, RemovedNotice};
 use crate::protocol::message::Message;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
-use crate::raft::types::{InternalEntry, Payload};
+use crate::raft::types::Payload;
 
 use super::trace::{TraceEvent, TraceLevel};
 use super::{InputError, Protocol};
@@ -73,7 +74,7 @@ impl Protocol {
         if !requests_vote && !self.leads() || matches!(message, Message::Removed(_)) {
             return Ok(());
         }
-        let is_absent = |members: &Membership| !members.names(from.node_id);
+        let is_absent = |members: &Membership| !members.is_member(from.node_id);
         let hint = self.peers.membership_hint().filter(|_| requests_vote);
         let hint = hint.filter(|(_, members)| is_absent(members)).map(|(index, _)| *index);
         let Some(index) = self.removal_index(from.node_id).or(hint) else { return Ok(()) };
@@ -106,7 +107,7 @@ impl Protocol {
         let may_be_lost = memberships.current_index() > self.commit_index();
         let earlier = memberships.before_current().filter(|_| may_be_lost);
         let mut others = earlier.into_iter().chain(self.peers.hints());
-        self.leader().is_none() && others.any(|members| members.names(node_id))
+        self.leader().is_none() && others.any(|members| members.is_member(node_id))
     }
 }
 
@@ -153,7 +154,7 @@ impl Protocol {
         let Some(members) = self.members() else { return false };
         let members_index = self.memberships().current_index();
         let is_newest = notice.index > members_index
-            || notice.index == members_index && !members.names(self.me().node_id);
+            || notice.index == members_index && !members.is_member(self.me().node_id);
         is_newest || self.contradicts_latest_membership(notice)
     }
 
@@ -173,7 +174,7 @@ impl Protocol {
     fn entry_removes_self(&self, index: Index) -> bool {
         match self.log().entry(index).map(|entry| &entry.payload) {
             Some(Payload::Internal(InternalEntry::Members(members))) => {
-                !members.names(self.me().node_id)
+                !members.is_member(self.me().node_id)
             }
             _ => false,
         }

@@ -4,8 +4,8 @@
 use crate::ids::Time;
 use crate::limit::Limit;
 use crate::raft::StepError;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 use super::{InputError, Protocol};
 

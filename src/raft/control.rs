@@ -2,17 +2,18 @@
 //! leadership. The paper describes most of these steps, but leaves open when to take them.
 
 use crate::ids::{ClusterId, Index, NodeId, Term, Time};
+use crate::internal_entry::InternalEntry;
 use crate::membership::Membership;
 use crate::rng::Generators;
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 use super::environment::Environment;
 use super::leader::Leader;
 use super::message::{Heartbeat, RaftMessage, TimeoutNow};
-use super::snapshot::{Snapshot, SnapshotMeta};
 use super::snapshot_state::SnapshotState;
 use super::snapshot_transfer::SnapshotSender;
 use super::trace::{RaftTrace, TraceLevel};
-use super::types::{InternalEntry, LogEntry, Payload};
+use super::types::{LogEntry, Payload};
 use super::{Raft, StepError};
 
 /// Snapshots.
@@ -96,7 +97,7 @@ impl Raft {
         if let Some(record) = record {
             assert!(self.log.is_empty(), "the bootstrap record must be the first entry");
             assert!(record.cluster == cluster, "the bootstrap record of another cluster");
-            assert!(record.names(self.me.node_id), "the bootstrap record lacks this node");
+            assert!(record.is_member(self.me.node_id), "the bootstrap record lacks this node");
             let payload = Payload::Internal(InternalEntry::Members(Box::new(record)));
             self.append_to_log(LogEntry { term: Term(0), payload });
         }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{NodeId, Time};
+use crate::internal_entry::InternalEntry;
 
 use super::message_size::{AppendLimits, LONG_APPEND_BYTES, fast_append_bytes};
 use super::progress::MIN_WINDOW;
 use super::trace::TraceLevel;
-use super::types::InternalEntry;
 
 /// Values that the layers above keep up to date. The algorithm only reads them, and a change has no
 /// effect before the next input.

@@ -2,11 +2,11 @@
 
 use crate::ids::{ClusterId, Index, NodeId, Term, WriteNumber};
 use crate::membership::Membership;
+use crate::snapshot::Snapshot;
 
 use super::log::Log;
 use super::membership_history::MembershipHistory;
 use super::role::Role;
-use super::snapshot::Snapshot;
 use super::types::LogEntry;
 
 /// The part of the persistent state that must be durable before any message depends on it.

@@ -4,11 +4,12 @@
 use bytes::Bytes;
 
 use crate::ids::{Index, NodeInstance, Time, WriteNumber};
+use crate::internal_entry::InternalEntry;
+use crate::snapshot::SnapshotMeta;
 
 use super::event::RaftEvent;
 use super::message::{RaftMessage, ReadIndex};
-use super::snapshot::SnapshotMeta;
-use super::types::{InternalEntry, Payload};
+use super::types::Payload;
 use super::write_tracker::WriteRequest;
 use super::{Raft, StepError};
 

@@ -9,13 +9,13 @@
 //! - A follower acknowledges a snapshot in the same way as entries, when it is durable.
 
 use crate::ids::{Index, NodeId, Time};
+use crate::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
 
 use super::Raft;
 use super::event::RaftEvent;
 use super::log::Log;
 use super::membership_history::MembershipHistory;
 use super::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
-use super::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
 use super::snapshot_transfer::ChunkRequest;
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};

@@ -7,6 +7,7 @@ use std::ops::Bound;
 use crate::ids::{Index, NodeId, Term, Time};
 use crate::limit::Limit;
 use crate::membership::Membership;
+use crate::snapshot::SnapshotMeta;
 use crate::snapshot_data::SnapshotData;
 
 use super::entries::{SelectedEntries, Selection};
@@ -18,7 +19,6 @@ use super::progress::Progress;
 use super::quorum;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
-use super::snapshot::SnapshotMeta;
 use super::snapshot_transfer::{ChunkRequest, SnapshotSource};
 use super::step_error::StepError;
 
@@ -298,7 +298,7 @@ impl Leader {
         contact_at: Time,
         now: Time,
     ) {
-        self.progress.retain(|node_id, _| members.names(*node_id));
+        self.progress.retain(|node_id, _| members.is_member(*node_id));
         self.reads.set_members(members);
         for node_id in members.members.iter().filter_map(|member| member.node_id) {
             if node_id == self.me || self.progress.contains_key(&node_id) {
@@ -475,7 +475,8 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{InternalEntry, LogEntry, Payload};
+    use crate::internal_entry::InternalEntry;
+    use crate::raft::types::{LogEntry, Payload};
 
     /// The transport drops the repeated append if the first one is only late.
     #[test]

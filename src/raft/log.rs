@@ -222,8 +222,9 @@ impl std::hash::Hash for Log {
 
 #[cfg(test)]
 mod tests {
-    use super::super::types::{InternalEntry, Payload};
+    use super::super::types::Payload;
     use super::*;
+    use crate::internal_entry::InternalEntry;
 
     impl Log {
         fn base(&self) -> (Index, Term) {

@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 
 use crate::ids::{Index, NodeId};
+use crate::internal_entry::InternalEntry;
 use crate::membership::Membership;
+use crate::snapshot::Snapshot;
 
 use super::log::Log;
-use super::snapshot::Snapshot;
-use super::types::{InternalEntry, Payload};
+use super::types::Payload;
 
 /// The memberships in the log. The latest one is in force (Raft §6).
 #[derive(Clone, Debug, Default)]
@@ -43,7 +44,7 @@ impl MembershipHistory {
     pub fn removal_index(&self, node_id: NodeId, commit_index: Index) -> Option<Index> {
         let (index, committed) = self.at(commit_index)?;
         let current = self.current()?;
-        let is_removed = committed.was_removed(node_id) && !current.names(node_id);
+        let is_removed = committed.was_removed(node_id) && !current.is_member(node_id);
         is_removed.then_some(*index)
     }
 

@@ -5,8 +5,8 @@
 //! `term` is the current term of the sender.
 
 use super::entries::Entries;
-use super::snapshot::SnapshotMeta;
 use crate::ids::{Index, Term};
+use crate::snapshot::SnapshotMeta;
 use crate::snapshot_data::SnapshotData;
 
 /// A message. If the Raft paper has a name for a message, this name is used.

@@ -36,13 +36,15 @@
 //! | May this node start an election? | `stalls` |
 //! | Which entries are kept after a snapshot? | `log_retention` |
 //! | Which snapshot does a follower get? | `choose_snapshot`, `fetch_snapshot` |
+//! | Does a new snapshot replace the latest one? | `latest_snapshot` |
 //! | Was this node removed while it was absent? | `removal` |
 //! | Has a follower lost entries, and what happens to it? | `lost_entries` |
 //! | When does a leader hand over its role, and to which voter? | `handover` |
 //!
-//! Entries and snapshots contain a `Membership` and the data of `liveness`. The algorithm stores
-//! and replicates them, but never reads names, addresses or the liveness of a member. Heartbeats
-//! and their replies also have fields that only the caller uses (`protocol/heartbeats.rs`).
+//! Other modules define the contents of entries and snapshots (`internal_entry`, `snapshot`). The
+//! algorithm stores and replicates them. It reads the `Membership` in them, but no names and no
+//! addresses. Heartbeats and their replies also have fields that only the caller uses
+//! (`protocol/heartbeats.rs`).
 //!
 //! # Modules
 //!
@@ -57,8 +59,7 @@
 //! - Log: `log` stores the entries in memory, and `unapplied` tracks the state machine.
 //!   `install_snapshot` replaces the log by a snapshot, and `snapshot_transfer` sends and receives
 //!   a snapshot in chunks.
-//! - Data: `types` defines the entries, `snapshot` the snapshots, and `hard_state` the persistent
-//!   state.
+//! - Data: `types` defines the entries, and `hard_state` the persistent state.
 //! - Membership: `membership_history` contains the memberships in the log.
 //! - Roles: `role_state` and `leader` contain the data of each role.
 //! - Reads: `read_index` confirms linearizable reads.
@@ -95,7 +96,6 @@ pub mod progress;
 pub mod quorum;
 pub mod role;
 pub mod role_state;
-pub mod snapshot;
 pub mod snapshot_transfer;
 pub mod trace;
 pub mod types;

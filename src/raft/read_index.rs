@@ -92,7 +92,7 @@ impl ReadIndexQueue {
 
     /// Forgets the nodes that are not members any more.
     pub(super) fn set_members(&mut self, members: &Membership) {
-        self.last_sent.retain(|node_id, _| members.names(*node_id));
+        self.last_sent.retain(|node_id, _| members.is_member(*node_id));
     }
 
     /// Assigns all waiting reads to the round of heartbeats `seq`. They read the state at `index`.

@@ -15,6 +15,7 @@
 //! entries may come from an earlier leader.
 
 use crate::ids::{ClusterId, Index, NodeId, Term, Time};
+use crate::internal_entry::InternalEntry;
 use crate::membership::Membership;
 
 use super::Raft;
@@ -27,7 +28,7 @@ use super::progress::Progress;
 use super::quorum;
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
-use super::types::{InternalEntry, LogEntry, Payload};
+use super::types::{LogEntry, Payload};
 
 impl Raft {
     /// Appends an entry to the log. All entries are appended through this function.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::ids::{Index, Term};
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
-use super::snapshot::{Snapshot, SnapshotMeta};
 use super::snapshot_transfer::SnapshotReceiver;
 use super::step_error::StepError;
 

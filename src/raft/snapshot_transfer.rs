@@ -26,9 +26,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::message_size::chunk_message_bytes;
-use super::snapshot::{Snapshot, SnapshotMeta};
 use crate::ids::{NodeId, Term, Time};
 use crate::limit::Limit;
+use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::snapshot_data::SnapshotData;
 
 /// A chunk is lost when a chunk that was sent this many chunks later has been answered.

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 
 use crate::ids::Term;
-use crate::liveness::LivenessEntry;
-use crate::membership::Membership;
+use crate::internal_entry::InternalEntry;
 
 /// A log entry. Its position in the log determines its index.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -28,20 +27,6 @@ pub enum Payload {
 #[cfg(target_pointer_width = "64")]
 const _: () = assert!(size_of::<LogEntry>() <= 40);
 
-/// An entry that the protocol itself writes.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum InternalEntry {
-    /// No content: the first entry of a leader's term (Raft §8).
-    Empty,
-    /// The members of the cluster from this entry on (Raft §6, thesis §4.1).
-    Members(Box<Membership>),
-    /// A member went up or down (`liveness`). If the failure detector is enabled, a leader starts
-    /// its term with such an entry for itself.
-    Liveness(LivenessEntry),
-    /// The cluster time in microseconds (`engine::ticks`).
-    Tick(u64),
-}
-
 impl LogEntry {
     /// Returns the approximate memory that the entry needs on a node, in bytes.
     pub fn memory_bytes(&self) -> usize {
@@ -55,11 +40,8 @@ impl LogEntry {
     /// Returns the approximate size of the entry in a datagram, in bytes.
     pub fn size_bytes(&self) -> usize {
         match &self.payload {
-            Payload::Internal(InternalEntry::Empty) => 8,
-            Payload::Internal(InternalEntry::Members(members)) => 32 + members.members.len() * 64,
             Payload::Client(bytes) => bytes.len() + 16,
-            Payload::Internal(InternalEntry::Liveness(_)) => 32,
-            Payload::Internal(InternalEntry::Tick(_)) => 16,
+            Payload::Internal(entry) => entry.size_bytes(),
         }
     }
 }

@@ -35,9 +35,9 @@ use crate::ids::{Index, WriteNumber};
 use crate::mailbox::{DelayedWork, Mailbox, NodeInput, RunInput};
 use crate::protocol::ready::OutboundMessage;
 use crate::raft::WriteBatch;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::recorder::DurationRecorder;
+use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::storage::{
     Contradiction, FileSystem, OsFiles, SnapshotStore, StorageError, SyncCounter, Wal,
 };

@@ -104,7 +104,7 @@ fn check_members(
     dir: &Path,
 ) -> Result<(), StorageError> {
     // A new member that has not received the whole log yet may know only former members.
-    let has_joined = |it: &Membership| it.names(saved.node_id) || it.was_removed(saved.node_id);
+    let has_joined = |it: &Membership| it.is_member(saved.node_id) || it.was_removed(saved.node_id);
     let membership = saved.members().filter(has_joined);
     let members = membership.iter().flat_map(|membership| &membership.members);
     let members = members.map(|member| member.name.as_str());

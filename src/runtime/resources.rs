@@ -95,7 +95,7 @@ fn bind_all<T>(port: u16, bind: impl Fn(SocketAddr) -> Result<T, Error>) -> Resu
 /// the only member. The state machine would skip one new entry for each of them. After a restore,
 /// it would also contain commands of the old cluster that no other member can get from the log.
 pub(super) fn check_machine_index(applied: Index, saved: &PersistedState) -> Result<(), Error> {
-    let is_alone = |it: Membership| it.members.len() == 1 && it.names(saved.node_id);
+    let is_alone = |it: Membership| it.members.len() == 1 && it.is_member(saved.node_id);
     let (last_index, _) = detach::last_entry(saved);
     if applied <= last_index || !saved.members().is_some_and(is_alone) {
         return Ok(());
@@ -113,8 +113,9 @@ mod tests {
 
     use super::*;
     use crate::ids::{ClusterId, NodeId, Term};
+    use crate::internal_entry::InternalEntry;
     use crate::membership::{Member, MemberRole};
-    use crate::raft::types::{InternalEntry, LogEntry, Payload};
+    use crate::raft::types::{LogEntry, Payload};
 
     #[test]
     fn the_socket_has_buffers_of_the_configured_size() {

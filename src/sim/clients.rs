@@ -11,8 +11,9 @@ use crate::client::{Reply, Request, RequestKind, RequestResult};
 use crate::entry::Entry;
 use crate::error::RequestError;
 use crate::ids::Term;
+use crate::internal_entry::InternalEntry;
 use crate::operation::Operation;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 
 use super::SimRng;
 use super::apply_checker::APPLIED_ONCE;

@@ -10,9 +10,9 @@ use crate::encoding::snapshot::SnapshotSink;
 use crate::engine::{PendingSnapshot, SnapshotFailure};
 use crate::ids::{Index, NodeId, Term};
 use crate::protocol::StoredPart;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
+use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::storage::sim_fs::{FileOperation, SimFiles};
 use crate::storage::{ReadFiles, SnapshotStore, StorageError, Wal};
 

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use crate::raft::types::{InternalEntry, Payload};
+use crate::internal_entry::InternalEntry;
+use crate::raft::types::Payload;
 
 use super::faults::Faults;
 use super::harness::SECOND;

@@ -14,9 +14,9 @@ use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure,
 use crate::ids::{NodeId, Time, WriteNumber};
 use crate::membership::address::NodeAddress;
 use crate::protocol::StoredPart;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::ReplicatedState;
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 use super::apply_checker::{MachineErrors, MachineStorage};
 use super::clock::Clock;

@@ -64,7 +64,7 @@ use crate::encoding::entry::{put_name, take_name};
 use crate::encoding::reader::Reader;
 use crate::ids::{ClusterId, Index, NodeId, Term};
 use crate::raft::HardState;
-use crate::raft::snapshot::{MAX_SNAPSHOT_BYTES, SnapshotMeta};
+use crate::snapshot::{MAX_SNAPSHOT_BYTES, SnapshotMeta};
 
 /// The version that is written, and the only one that can be read.
 const FORMAT_VERSION: u32 = 6;

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use crate::encoding::content::Content;
 use crate::ids::{Index, NodeId, Term};
+use crate::internal_entry::InternalEntry;
 use crate::liveness::LivenessEntry;
 use crate::membership::{MemberRole, Membership};
 use crate::operation::Operation;
 use crate::raft::HardState;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 
 use super::error::StorageError;
 use super::exported::{self, ExportStage};

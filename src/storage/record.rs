@@ -16,9 +16,9 @@ use crate::encoding::entry::{put_entries, take_entries, take_term};
 use crate::encoding::reader::{Reader, put_varint};
 use crate::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
 use crate::ids::{Index, Term};
-use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::types::LogEntry;
 use crate::raft::{HardState, WriteBatch};
+use crate::snapshot::SnapshotMeta;
 
 use super::format::{decode_hard_state, encode_cluster, encode_vote};
 

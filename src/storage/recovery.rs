@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::ids::Index;
 use crate::raft::PersistedState;
-use crate::raft::snapshot::SnapshotMeta;
+use crate::snapshot::SnapshotMeta;
 use crate::snapshot_data::ReadAt;
 
 use super::error::{IoContext, StorageError};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::encoding::DecodeError;
 use crate::encoding::snapshot::{self, SnapshotSink};
 use crate::ids::NodeId;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
+use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::snapshot_data::{ReadAt, SnapshotData};
 
 use super::checked_file::Checksums;

@@ -16,8 +16,8 @@ use crate::encoding::{self, DecodeError};
 use crate::ids::{Index, NodeId, Term};
 use crate::protocol::StoredPart;
 use crate::raft::log::Log;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotPart;
+use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::snapshot_data::SnapshotData;
 
 use super::checked_file::Checksums;

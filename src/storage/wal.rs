@@ -3,8 +3,8 @@
 use std::io;
 
 use crate::ids::{Index, NodeId, Term};
-use crate::raft::snapshot::Snapshot;
 use crate::raft::{HardState, PersistedState, WriteBatch};
+use crate::snapshot::Snapshot;
 
 use super::active_segment::{ActiveSegment, rewrite_unsynced};
 use super::counting_fs::{CountingFiles, SyncCounter};

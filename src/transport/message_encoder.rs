@@ -171,7 +171,8 @@ fn is_shared(value: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{InternalEntry, LogEntry, Payload};
+    use crate::internal_entry::InternalEntry;
+    use crate::raft::types::{LogEntry, Payload};
 
     fn append(seq: u64, prev_log_index: u64) -> Message {
         let client = |length| Payload::Client(vec![prev_log_index as u8; length].into());

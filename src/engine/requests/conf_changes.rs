@@ -98,7 +98,7 @@ impl<T> ConfChanges<T> {
             let is_decided = match &change.content.outcome {
                 // A removed node does not receive further commits.
                 Some(Ok((index, _, members))) => {
-                    *index <= protocol.commit_index() || !members.names(protocol.me().node_id)
+                    *index <= protocol.commit_index() || !members.is_member(protocol.me().node_id)
                 }
                 Some(Err(_)) => true,
                 None => false,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::*;
 use crate::protocol::InputError;
 use crate::raft::StepError;
-use crate::raft::snapshot::SnapshotMeta;
+use crate::snapshot::SnapshotMeta;
 
 const MIB: u64 = 1 << 20;
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::*;
 use crate::error::BoxError;
 use crate::protocol::StoredPart;
-use crate::raft::snapshot::SnapshotMeta;
+use crate::snapshot::SnapshotMeta;
 
 #[test]
 fn the_pause_after_a_storage_failure_doubles_up_to_a_limit() {

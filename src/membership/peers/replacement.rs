@@ -46,7 +46,7 @@ impl PeerTable {
         if !ours
             || !recent
             || !peer.supports(members.versions)
-            || members.names(instance.node_id)
+            || members.is_member(instance.node_id)
             || members.was_removed(instance.node_id)
         {
             return None;
@@ -71,7 +71,7 @@ impl PeerTable {
                     let member = members.named(&peer.node.name);
                     let superseded = former && member.is_some_and(|m| m.node_id.is_some());
                     let ours = peer.cluster == members.cluster;
-                    !members.names(verified) && (superseded || ours && !former)
+                    !members.is_member(verified) && (superseded || ours && !former)
                 }
                 _ => false,
             };

@@ -250,7 +250,7 @@ fn a_late_voter_can_vote_after_the_leader_has_crashed() {
     let other = 3 - leader;
     world.start(0);
     let late = world.protocol(0).me().node_id;
-    while !world.protocol(other).members().is_some_and(|members| members.names(late)) {
+    while !world.protocol(other).members().is_some_and(|members| members.is_member(late)) {
         world.run_for(MS / 10);
         world.take_messages(|flight| {
             flight.to == 0 && !matches!(flight.envelope.message, Message::Hello(_))

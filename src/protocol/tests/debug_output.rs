@@ -44,7 +44,7 @@ impl World {
                     node.protocol
                         .as_ref()
                         .and_then(|protocol| protocol.members())
-                        .is_some_and(|m| m.names(node_id))
+                        .is_some_and(|m| m.is_member(node_id))
                 };
                 let member = self.nodes.iter().find(knows_it).and_then(|node| {
                     node.protocol.as_ref()?.members()?.member(node_id).map(|m| m.name.clone())

@@ -4,12 +4,13 @@
 use super::liveness::others;
 use super::world::{MS, Plan, World};
 use crate::ids::{Index, NodeId};
+use crate::internal_entry::InternalEntry;
 use crate::membership::message::ConfChange;
 use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
 use crate::raft::message::{HeartbeatReply, RaftMessage};
 use crate::raft::role::Role;
-use crate::raft::types::{InternalEntry, Payload};
+use crate::raft::types::Payload;
 
 pub(super) const TIMEOUT: u64 = 200 * MS;
 

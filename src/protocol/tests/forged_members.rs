@@ -4,6 +4,7 @@ use super::plan::neighbor;
 use super::world::{MS, Plan, World};
 use crate::encoding::{DecodeError, snapshot};
 use crate::ids::{BootId, ClusterId, Index, NodeInstance, Term, Time};
+use crate::internal_entry::InternalEntry;
 use crate::liveness::LivenessTable;
 use crate::membership::Membership;
 use crate::membership::message::{
@@ -15,7 +16,7 @@ use crate::protocol::ready::Ready;
 use crate::protocol::{InputError, Protocol};
 use crate::raft::StepError;
 use crate::raft::message::{AppendEntries, Heartbeat, RaftMessage};
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 
 /// Returns a cluster in which a is the leader, and its membership.
 fn cluster() -> (World, Membership) {

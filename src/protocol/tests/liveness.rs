@@ -109,7 +109,7 @@ fn no_liveness_entry_is_appended_while_a_member_is_replaced() {
     world.restart_with_empty_log(lost);
     let node_id = world.nodes[lost].node_id;
     world.run_until(1_000 * MS, "its replacement", |world| {
-        world.protocol(leader).members().is_some_and(|members| members.names(node_id))
+        world.protocol(leader).members().is_some_and(|members| members.is_member(node_id))
     });
     let last_index = world.protocol(leader).log().last_index();
     world.run_for(1_000 * MS);

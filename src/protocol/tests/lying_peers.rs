@@ -11,6 +11,7 @@ use super::plan::{name, neighbor};
 use super::world::{MS, Plan, World};
 use crate::encoding::snapshot;
 use crate::ids::*;
+use crate::internal_entry::InternalEntry;
 use crate::liveness::{LivenessEntry, LivenessTable};
 use crate::membership::message::*;
 use crate::membership::{Member, MemberRole, Membership};
@@ -19,9 +20,9 @@ use crate::protocol::message::{Envelope, FetchChunk, FetchChunkReply, LogLost, M
 use crate::protocol::ready::Ready;
 use crate::raft::message::*;
 use crate::raft::role_state::RoleState;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::types::*;
 use crate::rng::Rng;
+use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::transport::codec;
 
 const RUNS: u64 = if cfg!(debug_assertions) { 100 } else { 5_000 };

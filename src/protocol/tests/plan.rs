@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::world::World;
 use crate::checker::DiskImage;
 use crate::ids::{ClusterId, Index, NodeId, Term};
+use crate::internal_entry::InternalEntry;
 use crate::membership::peers::PeerConfig;
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::backlog::BacklogLimit;
@@ -14,9 +15,9 @@ use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     InstallSnapshot, InstallSnapshotReply, PreVoteReply, RaftMessage, RequestVoteReply,
 };
-use crate::raft::snapshot::SnapshotMeta;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 pub(crate) use crate::sim::harness::MILLISECOND as MS;
+use crate::snapshot::SnapshotMeta;
 
 /// Nodes and settings of a simulated cluster.
 #[derive(Clone, Debug)]

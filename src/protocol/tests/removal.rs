@@ -167,7 +167,7 @@ fn a_removed_member_is_notified_although_a_new_one_has_its_name() {
     assert!(!was_notified(&world, 2));
     world.network.restore_all_links();
     world.run_until(5_000 * MS, "the old c to be notified", |world| was_notified(world, 2));
-    assert!(members(&world).names(world.nodes[3].node_id));
+    assert!(members(&world).is_member(world.nodes[3].node_id));
 }
 
 /// Two members are removed while they are isolated, and then reach only each other. One of them is

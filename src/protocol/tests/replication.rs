@@ -3,6 +3,7 @@
 use super::world::{Flight, MS, Plan, World};
 use crate::checker::DiskImage;
 use crate::ids::{Index, Term, Time};
+use crate::internal_entry::InternalEntry;
 use crate::protocol::message::{Envelope, LogLost, Message};
 use crate::protocol::ready::Ready;
 use crate::protocol::{InputError, Protocol};
@@ -13,7 +14,7 @@ use crate::raft::message::{
 };
 use crate::raft::role::Role;
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 
 /// Returns a cluster in which a is the leader.
 fn settled(logs: &[&[u64]], term: u64) -> World {

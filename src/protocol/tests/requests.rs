@@ -3,12 +3,13 @@
 use bytes::Bytes;
 
 use super::world::{MS, World};
+use crate::internal_entry::InternalEntry;
 use crate::membership::message::{
     ConfChange, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
 use crate::protocol::message::Propose;
 use crate::protocol::trace::TraceEvent;
-use crate::raft::types::{InternalEntry, Payload};
+use crate::raft::types::Payload;
 
 impl World {
     /// Proposes an operation to a node, which appends it or forwards it to the leader. Returns

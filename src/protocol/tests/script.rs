@@ -54,7 +54,7 @@ use crate::membership::message::{ConfChange, ConfChangeOutcome};
 use crate::protocol::message::Message;
 use crate::protocol::trace::TraceEvent;
 use crate::raft::message::{AppendOutcome, RaftMessage};
-use crate::raft::snapshot::SnapshotMeta;
+use crate::snapshot::SnapshotMeta;
 
 struct Script {
     world: Option<World>,

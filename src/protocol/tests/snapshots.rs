@@ -25,9 +25,9 @@ use crate::raft::message::{
     AppendEntries, AppendOutcome, InstallSnapshot, PreVote, RaftMessage, RequestVote,
     RequestVoteReply,
 };
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::snapshot_transfer::SnapshotReceiver;
 use crate::raft::types::LogEntry;
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 /// Creates a cluster of three nodes with leader a. Node c has been isolated since entry 3. Nodes a
 /// and b have the entries up to `last`, and a has compacted its log.

@@ -12,8 +12,8 @@ use super::world::World;
 use crate::checker::{PropertyResult, SNAPSHOT_COMMITTED, ensure};
 use crate::encoding::snapshot;
 use crate::ids::{ClusterId, Index};
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
 use crate::raft::types::LogEntry;
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 /// Returns the state before the first entry.
 fn empty_state(bytes: usize) -> Vec<u8> {

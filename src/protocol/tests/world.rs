@@ -25,11 +25,11 @@ use crate::protocol::{InputError, ObsoleteLog, Protocol, ProtocolConfig};
 use crate::raft::leader::Leader;
 use crate::raft::progress::Progress;
 use crate::raft::role::Role;
-use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::{RaftConfig, StepError, WriteBatch};
 use crate::sim::harness::{Environment, Harness};
 use crate::sim::network::SimNetwork;
 use crate::sim::{Faults, SimRng};
+use crate::snapshot::SnapshotMeta;
 
 /// A write in progress, and the time at which it completes.
 pub struct Pending {
@@ -347,7 +347,7 @@ impl World {
                     && protocol.commit_index() == leader.commit_index()
                     && protocol.log().last_index() == leader.log().last_index()
                     && protocol.applicable() == leader.commit_index()
-                    && members.names(protocol.me().node_id)
+                    && members.is_member(protocol.me().node_id)
             })
     }
 

@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use crate::ids::{Index, Time};
-use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::SnapshotSender;
+use crate::snapshot::SnapshotMeta;
 
 use super::{MAX_TIMEOUTS, Progress, ProgressState};
 

@@ -18,10 +18,11 @@ use crate::client::{Reply, StateQuery};
 use crate::engine::EngineOutput;
 use crate::error::RequestError;
 use crate::ids::{Index, Term, Time};
+use crate::internal_entry::InternalEntry;
 use crate::liveness::detector::FailureDetector;
 use crate::protocol::message::Message;
 use crate::raft::message::{AppendOutcome, PreVote, RaftMessage, RequestVote};
-use crate::raft::types::{InternalEntry, Payload};
+use crate::raft::types::Payload;
 
 /// A bug, the scenario in which it has an effect, and the property that must detect it.
 struct Case {

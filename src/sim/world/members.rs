@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 use crate::checker::DiskImage;
 use crate::client::Request;
 use crate::ids::{Index, NodeId, Term};
+use crate::internal_entry::InternalEntry;
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::Protocol;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 use crate::status::Role;
 
 use super::SimWorld;
@@ -312,7 +313,7 @@ fn are_members_settled(
             let member = members.named(&world.nodes[node_index].name);
             let Some(member) = member.filter(|it| is_selected(&it.name)) else { return true };
             member.role != MemberRole::PromotingLearner
-                && members.names(protocol.me().node_id)
+                && members.is_member(protocol.me().node_id)
                 && protocol.leader() == Some(leader.me().node_id)
                 && protocol.commit_index() == last
                 && protocol.log().last_index() == last

@@ -11,7 +11,7 @@ use super::super::fs::write_new;
 use super::super::os_fs::OsFiles;
 use super::super::sim_fs::FileOperation;
 use super::*;
-use crate::raft::snapshot::SnapshotMeta;
+use crate::snapshot::SnapshotMeta;
 
 /// Returns a directory with several segments, a snapshot at entry 20 of term 1, and entries up to
 /// 40.

@@ -19,12 +19,13 @@ use bytes::Bytes;
 use crate::checker::DiskImage;
 use crate::encoding;
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term, WriteNumber};
+use crate::internal_entry::InternalEntry;
 use crate::liveness::LivenessEntry;
 use crate::membership::{Member, MemberRole, Membership};
-use crate::raft::snapshot::Snapshot;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 use crate::raft::{HardState, PersistedState, WriteBatch};
 use crate::rng::Rng;
+use crate::snapshot::Snapshot;
 
 use super::error::IoContext;
 use super::format::{BLOCK_BYTES, FRAMES_AT, SNAPSHOT_HEAD_BYTES};

@@ -6,8 +6,8 @@ use super::super::sim_fs::FileOperation;
 use super::*;
 use crate::encoding::snapshot::SnapshotSink;
 use crate::protocol::StoredPart;
-use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::SnapshotPart;
+use crate::snapshot::SnapshotMeta;
 
 const AT: (Index, Term) = (Index(50), Term(2));
 

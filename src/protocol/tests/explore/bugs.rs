@@ -4,6 +4,7 @@ use super::network::Packet;
 use super::node::{NOW, challenge, node_index_of};
 use crate::checker::DiskImage;
 use crate::ids::{Index, NodeInstance, Term};
+use crate::internal_entry::InternalEntry;
 use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::Protocol;
 use crate::protocol::message::{Envelope, Message};
@@ -12,7 +13,7 @@ use crate::protocol::tests::plan::name;
 use crate::raft::log::Log;
 use crate::raft::message::{AppendOutcome, RaftMessage};
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{InternalEntry, LogEntry, Payload};
+use crate::raft::types::{LogEntry, Payload};
 
 /// A bug that is planted from outside: the code of the protocol is unchanged, but its messages, its
 /// state or its disk are manipulated.

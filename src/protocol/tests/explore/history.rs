@@ -20,9 +20,10 @@ use crate::checker::{
     SNAPSHOT_COMMITTED,
 };
 use crate::ids::{ClusterId, Index, NodeId, NodeInstance, Term};
+use crate::internal_entry::InternalEntry;
 use crate::membership::Membership;
 use crate::raft::role_state::RoleState;
-use crate::raft::types::{InternalEntry, Payload};
+use crate::raft::types::Payload;
 
 /// Entries that a node acknowledges to a leader are on its disk, and are equal to those of the
 /// leader.
@@ -178,7 +179,7 @@ pub fn check_node(before: &ModelNode, after: &ModelNode) -> Violations {
     if let (RoleState::Leader(leader), Some(members)) = (&protocol.role, protocol.members()) {
         for (member, progress) in leader.progress() {
             let ordered = progress.next_index() > progress.match_index();
-            violations.ensure(&PROGRESS, ordered && members.names(*member));
+            violations.ensure(&PROGRESS, ordered && members.is_member(*member));
         }
         violations.ensure(&COMMIT_RULE, count_commit_index(protocol) == protocol.commit_index());
     }
@@ -402,7 +403,7 @@ fn is_bootstrap_of_uninitialized(history: &ModelHistory, node: &ModelNode) -> bo
     let Some((_, _, record)) = configurations(node).into_iter().next() else {
         return true;
     };
-    let named = |node_id: NodeId| record.names(node_id);
+    let named = |node_id: NodeId| record.is_member(node_id);
     let mut replacements = history.replacements.iter().filter(|new| named(new.node_id));
     !replacements.any(|new| new.belonged.iter().any(|node_id| named(*node_id)))
 }

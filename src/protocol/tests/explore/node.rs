@@ -21,11 +21,11 @@ use crate::raft::leader_contact::LeaderContact;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
 use crate::raft::role_state::{Candidate, Follower, PreCandidate, RoleState};
-use crate::raft::snapshot::Snapshot;
 use crate::raft::types::{LogEntry, Payload};
 use crate::raft::write_tracker::WriteTracker;
 use crate::raft::{Raft, WriteBatch};
 use crate::rng::Seed;
+use crate::snapshot::Snapshot;
 
 /// The time of all events.
 pub const NOW: Time = Time(1_000_000 * MS);

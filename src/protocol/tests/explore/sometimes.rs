@@ -98,7 +98,7 @@ pub const SOMETIMES: [(&str, Condition); 19] = [
     (BOOTSTRAPPED_AGAIN, |_, state| {
         let record = |node: &Arc<ModelNode>| node.protocol.memberships().at(Index(1)).cloned();
         let mut records = state.nodes.iter().filter_map(record);
-        records.any(|(_, record)| replacements(state).any(|node_id| record.names(node_id)))
+        records.any(|(_, record)| replacements(state).any(|node_id| record.is_member(node_id)))
     }),
     (TWO_RECORDS, |_, state| {
         let mut clusters: Vec<_> = state.nodes.iter().map(|node| node.facts.cluster).collect();

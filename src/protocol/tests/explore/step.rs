@@ -20,8 +20,8 @@ use crate::protocol::message::{Envelope, Message};
 use crate::protocol::ready::Ready;
 use crate::raft::message::{PreVoteReply, RaftMessage};
 use crate::raft::role_state::RoleState;
-use crate::raft::snapshot::SnapshotMeta;
 use crate::rng::{SecureRng, seed_from};
+use crate::snapshot::SnapshotMeta;
 
 /// Inputs for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

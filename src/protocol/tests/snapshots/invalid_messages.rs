@@ -14,8 +14,8 @@ use crate::raft::message::{
     AppendEntriesReply, AppendOutcome, HeartbeatReply, InstallSnapshot, InstallSnapshotReply,
     RaftMessage,
 };
-use crate::raft::snapshot::{MAX_SNAPSHOT_BYTES, SnapshotMeta};
 use crate::rng::Rng;
+use crate::snapshot::{MAX_SNAPSHOT_BYTES, SnapshotMeta};
 
 /// Returns a random number that is small, close to 5,000, or close to the maximum.
 fn number(rng: &mut Rng) -> u64 {

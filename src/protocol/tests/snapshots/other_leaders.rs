@@ -14,8 +14,8 @@ use crate::protocol::message::{FetchChunk, FetchChunkReply, Message};
 use crate::protocol::partial_snapshot::PartialSnapshot;
 use crate::raft::StepError;
 use crate::raft::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
-use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::snapshot_transfer::{SnapshotReceiver, SnapshotSource};
+use crate::snapshot::SnapshotMeta;
 use crate::snapshot_data::{ReadAt, SnapshotData};
 
 /// The first leader, the second one, and the node that receives a snapshot.

@@ -5,7 +5,7 @@ use super::{bounds, left_behind, received};
 use crate::ids::Index;
 use crate::protocol::message::Message;
 use crate::raft::message::RaftMessage;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 /// Waits until the first chunk was acknowledged and several other chunks are in transit.
 fn wait_for_more_chunks(world: &mut World) {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::ids::ClusterId;
 use crate::membership::Membership;
-use crate::raft::snapshot::{Snapshot, SnapshotMeta};
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 fn sending_snapshot() -> (Progress, SnapshotMeta) {
     sending_snapshot_of(10_000)

@@ -3,7 +3,7 @@
 use super::*;
 use crate::protocol::message::{FetchChunkReply, Propose};
 use crate::raft::message::InstallSnapshot;
-use crate::raft::snapshot::SnapshotMeta;
+use crate::snapshot::SnapshotMeta;
 use crate::transport::fragment::parity::{Parity, put_parity};
 use crate::transport::fragment::{self, Fragment, FragmentAck};
 use crate::transport::frame::{FrameWriter, Integrity};

@@ -1,0 +1,34 @@
+//! The entries of the log that the protocol writes itself.
+//!
+//! The Raft algorithm reads only `Members`. It replicates the other kinds like the commands of a
+//! client, so a new kind needs no change in `raft`.
+
+use crate::liveness::LivenessEntry;
+use crate::membership::Membership;
+
+/// An entry that the protocol itself writes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum InternalEntry {
+    /// No content: the first entry of a leader's term (Raft §8).
+    Empty,
+    /// The members of the cluster from this entry on (Raft §6, thesis §4.1).
+    Members(Box<Membership>),
+    /// A member went up or down (`liveness`). If the failure detector is enabled, a leader starts
+    /// its term with such an entry for itself.
+    Liveness(LivenessEntry),
+    /// The cluster time in microseconds (`engine::ticks`).
+    Tick(u64),
+}
+
+impl InternalEntry {
+    /// Returns the approximate size of the entry in a datagram, in bytes.
+    #[inline]
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            InternalEntry::Empty => 8,
+            InternalEntry::Members(members) => 32 + members.members.len() * 64,
+            InternalEntry::Liveness(_) => 32,
+            InternalEntry::Tick(_) => 16,
+        }
+    }
+}
