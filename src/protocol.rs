@@ -24,6 +24,7 @@
 //!   and `followers` its data about each follower.
 //! - `raft_messages` shows the messages of the algorithm to the modules that extend it, and
 //!   `heartbeats` adds their fields.
+//! - `election_backoff` makes the timeouts longer if elections fail.
 //! - `proposals` forwards and appends commands, within the limits of `backlog`.
 //! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
 //!   to keep after a snapshot. `choose_snapshot` decides which snapshot a follower gets. If it has a
@@ -57,6 +58,7 @@ mod bootstrap;
 mod choose_snapshot;
 mod config;
 mod disputes;
+mod election_backoff;
 mod environment;
 mod failure;
 mod failure_detection;
@@ -105,6 +107,7 @@ use crate::rng::{Generators, Seed};
 
 use self::backlog::Backlog;
 use self::disputes::Disputes;
+use self::election_backoff::ElectionBackoff;
 use self::fetch_snapshot::SnapshotInTransit;
 use self::invariants::StateBefore;
 use self::latest_snapshot::SnapshotStatus;
@@ -145,6 +148,7 @@ pub struct Protocol {
     duties: Option<LeaderDuties>,
     /// When this node last had contact with a majority. Not updated while it is the leader.
     last_quorum_at: Option<Time>,
+    election_backoff: ElectionBackoff,
     backlog: Backlog,
     /// The leader keeps the entries after this index. A new leader starts with the previous value.
     leader_keeps_after: Option<Index>,
@@ -224,6 +228,7 @@ impl Protocol {
             liveness: LivenessTracker::default(),
             duties: None,
             last_quorum_at: None,
+            election_backoff: ElectionBackoff::default(),
             leader_keeps_after: None,
             snapshot_status: SnapshotStatus::default(),
             in_transit: None,
@@ -398,11 +403,17 @@ impl Protocol {
             }
             RaftEvent::ReadConfirmed(read) => self.outbox.ready.reads.push(read),
             RaftEvent::Trace { term, role, trace } => self.on_raft_trace(term, role, trace),
-            // The voters must know the cluster before they vote. Then a majority of them can
-            // continue even if this node loses its log afterwards.
-            RaftEvent::PreVoteStarted => self.send_bootstrap_record_to_all(),
-            RaftEvent::PreVoteWon { reply_time_us } => self.report_slow_replies(reply_time_us),
+            RaftEvent::PreVoteStarted { round } => {
+                self.election_backoff.on_pre_vote(round, now);
+                // The voters must know the cluster before they vote. Then a majority of them can
+                // continue even if this node loses its log afterwards.
+                self.send_bootstrap_record_to_all();
+            }
+            RaftEvent::PreVoteWon => self.report_slow_replies(now),
+            RaftEvent::ElectionStarted => self.count_election(now),
+            RaftEvent::LeaderFound => self.end_election_backoff(),
             RaftEvent::BecameLeader { previous_leader, is_transfer } => {
+                self.end_election_backoff();
                 self.on_became_leader(previous_leader, is_transfer, now);
             }
             RaftEvent::SteppedDown { quorum_at } => self.on_stepped_down(quorum_at),

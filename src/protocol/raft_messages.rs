@@ -23,6 +23,10 @@ impl Protocol {
                 self.explain_refusal(from.node_id, request);
                 self.raft.step(from, message, now)?;
             }
+            RaftMessage::PreVoteReply(reply) => {
+                self.raft.step(from, RaftMessage::PreVoteReply(reply.clone()), now)?;
+                self.check_pre_vote_reply(from.node_id, &reply, now);
+            }
             RaftMessage::AppendEntries(_) | RaftMessage::InstallSnapshot(_) => {
                 self.disputes.on_entries_received();
                 self.raft.step(from, message, now)?;

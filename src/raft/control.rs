@@ -134,7 +134,9 @@ impl Raft {
 
     /// Sets a new random election timeout. Until it expires, a candidate repeats its requests.
     pub fn reset_election_timer(&mut self, now: Time) {
-        self.election_timer.reset(self.config.election_timeout_us, &mut self.random.local, now);
+        let leaderless = self.environment.leaderless_timeout_us.filter(|_| self.leader().is_none());
+        let timeout_us = leaderless.unwrap_or(self.config.election_timeout_us);
+        self.election_timer.reset(timeout_us, &mut self.random.local, now);
         self.election_timer.repeats_requests_at = now.plus(self.config.heartbeat_us);
     }
 

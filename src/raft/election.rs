@@ -26,7 +26,7 @@
 //!   election timeout once more when it is durable.
 //! - When the timeout of a candidate expires, it starts another pre-vote, but late votes for its
 //!   current term still count.
-//! - If replies are late, the timeouts become longer (`election_timer`).
+//! - The caller can set longer timeouts (`Environment::leaderless_timeout_us`).
 //! - The longer the votes for a leader took, the longer it may lead without contact with a
 //!   majority.
 //!
@@ -45,7 +45,6 @@
 use crate::ids::{NodeId, Term, Time};
 
 use super::Raft;
-use super::election_timer::MAX_LATE_REPLY_DOUBLINGS;
 use super::environment::Elections;
 use super::event::{RaftEvent, SuspectedViolation};
 use super::leader::Leader;
@@ -57,6 +56,10 @@ use super::role_state::{Candidate, PreCandidate, RoleState};
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::Payload;
+
+/// A slow election extends the time that a leader may lead without a majority, by at most this many
+/// of the longest election timeouts.
+const MAX_EXTRA_TIMEOUTS: u64 = 16;
 
 impl Raft {
     /// Returns whether this node starts elections without a vote, see the introduction of this
@@ -117,16 +120,15 @@ impl Raft {
         assert!(!self.leads(), "a leader cannot start a pre-vote");
         let round = self.random.secure.next_nonzero();
         let candidacy = self.role.candidacy().cloned();
-        self.role =
-            RoleState::PreCandidate(PreCandidate::new(self.me.node_id, round, candidacy, now));
-        self.election_timer.on_pre_vote(round, now);
+        self.role = RoleState::PreCandidate(PreCandidate::new(self.me.node_id, round, candidacy));
+        self.election_timer.pre_vote_attempts += 1;
         self.reset_election_timer(now);
         // An isolated node starts one pre-vote after another, so only the first one is logged at
         // `info`.
         let is_first = self.election_timer.pre_vote_attempts == 1;
         let level = if is_first { TraceLevel::Changes } else { TraceLevel::Steps };
         self.trace(level, || RaftTrace::Role("starts a pre-vote".to_string()));
-        self.emit(RaftEvent::PreVoteStarted);
+        self.emit(RaftEvent::PreVoteStarted { round });
         self.request_votes();
         self.count_pre_votes(now);
     }
@@ -201,31 +203,21 @@ impl Raft {
         self.step_down_if_newer(from, m.term, now);
         let is_voter = self.members().is_some_and(|members| members.is_voter(from));
         let RoleState::PreCandidate(pre_candidate) = &mut self.role else { return };
-        if m.round == pre_candidate.round {
-            self.election_timer.on_answered(from);
-        }
-        if !m.granted || !is_voter {
-            return;
-        }
         // A late reply to an earlier round of pre-votes must not start an election.
         if m.round != pre_candidate.round {
-            if self.election_timer.on_late_reply(m.round, now) {
-                self.reset_election_timer(now);
-            }
             return;
         }
-        pre_candidate.on_granted(from);
-        self.count_pre_votes(now);
+        self.election_timer.on_answered(from);
+        if m.granted && is_voter {
+            pre_candidate.on_granted(from);
+            self.count_pre_votes(now);
+        }
     }
 
     fn count_pre_votes(&mut self, now: Time) {
         let RoleState::PreCandidate(pre_candidate) = &self.role else { return };
-        // Replies are slow only if some have arrived after the next pre-vote had started. Otherwise,
-        // the voters were unreachable at first.
-        let reply_time_us =
-            now.since(pre_candidate.started_at).min(self.election_timer.late_reply_us);
         if self.members().is_some_and(|members| pre_candidate.would_win(members)) {
-            self.emit(RaftEvent::PreVoteWon { reply_time_us });
+            self.emit(RaftEvent::PreVoteWon);
             self.become_candidate(false, now);
         }
     }
@@ -251,7 +243,7 @@ impl Raft {
         if self.hard_state.term == Term(u64::MAX) {
             return self.emit(RaftEvent::TermsExhausted);
         }
-        self.election_timer.on_election();
+        self.emit(RaftEvent::ElectionStarted);
         self.hard_state.term = self.hard_state.term.next();
         self.hard_state.voted_for = Some(self.me.node_id);
         self.writes.hard_changed();
@@ -337,7 +329,7 @@ impl Raft {
         assert!(last_term < term, "an entry of term {last_term} before the leader of {term}");
         let me = self.me.node_id;
         let longest_us = self.config.election_timeout_us.1;
-        let election_us = now.since(requested_at).min(longest_us << MAX_LATE_REPLY_DOUBLINGS);
+        let election_us = now.since(requested_at).min(longest_us * MAX_EXTRA_TIMEOUTS);
         // Messages of the previous leader do not count any more when this node is the leader.
         let previous_leader = self.leader_contact.leader.take().zip(self.leader_contact.heard_at);
         let term_start = self.log.last_index().next();
@@ -439,6 +431,7 @@ impl Raft {
             None => {
                 let why = format!("{from} is the leader");
                 self.become_follower(term, Some(from), now, &why);
+                self.emit(RaftEvent::LeaderFound);
             }
         }
         let follows = self.hard_state.term == term && self.role.is_follower();

@@ -24,6 +24,9 @@ pub struct Environment {
     /// Whether this node rejects new entries while it has committed ones to apply.
     pub is_log_full: bool,
     pub elections: Elections,
+    /// The shortest and longest election timeout while no leader is known, in microseconds. `None`
+    /// selects the configured ones.
+    pub leaderless_timeout_us: Option<(u64, u64)>,
     /// Whether this node was removed from the cluster, although its log may not show this.
     pub is_removed: bool,
     /// The content of the first entry of a term, if this node is elected.
@@ -69,6 +72,7 @@ impl Environment {
             accepts_chunks: true,
             is_log_full: false,
             elections: Elections::Allowed,
+            leaderless_timeout_us: None,
             is_removed: false,
             first_entry: InternalEntry::Empty,
             trace_level: TraceLevel::default(),

@@ -25,12 +25,13 @@ pub enum RaftEvent {
     /// An event for the log of the program, with the term and role of this node at that time.
     Trace { term: Term, role: Role, trace: RaftTrace },
     /// This node is about to request pre-votes.
-    PreVoteStarted,
+    PreVoteStarted { round: u64 },
     /// A majority has granted its pre-votes.
-    PreVoteWon {
-        /// The time that the replies took, in microseconds. It is 0 if no reply was late.
-        reply_time_us: u64,
-    },
+    PreVoteWon,
+    /// This node has become a candidate in a new term.
+    ElectionStarted,
+    /// This node has started to follow a leader.
+    LeaderFound,
     /// This node was elected.
     BecameLeader {
         /// The previous leader, and when this node last heard from it.

@@ -34,6 +34,7 @@
 //! |---|---|
 //! | Does the log have room for more entries? | `backlog`, `proposals` |
 //! | May this node start an election? | `stalls` |
+//! | How long are the timeouts if elections fail? | `election_backoff` |
 //! | Which entries are kept after a snapshot? | `log_retention` |
 //! | Which snapshot does a follower get? | `choose_snapshot`, `fetch_snapshot` |
 //! | Does a new snapshot replace the latest one? | `latest_snapshot` |
@@ -76,7 +77,7 @@
 //!   members.
 //! - Heartbeats are separate messages without entries.
 //! - When the logs of leader and follower differ, each round trip skips a whole term of both logs.
-//! - Timeouts grow if replies are slow, and late votes still count (`election`).
+//! - Late votes still count (`election`).
 //! - Only the lost appends and chunks are sent again, within a window (`progress`).
 //! - Learners that have been silent for long get fewer heartbeats (`leader`).
 

@@ -140,8 +140,6 @@ impl Follower {
 pub struct PreCandidate {
     /// Identifies this round of pre-votes.
     pub round: u64,
-    /// When this round started.
-    pub started_at: Time,
     /// The nodes that would vote for it, including itself.
     pub granted: BTreeSet<NodeId>,
     /// The candidacy in the current term, if the node was a candidate before. Late votes still
@@ -151,8 +149,8 @@ pub struct PreCandidate {
 
 impl PreCandidate {
     /// Starts a round of pre-votes, in which the node `me` votes for itself.
-    pub fn new(me: NodeId, round: u64, candidacy: Option<Candidate>, now: Time) -> PreCandidate {
-        PreCandidate { round, started_at: now, granted: BTreeSet::from([me]), candidacy }
+    pub fn new(me: NodeId, round: u64, candidacy: Option<Candidate>) -> PreCandidate {
+        PreCandidate { round, granted: BTreeSet::from([me]), candidacy }
     }
 
     /// Returns the request for a pre-vote. `term` is the current term.

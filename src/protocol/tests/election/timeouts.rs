@@ -71,4 +71,13 @@ fn failed_elections_lengthen_the_timeouts_until_there_is_a_leader() {
     world.run_until(100 * MS, "a leader", World::is_settled);
     assert_eq!(world.leaders(), [0]);
     assert!((0..2).all(|node_index| longest_timeout(&mut world, node_index) <= 300 * MS));
+    // The next election starts with the configured timeouts, too.
+    for node_index in [0, 1] {
+        let term = world.protocol(node_index).term();
+        world.step(node_index, |protocol, now| protocol.test_become_follower(term, now));
+        for is_longer in [false, false, true] {
+            world.step(node_index, |protocol, now| protocol.test_become_candidate(now));
+            assert_eq!(longest_timeout(&mut world, node_index) > 300 * MS, is_longer);
+        }
+    }
 }

@@ -435,6 +435,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         duties,
         last_quorum_at: _,
         backlog: _,
+        election_backoff: _,
         snapshot_status,
         in_transit,
         leader_keeps_after,
@@ -514,7 +515,7 @@ fn hash_role(role: &RoleState, hasher: &mut DefaultHasher) {
         RoleState::Follower(Follower { leader, verified, seq, acknowledge, acknowledged }) => {
             (leader, verified, seq, acknowledge, acknowledged).hash(hasher);
         }
-        RoleState::PreCandidate(PreCandidate { round, started_at: _, granted, candidacy }) => {
+        RoleState::PreCandidate(PreCandidate { round, granted, candidacy }) => {
             let candidacy = candidacy.as_ref().map(|c| (&c.granted, c.own_vote));
             (round, granted, candidacy).hash(hasher);
         }
