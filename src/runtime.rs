@@ -15,6 +15,8 @@ mod shortage_retry;
 mod slow_callbacks;
 mod spin_limit;
 mod status_publisher;
+#[cfg(test)]
+mod tests;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

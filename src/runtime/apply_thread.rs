@@ -153,7 +153,9 @@ fn run(
             now - *first_query_at.get_or_insert(now) < Duration::from_micros(JOB_QUERIES_US)
         };
         let perform = || engine::perform(&mut rsm, &mut job, report, has_time);
-        match catch_unwind(AssertUnwindSafe(perform)) {
+        let outcome = catch_unwind(AssertUnwindSafe(perform));
+        mailbox.recorder.record_codec_failures(rsm.take_codec_failures());
+        match outcome {
             Ok(Some(mut result)) => {
                 result.duration_us = reported.elapsed().as_micros() as u64;
                 if let Some(Ok(pending)) = result.snapshot.take_if(|snapshot| snapshot.is_ok()) {
@@ -165,7 +167,6 @@ fn run(
                 if !job.entries.is_empty() {
                     let duration_us = started_at.elapsed().as_micros() as u64;
                     mailbox.recorder.apply_time.record(duration_us);
-                    mailbox.recorder.record_codec_failures(rsm.take_codec_failures());
                 }
                 mailbox.enqueue(NodeInput::Done(Box::new(result)));
             }
@@ -263,6 +264,7 @@ mod tests {
     use crate::ids::{BootId, Index, NodeId, NodeInstance, Term};
     use crate::operation;
     use crate::raft::types::LogEntry;
+    use crate::runtime::tests::NoState;
 
     const OWN: NodeInstance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
 
@@ -280,12 +282,16 @@ mod tests {
         }
     }
 
+    fn mailbox() -> Arc<Mailbox> {
+        let poll = mio::Poll::new().unwrap();
+        let waker = mio::Waker::new(poll.registry(), crate::runtime::WAKER).unwrap();
+        Arc::new(Mailbox::new("a", waker, None))
+    }
+
     /// Performs these tasks. `on_commit` gets the number of tasks in the queue. Returns the applied
     /// index of each intermediate report.
     fn reports(tasks: Vec<Task>, on_commit: impl Fn(usize) + Send + Sync + 'static) -> Vec<u64> {
-        let poll = mio::Poll::new().unwrap();
-        let waker = mio::Waker::new(poll.registry(), crate::runtime::WAKER).unwrap();
-        let mailbox = Arc::new(Mailbox::new("a", waker, None));
+        let mailbox = mailbox();
         let (sender, queue) = crossbeam_channel::unbounded();
         tasks.into_iter().for_each(move |task| sender.send(task).unwrap());
         let hook_queue = queue.clone();
@@ -297,6 +303,22 @@ mod tests {
             _ => panic!("an unexpected input"),
         };
         mailbox.inputs().try_iter().filter_map(index).collect()
+    }
+
+    #[test]
+    fn a_job_that_is_stopped_counts_its_skipped_commands() {
+        let (mailbox, should_stop) = (mailbox(), Arc::<AtomicBool>::default());
+        let flag = should_stop.clone();
+        // This state machine cannot decode the commands.
+        let config = Config::local(["a"]).unwrap().state_machine(|_| NoState);
+        let config = config.on_commit(move |_, _| flag.store(true, Ordering::Relaxed));
+        let machine = config.make_state_machine("a").map(Result::unwrap);
+        let rsm = ReplicatedState::new("a", OWN, machine, config.commit_hooks().to_vec());
+        let (sender, queue) = crossbeam_channel::unbounded();
+        sender.send(Task::Perform(job())).unwrap();
+        drop(sender);
+        run(&mailbox, rsm, None, &queue, &should_stop);
+        assert_eq!(mailbox.recorder.codec_failures.load(Ordering::Relaxed), 1);
     }
 
     #[test]

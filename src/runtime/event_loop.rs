@@ -364,8 +364,11 @@ impl<'a> EventLoop<'a> {
                 }
                 self.engine.part_stored(id, result);
             }
-            RunInput::Resolved(name, addresses) => {
+            RunInput::Resolved(name, mut addresses) => {
                 self.resolver.on_resolved(&name);
+                if let Some(text) = self.resolver.remove_unreachable(&name, &mut addresses) {
+                    self.engine.protocol_mut().warn(text);
+                }
                 self.engine.protocol_mut().resolved(&name, addresses);
             }
             RunInput::Shortage(work, reason) => self.logger.log_shortage(work, reason),

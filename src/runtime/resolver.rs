@@ -23,12 +23,14 @@ pub(super) struct Resolver {
     /// The names that are being resolved.
     pending: Vec<NodeAddress>,
     waiting: VecDeque<NodeAddress>,
+    /// Whether `remove_unreachable` has returned a warning.
+    has_warned: bool,
 }
 
 impl Resolver {
     pub(super) fn new(mailbox: &Arc<Mailbox>, run: u64, families: AddressFamilies) -> Resolver {
         let (mailbox, pending, waiting) = (Arc::downgrade(mailbox), Vec::new(), VecDeque::new());
-        Resolver { mailbox, run, families, pending, waiting }
+        Resolver { mailbox, run, families, pending, waiting, has_warned: false }
     }
 
     /// Resolves a name, unless a lookup of this name is already running or waiting.
@@ -50,11 +52,10 @@ impl Resolver {
 
     /// Starts a lookup. Its thread can outlive the node.
     fn start(&mut self, name: NodeAddress) {
-        let (mailbox, run, families) = (self.mailbox.clone(), self.run, self.families);
+        let (mailbox, run) = (self.mailbox.clone(), self.run);
         let host = name.clone();
         let lookup = move || {
-            let addresses = lookup(&host).into_iter().filter(|address| families.include(*address));
-            let addresses = addresses.collect();
+            let addresses = lookup(&host);
             if let Some(mailbox) = mailbox.upgrade() {
                 mailbox.enqueue(NodeInput::OfRun(run, RunInput::Resolved(host, addresses)));
             }
@@ -63,6 +64,25 @@ impl Resolver {
         if thread::Builder::new().name("resolver".to_string()).spawn(lookup).is_ok() {
             self.pending.push(name);
         }
+    }
+
+    /// Removes the addresses of a host that the socket cannot send to. Returns a warning for the
+    /// first host that has only such addresses.
+    pub(super) fn remove_unreachable(
+        &mut self,
+        name: &NodeAddress,
+        addresses: &mut Vec<SocketAddr>,
+    ) -> Option<String> {
+        let first = *addresses.first()?;
+        addresses.retain(|address| self.families.include(*address));
+        if !addresses.is_empty() || std::mem::replace(&mut self.has_warned, true) {
+            return None;
+        }
+        let (other, own) = if first.is_ipv4() { ("IPv4", "IPv6") } else { ("IPv6", "IPv4") };
+        Some(format!(
+            "{name} has only {other} addresses, but this node listens on {own}. Give the host an \
+             {own} address, or let this node listen at [::] with Config::listen_at"
+        ))
     }
 
     /// Records that a lookup has ended, and starts the next one.
@@ -118,13 +138,16 @@ mod tests {
     #[test]
     fn addresses_that_the_socket_cannot_reach_are_left_out() {
         let (mut resolver, mailbox) = resolver();
-        let count_addresses = |host: &str| {
+        let resolve = |host: &str| {
             resolver.resolve(NodeAddress::Host(host.to_string(), 1));
-            match mailbox.inputs().recv_timeout(Duration::from_secs(20)) {
-                Ok(NodeInput::OfRun(1, RunInput::Resolved(_, addresses))) => addresses.len(),
-                _ => panic!("no result in 20 s"),
-            }
+            let input = mailbox.inputs().recv_timeout(Duration::from_secs(20));
+            let Ok(NodeInput::OfRun(1, RunInput::Resolved(name, mut addresses))) = input else {
+                panic!("no result in 20 s");
+            };
+            let warning = resolver.remove_unreachable(&name, &mut addresses);
+            (addresses.len(), warning.map(|text| text.contains("has only IPv6 addresses")))
         };
-        assert_eq!(["127.0.0.1", "::1"].map(count_addresses), [1, 0]);
+        let expected = [(1, None), (0, Some(true)), (0, None)];
+        assert_eq!(["127.0.0.1", "::1", "::2"].map(resolve), expected);
     }
 }

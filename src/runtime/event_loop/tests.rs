@@ -266,6 +266,17 @@ fn a_name_can_be_resolved_again() {
 }
 
 #[test]
+fn a_host_with_another_ip_version_causes_a_warning() {
+    with_event_loop(|event_loop, _| {
+        event_loop.resolver.resolve(NodeAddress::Host("::1".to_string(), 1));
+        let input = next_run_input(event_loop);
+        assert!(event_loop.take_run_input(input, Time(0)).is_ok());
+        let events = crate::program_log::tests::logged_by(|| flush(event_loop, Time(0)));
+        assert!(events.iter().any(|event| event["message"].contains("only IPv6")), "{events:?}");
+    });
+}
+
+#[test]
 fn a_shortage_lasts_from_a_failed_snapshot_to_the_next_saved_one() {
     with_event_loop(|event_loop, config| {
         let events = config.events();
