@@ -24,7 +24,7 @@
 //!   and `followers` its data about each follower.
 //! - `raft_messages` shows the messages of the algorithm to the modules that extend it, and
 //!   `heartbeats` adds their fields.
-//! - `election_backoff` makes the timeouts longer if elections fail.
+//! - `election_backoff` makes the timeouts longer if elections fail or replies are slow.
 //! - `proposals` forwards and appends commands, within the limits of `backlog`.
 //! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
 //!   to keep after a snapshot. `choose_snapshot` decides which snapshot a follower gets. If it has a

@@ -81,9 +81,11 @@ fn lines_with(folder: &str, words: &[&str]) -> Vec<String> {
 /// The modules of the protocol, from the lowest to the highest, each with the other modules that it
 /// may use. Names are compared up to the first underscore, so `internal` stands for
 /// `internal_entry`, and `snapshot` includes `snapshot_data`.
-const PROTOCOL_MODULES: [(&str, &[&str]); 4] = [
+const PROTOCOL_MODULES: [(&str, &[&str]); 6] = [
     ("membership", &["ids", "rng"]),
     ("liveness", &["ids", "membership"]),
+    ("internal_entry", &["membership", "liveness"]),
+    ("snapshot", &["ids", "membership", "liveness"]),
     ("raft", &["ids", "limit", "rng", "rtt", "membership", "internal", "snapshot"]),
     (
         "protocol",
@@ -131,7 +133,7 @@ fn protocol_is_deterministic() {
         "log::log",
     ];
     let modules = PROTOCOL_MODULES.map(|(module, _)| module);
-    for module in modules.into_iter().chain(["ids", "internal_entry", "rng", "rtt", "snapshot"]) {
+    for module in modules.into_iter().chain(["ids", "rng", "rtt"]) {
         let mut found = lines_with(&format!("src/{module}"), &impure);
         // Without locks and atomics, an `Arc` only shares immutable data, like `Bytes`.
         found.retain(|line| !line.ends_with("use std::sync::Arc;"));

@@ -5,7 +5,7 @@
 //!
 //! - After two failed elections, each further one doubles the longest timeout.
 //! - If a reply to a pre-vote arrives after the next pre-vote has started, the timeouts become at
-//!   least twice as long as the time since the first one started.
+//!   least twice as long as that reply took.
 //!
 //! Neither rule makes a timeout more than 16 times as long as configured.
 
@@ -71,8 +71,8 @@ impl ElectionBackoff {
         true
     }
 
-    /// Returns how long the replies to the current pre-vote have taken, in microseconds. Returns 0
-    /// if no reply was late: the voters were then unreachable at first, and not slow.
+    /// Returns how long the replies to the current pre-vote have taken, in microseconds, but at
+    /// most `late_reply_us`. If no reply was late, the voters were unreachable at first, not slow.
     pub(super) fn reply_time_us(&self, now: Time) -> u64 {
         let started_at = self.pre_votes.back().map_or(now, |(_, at)| *at);
         now.since(started_at).min(self.late_reply_us)
@@ -98,7 +98,7 @@ impl Protocol {
         }
     }
 
-    /// Returns to the configured timeouts, because a leader is known.
+    /// Restores the configured timeouts, because a leader is known.
     pub(super) fn end_election_backoff(&mut self) {
         self.election_backoff = ElectionBackoff::default();
         self.raft.environment_mut().leaderless_timeout_us = None;

@@ -5,13 +5,14 @@
 //! - The snapshot is incomplete, because the state machine stores its state itself.
 //! - The file of the snapshot cannot be read.
 //!
-//! In both cases, the engine creates another snapshot, which may cover the same entries.
+//! The engine replaces an unreadable snapshot, and an incomplete one if a member needs it. The new
+//! snapshot may cover the same entries.
 
 use crate::snapshot::{Snapshot, SnapshotMeta};
 
 use super::Protocol;
 
-/// What the protocol knows about the snapshots of this node.
+/// The state of the snapshots of this node, in addition to that in the algorithm.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct SnapshotStatus {
     /// Whether reading a part of the latest snapshot has failed.

@@ -47,7 +47,7 @@ impl Raft {
 
     /// Replaces the log by a snapshot that was received and decoded (Raft Figure 13). The entries
     /// in it are committed, but they are neither acknowledged nor applied before the snapshot is
-    /// durable.
+    /// durable. The snapshot must be complete, and must belong to the cluster of this node.
     pub fn install(&mut self, snapshot: Snapshot) -> Result<(), StepError> {
         let cluster = snapshot.members.cluster;
         assert!(self.hard_state.cluster == Some(cluster), "a snapshot of another cluster");
@@ -134,6 +134,7 @@ impl Raft {
 
     /// Sets a new random election timeout. Until it expires, a candidate repeats its requests.
     pub fn reset_election_timer(&mut self, now: Time) {
+        // The caller can restore the configured timeouts only after the step that finds a leader.
         let leaderless = self.environment.leaderless_timeout_us.filter(|_| self.leader().is_none());
         let timeout_us = leaderless.unwrap_or(self.config.election_timeout_us);
         self.election_timer.reset(timeout_us, &mut self.random.local, now);

@@ -20,7 +20,7 @@
 //!
 //! # Slow disks and networks
 //!
-//! Replies may take longer than an election timeout. The timeouts then adapt:
+//! Replies may take longer than an election timeout. These rules handle this:
 //!
 //! - A node starts no pre-vote while its own term and vote are being written. A vote restarts the
 //!   election timeout once more when it is durable.

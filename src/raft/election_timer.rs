@@ -58,6 +58,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_timeouts_cover_the_whole_range() {
+        let (mut timer, mut rng) = (ElectionTimer::new(Time(0)), Rng::new(1));
+        let next_timeout = |_| {
+            timer.reset((100, 200), &mut rng, Time(0));
+            timer.deadline.0
+        };
+        let timeouts: Vec<u64> = (0..10_000).map(next_timeout).collect();
+        assert_eq!((timeouts.iter().min(), timeouts.iter().max()), (Some(&100), Some(&200)));
+    }
+
+    #[test]
     fn a_node_postpones_one_election_after_each_leader() {
         let mut timer = ElectionTimer::new(Time(0));
         for _ in 0..2 {

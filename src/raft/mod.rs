@@ -34,7 +34,7 @@
 //! |---|---|
 //! | Does the log have room for more entries? | `backlog`, `proposals` |
 //! | May this node start an election? | `stalls` |
-//! | How long are the timeouts if elections fail? | `election_backoff` |
+//! | How long are the timeouts if elections fail or replies are slow? | `election_backoff` |
 //! | Which entries are kept after a snapshot? | `log_retention` |
 //! | Which snapshot does a follower get? | `choose_snapshot`, `fetch_snapshot` |
 //! | Does a new snapshot replace the latest one? | `latest_snapshot` |
@@ -77,7 +77,7 @@
 //!   members.
 //! - Heartbeats are separate messages without entries.
 //! - When the logs of leader and follower differ, each round trip skips a whole term of both logs.
-//! - Late votes still count (`election`).
+//! - Votes still count after the candidate's timeout has expired (`election`).
 //! - Only the lost appends and chunks are sent again, within a window (`progress`).
 //! - Learners that have been silent for long get fewer heartbeats (`leader`).
 

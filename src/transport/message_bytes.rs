@@ -24,8 +24,8 @@ pub struct MessageBytes {
     body: Option<Arc<MessageBody>>,
     /// The total length of head and body, in bytes.
     len: usize,
-    /// Number of shared values before the end of the last range that was read. The next fragment
-    /// usually starts there, and then needs no search.
+    /// Number of shared values that end within or before the last range that was read. The next
+    /// fragment usually continues this range, and then needs no search.
     values_read: Cell<usize>,
 }
 

@@ -213,7 +213,7 @@ fn no_append_removes_the_bootstrap_record() {
     let protocol = world.nodes[1].protocol.as_mut().expect("it runs");
     assert_eq!(
         protocol.step(leader, RaftMessage::AppendEntries(append), now),
-        Err(StepError::Malformed.into())
+        Err(StepError::Malformed)
     );
     // Nor does an append at the highest index cause an overflow.
     let append =

@@ -1,6 +1,8 @@
 //! The election timeout: what restarts it, and how long it is.
 
 use super::*;
+use crate::raft::message::{Heartbeat, PreVoteReply};
+use crate::raft::role_state::RoleState;
 
 #[test]
 fn a_node_that_votes_gives_the_candidate_a_whole_timeout() {
@@ -80,4 +82,37 @@ fn failed_elections_lengthen_the_timeouts_until_there_is_a_leader() {
             assert_eq!(longest_timeout(&mut world, node_index) > 300 * MS, is_longer);
         }
     }
+}
+
+/// Returns the time until the election timeout of the node 0 expires, in microseconds.
+fn remaining_us(world: &World) -> u64 {
+    world.protocol(0).election_timer.deadline.since(world.clock(0))
+}
+
+/// Lets the node 0 start a pre-vote, and returns a reply that grants it.
+fn start_pre_vote(world: &mut World) -> PreVoteReply {
+    world.expire_election_timer(0);
+    let RoleState::PreCandidate(role) = &world.protocol(0).role else { panic!("no pre-vote") };
+    PreVoteReply { round: role.round, term: Term(1), granted: true }
+}
+
+#[test]
+fn a_late_reply_lengthens_the_timeouts_until_there_is_a_leader() {
+    let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
+    let receive = |world: &mut World, reply| {
+        world.forge(1, 0, RaftMessage::PreVoteReply(reply)).unwrap();
+        remaining_us(world) / MS
+    };
+    let [first, second, third] = [(); 3].map(|()| start_pre_vote(&mut world));
+    world.nodes[0].clock_offset += 500 * MS;
+    start_pre_vote(&mut world);
+    assert!(receive(&mut world, PreVoteReply { granted: false, ..first }) <= 300);
+    assert!((1_200..=2_400).contains(&receive(&mut world, second)));
+
+    let heartbeat = Heartbeat { term: Term(1), seq: 1, ..Heartbeat::default() };
+    world.forge(1, 0, RaftMessage::Heartbeat(heartbeat)).unwrap();
+    assert!(remaining_us(&world) <= 300 * MS, "the leader may fail after one heartbeat");
+    let [fast, _] = [(); 2].map(|()| start_pre_vote(&mut world));
+    assert!(receive(&mut world, third) <= 300, "the earlier pre-votes are forgotten");
+    assert!(receive(&mut world, fast) <= 300, "the earlier reply time is forgotten");
 }
