@@ -1,5 +1,9 @@
 //! Validates the keys of a config and converts them to `ValidatedConfig`. Returns the first error,
 //! with the key, its value and advice.
+//!
+//! `derive(Deserialize)` with `deny_unknown_fields` would be shorter, but it has worse errors. They
+//! show a secret under the wrong key, and contain neither the valid range nor a similar key. It
+//! also accepts a node that is listed twice, and adds a procedural macro to each first build.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
