@@ -26,6 +26,9 @@ pub enum StoredPart {
 impl Protocol {
     /// Uses a snapshot that this node has written to compact the log.
     pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
+        // This also applies to a snapshot that is discarded.
+        let index = snapshot.id.index;
+        assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");
         let is_new = self.is_better_snapshot(&snapshot);
         if is_new {
             self.raft.add_snapshot(snapshot);

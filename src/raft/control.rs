@@ -51,6 +51,7 @@ impl Raft {
     pub fn install(&mut self, snapshot: Snapshot) -> Result<(), StepError> {
         let cluster = snapshot.members.cluster;
         assert!(self.hard_state.cluster == Some(cluster), "a snapshot of another cluster");
+        assert!(snapshot.is_complete, "installs the incomplete snapshot {:?}", snapshot.id);
         if snapshot.id.term > self.hard_state.term {
             return Err(StepError::Malformed);
         }
