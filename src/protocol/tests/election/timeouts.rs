@@ -84,12 +84,12 @@ fn failed_elections_lengthen_the_timeouts_until_there_is_a_leader() {
     }
 }
 
-/// Returns the time until the election timeout of the node 0 expires, in microseconds.
+/// Returns the time until the election timeout of node 0 expires, in microseconds.
 fn remaining_us(world: &World) -> u64 {
     world.protocol(0).election_timer.deadline.since(world.clock(0))
 }
 
-/// Lets the node 0 start a pre-vote, and returns a reply that grants it.
+/// Lets node 0 start a pre-vote, and returns a reply that grants it.
 fn start_pre_vote(world: &mut World) -> PreVoteReply {
     world.expire_election_timer(0);
     let RoleState::PreCandidate(role) = &world.protocol(0).role else { panic!("no pre-vote") };
@@ -115,4 +115,34 @@ fn a_late_reply_lengthens_the_timeouts_until_there_is_a_leader() {
     let [fast, _] = [(); 2].map(|()| start_pre_vote(&mut world));
     assert!(receive(&mut world, third) <= 300, "the earlier pre-votes are forgotten");
     assert!(receive(&mut world, fast) <= 300, "the earlier reply time is forgotten");
+}
+
+#[test]
+fn the_longer_timeout_already_applies_to_the_election_that_causes_it() {
+    let mut world = cluster_with_logs(&[&[1], &[1], &[1]], 1);
+    let leader = world.nodes[1].node_id;
+    let mut third_timeout_us = || {
+        let term = world.protocol(0).term().next();
+        world.step(0, |protocol, now| protocol.test_observe_leader(leader, term, now));
+        for _ in 0..3 {
+            world.step(0, |protocol, now| protocol.test_become_candidate(now));
+        }
+        remaining_us(&world)
+    };
+    assert!((0..20).any(|_| third_timeout_us() > 300 * MS));
+}
+
+#[test]
+fn a_late_reply_is_ignored_if_a_learner_sent_it_or_the_election_has_started() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(1));
+    let (voter, learner, term) = (1, 3, world.protocol(0).term());
+    world.step(0, |protocol, now| protocol.test_become_follower(term, now));
+    let late = RaftMessage::PreVoteReply(start_pre_vote(&mut world));
+    world.nodes[0].clock_offset += 500 * MS;
+    start_pre_vote(&mut world);
+    world.forge(learner, 0, late.clone()).unwrap();
+    assert!(remaining_us(&world) <= 300 * MS, "the reply of a learner has counted");
+    world.step(0, |protocol, now| protocol.test_become_candidate(now));
+    world.forge(voter, 0, late).unwrap();
+    assert!(remaining_us(&world) <= 300 * MS, "the reply has counted for a candidate");
 }
