@@ -264,7 +264,7 @@ mod tests {
     use crate::ids::{BootId, Index, NodeId, NodeInstance, Term};
     use crate::operation;
     use crate::raft::types::LogEntry;
-    use crate::runtime::tests::NoState;
+    use crate::runtime::tests::{NoState, mailbox};
 
     const OWN: NodeInstance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
 
@@ -280,12 +280,6 @@ mod tests {
             queries: Vec::new(),
             snapshot: None,
         }
-    }
-
-    fn mailbox() -> Arc<Mailbox> {
-        let poll = mio::Poll::new().unwrap();
-        let waker = mio::Waker::new(poll.registry(), crate::runtime::WAKER).unwrap();
-        Arc::new(Mailbox::new("a", waker, None))
     }
 
     /// Performs these tasks. `on_commit` gets the number of tasks in the queue. Returns the applied

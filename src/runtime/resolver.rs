@@ -107,16 +107,12 @@ fn lookup(name: &NodeAddress) -> Vec<SocketAddr> {
 mod tests {
     use std::time::Duration;
 
-    use mio::{Poll, Waker};
-
     use super::*;
-    use crate::runtime::WAKER;
+    use crate::runtime::tests::mailbox;
 
     /// Returns a resolver for an IPv4 socket, and the mailbox that receives its results.
     fn resolver() -> (Resolver, Arc<Mailbox>) {
-        let poll = Poll::new().expect("a poll");
-        let waker = Waker::new(poll.registry(), WAKER).expect("a waker");
-        let mailbox = Arc::new(Mailbox::new("a", waker, None));
+        let mailbox = mailbox();
         (Resolver::new(&mailbox, 1, AddressFamilies::V4), mailbox)
     }
 

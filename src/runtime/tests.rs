@@ -1,5 +1,8 @@
 //! Helpers for the tests of the runtime.
 
+use std::sync::Arc;
+
+use crate::mailbox::Mailbox;
 use crate::{Entry, Fatal, Replicated};
 
 /// A state machine whose only command is `null`.
@@ -13,4 +16,11 @@ impl Replicated for NoState {
     fn apply(&mut self, _: (), _: &Entry) -> Result<(), Fatal> {
         Ok(())
     }
+}
+
+/// Returns the mailbox of a node "a" that has no event loop.
+pub(super) fn mailbox() -> Arc<Mailbox> {
+    let poll = mio::Poll::new().unwrap();
+    let waker = mio::Waker::new(poll.registry(), crate::runtime::WAKER).unwrap();
+    Arc::new(Mailbox::new("a", waker, None))
 }

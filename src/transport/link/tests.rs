@@ -300,8 +300,7 @@ fn probes_are_sent_to_the_receiver_of_long_datagrams() {
         let mut batches = Vec::new();
         transport.finish(CLUSTER, peers.clone(), Time(now), &mut batches);
         for (_, datagram) in datagrams(&batches) {
-            let datagram = datagram.to_vec();
-            let frame = frame::open(&datagram);
+            let frame = frame::open(datagram);
             let frame = frame.expect("a frame");
             assert_eq!(frame.header.to, instance(2));
             let parts = frame.parts.map(|part| decode_part(part, PROTOCOL_VERSION));

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::RaftNode;
+use crate::membership::message::LogSummary;
 use crate::protocol::summarize_lost_log;
 use crate::runtime::shortage_retry::ShortageRetry;
 use crate::runtime::tests::NoState;
@@ -102,17 +103,13 @@ fn a_write_that_fails_during_a_stop_is_logged() {
 /// Found by a review: after `stop` and `start`, the node created a second cluster.
 #[test]
 fn a_node_without_a_disk_remembers_its_obsolete_log_while_it_is_stopped() {
-    let (config, poll, mailbox) = single_node();
+    let (config, ..) = single_node();
     let lost_log = summarize_lost_log(&starting_with(snapshot_of(b"state")));
-    let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
-    let saved = PersistedState::empty(NodeId(3));
-    let stopped_node = StoppedNode { poll, saved, contradiction: None, lost_log };
-    let node = NodeThread { mailbox: mailbox.clone(), config, resources, stopped_node, run: 1 };
-    let thread = std::thread::spawn(|| node.run());
-    mailbox.enqueue(NodeInput::Start(crossbeam_channel::bounded(1).0));
-    until("the wait for b", || mailbox.published.lock().waiting_for == ["b"]);
-    mailbox.request_stop();
-    assert!(thread.join().unwrap().lost_log.is_some());
+    let stopped = run_node(&config, PersistedState::empty(NodeId(3)), lost_log, |mailbox| {
+        until("b to be reported as missing", || mailbox.published.lock().waiting_for == ["b"]);
+        mailbox.request_stop();
+    });
+    assert!(stopped.lost_log.is_some());
 }
 
 /// Runs the node "a" until it is stopped. `while_running` gets its mailbox. The node stops itself
@@ -120,6 +117,7 @@ fn a_node_without_a_disk_remembers_its_obsolete_log_while_it_is_stopped() {
 fn run_node(
     config: &Config,
     saved: PersistedState,
+    lost_log: Option<LogSummary>,
     while_running: impl FnOnce(&Mailbox),
 ) -> StoppedNode {
     let (_, poll, mailbox) = single_node();
@@ -129,7 +127,7 @@ fn run_node(
         NoState
     });
     let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
-    let stopped_node = StoppedNode { poll, saved, contradiction: None, lost_log: None };
+    let stopped_node = StoppedNode { poll, saved, contradiction: None, lost_log };
     let node = NodeThread { mailbox: mailbox.clone(), config, resources, stopped_node, run: 1 };
     let thread = std::thread::spawn(|| node.run());
     mailbox.enqueue(NodeInput::Start(crossbeam_channel::bounded(1).0));
@@ -158,8 +156,8 @@ fn a_node_without_a_disk_records_the_log_that_it_gives_up() {
     .unwrap();
     let leader = RaftNode::new(&config, "b").unwrap();
     leader.start().unwrap();
-    let mut saved = run_node(&config, PersistedState::empty(NodeId(3)), |mailbox| {
-        // The first entry may arrive together with those that add the learner.
+    let mut saved = run_node(&config, PersistedState::empty(NodeId(3)), None, |mailbox| {
+        // With two commands, the last entry is not the one that adds the learner.
         for _ in 0..2 {
             let index = leader.client_request(()).unwrap().wait().unwrap().index;
             until("the commit", || mailbox.published.lock().commit_index >= index);
@@ -169,7 +167,7 @@ fn a_node_without_a_disk_records_the_log_that_it_gives_up() {
     .saved;
     saved.log.truncate_from(saved.log.last_index());
     let last_index = saved.log.last_index();
-    let stopped = run_node(&config, saved, |_| drop(leader.client_request(())));
+    let stopped = run_node(&config, saved, None, |_| drop(leader.client_request(())));
     assert_eq!(stopped.lost_log.map(|log| log.last_index), Some(last_index));
 }
 
