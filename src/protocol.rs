@@ -160,7 +160,7 @@ pub struct Protocol {
     /// The last entry that the user's state machine had applied before this start. This entry is
     /// committed.
     machine_index: Index,
-    /// The last of the entries with which the node started and that are still in its log.
+    /// The last index of the log when the node started. A truncation lowers it.
     recovered_index: Index,
     stalls: StallDetector,
     removal: Removal,

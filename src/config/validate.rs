@@ -1,9 +1,12 @@
 //! Validates the keys of a config and converts them to `ValidatedConfig`. Returns the first error,
 //! with the key, its value and advice.
 //!
-//! `derive(Deserialize)` with `deny_unknown_fields` would be shorter, but it has worse errors. They
-//! show a secret under the wrong key, and contain neither the valid range nor a similar key. It
-//! also accepts a node that is listed twice, and adds a procedural macro to each first build.
+//! `derive(Deserialize)` with `deny_unknown_fields` would be shorter, but has these disadvantages:
+//!
+//! - Its errors print the invalid value, which may be a secret.
+//! - Its errors state neither the valid range nor a similar key.
+//! - It accepts a node that is listed twice.
+//! - It needs a procedural macro, which slows down the first build.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;

@@ -80,7 +80,7 @@ impl ElectionBackoff {
 }
 
 impl Protocol {
-    /// Counts an election of this node. If this makes the timeouts longer, restarts the current one.
+    /// Counts an election of this node. Restarts the election timer if the timeouts become longer.
     pub(super) fn count_election(&mut self, now: Time) {
         let before = self.backoff_timeout_us();
         self.election_backoff.election_attempts += 1;

@@ -12,7 +12,7 @@ use crate::snapshot::{Snapshot, SnapshotMeta};
 
 use super::Protocol;
 
-/// The state of the snapshots of this node, in addition to that in the algorithm.
+/// Records which snapshots of this node can be sent.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct SnapshotStatus {
     /// Whether reading a part of the latest snapshot has failed.
@@ -30,7 +30,8 @@ impl Protocol {
         is_repair || snapshot.improves_on(self.snapshots().latest())
     }
 
-    /// Must be called at the start, and after this node has written or installed a snapshot.
+    /// Updates the status from the latest snapshot. Must be called at the start, and after this node
+    /// has written or installed a snapshot.
     pub(super) fn on_new_snapshot(&mut self) {
         if let Some(latest) = self.raft.snapshots().latest().filter(|latest| latest.is_complete) {
             self.snapshot_status.last_complete = latest.id;

@@ -57,8 +57,8 @@ use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::Payload;
 
-/// A slow election extends the time that a leader may lead without a majority, by at most this many
-/// of the longest election timeouts.
+/// Maximum time that a slow election adds to `Leader::max_silence_us`, as a multiple of the longest
+/// election timeout.
 const MAX_EXTRA_TIMEOUTS: u64 = 16;
 
 impl Raft {
