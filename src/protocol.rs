@@ -25,6 +25,8 @@
 //! - `raft_messages` shows the messages of the algorithm to the modules that extend it, and
 //!   `heartbeats` adds their fields.
 //! - `election_backoff` makes the timeouts longer if elections fail or replies are slow.
+//! - `check_quorum` lets a leader without a majority step down, and `silent_members` reduces its
+//!   heartbeats.
 //! - `proposals` forwards and appends commands, within the limits of `backlog`.
 //! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
 //!   to keep after a snapshot. `choose_snapshot` decides which snapshot a follower gets. If it has a
@@ -55,6 +57,7 @@ pub mod ready;
 pub mod trace;
 
 mod bootstrap;
+mod check_quorum;
 mod choose_snapshot;
 mod config;
 mod disputes;
@@ -82,6 +85,7 @@ mod partial_snapshot;
 mod proposals;
 mod raft_messages;
 mod removal;
+mod silent_members;
 mod snapshots;
 mod stalls;
 mod stop;
@@ -412,9 +416,9 @@ impl Protocol {
             RaftEvent::PreVoteWon => self.report_slow_replies(now),
             RaftEvent::ElectionStarted => self.count_election(now),
             RaftEvent::LeaderFound => self.end_election_backoff(),
-            RaftEvent::BecameLeader { previous_leader, is_transfer } => {
+            RaftEvent::BecameLeader { previous_leader, is_transfer, requested_at } => {
                 self.end_election_backoff();
-                self.on_became_leader(previous_leader, is_transfer, now);
+                self.on_became_leader(previous_leader, is_transfer, requested_at, now);
             }
             RaftEvent::SteppedDown { quorum_at } => self.on_stepped_down(quorum_at),
             RaftEvent::HeartbeatsSent => {
@@ -489,6 +493,10 @@ impl Protocol {
         let before = StateBefore::of(&self.raft);
         self.update_stalls(now);
         self.report_disk_stall(now);
+        if self.leader_state().is_some_and(|leader| now >= leader.heartbeat_at()) {
+            self.check_quorum(now);
+            self.skip_silent_members(now);
+        }
         self.raft.tick(now);
         self.process_events(now);
         self.tick_peers(now);

@@ -184,7 +184,7 @@ impl Protocol {
         };
         let candidates: Vec<NodeId> =
             leader.progress().keys().copied().filter(is_candidate).collect();
-        let max_us = match leader.can_commit(members, now) {
+        let max_us = match self.can_commit(now) {
             true => MAX_SEARCH_US,
             false => MAX_URGENT_SEARCH_US,
         };

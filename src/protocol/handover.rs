@@ -111,7 +111,7 @@ impl Protocol {
         let leader = self.leader_state()?;
         let voters = self.members()?.voters().filter_map(|member| member.node_id);
         voters
-            .filter(|voter| leader.is_in_contact(*voter, now))
+            .filter(|voter| self.is_in_contact(*voter, now))
             .filter_map(|voter| Some((voter, leader.progress().get(&voter)?)))
             .filter(|(voter, progress)| is_suitable(*voter, progress))
             .max_by_key(|(voter, it)| {
@@ -161,11 +161,12 @@ impl Protocol {
     /// Steps down if the disk is stalled. Otherwise starts, continues or ends the handover for a
     /// stalled state machine. Called at each heartbeat.
     pub(super) fn hand_over_if_stalled(&mut self, now: Time) {
-        let Some((leader, handovers)) = self.leader_state().zip(self.handovers()) else { return };
+        let Some((leader, duties)) = self.leader_state().zip(self.duties.as_ref()) else { return };
         if self.disk_stalled_for(now).is_some() {
             return self.raft.step_down("its disk is stalled", now);
         }
-        let (mut stall, max_silence_us) = (handovers.stall, leader.max_silence_us());
+        let mut stall = duties.handovers.stall;
+        let max_silence_us = duties.quorum_check.contact_timeout_us();
         let index = stall.required_index(self.commit_index(), max_silence_us, now);
         // The next tick waits until the first entry of the term and the last tick are applied.
         let last_tick = self.duties.as_ref().map_or(Index(0), |duties| duties.last_tick);
@@ -174,7 +175,7 @@ impl Protocol {
         let is_needed = self.is_machine_unfit_to_lead(now)
             && blocks_others
             && now >= stall.earliest_at
-            && !handovers.is_transferring();
+            && !duties.handovers.is_transferring();
         let works =
             |voter, it: &Progress| self.has_working_machine(voter) && it.match_index() >= index;
         match is_needed.then(|| self.best_voter(works, now)).flatten() {

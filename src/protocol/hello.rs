@@ -69,9 +69,7 @@ impl Protocol {
                 (peer, true)
             }
             HelloOutcome::Known(peer) => {
-                if let Some(leader) = self.raft.leader_state_mut() {
-                    leader.contact_soon(from.node_id, now);
-                }
+                self.contact_soon(from.node_id, now);
                 (peer, false)
             }
             HelloOutcome::Claims(peer) => (peer, false),

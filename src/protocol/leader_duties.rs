@@ -9,6 +9,7 @@ use crate::membership::conf_change::LeaderConfChanges;
 use crate::membership::versions::ClusterVersions;
 
 use super::Protocol;
+use super::check_quorum::QuorumCheck;
 use super::fetch_snapshot::FetchSources;
 use super::followers::FollowerRecord;
 use super::handover::Handovers;
@@ -24,6 +25,9 @@ pub(super) struct LeaderDuties {
     pub(super) autopilot: Autopilot,
     pub(super) detector: FailureDetector,
     pub(super) followers: BTreeMap<NodeId, FollowerRecord>,
+    pub(super) quorum_check: QuorumCheck,
+    /// When silent learners get the next heartbeat (`silent_members`).
+    pub(super) silent_heartbeat_at: Time,
     pub(super) handovers: Handovers,
     pub(super) slow_voters: SlowVoters,
     pub(super) fetch_sources: FetchSources,
@@ -46,6 +50,7 @@ impl Protocol {
         &mut self,
         previous_leader: Option<(NodeId, Time)>,
         is_transfer: bool,
+        requested_at: Time,
         now: Time,
     ) {
         assert!(self.duties.is_none(), "elected again without stepping down");
@@ -58,6 +63,8 @@ impl Protocol {
             autopilot: Autopilot::default(),
             detector,
             followers: BTreeMap::new(),
+            quorum_check: QuorumCheck::new(&self.config.raft, requested_at, now),
+            silent_heartbeat_at: now,
             handovers: self.new_handovers(is_transfer, now),
             slow_voters: SlowVoters::default(),
             fetch_sources: FetchSources::new(),
@@ -68,6 +75,7 @@ impl Protocol {
             is_tick_due: false,
             last_tick: Index(0),
         });
+        self.skip_silent_members(now);
         // The log of a leader contains all committed entries (Raft §5.4).
         if let Some(leader) = self.leader_state() {
             self.check_machine_index(leader.term_start());

@@ -98,7 +98,7 @@ impl Protocol {
     /// Stops keeping the entries that the previous leader kept, once the followers have had time
     /// to report what they need.
     fn forget_entries_of_previous_leader(&mut self, now: Time) {
-        let since = self.leader_state().map(|leader| leader.silence_counts_from());
+        let since = self.quorum_check().map(|check| check.silence_counts_from());
         if since.is_some_and(|since| now.since(since) > self.catch_up_silence_us()) {
             self.leader_keeps_after = None;
         }
@@ -138,7 +138,7 @@ impl Protocol {
         let Some(leader) = self.leader_state() else { return false };
         leader.progress().iter().any(|(member, progress)| {
             progress.awaits_snapshot_in(self.log().base_index()..base)
-                && leader.is_in_contact(*member, now)
+                && self.is_in_contact(*member, now)
         })
     }
 

@@ -37,13 +37,13 @@ impl Protocol {
         let Some(members) = self.members() else { return };
         if let Some(next) = self.peers.with_replacements(members, now) {
             self.declare_replaced_members_down(&next, now);
-            return self.change_members(next, "adds the new node id of", now);
+            return self.change_members(next, "adds the new node id of");
         }
         if let Some(next) = self.peers.moved(members, &self.config.own.address) {
-            return self.change_members(next, "records the new address of", now);
+            return self.change_members(next, "records the new address of");
         }
         if let Some(next) = self.promotion(now) {
-            self.change_members(next, "gives a vote to", now);
+            self.change_members(next, "gives a vote to");
         }
     }
 
@@ -54,34 +54,33 @@ impl Protocol {
 
     /// Returns the membership in which a future voter that is ready becomes a voter.
     fn promotion(&mut self, now: Time) -> Option<Membership> {
-        let leader = self.raft.leader_state()?;
+        let (leader, duties) = (self.raft.leader_state()?, self.duties.as_mut()?);
         let follower = |node_id: NodeId| {
             let progress = leader.progress().get(&node_id)?;
             // Skip a member that is not verified. It may have returned with another node id.
             self.peers.by_node_id(node_id)?;
             Some(FollowerLog {
                 match_index: progress.match_index(),
-                is_in_contact: leader.is_in_contact(node_id, now),
+                is_in_contact: duties.quorum_check.is_in_contact(progress, now),
             })
         };
         let max_round_us = self.config.raft.election_timeout_us.1;
         let (members, commit_index) = (self.raft.members()?, self.raft.commit_index());
-        let duties = self.duties.as_mut()?;
         duties.autopilot.promotion(members, commit_index, max_round_us, follower, now)
     }
 
-    fn change_members(&mut self, next: Membership, what: &str, now: Time) {
+    fn change_members(&mut self, next: Membership, what: &str) {
         assert!(self.raft.members() != Some(&next), "the same members again: {next:?}");
         let before = self.members();
         let is_changed = |name: &str| before.is_none_or(|m| m.named(name) != next.named(name));
         let names = next.members.iter().map(|member| member.name.as_str());
         let changed: Vec<&str> = names.filter(|name| is_changed(name)).collect();
         self.trace_step(|| format!("{what} {}", changed.join(", ")));
-        self.append_members(next, now);
+        self.append_members(next);
     }
 
     /// Appends a membership. Asserts that it keeps the versions and the latest request.
-    pub(super) fn append_members(&mut self, next: Membership, now: Time) -> Index {
+    pub(super) fn append_members(&mut self, next: Membership) -> Index {
         assert!(!self.is_transferring_leadership(), "members change during a leadership transfer");
         if let Some(current) = self.members() {
             let (old, new) = (current.versions, next.versions);
@@ -91,7 +90,7 @@ impl Protocol {
             let is_kept = next.history.last_index() >= current.history.last_index();
             assert!(is_kept, "the history loses its latest request");
         }
-        self.raft.append_members(next, now)
+        self.raft.append_members(next)
     }
 
     /// Handles another membership in the log: updates the peers and what the leader knows about the
@@ -103,6 +102,7 @@ impl Protocol {
         let Some(duties) = &mut self.duties else { return };
         duties.followers.retain(|node_id, _| members.is_member(*node_id));
         for node_id in duties.detector.set_members(&members, self.raft.me().node_id, now) {
+            duties.quorum_check.restart(now);
             // The node may have replied before it became a member.
             let heard_at = self.peers.by_node_id(node_id).and_then(|peer| peer.heard_at);
             if let Some(leader) = self.raft.leader_state_mut() {
@@ -230,7 +230,7 @@ impl Protocol {
                     duties.conf_changes.waited_at = now;
                     return;
                 }
-                ConfChangeStep::Append(members) => self.append_requested_members(members, now),
+                ConfChangeStep::Append(members) => self.append_requested_members(members),
                 ConfChangeStep::Transfer(transfer) => {
                     duties.conf_changes.enter(Stage::Transferring(transfer));
                     self.set_requested_successor(Some(transfer.to));
@@ -266,15 +266,15 @@ impl Protocol {
             reaches_majority: &|members, index, since| {
                 self.reaches_majority(members, index, since, now)
             },
-            is_in_contact: &|node_id| leader.is_in_contact(node_id, now),
+            is_in_contact: &|node_id| self.is_in_contact(node_id, now),
             can_take_over: &|node_id| {
-                self.has_whole_log(node_id) && leader.is_in_contact(node_id, now)
+                self.has_whole_log(node_id) && self.is_in_contact(node_id, now)
             },
             earliest_transfer_at: &|node_id| self.earliest_transfer_at(node_id, now),
             round_trip_us: &|node_id| leader.progress().get(&node_id)?.round_trip_us(),
             heartbeat_us: self.config.raft.heartbeat_us,
             election_timeout_us: self.config.raft.election_timeout_us.0,
-            max_silence_us: leader.max_silence_us(),
+            max_silence_us: duties.quorum_check.contact_timeout_us(),
         };
         duties.conf_changes.next_step(&view, &self.peers, now)
     }
@@ -295,20 +295,20 @@ impl Protocol {
                 return self.writes().durable() >= index;
             }
             let is_reachable =
-                self.peers.by_node_id(voter).is_some() && leader.is_in_contact(voter, now);
+                self.peers.by_node_id(voter).is_some() && self.is_in_contact(voter, now);
             is_reachable && leader.has_confirmed(voter, index, since)
         })
     }
 
     /// Appends the membership that a client has requested. The entry names the request, so that
     /// later leaders know that it was carried out.
-    fn append_requested_members(&mut self, mut members: Membership, now: Time) {
+    fn append_requested_members(&mut self, mut members: Membership) {
         assert!(members.voters().next().is_some(), "a request removes the last voter");
         let Some(duties) = &mut self.duties else { return };
         if let Some(record) = duties.conf_changes.record(self.raft.log().last_index().next()) {
             members.history.add(record);
         }
-        let index = self.append_members(members, now);
+        let index = self.append_members(members);
         if let Some(duties) = &mut self.duties {
             duties.conf_changes.enter(Stage::Appended(index));
         }

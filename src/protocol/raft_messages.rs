@@ -21,6 +21,7 @@ impl Protocol {
         match message {
             RaftMessage::PreVote(ref request) => {
                 self.explain_refusal(from.node_id, request);
+                self.contact_soon(from.node_id, now);
                 self.raft.step(from, message, now)?;
             }
             RaftMessage::PreVoteReply(reply) => {

@@ -49,8 +49,7 @@ impl Protocol {
         let is_due =
             now.since(since) >= RAISE_AFTER_TIMEOUTS * self.config.raft.election_timeout_us.1;
         // A member that has just been stopped may return with the old program.
-        let leader = self.raft.leader_state();
-        if is_due && leader.is_some_and(|leader| leader.is_in_contact_with_all(members, now)) {
+        if is_due && self.is_in_contact_with_all(now) {
             let next = Membership { versions, ..members.clone() };
             self.trace_step(|| {
                 let ClusterVersions { features, program } = versions;
@@ -58,7 +57,7 @@ impl Protocol {
                     "all members support feature level {features} and program version {program}"
                 )
             });
-            self.append_members(next, now);
+            self.append_members(next);
         }
     }
 

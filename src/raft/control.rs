@@ -105,7 +105,7 @@ impl Raft {
     }
 
     /// Appends a new membership.
-    pub fn append_members(&mut self, next: Membership, now: Time) -> Index {
+    pub fn append_members(&mut self, next: Membership) -> Index {
         assert!(self.may_change_members(), "the previous change of the members is not committed");
         if let Some(current) = self.membership.current() {
             // Then any two majorities overlap (thesis §4.1).
@@ -113,7 +113,7 @@ impl Raft {
             assert!(changed <= 1, "{changed} voters change in one entry");
             assert!(next.cluster == current.cluster, "a membership of another cluster");
         }
-        let index = self.append_any_members(next, now);
+        let index = self.append_any_members(next);
         // If the new membership has fewer voters, it may commit entries and confirm reads.
         self.advance_commit();
         self.confirm_reads();

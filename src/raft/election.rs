@@ -5,7 +5,7 @@
 //!      ▲                        │                         │                      │
 //!      │   hears a leader or a newer term                 │                      │
 //!      └────────────────────────┴─────────────────────────┘                      │
-//!      ▲   hears a newer term, or has lost contact with the majority             │
+//!      ▲   hears a newer term, or the caller lets it step down                   │
 //!      └─────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
@@ -27,8 +27,6 @@
 //! - When the timeout of a candidate expires, it starts another pre-vote, but late votes for its
 //!   current term still count.
 //! - The caller can set longer timeouts (`Environment::leaderless_timeout_us`).
-//! - The longer the votes for a leader took, the longer it may lead without contact with a
-//!   majority.
 //!
 //! # Elections without a vote
 //!
@@ -56,10 +54,6 @@ use super::role_state::{Candidate, PreCandidate, RoleState};
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::Payload;
-
-/// Maximum time that a slow election adds to `Leader::max_silence_us`, as a multiple of the longest
-/// election timeout.
-const MAX_EXTRA_TIMEOUTS: u64 = 16;
 
 impl Raft {
     /// Returns whether this node starts elections without a vote, see the introduction of this
@@ -174,9 +168,6 @@ impl Raft {
     /// Replies to a pre-vote. This changes neither the term, nor the vote, nor the election
     /// timeout.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, m: PreVote, now: Time) {
-        if let Some(leader) = self.role.as_leader_mut() {
-            leader.contact_soon(from, now);
-        }
         let has_recent_leader = self.has_recent_leader(now);
         let is_up_to_date = self.log.is_up_to_date(m.last_log_term, m.last_log_index);
         self.election_timer.refused_older_log |= !has_recent_leader && !is_up_to_date;
@@ -328,21 +319,19 @@ impl Raft {
         let (last_term, term) = (self.log.last_term(), self.hard_state.term);
         assert!(last_term < term, "an entry of term {last_term} before the leader of {term}");
         let me = self.me.node_id;
-        let longest_us = self.config.election_timeout_us.1;
-        let election_us = now.since(requested_at).min(longest_us * MAX_EXTRA_TIMEOUTS);
         // Messages of the previous leader do not count any more when this node is the leader.
         let previous_leader = self.leader_contact.leader.take().zip(self.leader_contact.heard_at);
         let term_start = self.log.last_index().next();
-        let mut leader = Leader::new(me, term_start, longest_us + election_us, now);
+        let mut leader = Leader::new(me, term_start, now);
         let is_transfer = self.role.candidacy().is_some_and(|it| it.leadership_transfer);
         leader.snapshot_rate = RateLimit::new(self.config.snapshot_bytes_per_second);
         if let Some(members) = self.membership.current() {
             // The votes were sent after this time. They may have waited in the socket buffer since.
-            leader.set_members(members, self.log.last_index(), requested_at, now);
+            leader.set_members(members, self.log.last_index(), requested_at);
         }
         self.role = RoleState::Leader(Box::new(leader));
         self.election_timer.on_leader_known();
-        self.emit(RaftEvent::BecameLeader { previous_leader, is_transfer });
+        self.emit(RaftEvent::BecameLeader { previous_leader, is_transfer, requested_at });
         self.trace(TraceLevel::Changes, || RaftTrace::Role("was elected".to_string()));
         self.trace(TraceLevel::Changes, || RaftTrace::Leader(Some(me)));
         // An entry of its own term commits all previous entries (Raft §8).
@@ -441,17 +430,6 @@ impl Raft {
         self.election_timer.on_leader_known();
         self.reset_election_timer(now);
         Ok(true)
-    }
-
-    /// Steps down if this leader has lost contact with the majority.
-    pub(super) fn check_quorum(&mut self, now: Time) {
-        let Some(leader) = self.role.as_leader_mut() else { return };
-        let Some(members) = self.membership.current() else { return };
-        let (heartbeat_us, timeout_us) =
-            (self.config.heartbeat_us, self.config.election_timeout_us);
-        if !leader.check_quorum(members, heartbeat_us, timeout_us.1, now) {
-            self.step_down("cannot reach a majority", now);
-        }
     }
 }
 

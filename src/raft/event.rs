@@ -38,6 +38,8 @@ pub enum RaftEvent {
         previous_leader: Option<(NodeId, Time)>,
         /// Whether the previous leader has asked this node to start the election.
         is_transfer: bool,
+        /// When this node requested the votes.
+        requested_at: Time,
     },
     /// This node is not the leader any more.
     SteppedDown {

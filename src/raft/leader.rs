@@ -24,57 +24,11 @@ use super::step_error::StepError;
 
 /// Number of heartbeat rounds whose start times are kept.
 const MAX_ROUNDS: Limit<usize> = Limit::new(256, 4..=16);
-/// A learner that has not answered for this time, or for the longest election timeout if that is
-/// longer, gets only one heartbeat per second. If its host is switched off, the system holds
-/// datagrams to it for seconds, and they would leave no room for other silent peers. A voter that
-/// is silent for as long still gets all regular heartbeats, but not those for reads.
-const SILENT_AFTER_US: u64 = 5_000_000;
-const SILENT_HEARTBEAT_US: u64 = 1_000_000;
-/// Number of heartbeats that reduce a needlessly long `max_silence_us` to about a third.
-const SILENCE_DECAY: u64 = 64;
-/// Only replies that take less than this keep a leader in its role beyond `max_silence_us`, in
-/// microseconds. Another node may have a better link, and the health checks fail after two seconds.
-const MAX_LATE_REPLY_US: u64 = 1_500_000;
-
-/// Finds out when new replies of a majority last arrived. If a queue grows in the network, they
-/// keep arriving, although they answer older and older messages.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct QuorumReplies {
-    /// The time of the previous check, and the last message that a majority had answered by then.
-    checked_at: Time,
-    acked_seq: u64,
-    /// The last new replies arrived after this time.
-    arrived_after: Time,
-}
-
-impl QuorumReplies {
-    /// Records that a majority has answered the message `acked_seq`. Returns the earliest time at
-    /// which this can have happened: the node may have been suspended since the previous check.
-    fn check(&mut self, acked_seq: u64, now: Time) -> Time {
-        if acked_seq > self.acked_seq {
-            (self.acked_seq, self.arrived_after) = (acked_seq, self.checked_at);
-        }
-        self.checked_at = now;
-        self.arrived_after
-    }
-}
 
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Leader {
     pub(super) me: NodeId,
-    /// The silence of the majority counts from this time at the earliest: the election, or the last
-    /// addition of a member.
-    pub(super) silence_counts_from: Time,
-    /// The leader steps down after this time without contact with a majority, in microseconds. It
-    /// is the longest election timeout plus the time that the votes took to arrive. It decreases if
-    /// a majority answers faster now: one of the nodes may have been suspended during the election.
-    pub(super) max_silence_us: u64,
-    /// When the replies of a majority last arrived. The leader stays while they keep arriving.
-    pub(super) quorum_replies: QuorumReplies,
-    /// A member is in contact if it has answered a heartbeat that is at most this old, in
-    /// microseconds. It is the longest election timeout plus the delay of the last replies.
-    pub(super) max_heartbeat_age_us: u64,
     /// The index of the first entry in its term.
     pub(super) term_start: Index,
     /// The number of the last message that it sent.
@@ -83,8 +37,8 @@ pub struct Leader {
     pub(super) progress: BTreeMap<NodeId, Progress>,
     /// When the next heartbeats are due.
     pub(super) heartbeat_at: Time,
-    /// When silent learners get the next heartbeat.
-    pub(super) silent_heartbeat_at: Time,
+    /// The members that do not get these heartbeats.
+    pub(super) skipped: Vec<NodeId>,
     /// The last heartbeat rounds: the `seq` before each one, and when it started.
     pub(super) rounds: VecDeque<(u64, Time)>,
     /// Reads that wait for a heartbeat round.
@@ -98,15 +52,8 @@ pub struct Leader {
 impl Leader {
     /// Creates the data of a leader that was elected now. `term_start` is the index of its first
     /// entry.
-    pub fn new(me: NodeId, term_start: Index, max_silence_us: u64, now: Time) -> Leader {
-        Leader {
-            me,
-            silence_counts_from: now,
-            max_silence_us,
-            term_start,
-            heartbeat_at: now,
-            ..Leader::default()
-        }
+    pub fn new(me: NodeId, term_start: Index, now: Time) -> Leader {
+        Leader { me, term_start, heartbeat_at: now, ..Leader::default() }
     }
 
     /// Returns the progress of each member except the leader.
@@ -124,46 +71,9 @@ impl Leader {
         self.seq
     }
 
-    /// Returns the time of the election, or of the last addition of a member.
-    pub fn silence_counts_from(&self) -> Time {
-        self.silence_counts_from
-    }
-
     /// Returns when the next heartbeats are due.
     pub fn heartbeat_at(&self) -> Time {
         self.heartbeat_at
-    }
-
-    /// Check-quorum (thesis §6.2): returns false if this leader has to step down, because it had no
-    /// contact with a majority for `max_silence_us`. With the election timeout as the limit, no
-    /// leader could keep its role if round trips are longer. This is checked at each heartbeat, so
-    /// the leader also steps down if the limit would be reached before the next one.
-    ///
-    /// Round trips may also become longer after the election. So the leader keeps its role while
-    /// new replies of a majority arrive within each longest election timeout.
-    pub(super) fn check_quorum(
-        &mut self,
-        members: &Membership,
-        heartbeat_us: u64,
-        longest_timeout_us: u64,
-        now: Time,
-    ) -> bool {
-        let quorum_at = self.quorum_at(members, now);
-        let silent_since = quorum_at.max(self.silence_counts_from);
-        let replied_at = self.quorum_replies.check(self.quorum_seq(members), now);
-        let gets_replies = now.since(replied_at) + heartbeat_us <= longest_timeout_us
-            && now.since(silent_since) < MAX_LATE_REPLY_US;
-        if now.since(silent_since) + heartbeat_us > self.max_silence_us && !gets_replies {
-            return false;
-        }
-        self.max_heartbeat_age_us = longest_timeout_us + replied_at.since(silent_since);
-        if quorum_at > self.silence_counts_from {
-            // The limit decreases slowly, because some answers may take longer.
-            let needed_us = longest_timeout_us + 2 * now.since(quorum_at);
-            let excess_us = self.max_silence_us.saturating_sub(needed_us);
-            self.max_silence_us -= excess_us.div_ceil(SILENCE_DECAY);
-        }
-        true
     }
 
     pub fn next_seq(&mut self) -> u64 {
@@ -234,41 +144,33 @@ impl Leader {
     }
 
     /// Returns the number of the last message that a majority has answered.
-    pub(super) fn quorum_seq(&self, members: &Membership) -> u64 {
+    pub fn quorum_seq(&self, members: &Membership) -> u64 {
         quorum::reached_by_majority(members, |voter| self.acked_seq(voter)).min(self.seq)
     }
 
-    /// Returns whether a member has not answered for a long time.
-    fn is_silent(&self, progress: &Progress, now: Time) -> bool {
-        now.since(progress.contact_at) > SILENT_AFTER_US.max(self.max_silence_us)
+    /// Excludes these members from the next regular heartbeats.
+    pub fn skip_heartbeat(&mut self, members: Vec<NodeId>) {
+        self.skipped = members;
     }
 
-    /// Includes the silent learners in the next regular heartbeats if this member is silent. Called
-    /// when the member has sent a message.
-    pub fn contact_soon(&mut self, member: NodeId, now: Time) {
-        if self.progress.get(&member).is_some_and(|progress| self.is_silent(progress, now)) {
-            self.silent_heartbeat_at = now;
-        }
-    }
-
-    /// Returns the members that get a heartbeat now.
-    pub fn heartbeat_receivers(&mut self, members: &Membership, now: Time) -> Vec<NodeId> {
-        let includes_silent = now >= self.silent_heartbeat_at;
-        if includes_silent {
-            self.silent_heartbeat_at = now.plus(SILENT_HEARTBEAT_US);
-        }
-        let is_receiver = |(member, progress): &(&NodeId, &Progress)| {
-            includes_silent || !self.is_silent(progress, now) || members.is_voter(**member)
-        };
-        self.progress.iter().filter(is_receiver).map(|(member, _)| *member).collect()
+    /// Returns the members that get a regular heartbeat now.
+    pub(super) fn heartbeat_receivers(&mut self) -> Vec<NodeId> {
+        let skipped = std::mem::take(&mut self.skipped);
+        self.progress.keys().copied().filter(|member| !skipped.contains(member)).collect()
     }
 
     /// Returns the other voters, except those that are silent or far behind (`read_index`).
-    pub fn voters_for_reads(&self, members: &Membership, now: Time) -> Vec<NodeId> {
+    pub(super) fn voters_for_reads(
+        &self,
+        members: &Membership,
+        silent_after_us: u64,
+        now: Time,
+    ) -> Vec<NodeId> {
         let voters = members.voters().filter_map(|voter| voter.node_id);
         let is_included = |voter: &NodeId| {
             self.progress.get(voter).is_some_and(|progress| {
-                !self.is_silent(progress, now) && self.reads.includes(*voter, progress.acked_seq)
+                now.since(progress.contact_at) <= silent_after_us
+                    && self.reads.includes(*voter, progress.acked_seq)
             })
         };
         voters.filter(is_included).collect()
@@ -291,13 +193,7 @@ impl Leader {
 
     /// Adds and removes followers after a change of the membership. `last_index` is the end of the
     /// log, and `contact_at` the last contact with the new followers.
-    pub fn set_members(
-        &mut self,
-        members: &Membership,
-        last_index: Index,
-        contact_at: Time,
-        now: Time,
-    ) {
+    pub fn set_members(&mut self, members: &Membership, last_index: Index, contact_at: Time) {
         self.progress.retain(|node_id, _| members.is_member(*node_id));
         self.reads.set_members(members);
         for node_id in members.members.iter().filter_map(|member| member.node_id) {
@@ -305,7 +201,6 @@ impl Leader {
                 continue;
             }
             self.progress.insert(node_id, Progress::new(last_index, contact_at));
-            self.silence_counts_from = now;
         }
         let node_ids = members.members.iter().filter_map(|member| member.node_id);
         let others = node_ids.filter(|node_id| *node_id != self.me).count();
@@ -375,33 +270,6 @@ impl Leader {
         for progress in self.progress.values_mut() {
             progress.abort_snapshot_if(|sent| sent == id);
         }
-    }
-
-    /// Returns for how long a member may be silent and still be in contact, in microseconds.
-    pub fn max_silence_us(&self) -> u64 {
-        self.max_silence_us.max(self.max_heartbeat_age_us)
-    }
-
-    /// Returns whether this member has recently answered the leader.
-    pub fn is_in_contact(&self, member: NodeId, now: Time) -> bool {
-        let progress = self.progress.get(&member);
-        progress.is_some_and(|progress| now.since(progress.contact_at) <= self.max_silence_us())
-    }
-
-    /// Returns whether this leader is in contact with a majority that can acknowledge new entries.
-    pub fn can_commit(&self, members: &Membership, now: Time) -> bool {
-        let is_ready = |it: &Progress| !it.is_receiving_snapshot() && !it.is_paused();
-        quorum::reached_by_majority(members, |voter| {
-            let is_ready = self.progress.get(&voter).is_some_and(is_ready);
-            voter == self.me || is_ready && self.is_in_contact(voter, now)
-        })
-    }
-
-    /// Returns whether all other members have recently answered the leader. Members that have never
-    /// been started do not count.
-    pub fn is_in_contact_with_all(&self, members: &Membership, now: Time) -> bool {
-        let started = members.members.iter().filter_map(|member| member.node_id);
-        started.filter(|member| *member != self.me).all(|member| self.is_in_contact(member, now))
     }
 
     /// Returns the next append for a follower, and records that it is sent now.
@@ -489,7 +357,7 @@ mod tests {
         progress.on_matched(1, Index(0), now);
         progress.on_sent(2, Index(1), 8, now);
         assert!(progress.on_heartbeat_reply(3, Index(0), now), "the append seems to be lost");
-        let mut leader = Leader { seq: 3, ..Leader::new(NodeId(1), Index(1), 1_000, now) };
+        let mut leader = Leader { seq: 3, ..Leader::new(NodeId(1), Index(1), now) };
         leader.progress.insert(follower, progress);
         let limits = AppendLimits { short_bytes: 1_000, long_bytes: 50_000 };
         assert!(leader.next_append(follower, &log, term, Index(1), limits, now).is_some());
@@ -497,18 +365,10 @@ mod tests {
         assert!(progress.commit_notifier.is_due(Index(1), Index(1), now));
     }
 
-    /// Otherwise, old replies in the socket would keep a leader in its role after a suspension.
-    #[test]
-    fn new_replies_count_from_the_previous_check() {
-        let mut replies = QuorumReplies::default();
-        let checks = [(0, 30), (1, 60), (1, 90), (2, 1_000)];
-        assert_eq!(checks.map(|(seq, now)| replies.check(seq, Time(now)).0), [0, 30, 30, 90]);
-    }
-
     #[test]
     fn a_follower_confirms_nothing_before_its_first_reply_or_while_it_is_paused() {
         let (follower, now) = (NodeId(2), Time(0));
-        let mut leader = Leader { seq: 1, ..Leader::new(NodeId(1), Index(1), 1_000, now) };
+        let mut leader = Leader { seq: 1, ..Leader::new(NodeId(1), Index(1), now) };
         leader.progress.insert(follower, Progress::new(Index(0), now));
         assert!(!leader.has_confirmed(follower, Index(0), now));
         leader.on_reply(follower, 1).expect("a valid reply");

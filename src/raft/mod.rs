@@ -35,6 +35,8 @@
 //! | Does the log have room for more entries? | `backlog`, `proposals` |
 //! | May this node start an election? | `stalls` |
 //! | How long are the timeouts if elections fail or replies are slow? | `election_backoff` |
+//! | Has a leader lost contact with the majority? | `check_quorum` |
+//! | Which members get fewer heartbeats? | `silent_members` |
 //! | Which entries are kept after a snapshot? | `log_retention` |
 //! | Which snapshot does a follower get? | `choose_snapshot`, `fetch_snapshot` |
 //! | Does a new snapshot replace the latest one? | `latest_snapshot` |
@@ -71,15 +73,14 @@
 //!
 //! - Votes and acknowledgements count by node id, not by name. A node that has lost its log gets a
 //!   new node id, and the leader replaces the old one automatically.
-//! - Pre-votes (thesis §9.6) and check-quorum (§6.2) are always enabled, and voters ignore
-//!   candidates while they hear from a leader (§4.2.3).
+//! - Pre-votes are always enabled (thesis §9.6), and voters ignore candidates while they hear from a
+//!   leader (§4.2.3).
 //! - The log starts with a bootstrap record at index 1 and term 0, which contains the first
 //!   members.
 //! - Heartbeats are separate messages without entries.
 //! - When the logs of leader and follower differ, each round trip skips a whole term of both logs.
 //! - Votes still count after the candidate's timeout has expired (`election`).
 //! - Only the lost appends and chunks are sent again, within a window (`progress`).
-//! - Learners that have been silent for long get fewer heartbeats (`leader`).
 
 pub mod entries;
 pub mod environment;

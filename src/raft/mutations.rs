@@ -29,8 +29,8 @@ impl Raft {
     }
 
     /// Appends a membership, even if this is not allowed now.
-    pub fn bug_changes_members_early(&mut self, next: Membership, now: Time) {
-        self.append_any_members(next, now);
+    pub fn bug_changes_members_early(&mut self, next: Membership) {
+        self.append_any_members(next);
     }
 
     /// Removes an uncommitted entry from the leader's log.
@@ -120,16 +120,16 @@ impl Raft {
     }
 
     /// Carries out the same request at each step.
-    pub fn bug_repeats_a_request(&mut self, now: Time) {
+    pub fn bug_repeats_a_request(&mut self) {
         if let Some(mut members) = self.members().filter(|_| self.may_change_members()).cloned() {
             let index = self.log.last_index().next();
             members.history.add(RecordedConfChange { from: self.me, id: 1, index });
-            self.append_members(members, now);
+            self.append_members(members);
         }
     }
 
     /// Replaces a voter by another node id in a single change.
-    pub fn bug_replaces_voter_in_one_change(&mut self, now: Time) {
+    pub fn bug_replaces_voter_in_one_change(&mut self) {
         if !self.may_change_members() {
             return;
         }
@@ -139,7 +139,7 @@ impl Raft {
         if let Some(voter) = voters.next() {
             voter.node_id = Some(NodeId(7));
             if let Some(members) = members {
-                self.append_any_members(members, now);
+                self.append_any_members(members);
             }
         }
     }

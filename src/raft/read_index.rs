@@ -144,7 +144,7 @@ impl Raft {
             return;
         }
         let last_seq = leader.seq;
-        let voters = leader.voters_for_reads(members, now);
+        let voters = leader.voters_for_reads(members, self.environment.silent_after_us, now);
         let seq = self.send_heartbeats(&voters, now);
         // A reply to an earlier message may be older than the reads.
         assert!(seq > last_seq, "round {seq} started before its reads");

@@ -70,14 +70,14 @@ impl Raft {
     }
 
     /// Appends a new membership without checking whether the change is allowed.
-    pub(super) fn append_any_members(&mut self, next: Membership, now: Time) -> Index {
+    pub(super) fn append_any_members(&mut self, next: Membership) -> Index {
         assert!(next.is_valid(), "an invalid membership: {next:?}");
         let index = self.append_own(Payload::Internal(InternalEntry::Members(Box::new(next))));
         if let (Some(leader), Some(members)) =
             (self.role.as_leader_mut(), self.membership.current())
         {
             // The protocol then sets the last contact with the new members (`set_first_contact`).
-            leader.set_members(members, self.log.last_index(), Time(0), now);
+            leader.set_members(members, self.log.last_index(), Time(0));
         }
         index
     }
@@ -118,18 +118,12 @@ impl Raft {
 
     /// Handles the timeouts of the leader: unanswered messages and heartbeats.
     pub(super) fn tick_leader(&mut self, now: Time) {
-        if self.role.as_leader().is_some_and(|leader| now >= leader.heartbeat_at) {
-            self.check_quorum(now);
-        }
-        let Some((leader, members)) = self.role.as_leader_mut().zip(self.membership.current())
-        else {
-            return;
-        };
+        let Some(leader) = self.role.as_leader_mut() else { return };
         for progress in leader.progress.values_mut() {
             progress.on_tick(now);
         }
         if now >= leader.heartbeat_at {
-            let receivers = leader.heartbeat_receivers(members, now);
+            let receivers = leader.heartbeat_receivers();
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
             self.send_heartbeats(&receivers, now);
             self.emit(RaftEvent::HeartbeatsSent);

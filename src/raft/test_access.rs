@@ -34,10 +34,6 @@ impl Raft {
         self.tick_election(now);
     }
 
-    pub fn test_check_quorum(&mut self, now: Time) {
-        self.check_quorum(now);
-    }
-
     pub fn test_unapplied(&self) -> u64 {
         self.log.last_index().0 - self.unapplied.last_applied().0
     }
@@ -52,11 +48,7 @@ impl Leader {
     pub fn test_hash(&self, hasher: &mut impl std::hash::Hasher) {
         let Leader {
             me: _,
-            silence_counts_from: _,
-            silent_heartbeat_at: _,
-            max_silence_us: _,
-            quorum_replies: _,
-            max_heartbeat_age_us: _,
+            skipped: _,
             term_start,
             seq,
             progress,
@@ -81,11 +73,5 @@ impl Leader {
     pub fn test_restart_numbers(&mut self, seq: u64) {
         self.seq = seq;
         self.rounds.clear();
-    }
-
-    /// Pretends that no follower has answered since the time 0.
-    pub fn test_lose_contact(&mut self) {
-        self.progress.values_mut().for_each(|progress| progress.contact_at = Time(0));
-        self.silence_counts_from = Time(0);
     }
 }

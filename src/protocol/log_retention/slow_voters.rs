@@ -92,7 +92,7 @@ impl Protocol {
             Some(if is_compacted { self.snapshots().latest_index() } else { needed })
         };
         let voters = members.voters().filter_map(|voter| voter.node_id);
-        voters.filter(|voter| leader.is_in_contact(*voter, now)).filter_map(needed_after).min()
+        voters.filter(|voter| self.is_in_contact(*voter, now)).filter_map(needed_after).min()
     }
 
     /// Returns the index up to which to compact the log, so that a voter gets the snapshot at

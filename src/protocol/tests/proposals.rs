@@ -137,7 +137,7 @@ fn a_new_leader_counts_uncommitted_entries_of_earlier_leaders() {
 /// late reply began. The estimate is never too late.
 #[test]
 fn the_start_of_a_round_is_known_for_late_replies() {
-    let mut leader = Leader::new(NodeId(1), Index(1), 0, Time(0));
+    let mut leader = Leader::new(NodeId(1), Index(1), Time(0));
     let every = 20;
     for round in 0..25_000 {
         leader.begin_round(30 * MS / 8, Time(round * every));

@@ -194,9 +194,9 @@ fn a_removed_member_notifies_another_removed_member() {
 
 /// Appends a removal to the log of a leader, as if the leader still had contact with a majority.
 fn write_removal(world: &mut World, leader: usize, name: &str) {
-    world.step(leader, |protocol, now| {
+    world.step(leader, |protocol, _| {
         let next = protocol.members().expect("it leads").without(name);
-        protocol.append_members(next, now);
+        protocol.append_members(next);
     });
 }
 

@@ -209,10 +209,10 @@ fn raft_cases() -> Vec<Case> {
             SimBug::Protocol(|protocol, _| protocol.bug_replicates_to_non_member(Time(1)))
         }),
         case(&checker::ONE_CHANGE, unchanged, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_replaces_voter_in_one_change(Time(1)))
+            SimBug::Protocol(|protocol, _| protocol.bug_replaces_voter_in_one_change())
         }),
         case(&checker::REQUESTS_ONCE, unchanged, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_repeats_a_request(Time(1)))
+            SimBug::Protocol(|protocol, _| protocol.bug_repeats_a_request())
         }),
         case(&checker::NO_FAILURE, unchanged, || {
             SimBug::Protocol(|protocol, _| protocol.bug_reports_false_violation())

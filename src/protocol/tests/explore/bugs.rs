@@ -193,7 +193,7 @@ impl Bug {
                     .members()
                     .and_then(|members| protocol.peers.with_replacements(members, NOW));
                 if let Some(next) = next {
-                    protocol.bug_changes_members_early(next, NOW);
+                    protocol.bug_changes_members_early(next);
                 }
             }
             _ => {}
@@ -298,6 +298,6 @@ fn replace_voter_in_one_entry(protocol: &mut Protocol) {
         protocol.log.truncate_from(last);
         protocol.membership.truncate_from(last);
         protocol.writes.truncated(last);
-        protocol.bug_changes_members_early(members, NOW);
+        protocol.bug_changes_members_early(members);
     }
 }

@@ -487,6 +487,8 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         autopilot,
         detector: _,
         followers,
+        quorum_check: _,
+        silent_heartbeat_at: _,
         handovers: _,
         slow_voters: _,
         fetch_sources: _,

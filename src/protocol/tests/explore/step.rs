@@ -259,6 +259,7 @@ fn advance_leader(protocol: &mut Protocol, input: Input) {
     match input {
         Input::Heartbeat => {
             leader.test_set_heartbeat_at(NOW);
+            protocol.check_quorum(NOW);
             protocol.test_tick_leader(NOW);
         }
         Input::GiveUp => {
@@ -267,8 +268,9 @@ fn advance_leader(protocol: &mut Protocol, input: Input) {
             }
         }
         _ => {
-            leader.test_lose_contact();
-            protocol.test_check_quorum(NOW);
+            leader.test_progress_mut().values_mut().for_each(|it| it.contact_at = Time(0));
+            protocol.duties.as_mut().expect("a leader").quorum_check.restart(Time(0));
+            protocol.check_quorum(NOW);
         }
     }
 }

@@ -184,14 +184,13 @@ fn a_voter_keeps_the_entries_across_a_restart() {
 fn voters_that_receive_a_snapshot_do_not_count_for_a_commit() {
     let (mut world, _) = half_transferred(5);
     change_leader(&mut world);
-    let mut leader = world.leader_state(SECOND).clone();
-    let (members, now) = (world.protocol(SECOND).members().expect("members"), world.clock(SECOND));
-    leader.test_progress_mut().remove(&world.nodes[FIRST].node_id);
-    assert!(leader.can_commit(members, now));
-    leader
-        .test_progress_mut()
-        .insert(world.nodes[3].node_id, world.progress(SECOND, RECEIVER).clone());
-    assert!(!leader.can_commit(members, now));
+    let (mut leader, now) = (world.protocol(SECOND).clone(), world.clock(SECOND));
+    let followers = leader.leader_state_mut().expect("a leader").test_progress_mut();
+    followers.remove(&world.nodes[FIRST].node_id);
+    assert!(leader.can_commit(now));
+    let followers = leader.leader_state_mut().expect("a leader").test_progress_mut();
+    followers.insert(world.nodes[3].node_id, world.progress(SECOND, RECEIVER).clone());
+    assert!(!leader.can_commit(now));
 }
 
 /// The next snapshot of the source does not end the transfer.
