@@ -145,13 +145,13 @@ pub fn check_bounds(protocol: &Protocol) -> PropertyResult {
 /// Checks that the current configuration differs from the previous one by at most one voter, and
 /// that its list of recent requests contains no request twice.
 fn check_members(protocol: &Protocol) -> PropertyResult {
-    let (Some(before), Some(now)) = (protocol.membership.before_current(), protocol.members())
+    let (Some(before), Some(now)) = (protocol.memberships().before_current(), protocol.members())
     else {
         return Ok(());
     };
     let changed = before.voters_changed(now);
     ensure(&ONE_CHANGE, changed <= 1, || {
-        format!("{changed} voters change at {}", protocol.membership.current_index())
+        format!("{changed} voters change at {}", protocol.confs().current_index())
     })?;
     let requests = &now.history.recent;
     let different: BTreeSet<_> =

@@ -21,6 +21,7 @@ use crate::ids::{ClusterId, Index, NodeId, Term};
 use crate::internal_entry::InternalEntry;
 use crate::membership::address::NodeAddress;
 use crate::membership::{MAX_VOTERS, Member, MemberRole, Membership};
+use crate::protocol::stored_members;
 use crate::raft::log::Log;
 use crate::raft::types::{LogEntry, Payload};
 use crate::raft::{HardState, PersistedState, WriteBatch};
@@ -41,7 +42,7 @@ pub(crate) fn detach(
     ids: [u64; 2],
 ) -> Option<PersistedState> {
     let (cluster, node_id) = (ClusterId(ids[0]), NodeId(ids[1]));
-    let old_members = state.members()?;
+    let old_members = stored_members(&state)?;
     let old_member = old_members.member(state.node_id).or(old_members.members.first())?;
     let address = address.unwrap_or(&old_member.address).clone();
     let member =
@@ -93,7 +94,7 @@ fn old_log_end(state: &PersistedState) -> Option<Index> {
         end = end.previous();
     }
     let is_whole_term = log.term_at(end) != Some(term);
-    (is_whole_term && state.members()?.is_member(state.node_id)).then_some(end)
+    (is_whole_term && stored_members(state)?.is_member(state.node_id)).then_some(end)
 }
 
 /// Returns index and term of the last entry that a cluster has created. Operators compare them to
@@ -251,7 +252,7 @@ mod tests {
         let new = detach(state, "copy", None, [77, 88]).expect("the node was a member");
         assert_eq!(commands(&new.log), before);
         assert_eq!((new.node_id, new.hard.cluster), (NodeId(88), Some(ClusterId(77))));
-        let members = new.members().expect("the new members");
+        let members = stored_members(&new).expect("the new members");
         assert_eq!((members.cluster, members.versions), (ClusterId(77), versions));
         let expected = Member { name: "copy".to_string(), node_id: Some(NodeId(88)), ..member(3) };
         assert_eq!(members.members, [expected]);
@@ -293,7 +294,8 @@ mod tests {
     #[test]
     fn the_end_of_the_old_log_is_known_until_the_new_node_is_elected() {
         let mut state = small_state();
-        let members = InternalEntry::Members(Box::new(state.members().expect("a membership")));
+        let members =
+            InternalEntry::Members(Box::new(stored_members(&state).expect("a membership")));
         let end = append_internal(&mut state, Term(1), members);
         assert_eq!(old_log_end(&state), None);
         // An export, an export of this export, and its first start.
@@ -305,7 +307,8 @@ mod tests {
         let term = state.hard.term.next();
         let first = append_internal(&mut state, term, InternalEntry::Empty);
         assert_eq!(old_log_end(&state), None);
-        let members = InternalEntry::Members(Box::new(state.members().expect("a membership")));
+        let members =
+            InternalEntry::Members(Box::new(stored_members(&state).expect("a membership")));
         append_internal(&mut state, term, members);
         state.log.compact_to(first);
         assert_eq!(old_log_end(&state), None);
@@ -351,7 +354,7 @@ mod tests {
         let saved = Wal::open(files.clone(), "copy", NodeId(4), |_| Ok(())).expect("a log").1.saved;
         let is_command = |(_, it): &(Index, &LogEntry)| matches!(it.payload, Payload::Client(_));
         assert_eq!(saved.log.from(Index(6)).filter(is_command).count(), 50);
-        let members = saved.members().expect("a membership");
+        let members = stored_members(&saved).expect("a membership");
         assert!(members.members.len() == 1 && members.is_voter(saved.node_id), "{members:?}");
         let data = snapshot::state_bytes(&saved.snapshot.expect("a snapshot"));
         assert_eq!(data, "the state");

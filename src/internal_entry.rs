@@ -1,8 +1,9 @@
 //! The entries of the log that the protocol writes itself.
 //!
-//! The Raft algorithm reads only `Members`. It replicates the other kinds like the commands of a
-//! client, so a new kind needs no change in `raft`.
+//! The Raft algorithm reads only their `conf_state`, and replicates them like the commands of a
+//! client. So a new kind needs no change in `raft`.
 
+use crate::conf_state::ConfState;
 use crate::liveness::LivenessEntry;
 use crate::membership::Membership;
 
@@ -21,6 +22,25 @@ pub enum InternalEntry {
 }
 
 impl InternalEntry {
+    /// Returns the membership that this entry contains.
+    pub fn members(&self) -> Option<&Membership> {
+        match self {
+            InternalEntry::Members(members) => Some(members),
+            _ => None,
+        }
+    }
+
+    /// Returns the configuration that starts with this entry.
+    pub fn conf_state(&self) -> Option<ConfState> {
+        self.members().map(Membership::conf_state)
+    }
+
+    /// Returns the approximate memory that the entry needs on a node, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        // The factor leaves room for the `ConfState`, and for the overhead of many small allocations.
+        self.members().map_or(self.size_bytes(), |members| 2 * members.memory_bytes())
+    }
+
     /// Returns the approximate size of the entry in a datagram, in bytes.
     #[inline]
     pub fn size_bytes(&self) -> usize {

@@ -182,6 +182,7 @@ mod callback_guard;
 mod checker;
 mod client;
 mod clock;
+mod conf_state;
 mod config;
 mod detach;
 mod encoding;

@@ -35,7 +35,8 @@
 //!   be sent.
 //! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
 //!   describes the end and the members of a log.
-//! - `membership_changes` and `removal` carry out what `membership` decides.
+//! - `membership_changes` and `removal` carry out what `membership` decides. `memberships` finds
+//!   the names and addresses of the members in the log.
 //! - `handover` lets another voter lead, for example because `stalls` has detected that the disk or
 //!   the state machine hangs. `stop` ends the work of a node.
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
@@ -79,6 +80,7 @@ mod log_summary;
 mod lost_entries;
 mod machine_index;
 mod membership_changes;
+mod memberships;
 #[cfg(test)]
 mod mutations;
 mod partial_snapshot;
@@ -101,6 +103,7 @@ use ::core::net::SocketAddr;
 
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::liveness::LivenessTracker;
+use crate::membership::Membership;
 use crate::membership::peers::{BootstrapStatus, Peer, PeerTable};
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::event::RaftEvent;
@@ -116,6 +119,7 @@ use self::fetch_snapshot::SnapshotInTransit;
 use self::invariants::StateBefore;
 use self::latest_snapshot::SnapshotStatus;
 use self::leader_duties::LeaderDuties;
+use self::memberships::Memberships;
 use self::outbox::Outbox;
 use self::ready::Ready;
 use self::removal::Removal;
@@ -127,6 +131,7 @@ pub use self::config::ProtocolConfig;
 pub use self::failure::{Failure, ObsoleteLog};
 pub use self::input_error::InputError;
 pub use self::log_summary::summarize_lost_log;
+pub use self::memberships::stored_members;
 pub use self::snapshots::StoredPart;
 
 /// Time without contact after which a peer may have moved to another address, as a multiple of the
@@ -147,6 +152,8 @@ pub struct Protocol {
     config: ProtocolConfig,
     raft: Raft,
     peers: PeerTable,
+    /// The membership that `peers` got last. The next one is compared with it.
+    last_members: Option<Membership>,
     liveness: LivenessTracker,
     /// `None` if this node is not the leader.
     duties: Option<LeaderDuties>,
@@ -226,6 +233,7 @@ impl Protocol {
         let mut protocol = Protocol {
             backlog: Backlog::new(config.unapplied, &raft),
             recovered_index: raft.log().last_index(),
+            last_members: Memberships::of(&raft).current().cloned(),
             raft,
             config,
             peers,
@@ -246,7 +254,7 @@ impl Protocol {
             outbox: Outbox::default(),
             is_processing_events: false,
         };
-        if let Some(members) = protocol.raft.members() {
+        if let Some(members) = &protocol.last_members {
             protocol.peers.members_changed(None, members);
         } else if let Some(lost) = protocol.config.lost_log.clone() {
             // No node has the id 0, so the log of each verified peer replaces this one.
@@ -442,15 +450,15 @@ impl Protocol {
                     duties.detector.on_reply(now);
                 }
             }
-            RaftEvent::MembershipChanged(change) => self.on_membership_changed(*change, now),
+            RaftEvent::ConfChanged(conf) => self.on_membership_changed(conf, now),
             RaftEvent::Truncated(from) => {
                 self.recovered_index = self.recovered_index.min(from.previous());
                 let lowest = &mut self.outbox.ready.truncated;
                 *lowest = Some(lowest.map_or(from, |lowest| lowest.min(from)));
             }
-            RaftEvent::Committed { before, index, is_membership_new } => {
+            RaftEvent::Committed { before, index, is_conf_new } => {
                 self.commit_liveness(before, index, now);
-                if is_membership_new {
+                if is_conf_new {
                     self.check_committed_versions();
                     self.on_members_committed();
                     self.trace_removal();
@@ -513,7 +521,7 @@ impl Protocol {
             self.peers.begin_round(&mut self.raft.random().local, now);
         }
         let leads = self.leads();
-        self.peers.update_unlisted(self.raft.members().filter(|_| leads));
+        self.peers.update_unlisted(Memberships::of(&self.raft).current().filter(|_| leads));
         self.drive_membership(now);
         self.process_events(now);
         let policy = self.challenge_policy();

@@ -4,6 +4,7 @@
 //! `SnapshotMeta` have the same bytes, so a new leader can continue the transfer of the previous
 //! one.
 
+use crate::conf_state::ConfState;
 use crate::ids::{Index, Term};
 use crate::liveness::LivenessTable;
 use crate::membership::Membership;
@@ -52,6 +53,11 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Returns the configuration at the snapshot's index.
+    pub fn conf_state(&self) -> ConfState {
+        self.members.conf_state()
+    }
+
     /// Returns whether this snapshot covers more entries than the other one, or covers the same
     /// entries and only this one is complete.
     pub fn improves_on(&self, other: Option<&Snapshot>) -> bool {

@@ -81,17 +81,27 @@ fn lines_with(folder: &str, words: &[&str]) -> Vec<String> {
 /// The modules of the protocol, from the lowest to the highest, each with the other modules that it
 /// may use. Names are compared up to the first underscore, so `internal` stands for
 /// `internal_entry`, and `snapshot` includes `snapshot_data`.
-const PROTOCOL_MODULES: [(&str, &[&str]); 6] = [
-    ("membership", &["ids", "rng"]),
+const PROTOCOL_MODULES: [(&str, &[&str]); 7] = [
+    ("conf_state", &["ids"]),
+    ("membership", &["conf", "ids", "rng"]),
     ("liveness", &["ids", "membership"]),
-    ("internal_entry", &["membership", "liveness"]),
-    ("snapshot", &["ids", "membership", "liveness"]),
-    ("raft", &["ids", "limit", "rng", "rtt", "membership", "internal", "snapshot"]),
+    ("internal_entry", &["conf", "membership", "liveness"]),
+    ("snapshot", &["conf", "ids", "membership", "liveness"]),
+    ("raft", &["ids", "limit", "rng", "rtt", "conf", "internal", "snapshot"]),
     (
         "protocol",
         &["ids", "limit", "rng", "membership", "liveness", "raft", "internal", "snapshot"],
     ),
 ];
+
+/// Entries and snapshots contain names and addresses. The algorithm could read them without an
+/// import.
+#[test]
+fn the_algorithm_reads_only_the_node_ids_of_the_members() {
+    let found =
+        lines_with("src/raft", &["InternalEntry::Members", ".members.", ".name", ".address"]);
+    assert!(found.is_empty(), "use `ConfState` instead:\n{}", found.join("\n"));
+}
 
 /// The protocol uses no clock, socket, file, thread, lock, global variable, logger, unseeded random
 /// numbers, or maps with random order.
@@ -286,7 +296,7 @@ fn only_one_module_calls_the_logger() {
 }
 
 /// All modules of the library. A module uses only modules in lines above its own.
-const LAYERS: [&[&str]; 17] = [
+const LAYERS: [&[&str]; 18] = [
     &[
         "clock",
         "error",
@@ -298,6 +308,7 @@ const LAYERS: [&[&str]; 17] = [
         "snapshot_data",
         "spin_wait",
     ],
+    &["conf_state"],
     &["callback_guard", "keyring", "limit", "membership"],
     &["liveness"],
     &["internal_entry", "snapshot"],

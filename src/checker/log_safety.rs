@@ -6,9 +6,9 @@ use super::{ClusterHistory, DiskImage, ELECTION_SAFETY, Property, PropertyResult
 #[cfg(test)]
 use crate::ids::ClusterId;
 use crate::ids::{Index, NodeId, Term};
+use crate::membership::Membership;
 use crate::protocol::Protocol;
 use crate::raft::log::Log;
-use crate::raft::quorum;
 use crate::raft::role_state::RoleState;
 use crate::raft::types::LogEntry;
 use crate::status::Role;
@@ -148,7 +148,7 @@ pub fn count_commit_index(protocol: &Protocol) -> Index {
     let mut index = protocol.log().last_index();
     while index > protocol.commit_index() {
         let is_of_this_term = protocol.log().term_at(index) == Some(protocol.term());
-        if is_of_this_term && quorum::is_majority(members, |voter| has_entry(voter, index)) {
+        if is_of_this_term && is_majority(members, |voter| has_entry(voter, index)) {
             return index;
         }
         index = index.previous();
@@ -219,10 +219,17 @@ fn check_majority_on_disk(
     };
     // In the same step, the leader may have appended a new configuration after the commit. The
     // commit then needed a majority of the previous configuration.
-    let before = protocol.membership.before_current();
-    let before = before.filter(|_| protocol.membership.current_index() > index);
-    let is_previous_majority = || before.is_some_and(|members| quorum::is_majority(members, has));
-    ensure(&COMMIT_RULE, quorum::is_majority(members, has) || is_previous_majority(), || {
+    let before = protocol.memberships().before_current();
+    let before = before.filter(|_| protocol.confs().current_index() > index);
+    let is_previous_majority = || before.is_some_and(|members| is_majority(members, has));
+    ensure(&COMMIT_RULE, is_majority(members, has) || is_previous_majority(), || {
         format!("{index} is not on a majority's disks")
     })
+}
+
+/// Returns whether a majority of the voters agrees. This does not use the `ConfState` of the
+/// algorithm, so that the checks also detect a wrong one.
+fn is_majority(members: &Membership, agrees: impl Fn(NodeId) -> bool) -> bool {
+    members.voters().filter(|voter| voter.node_id.is_some_and(&agrees)).count()
+        >= members.majority()
 }

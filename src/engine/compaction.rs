@@ -382,7 +382,7 @@ impl<T> Engine<T> {
             // Only relevant if the request fails below. `on_requested` resets it.
             self.snapshotter.retry_at = Some(now.plus(RETRY_US));
         }
-        let members = self.protocol.memberships().at(last)?.clone();
+        let members = self.protocol.memberships().at(last).map(|(at, it)| (at, it.clone()))?;
         let term = self.protocol.log().term_at(last)?;
         self.snapshotter.on_requested(last, now);
         let liveness = self.protocol.liveness_at(last);

@@ -162,10 +162,9 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
     cluster.run_until(SECOND, |cluster| cluster.is_answered(ticket));
     let (protocol, follower) = (cluster.protocol(leader), cluster.protocol(behind));
     let (index, term) = (protocol.commit_index(), protocol.term());
-    let (members_index, members) =
-        protocol.memberships().at(index).expect("the members are known").clone();
+    let (members_index, members) = protocol.memberships().at(index).expect("the members are known");
     let made =
-        snapshot::make((index, term), (members_index, &members), protocol.liveness(), b"state");
+        snapshot::make((index, term), (members_index, members), protocol.liveness(), b"state");
     let (id, data) = (made.id, made.data);
     let (last, from, to) = (follower.log().last_index(), protocol.me(), follower.me());
     let append = AppendEntries {

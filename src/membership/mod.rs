@@ -33,10 +33,13 @@ pub mod versions;
 
 use std::collections::{BTreeSet, VecDeque};
 
+use crate::conf_state::ConfState;
 use crate::ids::{ClusterId, Index, NodeId, NodeInstance};
 
 use self::address::NodeAddress;
 use self::versions::ClusterVersions;
+
+pub use crate::conf_state::MAX_VOTERS;
 
 /// The role of a member in the cluster. See [`Status`](crate::Status) for an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -140,8 +143,6 @@ impl ConfChangeHistory {
 
 /// Maximum number of members. Requests to add more are refused.
 pub const MAX_MEMBERS: usize = 256;
-/// Maximum number of voters.
-pub const MAX_VOTERS: usize = 9;
 /// Maximum number of former members that are remembered.
 pub const MAX_FORMER: usize = 64;
 /// Maximum number of these with the same name. A node that loses its log at each restart must not
@@ -175,6 +176,21 @@ impl Membership {
             && node_ids
                 .chain(self.removed.iter().map(|former| former.node_id))
                 .all(|node_id| known.insert(node_id))
+    }
+
+    /// Returns the part that the Raft algorithm needs. The voters are in order of name.
+    pub fn conf_state(&self) -> ConfState {
+        let removed = self.removed.iter().map(|former| former.node_id).collect();
+        let mut conf = ConfState { removed, ..ConfState::default() };
+        for member in &self.members {
+            match (member.node_id, member.is_voter()) {
+                (Some(node_id), true) => conf.voters.push(node_id),
+                (Some(node_id), false) => conf.learners.push(node_id),
+                (None, true) => conf.unknown_voters += 1,
+                (None, false) => {}
+            }
+        }
+        conf
     }
 
     /// Returns a copy without former members and history.
@@ -353,6 +369,24 @@ mod tests {
         assert_eq!((votes.voters().count(), votes.voters_changed(&joins)), (3, 1));
         assert_eq!(votes.voters_changed(&three()), 2);
         assert!(votes.was_removed(NodeId(2)) && !votes.was_removed(NodeId(9)));
+    }
+
+    #[test]
+    fn the_conf_state_contains_each_node_id_and_counts_the_unknown_voters() {
+        let mut members = three().without("b");
+        members.members.extend([
+            member("d", 0, MemberRole::Voter),
+            member("e", 5, MemberRole::PromotingLearner),
+            member("f", 6, MemberRole::Learner),
+            member("g", 0, MemberRole::Learner),
+        ]);
+        let expected = ConfState {
+            voters: vec![NodeId(1), NodeId(3)],
+            unknown_voters: 1,
+            learners: vec![NodeId(5), NodeId(6)],
+            removed: vec![NodeId(2)],
+        };
+        assert_eq!(members.conf_state(), expected);
     }
 
     #[test]

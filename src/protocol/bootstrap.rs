@@ -12,6 +12,7 @@ use crate::protocol::trace::{BootstrapWait, TraceEvent, TraceLevel};
 use crate::raft::StepError;
 use crate::raft::types::{LogEntry, Payload};
 
+use super::memberships::members_payload;
 use super::{Failure, InputError, ObsoleteLog, Protocol};
 
 /// Limits of the interval at which an uninitialized node logs what it waits for, in microseconds. In
@@ -217,7 +218,11 @@ impl Protocol {
     fn join_cluster(&mut self, cluster: ClusterId, record: Option<Membership>, now: Time) {
         let is_new = self.hard_state().cluster.is_none();
         self.peers.on_joined(cluster);
-        self.raft.join_cluster(cluster, record);
+        if let Some(record) = &record {
+            assert!(record.cluster == cluster, "the bootstrap record of another cluster");
+            assert!(record.history.last_index() <= Index(1), "the bootstrap record names a change");
+        }
+        self.raft.join_cluster(cluster, record.map(members_payload));
         self.process_events(now);
         if is_new {
             self.trace(TraceLevel::Changes, || TraceEvent::Joined(cluster));

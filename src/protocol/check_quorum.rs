@@ -73,6 +73,7 @@ impl QuorumCheck {
         QuorumCheck {
             silence_counts_from: now,
             max_silence_us: timeout_us + election_us,
+            // No reply can have arrived before the election.
             replies: QuorumReplies { checked_at: now, ..QuorumReplies::default() },
             max_heartbeat_age_us: timeout_us,
         }
@@ -129,8 +130,8 @@ impl Protocol {
     /// Steps down if this leader has lost contact with the majority. Called before the regular
     /// heartbeats are sent.
     pub(super) fn check_quorum(&mut self, now: Time) {
-        let Some((leader, members)) = self.leader_state().zip(self.members()) else { return };
-        let (acked_seq, quorum_at) = (leader.quorum_seq(members), leader.quorum_at(members, now));
+        let Some((leader, conf)) = self.leader_state().zip(self.conf()) else { return };
+        let (acked_seq, quorum_at) = (leader.quorum_seq(conf), leader.quorum_at(conf, now));
         if let Some(duties) = &mut self.duties
             && !duties.quorum_check.check(&self.config.raft, acked_seq, quorum_at, now)
         {
@@ -162,9 +163,9 @@ impl Protocol {
 
     /// Returns whether this leader is in contact with a majority that can acknowledge new entries.
     pub(super) fn can_commit(&self, now: Time) -> bool {
-        let Some((leader, members)) = self.leader_state().zip(self.members()) else { return false };
+        let Some((leader, conf)) = self.leader_state().zip(self.conf()) else { return false };
         let is_ready = |it: &Progress| !it.is_receiving_snapshot() && !it.is_paused();
-        quorum::is_majority(members, |voter| {
+        quorum::is_majority(conf, |voter| {
             let is_ready = leader.progress().get(&voter).is_some_and(is_ready);
             voter == self.me().node_id || is_ready && self.is_in_contact(voter, now)
         })

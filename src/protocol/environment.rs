@@ -8,6 +8,7 @@ use crate::membership::address::NodeAddress;
 use crate::raft::environment::SendWindow;
 
 use super::Protocol;
+use super::memberships::Memberships;
 use super::trace::TraceLevel;
 
 impl Protocol {
@@ -52,7 +53,7 @@ impl Protocol {
         if hint.is_some_and(|(index, members)| self.has_membership(*index, members)) {
             self.peers.forget_membership_hint();
         }
-        self.peers.update(self.raft.members());
+        self.peers.update(Memberships::of(&self.raft).current());
         self.update_links();
     }
 

@@ -16,6 +16,7 @@ use crate::raft::leader::Leader;
 use crate::raft::types::Payload;
 
 use super::Protocol;
+use super::memberships::Memberships;
 
 /// The agreed liveness of the members.
 impl Protocol {
@@ -88,7 +89,9 @@ impl Protocol {
 
     /// Assesses the members if this is due.
     pub(super) fn tick_detector(&mut self, now: Time) {
-        let (Some(leader), Some(members)) = (self.raft.leader_state(), self.raft.members()) else {
+        let (Some(leader), Some(members)) =
+            (self.raft.leader_state(), Memberships::of(&self.raft).current())
+        else {
             return;
         };
         let is_transferring = self.is_transferring_leadership();
@@ -114,7 +117,7 @@ impl Protocol {
             members: followers.collect(),
             acked: voters.map(|voter| (voter, leader.acked_seq(voter))).collect(),
             majority: members.majority(),
-            quorum_at: leader.quorum_at(members, now),
+            quorum_at: leader.quorum_at(self.raft.conf().expect("a leader has members"), now),
             last_seq: leader.seq(),
             commit_index,
             may_propose: commit_index >= leader.term_start() && !is_transferring,
@@ -243,7 +246,7 @@ fn liveness_updates(
     let entries = log.from(before.next()).take_while(move |(at, _)| *at <= index);
     entries.filter_map(move |(at, entry)| match &entry.payload {
         Payload::Internal(InternalEntry::Liveness(liveness)) => {
-            let (_, members) = raft.memberships().at(at)?;
+            let (_, members) = Memberships::of(raft).at(at)?;
             Some((at, LivenessUpdate::Liveness(*liveness, members)))
         }
         Payload::Internal(InternalEntry::Members(members)) => {

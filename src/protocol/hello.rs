@@ -15,6 +15,7 @@ use crate::raft::StepError;
 use crate::raft::message::PreVote;
 
 use super::log_summary::summarize;
+use super::memberships::Memberships;
 use super::warnings::FAILED_ELECTIONS;
 use super::{InputError, Protocol};
 
@@ -208,7 +209,7 @@ impl Protocol {
         if self.peers.by_node_id(from.node_id).is_some() {
             return;
         }
-        let Some(members) = self.raft.members() else { return };
+        let Some(members) = Memberships::of(&self.raft).current() else { return };
         if let Some(member) = members.member(from.node_id) {
             self.peers.record_claim(&member.name, from, false, now);
         } else if let Some(former) = members.former(from.node_id) {
@@ -278,14 +279,15 @@ impl Protocol {
 
     /// Returns the latest membership that is known to be committed, and its index: from the own log
     /// or from another node. Returns `None` before this node belongs to a cluster.
-    fn newest_members(&self) -> Option<&(Index, Membership)> {
+    fn newest_members(&self) -> Option<(Index, &Membership)> {
         self.hard_state().cluster?;
         let committed = self.memberships().at(self.commit_index());
-        self.peers.membership_hint().into_iter().chain(committed).max_by_key(|(index, _)| *index)
+        let hint = self.peers.membership_hint().map(|(index, members)| (*index, members));
+        hint.into_iter().chain(committed).max_by_key(|(index, _)| *index)
     }
 
     fn newest_members_index(&self) -> Index {
-        self.newest_members().map_or(Index(0), |(index, _)| *index)
+        self.newest_members().map_or(Index(0), |(index, _)| index)
     }
 
     /// Returns the index of the latest committed membership that this node knows in the cluster of
@@ -309,9 +311,9 @@ impl Protocol {
     /// a newer one.
     pub(super) fn send_membership_hint(&mut self, to: NodeId, known_index: Index) {
         let Some((index, members)) = self.newest_members() else { return };
-        if *index > known_index {
+        if index > known_index {
             let members = members.current_only();
-            let hint = MembershipHint { index: *index, members };
+            let hint = MembershipHint { index, members };
             self.send(to, Message::MembershipHint(hint));
         }
     }
@@ -336,9 +338,10 @@ impl Protocol {
     /// the membership may be uncommitted: `send_membership_hint` sends committed ones.
     fn send_log_summary(&mut self, to: NodeId) {
         if self.leader().is_none()
-            && self.memberships().current_index() > self.commit_index()
-            && let Some(log) = summarize(self.log(), self.memberships())
+            && self.confs().current_index() > self.commit_index()
+            && let Some(members) = self.members()
         {
+            let log = summarize(self.log(), self.confs().current_index(), members);
             self.send(to, Message::NewerLog(log));
         }
     }
@@ -421,7 +424,7 @@ impl Protocol {
     pub(super) fn has_membership(&self, index: Index, committed: &Membership) -> bool {
         let own = self.memberships().at(index);
         index <= self.commit_index()
-            || own.is_some_and(|(since, own)| *since == index && own.members == committed.members)
+            || own.is_some_and(|(since, own)| since == index && own.members == committed.members)
     }
 
     /// Returns the settings of this node that have to fit those of the other nodes.

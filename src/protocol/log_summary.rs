@@ -1,23 +1,26 @@
 //! Describes a log by its end and its members, so that `membership` can compare it with others.
 
-use crate::ids::Term;
+use crate::ids::{Index, Term};
+use crate::membership::Membership;
 use crate::membership::message::LogSummary;
 use crate::raft::PersistedState;
 use crate::raft::log::Log;
-use crate::raft::membership_history::MembershipHistory;
 
-/// Describes a log with these memberships. Returns `None` if the log is empty.
-pub(super) fn summarize(log: &Log, memberships: &MembershipHistory) -> Option<LogSummary> {
-    Some(LogSummary {
+use super::memberships::latest_stored;
+
+/// Describes a log whose latest membership is in the entry at `members_index`.
+pub(super) fn summarize(log: &Log, members_index: Index, members: &Membership) -> LogSummary {
+    LogSummary {
         last_term: log.last_term(),
         last_index: log.last_index(),
-        members_index: memberships.current_index(),
-        members: memberships.current()?.current_only(),
-    })
+        members_index,
+        members: members.current_only(),
+    }
 }
 
 /// Describes a log for the node that has lost it. Returns `None` if the log contains no entry of a
 /// leader: its cluster may not exist any more.
 pub fn summarize_lost_log(lost: &PersistedState) -> Option<LogSummary> {
-    summarize(&lost.log, &lost.memberships()).filter(|summary| summary.last_term > Term(0))
+    let (index, members) = latest_stored(lost).filter(|_| lost.log.last_term() > Term(0))?;
+    Some(summarize(&lost.log, index, members))
 }

@@ -11,13 +11,15 @@ use crate::membership::conf_change::{ConfChangeStep, LeaderView, Receipt, Stage}
 use crate::membership::message::{
     ConfChange, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
+use crate::raft::event::NewConf;
 
 use crate::protocol::message::Message;
 use crate::raft::StepError;
-use crate::raft::event::MembershipChange;
 use crate::raft::quorum;
 
 use super::Protocol;
+use super::memberships::{Memberships, members_payload};
+use super::trace::{TraceEvent, TraceRecord};
 
 /// Maximum number of steps that a request takes at once. Each request needs fewer steps before it
 /// ends or has to wait.
@@ -65,12 +67,13 @@ impl Protocol {
             })
         };
         let max_round_us = self.config.raft.election_timeout_us.1;
-        let (members, commit_index) = (self.raft.members()?, self.raft.commit_index());
+        let (members, commit_index) =
+            (Memberships::of(&self.raft).current()?, self.raft.commit_index());
         duties.autopilot.promotion(members, commit_index, max_round_us, follower, now)
     }
 
     fn change_members(&mut self, next: Membership, what: &str) {
-        assert!(self.raft.members() != Some(&next), "the same members again: {next:?}");
+        assert!(self.members() != Some(&next), "the same members again: {next:?}");
         let before = self.members();
         let is_changed = |name: &str| before.is_none_or(|m| m.named(name) != next.named(name));
         let names = next.members.iter().map(|member| member.name.as_str());
@@ -79,10 +82,17 @@ impl Protocol {
         self.append_members(next);
     }
 
-    /// Appends a membership. Asserts that it keeps the versions and the latest request.
+    /// Appends a membership. Asserts that it is valid, and keeps the versions and the latest request.
     pub(super) fn append_members(&mut self, next: Membership) -> Index {
         assert!(!self.is_transferring_leadership(), "members change during a leadership transfer");
+        assert!(next.is_valid(), "an invalid membership: {next:?}");
+        let (index, last_change) = (self.log().last_index().next(), next.history.last_index());
+        assert!(last_change <= index, "entry {index} names a change at {last_change}");
         if let Some(current) = self.members() {
+            assert!(next.cluster == current.cluster, "a membership of another cluster");
+            // The algorithm compares the node ids. Voters without one differ only by name.
+            let changed = next.voters_changed(current);
+            assert!(changed <= 1, "{changed} voters change in one entry");
             let (old, new) = (current.versions, next.versions);
             let is_kept = new.features >= old.features && new.program >= old.program;
             assert!(is_kept, "the versions decrease from {old:?} to {new:?}");
@@ -90,15 +100,22 @@ impl Protocol {
             let is_kept = next.history.last_index() >= current.history.last_index();
             assert!(is_kept, "the history loses its latest request");
         }
-        self.raft.append_members(next)
+        self.raft.propose(members_payload(next)).expect("only a leader changes the members")
     }
 
     /// Handles another membership in the log: updates the peers and what the leader knows about the
     /// members.
-    pub(super) fn on_membership_changed(&mut self, change: MembershipChange, now: Time) {
-        let MembershipChange { before, members } = change;
+    pub(super) fn on_membership_changed(&mut self, conf: NewConf, now: Time) {
+        let NewConf { index, is_rollback, term, role } = conf;
+        let found = self.memberships().at(index).filter(|(since, _)| *since == index);
+        let members = found.expect("the log still contains the membership").1.clone();
+        let before = self.last_members.replace(members.clone()).filter(|_| !is_rollback);
         self.peers.members_changed(before.as_ref(), &members);
         self.update_peers();
+        if before.as_ref() != Some(&members) {
+            let event = TraceEvent::Members(index);
+            self.outbox.ready.trace.push(TraceRecord { term, role, event });
+        }
         let Some(duties) = &mut self.duties else { return };
         duties.followers.retain(|node_id, _| members.is_member(*node_id));
         for node_id in duties.detector.set_members(&members, self.raft.me().node_id, now) {
@@ -113,7 +130,7 @@ impl Protocol {
 
     /// Handles the commit of a new membership.
     pub(super) fn on_members_committed(&mut self) {
-        let Some((_, members)) = self.raft.memberships().at(self.raft.commit_index()) else {
+        let Some((_, members)) = Memberships::of(&self.raft).at(self.raft.commit_index()) else {
             return;
         };
         let Some(duties) = self.duties.as_mut().filter(|_| self.raft.leads()) else { return };
@@ -128,7 +145,7 @@ impl Protocol {
     /// Lets a leader without a vote step down when its log is committed.
     pub(super) fn step_down_without_vote(&mut self, now: Time) {
         let Some(leader) = self.leader_state() else { return };
-        if leader.must_hand_over(self.memberships(), self.commit_index()) {
+        if leader.must_hand_over(self.confs(), self.commit_index()) {
             // A client may wait for the removal of this leader.
             self.drive_conf_change(now);
             self.step_down_for_successor("is not a voter", now);
@@ -290,7 +307,7 @@ impl Protocol {
         now: Time,
     ) -> bool {
         let Some(leader) = self.leader_state() else { return false };
-        quorum::is_majority(members, |voter| {
+        quorum::is_majority(&members.conf_state(), |voter| {
             if voter == self.me().node_id {
                 return self.writes().durable() >= index;
             }
@@ -316,9 +333,9 @@ impl Protocol {
 
     /// Replies to the requests whose new voters have caught up or were removed.
     fn end_promotions(&mut self) {
-        let Some(members) = self.raft.members() else { return };
+        let Some(members) = Memberships::of(&self.raft).current() else { return };
         let Some(duties) = &mut self.duties else { return };
-        if self.raft.commit_index() < self.raft.memberships().current_index() {
+        if self.raft.commit_index() < self.raft.confs().current_index() {
             return;
         }
         for waiter in duties.conf_changes.take_promoted(members) {
@@ -349,7 +366,7 @@ impl Protocol {
 
     fn done_conf_change(&self) -> ConfChangeOutcome {
         let (index, members) = match self.memberships().at(self.commit_index()) {
-            Some((index, members)) => (*index, members.current_only()),
+            Some((index, members)) => (index, members.current_only()),
             None => panic!("the membership must be known to change it"),
         };
         ConfChangeOutcome::Done { index, term: self.term(), members }

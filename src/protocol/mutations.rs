@@ -1,11 +1,45 @@
 //! Planted bugs, as in `raft::mutations`.
 
+use crate::ids::NodeId;
 use crate::liveness::detector::FailureDetector;
+use crate::membership::{Membership, RecordedConfChange};
 
+use super::memberships::members_payload;
 use super::outbox::MAX_AWAITING_WRITE;
 use super::{Failure, Protocol};
 
 impl Protocol {
+    /// Appends a membership, even if this is not allowed now.
+    pub fn bug_changes_members_early(&mut self, next: Membership) {
+        assert!(next.is_valid(), "an invalid membership: {next:?}");
+        self.raft.bug_appends_any_conf(members_payload(next));
+    }
+
+    /// Carries out the same request at each step.
+    pub fn bug_repeats_a_request(&mut self) {
+        if let Some(mut members) = self.members().filter(|_| self.may_change_members()).cloned() {
+            let index = self.log().last_index().next();
+            members.history.add(RecordedConfChange { from: self.me(), id: 1, index });
+            self.raft.propose(members_payload(members)).expect("this node leads");
+        }
+    }
+
+    /// Replaces a voter by another node id in a single change.
+    pub fn bug_replaces_voter_in_one_change(&mut self) {
+        if !self.may_change_members() {
+            return;
+        }
+        let (me, mut members) = (self.me().node_id, self.members().cloned());
+        let others = members.iter_mut().flat_map(|members| &mut members.members);
+        let mut voters = others.filter(|m| m.is_voter() && m.node_id != Some(me));
+        if let Some(voter) = voters.next() {
+            voter.node_id = Some(NodeId(7));
+            if let Some(members) = members {
+                self.bug_changes_members_early(members);
+            }
+        }
+    }
+
     /// Forgets which members are up.
     pub fn bug_forgets_liveness(&mut self) {
         self.liveness = Default::default();

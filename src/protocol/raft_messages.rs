@@ -7,6 +7,7 @@ use crate::raft::event::Recipient;
 use crate::raft::message::RaftMessage;
 
 use super::Protocol;
+use super::memberships::has_valid_members;
 
 impl Protocol {
     /// Passes the message of a verified member to the algorithm. Other modules read a reply only
@@ -30,6 +31,11 @@ impl Protocol {
             }
             RaftMessage::AppendEntries(_) | RaftMessage::InstallSnapshot(_) => {
                 self.disputes.on_entries_received();
+                if let RaftMessage::AppendEntries(append) = &message
+                    && !has_valid_members(append, self.hard_state().cluster)
+                {
+                    return Err(StepError::Malformed);
+                }
                 self.raft.step(from, message, now)?;
             }
             RaftMessage::AppendEntriesReply(reply) => {

@@ -8,14 +8,13 @@
 //! cluster.
 
 use crate::ids::{Index, NodeId, NodeInstance, Time};
-use crate::internal_entry::InternalEntry;
 use crate::membership::Membership;
 use crate::membership::message::{Hello, RemovedNotice};
 use crate::protocol::message::Message;
 use crate::raft::message::RaftMessage;
 use crate::raft::role::Role;
-use crate::raft::types::Payload;
 
+use super::memberships::members_in;
 use super::trace::{TraceEvent, TraceLevel};
 use super::{InputError, Protocol};
 
@@ -84,7 +83,7 @@ impl Protocol {
 
     /// Returns the index at which a former member was removed, if this is committed.
     pub(super) fn removal_index(&self, node_id: NodeId) -> Option<Index> {
-        self.memberships().removal_index(node_id, self.commit_index())
+        self.confs().removal_index(node_id, self.commit_index())
     }
 
     /// Returns whether another node id has replaced that of the sender of a `Hello`.
@@ -103,9 +102,8 @@ impl Protocol {
     /// The entry with the replacement may be lost, or the node id may have been added again. Only
     /// the leader can correct the own log, so it must not be ignored.
     fn may_lead_after_replacement(&self, node_id: NodeId) -> bool {
-        let memberships = self.memberships();
-        let may_be_lost = memberships.current_index() > self.commit_index();
-        let earlier = memberships.before_current().filter(|_| may_be_lost);
+        let may_be_lost = self.confs().current_index() > self.commit_index();
+        let earlier = self.memberships().before_current().filter(|_| may_be_lost);
         let mut others = earlier.into_iter().chain(self.peers.hints());
         self.leader().is_none() && others.any(|members| members.is_member(node_id))
     }
@@ -143,7 +141,7 @@ impl Protocol {
         let was_logged = std::mem::replace(&mut self.removal.is_logged, is_removed);
         if is_removed && !was_logged {
             let notice_index = self.removal.notice.map_or(Index(0), |notice| notice.index);
-            let index = notice_index.max(self.memberships().current_index());
+            let index = notice_index.max(self.confs().current_index());
             self.trace(TraceLevel::Changes, || TraceEvent::Removed(index));
         }
     }
@@ -152,7 +150,7 @@ impl Protocol {
     /// membership can never be committed.
     fn is_notice_valid(&self, notice: RemovedNotice) -> bool {
         let Some(members) = self.members() else { return false };
-        let members_index = self.memberships().current_index();
+        let members_index = self.confs().current_index();
         let is_newest = notice.index > members_index
             || notice.index == members_index && !members.is_member(self.me().node_id);
         is_newest || self.contradicts_latest_membership(notice)
@@ -161,7 +159,7 @@ impl Protocol {
     /// Returns whether a notice proves that the latest membership in the log will never be
     /// committed. That membership is later than the notice, and may contain this node again.
     fn contradicts_latest_membership(&self, notice: RemovedNotice) -> bool {
-        let members_index = self.memberships().current_index();
+        let members_index = self.confs().current_index();
         let has_other_entry =
             notice.index > self.commit_index() && !self.entry_removes_self(notice.index);
         // The terms of committed entries never decrease.
@@ -172,11 +170,7 @@ impl Protocol {
 
     /// Returns whether the entry at `index` contains a membership without this node.
     fn entry_removes_self(&self, index: Index) -> bool {
-        match self.log().entry(index).map(|entry| &entry.payload) {
-            Some(Payload::Internal(InternalEntry::Members(members))) => {
-                !members.is_member(self.me().node_id)
-            }
-            _ => false,
-        }
+        let members = self.log().entry(index).and_then(members_in);
+        members.is_some_and(|members| !members.is_member(self.me().node_id))
     }
 }

@@ -14,8 +14,8 @@ const SILENT_AFTER_US: u64 = 5_000_000;
 const SILENT_HEARTBEAT_US: u64 = 1_000_000;
 
 impl Protocol {
-    /// Excludes the silent members from the next heartbeats. Called after an election, and before the
-    /// regular heartbeats are sent.
+    /// Updates the time after which a member is silent, and excludes the silent learners from the next
+    /// heartbeats unless theirs are due. Called after an election, and before regular heartbeats.
     pub(super) fn skip_silent_members(&mut self, now: Time) {
         let Some(duties) = &mut self.duties else { return };
         self.raft.environment_mut().silent_after_us =
@@ -24,9 +24,8 @@ impl Protocol {
             duties.silent_heartbeat_at = now.plus(SILENT_HEARTBEAT_US);
             return;
         }
-        let Some((leader, members)) = self.leader_state().zip(self.members()) else { return };
-        let learners =
-            leader.progress().keys().copied().filter(|member| !members.is_voter(*member));
+        let Some((leader, conf)) = self.leader_state().zip(self.conf()) else { return };
+        let learners = leader.progress().keys().copied().filter(|member| !conf.is_voter(*member));
         let skipped = learners.filter(|learner| self.is_silent_member(*learner, now)).collect();
         if let Some(leader) = self.raft.leader_state_mut() {
             leader.skip_heartbeat(skipped);

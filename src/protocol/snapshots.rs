@@ -29,6 +29,8 @@ impl Protocol {
         // This also applies to a snapshot that is discarded.
         let index = snapshot.id.index;
         assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");
+        // Events can refer to entries that the snapshot covers.
+        self.process_events(now);
         let is_new = self.is_better_snapshot(&snapshot);
         if is_new {
             self.raft.add_snapshot(snapshot);
@@ -51,6 +53,8 @@ impl Protocol {
         if !snapshot.is_complete {
             return Err(StepError::Malformed.into());
         }
+        // Events can refer to entries that the snapshot replaces.
+        self.process_events(now);
         let result = self.raft.install(snapshot);
         self.process_events(now);
         Ok(result?)

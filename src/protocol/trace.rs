@@ -237,7 +237,6 @@ impl Protocol {
         let event = match trace {
             RaftTrace::Role(why) => TraceEvent::Role(self.with_names(&why)),
             RaftTrace::Leader(leader) => TraceEvent::Leader(leader),
-            RaftTrace::Members(index) => TraceEvent::Members(index),
             RaftTrace::Compacted(index) => TraceEvent::Compacted(index),
             RaftTrace::Installed(index) => TraceEvent::Installed(index),
             RaftTrace::Step(text) => TraceEvent::Step(self.with_names(&text)),

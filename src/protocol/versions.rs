@@ -6,6 +6,7 @@ use crate::membership::Membership;
 use crate::membership::peers::Peer;
 use crate::membership::versions::ClusterVersions;
 
+use super::memberships::Memberships;
 use super::{Failure, MOVED_AFTER_TIMEOUTS, Protocol};
 
 /// Time for which all members must support higher versions before the leader raises those of the
@@ -18,7 +19,9 @@ impl Protocol {
     /// A member that was just stopped still counts with its last versions, but may return with
     /// others.
     pub(super) fn raise_versions(&mut self, now: Time) {
-        let Some(members) = self.raft.members().filter(|_| self.may_start_change()) else {
+        let Some(members) =
+            Memberships::of(&self.raft).current().filter(|_| self.may_start_change())
+        else {
             return;
         };
         // Usually, the cluster already uses the highest versions of this node.
@@ -77,7 +80,7 @@ impl Protocol {
 
     /// Stops this node if the cluster uses versions that it does not support.
     pub(super) fn check_committed_versions(&mut self) {
-        if let Some((_, members)) = self.raft.memberships().at(self.raft.commit_index()) {
+        if let Some((_, members)) = Memberships::of(&self.raft).at(self.raft.commit_index()) {
             self.check_versions(members.versions);
         }
     }

@@ -9,14 +9,25 @@ use crate::membership::peers::Peer;
 
 use super::Protocol;
 use super::failure::{Failure, ObsoleteLog};
+use super::memberships::Memberships;
 
 impl Protocol {
+    /// Returns the memberships in the log.
+    pub fn memberships(&self) -> Memberships<'_> {
+        Memberships::of(&self.raft)
+    }
+
+    /// Returns the membership in the latest entry that contains one, committed or not.
+    pub fn members(&self) -> Option<&Membership> {
+        self.memberships().current()
+    }
+
     /// Returns the committed membership and the index of its entry, as far as this node knows.
     /// After a start, the node does not know what is committed. Most or all of its log is, so the
     /// result is then the latest membership with which the node started.
-    pub fn members_agreed(&self) -> Option<&(Index, Membership)> {
+    pub fn members_agreed(&self) -> Option<(Index, &Membership)> {
         let index = self.commit_index().max(self.recovered_index);
-        self.memberships().at(index.max(self.memberships().first_index()))
+        self.memberships().at(index.max(self.confs().first_index()))
     }
 
     pub fn peers(&self) -> &[Peer] {
@@ -36,7 +47,7 @@ impl Protocol {
     /// Returns when this node last had contact with a majority, directly or through its leader.
     pub fn quorum_at(&self, now: Time) -> Option<Time> {
         match self.leader_state() {
-            Some(leader) => self.members().map(|members| leader.quorum_at(members, now)),
+            Some(leader) => self.conf().map(|conf| leader.quorum_at(conf, now)),
             None => self.last_quorum_at,
         }
     }

@@ -4,7 +4,7 @@
 //! append, a notice is sent
 //!
 //! - immediately if the follower waits for the commit: it forwarded the command, or the entry
-//!   starts a term or changes the membership or a member's liveness;
+//!   starts a term or changes the configuration or a member's liveness;
 //! - otherwise after 1 ms. An append that is sent in the meantime replaces the notice and saves
 //!   the follower a wake-up.
 //!

@@ -2,8 +2,6 @@
 //! leadership. The paper describes most of these steps, but leaves open when to take them.
 
 use crate::ids::{ClusterId, Index, NodeId, Term, Time};
-use crate::internal_entry::InternalEntry;
-use crate::membership::Membership;
 use crate::rng::Generators;
 use crate::snapshot::{Snapshot, SnapshotMeta};
 
@@ -24,13 +22,13 @@ impl Raft {
         assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");
         let term = self.log.term_at(index);
         assert!(term == Some(snapshot.id.term), "{:?} ends at an entry of {term:?}", snapshot.id);
-        let members_index = self.membership.at(index).map(|(since, _)| *since);
+        let members_index = self.confs.at(index).map(|(since, _)| *since);
         let has_members = members_index == Some(snapshot.members_index);
         assert!(has_members, "the snapshot at {index} lacks the members of {members_index:?}");
         // A snapshot contains only applied entries.
         self.applied(index);
         self.snapshots.set_latest(snapshot);
-        self.membership.covered(index);
+        self.confs.covered(index);
         self.trace(TraceLevel::Changes, || RaftTrace::Compacted(index));
     }
 
@@ -49,8 +47,6 @@ impl Raft {
     /// in it are committed, but they are neither acknowledged nor applied before the snapshot is
     /// durable. The snapshot must be complete, and must belong to the cluster of this node.
     pub fn install(&mut self, snapshot: Snapshot) -> Result<(), StepError> {
-        let cluster = snapshot.members.cluster;
-        assert!(self.hard_state.cluster == Some(cluster), "a snapshot of another cluster");
         assert!(snapshot.is_complete, "installs the incomplete snapshot {:?}", snapshot.id);
         if snapshot.id.term > self.hard_state.term {
             return Err(StepError::Malformed);
@@ -84,11 +80,10 @@ impl Raft {
     }
 }
 
-/// Decisions about members and leadership. A membership is in force as soon as it is in the log
-/// (Raft §6, thesis §4).
+/// Decisions about members and leadership.
 impl Raft {
     /// Joins a cluster. If the bootstrap record is known, the log starts with it.
-    pub fn join_cluster(&mut self, cluster: ClusterId, record: Option<Membership>) {
+    pub fn join_cluster(&mut self, cluster: ClusterId, record: Option<Payload>) {
         assert!(cluster.0 != 0, "the cluster id 0 means that a node is uninitialized");
         if self.hard_state.cluster.is_none() {
             self.hard_state.cluster = Some(cluster);
@@ -97,27 +92,10 @@ impl Raft {
         assert!(self.hard_state.cluster == Some(cluster), "a node never joins another cluster");
         if let Some(record) = record {
             assert!(self.log.is_empty(), "the bootstrap record must be the first entry");
-            assert!(record.cluster == cluster, "the bootstrap record of another cluster");
-            assert!(record.is_member(self.me.node_id), "the bootstrap record lacks this node");
-            let payload = Payload::Internal(InternalEntry::Members(Box::new(record)));
-            self.append_to_log(LogEntry { term: Term(0), payload });
+            let is_member = record.conf_state().is_some_and(|conf| conf.is_member(self.me.node_id));
+            assert!(is_member, "the bootstrap record lacks this node");
+            self.append_to_log(LogEntry { term: Term(0), payload: record });
         }
-    }
-
-    /// Appends a new membership.
-    pub fn append_members(&mut self, next: Membership) -> Index {
-        assert!(self.may_change_members(), "the previous change of the members is not committed");
-        if let Some(current) = self.membership.current() {
-            // Then any two majorities overlap (thesis §4.1).
-            let changed = next.voters_changed(current);
-            assert!(changed <= 1, "{changed} voters change in one entry");
-            assert!(next.cluster == current.cluster, "a membership of another cluster");
-        }
-        let index = self.append_any_members(next);
-        // If the new membership has fewer voters, it may commit entries and confirm reads.
-        self.advance_commit();
-        self.confirm_reads();
-        index
     }
 
     /// Raises the commit index of this leader to an entry of an earlier term. The caller must know

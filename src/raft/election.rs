@@ -60,9 +60,9 @@ impl Raft {
     /// module.
     pub(super) fn campaigns_without_vote(&self) -> bool {
         let is_removal_uncommitted = || {
-            let before = self.membership.before_current();
-            self.membership.current_index() > self.commit_index
-                && before.is_some_and(|members| members.is_voter(self.me.node_id))
+            let before = self.confs.before_current();
+            self.confs.current_index() > self.commit_index
+                && before.is_some_and(|conf| conf.is_voter(self.me.node_id))
         };
         self.election_timer.refused_older_log || is_removal_uncommitted()
     }
@@ -129,9 +129,8 @@ impl Raft {
 
     /// Requests pre-votes or votes from all other voters.
     fn request_votes(&mut self) {
-        let voters = self.members().into_iter().flat_map(|members| members.voters());
-        let others = voters.filter_map(|member| member.node_id);
-        self.election_timer.unanswered = others.filter(|voter| *voter != self.me.node_id).collect();
+        let voters = self.conf().into_iter().flat_map(|conf| &conf.voters).copied();
+        self.election_timer.unanswered = voters.filter(|voter| *voter != self.me.node_id).collect();
         self.send_vote_requests();
     }
 
@@ -192,7 +191,7 @@ impl Raft {
 
     pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, m: PreVoteReply, now: Time) {
         self.step_down_if_newer(from, m.term, now);
-        let is_voter = self.members().is_some_and(|members| members.is_voter(from));
+        let is_voter = self.conf().is_some_and(|conf| conf.is_voter(from));
         let RoleState::PreCandidate(pre_candidate) = &mut self.role else { return };
         // A late reply to an earlier round of pre-votes must not start an election.
         if m.round != pre_candidate.round {
@@ -207,7 +206,7 @@ impl Raft {
 
     fn count_pre_votes(&mut self, now: Time) {
         let RoleState::PreCandidate(pre_candidate) = &self.role else { return };
-        if self.members().is_some_and(|members| pre_candidate.would_win(members)) {
+        if self.conf().is_some_and(|conf| pre_candidate.would_win(conf)) {
             self.emit(RaftEvent::PreVoteWon);
             self.become_candidate(false, now);
         }
@@ -248,8 +247,8 @@ impl Raft {
 
     pub(super) fn on_request_vote(&mut self, from: NodeId, m: RequestVote, now: Time) {
         // A former member may have been the target of a transfer before its removal.
-        let is_transfer = m.leadership_transfer
-            && self.membership.removal_index(from, self.commit_index).is_none();
+        let is_transfer =
+            m.leadership_transfer && self.confs.removal_index(from, self.commit_index).is_none();
         if m.term > self.hard_state.term && (is_transfer || !self.has_recent_leader(now)) {
             self.become_follower(m.term, None, now, "a candidate has a newer term");
         }
@@ -303,7 +302,7 @@ impl Raft {
     fn count_votes(&mut self, now: Time) {
         let Some(candidate) = self.role.candidacy() else { return };
         let requested_at = candidate.started_at;
-        if self.members().is_some_and(|members| candidate.has_won(members)) {
+        if self.conf().is_some_and(|conf| candidate.has_won(conf)) {
             self.become_leader(requested_at, now);
         }
     }
@@ -325,9 +324,9 @@ impl Raft {
         let mut leader = Leader::new(me, term_start, now);
         let is_transfer = self.role.candidacy().is_some_and(|it| it.leadership_transfer);
         leader.snapshot_rate = RateLimit::new(self.config.snapshot_bytes_per_second);
-        if let Some(members) = self.membership.current() {
+        if let Some(conf) = self.confs.current() {
             // The votes were sent after this time. They may have waited in the socket buffer since.
-            leader.set_members(members, self.log.last_index(), requested_at);
+            leader.set_members(conf, self.log.last_index(), requested_at);
         }
         self.role = RoleState::Leader(Box::new(leader));
         self.election_timer.on_leader_known();
@@ -355,7 +354,7 @@ impl Raft {
         let has_two = !is_new_term && previous_leader.zip(leader).is_some_and(|(a, b)| a != b);
         assert!(!has_two, "follows {leader:?} after {previous_leader:?} in term {term}");
         if let Some(leader) = self.role.as_leader() {
-            let quorum_at = self.members().map(|members| leader.quorum_at(members, now));
+            let quorum_at = self.conf().map(|conf| leader.quorum_at(conf, now));
             self.emit(RaftEvent::SteppedDown { quorum_at });
         }
         if is_new_term {

@@ -4,7 +4,6 @@
 //! modules react to the changes.
 
 use crate::ids::{Index, NodeId, NodeInstance, Term, Time, WriteNumber};
-use crate::membership::Membership;
 
 use super::message::{Heartbeat, RaftMessage};
 use super::role::Role;
@@ -54,17 +53,17 @@ pub enum RaftEvent {
     LeaderTicked,
     /// A follower has answered an append or a heartbeat of this leader.
     FollowerReplied,
-    /// Another membership is in force: it was appended to the log, a later one was removed, or a
+    /// Another configuration is in force: it was appended to the log, a later one was removed, or a
     /// snapshot was installed.
-    MembershipChanged(Box<MembershipChange>),
+    ConfChanged(NewConf),
     /// The entries from this index on were removed from the log.
     Truncated(Index),
     /// The commit index has increased.
     Committed {
         before: Index,
         index: Index,
-        /// Whether this commits a new membership.
-        is_membership_new: bool,
+        /// Whether this commits a new configuration.
+        is_conf_new: bool,
     },
     /// A follower needs compacted entries. The event is repeated until the caller passes a
     /// snapshot to `Raft::send_snapshot`.
@@ -110,12 +109,16 @@ impl Recipient {
     }
 }
 
-/// A change of the latest membership in the log.
-#[derive(Clone, Debug)]
-pub struct MembershipChange {
-    /// The previous membership. `None` if there was none, or if it was removed from the log.
-    pub before: Option<Membership>,
-    pub members: Membership,
+/// The configuration that is in force from now on.
+#[derive(Clone, Copy, Debug)]
+pub struct NewConf {
+    /// The index of its entry. A later input may remove this entry.
+    pub index: Index,
+    /// Whether it is in force again, because a later one was removed.
+    pub is_rollback: bool,
+    /// The term and role of this node at that time. They can change later in the same step.
+    pub term: Term,
+    pub role: Role,
 }
 
 /// A safety violation, unless the message that shows it is forged.

@@ -1,11 +1,10 @@
 //! The persistent state of a node.
 
 use crate::ids::{ClusterId, Index, NodeId, Term, WriteNumber};
-use crate::membership::Membership;
 use crate::snapshot::Snapshot;
 
+use super::conf_history::ConfHistory;
 use super::log::Log;
-use super::membership_history::MembershipHistory;
 use super::role::Role;
 use super::types::LogEntry;
 
@@ -61,22 +60,12 @@ pub struct PersistedState {
 impl PersistedState {
     /// Returns the role of the node before it has received a message.
     pub fn role(&self) -> Role {
-        match self.members() {
+        match ConfHistory::of(self.snapshot.as_ref(), &self.log).current() {
             _ if self.hard.cluster.is_none() => Role::Uninitialized,
-            Some(members) if members.is_voter(self.node_id) => Role::Follower,
-            Some(members) if members.was_removed(self.node_id) => Role::Removed,
+            Some(conf) if conf.is_voter(self.node_id) => Role::Follower,
+            Some(conf) if conf.was_removed(self.node_id) => Role::Removed,
             _ => Role::Learner,
         }
-    }
-
-    /// Returns the membership in the latest entry that contains one.
-    pub fn members(&self) -> Option<Membership> {
-        self.memberships().current().cloned()
-    }
-
-    /// Returns the memberships in the snapshot and the log.
-    pub fn memberships(&self) -> MembershipHistory {
-        MembershipHistory::of(self.snapshot.as_ref(), &self.log)
     }
 
     /// Drops the log and the snapshot, because the next start reads them from disk.

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 
 use crate::ids::{Index, NodeInstance, Time, WriteNumber};
-use crate::internal_entry::InternalEntry;
 use crate::snapshot::SnapshotMeta;
 
 use super::event::RaftEvent;
@@ -66,13 +65,16 @@ impl Raft {
 
     /// Appends an entry to the log and returns its index. The next `ready` sends it to the
     /// followers. Fails if this node is not the leader.
+    ///
+    /// A configuration requires `may_change_members`, and may add or remove at most one voter.
     pub fn propose(&mut self, payload: Payload) -> Result<Index, StepError> {
-        let has_members = matches!(payload, Payload::Internal(InternalEntry::Members(_)));
-        assert!(!has_members, "members change by `append_members`");
         if !self.leads() {
             return Err(StepError::NotLeader);
         }
-        Ok(self.append_own(payload))
+        Ok(match payload.conf_state() {
+            Some(next) => self.append_conf(payload, &next),
+            None => self.append_own(payload),
+        })
     }
 
     /// Requests an index for a linearizable read. The result is a `ReadState` with this `id`. Each

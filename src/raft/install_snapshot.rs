@@ -12,9 +12,9 @@ use crate::ids::{Index, NodeId, Time};
 use crate::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
 
 use super::Raft;
+use super::conf_history::ConfHistory;
 use super::event::RaftEvent;
 use super::log::Log;
-use super::membership_history::MembershipHistory;
 use super::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use super::snapshot_transfer::ChunkRequest;
 use super::step_error::StepError;
@@ -29,10 +29,10 @@ impl Raft {
     /// Sends all chunks that the windows and the rate limit allow. All members share this limit.
     /// Voters come first, because commits may wait for them.
     pub(super) fn send_chunks(&mut self, now: Time) {
-        let Some((leader, members)) = self.role.as_leader().zip(self.members()) else { return };
+        let Some((leader, conf)) = self.role.as_leader().zip(self.conf()) else { return };
         let has_room = leader.progress.iter().filter(|(_, progress)| progress.may_send_chunk());
         let mut receivers: Vec<NodeId> = has_room.map(|(member, _)| *member).collect();
-        receivers.sort_by_key(|member| !members.is_voter(*member));
+        receivers.sort_by_key(|member| !conf.is_voter(*member));
         for member in receivers {
             while self.send_chunk(member, now) {}
         }
@@ -143,8 +143,7 @@ impl Raft {
         self.unapplied = Unapplied::new(&self.log, index);
         self.commit_index = index;
         self.snapshots.drop_committed(index);
-        let before = self.membership.current().cloned();
-        self.membership = MembershipHistory::of(Some(&snapshot), &self.log);
+        self.confs = ConfHistory::of(Some(&snapshot), &self.log);
         self.snapshots.set_latest(snapshot);
         if let Some(follower) = self.role.as_follower_mut() {
             follower.on_installed(index);
@@ -153,7 +152,7 @@ impl Raft {
         assert!(self.writes.durable() < index, "the snapshot at {index} is durable too early");
         self.trace(TraceLevel::Changes, || RaftTrace::Installed(index));
         self.emit(RaftEvent::SnapshotInstalled);
-        self.on_membership_changed(before);
+        self.emit_new_conf(false);
     }
 
     pub(super) fn on_install_snapshot_reply(

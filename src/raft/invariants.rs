@@ -6,11 +6,11 @@
 //!   base_index <= commit_index <= last_index         durable <= last_index
 //!   base_index <= snapshot index <= commit_index
 //!   verified <= last_index              match_index < next_index <= last_index + 1
-//!   last term <= term                   latest membership <= last_index
+//!   last term <= term                   latest configuration <= last_index
 //!   term and commit_index never decrease        at most one vote per term
 //! ```
 //!
-//! `check` also asserts that the role of the node fits its membership, that a leader or candidate
+//! `check` also asserts that the role of the node fits its configuration, that a leader or candidate
 //! has voted for itself, and that a node with log entries belongs to a cluster. The last line of
 //! the table compares two states, so `protocol::invariants` asserts it.
 //!
@@ -38,11 +38,11 @@ impl Raft {
         assert!(durable <= last, "durable {durable} beyond {last}");
         let (last_term, term) = (self.log.last_term(), self.hard_state.term);
         assert!(last_term <= term, "an entry of term {last_term} in term {term}");
-        let members_index = self.membership.current_index();
-        assert!(members_index <= last, "a membership at {members_index}, beyond {last}");
+        let members_index = self.confs.current_index();
+        assert!(members_index <= last, "a configuration at {members_index}, beyond {last}");
         assert!(
-            self.log.is_empty() == self.membership.current().is_none(),
-            "the log has {last} entries, the latest membership is at {members_index}"
+            self.log.is_empty() == self.confs.current().is_none(),
+            "the log has {last} entries, the latest configuration is at {members_index}"
         );
         let base = self.log.base_index();
         let covered = self.snapshots.latest_index();
@@ -61,7 +61,7 @@ impl Raft {
                 assert!(follower.leader != Some(self.me.node_id), "a follower follows itself");
             }
             RoleState::Leader(leader) => {
-                let must_hand_over = leader.must_hand_over(&self.membership, self.commit_index);
+                let must_hand_over = leader.must_hand_over(&self.confs, self.commit_index);
                 assert!(!must_hand_over, "a leader without a vote has not stepped down");
                 assert!(
                     self.hard_state.voted_for == Some(self.me.node_id),

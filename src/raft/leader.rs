@@ -1,18 +1,18 @@
 //! The data of a leader (Raft Figure 2, "Volatile state on leaders"), and the decisions that need
-//! only this data, the log and the membership.
+//! only this data, the log and the configuration.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
+use crate::conf_state::ConfState;
 use crate::ids::{Index, NodeId, Term, Time};
 use crate::limit::Limit;
-use crate::membership::Membership;
 use crate::snapshot::SnapshotMeta;
 use crate::snapshot_data::SnapshotData;
 
+use super::conf_history::ConfHistory;
 use super::entries::{SelectedEntries, Selection};
 use super::log::Log;
-use super::membership_history::MembershipHistory;
 use super::message::AppendEntries;
 use super::message_size::AppendLimits;
 use super::progress::Progress;
@@ -81,16 +81,16 @@ impl Leader {
         self.seq
     }
 
-    /// Returns whether this leader has committed an entry of its term, and the latest membership.
-    pub(super) fn has_committed_in_term(&self, history: &MembershipHistory, commit: Index) -> bool {
+    /// Returns whether this leader has committed an entry of its term, and the latest configuration.
+    pub(super) fn has_committed_in_term(&self, history: &ConfHistory, commit: Index) -> bool {
         commit >= self.term_start.max(history.current_index())
     }
 
     /// Returns whether this leader has to step down: it is not a voter, and its removal is
     /// committed (thesis §4.2.2), or it won the election as a learner.
-    pub fn must_hand_over(&self, history: &MembershipHistory, commit: Index) -> bool {
+    pub fn must_hand_over(&self, history: &ConfHistory, commit: Index) -> bool {
         self.has_committed_in_term(history, commit)
-            && !history.current().is_some_and(|members| members.is_voter(self.me))
+            && !history.current().is_some_and(|conf| conf.is_voter(self.me))
     }
 
     /// Records the start of a heartbeat round. A round that starts less than `min_distance_us`
@@ -135,8 +135,8 @@ impl Leader {
     }
 
     /// Returns when this leader last had contact with a majority.
-    pub fn quorum_at(&self, members: &Membership, now: Time) -> Time {
-        quorum::reached_by_majority(members, |voter| match self.progress.get(&voter) {
+    pub fn quorum_at(&self, conf: &ConfState, now: Time) -> Time {
+        quorum::reached_by_majority(conf, |voter| match self.progress.get(&voter) {
             _ if voter == self.me => now,
             Some(progress) => progress.contact_at,
             None => Time(0),
@@ -144,8 +144,8 @@ impl Leader {
     }
 
     /// Returns the number of the last message that a majority has answered.
-    pub fn quorum_seq(&self, members: &Membership) -> u64 {
-        quorum::reached_by_majority(members, |voter| self.acked_seq(voter)).min(self.seq)
+    pub fn quorum_seq(&self, conf: &ConfState) -> u64 {
+        quorum::reached_by_majority(conf, |voter| self.acked_seq(voter)).min(self.seq)
     }
 
     /// Excludes these members from the next regular heartbeats.
@@ -162,11 +162,11 @@ impl Leader {
     /// Returns the other voters, except those that are silent or far behind (`read_index`).
     pub(super) fn voters_for_reads(
         &self,
-        members: &Membership,
+        conf: &ConfState,
         silent_after_us: u64,
         now: Time,
     ) -> Vec<NodeId> {
-        let voters = members.voters().filter_map(|voter| voter.node_id);
+        let voters = conf.voters.iter().copied();
         let is_included = |voter: &NodeId| {
             self.progress.get(voter).is_some_and(|progress| {
                 now.since(progress.contact_at) <= silent_after_us
@@ -191,20 +191,20 @@ impl Leader {
         self.progress.range((from, Bound::Unbounded)).next().map(|(member, _)| *member)
     }
 
-    /// Adds and removes followers after a change of the membership. `last_index` is the end of the
+    /// Adds and removes followers after a change of the configuration. `last_index` is the end of the
     /// log, and `contact_at` the last contact with the new followers.
-    pub fn set_members(&mut self, members: &Membership, last_index: Index, contact_at: Time) {
-        self.progress.retain(|node_id, _| members.is_member(*node_id));
-        self.reads.set_members(members);
-        for node_id in members.members.iter().filter_map(|member| member.node_id) {
+    pub fn set_members(&mut self, conf: &ConfState, last_index: Index, contact_at: Time) {
+        self.progress.retain(|node_id, _| conf.is_member(*node_id));
+        self.reads.set_members(conf);
+        for node_id in conf.members() {
             if node_id == self.me || self.progress.contains_key(&node_id) {
                 continue;
             }
             self.progress.insert(node_id, Progress::new(last_index, contact_at));
         }
-        let node_ids = members.members.iter().filter_map(|member| member.node_id);
+        let node_ids = conf.members();
         let others = node_ids.filter(|node_id| *node_id != self.me).count();
-        assert!(self.progress.len() == others, "the followers differ from {members:?}");
+        assert!(self.progress.len() == others, "the followers differ from {conf:?}");
     }
 
     /// Records when a new member was last heard before it became a member.

@@ -21,6 +21,7 @@
 //!
 //! - It passes a message to `step` only if the sender is another verified node of this cluster, and
 //!   if its term is not far ahead (`MAX_TERM_GAP`). A leader gets no messages of former members.
+//! - It checks that the members in each entry and snapshot are valid, and belong to this cluster.
 //! - It keeps the `Environment` up to date, above all the nodes that can be reached.
 //! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
 //! - After `SnapshotNeeded`, it provides a snapshot. It starts or aborts each pending transfer.
@@ -45,8 +46,8 @@
 //! | When does a leader hand over its role, and to which voter? | `handover` |
 //!
 //! Other modules define the contents of entries and snapshots (`internal_entry`, `snapshot`). The
-//! algorithm stores and replicates them. It reads the `Membership` in them, but no names and no
-//! addresses. Heartbeats and their replies also have fields that only the caller uses
+//! algorithm stores and replicates them. It reads only their `ConfState`: the node ids of the
+//! members. Heartbeats and their replies also have fields that only the caller uses
 //! (`protocol/heartbeats.rs`).
 //!
 //! # Modules
@@ -63,7 +64,7 @@
 //!   `install_snapshot` replaces the log by a snapshot, and `snapshot_transfer` sends and receives
 //!   a snapshot in chunks.
 //! - Data: `types` defines the entries, and `hard_state` the persistent state.
-//! - Membership: `membership_history` contains the memberships in the log.
+//! - Membership: `conf_history` contains the configurations in the log.
 //! - Roles: `role_state` and `leader` contain the data of each role.
 //! - Reads: `read_index` confirms linearizable reads.
 //! - Safety: `invariants` asserts the invariants of one node.
@@ -82,6 +83,7 @@
 //! - Votes still count after the candidate's timeout has expired (`election`).
 //! - Only the lost appends and chunks are sent again, within a window (`progress`).
 
+pub mod conf_history;
 pub mod entries;
 pub mod environment;
 pub mod event;
@@ -89,7 +91,6 @@ pub mod inflights;
 pub mod leader;
 pub mod leader_contact;
 pub mod log;
-pub mod membership_history;
 pub mod message;
 pub mod message_size;
 #[cfg(test)]
@@ -126,12 +127,12 @@ use std::collections::VecDeque;
 use crate::ids::{Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::rng::Generators;
 
+use self::conf_history::ConfHistory;
 use self::election_timer::ElectionTimer;
 use self::environment::Environment;
 use self::event::{RaftEvent, Recipient, SuspectedViolation};
 use self::leader_contact::LeaderContact;
 use self::log::Log;
-use self::membership_history::MembershipHistory;
 use self::message::RaftMessage;
 use self::progress::Progress;
 use self::role_state::RoleState;
@@ -169,7 +170,7 @@ pub struct Raft {
     pub(crate) unapplied: Unapplied,
     pub(crate) commit_index: Index,
     pub(crate) snapshots: SnapshotState,
-    pub(crate) membership: MembershipHistory,
+    pub(crate) confs: ConfHistory,
     pub(crate) role: RoleState,
     pub(crate) election_timer: ElectionTimer,
     pub(crate) leader_contact: LeaderContact,
@@ -188,7 +189,7 @@ impl Raft {
         now: Time,
     ) -> Raft {
         let PersistedState { node_id: _, hard, snapshot, log } = persisted;
-        let membership = MembershipHistory::of(snapshot.as_ref(), &log);
+        let confs = ConfHistory::of(snapshot.as_ref(), &log);
         let snapshots = SnapshotState::new(snapshot);
         // A snapshot contains only committed entries.
         let commit_index = snapshots.latest_index();
@@ -201,7 +202,7 @@ impl Raft {
             log,
             commit_index,
             snapshots,
-            membership,
+            confs,
             role: RoleState::follower(None),
             election_timer: ElectionTimer::new(now),
             leader_contact: LeaderContact::default(),

@@ -2,7 +2,6 @@
 //! can verify that the checks detect it.
 
 use crate::ids::{Index, NodeId, Term, Time};
-use crate::membership::{Membership, RecordedConfChange};
 
 use super::Raft;
 use super::progress::Progress;
@@ -28,9 +27,9 @@ impl Raft {
         }
     }
 
-    /// Appends a membership, even if this is not allowed now.
-    pub fn bug_changes_members_early(&mut self, next: Membership) {
-        self.append_any_members(next);
+    /// Appends a configuration, even if this is not allowed now.
+    pub fn bug_appends_any_conf(&mut self, payload: Payload) {
+        self.append_any_conf(payload);
     }
 
     /// Removes an uncommitted entry from the leader's log.
@@ -119,33 +118,7 @@ impl Raft {
         }
     }
 
-    /// Carries out the same request at each step.
-    pub fn bug_repeats_a_request(&mut self) {
-        if let Some(mut members) = self.members().filter(|_| self.may_change_members()).cloned() {
-            let index = self.log.last_index().next();
-            members.history.add(RecordedConfChange { from: self.me, id: 1, index });
-            self.append_members(members);
-        }
-    }
-
-    /// Replaces a voter by another node id in a single change.
-    pub fn bug_replaces_voter_in_one_change(&mut self) {
-        if !self.may_change_members() {
-            return;
-        }
-        let (me, mut members) = (self.me.node_id, self.members().cloned());
-        let others = members.iter_mut().flat_map(|members| &mut members.members);
-        let mut voters = others.filter(|m| m.is_voter() && m.node_id != Some(me));
-        if let Some(voter) = voters.next() {
-            voter.node_id = Some(NodeId(7));
-            if let Some(members) = members {
-                self.append_any_members(members);
-            }
-        }
-    }
-
     fn voters(&self) -> Vec<NodeId> {
-        let members = self.members().into_iter().flat_map(|members| &members.members);
-        members.filter(|member| member.is_voter()).filter_map(|member| member.node_id).collect()
+        self.conf().map(|conf| conf.voters.clone()).unwrap_or_default()
     }
 }

@@ -22,9 +22,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::conf_state::ConfState;
 use crate::ids::{Index, NodeId, NodeInstance, Time};
 use crate::limit::Limit;
-use crate::membership::Membership;
 
 use super::Raft;
 use super::event::{RaftEvent, ReadState, Recipient};
@@ -91,8 +91,8 @@ impl ReadIndexQueue {
     }
 
     /// Forgets the nodes that are not members any more.
-    pub(super) fn set_members(&mut self, members: &Membership) {
-        self.last_sent.retain(|node_id, _| members.is_member(*node_id));
+    pub(super) fn set_members(&mut self, conf: &ConfState) {
+        self.last_sent.retain(|node_id, _| conf.is_member(*node_id));
     }
 
     /// Assigns all waiting reads to the round of heartbeats `seq`. They read the state at `index`.
@@ -135,7 +135,7 @@ impl Raft {
     /// Starts one round of heartbeats for all reads that have none yet. Only voters confirm it.
     pub(super) fn flush_reads(&mut self, now: Time) {
         let commit_index = self.commit_index;
-        let Some((leader, members)) = self.role.as_leader().zip(self.membership.current()) else {
+        let Some((leader, conf)) = self.role.as_leader().zip(self.confs.current()) else {
             return;
         };
         // Before the first commit of its term, the leader may not know the latest committed entry
@@ -144,7 +144,7 @@ impl Raft {
             return;
         }
         let last_seq = leader.seq;
-        let voters = leader.voters_for_reads(members, self.environment.silent_after_us, now);
+        let voters = leader.voters_for_reads(conf, self.environment.silent_after_us, now);
         let seq = self.send_heartbeats(&voters, now);
         // A reply to an earlier message may be older than the reads.
         assert!(seq > last_seq, "round {seq} started before its reads");
@@ -157,10 +157,10 @@ impl Raft {
 
     /// Answers the reads whose round a majority has confirmed.
     pub(super) fn confirm_reads(&mut self) {
-        let Some(members) = self.membership.current() else { return };
+        let Some(conf) = self.confs.current() else { return };
         let leader = self.role.as_leader_mut().filter(|leader| leader.reads.has_rounds());
         let Some(leader) = leader else { return };
-        let acked_seq = leader.quorum_seq(members);
+        let acked_seq = leader.quorum_seq(conf);
         let committed = leader.term_start..=self.commit_index;
         for (read, index) in leader.reads.confirm(acked_seq) {
             assert!(committed.contains(&index), "a read at {index}, not in {committed:?}");

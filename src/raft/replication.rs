@@ -14,12 +14,11 @@
 //! It never acknowledges or commits later entries, whatever the leader's commit index is: these
 //! entries may come from an earlier leader.
 
-use crate::ids::{ClusterId, Index, NodeId, Term, Time};
-use crate::internal_entry::InternalEntry;
-use crate::membership::Membership;
+use crate::conf_state::{ConfState, MAX_VOTERS};
+use crate::ids::{Index, NodeId, Term, Time};
 
 use super::Raft;
-use super::event::{MembershipChange, RaftEvent, SuspectedViolation};
+use super::event::{NewConf, RaftEvent, SuspectedViolation};
 use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     RaftMessage,
@@ -27,7 +26,6 @@ use super::message::{
 use super::progress::Progress;
 use super::quorum;
 use super::step_error::StepError;
-use super::trace::{RaftTrace, TraceLevel};
 use super::types::{LogEntry, Payload};
 
 impl Raft {
@@ -39,12 +37,9 @@ impl Raft {
         assert!(entry.term <= term, "entry {index} of term {} in term {term}", entry.term);
         assert!(self.hard_state.cluster.is_some(), "entry {index} belongs to no cluster");
         assert!(!self.leads() || entry.term == term, "a leader appends an entry of an old term");
-        if let Payload::Internal(InternalEntry::Members(members)) = &entry.payload {
-            let last_change = members.history.last_index();
-            assert!(last_change <= index, "entry {index} names a change at {last_change}");
-            let before = self.membership.current().cloned();
-            self.membership.push(index, members);
-            self.on_membership_changed(before);
+        if let Some(conf) = entry.payload.conf_state() {
+            self.confs.push(index, conf);
+            self.emit_new_conf(false);
         }
         let bytes = entry.size_bytes();
         self.unapplied.appended(bytes);
@@ -69,15 +64,26 @@ impl Raft {
         index
     }
 
-    /// Appends a new membership without checking whether the change is allowed.
-    pub(super) fn append_any_members(&mut self, next: Membership) -> Index {
-        assert!(next.is_valid(), "an invalid membership: {next:?}");
-        let index = self.append_own(Payload::Internal(InternalEntry::Members(Box::new(next))));
-        if let (Some(leader), Some(members)) =
-            (self.role.as_leader_mut(), self.membership.current())
-        {
+    /// Appends an entry that contains the configuration `next`. It is in force immediately (Raft §6).
+    pub(super) fn append_conf(&mut self, payload: Payload, next: &ConfState) -> Index {
+        assert!(self.may_change_members(), "the previous change of the members is not committed");
+        // Then any two majorities overlap (thesis §4.1).
+        let changed = next.voters_changed_since(self.conf().expect("a leader has members"));
+        assert!(changed <= 1, "{changed} voters change in one entry");
+        assert!(next.voter_count() <= MAX_VOTERS, "too many voters in {next:?}");
+        let index = self.append_any_conf(payload);
+        // If the new configuration has fewer voters, it may commit entries and confirm reads.
+        self.advance_commit();
+        self.confirm_reads();
+        index
+    }
+
+    /// Appends a configuration without checking whether the change is allowed.
+    pub(super) fn append_any_conf(&mut self, payload: Payload) -> Index {
+        let index = self.append_own(payload);
+        if let Some((leader, conf)) = self.role.as_leader_mut().zip(self.confs.current()) {
             // The protocol then sets the last contact with the new members (`set_first_contact`).
-            leader.set_members(members, self.log.last_index(), Time(0));
+            leader.set_members(conf, index, Time(0));
         }
         index
     }
@@ -99,21 +105,15 @@ impl Raft {
         if let Some(follower) = self.role.as_follower_mut() {
             follower.verified = follower.verified.min(from.previous());
         }
-        if self.membership.truncate_from(from) {
-            self.on_membership_changed(None);
+        if self.confs.truncate_from(from) && self.conf().is_some() {
+            self.emit_new_conf(true);
         }
     }
 
-    /// Reports that another membership is in force.
-    pub(super) fn on_membership_changed(&mut self, before: Option<Membership>) {
-        let Some(members) = self.membership.current().cloned() else { return };
-        let is_different = before.as_ref() != Some(&members);
-        let change = MembershipChange { before, members };
-        self.emit(RaftEvent::MembershipChanged(Box::new(change)));
-        if is_different {
-            let index = self.membership.current_index();
-            self.trace(TraceLevel::Changes, || RaftTrace::Members(index));
-        }
+    /// Reports that another configuration is in force.
+    pub(super) fn emit_new_conf(&mut self, is_rollback: bool) {
+        let (index, term, role) = (self.confs.current_index(), self.term(), self.role());
+        self.emit(RaftEvent::ConfChanged(NewConf { index, is_rollback, term, role }));
     }
 
     /// Handles the timeouts of the leader: unanswered messages and heartbeats.
@@ -209,7 +209,7 @@ impl Raft {
         m: AppendEntries,
         now: Time,
     ) -> Result<(), StepError> {
-        check_append(&m, self.hard_state.cluster)?;
+        check_append(&m)?;
         if !self.observe_leader(from, m.term, m.seq, now)? {
             // `seq` belongs to an old term. If the sender leads again in the current term, it may
             // have used the same number for another message, which this reply must not acknowledge.
@@ -340,9 +340,9 @@ impl Raft {
         let before = std::mem::replace(&mut self.commit_index, index);
         self.snapshots.drop_committed(index);
         self.trace_step(|| format!("commits up to {index}"));
-        let members = self.membership.at(index);
-        let is_membership_new = members.is_some_and(|(since, _)| *since > before);
-        self.emit(RaftEvent::Committed { before, index, is_membership_new });
+        let conf = self.confs.at(index);
+        let is_conf_new = conf.is_some_and(|(since, _)| *since > before);
+        self.emit(RaftEvent::Committed { before, index, is_conf_new });
     }
 
     /// Acknowledges the entries that are verified and durable.
@@ -495,7 +495,7 @@ impl Raft {
     /// has written to disk, like any other voter.
     pub(super) fn advance_commit(&mut self) {
         let Some(leader) = self.role.as_leader() else { return };
-        let Some(members) = self.membership.current() else { return };
+        let Some(conf) = self.confs.current() else { return };
         if self.commit_index == self.log.last_index() {
             return;
         }
@@ -505,39 +505,26 @@ impl Raft {
             None => Index(0),
         };
         let (term, term_at) = (self.hard_state.term, |index| self.log.term_at(index));
-        let reached = quorum::commit_index(members, match_index, term_at, term, self.commit_index);
+        let reached = quorum::commit_index(conf, match_index, term_at, term, self.commit_index);
         let is_own = reached == self.commit_index || reached >= leader.term_start;
         assert!(is_own, "commits entry {reached} of an earlier term by its copies (Raft §5.4.2)");
         self.commit_to(reached);
     }
 }
 
-/// Checks that the terms in an append never decrease and are not above the leader's term, that the
-/// term at index 0 is 0, that the indexes do not overflow, and that the memberships are valid.
-fn check_append(m: &AppendEntries, cluster: Option<ClusterId>) -> Result<(), StepError> {
+/// Checks that the terms in an append never decrease and are not above the leader's term, and that
+/// the indexes do not overflow. At index 0, the term must be 0, and a configuration must follow.
+fn check_append(m: &AppendEntries) -> Result<(), StepError> {
     let is_rising = m.entries.windows(2).all(|pair| pair[0].term <= pair[1].term);
     let continues_previous = m.entries.first().is_none_or(|entry| entry.term >= m.prev_log_term);
     let is_within_term = m.entries.last().map_or(m.prev_log_term, |entry| entry.term) <= m.term;
     let has_room = m.prev_log_index.0.checked_add(m.entries.len() as u64).is_some();
-    let is_start_valid = m.prev_log_index != Index(0) || m.prev_log_term == Term(0);
-    let are_members_valid = has_room && has_valid_members(m, cluster);
-    if is_rising && continues_previous && is_within_term && is_start_valid && are_members_valid {
+    let starts_with_conf = || m.entries.first().is_none_or(|it| it.payload.conf_state().is_some());
+    let is_start_valid =
+        m.prev_log_index != Index(0) || m.prev_log_term == Term(0) && starts_with_conf();
+    if is_rising && continues_previous && is_within_term && has_room && is_start_valid {
         Ok(())
     } else {
         Err(StepError::Malformed)
     }
-}
-
-/// Returns whether the log starts with a membership, and whether each membership belongs to
-/// `cluster` and names no change after its own entry.
-fn has_valid_members(m: &AppendEntries, cluster: Option<ClusterId>) -> bool {
-    (1..).zip(m.entries.iter()).all(|(position, entry)| {
-        let index = Index(m.prev_log_index.0 + position);
-        match &entry.payload {
-            Payload::Internal(InternalEntry::Members(members)) => {
-                Some(members.cluster) == cluster && members.history.last_index() <= index
-            }
-            _ => index > Index(1),
-        }
-    })
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::conf_state::ConfState;
 use crate::ids::{Index, NodeId, Term, Time, WriteNumber};
-use crate::membership::Membership;
 
 use super::leader::Leader;
 use super::log::Log;
@@ -165,8 +165,8 @@ impl PreCandidate {
     }
 
     /// Returns whether a majority would vote for this node.
-    pub fn would_win(&self, members: &Membership) -> bool {
-        quorum::is_majority(members, |voter| self.granted.contains(&voter))
+    pub fn would_win(&self, conf: &ConfState) -> bool {
+        quorum::is_majority(conf, |voter| self.granted.contains(&voter))
     }
 }
 
@@ -202,8 +202,8 @@ impl Candidate {
     }
 
     /// Returns whether a majority has voted for this node.
-    pub fn has_won(&self, members: &Membership) -> bool {
-        quorum::is_majority(members, |voter| self.granted.contains(&voter))
+    pub fn has_won(&self, conf: &ConfState) -> bool {
+        quorum::is_majority(conf, |voter| self.granted.contains(&voter))
     }
 }
 

@@ -21,8 +21,6 @@ pub enum RaftTrace {
     Role(String),
     /// The leader has changed, or is unknown.
     Leader(Option<NodeId>),
-    /// The membership has changed at this index.
-    Members(Index),
     /// This node has written a snapshot up to this index.
     Compacted(Index),
     /// A snapshot of the leader has replaced the log, up to this index.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::conf_state::ConfState;
 use crate::ids::Term;
 use crate::internal_entry::InternalEntry;
 
@@ -23,6 +24,23 @@ pub enum Payload {
     Internal(InternalEntry),
 }
 
+impl Payload {
+    /// Returns the content of an entry that the protocol has written.
+    #[inline]
+    pub fn as_internal(&self) -> Option<&InternalEntry> {
+        match self {
+            Payload::Client(_) => None,
+            Payload::Internal(entry) => Some(entry),
+        }
+    }
+
+    /// Returns the configuration that starts with this entry.
+    #[inline]
+    pub fn conf_state(&self) -> Option<ConfState> {
+        self.as_internal()?.conf_state()
+    }
+}
+
 // The log can contain hundreds of thousands of entries, so their size matters.
 #[cfg(target_pointer_width = "64")]
 const _: () = assert!(size_of::<LogEntry>() <= 40);
@@ -31,9 +49,8 @@ impl LogEntry {
     /// Returns the approximate memory that the entry needs on a node, in bytes.
     pub fn memory_bytes(&self) -> usize {
         match &self.payload {
-            // The membership history contains a copy.
-            Payload::Internal(InternalEntry::Members(members)) => 2 * members.memory_bytes(),
-            _ => self.size_bytes(),
+            Payload::Client(_) => self.size_bytes(),
+            Payload::Internal(entry) => entry.memory_bytes(),
         }
     }
 

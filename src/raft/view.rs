@@ -1,12 +1,12 @@
 //! All functions that read the state of [`Raft`] from outside of the algorithm.
 
+use crate::conf_state::ConfState;
 use crate::ids::{Index, NodeId, NodeInstance, Term, Time};
-use crate::membership::Membership;
 
+use super::conf_history::ConfHistory;
 use super::environment::Environment;
 use super::leader::Leader;
 use super::log::Log;
-use super::membership_history::MembershipHistory;
 use super::role::Role;
 use super::role_state::RoleState;
 use super::snapshot_state::SnapshotState;
@@ -74,14 +74,14 @@ impl Raft {
         &self.snapshots
     }
 
-    /// Returns the memberships in the log.
-    pub fn memberships(&self) -> &MembershipHistory {
-        &self.membership
+    /// Returns the configurations in the log.
+    pub fn confs(&self) -> &ConfHistory {
+        &self.confs
     }
 
-    /// Returns the membership in the latest entry that contains one, committed or not.
-    pub fn members(&self) -> Option<&Membership> {
-        self.membership.current()
+    /// Returns the configuration in the latest entry that contains one, committed or not.
+    pub fn conf(&self) -> Option<&ConfState> {
+        self.confs.current()
     }
 
     pub fn environment(&self) -> &Environment {
@@ -124,14 +124,14 @@ impl Raft {
 
     /// Returns whether this node is a voter.
     pub fn is_voter(&self) -> bool {
-        self.members().is_some_and(|members| members.is_voter(self.me.node_id))
+        self.conf().is_some_and(|conf| conf.is_voter(self.me.node_id))
     }
 
     /// Returns whether this node is a former member, as far as it knows.
     pub fn is_removed(&self) -> bool {
-        let Some(members) = self.members() else { return false };
-        let is_committed = self.membership.current_index() <= self.commit_index;
-        is_committed && members.was_removed(self.me.node_id) || self.environment.is_removed
+        let Some(conf) = self.conf() else { return false };
+        let is_committed = self.confs.current_index() <= self.commit_index;
+        is_committed && conf.was_removed(self.me.node_id) || self.environment.is_removed
     }
 
     /// Returns whether this node may start an election. This does not require a vote (`election`).
@@ -139,12 +139,12 @@ impl Raft {
         (self.is_voter() || self.campaigns_without_vote()) && !self.is_removed()
     }
 
-    /// Returns whether the next change of the membership is allowed: the previous one must be
+    /// Returns whether the next change of the configuration is allowed: the previous one must be
     /// committed, and so must an entry of the leader's term (Ongaro's note of 2015). A leader
     /// without a vote makes no changes.
     pub fn may_change_members(&self) -> bool {
         self.role.as_leader().is_some_and(|leader| {
-            leader.has_committed_in_term(&self.membership, self.commit_index) && self.is_voter()
+            leader.has_committed_in_term(&self.confs, self.commit_index) && self.is_voter()
         })
     }
 }

@@ -327,13 +327,13 @@ impl<'a> EventLogger<'a> {
     /// whether the latest membership in its log is committed: the one before may be years old.
     fn on_members(&mut self, protocol: &Protocol, index: Index) {
         let is_up_to_date =
-            protocol.members_agreed().is_some_and(|(agreed, _)| *agreed <= protocol.commit_index());
+            protocol.members_agreed().is_some_and(|(agreed, _)| agreed <= protocol.commit_index());
         let committed = protocol.memberships().at(index).filter(|_| is_up_to_date);
         let Some((index, members)) = committed.filter(|(index, _)| *index > self.members_index)
         else {
             return;
         };
-        self.members_index = *index;
+        self.members_index = index;
         let (voters, learners): (Vec<&Member>, Vec<&Member>) =
             members.members.iter().partition(|member| member.is_voter());
         let names =

@@ -12,6 +12,7 @@ use crate::ids::NodeId;
 use crate::membership::Membership;
 use crate::membership::message::LogSummary;
 use crate::program_log::{self, Fields};
+use crate::protocol::stored_members;
 use crate::protocol::summarize_lost_log;
 use crate::raft::PersistedState;
 use crate::storage::{self, OsFiles, StorageError, Wal};
@@ -105,7 +106,7 @@ fn check_members(
 ) -> Result<(), StorageError> {
     // A new member that has not received the whole log yet may know only former members.
     let has_joined = |it: &Membership| it.is_member(saved.node_id) || it.was_removed(saved.node_id);
-    let membership = saved.members().filter(has_joined);
+    let membership = stored_members(saved).filter(has_joined);
     let members = membership.iter().flat_map(|membership| &membership.members);
     let members = members.map(|member| member.name.as_str());
     let members: Vec<&str> = members.filter(|member| *member != name).collect();

@@ -14,6 +14,7 @@ use crate::ids::Index;
 use crate::keyring::Keyring;
 use crate::membership::Membership;
 use crate::membership::message::LogSummary;
+use crate::protocol::stored_members;
 use crate::raft::PersistedState;
 use crate::state_machine::StateMachine;
 use crate::storage::{self, OsFiles, Wal};
@@ -97,7 +98,7 @@ fn bind_all<T>(port: u16, bind: impl Fn(SocketAddr) -> Result<T, Error>) -> Resu
 pub(super) fn check_machine_index(applied: Index, saved: &PersistedState) -> Result<(), Error> {
     let is_alone = |it: Membership| it.members.len() == 1 && it.is_member(saved.node_id);
     let (last_index, _) = detach::last_entry(saved);
-    if applied <= last_index || !saved.members().is_some_and(is_alone) {
+    if applied <= last_index || !stored_members(saved).is_some_and(is_alone) {
         return Ok(());
     }
     let reason = format!(

@@ -42,7 +42,7 @@ struct MembersVersion {
 
 impl MembersVersion {
     fn of(protocol: &Protocol) -> MembersVersion {
-        let index = protocol.members_agreed().map(|(index, _)| *index);
+        let index = protocol.members_agreed().map(|(index, _)| index);
         MembersVersion {
             index,
             is_committed: index.is_some_and(|index| index <= protocol.commit_index()),

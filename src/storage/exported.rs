@@ -16,6 +16,7 @@
 //! `<id>` is the node id of the export, so that the copy never replaces another log.
 
 use crate::ids::NodeId;
+use crate::protocol::stored_members;
 use crate::raft::PersistedState;
 
 use super::error::{IoContext, StorageError};
@@ -132,7 +133,7 @@ fn read_export<F: ReadFiles>(
 ) -> Result<PersistedState, StorageError> {
     let recovered = recovery::read(files, &recovery::list(files)?, node_name)?;
     let saved = recovered.map(|recovered| recovered.saved);
-    saved.filter(|saved| saved.members().is_some()).ok_or_else(|| StorageError::Unusable {
+    saved.filter(|saved| stored_members(saved).is_some()).ok_or_else(|| StorageError::Unusable {
         file: files.describe(""),
         problem: "the export is incomplete".to_string(),
         remedy: "copy all of its files".to_string(),

@@ -34,7 +34,7 @@ fn a_stored_snapshot_is_discarded_unless_it_is_installed_or_incomplete() {
     let (committed, term) = (protocol.commit_index(), protocol.term());
     let (members_index, members) = protocol.memberships().at(committed).expect("members");
     let [known, forged, new] = [(committed, term), (Index(99), term.next()), (Index(99), term)]
-        .map(|at| snapshot::make(at, (*members_index, members), protocol.liveness(), b"state"));
+        .map(|at| snapshot::make(at, (members_index, members), protocol.liveness(), b"state"));
     let engine = &mut cluster.nodes[(leader + 1) % 3];
     engine.persistence = Persistence::Disk;
     for (id, reported, result, is_discarded) in [

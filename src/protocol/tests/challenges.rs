@@ -291,10 +291,10 @@ fn a_node_stops_reporting_a_confirmed_membership_when_its_log_is_truncated() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(1));
     let other = (leader + 1) % 3;
     world.run_for(1_000 * MS);
-    let committed = world.protocol(leader).memberships().current_index();
+    let committed = world.protocol(leader).confs().current_index();
     world.isolate(&[leader]);
     world.request_removal(leader, 3);
-    let index = world.protocol(leader).memberships().current_index();
+    let index = world.protocol(leader).confs().current_index();
     let members = world.protocol(leader).members().expect("a member").clone();
     assert!(index > committed);
     let hint = Message::MembershipHint(MembershipHint { index, members });

@@ -66,7 +66,7 @@ fn a_voter_that_lost_its_log_does_not_count_as_reachable() {
     };
     world.restart_with_empty_log(3);
     hold(&mut world);
-    assert!(world.protocol(0).membership.current_index() > world.protocol(0).commit_index());
+    assert!(world.protocol(0).confs().current_index() > world.protocol(0).commit_index());
     let without_b = world.protocol(0).members().unwrap().without("b");
     let reaches_majority = |world: &World| {
         world.protocol(0).reaches_majority(&without_b, Index(0), Time(0), world.clock(0))
@@ -225,10 +225,7 @@ fn a_new_node_has_time_to_answer_after_the_request_had_to_wait() {
         }
     };
     drop_entries(&mut world, 100);
-    assert!(
-        world.protocol(leader).memberships().current_index()
-            > world.protocol(leader).commit_index()
-    );
+    assert!(world.protocol(leader).confs().current_index() > world.protocol(leader).commit_index());
     world.request_add(leader, 4, false);
     drop_entries(&mut world, 2_500);
     assert_eq!(world.leaders(), [leader]);

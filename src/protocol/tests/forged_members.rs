@@ -120,12 +120,12 @@ fn a_leader_that_is_a_member_under_another_name_does_not_add_itself() {
 #[test]
 fn a_hint_with_a_wrong_address_causes_no_membership_entries() {
     let (mut world, mut members) = cluster();
-    let members_index = world.protocol(0).memberships().current_index();
+    let members_index = world.protocol(0).confs().current_index();
     members.members[2].address = neighbor(102, 0).address;
     let hint = MembershipHint { index: Index(1_000), members };
     world.forge(1, 0, Message::MembershipHint(hint)).expect("a valid hint");
     world.run_for(2_000 * MS);
-    assert_eq!(world.protocol(0).memberships().current_index(), members_index);
+    assert_eq!(world.protocol(0).confs().current_index(), members_index);
 }
 
 /// Otherwise a follower could name itself as its leader.

@@ -280,7 +280,7 @@ impl Attack {
         // A leader continues the transfer of another snapshot only if its own one is longer.
         let (liveness, state) =
             (self.node.liveness_at(index), vec![0; 60_000 * (self.seq as usize % 2)]);
-        let made = snapshot::make((index, term), (*since, members), &liveness, &state);
+        let made = snapshot::make((index, term), (since, members), &liveness, &state);
         let bytes = made.data.in_memory().expect("it is in memory").clone();
         self.node.compact(snapshot::open_bytes(made.id, bytes).expect("it is valid"), self.now);
     }

@@ -6,10 +6,13 @@ use super::world::{Flight, MS, Plan, World};
 use crate::ids::{Index, Term};
 use crate::membership::message::RemovedNotice;
 use crate::protocol::InputError;
+use crate::protocol::memberships::members_payload;
 use crate::protocol::message::Message;
-use crate::protocol::trace::TraceEvent;
-use crate::raft::message::{PreVote, RaftMessage, RequestVote, TimeoutNow};
+use crate::protocol::ready::Ready;
+use crate::protocol::trace::{TraceEvent, TraceLevel};
+use crate::raft::message::{AppendEntries, PreVote, RaftMessage, RequestVote, TimeoutNow};
 use crate::raft::role::Role;
+use crate::raft::types::LogEntry;
 
 fn was_notified(world: &World, node_index: usize) -> bool {
     let mut events = world.nodes[node_index].trace_events.iter();
@@ -205,11 +208,12 @@ fn write_removal(world: &mut World, leader: usize, name: &str) {
 #[test]
 fn applications_see_only_committed_members() {
     let mut world = World::with_spares(0);
-    let (agreed, before) = world.protocol(0).members_agreed().unwrap().clone();
+    let (agreed, before) = world.protocol(0).members_agreed().unwrap();
+    let before = before.clone();
     world.isolate(&[0]);
     write_removal(&mut world, 0, "c");
     assert_eq!(world.protocol(0).members().unwrap().members.len(), 2);
-    assert_eq!(world.protocol(0).members_agreed(), Some(&(agreed, before)));
+    assert_eq!(world.protocol(0).members_agreed(), Some((agreed, &before)));
     world.network.restore_all_links();
     world.run_until(1_000 * MS, "the removal", |world| was_notified(world, 2));
     assert_eq!(world.protocol(0).members_agreed().unwrap().1.members.len(), 2);
@@ -226,7 +230,7 @@ fn applications_do_not_see_uncommitted_members_that_replace_recovered_entries() 
     world.run_for(100 * MS);
     write_removal(&mut world, 0, "c");
     world.deliver(|flight| flight.to == 1);
-    assert_eq!(world.protocol(1).membership.current_index(), Index(4));
+    assert_eq!(world.protocol(1).confs().current_index(), Index(4));
     assert_eq!(world.protocol(1).members_agreed().unwrap().0, Index(1));
 }
 
@@ -249,7 +253,7 @@ fn a_voter_is_removed_only_when_its_removal_is_committed() {
 fn a_member_that_was_added_again_ignores_the_late_notice_of_its_removal() {
     let mut world = World::with_spares(0);
     world.remove(0, 2);
-    let (index, commit_term) = (world.protocol(0).membership.current_index(), Term(1));
+    let (index, commit_term) = (world.protocol(0).confs().current_index(), Term(1));
     world.add(0, 2, true);
     world.run_until(1_000 * MS, "c to follow", World::is_settled);
     world.crash(0);
@@ -301,7 +305,7 @@ fn a_later_uncommitted_configuration_does_not_hide_a_removal() {
     world.propose(0, "lost");
     world.propose(0, "lost as well");
     write_removal(&mut world, 0, "c");
-    let own = world.protocol(0).membership.current_index();
+    let own = world.protocol(0).confs().current_index();
     assert_eq!(own, Index(5));
     world.run_until(2_000 * MS, "another leader", |world| {
         world
@@ -312,7 +316,7 @@ fn a_later_uncommitted_configuration_does_not_hide_a_removal() {
     world.run_for(300 * MS);
     let leader = world.leader().unwrap();
     world.remove(leader, 0);
-    assert_eq!(world.protocol(leader).membership.current_index(), Index(4));
+    assert_eq!(world.protocol(leader).confs().current_index(), Index(4));
     world.network.restore_all_links();
     world.run_until(5_000 * MS, "a to be notified", |world| was_notified(world, 0));
     assert_eq!(world.role(0), Some(Role::Removed));
@@ -457,4 +461,28 @@ fn a_node_that_was_removed_before_it_joined_stays_uninitialized() {
     assert_eq!(world.role(3), Some(Role::Uninitialized));
     world.add(0, 3, true);
     world.run_until(3_000 * MS, "d to follow", World::is_settled);
+}
+
+/// The program gets an `Event::Role` whenever the role in the trace changes.
+#[test]
+fn roles_are_traced_in_order_if_one_append_contains_and_commits_the_removal() {
+    let world = World::with_spares(0);
+    let (mut protocol, now) = (world.protocol(2).clone(), world.clock(2));
+    protocol.set_trace_level(TraceLevel::Steps);
+    let (term, prev_log_index) = protocol.last_entry();
+    let payload = members_payload(protocol.members().expect("members").without("c"));
+    let append = AppendEntries {
+        term,
+        seq: 1_000,
+        prev_log_index,
+        prev_log_term: term,
+        leader_commit: prev_log_index.next(),
+        entries: vec![LogEntry { term, payload }].into(),
+    };
+    protocol.receive(world.envelope(0, 2, RaftMessage::AppendEntries(append)), now).unwrap();
+    let mut ready = Ready::default();
+    protocol.flush_in_memory(now, &mut ready);
+    let mut roles: Vec<Role> = ready.trace.iter().map(|record| record.role).collect();
+    roles.dedup();
+    assert_eq!(roles, [Role::Learner, Role::Removed]);
 }

@@ -66,6 +66,19 @@ fn a_voter_that_is_silent_for_long_gets_all_heartbeats() {
     assert_eq!(to_dead, to_other);
 }
 
+#[test]
+fn a_voter_that_is_silent_for_long_gets_no_heartbeats_for_reads() {
+    for (silent_ms, expected) in [(4_000, 1), (6_000, 0)] {
+        let mut world = settled(&[&[1], &[1], &[1]], 1);
+        world.crash(2);
+        world.run_for(silent_ms * MS);
+        world.events.clear();
+        world.read(0).expect("the leader accepts the read");
+        let sent = [1, 2].map(|node| world.events.values().filter(|it| it.to == node).count());
+        assert_eq!(sent, [1, expected], "after {silent_ms} ms");
+    }
+}
+
 /// Datagrams to silent peers are dropped first. Pitfall: missing-hosts-fill-buffer.
 #[test]
 fn only_peers_that_send_nothing_are_silent() {

@@ -56,7 +56,7 @@ impl World {
             protocol.memberships().at(index).expect("its members are known");
         Some(snapshot::make(
             (index, term),
-            (*members_index, members),
+            (members_index, members),
             &protocol.liveness_at(index),
             &state,
         ))

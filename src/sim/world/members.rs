@@ -331,7 +331,7 @@ fn are_others_passive(world: &SimWorld, leader: &Protocol) -> bool {
 
 /// Returns the index of the leader's latest membership, if there is a leader.
 pub(in crate::sim) fn leader_members_index(world: &SimWorld) -> Option<Index> {
-    Some(world.protocol(world.leader()?)?.memberships().current_index())
+    Some(world.protocol(world.leader()?)?.confs().current_index())
 }
 
 /// Returns whether a node can neither lead nor campaign. This is required of nodes that are not

@@ -132,9 +132,9 @@ impl SimWorld {
 /// raises the version.
 fn own_rise(protocol: &Protocol) -> Option<(Index, Term)> {
     let (index, latest) = protocol.memberships().at(protocol.log().last_index())?;
-    let is_own = protocol.leads() && protocol.log().term_at(*index) == Some(protocol.term());
+    let is_own = protocol.leads() && protocol.log().term_at(index) == Some(protocol.term());
     let (_, previous) = is_own.then(|| protocol.memberships().at(index.previous()))??;
-    (latest.versions.program > previous.versions.program).then_some((*index, protocol.term()))
+    (latest.versions.program > previous.versions.program).then_some((index, protocol.term()))
 }
 
 /// Returns whether the node has failed because it does not support the version of the cluster.

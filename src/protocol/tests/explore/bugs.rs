@@ -111,7 +111,7 @@ impl Bug {
                 {
                     forget_verified(protocol, Index(0));
                     protocol.log = Log::new();
-                    protocol.membership.truncate_from(Index(1));
+                    protocol.confs.truncate_from(Index(1));
                     protocol.commit_index = Index(0);
                     protocol.writes.truncated(Index(1));
                 }
@@ -296,7 +296,7 @@ fn replace_voter_in_one_entry(protocol: &mut Protocol) {
     {
         *role = MemberRole::Voter;
         protocol.log.truncate_from(last);
-        protocol.membership.truncate_from(last);
+        protocol.confs.truncate_from(last);
         protocol.writes.truncated(last);
         protocol.bug_changes_members_early(members);
     }

@@ -241,8 +241,8 @@ impl ModelNode {
             state.extend_from_slice(&stamp.term.to_le_bytes());
             state.extend_from_slice(&stamp.digest.to_le_bytes());
         }
-        let (members_index, mut members) =
-            self.protocol.memberships().at(index).expect("members").clone();
+        let (members_index, members) = self.protocol.memberships().at(index).expect("members");
+        let mut members = members.clone();
         bug.at_snapshot(&mut members);
         let snapshot = encoding::snapshot::make(
             (index, term),
@@ -431,6 +431,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         config: _,
         raft,
         peers,
+        last_members: _,
         liveness: _,
         duties,
         last_quorum_at: _,
@@ -459,7 +460,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         unapplied: _,
         commit_index,
         snapshots,
-        membership,
+        confs,
         role,
         election_timer,
         leader_contact,
@@ -468,7 +469,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         events,
     } = raft;
     assert!(events.is_empty(), "some events were not processed");
-    (me, hard_state, log, commit_index, writes, membership).hash(hasher);
+    (me, hard_state, log, commit_index, writes, confs).hash(hasher);
     assert!(in_transit.is_none(), "the model has no large snapshots");
     (leader_keeps_after, snapshot_status).hash(hasher);
     (snapshots, removal.notice, failure, election_timer.refused_older_log).hash(hasher);

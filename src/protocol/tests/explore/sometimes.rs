@@ -96,7 +96,9 @@ pub const SOMETIMES: [(&str, Condition); 19] = [
         cluster != ClusterId(0) && state.nodes.iter().all(belongs)
     }),
     (BOOTSTRAPPED_AGAIN, |_, state| {
-        let record = |node: &Arc<ModelNode>| node.protocol.memberships().at(Index(1)).cloned();
+        let record = |node: &Arc<ModelNode>| {
+            node.protocol.memberships().at(Index(1)).map(|(at, it)| (at, it.clone()))
+        };
         let mut records = state.nodes.iter().filter_map(record);
         records.any(|(_, record)| replacements(state).any(|node_id| record.is_member(node_id)))
     }),
@@ -136,7 +138,7 @@ pub const SOMETIMES: [(&str, Condition); 19] = [
                 && members.voters().count() == 3
                 && known.all(|(node_id, known)| {
                     replacements(state).any(|replacement| replacement == *node_id)
-                        || known.match_index() < *index
+                        || known.match_index() < index
                 })
         })
     }),

@@ -105,7 +105,7 @@ fn a_restart_finds_what_was_compacted() {
         let protocol = world.protocol(node_index);
         assert_eq!((bounds(&world, node_index), protocol.commit_index()), ((9, 12), Index(11)));
         assert_eq!(protocol.members().cloned(), members);
-        assert_eq!(protocol.memberships().at(Index(11)).map(|(index, _)| *index), Some(Index(1)));
+        assert_eq!(protocol.memberships().at(Index(11)).map(|(index, _)| index), Some(Index(1)));
     }
     world.run_until(2_000 * MS, "a settled cluster", World::is_settled);
 }

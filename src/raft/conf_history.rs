@@ -1,0 +1,92 @@
+//! The configurations in the log.
+
+use std::collections::VecDeque;
+
+use crate::conf_state::ConfState;
+use crate::ids::{Index, NodeId};
+use crate::snapshot::Snapshot;
+
+use super::log::Log;
+
+/// The configurations in the log. The latest one is in force (Raft §6).
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(test, derive(Hash))]
+pub struct ConfHistory {
+    history: VecDeque<(Index, ConfState)>,
+}
+
+impl ConfHistory {
+    /// Returns the configuration in the snapshot, and all later ones in the log.
+    pub fn of(snapshot: Option<&Snapshot>, log: &Log) -> ConfHistory {
+        let mut configurations = ConfHistory::default();
+        let mut covered = Index(0);
+        if let Some(snapshot) = snapshot {
+            configurations.push(snapshot.members_index, snapshot.conf_state());
+            covered = snapshot.id.index;
+        }
+        for (index, entry) in log.from(covered.next()) {
+            if let Some(conf) = entry.payload.conf_state() {
+                configurations.push(index, conf);
+            }
+        }
+        configurations
+    }
+
+    /// Returns the configuration that is in force at `index`, and the index of its entry.
+    pub fn at(&self, index: Index) -> Option<&(Index, ConfState)> {
+        self.history.iter().rev().find(|(since, _)| *since <= index)
+    }
+
+    /// Returns the index of the committed configuration if it lists this node id as a former member.
+    /// Returns `None` if the latest configuration contains the node id again.
+    pub fn removal_index(&self, node_id: NodeId, commit_index: Index) -> Option<Index> {
+        let (index, committed) = self.at(commit_index)?;
+        let current = self.current()?;
+        let is_removed = committed.was_removed(node_id) && !current.is_member(node_id);
+        is_removed.then_some(*index)
+    }
+
+    /// Returns the configuration before the latest one, unless a snapshot covers the latest one.
+    pub fn before_current(&self) -> Option<&ConfState> {
+        self.history.iter().rev().nth(1).map(|(_, conf)| conf)
+    }
+
+    /// Returns the latest configuration. It is in force as soon as it is in the log, committed or not.
+    pub fn current(&self) -> Option<&ConfState> {
+        self.history.back().map(|(_, conf)| conf)
+    }
+
+    /// Returns the index of the oldest configuration that is still needed.
+    pub fn first_index(&self) -> Index {
+        self.history.front().map_or(Index(0), |(index, _)| *index)
+    }
+
+    /// Returns the index of the latest configuration.
+    pub fn current_index(&self) -> Index {
+        self.history.back().map_or(Index(0), |(index, _)| *index)
+    }
+
+    /// Adds a configuration that was appended to the log.
+    pub fn push(&mut self, index: Index, conf: ConfState) {
+        assert!(
+            index > self.current_index(),
+            "a configuration at {index} after one at {}",
+            self.current_index()
+        );
+        self.history.push_back((index, conf));
+    }
+
+    /// Removes the configurations from `from` on, after a truncation. Returns whether there were any.
+    pub fn truncate_from(&mut self, from: Index) -> bool {
+        let before = self.history.len();
+        self.history.retain(|(index, _)| *index < from);
+        self.history.len() != before
+    }
+
+    /// Removes the configurations that were no longer in force at `index`, where a snapshot ends.
+    pub fn covered(&mut self, index: Index) {
+        while self.history.get(1).is_some_and(|(since, _)| *since <= index) {
+            self.history.pop_front();
+        }
+    }
+}
