@@ -28,7 +28,7 @@ fn cluster() -> (World, Membership) {
 }
 
 /// Returns a copy of b after a has sent it this membership as a committed entry.
-fn append(world: &World, members: Membership) -> Result<Protocol, InputError> {
+pub(super) fn append(world: &World, members: Membership) -> Result<Protocol, InputError> {
     let mut protocol = world.protocol(1).clone();
     let (term, prev_log_index) = protocol.last_entry();
     let payload = Payload::Internal(InternalEntry::Members(Box::new(members)));

@@ -1,18 +1,17 @@
 //! Members that were removed: they are notified, do not disturb the cluster, and can be added
 //! again.
 
+use super::forged_members::append;
 use super::plan::messages_in;
 use super::world::{Flight, MS, Plan, World};
 use crate::ids::{Index, Term};
 use crate::membership::message::RemovedNotice;
 use crate::protocol::InputError;
-use crate::protocol::memberships::members_payload;
 use crate::protocol::message::Message;
 use crate::protocol::ready::Ready;
 use crate::protocol::trace::{TraceEvent, TraceLevel};
-use crate::raft::message::{AppendEntries, PreVote, RaftMessage, RequestVote, TimeoutNow};
+use crate::raft::message::{PreVote, RaftMessage, RequestVote, TimeoutNow};
 use crate::raft::role::Role;
-use crate::raft::types::LogEntry;
 
 fn was_notified(world: &World, node_index: usize) -> bool {
     let mut events = world.nodes[node_index].trace_events.iter();
@@ -466,20 +465,10 @@ fn a_node_that_was_removed_before_it_joined_stays_uninitialized() {
 /// The program gets an `Event::Role` whenever the role in the trace changes.
 #[test]
 fn roles_are_traced_in_order_if_one_append_contains_and_commits_the_removal() {
-    let world = World::with_spares(0);
-    let (mut protocol, now) = (world.protocol(2).clone(), world.clock(2));
-    protocol.set_trace_level(TraceLevel::Steps);
-    let (term, prev_log_index) = protocol.last_entry();
-    let payload = members_payload(protocol.members().expect("members").without("c"));
-    let append = AppendEntries {
-        term,
-        seq: 1_000,
-        prev_log_index,
-        prev_log_term: term,
-        leader_commit: prev_log_index.next(),
-        entries: vec![LogEntry { term, payload }].into(),
-    };
-    protocol.receive(world.envelope(0, 2, RaftMessage::AppendEntries(append)), now).unwrap();
+    let mut world = World::with_spares(0);
+    world.step(1, |protocol, _| protocol.set_trace_level(TraceLevel::Steps));
+    let next = world.protocol(1).members().expect("members").without("b");
+    let (mut protocol, now) = (append(&world, next).expect("a valid append"), world.clock(1));
     let mut ready = Ready::default();
     protocol.flush_in_memory(now, &mut ready);
     let mut roles: Vec<Role> = ready.trace.iter().map(|record| record.role).collect();
