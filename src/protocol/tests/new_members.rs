@@ -533,3 +533,21 @@ fn a_member_whose_admission_was_lost_finds_a_leader_that_is_not_in_its_file() {
     world.start(1);
     wait_for_return(&mut world, 1);
 }
+
+/// Check-quorum must not count the time before the voter was added.
+#[test]
+fn a_leader_waits_for_the_first_reply_of_a_new_voter() {
+    let (mut world, _) = World::bootstrapped(Plan::voters(1));
+    world.run_for(5_000 * MS);
+    let (mut leader, now) = (world.protocol(0).clone(), world.clock(0));
+    let mut next = leader.members().expect("it leads").clone();
+    let mut voter = next.members[0].clone();
+    (voter.name, voter.node_id) = ("b".to_string(), Some(NodeId(77)));
+    next.members.push(voter);
+    leader.append_members(next);
+    let leads = [0, 100, 1_000].map(|ms| {
+        leader.tick(now.plus(ms * MS));
+        leader.leads()
+    });
+    assert_eq!(leads, [true, true, false]);
+}
