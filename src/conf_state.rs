@@ -17,7 +17,7 @@ pub struct ConfState {
     pub unknown_voters: usize,
     /// The members that receive the log, but do not vote (thesis §4.2.1).
     pub learners: Vec<NodeId>,
-    /// The last former members.
+    /// The most recently removed or replaced members.
     pub removed: Vec<NodeId>,
 }
 

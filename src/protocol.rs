@@ -152,7 +152,7 @@ pub struct Protocol {
     config: ProtocolConfig,
     raft: Raft,
     peers: PeerTable,
-    /// The membership that `peers` got last. The next one is compared with it.
+    /// The latest membership, for comparison with the next. A snapshot can replace its entry.
     last_members: Option<Membership>,
     liveness: LivenessTracker,
     /// `None` if this node is not the leader.

@@ -48,7 +48,7 @@ impl QuorumReplies {
     }
 }
 
-/// The limits for the silence of the members of one leader.
+/// Tracks how long a leader waits for the replies of its followers.
 #[derive(Clone, Debug)]
 pub(super) struct QuorumCheck {
     /// The silence of the majority counts from this time at the earliest: the election, or the last

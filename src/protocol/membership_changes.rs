@@ -90,7 +90,7 @@ impl Protocol {
         assert!(last_change <= index, "entry {index} names a change at {last_change}");
         if let Some(current) = self.members() {
             assert!(next.cluster == current.cluster, "a membership of another cluster");
-            // The algorithm compares the node ids. Voters without one differ only by name.
+            // The algorithm checks this too, but cannot distinguish voters without a node id.
             let changed = next.voters_changed(current);
             assert!(changed <= 1, "{changed} voters change in one entry");
             let (old, new) = (current.versions, next.versions);

@@ -8,7 +8,7 @@ use crate::ids::{NodeId, Time};
 
 use super::Protocol;
 
-/// A member is silent if it has not answered for this time, and for the limit of `check_quorum`.
+/// Time without a reply after which a member is silent, unless the limit of check-quorum is longer.
 const SILENT_AFTER_US: u64 = 5_000_000;
 /// The interval between the heartbeats to silent learners.
 const SILENT_HEARTBEAT_US: u64 = 1_000_000;

@@ -27,7 +27,7 @@ pub struct Environment {
     /// The shortest and longest election timeout while no leader is known, in microseconds. `None`
     /// selects the configured ones.
     pub leaderless_timeout_us: Option<(u64, u64)>,
-    /// A voter that has not answered for this time gets no heartbeats for reads, in microseconds.
+    /// Time without a reply after which a voter gets no heartbeats for reads, in microseconds.
     pub silent_after_us: u64,
     /// Whether this node was removed from the cluster, although its log may not show this.
     pub is_removed: bool,

@@ -37,7 +37,7 @@ pub struct Leader {
     pub(super) progress: BTreeMap<NodeId, Progress>,
     /// When the next heartbeats are due.
     pub(super) heartbeat_at: Time,
-    /// The members that do not get these heartbeats.
+    /// The members that are excluded from the next regular heartbeats.
     pub(super) skipped: Vec<NodeId>,
     /// The last heartbeat rounds: the `seq` before each one, and when it started.
     pub(super) rounds: VecDeque<(u64, Time)>,

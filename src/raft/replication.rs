@@ -513,7 +513,7 @@ impl Raft {
 }
 
 /// Checks that the terms in an append never decrease and are not above the leader's term, and that
-/// the indexes do not overflow. At index 0, the term must be 0, and a configuration must follow.
+/// the indexes do not overflow. Index 0 must have term 0, and entry 1 must be a configuration.
 fn check_append(m: &AppendEntries) -> Result<(), StepError> {
     let is_rising = m.entries.windows(2).all(|pair| pair[0].term <= pair[1].term);
     let continues_previous = m.entries.first().is_none_or(|entry| entry.term >= m.prev_log_term);
