@@ -11,10 +11,10 @@ use crate::membership::conf_change::{ConfChangeStep, LeaderView, Receipt, Stage}
 use crate::membership::message::{
     ConfChange, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
-use crate::raft::event::NewConf;
 
 use crate::protocol::message::Message;
 use crate::raft::StepError;
+use crate::raft::event::NewConf;
 use crate::raft::quorum;
 
 use super::Protocol;

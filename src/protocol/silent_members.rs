@@ -24,8 +24,7 @@ impl Protocol {
             duties.silent_heartbeat_at = now.plus(SILENT_HEARTBEAT_US);
             return;
         }
-        let Some((leader, conf)) = self.leader_state().zip(self.conf()) else { return };
-        let learners = leader.progress().keys().copied().filter(|member| !conf.is_voter(*member));
+        let learners = self.conf().into_iter().flat_map(|conf| &conf.learners).copied();
         let skipped = learners.filter(|learner| self.is_silent_member(*learner, now)).collect();
         if let Some(leader) = self.raft.leader_state_mut() {
             leader.skip_heartbeat(skipped);

@@ -80,7 +80,7 @@ impl Protocol {
 
     /// Stops this node if the cluster uses versions that it does not support.
     pub(super) fn check_committed_versions(&mut self) {
-        if let Some((_, members)) = Memberships::of(&self.raft).at(self.raft.commit_index()) {
+        if let Some((_, members)) = self.memberships().at(self.commit_index()) {
             self.check_versions(members.versions);
         }
     }
