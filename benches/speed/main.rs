@@ -8,6 +8,8 @@
 //!   --secs S        duration of each measurement in seconds (default: 2)
 //!   --no-peers      without the other libraries (benches/peers), which need additional crates, and
 //!                   without etcd, which must be installed
+//!   --only TEXT     only the cases whose names contain this text
+//!   --baseline FILE compares with another build of this benchmark instead of other systems
 //!   --plots         creates the plots in benches/plots/*.svg instead of the table
 //!   --durable DIR   folder for logs on disk (default: the target folder)
 //! cargo bench --bench speed -- --test load     a single measurement with JSON output

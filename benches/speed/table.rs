@@ -1,5 +1,7 @@
 //! The table: measures all systems in turn, and prints medians and ratios.
 
+mod baseline;
+
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -98,6 +100,10 @@ pub struct TableOptions {
     rounds: usize,
     pub seconds: f64,
     peers: bool,
+    /// Only the cases whose names contain this text are measured.
+    only: String,
+    /// Another build of this benchmark.
+    baseline: Option<PathBuf>,
     pub durable: PathBuf,
 }
 
@@ -126,6 +132,8 @@ fn options() -> Result<TableOptions, lexopt::Error> {
         rounds: 5,
         seconds: 2.0,
         peers: true,
+        only: String::new(),
+        baseline: None,
         durable: target,
     };
     let mut args = lexopt::Parser::from_env();
@@ -138,6 +146,8 @@ fn options() -> Result<TableOptions, lexopt::Error> {
             Long("plots") => options.plots = true,
             Long("rounds") => options.rounds = args.value()?.parse()?,
             Long("secs") => options.seconds = args.value()?.parse()?,
+            Long("only") => options.only = args.value()?.string()?,
+            Long("baseline") => options.baseline = Some(args.value()?.into()),
             Long("no-peers") => options.peers = false,
             Long("durable") => options.durable = args.value()?.into(),
             other => return Err(other.unexpected()),
@@ -184,6 +194,15 @@ type Seen = BTreeMap<(usize, &'static str, &'static str), Vec<f64>>;
 /// Runs all measurements and prints the table.
 pub fn print() -> Result<(), Box<dyn Error>> {
     let options = options()?;
+    let is_chosen =
+        |case: &&Case| (case.quick || !options.quick) && case.rows[0].0.contains(&options.only);
+    let chosen: Vec<&Case> = CASES.iter().filter(is_chosen).collect();
+    if chosen.is_empty() {
+        return Err(format!("no case has {:?} in its name", options.only).into());
+    }
+    if let Some(program) = &options.baseline {
+        return baseline::compare(program, &chosen, &options);
+    }
     let peers = if options.peers { peers() } else { None };
     let has_etcd = Command::new("etcd").arg("--version").output().is_ok();
     if peers.is_some() && !has_etcd {
@@ -193,7 +212,6 @@ pub fn print() -> Result<(), Box<dyn Error>> {
     if options.plots {
         return plots::draw(&options, &programs);
     }
-    let chosen: Vec<&Case> = CASES.iter().filter(|case| case.quick || !options.quick).collect();
     let mut seen = Seen::new();
     for round in 1..=options.rounds {
         for (case_index, case) in chosen.iter().enumerate() {
@@ -286,15 +304,7 @@ fn print_row(
     figures: impl Fn(&'static str) -> Option<Figures>,
 ) {
     let Some((ours, least, most)) = figures(NAME) else { return };
-    let unit = match field {
-        "p50_us" | "p99_us" | "cpu_us_per_commit" => "us",
-        "per_s" => "/s",
-        "cpu_pct" => "%",
-        "rss_kb" => "KB",
-        "bytes_per_entry_node" => "B",
-        "ms" => "ms",
-        _ => "",
-    };
+    let unit = unit_of(field);
     println!(
         "{:30} {:>10} {unit:2}  {:20}",
         name,
@@ -305,6 +315,18 @@ fn print_row(
         if let Some((theirs, ..)) = figures(system) {
             println!("    {system:26} {:>10} {unit:2}  x {:.2}", short(theirs), ours / theirs);
         }
+    }
+}
+
+fn unit_of(field: &str) -> &'static str {
+    match field {
+        "p50_us" | "p99_us" | "cpu_us_per_commit" => "us",
+        "per_s" => "/s",
+        "cpu_pct" => "%",
+        "rss_kb" => "KB",
+        "bytes_per_entry_node" => "B",
+        "ms" => "ms",
+        _ => "",
     }
 }
 
