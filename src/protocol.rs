@@ -25,7 +25,7 @@
 //! - `raft_messages` shows the messages of the algorithm to the modules that extend it, and
 //!   `heartbeats` adds their fields.
 //! - `election_backoff` makes the timeouts longer if elections fail or replies are slow.
-//! - `check_quorum` lets a leader without a majority step down, and `silent_members` reduces its
+//! - `check_quorum` lets a leader without a majority step down, and `heartbeat_filter` reduces its
 //!   heartbeats.
 //! - `proposals` forwards and appends commands, within the limits of `backlog`.
 //! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
@@ -69,6 +69,7 @@ mod failure_detection;
 mod fetch_snapshot;
 mod followers;
 mod handover;
+mod heartbeat_filter;
 mod heartbeats;
 mod hello;
 mod input_error;
@@ -87,7 +88,6 @@ mod partial_snapshot;
 mod proposals;
 mod raft_messages;
 mod removal;
-mod silent_members;
 mod snapshots;
 mod stalls;
 mod stop;
@@ -429,6 +429,7 @@ impl Protocol {
                 self.on_became_leader(previous_leader, is_transfer, requested_at, now);
             }
             RaftEvent::SteppedDown { quorum_at } => self.on_stepped_down(quorum_at),
+            RaftEvent::Heartbeats(round) => self.send_heartbeats(round, now),
             RaftEvent::HeartbeatsSent => {
                 self.search_sources(now);
                 self.check_slow_voters(now);
@@ -503,7 +504,6 @@ impl Protocol {
         self.report_disk_stall(now);
         if self.leader_state().is_some_and(|leader| now >= leader.heartbeat_at()) {
             self.check_quorum(now);
-            self.skip_silent_members(now);
         }
         self.raft.tick(now);
         self.process_events(now);

@@ -170,7 +170,7 @@ pub struct LeaderView<'a> {
     pub election_timeout_us: u64,
     /// The time within which a running member answers, in microseconds. It adapts to long round
     /// trips.
-    pub max_silence_us: u64,
+    pub contact_timeout_us: u64,
 }
 
 impl AcceptedConfChange {
@@ -422,7 +422,7 @@ impl AcceptedConfChange {
         if member.is_voter() && !has_majority(last_index) {
             let has_answers = has_majority(Index(0));
             let timeouts = if has_answers { SLOW_DISK_TIMEOUTS } else { 1 };
-            return match now.since(self.since) > timeouts * leader.max_silence_us {
+            return match now.since(self.since) > timeouts * leader.contact_timeout_us {
                 true => ConfChangeStep::End(Err(ConfChangeError::NoMajorityLeft)),
                 false => ConfChangeStep::Wait,
             };
@@ -508,7 +508,8 @@ fn begin_transfer(to: &str, leader: &LeaderView<'_>) -> ConfChangeStep {
         }
         Some(to) => {
             // The estimate may be outdated. A member that is in contact answers within the limit.
-            let round_trip_us = (leader.round_trip_us)(to).unwrap_or(0).min(leader.max_silence_us);
+            let round_trip_us =
+                (leader.round_trip_us)(to).unwrap_or(0).min(leader.contact_timeout_us);
             let timeout_us = leader.election_timeout_us + TRANSFER_ROUND_TRIPS * round_trip_us;
             let ends_at = (leader.earliest_transfer_at)(to).plus(timeout_us);
             ConfChangeStep::Transfer(Transfer { to, asked_at: None, ends_at })

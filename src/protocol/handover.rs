@@ -166,8 +166,8 @@ impl Protocol {
             return self.raft.step_down("its disk is stalled", now);
         }
         let mut stall = duties.handovers.stall;
-        let max_silence_us = duties.quorum_check.contact_timeout_us();
-        let index = stall.required_index(self.commit_index(), max_silence_us, now);
+        let contact_timeout_us = duties.quorum_check.contact_timeout_us();
+        let index = stall.required_index(self.commit_index(), contact_timeout_us, now);
         // The next tick waits until the first entry of the term and the last tick are applied.
         let last_tick = self.duties.as_ref().map_or(Index(0), |duties| duties.last_tick);
         let blocks_ticks = self.unapplied().last_applied() < leader.term_start().max(last_tick);
@@ -184,7 +184,8 @@ impl Protocol {
                     let text = "its state machine is stalled, so it asks another voter to lead";
                     self.warn(text.to_string());
                 }
-                if stall.try_ask(successor, self.has_whole_log(successor), max_silence_us, now) {
+                if stall.try_ask(successor, self.has_whole_log(successor), contact_timeout_us, now)
+                {
                     self.raft.ask_to_lead(successor);
                 }
             }

@@ -1,4 +1,5 @@
-//! The fields that the protocol adds to the heartbeats of the algorithm and to their replies.
+//! Sends the heartbeats of the algorithm, except those that `heartbeat_filter` drops. Adds these
+//! fields to them and to their replies:
 //!
 //! | field | needed for |
 //! |---|---|
@@ -7,13 +8,59 @@
 //! | `HeartbeatReply::stalled` | the choice of the next leader (`handover`) |
 
 use crate::ids::{NodeId, Time};
-use crate::raft::message::{Heartbeat, HeartbeatReply};
+use crate::raft::event::{HeartbeatPurpose, HeartbeatRound, Recipient};
+use crate::raft::message::{Heartbeat, HeartbeatReply, RaftMessage};
 
 use super::Protocol;
+use super::heartbeat_filter::is_silent;
 
 impl Protocol {
+    /// Sends a round of heartbeats.
+    pub(super) fn send_heartbeats(&mut self, mut round: HeartbeatRound, now: Time) {
+        self.filter_recipients(&mut round, now);
+        for member in round.recipients {
+            let mut heartbeat = round.heartbeat.clone();
+            self.complete_heartbeat(&mut heartbeat, member, now);
+            let message = RaftMessage::Heartbeat(heartbeat);
+            self.send_after(round.write, Recipient::Node(member), message.into());
+        }
+    }
+
+    fn filter_recipients(&mut self, round: &mut HeartbeatRound, now: Time) {
+        let (Some(duties), Some(leader), Some(conf)) =
+            (&mut self.duties, self.raft.leader_state(), self.raft.conf())
+        else {
+            return;
+        };
+        let is_active = |member| !is_silent(leader, member, &duties.quorum_check, now);
+        let (filter, recipients) = (&mut duties.heartbeat_filter, &mut round.recipients);
+        match round.purpose {
+            HeartbeatPurpose::Regular => {
+                if !filter.begin_regular_round(now) {
+                    recipients.retain(|member| conf.is_voter(*member) || is_active(*member));
+                }
+            }
+            HeartbeatPurpose::Reads { unconfirmed } => {
+                recipients.retain(|voter| is_active(*voter));
+                let acked_seq = |voter| leader.acked_seq(voter);
+                filter.begin_read_round(round.heartbeat.seq, unconfirmed, recipients, acked_seq);
+            }
+            HeartbeatPurpose::Requested => {}
+        }
+    }
+
+    /// Includes the silent learners in the next regular heartbeats if this member is silent. Called
+    /// when the member has sent a message.
+    pub(super) fn contact_soon(&mut self, member: NodeId, now: Time) {
+        if let Some((duties, leader)) = self.duties.as_mut().zip(self.raft.leader_state())
+            && is_silent(leader, member, &duties.quorum_check, now)
+        {
+            duties.heartbeat_filter.contact_silent_learners(now);
+        }
+    }
+
     /// Adds the fields of the protocol to a heartbeat of this leader.
-    pub(super) fn complete_heartbeat(&self, heartbeat: &mut Heartbeat, to: NodeId, now: Time) {
+    fn complete_heartbeat(&self, heartbeat: &mut Heartbeat, to: NodeId, now: Time) {
         // A member that the leader does not hear is disconnected, although it hears the leader.
         let progress = self.leader_state().and_then(|leader| leader.progress().get(&to));
         let contact_at = self.quorum_at(now).min(progress.map(|progress| progress.contact_at));

@@ -13,6 +13,7 @@ use super::check_quorum::QuorumCheck;
 use super::fetch_snapshot::FetchSources;
 use super::followers::FollowerRecord;
 use super::handover::Handovers;
+use super::heartbeat_filter::HeartbeatFilter;
 use super::log_retention::SlowVoters;
 use super::proposals::DuplicateFilter;
 
@@ -26,8 +27,7 @@ pub(super) struct LeaderDuties {
     pub(super) detector: FailureDetector,
     pub(super) followers: BTreeMap<NodeId, FollowerRecord>,
     pub(super) quorum_check: QuorumCheck,
-    /// When silent learners get the next heartbeat (`silent_members`).
-    pub(super) silent_heartbeat_at: Time,
+    pub(super) heartbeat_filter: HeartbeatFilter,
     pub(super) handovers: Handovers,
     pub(super) slow_voters: SlowVoters,
     pub(super) fetch_sources: FetchSources,
@@ -64,7 +64,7 @@ impl Protocol {
             detector,
             followers: BTreeMap::new(),
             quorum_check: QuorumCheck::new(&self.config.raft, requested_at, now),
-            silent_heartbeat_at: now,
+            heartbeat_filter: HeartbeatFilter::default(),
             handovers: self.new_handovers(is_transfer, now),
             slow_voters: SlowVoters::default(),
             fetch_sources: FetchSources::new(),
@@ -75,7 +75,6 @@ impl Protocol {
             is_tick_due: false,
             last_tick: Index(0),
         });
-        self.skip_silent_members(now);
         // The log of a leader contains all committed entries (Raft §5.4).
         if let Some(leader) = self.leader_state() {
             self.check_machine_index(leader.term_start());

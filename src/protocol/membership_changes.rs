@@ -117,6 +117,7 @@ impl Protocol {
             self.outbox.ready.trace.push(TraceRecord { term, role, event });
         }
         let Some(duties) = &mut self.duties else { return };
+        duties.heartbeat_filter.retain_members(|node_id| members.is_member(node_id));
         duties.followers.retain(|node_id, _| members.is_member(*node_id));
         for node_id in duties.detector.set_members(&members, self.raft.me().node_id, now) {
             duties.quorum_check.restart(now);
@@ -291,7 +292,7 @@ impl Protocol {
             round_trip_us: &|node_id| leader.progress().get(&node_id)?.round_trip_us(),
             heartbeat_us: self.config.raft.heartbeat_us,
             election_timeout_us: self.config.raft.election_timeout_us.0,
-            max_silence_us: duties.quorum_check.contact_timeout_us(),
+            contact_timeout_us: duties.quorum_check.contact_timeout_us(),
         };
         duties.conf_changes.next_step(&view, &self.peers, now)
     }

@@ -29,6 +29,11 @@ impl Protocol {
                 self.raft.step(from, RaftMessage::PreVoteReply(reply.clone()), now)?;
                 self.check_pre_vote_reply(from.node_id, &reply, now);
             }
+            RaftMessage::RequestVote(mut request) => {
+                // A former member may have been the target of a transfer before its removal.
+                request.leadership_transfer &= self.removal_index(from.node_id).is_none();
+                self.raft.step(from, RaftMessage::RequestVote(request), now)?;
+            }
             RaftMessage::AppendEntries(_) | RaftMessage::InstallSnapshot(_) => {
                 self.disputes.on_entries_received();
                 if let RaftMessage::AppendEntries(append) = &message
@@ -67,7 +72,6 @@ impl Protocol {
         now: Time,
     ) {
         match &mut message {
-            RaftMessage::Heartbeat(m) => self.complete_heartbeat(m, to.node_id(), now),
             RaftMessage::HeartbeatReply(m) => m.stalled = self.is_machine_stalled(now),
             RaftMessage::AppendEntries(m) => self.record_append(to.node_id(), m),
             RaftMessage::AppendEntriesReply(m) => {

@@ -81,9 +81,14 @@ impl Protocol {
         if self.leads() { Err(InputError::NoMember) } else { Ok(()) }
     }
 
-    /// Returns the index at which a former member was removed, if this is committed.
+    /// Returns the index of the committed membership if it lists this node id as a former member.
+    /// Returns `None` if the latest membership contains the node id again.
     pub(super) fn removal_index(&self, node_id: NodeId) -> Option<Index> {
-        self.confs().removal_index(node_id, self.commit_index())
+        if self.conf()?.is_member(node_id) {
+            return None;
+        }
+        let (index, committed) = self.confs().at(self.commit_index())?;
+        committed.was_removed(node_id).then_some(*index)
     }
 
     /// Returns whether another node id has replaced that of the sender of a `Hello`.

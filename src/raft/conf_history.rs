@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::conf_state::ConfState;
-use crate::ids::{Index, NodeId};
+use crate::ids::Index;
 use crate::snapshot::Snapshot;
 
 use super::log::Log;
@@ -35,15 +35,6 @@ impl ConfHistory {
     /// Returns the configuration that is in force at `index`, and the index of its entry.
     pub fn at(&self, index: Index) -> Option<&(Index, ConfState)> {
         self.history.iter().rev().find(|(since, _)| *since <= index)
-    }
-
-    /// Returns the index of the committed configuration if it lists this node id as a former member.
-    /// Returns `None` if the latest configuration contains the node id again.
-    pub fn removal_index(&self, node_id: NodeId, commit_index: Index) -> Option<Index> {
-        let (index, committed) = self.at(commit_index)?;
-        let current = self.current()?;
-        let is_removed = committed.was_removed(node_id) && !current.is_member(node_id);
-        is_removed.then_some(*index)
     }
 
     /// Returns the configuration before the latest one, unless a snapshot covers the latest one.

@@ -6,8 +6,9 @@ use crate::rng::Generators;
 use crate::snapshot::{Snapshot, SnapshotMeta};
 
 use super::environment::Environment;
+use super::event::HeartbeatPurpose;
 use super::leader::Leader;
-use super::message::{Heartbeat, RaftMessage, TimeoutNow};
+use super::message::{RaftMessage, TimeoutNow};
 use super::snapshot_state::SnapshotState;
 use super::snapshot_transfer::SnapshotSender;
 use super::trace::{RaftTrace, TraceLevel};
@@ -136,15 +137,7 @@ impl Raft {
     /// Sends a heartbeat to these members. Returns its `seq`: only replies to it or to later
     /// messages confirm this round.
     pub fn send_heartbeats(&mut self, members: &[NodeId], now: Time) -> u64 {
-        let (term, leader_commit) = (self.hard_state.term, self.commit_index);
-        let Some(leader) = self.role.as_leader_mut() else { return 0 };
-        leader.begin_round(self.config.heartbeat_us / 8, now);
-        let seq = leader.next_seq();
-        for member in members {
-            let heartbeat = Heartbeat { term, seq, leader_commit, ..Heartbeat::default() };
-            self.send(*member, RaftMessage::Heartbeat(heartbeat));
-        }
-        seq
+        self.begin_heartbeat_round(members.to_vec(), HeartbeatPurpose::Requested, now)
     }
 }
 

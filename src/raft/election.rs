@@ -246,10 +246,8 @@ impl Raft {
     }
 
     pub(super) fn on_request_vote(&mut self, from: NodeId, m: RequestVote, now: Time) {
-        // A former member may have been the target of a transfer before its removal.
-        let is_transfer =
-            m.leadership_transfer && self.confs.removal_index(from, self.commit_index).is_none();
-        if m.term > self.hard_state.term && (is_transfer || !self.has_recent_leader(now)) {
+        if m.term > self.hard_state.term && (m.leadership_transfer || !self.has_recent_leader(now))
+        {
             self.become_follower(m.term, None, now, "a candidate has a newer term");
         }
         // If the term has a leader, no other node can win it. The check matters for a node whose

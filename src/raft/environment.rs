@@ -27,8 +27,6 @@ pub struct Environment {
     /// The shortest and longest election timeout while no leader is known, in microseconds. `None`
     /// selects the configured ones.
     pub leaderless_timeout_us: Option<(u64, u64)>,
-    /// Time without a reply after which a voter gets no heartbeats for reads, in microseconds.
-    pub silent_after_us: u64,
     /// Whether this node was removed from the cluster, although its log may not show this.
     pub is_removed: bool,
     /// The content of the first entry of a term, if this node is elected.
@@ -75,7 +73,6 @@ impl Environment {
             is_log_full: false,
             elections: Elections::Allowed,
             leaderless_timeout_us: None,
-            silent_after_us: u64::MAX,
             is_removed: false,
             first_entry: InternalEntry::Empty,
             trace_level: TraceLevel::default(),

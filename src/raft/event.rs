@@ -19,6 +19,8 @@ pub enum RaftEvent {
         /// The write that contains the term and the vote that the message depends on.
         write: WriteNumber,
     },
+    /// Send these heartbeats.
+    Heartbeats(HeartbeatRound),
     /// A read of this node can be served when its index is applied.
     ReadConfirmed(ReadState),
     /// An event for the log of the program, with the term and role of this node at that time.
@@ -81,6 +83,29 @@ pub enum RaftEvent {
     },
     /// The term cannot be increased any more.
     TermsExhausted,
+}
+
+/// The same heartbeat for several members. Safety does not require that all of them get it.
+#[derive(Clone, Debug)]
+pub struct HeartbeatRound {
+    pub recipients: Vec<NodeId>,
+    pub heartbeat: Heartbeat,
+    pub purpose: HeartbeatPurpose,
+    /// The write that must be complete before the heartbeat is sent.
+    pub write: WriteNumber,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum HeartbeatPurpose {
+    /// The heartbeat interval has passed (Raft §5.2).
+    Regular,
+    /// New reads need a confirmation (thesis §6.4).
+    Reads {
+        /// Number of earlier rounds for reads that still wait for a majority.
+        unconfirmed: usize,
+    },
+    /// The caller has used `Raft::send_heartbeats`.
+    Requested,
 }
 
 /// A confirmed read of this node.

@@ -37,8 +37,6 @@ pub struct Leader {
     pub(super) progress: BTreeMap<NodeId, Progress>,
     /// When the next heartbeats are due.
     pub(super) heartbeat_at: Time,
-    /// The members that are excluded from the next regular heartbeats.
-    pub(super) skipped: Vec<NodeId>,
     /// The last heartbeat rounds: the `seq` before each one, and when it started.
     pub(super) rounds: VecDeque<(u64, Time)>,
     /// Reads that wait for a heartbeat round.
@@ -52,7 +50,7 @@ pub struct Leader {
 impl Leader {
     /// Creates the data of a leader that was elected now. `term_start` is the index of its first
     /// entry.
-    pub fn new(me: NodeId, term_start: Index, now: Time) -> Leader {
+    pub(super) fn new(me: NodeId, term_start: Index, now: Time) -> Leader {
         Leader { me, term_start, heartbeat_at: now, ..Leader::default() }
     }
 
@@ -76,7 +74,7 @@ impl Leader {
         self.heartbeat_at
     }
 
-    pub fn next_seq(&mut self) -> u64 {
+    pub(super) fn next_seq(&mut self) -> u64 {
         self.seq += 1;
         self.seq
     }
@@ -96,7 +94,7 @@ impl Leader {
     /// Records the start of a heartbeat round. A round that starts less than `min_distance_us`
     /// after the last one is not recorded, and counts as a part of it. Otherwise many reads in a
     /// short time would remove the rounds to which late replies refer.
-    pub fn begin_round(&mut self, min_distance_us: u64, now: Time) {
+    pub(super) fn begin_round(&mut self, min_distance_us: u64, now: Time) {
         if self.rounds.back().is_some_and(|(_, at)| now.since(*at) < min_distance_us) {
             return;
         }
@@ -148,36 +146,8 @@ impl Leader {
         quorum::reached_by_majority(conf, |voter| self.acked_seq(voter)).min(self.seq)
     }
 
-    /// Excludes these members from the next regular heartbeats.
-    pub fn skip_heartbeat(&mut self, members: Vec<NodeId>) {
-        self.skipped = members;
-    }
-
-    /// Returns the members that get a regular heartbeat now.
-    pub(super) fn heartbeat_receivers(&mut self) -> Vec<NodeId> {
-        let skipped = std::mem::take(&mut self.skipped);
-        self.progress.keys().copied().filter(|member| !skipped.contains(member)).collect()
-    }
-
-    /// Returns the other voters, except those that are silent or far behind (`read_index`).
-    pub(super) fn voters_for_reads(
-        &self,
-        conf: &ConfState,
-        silent_after_us: u64,
-        now: Time,
-    ) -> Vec<NodeId> {
-        let voters = conf.voters.iter().copied();
-        let is_included = |voter: &NodeId| {
-            self.progress.get(voter).is_some_and(|progress| {
-                now.since(progress.contact_at) <= silent_after_us
-                    && self.reads.includes(*voter, progress.acked_seq)
-            })
-        };
-        voters.filter(is_included).collect()
-    }
-
     /// Returns when the next timeout of the leader is due.
-    pub fn deadline(&self) -> Time {
+    pub(super) fn deadline(&self) -> Time {
         let of_member = |progress: &Progress| {
             [progress.deadline(), progress.commit_notifier.deadline()].into_iter()
         };
@@ -186,16 +156,15 @@ impl Leader {
     }
 
     /// Returns the first member, or the next one after `last`. The leader itself is not included.
-    pub fn member_after(&self, last: Option<NodeId>) -> Option<NodeId> {
+    pub(super) fn member_after(&self, last: Option<NodeId>) -> Option<NodeId> {
         let from = last.map_or(Bound::Unbounded, Bound::Excluded);
         self.progress.range((from, Bound::Unbounded)).next().map(|(member, _)| *member)
     }
 
     /// Adds and removes followers after a change of the configuration. `last_index` is the end of the
     /// log, and `contact_at` the last contact with the new followers.
-    pub fn set_members(&mut self, conf: &ConfState, last_index: Index, contact_at: Time) {
+    pub(super) fn set_members(&mut self, conf: &ConfState, last_index: Index, contact_at: Time) {
         self.progress.retain(|node_id, _| conf.is_member(*node_id));
-        self.reads.set_members(conf);
         for node_id in conf.members() {
             if node_id == self.me || self.progress.contains_key(&node_id) {
                 continue;
@@ -273,7 +242,7 @@ impl Leader {
     }
 
     /// Returns the next append for a follower, and records that it is sent now.
-    pub fn next_append(
+    pub(super) fn next_append(
         &mut self,
         member: NodeId,
         log: &Log,
@@ -306,7 +275,7 @@ impl Leader {
 
     /// Returns the next chunk of a snapshot for a follower, if its window allows one, and records
     /// that it is sent now. Also returns its data, if this node has the snapshot.
-    pub fn next_chunk(
+    pub(super) fn next_chunk(
         &mut self,
         follower: NodeId,
         max_bytes: usize,
@@ -375,5 +344,23 @@ mod tests {
         assert!(leader.has_confirmed(follower, Index(0), now));
         leader.pause(follower);
         assert!(!leader.has_confirmed(follower, Index(0), now));
+    }
+
+    /// Even if thousands of rounds begin in a short time, the leader can estimate when the round
+    /// of a late reply began. The estimate is never too late.
+    #[test]
+    fn the_start_of_a_round_is_known_for_late_replies() {
+        let mut leader = Leader::new(NodeId(1), Index(1), Time(0));
+        let every = 20;
+        for round in 0..25_000 {
+            leader.begin_round(30_000 / 8, Time(round * every));
+            assert_eq!(leader.next_seq(), round + 1);
+        }
+        for late in [0, 1, 100, 2_000, 20_000] {
+            let seq = 25_000 - late;
+            let (began, known) = (Time((seq - 1) * every), leader.round_started_at(seq));
+            assert!(known.is_some_and(|at| at <= began), "{late} rounds late: {known:?}");
+            assert!(known.is_some_and(|at| began.since(at) < 30_000 / 8), "{late} rounds late");
+        }
     }
 }

@@ -21,6 +21,7 @@
 //!
 //! - It passes a message to `step` only if the sender is another verified node of this cluster, and
 //!   if its term is not far ahead (`MAX_TERM_GAP`). A leader gets no messages of former members.
+//! - It clears `leadership_transfer` in the requests of former members.
 //! - It checks that the members in each entry and snapshot are valid, and belong to this cluster.
 //! - It keeps the `Environment` up to date, above all the nodes that can be reached.
 //! - It sends a message only after the `write` of its event is complete (`protocol/outbox.rs`).
@@ -37,7 +38,7 @@
 //! | May this node start an election? | `stalls` |
 //! | How long are the timeouts if elections fail or replies are slow? | `election_backoff` |
 //! | Has a leader lost contact with the majority? | `check_quorum` |
-//! | Which members get fewer heartbeats? | `silent_members` |
+//! | Which members get fewer heartbeats? | `heartbeat_filter` |
 //! | Which entries are kept after a snapshot? | `log_retention` |
 //! | Which snapshot does a follower get? | `choose_snapshot`, `fetch_snapshot` |
 //! | Does a new snapshot replace the latest one? | `latest_snapshot` |

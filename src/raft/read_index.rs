@@ -14,27 +14,20 @@
 //! this round or later ones confirm it. The leader starts no round before it has committed an entry
 //! of its own term: until then it may not know the latest committed entry (Raft §8).
 //!
-//! The fastest majority determines how many rounds there are. A voter that is far behind it gets
-//! only one round at a time. Otherwise, the heartbeats could fill its link and displace its entries.
-//! If a faster voter then fails, the next round or regular heartbeat confirms the pending reads.
-//!
 //! Lost messages are not repeated. The node asks again with a new `id`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use crate::conf_state::ConfState;
-use crate::ids::{Index, NodeId, NodeInstance, Time};
+use crate::ids::{Index, NodeInstance, Time};
 use crate::limit::Limit;
 
 use super::Raft;
-use super::event::{RaftEvent, ReadState, Recipient};
+use super::event::{HeartbeatPurpose, RaftEvent, ReadState, Recipient};
 use super::message::{RaftMessage, ReadIndex, ReadIndexReply};
 use super::step_error::StepError;
 
 /// Maximum number of reads that a leader keeps. It drops further ones, and their nodes ask again.
 const MAX_PENDING_READS: Limit<usize> = Limit::new(4096, 2..=6);
-/// A voter is far behind if it has not answered any of the last `RECENT_ROUNDS` confirmed rounds.
-const RECENT_ROUNDS: Limit<usize> = Limit::new(32, 1..=3);
 
 /// A read that waits for its index. `from` is `None` for a read of this node. It includes the boot
 /// id, because a restarted node uses the same ids for other reads.
@@ -61,10 +54,6 @@ pub struct ReadIndexQueue {
     /// the leader.
     waiting: Vec<PendingRead>,
     rounds: VecDeque<ReadRound>,
-    /// The numbers of the last `RECENT_ROUNDS` confirmed rounds.
-    confirmed: VecDeque<u64>,
-    /// The last round that was sent to each voter.
-    last_sent: BTreeMap<NodeId, u64>,
 }
 
 impl ReadIndexQueue {
@@ -83,18 +72,6 @@ impl ReadIndexQueue {
         Ok(())
     }
 
-    /// Returns whether to send the next round to a voter that has answered the message `acked_seq`.
-    pub(super) fn includes(&self, voter: NodeId, acked_seq: u64) -> bool {
-        let is_behind =
-            self.confirmed.len() == RECENT_ROUNDS.get() && acked_seq < self.confirmed[0];
-        !is_behind || self.last_sent.get(&voter).is_none_or(|seq| acked_seq >= *seq)
-    }
-
-    /// Forgets the nodes that are not members any more.
-    pub(super) fn set_members(&mut self, conf: &ConfState) {
-        self.last_sent.retain(|node_id, _| conf.is_member(*node_id));
-    }
-
     /// Assigns all waiting reads to the round of heartbeats `seq`. They read the state at `index`.
     fn begin_round(&mut self, seq: u64, index: Index) {
         assert!(!self.waiting.is_empty(), "round {seq} has no reads");
@@ -110,11 +87,7 @@ impl ReadIndexQueue {
     pub(super) fn confirm(&mut self, acked_seq: u64) -> Vec<(PendingRead, Index)> {
         let mut confirmed = Vec::new();
         while self.rounds.front().is_some_and(|round| round.seq <= acked_seq) {
-            if let Some(ReadRound { seq, index, reads }) = self.rounds.pop_front() {
-                if self.confirmed.len() == RECENT_ROUNDS.get() {
-                    self.confirmed.pop_front();
-                }
-                self.confirmed.push_back(seq);
+            if let Some(ReadRound { index, reads, .. }) = self.rounds.pop_front() {
                 confirmed.extend(reads.into_iter().map(|read| (read, index)));
             }
         }
@@ -144,13 +117,13 @@ impl Raft {
             return;
         }
         let last_seq = leader.seq;
-        let voters = leader.voters_for_reads(conf, self.environment.silent_after_us, now);
-        let seq = self.send_heartbeats(&voters, now);
+        let voters = conf.voters.iter().copied().filter(|voter| *voter != leader.me).collect();
+        let purpose = HeartbeatPurpose::Reads { unconfirmed: leader.reads.rounds.len() };
+        let seq = self.begin_heartbeat_round(voters, purpose, now);
         // A reply to an earlier message may be older than the reads.
         assert!(seq > last_seq, "round {seq} started before its reads");
         if let Some(leader) = self.role.as_leader_mut() {
             leader.reads.begin_round(seq, commit_index);
-            leader.reads.last_sent.extend(voters.iter().map(|voter| (*voter, seq)));
         }
         self.confirm_reads();
     }

@@ -18,7 +18,7 @@ use crate::conf_state::{ConfState, MAX_VOTERS};
 use crate::ids::{Index, NodeId, Term, Time};
 
 use super::Raft;
-use super::event::{NewConf, RaftEvent, SuspectedViolation};
+use super::event::{HeartbeatPurpose, HeartbeatRound, NewConf, RaftEvent, SuspectedViolation};
 use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     RaftMessage,
@@ -123,12 +123,31 @@ impl Raft {
             progress.on_tick(now);
         }
         if now >= leader.heartbeat_at {
-            let receivers = leader.heartbeat_receivers();
+            let followers = leader.progress.keys().copied().collect();
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
-            self.send_heartbeats(&receivers, now);
+            self.begin_heartbeat_round(followers, HeartbeatPurpose::Regular, now);
             self.emit(RaftEvent::HeartbeatsSent);
         }
         self.emit(RaftEvent::LeaderTicked);
+    }
+
+    /// Sends a heartbeat to these members. Returns its `seq`, or 0 if this node does not lead.
+    pub(super) fn begin_heartbeat_round(
+        &mut self,
+        recipients: Vec<NodeId>,
+        purpose: HeartbeatPurpose,
+        now: Time,
+    ) -> u64 {
+        let (term, leader_commit) = (self.hard_state.term, self.commit_index);
+        let Some(leader) = self.role.as_leader_mut() else { return 0 };
+        leader.begin_round(self.config.heartbeat_us / 8, now);
+        let (seq, write) = (leader.next_seq(), self.writes.hard_gate());
+        let heartbeat = Heartbeat { term, seq, leader_commit, ..Heartbeat::default() };
+        for member in &recipients {
+            self.check_outgoing(*member, &RaftMessage::Heartbeat(heartbeat.clone()), write);
+        }
+        self.emit(RaftEvent::Heartbeats(HeartbeatRound { recipients, heartbeat, purpose, write }));
+        seq
     }
 
     /// Starts a round of heartbeats for new reads. Then sends each member what it may receive now:

@@ -48,7 +48,6 @@ impl Leader {
     pub fn test_hash(&self, hasher: &mut impl std::hash::Hasher) {
         let Leader {
             me: _,
-            skipped: _,
             term_start,
             seq,
             progress,

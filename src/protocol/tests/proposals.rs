@@ -1,14 +1,12 @@
-//! State of a leader: repeated operations, the size of the entries that are not applied yet, and
-//! heartbeat rounds.
+//! State of a leader: repeated operations, and the size of the entries that are not applied yet.
 
 use bytes::Bytes;
 
 use super::world::{MS, Plan, World};
-use crate::ids::{Index, NodeId, Time};
+use crate::ids::Index;
 use crate::protocol::Protocol;
 use crate::protocol::backlog::BacklogLimit;
 use crate::protocol::message::Propose;
-use crate::raft::leader::Leader;
 use crate::raft::types::Payload;
 
 fn propose_again(world: &mut World, node_index: usize, operations: &[&'static str]) {
@@ -131,24 +129,6 @@ fn a_new_leader_counts_uncommitted_entries_of_earlier_leaders() {
     assert_eq!(held, tail);
     world.run_until(2_000 * MS, "all committed", World::is_settled);
     assert_eq!(uncommitted(world.protocol(0)), 0, "committed entries are still counted");
-}
-
-/// Even if thousands of rounds begin in a short time, the leader can estimate when the round of a
-/// late reply began. The estimate is never too late.
-#[test]
-fn the_start_of_a_round_is_known_for_late_replies() {
-    let mut leader = Leader::new(NodeId(1), Index(1), Time(0));
-    let every = 20;
-    for round in 0..25_000 {
-        leader.begin_round(30 * MS / 8, Time(round * every));
-        assert_eq!(leader.next_seq(), round + 1);
-    }
-    for late in [0, 1, 100, 2_000, 20_000] {
-        let seq = 25_000 - late;
-        let (began, known) = (Time((seq - 1) * every), leader.round_started_at(seq));
-        assert!(known.is_some_and(|at| at <= began), "{late} rounds late: {known:?}");
-        assert!(known.is_some_and(|at| began.since(at) < 30 * MS / 8), "{late} rounds late");
-    }
 }
 
 /// Pitfall unbounded-log: a leader whose disk is slower than those of its followers commits without

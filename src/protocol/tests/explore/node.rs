@@ -489,7 +489,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         detector: _,
         followers,
         quorum_check: _,
-        silent_heartbeat_at: _,
+        heartbeat_filter: _,
         handovers: _,
         slow_voters: _,
         fetch_sources: _,
