@@ -26,7 +26,10 @@ fn is_long_and_plain(text: &str) -> bool {
     let needs_escape = |byte| (byte < b' ') | (byte == b'"') | (byte == b'\\');
     let is_plain =
         |block: &[u8]| !block.iter().fold(false, |found, &byte| found | needs_escape(byte));
-    text.len() >= MIN_BYTES && text.as_bytes().chunks(BLOCK_BYTES).all(is_plain)
+    // The last bytes overlap with the blocks, so that no remainder is checked one byte at a time.
+    let Some(last) = text.as_bytes().last_chunk::<MIN_BYTES>() else { return false };
+    let blocks = &text.as_bytes()[..text.len() - text.len() % MIN_BYTES];
+    is_plain(last) && blocks.chunks(BLOCK_BYTES).all(is_plain)
 }
 
 /// Wraps a serializer, the serializer of a collection, or a value in a collection.
