@@ -191,6 +191,7 @@ impl<'a> EventLoop<'a> {
                 self.engine.tick(now);
             }
             self.engine.flush(&mut self.output, now);
+            self.spin_limit.on_iteration(self.engine.protocol().log().last_index(), now);
             if let Err(reason) = self.process_output(now) {
                 return reason;
             }
