@@ -113,6 +113,17 @@ fn a_read_of_an_earlier_instance_is_not_answered() {
     assert!(!answered, "the reader has restarted since then");
 }
 
+/// On a long path, many rounds start before the first reply. No voter is behind the others.
+#[test]
+fn voters_get_all_rounds_while_none_is_confirmed() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    world.events.clear();
+    for _ in 0..100 {
+        world.read(leader).expect("the leader accepts the read");
+    }
+    assert_eq!(world.events.len(), 2 * 100);
+}
+
 #[test]
 fn a_leader_keeps_a_limited_number_of_unconfirmed_reads() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
