@@ -429,7 +429,7 @@ impl Protocol {
                 self.on_became_leader(previous_leader, is_transfer, requested_at, now);
             }
             RaftEvent::SteppedDown { quorum_at } => self.on_stepped_down(quorum_at),
-            RaftEvent::Heartbeats(round) => self.send_heartbeats(round, now),
+            RaftEvent::Heartbeats(round) => self.send_heartbeat_round(round, now),
             RaftEvent::HeartbeatsSent => {
                 self.search_sources(now);
                 self.check_slow_voters(now);

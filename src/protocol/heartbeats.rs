@@ -15,8 +15,8 @@ use super::Protocol;
 use super::heartbeat_filter::is_silent;
 
 impl Protocol {
-    /// Sends a round of heartbeats.
-    pub(super) fn send_heartbeats(&mut self, mut round: HeartbeatRound, now: Time) {
+    /// Sends the heartbeat of a round to each recipient that passes the filter.
+    pub(super) fn send_heartbeat_round(&mut self, mut round: HeartbeatRound, now: Time) {
         self.filter_recipients(&mut round, now);
         for member in round.recipients {
             let mut heartbeat = round.heartbeat.clone();
