@@ -266,6 +266,7 @@ fn a_name_can_be_resolved_again() {
 }
 
 #[test]
+#[cfg(feature = "tracing")]
 fn a_host_with_another_ip_version_causes_a_warning() {
     with_event_loop(|event_loop, _| {
         event_loop.resolver.resolve(NodeAddress::Host("::1".to_string(), 1));
