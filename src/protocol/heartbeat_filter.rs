@@ -8,7 +8,7 @@
 //! | voter that is far behind | all | one at a time |
 //!
 //! If a host is switched off, the system holds datagrams to it for seconds. They would leave no room
-//! for other silent peers.
+//! in the send buffer for other silent peers.
 //!
 //! The fastest majority determines how many rounds of heartbeats the reads cause. These could fill
 //! the link of a slower voter and displace its entries. If a faster voter fails, the next round or
@@ -43,7 +43,7 @@ pub(super) struct HeartbeatFilter {
     /// The numbers of the rounds for reads: the last `RECENT_ROUNDS` confirmed ones, and all later
     /// ones.
     read_rounds: VecDeque<u64>,
-    /// The last round for reads that each voter was sent.
+    /// The last round for reads that was sent to each voter.
     last_sent: BTreeMap<NodeId, u64>,
 }
 

@@ -14,7 +14,7 @@ use crate::ids::{Index, Time};
 
 /// The limit during a write to a fast disk, as a multiple of `busy_poll_us`.
 const WRITE_FACTOR: u64 = 5;
-/// Number of entries in a batch that add `busy_poll_us` to the limit.
+/// The limit grows by `busy_poll_us` for each full group of this many entries in a batch.
 const ENTRIES_PER_STEP: u64 = 16;
 /// The limit after a long batch, as a multiple of `busy_poll_us`.
 const MAX_BATCH_FACTOR: u64 = 3;
@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(limit_us(100, &[5_000, 0], Some(0)), 100);
     }
 
-    /// Returns the limit after each iteration. An iteration is the end of the log, and a time.
+    /// Returns the limit after each iteration. Each pair contains the last index and the time.
     fn limits_us<const N: usize>(busy_poll_us: u64, iterations: [(u64, u64); N]) -> [u128; N] {
         let mut limit = SpinLimit::new(busy_poll_us);
         iterations.map(|(last_index, now)| {
