@@ -137,7 +137,7 @@ pub fn check_bounds(protocol: &Protocol) -> PropertyResult {
     }
     // A follower accepts a whole append if it is below twice the limit, even if it then exceeds it.
     let max_bytes = 2 * protocol.backlog_limit().bytes + ENTRY_BYTES;
-    let bytes = protocol.unapplied().bytes();
+    let bytes = protocol.unapplied_bytes();
     ensure(&BOUNDED, bytes <= max_bytes, || format!("{bytes} bytes of entries are not applied"))?;
     Ok(())
 }

@@ -36,6 +36,7 @@ impl InternalEntry {
     }
 
     /// Returns the approximate memory that the entry needs on a node, in bytes.
+    #[cold]
     pub fn memory_bytes(&self) -> usize {
         // The factor leaves room for the `ConfState`, and for the overhead of many small allocations.
         self.members().map_or(self.size_bytes(), |members| 2 * members.memory_bytes())

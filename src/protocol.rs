@@ -634,7 +634,7 @@ impl Protocol {
 
     /// Records that the state machine has applied the log up to `index`.
     pub fn applied(&mut self, index: Index) {
-        if index > self.unapplied().last_applied() {
+        if index > self.last_applied() {
             self.backlog.on_applied(index);
             self.on_machine_progress();
         }

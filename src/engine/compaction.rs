@@ -153,8 +153,8 @@ impl Snapshotter {
     }
 
     /// Records that entries of this size are being applied.
-    pub(super) fn on_applying(&mut self, bytes: usize) {
-        self.log_bytes += bytes as u64;
+    pub(super) fn on_applying(&mut self, bytes: u64) {
+        self.log_bytes += bytes;
     }
 
     /// Returns whether to take a snapshot once `index` has been applied. `is_needed` is true if

@@ -53,9 +53,7 @@ impl<T> Engine<T> {
         // contain entries that are not known to be committed. A removed node refuses all requests.
         let may_answer = !self.is_machine_ahead_of(last) && !self.protocol.is_removed();
         let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
-        let bytes =
-            entries(self.protocol.log(), before, last).map(|(_, entry)| entry.memory_bytes());
-        self.snapshotter.on_applying(bytes.sum());
+        self.snapshotter.on_applying(self.protocol.log().totals(before, last).memory_bytes);
         let snapshot = self.request_snapshot(last, now).map(Box::new);
         if last == before && queries.is_empty() && restore.is_none() && snapshot.is_none() {
             return false;

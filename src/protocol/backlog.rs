@@ -36,7 +36,7 @@ impl BacklogLimit {
     pub const DEFAULT: BacklogLimit = BacklogLimit { entries: 262_144, bytes: 32 * 1024 * 1024 };
 
     fn is_reached_by(self, raft: &Raft) -> bool {
-        unapplied_entries(raft) >= self.entries || raft.unapplied().bytes() >= self.bytes
+        unapplied_entries(raft) >= self.entries || raft.unapplied_bytes() >= self.bytes
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Backlog {
 impl Backlog {
     /// Creates the limits of a node that has just started.
     pub(super) fn new(limit: BacklogLimit, raft: &Raft) -> Backlog {
-        let (entries, bytes) = (unapplied_entries(raft), raft.unapplied().bytes());
+        let (entries, bytes) = (unapplied_entries(raft), raft.unapplied_bytes());
         Backlog {
             limit,
             pace: u64::MAX,
@@ -110,7 +110,7 @@ impl Backlog {
     /// Returns whether this node would accept no proposals if it were the leader, because it has to
     /// apply many committed entries.
     pub(super) fn blocks_proposals(&self, raft: &Raft) -> bool {
-        raft.unapplied_commits() > 0 && self.leader_limit().is_reached_by(raft)
+        raft.last_applied() < raft.applicable() && self.leader_limit().is_reached_by(raft)
     }
 
     /// Returns the limit for a leader, which depends on the speed of its state machine.
@@ -128,5 +128,5 @@ impl Backlog {
 
 /// Returns the number of entries that the state machine has not applied yet, committed or not.
 fn unapplied_entries(raft: &Raft) -> u64 {
-    raft.log().last_index().0.saturating_sub(raft.unapplied().last_applied().0)
+    raft.log().last_index().0.saturating_sub(raft.last_applied().0)
 }

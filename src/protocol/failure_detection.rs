@@ -243,17 +243,12 @@ fn liveness_updates(
     let log = raft.log();
     assert!(before >= log.base_index(), "the entries after {before} are compacted");
     assert!(index <= log.last_index(), "the entries up to {index} are not in the log");
-    let entries = log.from(before.next()).take_while(move |(at, _)| *at <= index);
-    entries.filter_map(move |(at, entry)| match &entry.payload {
-        Payload::Internal(InternalEntry::Liveness(liveness)) => {
+    log.internal_entries(before, index).filter_map(move |(at, entry)| match entry {
+        InternalEntry::Liveness(liveness) => {
             let (_, members) = Memberships::of(raft).at(at)?;
             Some((at, LivenessUpdate::Liveness(*liveness, members)))
         }
-        Payload::Internal(InternalEntry::Members(members)) => {
-            Some((at, LivenessUpdate::Membership(members)))
-        }
-        Payload::Internal(InternalEntry::Empty | InternalEntry::Tick(_)) | Payload::Client(_) => {
-            None
-        }
+        InternalEntry::Members(members) => Some((at, LivenessUpdate::Membership(members))),
+        InternalEntry::Empty | InternalEntry::Tick(_) => None,
     })
 }

@@ -170,7 +170,7 @@ impl Protocol {
         let index = stall.required_index(self.commit_index(), contact_timeout_us, now);
         // The next tick waits until the first entry of the term and the last tick are applied.
         let last_tick = self.duties.as_ref().map_or(Index(0), |duties| duties.last_tick);
-        let blocks_ticks = self.unapplied().last_applied() < leader.term_start().max(last_tick);
+        let blocks_ticks = self.last_applied() < leader.term_start().max(last_tick);
         let blocks_others = self.backlog.blocks_proposals(&self.raft) || blocks_ticks;
         let is_needed = self.is_machine_unfit_to_lead(now)
             && blocks_others

@@ -111,7 +111,8 @@ impl Protocol {
             false => self.config.tail_entries.saturating_mul(LONG_TAIL_FACTOR),
         };
         let index = snapshot.id.index;
-        self.index_within_bytes(index, MAX_TAIL_BYTES.get(), Index(index.0.saturating_sub(entries)))
+        let within_bytes = self.log().index_within_bytes(index, MAX_TAIL_BYTES.get());
+        within_bytes.max(Index(index.0.saturating_sub(entries)))
     }
 
     /// Returns the index after which to keep the log for members that are catching up. The latest
@@ -129,7 +130,8 @@ impl Protocol {
         let sent = followers.filter_map(|progress| Some(progress.sender()?.id().length));
         let longest = sent.fold(self.snapshot_status.last_complete.length, u64::max);
         let snapshot_length = usize::try_from(longest).unwrap_or(usize::MAX);
-        self.index_within_bytes(index, MAX_CATCH_UP_BYTES.get().max(snapshot_length), needed)
+        let max_bytes = MAX_CATCH_UP_BYTES.get().max(snapshot_length);
+        self.log().index_within_bytes(index, max_bytes).max(needed)
     }
 
     /// Returns whether a member in contact would need a newer snapshot after a compaction up to
@@ -145,22 +147,5 @@ impl Protocol {
     /// Returns for how long the leader keeps entries for a silent member, in microseconds.
     fn catch_up_silence_us(&self) -> u64 {
         self.config.raft.election_timeout_us.1 * CATCH_UP_TIMEOUTS.get()
-    }
-
-    /// Returns the lowest index, but at least `least`, such that the entries after it up to `index`
-    /// have at most `limit` bytes.
-    fn index_within_bytes(&self, index: Index, limit: usize, least: Index) -> Index {
-        let mut bytes = 0;
-        let mut reached = index.max(least);
-        while reached > least
-            && let Some(entry) = self.log().entry(reached)
-        {
-            bytes += entry.size_bytes();
-            if bytes > limit {
-                break;
-            }
-            reached = reached.previous();
-        }
-        reached
     }
 }

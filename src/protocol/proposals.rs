@@ -91,7 +91,7 @@ impl Protocol {
     /// leader, or has not applied its previous tick.
     pub fn tick_cluster_time(&mut self, time_us: u64) {
         let Some(duties) = self.duties.as_mut().filter(|_| self.failure.is_none()) else { return };
-        if self.raft.unapplied().last_applied() >= duties.last_tick
+        if self.raft.last_applied() >= duties.last_tick
             && let Ok(index) = self.raft.propose(Payload::Internal(InternalEntry::Tick(time_us)))
         {
             duties.last_tick = index;

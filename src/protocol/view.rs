@@ -30,6 +30,11 @@ impl Protocol {
         self.memberships().at(index.max(self.confs().first_index()))
     }
 
+    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
+    pub fn unapplied_commits(&self) -> u64 {
+        self.applicable().0.saturating_sub(self.last_applied().0)
+    }
+
     pub fn peers(&self) -> &[Peer] {
         self.peers.peers()
     }

@@ -106,7 +106,9 @@ impl Raft {
 
     /// Records that the state machine has applied the log up to `index`.
     pub fn applied(&mut self, index: Index) {
-        self.unapplied.advance(&self.log, index);
+        if index > self.last_applied.index {
+            self.last_applied = self.log.position_after(index);
+        }
     }
 
     /// Ends a batch of inputs. Emits the messages that wait for this, such as appends and

@@ -20,7 +20,6 @@ use super::snapshot_transfer::ChunkRequest;
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
 use super::types::LogEntry;
-use super::unapplied::Unapplied;
 
 /// The highest index at which a snapshot may end.
 const MAX_INDEX: Index = Index(u64::MAX / 2);
@@ -140,7 +139,7 @@ impl Raft {
         // The entry at this index is missing or conflicts with the snapshot. So none of the entries
         // after it belongs to the leader's log.
         self.log = Log::with_base(index, term);
-        self.unapplied = Unapplied::new(&self.log, index);
+        self.last_applied = self.log.position_after(index);
         self.commit_index = index;
         self.snapshots.drop_committed(index);
         self.confs = ConfHistory::of(Some(&snapshot), &self.log);

@@ -12,10 +12,15 @@
 //! would also return their memory to the operating system, and the next entries would cause page
 //! faults. So each new entry frees about as many bytes as it has, and flushes free the rest.
 
+mod totals;
+
 use std::collections::{VecDeque, vec_deque};
+use std::slice;
 
 use crate::ids::{Index, Term, Time};
+use crate::internal_entry::InternalEntry;
 
+use self::totals::{PrefixSums, Totals};
 use super::types::LogEntry;
 
 #[derive(Clone, Debug, Default)]
@@ -27,8 +32,17 @@ pub struct Log {
     entries: VecDeque<LogEntry>,
     /// Number of compacted entries at the start of `entries`.
     unfreed: usize,
+    sums: PrefixSums,
     /// The time of the last step of `free_compacted_step`.
     last_step_at: Time,
+}
+
+/// The end of an entry. It stays valid until this entry is truncated, or the log is replaced.
+#[derive(Clone, Copy, Debug)]
+pub struct LogPosition {
+    pub index: Index,
+    /// The size of the entries up to `index` that were appended to this log, in bytes.
+    offset: u64,
 }
 
 /// The buffer of the log does not shrink below this capacity.
@@ -73,7 +87,8 @@ impl Log {
 
     /// Returns the term of the last entry, or 0 if there is none.
     pub fn last_term(&self) -> Term {
-        self.entries.range(self.unfreed..).next_back().map_or(self.base_term, |entry| entry.term)
+        let last = self.entries.back().filter(|_| self.unfreed < self.entries.len());
+        last.map_or(self.base_term, |entry| entry.term)
     }
 
     /// Returns whether the log has no entries, not even compacted ones.
@@ -107,18 +122,94 @@ impl Log {
         self.entries.range(start..start + count)
     }
 
+    /// Returns the totals of the entries after `before` up to `last`, in constant time. Compacted
+    /// and missing entries do not count.
+    pub fn totals(&self, before: Index, last: Index) -> Totals {
+        if last <= before { Totals::default() } else { self.sum_to(last) - self.sum_to(before) }
+    }
+
+    /// Returns the end of an entry, which may be the base.
+    pub(super) fn position_after(&self, index: Index) -> LogPosition {
+        LogPosition { index, offset: self.sum_to(index).size_bytes }
+    }
+
+    /// Returns the size of the entries after a position, in bytes.
+    pub(super) fn bytes_after(&self, position: LogPosition) -> usize {
+        let bytes = self.sums.last().size_bytes.checked_sub(position.offset);
+        bytes.expect("the entry at this position was truncated") as usize
+    }
+
+    /// Returns the end of the last entry.
+    fn end(&self) -> LogPosition {
+        LogPosition { index: self.last_index(), offset: self.sums.last().size_bytes }
+    }
+
+    /// Returns the prefix sum up to `index`, which is clamped to the base and the end.
+    fn sum_to(&self, index: Index) -> Totals {
+        let (index, end) = (index.max(self.base_index), self.last_index());
+        if index >= end {
+            return self.sums.last();
+        }
+        let next = self.sums.next_after(self.base_index, index);
+        let (next, sum) = next.unwrap_or((end, self.sums.last()));
+        sum - Totals::of_all(self.range(index.next(), (next.0 - index.0) as usize))
+    }
+
+    /// Returns the lowest index such that the entries after it up to `last` have at most
+    /// `max_bytes`. The result is not below the base, and `last` must not be either.
+    pub fn index_within_bytes(&self, last: Index, max_bytes: usize) -> Index {
+        let min_offset = self.position_after(last).offset.saturating_sub(max_bytes as u64);
+        let (mut low, mut high) = (self.base_index, last);
+        while low < high {
+            let middle = Index(low.0.midpoint(high.0));
+            if self.position_after(middle).offset < min_offset {
+                low = middle.next();
+            } else {
+                high = middle;
+            }
+        }
+        low
+    }
+
+    /// Returns the internal entries after `before` up to `last`. Takes constant time if there are
+    /// none.
+    pub fn internal_entries(
+        &self,
+        before: Index,
+        last: Index,
+    ) -> impl Iterator<Item = (Index, &InternalEntry)> {
+        self.from(before.next())
+            .filter_map(|(index, entry)| Some((index, entry.payload.as_internal()?)))
+            .take(self.totals(before, last).internal_count as usize)
+    }
+
     /// Appends an entry and returns its index.
     #[inline(always)]
     pub fn append(&mut self, entry: LogEntry) -> Index {
-        assert!(
-            entry.term >= self.last_term(),
-            "an entry of term {} after one of term {}",
-            entry.term,
-            self.last_term()
-        );
-        self.free_compacted(entry.size_bytes());
+        let index = self.prepare_append(slice::from_ref(&entry));
         self.entries.push_back(entry);
-        self.last_index()
+        index
+    }
+
+    /// Appends several entries. This is faster than appending each of them.
+    pub fn extend(&mut self, entries: Vec<LogEntry>) {
+        self.prepare_append(&entries);
+        self.entries.extend(entries);
+    }
+
+    /// Checks the entries that are about to be appended, adds them to the sums, and frees as much
+    /// memory as they need. Returns the index of the last one.
+    #[inline(always)]
+    fn prepare_append(&mut self, entries: &[LogEntry]) -> Index {
+        let end = self.end();
+        let (mut index, mut term) = (end.index, self.last_term());
+        for entry in entries {
+            assert!(entry.term >= term, "an entry of term {} after one of term {term}", entry.term);
+            (index, term) = (index.next(), entry.term);
+            self.sums.push(index, entry);
+        }
+        self.free_compacted(self.bytes_after(end));
+        index
     }
 
     /// Removes the entries from `from` to the end.
@@ -129,6 +220,8 @@ impl Log {
             self.base_index
         );
         let keep = (from.0 - self.base_index.0 - 1).min(self.len() as u64);
+        let last = Index(self.base_index.0 + keep);
+        self.sums.truncate_after(self.base_index, last, self.sum_to(last));
         self.entries.truncate(self.unfreed + keep as usize);
     }
 
@@ -137,6 +230,7 @@ impl Log {
         assert!(index <= self.last_index(), "compaction to {index} of {}", self.last_index());
         let Some(term) = self.term_at(index).filter(|_| index > self.base_index) else { return };
         let last = (self.last_term(), self.last_index());
+        self.sums.compact_to(self.base_index, index);
         self.unfreed += (index.0 - self.base_index.0) as usize;
         (self.base_index, self.base_term) = (index, term);
         assert!(
@@ -179,6 +273,7 @@ impl Log {
         let (length, capacity) = (self.entries.len(), self.entries.capacity());
         if capacity > MIN_CAPACITY && length < capacity / 4 {
             self.entries.shrink_to(length * 2);
+            self.sums.shrink_to(length * 2);
         }
     }
 
@@ -214,7 +309,7 @@ impl Log {
 #[cfg(test)]
 impl std::hash::Hash for Log {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        let Log { base_index, base_term, entries, unfreed: gone, last_step_at: _ } = self;
+        let Log { base_index, base_term, entries, unfreed: gone, sums: _, last_step_at: _ } = self;
         (base_index, base_term, entries.len() - gone).hash(state);
         entries.range(gone..).for_each(|entry| entry.hash(state));
     }
@@ -222,9 +317,13 @@ impl std::hash::Hash for Log {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::proptest;
+
     use super::super::types::Payload;
     use super::*;
-    use crate::internal_entry::InternalEntry;
+    use crate::ids::ClusterId;
+    use crate::membership::Membership;
 
     impl Log {
         fn base(&self) -> (Index, Term) {
@@ -241,6 +340,57 @@ mod tests {
             });
         }
         log
+    }
+
+    /// Compares all results that use the prefix sums with a pass over the entries.
+    fn check_sums(log: &Log, before: Index, last: Index) {
+        let entries = || log.from(before.next()).take_while(|(index, _)| *index <= last);
+        let sum = |of: fn(&LogEntry) -> usize| entries().map(|(_, it)| of(it)).sum::<usize>();
+        let (bytes, totals) = (sum(LogEntry::size_bytes), log.totals(before, last));
+        assert_eq!(totals.size_bytes, bytes as u64);
+        assert_eq!(totals.memory_bytes, sum(LogEntry::memory_bytes) as u64);
+        let internal = entries().filter_map(|(at, it)| Some((at, it.payload.as_internal()?)));
+        assert!(log.internal_entries(before, last).eq(internal));
+        if log.base_index() <= before && before < last && last <= log.last_index() {
+            assert_eq!(log.index_within_bytes(last, bytes), before);
+            assert_eq!(log.index_within_bytes(last, bytes - 1), before.next());
+            assert_eq!(log.index_within_bytes(last, usize::MAX), log.base_index());
+        }
+    }
+
+    /// Returns a command of this length, or sometimes an internal entry.
+    fn mixed_entry(length: u64) -> LogEntry {
+        let members = || Box::new(Membership::new(ClusterId(1), Vec::new()));
+        let payload = match length % 20 {
+            3 => Payload::Internal(InternalEntry::Empty),
+            11 => Payload::Internal(InternalEntry::Members(members())),
+            _ => Payload::Client(vec![0; length as usize].into()),
+        };
+        LogEntry { term: Term(1), payload }
+    }
+
+    proptest! {
+        #[test]
+        fn the_sums_match_the_entries_after_each_change(
+            base in 0..100_u64,
+            changes in vec((0..5, 0..100_u64, 0..100_u64), 0..30),
+        ) {
+            let mut log = Log::with_base(Index(base), Term(1));
+            for (kind, first, count) in changes {
+                let index = Index(log.base_index().0 + first).min(log.last_index());
+                let position = log.position_after(index);
+                match kind {
+                    0 => log.truncate_from(index.next()),
+                    1 => log.compact_to(index),
+                    2 => _ = log.append(mixed_entry(count)),
+                    _ => log.extend((first..first + count).map(mixed_entry).collect()),
+                }
+                let bytes = log.from(index.next()).map(|(_, entry)| entry.size_bytes());
+                assert_eq!(log.bytes_after(position), bytes.sum::<usize>());
+                check_sums(&log, Index(0), index);
+                check_sums(&log, index, Index(index.0 + count));
+            }
+        }
     }
 
     /// Pitfall: longer-log-wins.

@@ -61,7 +61,7 @@
 //!   each follower has, `write_tracker` tracks what this node has on disk, and `quorum` decides
 //!   what is committed. `commit_notifier` decides when to send the commit index separately.
 //!   `entries` selects the entries of an append, and `message_size` limits their size.
-//! - Log: `log` stores the entries in memory, and `unapplied` tracks the state machine.
+//! - Log: `log` stores the entries in memory, with the sums of their sizes.
 //!   `install_snapshot` replaces the log by a snapshot, and `snapshot_transfer` sends and receives
 //!   a snapshot in chunks.
 //! - Data: `types` defines the entries, and `hard_state` the persistent state.
@@ -120,7 +120,6 @@ mod snapshot_state;
 mod step_error;
 #[cfg(test)]
 mod test_access;
-mod unapplied;
 mod view;
 
 use std::collections::VecDeque;
@@ -133,13 +132,12 @@ use self::election_timer::ElectionTimer;
 use self::environment::Environment;
 use self::event::{RaftEvent, Recipient, SuspectedViolation};
 use self::leader_contact::LeaderContact;
-use self::log::Log;
+use self::log::{Log, LogPosition};
 use self::message::RaftMessage;
 use self::progress::Progress;
 use self::role_state::RoleState;
 use self::snapshot_state::SnapshotState;
 use self::trace::{RaftTrace, TraceLevel};
-use self::unapplied::Unapplied;
 use self::write_tracker::WriteTracker;
 
 pub use self::hard_state::{HardState, PersistedState, WriteBatch};
@@ -167,9 +165,8 @@ pub struct Raft {
     pub(crate) hard_state: HardState,
     pub(crate) log: Log,
     pub(crate) writes: WriteTracker,
-    /// The part of the log that the state machine has not applied yet.
-    pub(crate) unapplied: Unapplied,
     pub(crate) commit_index: Index,
+    pub(crate) last_applied: LogPosition,
     pub(crate) snapshots: SnapshotState,
     pub(crate) confs: ConfHistory,
     pub(crate) role: RoleState,
@@ -199,7 +196,7 @@ impl Raft {
             me,
             hard_state: hard,
             writes: WriteTracker::recovered(log.last_index()),
-            unapplied: Unapplied::new(&log, commit_index),
+            last_applied: log.position_after(commit_index),
             log,
             commit_index,
             snapshots,

@@ -36,7 +36,6 @@ impl Raft {
     pub fn bug_removes_leader_entry(&mut self) {
         let last = self.log.last_index();
         if self.leads() && last > self.commit_index {
-            self.unapplied.truncated(&self.log, last);
             self.log.truncate_from(last);
         }
     }
@@ -48,9 +47,7 @@ impl Raft {
         if !self.leads() && self.log.entry(last).is_some_and(is_client) {
             let term = self.log.last_term();
             let other = LogEntry { term, payload: Payload::Client("something else".into()) };
-            self.unapplied.truncated(&self.log, last);
             self.log.truncate_from(last);
-            self.unapplied.appended(other.size_bytes());
             self.log.append(other);
         }
     }
@@ -112,7 +109,6 @@ impl Raft {
     /// Keeps the entries after the snapshot's index although the snapshot replaces them.
     pub fn bug_keeps_entries_after_snapshot(&mut self, tail: Vec<LogEntry>) {
         for entry in tail {
-            self.unapplied.appended(entry.size_bytes());
             let index = self.log.append(entry);
             self.writes.appended(index);
         }

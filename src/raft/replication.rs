@@ -14,6 +14,8 @@
 //! It never acknowledges or commits later entries, whatever the leader's commit index is: these
 //! entries may come from an earlier leader.
 
+use std::slice;
+
 use crate::conf_state::{ConfState, MAX_VOTERS};
 use crate::ids::{Index, NodeId, Term, Time};
 
@@ -29,24 +31,30 @@ use super::step_error::StepError;
 use super::types::{LogEntry, Payload};
 
 impl Raft {
-    /// Appends an entry to the log. All entries are appended through this function.
+    /// Appends an entry to the log, and returns its index.
     #[inline(always)]
     pub(super) fn append_to_log(&mut self, entry: LogEntry) -> Index {
-        let index = self.log.last_index().next();
-        let term = self.hard_state.term;
-        assert!(entry.term <= term, "entry {index} of term {} in term {term}", entry.term);
-        assert!(self.hard_state.cluster.is_some(), "entry {index} belongs to no cluster");
-        assert!(!self.leads() || entry.term == term, "a leader appends an entry of an old term");
-        if let Some(conf) = entry.payload.conf_state() {
-            self.confs.push(index, conf);
-            self.emit_new_conf(false);
+        self.prepare_append(slice::from_ref(&entry));
+        self.log.append(entry)
+    }
+
+    /// Checks the entries that are about to be appended, and records them for the next write. Their
+    /// configurations are in force from now on. All new entries pass through this function.
+    #[inline(always)]
+    fn prepare_append(&mut self, entries: &[LogEntry]) {
+        let (mut index, term, leads) = (self.log.last_index(), self.term(), self.leads());
+        assert!(self.hard_state.cluster.is_some(), "new entries belong to no cluster");
+        self.writes.appended(index.next());
+        for entry in entries {
+            index = index.next();
+            assert!(entry.term <= term, "entry {index} of term {} in term {term}", entry.term);
+            assert!(!leads || entry.term == term, "a leader appends an entry of an old term");
+            self.writes.add_bytes(entry.size_bytes());
+            if let Some(conf) = entry.payload.conf_state() {
+                self.confs.push(index, conf);
+                self.emit_new_conf(false);
+            }
         }
-        let bytes = entry.size_bytes();
-        self.unapplied.appended(bytes);
-        self.writes.add_bytes(bytes);
-        self.log.append(entry);
-        self.writes.appended(index);
-        index
     }
 
     /// Appends an entry of the leader's current term.
@@ -98,7 +106,6 @@ impl Raft {
         );
         assert!(from <= self.log.last_index(), "truncation from {from} removes no entry");
         self.trace_step(|| format!("removes its entries from {from} on"));
-        self.unapplied.truncated(&self.log, from);
         self.log.truncate_from(from);
         self.emit(RaftEvent::Truncated(from));
         self.writes.truncated(from);
@@ -178,7 +185,7 @@ impl Raft {
     /// Sends one append if the member's window allows it. Returns whether it did. If the next entry
     /// is compacted, starts to send a snapshot instead.
     fn send_append(&mut self, member: NodeId, now: Time) -> bool {
-        let limits = self.environment.append_limits(member, self.unapplied.bytes());
+        let limits = self.environment.append_limits(member, self.unapplied_bytes());
         let (Some(limits), Some(leader)) = (limits, self.role.as_leader_mut()) else {
             return false;
         };
@@ -245,7 +252,7 @@ impl Raft {
         if self.refuses_entries() && !self.has_entries(prev_log_index, &entries) {
             // The entries count as lost. The next heartbeat reply contains the reason.
             entries.clear();
-            let unapplied = self.unapplied_commits();
+            let unapplied = self.applicable().0 - self.last_applied().0;
             self.trace_step(|| {
                 format!("rejects new entries: {unapplied} commits are not applied yet")
             });
@@ -267,7 +274,7 @@ impl Raft {
     /// Returns whether this follower rejects new entries. It does so only while it has committed
     /// entries to apply. Otherwise, it could wait for a commit that depends on this follower.
     pub(super) fn refuses_entries(&self) -> bool {
-        self.environment.is_log_full && self.unapplied_commits() > 0
+        self.environment.is_log_full && self.last_applied() < self.applicable()
     }
 
     fn send_append_reply(&mut self, to: NodeId, seq: u64, outcome: AppendOutcome) {
@@ -308,30 +315,26 @@ impl Raft {
         &mut self,
         from: NodeId,
         prev_log_index: Index,
-        entries: Vec<LogEntry>,
+        mut entries: Vec<LogEntry>,
     ) -> Result<(), StepError> {
-        let mut index = prev_log_index;
-        let mut first_new = None;
-        for entry in entries {
-            index = index.next();
-            match self.log.term_at(index) {
-                Some(term) if term == entry.term => continue,
-                Some(_) if index <= self.commit_index => {
-                    return Err(self.report_contradiction(index, from));
-                }
-                Some(_) => self.truncate(index),
-                None => {}
-            }
-            assert!(index == self.log.last_index().next(), "entry {index} is not the next one");
-            first_new.get_or_insert(index);
-            self.append_to_log(entry);
+        let index_of = |position: usize| Index(prev_log_index.0 + 1 + position as u64);
+        let is_new = |&at: &usize| self.log.term_at(index_of(at)) != Some(entries[at].term);
+        let Some(first_new) = (0..entries.len()).find(is_new) else { return Ok(()) };
+        let (first, last) = (index_of(first_new), index_of(entries.len() - 1));
+        if first <= self.commit_index {
+            return Err(self.report_contradiction(first, from));
         }
-        if let Some(first) = first_new {
-            self.trace_step(|| match first == index {
-                true => format!("appends entry {index}"),
-                false => format!("appends entries {first} to {index}"),
-            });
+        if first <= self.log.last_index() {
+            self.truncate(first);
         }
+        assert!(first == self.log.last_index().next(), "entry {first} is not the next one");
+        entries.drain(..first_new);
+        self.prepare_append(&entries);
+        self.log.extend(entries);
+        self.trace_step(|| match first == last {
+            true => format!("appends entry {last}"),
+            false => format!("appends entries {first} to {last}"),
+        });
         Ok(())
     }
 

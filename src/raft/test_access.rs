@@ -35,7 +35,7 @@ impl Raft {
     }
 
     pub fn test_unapplied(&self) -> u64 {
-        self.log.last_index().0 - self.unapplied.last_applied().0
+        self.log.last_index().0 - self.last_applied().0
     }
 
     pub fn test_refuses_entries(&self) -> bool {

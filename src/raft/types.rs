@@ -47,6 +47,7 @@ const _: () = assert!(size_of::<LogEntry>() <= 40);
 
 impl LogEntry {
     /// Returns the approximate memory that the entry needs on a node, in bytes.
+    #[inline]
     pub fn memory_bytes(&self) -> usize {
         match &self.payload {
             Payload::Client(_) => self.size_bytes(),
@@ -55,6 +56,7 @@ impl LogEntry {
     }
 
     /// Returns the approximate size of the entry in a datagram, in bytes.
+    #[inline]
     pub fn size_bytes(&self) -> usize {
         match &self.payload {
             Payload::Client(bytes) => bytes.len() + 16,

@@ -10,7 +10,6 @@ use super::log::Log;
 use super::role::Role;
 use super::role_state::RoleState;
 use super::snapshot_state::SnapshotState;
-use super::unapplied::Unapplied;
 use super::write_tracker::WriteTracker;
 use super::{HardState, Raft};
 
@@ -59,14 +58,14 @@ impl Raft {
         &self.writes
     }
 
-    /// Returns how far the state machine is behind the log.
-    pub fn unapplied(&self) -> &Unapplied {
-        &self.unapplied
+    /// Returns the last entry that the state machine has applied or received in a snapshot.
+    pub fn last_applied(&self) -> Index {
+        self.last_applied.index
     }
 
-    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
-    pub fn unapplied_commits(&self) -> u64 {
-        self.applicable().0.saturating_sub(self.unapplied.last_applied().0)
+    /// Returns the size of the entries after `last_applied`, committed or not, in bytes.
+    pub fn unapplied_bytes(&self) -> usize {
+        self.log.bytes_after(self.last_applied)
     }
 
     /// Returns the latest snapshot, and the one that this node is receiving.

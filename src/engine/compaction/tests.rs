@@ -164,7 +164,7 @@ fn nodes_take_snapshots_at_different_times() {
 #[test]
 fn a_snapshot_is_due_when_the_log_is_long_in_bytes() {
     let mut log = snapshotter(1_000_000, 10, 500);
-    log.on_applying(MAX_LOG_BYTES.get() as usize - 1);
+    log.on_applying(MAX_LOG_BYTES.get() - 1);
     assert!(!log.is_due(Index(20), false, Time(0)));
     log.on_applying(1);
     assert!(log.is_due(Index(20), false, Time(0)));

@@ -62,7 +62,7 @@ impl Protocol {
         if !commit_wait.heartbeats(commit_index).is_multiple_of(interval) {
             return;
         }
-        let applied = self.unapplied().last_applied();
+        let applied = self.last_applied();
         let needed = self.index_needed_by_slow_voter(now);
         let wants_snapshot = needed.and_then(|needed| self.early_base(applied, needed)).is_some();
         if let Some(duties) = &mut self.duties {
@@ -110,7 +110,7 @@ impl Protocol {
             return None;
         }
         let base =
-            self.index_within_bytes(index, 2 * length as usize + MIN_SAVED_BYTES.get(), needed);
+            self.log().index_within_bytes(index, 2 * length as usize + MIN_SAVED_BYTES.get());
         (base > needed).then_some(base)
     }
 }

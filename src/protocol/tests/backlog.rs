@@ -67,10 +67,7 @@ fn entries_that_are_replaced_leave_the_backlog() {
         assert!(!by_snapshot || world.compact(0));
         world.network.restore_all_links();
         world.run_until(2_000 * MS, "c to catch up", World::is_settled);
-        assert_eq!(
-            (world.installs, world.protocol(2).unapplied().bytes()),
-            (by_snapshot.into(), 0)
-        );
+        assert_eq!((world.installs, world.protocol(2).unapplied_bytes()), (by_snapshot.into(), 0));
     }
 }
 

@@ -113,7 +113,7 @@ fn repeated_operations_of_a_lagging_follower_are_ignored() {
 /// counts the uncommitted entries of earlier leaders.
 #[test]
 fn a_new_leader_counts_uncommitted_entries_of_earlier_leaders() {
-    let uncommitted = |protocol: &Protocol| protocol.unapplied().bytes();
+    let uncommitted = |protocol: &Protocol| protocol.unapplied_bytes();
     let mut world = World::with_logs(Plan::voters(3), &[&[1, 1, 1, 1], &[1, 1, 1, 1], &[1]], 1);
     world.expire_election_timer(0);
     world.run_until(2_000 * MS, "a leader", |world| {
@@ -136,7 +136,7 @@ fn a_new_leader_counts_uncommitted_entries_of_earlier_leaders() {
 #[test]
 fn entries_that_wait_for_the_leaders_disk_are_counted() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
-    let waiting = |world: &World| world.protocol(leader).unapplied().bytes();
+    let waiting = |world: &World| world.protocol(leader).unapplied_bytes();
     assert_eq!(waiting(&world), 0);
     world.nodes[leader].holds_writes = true;
     for number in 0..50 {

@@ -457,7 +457,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         hard_state,
         log,
         writes,
-        unapplied: _,
+        last_applied: _,
         commit_index,
         snapshots,
         confs,
