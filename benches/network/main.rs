@@ -16,6 +16,7 @@
 //!   --tcp             compares with plain TCP streams to the two other hosts
 //!   --sealed          encrypts the datagrams of kontiki and of the baseline, and compares with a
 //!                     cluster that does not
+//!   --machine         gives each node a state machine, and compares with a cluster without one
 //!   --buffer BYTES    limits the socket buffers of kontiki and of the baseline, as a low
 //!                     `net.core.rmem_max` does, and compares with buffers of 4 MiB
 //!   --follower        sends the requests to a follower, and compares with a client on the leader
@@ -46,6 +47,8 @@
 //! a value. With large values, it is close to 2 if each follower gets each value once. It is lower
 //! if a follower falls behind, and higher if data is sent again.
 
+#[path = "../speed/counter.rs"]
+mod counter;
 #[path = "../speed/floor.rs"]
 mod floor;
 #[allow(dead_code, unused_imports)] // used by the other benchmarks
@@ -139,6 +142,7 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("tcp") => options.tcp = true,
             Long("tcp-on") => options.tcp_on = Some(args.value()?.string()?),
             Long("sealed") => options.settings.sealed = true,
+            Long("machine") => options.settings.machine = true,
             Long("buffer") => options.settings.buffer_bytes = Some(args.value()?.parse()?),
             Long("follower") => options.settings.on_follower = true,
             Long("queries") => options.settings.queries = true,
@@ -288,6 +292,10 @@ fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dy
     if options.settings.sealed {
         let settings = Settings { sealed: false, ..options.settings };
         systems.push(start("plain", &own, settings)?);
+    }
+    if options.settings.machine {
+        let settings = Settings { machine: false, ..options.settings };
+        systems.push(start("no machine", &own, settings)?);
     }
     if options.settings.on_follower {
         let settings = Settings { on_follower: false, ..options.settings };

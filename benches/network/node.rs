@@ -9,6 +9,7 @@ use std::time::Duration;
 use kontiki::{Config, Pending, RaftNode, Request};
 use serde_json::{Value, json};
 
+use crate::counter;
 use crate::floor::Floor;
 use crate::measure::{Client, closed_loop, hosts};
 use crate::namespaces::{NODES, address};
@@ -54,6 +55,8 @@ pub fn name(number: usize) -> String {
 #[derive(Clone, Copy, Default)]
 pub struct Settings {
     pub sealed: bool,
+    /// Whether the nodes have a state machine.
+    pub machine: bool,
     /// Size of the socket buffers in bytes, unless it is the default.
     pub buffer_bytes: Option<usize>,
     /// Whether the client sends its requests to a follower instead of the leader.
@@ -72,7 +75,8 @@ impl Settings {
         let buffer = self.buffer_bytes.map(|bytes| format!("--buffer={bytes}"));
         let queries = self.queries.then(|| "--queries".to_string());
         let one_down = self.one_down.then(|| "--one-down".to_string());
-        [sealed, follower, buffer, queries, one_down].into_iter().flatten()
+        let machine = self.machine.then(|| "--machine".to_string());
+        [sealed, machine, follower, buffer, queries, one_down].into_iter().flatten()
     }
 }
 
@@ -93,7 +97,8 @@ pub fn config_file(port: u16, settings: Settings) -> Value {
 
 /// Runs the node with this number until its input ends.
 pub fn run(number: usize, port: u16, settings: Settings) -> Result<(), Box<dyn Error>> {
-    let node = RaftNode::new(&Config::try_from(config_file(port, settings))?, &name(number))?;
+    let config = counter::add_to(Config::try_from(config_file(port, settings))?, settings.machine);
+    let node = RaftNode::new(&config, &name(number))?;
     node.start()?;
     if settings.one_down && number == STOPPED_NODE {
         // A new cluster needs all of its members.

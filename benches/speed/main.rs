@@ -19,6 +19,7 @@
 //! systems are measured in turn for several rounds, so that other load on the machine affects all
 //! of them. The table contains the medians.
 
+mod counter;
 mod floor;
 mod measure;
 mod ours;

@@ -18,6 +18,7 @@
 //!   --nodes N       number of voters (3)
 //!   --durable DIR   stores the logs on disk below this folder
 //!   --sealed        encrypts the datagrams
+//!   --machine       gives each node of kontiki a state machine, which has its own thread
 //! ```
 //!
 //! Each result is printed as one line of JSON.

@@ -49,6 +49,7 @@ pub struct Options {
     pub nodes: usize,
     pub durable: Option<PathBuf>,
     pub sealed: bool,
+    pub machine: bool,
     pub entries: u64,
     /// Whether the logs are compacted in the tests `mem`, `recovery` and `growth`.
     pub snapshots: bool,
@@ -68,6 +69,7 @@ impl Options {
             nodes: 3,
             durable: None,
             sealed: false,
+            machine: false,
             entries: 0,
             snapshots: false,
         };
@@ -85,6 +87,7 @@ impl Options {
                 Long("nodes") => options.nodes = args.value()?.parse()?,
                 Long("durable") => options.durable = Some(args.value()?.into()),
                 Long("sealed") => options.sealed = true,
+                Long("machine") => options.machine = true,
                 Long("entries") => entries = Some(args.value()?.parse()?),
                 Long("snapshots") => options.snapshots = true,
                 other => return Err(other.unexpected()),

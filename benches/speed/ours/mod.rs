@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use kontiki::{Config, RaftNode};
 use serde_json::{Map, Value, json};
 
+use crate::counter;
 use crate::measure::{self, Options, Test};
 use crate::temp_dir::TempDir;
 
@@ -65,7 +66,7 @@ impl Cluster {
         for (key, value) in keys.as_object().into_iter().flatten() {
             file[key] = value.clone();
         }
-        let config = configure(Config::try_from(file)?);
+        let config = configure(counter::add_to(Config::try_from(file)?, options.machine));
         let nodes: Vec<RaftNode> =
             names.iter().map(|name| RaftNode::new(&config, name)).collect::<Result<_, _>>()?;
         for node in &nodes {
