@@ -237,13 +237,7 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
     }
 
     fn from_reply(reply: &Reply, _: Internal) -> Result<T, BoxError> {
-        match reply.bytes() {
-            // Some types can only be parsed from text, for example an empty tuple variant.
-            [] => Ok(T::deserialize(&reply.value).or_else(|error| {
-                serde_json::from_str(&reply.value.to_string()).map_err(|_| error)
-            })?),
-            json => T::decode(json),
-        }
+        Ok(reply.parse()?)
     }
 }
 

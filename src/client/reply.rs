@@ -101,7 +101,12 @@ impl Reply {
     pub fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
         match self.bytes() {
             _ if !self.value_kept => Err(de::Error::custom("the result is not available")),
-            [] => T::deserialize(&self.value),
+            // Some types can only be parsed from text, for example an empty tuple variant.
+            [] => T::deserialize(&self.value).or_else(|error| {
+                let text = self.value.to_string();
+                let mut parser = serde_json::Deserializer::from_reader(text.as_bytes());
+                T::deserialize(&mut parser).map_err(|_| error)
+            }),
             json => serde_json::from_slice(json),
         }
     }
@@ -109,3 +114,18 @@ impl Reply {
 
 /// The result of a request.
 pub(crate) type RequestResult = Result<Reply, RequestError>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_tuple_variant_can_be_parsed() {
+        #[derive(Debug, PartialEq, serde::Deserialize)]
+        enum Answer {
+            Done(),
+        }
+        let reply = Reply::new(1, 1, Some(Output::Json(json!({"Done": []}))));
+        assert_eq!(reply.parse::<Answer>().unwrap(), Answer::Done());
+    }
+}
