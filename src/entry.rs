@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_core::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::encoding::content::Content;
+use crate::encoding::content::{self, Content};
 use crate::encoding::json::check_json;
 
 /// A committed log entry with a value that a client sent.
@@ -144,10 +144,7 @@ impl Entry {
     /// Returns the bytes of a command that was created with
     /// [`Request::bytes`](crate::Request::bytes). For all other commands, returns their JSON text.
     pub fn bytes(&self) -> &[u8] {
-        match self.content() {
-            Content::Json(json) => json.as_bytes(),
-            Content::Bytes(bytes) => bytes,
-        }
+        content::without_mark(self.encoded_value())
     }
 
     /// Parses the value. Each call parses it again. If it is invalid or consists of

@@ -10,9 +10,10 @@ use std::collections::VecDeque;
 use std::process::Command;
 use std::{env, fs};
 
+use common::single::FnStateMachine;
 use common::skipped::skipped;
 use common::{ClusterBuilder, wait_reply};
-use kontiki::{Pending, Request};
+use kontiki::{Entry, Pending, Request};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 #[global_allocator]
@@ -91,8 +92,8 @@ fn commit(cluster: &common::Cluster, load: Load, commits: u64) {
     }
 }
 
-fn cost(load: Load) -> Cost {
-    let cluster = ClusterBuilder::voters(3).start();
+fn cost(builder: ClusterBuilder, load: Load) -> Cost {
+    let cluster = builder.start();
     // Warm up until the logs have their final length.
     commit(&cluster, load, (load.commits() / 4).max(25_000.min(load.commits())));
     let before = [datagrams(), sleeps()];
@@ -148,6 +149,26 @@ fn system_calls(load: Load) -> Option<f64> {
 /// Number of measurements, of which one must be within the limits.
 const ATTEMPTS: usize = 4;
 
+#[track_caller]
+fn check_cost(builder: fn() -> ClusterBuilder, load: Load, most: &Cost) {
+    // On a busy machine, batches are smaller and datagrams are repeated, so try again.
+    let is_within_limits = (0..ATTEMPTS).any(|_| {
+        let cost = cost(builder(), load);
+        println!("{load:?}: {cost:.3?}");
+        cost.datagrams <= most.datagrams
+            && cost.sleeps <= most.sleeps
+            && cost.allocations <= most.allocations
+            && cost.reallocations <= most.reallocations
+    });
+    assert!(is_within_limits, "{load:?} costs more than {most:?}");
+}
+
+/// Returns a cluster whose state machines reply with a number.
+fn with_state_machine() -> ClusterBuilder {
+    let machine = |_: &str| FnStateMachine(|entry: &Entry| entry.index.into());
+    ClusterBuilder::voters(3).configure(move |config| config.state_machine(machine))
+}
+
 /// A single test, because parallel tests would affect the numbers. With one outstanding request, a
 /// commit needs an append and a reply for each follower, and wakes the followers, the leader and
 /// the client. Many outstanding requests share these costs.
@@ -169,16 +190,7 @@ fn commits_stay_within_their_cost_limits() {
         (large, cost_of(0.2, 0.2, 2.0, 0.05), 0.5),
     ];
     for (load, most, calls_most) in limits {
-        // On a busy machine, batches are smaller and datagrams are repeated, so try again.
-        let is_within_limits = (0..ATTEMPTS).any(|_| {
-            let cost = cost(load);
-            println!("{load:?}: {cost:.3?}");
-            cost.datagrams <= most.datagrams
-                && cost.sleeps <= most.sleeps
-                && cost.allocations <= most.allocations
-                && cost.reallocations <= most.reallocations
-        });
-        assert!(is_within_limits, "{load:?} costs more than {most:?}");
+        check_cost(|| ClusterBuilder::voters(3), load, &most);
         let has_few_calls = (0..ATTEMPTS).any(|_| {
             let calls = system_calls(load);
             println!("{load:?}: {calls:.3?} system calls per commit");
@@ -186,4 +198,6 @@ fn commits_stay_within_their_cost_limits() {
         });
         assert!(has_few_calls, "{load:?} needs more than {calls_most} system calls per commit");
     }
+    // The nodes store short replies without allocations.
+    check_cost(with_state_machine, small(1_024), &cost_of(0.05, 0.1, 1.5, 0.05));
 }

@@ -13,7 +13,7 @@ use std::cell::{Cell, RefCell};
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::content::BYTES_MARK;
+use super::content::{BYTES_MARK, without_mark};
 
 /// Number of free bytes in front of the value. If the head of the operation is longer, which is
 /// rare, head and value are copied.
@@ -87,8 +87,7 @@ impl CommandBuf {
 
     /// Returns the number of bytes that the client has passed, without the mark in front of them.
     pub(crate) fn size_bytes(&self) -> usize {
-        let value = self.value();
-        value.strip_prefix(&[BYTES_MARK]).unwrap_or(value).len()
+        without_mark(self.value()).len()
     }
 
     /// Writes `head` in front of the value and returns both. Copies them only if there is not

@@ -54,6 +54,12 @@ pub(crate) fn excerpt(text: &str) -> String {
     shown
 }
 
+/// Returns the JSON text or the bytes of a valid value, in constant time.
+#[inline]
+pub(crate) fn without_mark(value: &[u8]) -> &[u8] {
+    value.strip_prefix(&[BYTES_MARK]).unwrap_or(value)
+}
+
 /// Returns whether `Content::decode` succeeds.
 #[inline]
 pub(crate) fn is_valid(value: &[u8]) -> bool {

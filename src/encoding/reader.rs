@@ -38,10 +38,14 @@ pub fn each_varint_byte(mut value: u64, mut put: impl FnMut(u8)) {
 /// Decodes a varint from the start of `bytes`, and advances `bytes` beyond it.
 #[inline(always)]
 pub fn take_varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
-    // Most numbers are lengths or differences that need one byte.
+    // Most numbers are lengths or differences that need one or two bytes.
     if let [byte @ ..0x80, rest @ ..] = *bytes {
         *bytes = rest;
         return Ok(u64::from(*byte));
+    }
+    if let [low, high @ 1..0x80, rest @ ..] = *bytes {
+        *bytes = rest;
+        return Ok(u64::from(low & 0x7f) | u64::from(*high) << 7);
     }
     let (mut value, mut at) = (0, 0);
     while at < MAX_VARINT_BYTES {

@@ -197,5 +197,6 @@ impl<T> Engine<T> {
 
 /// Returns the entries after `before` up to `last`.
 fn entries(log: &Log, before: Index, last: Index) -> impl Iterator<Item = (Index, &LogEntry)> {
-    log.from(before.next()).take_while(move |(index, _)| *index <= last)
+    // With `take_while`, the number would be unknown, and a copy would need several allocations.
+    log.from(before.next()).take((last.0 - before.0) as usize)
 }

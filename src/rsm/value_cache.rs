@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use serde_json::Value;
+use smallvec::SmallVec;
 
 use crate::encoding::DecodeError;
 use crate::encoding::content::{BYTES_MARK, Content};
@@ -20,6 +21,9 @@ use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 
 /// Overhead that is charged for each value in addition to its size, in bytes.
 pub(super) const VALUE_COST_BYTES: usize = 32;
+
+/// Maximum capacity of `ValueCache::scratch` in bytes.
+const MAX_SCRATCH_BYTES: usize = 4096;
 
 /// The first byte of an `Output::Error`. JSON text and marked bytes never start with it.
 const ERROR_MARK: u8 = 1;
@@ -75,6 +79,8 @@ pub(super) struct ValueCache {
     /// The cost of all values.
     bytes: usize,
     max_bytes: usize,
+    /// A buffer for the next value, whose length is not known in advance.
+    scratch: Vec<u8>,
 }
 
 /// The slots of `BLOCK_VALUES` consecutive numbers.
@@ -88,8 +94,9 @@ struct ValueBlock {
 
 #[derive(Default)]
 struct CachedValue {
-    /// The encoded value. Empty if the slot has no value.
-    encoded: Box<[u8]>,
+    /// The encoded value. Empty if the slot has no value. Most replies are short, and need no
+    /// allocation.
+    encoded: SmallVec<[u8; 16]>,
     holders: u32,
 }
 
@@ -126,21 +133,38 @@ impl ValueBlock {
 
 impl ValueCache {
     pub fn new(max_bytes: usize) -> ValueCache {
-        ValueCache { first: 1, next: 1, blocks: VecDeque::new(), base: 1, bytes: 0, max_bytes }
+        ValueCache {
+            first: 1,
+            next: 1,
+            blocks: VecDeque::new(),
+            base: 1,
+            bytes: 0,
+            max_bytes,
+            scratch: Vec::new(),
+        }
     }
 
     /// Stores a value with one holder.
+    #[inline]
     pub fn keep(&mut self, output: &Output) -> ValueRef {
-        let encoded = match output {
-            Output::Json(Value::Null) => return ValueRef::NULL,
-            Output::Json(value) => match serde_json::to_vec(value) {
-                Ok(json) => json,
-                Err(_) => return ValueRef::NOT_KEPT,
-            },
-            Output::Bytes(bytes) => [&[BYTES_MARK], &bytes[..]].concat(),
-            Output::Error(reason) => [&[ERROR_MARK], reason.as_bytes()].concat(),
+        match output {
+            Output::Json(Value::Null) => ValueRef::NULL,
+            output => self.keep_encoded(output),
+        }
+    }
+
+    fn keep_encoded(&mut self, output: &Output) -> ValueRef {
+        self.scratch.clear();
+        if encode_output(output, &mut self.scratch).is_err() {
+            return ValueRef::NOT_KEPT;
+        }
+        let encoded = if self.scratch.capacity() <= MAX_SCRATCH_BYTES {
+            SmallVec::from_slice(&self.scratch)
+        } else {
+            self.scratch.shrink_to_fit();
+            SmallVec::from_vec(std::mem::take(&mut self.scratch))
         };
-        let cached = CachedValue { encoded: encoded.into_boxed_slice(), holders: 1 };
+        let cached = CachedValue { encoded, holders: 1 };
         if cached.cost() > self.max_bytes {
             return ValueRef::NOT_KEPT;
         }
@@ -240,7 +264,10 @@ impl ValueCache {
                 })?;
                 values.push_gap(gap);
             } else {
-                values.push(CachedValue { encoded: reader.take(length)?.into(), holders: 0 });
+                values.push(CachedValue {
+                    encoded: SmallVec::from_slice(reader.take(length)?),
+                    holders: 0,
+                });
             }
             follows_gap = is_gap;
         }
@@ -370,6 +397,18 @@ fn put_gap(count: u64, out: &mut Vec<u8>) {
 /// than this.
 fn max_slots(max_bytes: usize) -> usize {
     max_bytes / VALUE_COST_BYTES
+}
+
+/// Appends the encoding of a value, which `ValueCache::output` decodes.
+fn encode_output(output: &Output, out: &mut Vec<u8>) -> serde_json::Result<()> {
+    let (mark, bytes) = match output {
+        Output::Json(value) => return serde_json::to_writer(out, value),
+        Output::Bytes(bytes) => (BYTES_MARK, &bytes[..]),
+        Output::Error(reason) => (ERROR_MARK, reason.as_bytes()),
+    };
+    out.push(mark);
+    out.extend_from_slice(bytes);
+    Ok(())
 }
 
 #[cfg(test)]
@@ -513,6 +552,18 @@ mod tests {
         assert!(with_gaps(&[2]).is_ok());
         for gaps in [&[][..], &[1], &[0, 2], &[1, 1], &[3], &[u64::MAX]] {
             assert!(with_gaps(gaps).is_err(), "{gaps:?}");
+        }
+    }
+
+    #[test]
+    fn values_of_any_length_occupy_no_spare_memory() {
+        let mut values = ValueCache::new(1 << 20);
+        for length in [14, 15, MAX_SCRATCH_BYTES / 2, 0, 3 * MAX_SCRATCH_BYTES, 1] {
+            let output = Output::Json("x".repeat(length).into());
+            let value = values.keep(&output);
+            assert_eq!(values.output(value), Some(output));
+            assert_eq!(values.get(value.0).unwrap().encoded.capacity(), (length + 2).max(16));
+            assert!(values.scratch.capacity() <= MAX_SCRATCH_BYTES);
         }
     }
 }
