@@ -15,6 +15,7 @@ mod shortage_retry;
 mod slow_callbacks;
 mod spin_limit;
 mod status_publisher;
+mod stopwatch;
 #[cfg(test)]
 mod tests;
 

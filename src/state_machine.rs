@@ -24,7 +24,8 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// [`Config::state_machine`](crate::Config::state_machine). Each node creates its own instance. The
 /// node applies entries and answers queries in a separate thread, one after the other. A slow
 /// function delays the replies and the [`stop`](crate::RaftNode::stop) of this node, but not its
-/// heartbeats.
+/// heartbeats. The config key [`inline_apply_ms`](crate::guide::performance#state-machines) gives up
+/// this protection for faster commits. The following sections describe a node without this key.
 ///
 /// # Determinism
 ///

@@ -101,7 +101,7 @@ impl<M: StateMachine> Client<M> {
     /// Reads the state with this function (a linearizable read). At every node, the function sees
     /// everything that the cluster had committed before the call.
     ///
-    /// The function runs in the thread of the state machine, so it must be fast. If it panics, the
+    /// The function runs in the same thread as `apply`, so it must be fast. If it panics, the
     /// request ends with [`RequestError::Invalid`], and the node continues.
     pub fn query<R: Send + 'static>(
         &self,

@@ -17,6 +17,7 @@
 //!   --sealed          encrypts the datagrams of kontiki and of the baseline, and compares with a
 //!                     cluster that does not
 //!   --machine         gives each node a state machine, and compares with a cluster without one
+//!   --inline          like --machine, with `inline_apply_ms`; also compares with the default
 //!   --buffer BYTES    limits the socket buffers of kontiki and of the baseline, as a low
 //!                     `net.core.rmem_max` does, and compares with buffers of 4 MiB
 //!   --follower        sends the requests to a follower, and compares with a client on the leader
@@ -143,6 +144,7 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("tcp-on") => options.tcp_on = Some(args.value()?.string()?),
             Long("sealed") => options.settings.sealed = true,
             Long("machine") => options.settings.machine = true,
+            Long("inline") => (options.settings.machine, options.settings.inline) = (true, true),
             Long("buffer") => options.settings.buffer_bytes = Some(args.value()?.parse()?),
             Long("follower") => options.settings.on_follower = true,
             Long("queries") => options.settings.queries = true,
@@ -293,8 +295,12 @@ fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dy
         let settings = Settings { sealed: false, ..options.settings };
         systems.push(start("plain", &own, settings)?);
     }
+    if options.settings.inline {
+        let settings = Settings { inline: false, ..options.settings };
+        systems.push(start("own thread", &own, settings)?);
+    }
     if options.settings.machine {
-        let settings = Settings { machine: false, ..options.settings };
+        let settings = Settings { machine: false, inline: false, ..options.settings };
         systems.push(start("no machine", &own, settings)?);
     }
     if options.settings.on_follower {

@@ -57,6 +57,8 @@ pub struct Settings {
     pub sealed: bool,
     /// Whether the nodes have a state machine.
     pub machine: bool,
+    /// Whether it runs in the thread of the node.
+    pub inline: bool,
     /// Size of the socket buffers in bytes, unless it is the default.
     pub buffer_bytes: Option<usize>,
     /// Whether the client sends its requests to a follower instead of the leader.
@@ -76,7 +78,8 @@ impl Settings {
         let queries = self.queries.then(|| "--queries".to_string());
         let one_down = self.one_down.then(|| "--one-down".to_string());
         let machine = self.machine.then(|| "--machine".to_string());
-        [sealed, machine, follower, buffer, queries, one_down].into_iter().flatten()
+        let inline = self.inline.then(|| "--inline".to_string());
+        [sealed, machine, inline, follower, buffer, queries, one_down].into_iter().flatten()
     }
 }
 
@@ -97,7 +100,10 @@ pub fn config_file(port: u16, settings: Settings) -> Value {
 
 /// Runs the node with this number until its input ends.
 pub fn run(number: usize, port: u16, settings: Settings) -> Result<(), Box<dyn Error>> {
-    let config = counter::add_to(Config::try_from(config_file(port, settings))?, settings.machine);
+    let mut config = Config::try_from(config_file(port, settings))?;
+    if settings.machine {
+        config = counter::add_to(config, settings.inline)?;
+    }
     let node = RaftNode::new(&config, &name(number))?;
     node.start()?;
     if settings.one_down && number == STOPPED_NODE {

@@ -1,15 +1,17 @@
 //! The state machine of `--machine`. It does almost no work, so the results show the cost of its
 //! thread and of the stored replies.
 
-use kontiki::{BoxError, Config, Entry, StateMachine};
-use serde_json::Value;
+use kontiki::{BoxError, Config, Entry, Error, StateMachine};
+use serde_json::{Value, json};
 
 /// Counts the commands, and replies with their number.
 struct Counter(u64);
 
-/// Gives each node a counter if `is_wanted` is set.
-pub fn add_to(config: Config, is_wanted: bool) -> Config {
-    if is_wanted { config.state_machine(|_| Counter(0)) } else { config }
+/// Gives each node a counter. If `is_inline` is set, it runs in the thread of the node.
+pub fn add_to(config: Config, is_inline: bool) -> Result<Config, Error> {
+    config
+        .state_machine(|_| Counter(0))
+        .with(json!({"inline_apply_ms": if is_inline { 5 } else { 0 }}))
 }
 
 impl StateMachine for Counter {

@@ -24,6 +24,7 @@ impl fmt::Debug for Config {
             tick_us,
             snapshot_bytes_per_second,
             busy_poll_us,
+            inline_apply_us,
             max_value_bytes,
             datagram_bytes,
             socket_buffer_bytes,
@@ -52,6 +53,7 @@ impl fmt::Debug for Config {
             .field("datagram_bytes", datagram_bytes)
             .field("socket_buffer_bytes", socket_buffer_bytes)
             .field("busy_poll_us", busy_poll_us)
+            .field("inline_apply_ms", &(inline_apply_us / 1000))
             .field("bootstrap", if *bootstrap_by_majority { &"majority" } else { &"all" })
             .field("state_machine", &self.inner.state_machine_factory.is_some())
             .field("on_commit", &self.inner.commit_hooks.len())

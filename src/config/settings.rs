@@ -49,6 +49,8 @@ pub(crate) struct ValidatedConfig {
     pub(crate) socket_buffer_bytes: usize,
     /// Time for which a busy node checks for input before it sleeps, in microseconds.
     pub(crate) busy_poll_us: u64,
+    /// Time for which the event loop may run the state machine in one iteration, in microseconds.
+    pub(crate) inline_apply_us: u64,
     /// Maximum size of an encoded request, in bytes.
     pub(crate) max_value_bytes: usize,
     /// Maximum size of a datagram, in bytes. `None`: the limit of each path is determined

@@ -56,6 +56,7 @@ fn defaults_and_units() {
             tick_us: None,
             socket_buffer_bytes: 4 << 20,
             busy_poll_us: 100,
+            inline_apply_us: 0,
             snapshot_bytes_per_second: None,
             max_value_bytes: 1 << 20,
             datagram_bytes: None,
@@ -81,6 +82,7 @@ fn keys_are_converted_to_settings() {
             "tick_ms": 20,
             "socket_buffer_bytes": 200000,
             "busy_poll_us": 0,
+            "inline_apply_ms": 2,
             "max_feature_level": 4,
             "snapshot_bytes_per_second": 200000,
             "max_value_bytes": 64,
@@ -98,6 +100,7 @@ fn keys_are_converted_to_settings() {
     assert_eq!(settings.request_timeout_us, 5_000);
     assert_eq!((settings.snapshot_every, settings.snapshot_every_bytes), (3, Some(300_000)));
     assert_eq!((settings.tick_us, settings.busy_poll_us), (Some(20_000), 0));
+    assert_eq!(settings.inline_apply_us, 2_000);
     assert_eq!(settings.socket_buffer_bytes, 200_000);
     assert_eq!(settings.max_feature_level, Some(4));
     assert_eq!(settings.snapshot_bytes_per_second, Some(200_000));

@@ -23,7 +23,7 @@ use crate::transport::frame::LOOPBACK_DATAGRAM;
 use crate::transport::path::LEAST_BYTES;
 
 /// The keys of a config.
-const KEYS: [&str; 20] = [
+const KEYS: [&str; 21] = [
     "nodes",
     "cluster",
     "program_version",
@@ -43,6 +43,7 @@ const KEYS: [&str; 20] = [
     "datagram_bytes",
     "socket_buffer_bytes",
     "busy_poll_us",
+    "inline_apply_ms",
     "bootstrap",
 ];
 
@@ -89,6 +90,8 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
     let value_bytes = integer(keys, "max_value_bytes", 1 << 20, VALUE_BYTES)?;
     let buffer_bytes = integer(keys, "socket_buffer_bytes", 4 << 20, SOCKET_BUFFER_BYTES)?;
     let busy_poll_us = integer(keys, "busy_poll_us", 100, BUSY_POLL_US)?;
+    // The election timeout may be as short as two heartbeat intervals.
+    let inline_apply_ms = integer(keys, "inline_apply_ms", 0, 0..=heartbeat_ms / 2)?;
     let optional = |key, range| match keys.contains_key(key) {
         true => integer(keys, key, 0, range).map(Some),
         false => Ok(None),
@@ -119,6 +122,7 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         snapshot_bytes_per_second,
         socket_buffer_bytes: buffer_bytes as usize,
         busy_poll_us,
+        inline_apply_us: inline_apply_ms * 1000,
         max_value_bytes: value_bytes as usize,
         datagram_bytes,
         bootstrap_by_majority: bootstrap == "majority",

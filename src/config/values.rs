@@ -26,7 +26,7 @@ pub(super) fn check_key(key: &str, prefix: &str, known_keys: &[&str]) -> Result<
     Err(Error::config(
         key_path,
         "unknown key",
-        format!("{}the keys are {}", did_you_mean(key, known_keys), join_names(known_keys)),
+        format!("{}the keys are {}", did_you_mean(key, known_keys), known_keys.join(", ")),
     ))
 }
 

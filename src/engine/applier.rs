@@ -3,7 +3,8 @@
 //! Without a state machine or `on_commit` callback of the user, applying an entry takes so little
 //! time that the engine does it itself. Otherwise the replicated state belongs to a thread. The
 //! engine gives the thread one job at a time and continues. The next job contains entries that were
-//! committed in the meantime. A slow `apply` therefore does not delay heartbeats.
+//! committed in the meantime. A slow `apply` therefore does not delay heartbeats. The runtime may
+//! also perform such a job in the event loop (`inline_apply_ms`), which the engine does not notice.
 
 use std::{fmt, io};
 
@@ -252,10 +253,10 @@ impl Applier {
             ApplyMode::Here { replica, outcomes } => {
                 let continues = |_: &_, _: &mut _, _| true;
                 let outcomes = std::mem::take(outcomes);
-                let queries = std::mem::take(&mut job.queries);
+                let queries = &mut std::mem::take(&mut job.queries);
                 let result =
                     perform_with(replica, &job, entries, queries, outcomes, continues, || true);
-                Ok(result.expect("the job is never cancelled"))
+                Ok(result.expect("the job is never interrupted"))
             }
             ApplyMode::Elsewhere { busy } => {
                 *busy = true;
@@ -296,8 +297,8 @@ impl Applier {
 }
 
 /// Performs a job. Calls `continues` after each entry and each query with the unreported results,
-/// which it may take and report. If it returns `false`, the job is cancelled, and the result is
-/// `None`.
+/// which it may take and report. If it returns `false`, the job is interrupted, and the result is
+/// `None`. The job then contains the remaining work, and results that were not taken are lost.
 ///
 /// The last argument of `continues` is `true` if it must report now, because all entries are
 /// applied and other work follows. The caller sets `ApplyResult::duration_us`. It measures the
@@ -311,9 +312,17 @@ pub(crate) fn perform(
     continues: impl FnMut(&ReplicatedState, &mut UnreportedResults, bool) -> bool,
     has_time: impl FnMut() -> bool,
 ) -> Option<ApplyResult> {
-    let queries = std::mem::take(&mut job.queries);
+    let mut queries = std::mem::take(&mut job.queries);
     let entries = job.entries.iter().map(|(index, entry)| (*index, entry));
-    perform_with(replica, job, entries, queries, Vec::new(), continues, has_time)
+    let outcomes = Vec::with_capacity(job.entries.len());
+    let result = perform_with(replica, job, entries, &mut queries, outcomes, continues, has_time);
+    if result.is_none() {
+        job.restore = None;
+        job.entries.retain(|(index, _)| *index > replica.applied());
+        job.liveness_changes.retain(|change| change.index > replica.applied());
+        job.queries = queries;
+    }
+    result
 }
 
 /// Performs a job with the given entries and queries, and appends to `outcomes`. See `perform`.
@@ -321,7 +330,7 @@ fn perform_with<'a>(
     replica: &mut ReplicatedState,
     job: &ApplyJob,
     entries: impl Iterator<Item = (Index, &'a LogEntry)>,
-    mut queries: Vec<(u64, StateQuery)>,
+    queries: &mut Vec<(u64, StateQuery)>,
     outcomes: Vec<SessionOutcome>,
     mut continues: impl FnMut(&ReplicatedState, &mut UnreportedResults, bool) -> bool,
     mut has_time: impl FnMut() -> bool,
@@ -377,7 +386,7 @@ fn perform_with<'a>(
         is_persistent = replica.persist().unwrap_or(false);
     }
     let mut performed_queries = 0;
-    for (number, query) in &queries {
+    for (number, query) in queries.iter() {
         if !matches!(query, StateQuery::Condition(_)) && !has_time() {
             break;
         }
@@ -394,11 +403,12 @@ fn perform_with<'a>(
             results.query_results.push((*number, result));
         }
         if !continues(replica, &mut results, false) {
+            queries.drain(..performed_queries);
             return None;
         }
     }
-    let postponed_queries = queries.split_off(performed_queries);
-    let has_used_query_time = !postponed_queries.is_empty() || has_queries && !has_time();
+    queries.drain(..performed_queries);
+    let has_used_query_time = !queries.is_empty() || has_queries && !has_time();
     // The clients do not wait until the snapshot is created.
     if job.snapshot.is_some() && !continues(replica, &mut results, has_queries) {
         return None;
@@ -410,7 +420,7 @@ fn perform_with<'a>(
     Some(ApplyResult {
         is_finished: true,
         has_used_query_time,
-        postponed_queries,
+        postponed_queries: std::mem::take(queries),
         snapshot,
         is_persistent,
         ..ApplyResult::so_far(replica, results)
@@ -468,133 +478,4 @@ impl ApplyResult {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::{Arc, Mutex};
-
-    use serde_json::Value;
-
-    use super::*;
-    use crate::encoding::command_buf::CommandBuf;
-    use crate::error::BoxError;
-    use crate::ids::{BootId, NodeId, NodeInstance};
-    use crate::operation;
-    use crate::state_machine::StateMachine;
-    use crate::status::Liveness;
-
-    /// A state machine that records the entries and the liveness changes that it receives.
-    struct Recorder {
-        applied: u64,
-        lines: Arc<Mutex<Vec<String>>>,
-    }
-
-    impl Recorder {
-        fn line(&self, line: String) {
-            self.lines.lock().expect("the lock is not poisoned").push(line);
-        }
-    }
-
-    impl StateMachine for Recorder {
-        fn apply(&mut self, entry: &Entry) -> Value {
-            self.line(format!("entry {}", entry.index));
-            Value::Null
-        }
-
-        fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
-            let state = if liveness.up { "up" } else { "down" };
-            self.line(format!("{member} {state} {}", liveness.index));
-        }
-
-        fn query(&self, _: &Value) -> Value {
-            Value::Null
-        }
-
-        fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
-            Ok(Vec::new())
-        }
-
-        fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
-            Ok(())
-        }
-
-        fn persist(&mut self, _: u64) -> Result<bool, BoxError> {
-            self.line("persist".to_string());
-            Ok(true)
-        }
-
-        fn applied(&self) -> u64 {
-            self.applied
-        }
-    }
-
-    /// Returns the calls to a state machine that had already applied the entries up to `applied`.
-    /// Node b goes down at entry 3, restarts at entry 5, and goes down at entry 7, which is the
-    /// last one.
-    fn calls(applied: u64) -> Vec<String> {
-        let mut lines = perform_job(applied).0;
-        lines.retain(|line| line != "report" && line != "persist");
-        lines
-    }
-
-    /// Like `calls`, but includes reports and `persist`, and also returns the result of the job.
-    fn perform_job(applied: u64) -> (Vec<String>, ApplyResult) {
-        let own = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
-        let lines = Arc::new(Mutex::new(Vec::new()));
-        let recorder = Recorder { applied, lines: Arc::clone(&lines) };
-        let mut replica = ReplicatedState::new("a", own, Some(Box::new(recorder)), Vec::new());
-        let command = |seq| {
-            let buf = CommandBuf::new(b"1");
-            Payload::Client(operation::command(buf, None, Index(1), seq, 0))
-        };
-        let open = Payload::Client(operation::open(own));
-        let internal = || Payload::Internal(InternalEntry::Empty);
-        let payloads =
-            [open, command(0), internal(), command(1), internal(), command(2), internal()];
-        let entries = payloads.map(|payload| LogEntry { term: Term(1), payload });
-        let change = |up, index| LivenessChange { name: "b".to_string(), up, index: Index(index) };
-        let mut job = ApplyJob {
-            restore: None,
-            entries: (1..).map(Index).zip(entries).collect(),
-            liveness_changes: vec![
-                change(false, 3),
-                change(false, 5),
-                change(true, 5),
-                change(false, 7),
-            ],
-            queries: Vec::new(),
-            snapshot: None,
-        };
-        let continues = |_: &_, _: &mut _, must_report: bool| {
-            lines.lock().expect("not poisoned").extend(must_report.then(|| "report".to_string()));
-            true
-        };
-        let result =
-            perform(&mut replica, &mut job, continues, || true).expect("the job is not cancelled");
-        assert_eq!(result.state.index, Index(7));
-        drop(replica);
-        let lines = Arc::into_inner(lines).expect("the machine was dropped");
-        (lines.into_inner().expect("not poisoned"), result)
-    }
-
-    /// Found by a review: after a restart, the node waited with the next snapshot as if it had to
-    /// write the whole state.
-    #[test]
-    fn a_state_machine_that_was_ahead_of_the_log_is_recognized_as_persistent() {
-        let is_persistent = [0, 4, 7, 8].map(|applied| perform_job(applied).1.is_persistent);
-        assert_eq!(is_persistent, [false, true, true, false]);
-        let lines = perform_job(6).0;
-        assert_eq!(lines, ["b down 7", "report", "persist"], "reports measure only `apply`");
-    }
-
-    #[test]
-    fn state_machines_receive_liveness_changes_in_log_order() {
-        let expected =
-            ["entry 2", "b down 3", "entry 4", "b down 5", "b up 5", "entry 6", "b down 7"];
-        assert_eq!(calls(0), expected);
-    }
-
-    #[test]
-    fn state_machines_do_not_receive_liveness_changes_again() {
-        assert_eq!(calls(4), ["b down 5", "b up 5", "entry 6", "b down 7"]);
-        assert_eq!(calls(5), ["entry 6", "b down 7"]);
-    }
-}
+mod tests;

@@ -135,6 +135,7 @@ fn check_rules(settings: &ValidatedConfig) {
         snapshot_every_bytes: _,
         socket_buffer_bytes: _,
         busy_poll_us: _,
+        inline_apply_us: _,
         tick_us,
         max_value_bytes,
         datagram_bytes,

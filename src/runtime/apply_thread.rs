@@ -1,10 +1,15 @@
 //! The thread that calls the user's state machine and commit hooks. It performs one job at a time.
 //! Snapshots are written by a second thread, while the state machine applies further entries. If
 //! user code panics, the node fails, but the program continues.
+//!
+//! Passing a job to this thread and back can take longer than the job itself. With
+//! `inline_apply_ms`, the event loop therefore performs jobs *inline*. If one exceeds this time, the
+//! thread performs its remaining work, and the following jobs for a while. The engine gets the same
+//! reports in both cases.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -27,9 +32,15 @@ use crate::rsm::ReplicatedState;
 use crate::storage::{OsFiles, SnapshotWriter};
 
 use super::slow_callbacks::SlowCallbacks;
+use super::stopwatch::Stopwatch;
 
 /// Interval at which a long job reports its results, so that clients get their replies.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
+/// After an inline job has exceeded its limit, the thread performs all jobs for a while. This pause
+/// is a multiple of the time for which the job has blocked the event loop.
+const INLINE_PAUSE_FACTOR: u64 = 20;
+/// Maximum length of this pause. A job also seems slow if the process was suspended.
+const MAX_INLINE_PAUSE_US: u64 = 60_000_000;
 
 /// Work for the thread.
 enum Task {
@@ -37,6 +48,10 @@ enum Task {
     /// Free results that no client waits for.
     Free(Vec<RequestResult>),
 }
+
+/// The thread accepts no more jobs.
+#[derive(Debug)]
+pub(super) struct ThreadEnded;
 
 /// The handle of the thread.
 pub(super) struct ApplyThread {
@@ -46,6 +61,13 @@ pub(super) struct ApplyThread {
     should_stop: Arc<AtomicBool>,
     monitor: Arc<CallbackMonitor>,
     slow_callbacks: SlowCallbacks,
+    /// The thread owns the worker, and drops it when it ends.
+    worker: Weak<Mutex<Worker>>,
+    /// Time after which an inline job is interrupted. If it is zero, there are no inline jobs.
+    inline_limit: Duration,
+    inline_paused_until: Time,
+    /// The last entry that the state machine had applied before this start.
+    machine_index: u64,
 }
 
 impl ApplyThread {
@@ -55,17 +77,20 @@ impl ApplyThread {
         mailbox: &Arc<Mailbox>,
         rsm: ReplicatedState,
         snapshot_writer: Option<SnapshotWriter<OsFiles>>,
+        inline_limit: Duration,
     ) -> Result<ApplyThread, Error> {
         let (tasks, task_queue) = crossbeam_channel::unbounded();
         let name = format!("{}{MACHINE_THREAD}", mailbox.name);
         let (thread_mailbox, monitor) = (Arc::clone(mailbox), Arc::clone(rsm.callback_monitor()));
         let should_stop = Arc::<AtomicBool>::default();
-        let thread_should_stop = Arc::clone(&should_stop);
+        let machine_index = rsm.machine_applied_index();
+        let thread_worker = Worker::new(rsm, snapshot_writer, &should_stop);
+        let worker = Arc::downgrade(&thread_worker);
         let thread_main = move || {
             // The state machine is dropped before the guard, because its destructor is user code,
             // too.
             let _guard = callback_guard::enter();
-            run(&thread_mailbox, rsm, snapshot_writer.as_ref(), &task_queue, &thread_should_stop);
+            run(&thread_mailbox, thread_worker, &task_queue);
         };
         let thread = std::thread::Builder::new()
             .name(name.clone())
@@ -78,13 +103,48 @@ impl ApplyThread {
             should_stop,
             monitor,
             slow_callbacks: SlowCallbacks::default(),
+            worker,
+            inline_limit,
+            inline_paused_until: Time(0),
+            machine_index,
         })
     }
 
-    /// Sends a job to the thread. The previous one must have ended, which the engine ensures. Returns
-    /// `false` if the thread has ended.
-    pub(super) fn send(&self, job: ApplyJob) -> bool {
-        self.tasks.as_ref().is_some_and(|tasks| tasks.send(Task::Perform(job)).is_ok())
+    /// Sends a job to the thread. The previous one must have ended, which the engine ensures.
+    pub(super) fn send(&self, job: ApplyJob) -> Result<(), ThreadEnded> {
+        self.tasks.as_ref().ok_or(ThreadEnded)?.send(Task::Perform(job)).or(Err(ThreadEnded))
+    }
+
+    /// Returns whether the job is for `perform_inline` instead of `send`. Jobs that may restore or
+    /// save the state take too long. This includes those of a state machine that is ahead of the log.
+    pub(super) fn is_inline(&self, job: &ApplyJob, now: Time) -> bool {
+        let is_ahead = job.entries.first().is_some_and(|(index, _)| index.0 <= self.machine_index);
+        let is_long = job.restore.is_some() || job.snapshot.is_some() || is_ahead;
+        !self.inline_limit.is_zero() && now >= self.inline_paused_until && !is_long
+    }
+
+    /// Starts a job in the calling thread. If it exceeds the time limit, sends the remaining work to
+    /// the thread, and returns for how long it has blocked the caller, in microseconds.
+    pub(super) fn perform_inline(
+        &mut self,
+        mailbox: &Arc<Mailbox>,
+        mut job: ApplyJob,
+        now: Time,
+    ) -> Result<Option<u64>, ThreadEnded> {
+        let worker = self.worker.upgrade().ok_or(ThreadEnded)?;
+        let end = worker.lock().perform(mailbox, &mut job, self.inline_limit, || {});
+        // If the remaining work panics, the thread must be the last owner of the state machine.
+        drop(worker);
+        match end {
+            JobEnd::Finished(result) => mailbox.enqueue(NodeInput::Done(result)),
+            JobEnd::Panicked(reason) => mailbox.enqueue(NodeInput::MachinePanicked(reason)),
+            JobEnd::Interrupted { duration_us } => {
+                let pause_us = (INLINE_PAUSE_FACTOR * duration_us).min(MAX_INLINE_PAUSE_US);
+                self.inline_paused_until = now.plus(pause_us);
+                return self.send(job).map(|()| Some(duration_us));
+            }
+        }
+        Ok(None)
     }
 
     /// Lets the thread free the results that contain many allocations. This takes up to some
@@ -116,14 +176,13 @@ impl Drop for ApplyThread {
 }
 
 /// Performs the tasks in order until the queue is closed, `should_stop` is set or a callback panics.
-fn run(
-    mailbox: &Arc<Mailbox>,
-    mut rsm: ReplicatedState,
-    snapshot_writer: Option<&SnapshotWriter<OsFiles>>,
-    task_queue: &Receiver<Task>,
-    should_stop: &Arc<AtomicBool>,
-) {
-    let mut snapshot_thread: Option<SnapshotThread> = None;
+fn run(mailbox: &Arc<Mailbox>, worker: Arc<Mutex<Worker>>, task_queue: &Receiver<Task>) {
+    // Free unwanted results during a long job as well, or they would fill the memory.
+    let free_results = || {
+        for task in task_queue.try_iter() {
+            assert!(matches!(task, Task::Free(_)), "the previous job has not ended");
+        }
+    };
     for task in task_queue {
         let mut job = match task {
             Task::Perform(job) => job,
@@ -132,49 +191,95 @@ fn run(
                 continue;
             }
         };
-        let started_at = Instant::now();
-        let mut reported = started_at;
-        let report = |rsm: &ReplicatedState, results: &mut UnreportedResults, must_report| {
-            if must_report || reported.elapsed() >= REPORT_INTERVAL {
-                // Free unwanted results during a long job as well, or they would fill the memory.
-                for task in task_queue.try_iter() {
-                    assert!(matches!(task, Task::Free(_)), "the previous job has not ended");
-                }
-                let duration_us = reported.elapsed().as_micros() as u64;
+        // The lock is released before the end is reported, so the event loop never waits for it.
+        let end = worker.lock().perform(mailbox, &mut job, Duration::MAX, free_results);
+        match end {
+            JobEnd::Finished(result) => mailbox.enqueue(NodeInput::Done(result)),
+            JobEnd::Panicked(reason) => return mailbox.enqueue(NodeInput::MachinePanicked(reason)),
+            JobEnd::Interrupted { .. } => return,
+        }
+    }
+}
+
+/// Performs jobs, in the apply thread or inline.
+struct Worker {
+    /// Declared first, so that this thread ends before the state machine is dropped.
+    snapshot_thread: Option<SnapshotThread>,
+    rsm: ReplicatedState,
+    snapshot_writer: Option<SnapshotWriter<OsFiles>>,
+    should_stop: Arc<AtomicBool>,
+}
+
+enum JobEnd {
+    Finished(Box<ApplyResult>),
+    /// The job has reached its time limit, or the node stops.
+    Interrupted {
+        duration_us: u64,
+    },
+    Panicked(String),
+}
+
+impl Worker {
+    fn new(
+        rsm: ReplicatedState,
+        snapshot_writer: Option<SnapshotWriter<OsFiles>>,
+        should_stop: &Arc<AtomicBool>,
+    ) -> Arc<Mutex<Worker>> {
+        let should_stop = Arc::clone(should_stop);
+        Arc::new(Mutex::new(Worker { snapshot_thread: None, rsm, snapshot_writer, should_stop }))
+    }
+
+    /// Performs a job. Sends intermediate results to the mailbox, and calls `before_report` each
+    /// time. After `limit`, reports all results and leaves the remaining work in `job`.
+    fn perform(
+        &mut self,
+        mailbox: &Arc<Mailbox>,
+        job: &mut ApplyJob,
+        limit: Duration,
+        before_report: impl Fn(),
+    ) -> JobEnd {
+        let Worker { snapshot_thread, rsm, snapshot_writer, should_stop } = self;
+        let (mut stopwatch, mut reported_at) = (Stopwatch::start(), Duration::ZERO);
+        let mut report_at = REPORT_INTERVAL.min(limit);
+        let continues = |rsm: &ReplicatedState, results: &mut UnreportedResults, must_report| {
+            if must_report || stopwatch.roughly_elapsed() >= report_at {
+                before_report();
+                let duration_us = (stopwatch.elapsed() - reported_at).as_micros() as u64;
                 let so_far = ApplyResult::so_far(rsm, std::mem::take(results));
                 mailbox.enqueue(NodeInput::Done(Box::new(ApplyResult { duration_us, ..so_far })));
-                reported = Instant::now();
+                reported_at = stopwatch.elapsed();
+                report_at = (reported_at + REPORT_INTERVAL).min(limit);
             }
-            !should_stop.load(Ordering::Relaxed)
+            reported_at < limit && !should_stop.load(Ordering::Relaxed)
         };
         let mut first_query_at = None;
         let has_time = || {
             let now = Instant::now();
             now - *first_query_at.get_or_insert(now) < Duration::from_micros(JOB_QUERIES_US)
         };
-        let perform = || engine::perform(&mut rsm, &mut job, report, has_time);
+        let has_entries = !job.entries.is_empty();
+        let perform = || engine::perform(rsm, job, continues, has_time);
         let outcome = catch_unwind(AssertUnwindSafe(perform));
+        let duration_us = stopwatch.elapsed().as_micros() as u64;
         mailbox.recorder.record_codec_failures(rsm.take_codec_failures());
+        if has_entries {
+            mailbox.recorder.apply_time.record(duration_us);
+        }
         match outcome {
             Ok(Some(mut result)) => {
-                result.duration_us = reported.elapsed().as_micros() as u64;
+                result.duration_us = duration_us - reported_at.as_micros() as u64;
                 if let Some(Ok(pending)) = result.snapshot.take_if(|snapshot| snapshot.is_ok()) {
                     // The engine requests one snapshot at a time, so the last thread has finished.
-                    let writer = snapshot_writer.cloned();
+                    let writer = snapshot_writer.clone();
                     let thread = SnapshotThread::spawn(mailbox, pending, writer, should_stop);
                     snapshot_thread.replace(thread);
                 }
-                if !job.entries.is_empty() {
-                    let duration_us = started_at.elapsed().as_micros() as u64;
-                    mailbox.recorder.apply_time.record(duration_us);
-                }
-                mailbox.enqueue(NodeInput::Done(Box::new(result)));
+                JobEnd::Finished(Box::new(result))
             }
-            Ok(None) => break,
+            Ok(None) => JobEnd::Interrupted { duration_us },
             Err(panic) => {
                 let message = callback_guard::panic_message(&*panic);
-                let reason = describe_panic(rsm.callback_monitor().last_call(), &job, &message);
-                return mailbox.enqueue(NodeInput::MachinePanicked(reason));
+                JobEnd::Panicked(describe_panic(rsm.callback_monitor().last_call(), job, &message))
             }
         }
     }
@@ -256,85 +361,4 @@ fn describe_panic(call: CallbackInProgress, job: &ApplyJob, message: &str) -> St
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::client::StateQuery;
-    use crate::config::Config;
-    use crate::encoding::command_buf::CommandBuf;
-    use crate::ids::{BootId, Index, NodeId, NodeInstance, Term};
-    use crate::operation;
-    use crate::raft::types::LogEntry;
-    use crate::runtime::tests::{NoState, mailbox};
-
-    const OWN: NodeInstance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
-
-    /// Returns a job that opens a session at entry 1, and has commands at the entries 2 and 3.
-    fn job() -> ApplyJob {
-        let command = |seq| operation::command(CommandBuf::new(b"1"), None, Index(1), seq, 0);
-        let operations = [operation::open(OWN), command(0), command(1)];
-        let entries = operations.map(|it| LogEntry { term: Term(1), payload: Payload::Client(it) });
-        ApplyJob {
-            restore: None,
-            entries: (1..).map(Index).zip(entries).collect(),
-            liveness_changes: Vec::new(),
-            queries: Vec::new(),
-            snapshot: None,
-        }
-    }
-
-    /// Performs these tasks. `on_commit` gets the number of tasks in the queue. Returns the applied
-    /// index of each intermediate report.
-    fn reports(tasks: Vec<Task>, on_commit: impl Fn(usize) + Send + Sync + 'static) -> Vec<u64> {
-        let mailbox = mailbox();
-        let (sender, queue) = crossbeam_channel::unbounded();
-        tasks.into_iter().for_each(move |task| sender.send(task).unwrap());
-        let hook_queue = queue.clone();
-        let hook = move |_: &_, _: &_| on_commit(hook_queue.len());
-        let hooks = Config::local(["a"]).unwrap().on_commit(hook).commit_hooks().to_vec();
-        run(&mailbox, ReplicatedState::new("a", OWN, None, hooks), None, &queue, &Arc::default());
-        let index = |input| match input {
-            NodeInput::Done(result) => (!result.is_finished).then_some(result.state.index.0),
-            _ => panic!("an unexpected input"),
-        };
-        mailbox.inputs().try_iter().filter_map(index).collect()
-    }
-
-    #[test]
-    fn a_job_that_is_stopped_counts_its_skipped_commands() {
-        let (mailbox, should_stop) = (mailbox(), Arc::<AtomicBool>::default());
-        let flag = should_stop.clone();
-        // This state machine cannot decode the commands.
-        let config = Config::local(["a"]).unwrap().state_machine(|_| NoState);
-        let config = config.on_commit(move |_, _| flag.store(true, Ordering::Relaxed));
-        let machine = config.make_state_machine("a").map(Result::unwrap);
-        let rsm = ReplicatedState::new("a", OWN, machine, config.commit_hooks().to_vec());
-        let (sender, queue) = crossbeam_channel::unbounded();
-        sender.send(Task::Perform(job())).unwrap();
-        drop(sender);
-        run(&mailbox, rsm, None, &queue, &should_stop);
-        assert_eq!(mailbox.recorder.codec_failures.load(Ordering::Relaxed), 1);
-    }
-
-    #[test]
-    fn a_slow_job_reports_each_command() {
-        let reports = reports(vec![Task::Perform(job())], |_| std::thread::sleep(REPORT_INTERVAL));
-        assert!(reports.contains(&2) && reports.contains(&3), "{reports:?}");
-    }
-
-    /// The clients of the commands do not wait for slow queries.
-    #[test]
-    fn commands_are_reported_before_queries_are_answered() {
-        let job = ApplyJob { queries: vec![(1, StateQuery::Id("id".to_string()))], ..job() };
-        assert_eq!(reports(vec![Task::Perform(job)], |_| {}).last(), Some(&3));
-    }
-
-    #[test]
-    fn unwanted_results_are_freed_during_a_slow_job() {
-        let (sender, queue_lengths) = crossbeam_channel::unbounded();
-        reports(vec![Task::Perform(job()), Task::Free(Vec::new())], move |queue_length| {
-            sender.send(queue_length).unwrap();
-            std::thread::sleep(REPORT_INTERVAL);
-        });
-        assert_eq!(queue_lengths.try_iter().last(), Some(0));
-    }
-}
+mod tests;

@@ -6,11 +6,12 @@
 //!         process the available datagrams and inputs, up to a limit
 //!         tick, flush
 //!         send datagrams, publish the status, log, reply to clients
+//!         with `inline_apply_ms`: run the state machine
 //! ```
 //!
-//! The loop blocks only while it sleeps. Disk writes and the user's state machine have their own
-//! threads. It processes a batch of input before it sends anything, so that the results of one
-//! iteration share datagrams and wake each receiver only once.
+//! By default, the loop blocks only while it sleeps. Disk writes and the user's state machine have
+//! their own threads. It processes a batch of input before it sends anything, so that the results of
+//! one iteration share datagrams and wake each receiver only once.
 
 use std::io;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ use crate::storage::{Contradiction, OsFiles, Wal};
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::udp::{BoundSocket, DatagramSocket, SendError};
 
-use super::apply_thread::ApplyThread;
+use super::apply_thread::{ApplyThread, ThreadEnded};
 use super::batching::BatchGatherer;
 use super::disk_thread::{DiskThread, SnapshotTask};
 use super::engine_config::engine_config;
@@ -58,6 +59,12 @@ pub(super) enum StopReason {
     Failed(String),
     /// The log is obsolete. The node continues with an empty one.
     LogObsolete(String),
+}
+
+impl From<ThreadEnded> for StopReason {
+    fn from(_: ThreadEnded) -> StopReason {
+        StopReason::Failed("the thread of the state machine has ended".to_string())
+    }
 }
 
 /// A running node.
@@ -116,7 +123,9 @@ impl<'a> EventLoop<'a> {
         }
         let (applier, apply_thread) = if has_callbacks {
             let snapshot_writer = wal.as_ref().map(Wal::snapshot_writer);
-            (Applier::elsewhere(&rsm), Some(ApplyThread::spawn(mailbox, rsm, snapshot_writer)?))
+            let inline_limit = Duration::from_micros(config.settings().inline_apply_us);
+            let applier = Applier::elsewhere(&rsm);
+            (applier, Some(ApplyThread::spawn(mailbox, rsm, snapshot_writer, inline_limit)?))
         } else {
             (Applier::here(rsm), None)
         };
@@ -211,7 +220,22 @@ impl<'a> EventLoop<'a> {
                 apply_thread.free(&mut self.unwanted_results);
             }
             self.unwanted_results.clear();
+            if let Err(ended) = self.perform_inline_job(now) {
+                return ended.into();
+            }
         }
+    }
+
+    /// Performs the job that `process_output` has left. This comes last, so that no output waits for
+    /// it. Its results are an input of the next iteration.
+    fn perform_inline_job(&mut self, now: Time) -> Result<(), ThreadEnded> {
+        if let Some(apply_thread) = &mut self.apply_thread
+            && let Some(job) = self.output.job.take()
+            && let Some(blocked_us) = apply_thread.perform_inline(self.mailbox, job, now)?
+        {
+            self.logger.log_slow_inline_job(blocked_us, now);
+        }
+        Ok(())
     }
 
     /// Waits for a datagram, an input or the deadline. If they have recently arrived in quick
@@ -422,11 +446,8 @@ impl<'a> EventLoop<'a> {
             }
         }
         if let Some(apply_thread) = &mut self.apply_thread {
-            if let Some(job) = self.output.job.take()
-                && !apply_thread.send(job)
-            {
-                let reason = "the thread of the state machine has ended".to_string();
-                return Err(StopReason::Failed(reason));
+            if let Some(job) = self.output.job.take_if(|job| !apply_thread.is_inline(job, now)) {
+                apply_thread.send(job)?;
             }
             if let Some(call) = apply_thread.slow_callback(now) {
                 self.logger.log_slow_callback(call);

@@ -63,6 +63,7 @@ pub(super) struct EventLogger<'a> {
     delayed_work: Vec<DelayedWork>,
     /// The problems in `log_refused_datagram`.
     encryption_problems: [RecurringProblem; 3],
+    slow_inline_jobs: RecurringProblem,
 }
 
 /// A problem that is reported only once while it lasts.
@@ -93,6 +94,7 @@ impl<'a> EventLogger<'a> {
             receive_failed: false,
             delayed_work: Vec::new(),
             encryption_problems: Default::default(),
+            slow_inline_jobs: RecurringProblem::default(),
         }
     }
 
@@ -199,6 +201,19 @@ impl<'a> EventLogger<'a> {
     pub(super) fn log_send_error(&self, to: SocketAddr, error: SendError) {
         if program_log::is_enabled(Level::Trace) {
             self.log_text(Level::Trace, &format!("cannot send to {to}: {}", error.name()));
+        }
+    }
+
+    /// Warns if an inline job has taken longer than a heartbeat interval.
+    pub(super) fn log_slow_inline_job(&mut self, blocked_us: u64, now: Time) {
+        if blocked_us > self.config.settings().heartbeat_us && self.slow_inline_jobs.record(now) {
+            let text = format!(
+                "the state machine or a callback has blocked this node for {} ms, which can cause \
+                 elections; remove inline_apply_ms from the config, unless the system had \
+                 suspended the process",
+                blocked_us / 1000
+            );
+            self.log_text(Level::Warn, &text);
         }
     }
 

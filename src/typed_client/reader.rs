@@ -2,7 +2,7 @@
 //!
 //! The function and the answer belong to the user, and so do their destructors. These may be slow
 //! or panic. They should therefore run in the thread of the client or of the state machine, and not
-//! in the event loop.
+//! in the event loop, unless the user allows this with `inline_apply_ms`.
 
 use std::any::{Any, type_name};
 use std::marker::PhantomData;

@@ -432,7 +432,7 @@ fn unknown_keys_are_rejected_with_a_suggestion() {
                   secret_file, secret, heartbeat_ms, election_timeout_ms, failure_timeout_ms, \
                   request_timeout_ms, tick_ms, snapshot_every, snapshot_every_bytes, \
                   snapshot_bytes_per_second, max_value_bytes, datagram_bytes, \
-                  socket_buffer_bytes, busy_poll_us, bootstrap";
+                  socket_buffer_bytes, busy_poll_us, inline_apply_ms, bootstrap";
     assert_rejected(
         file(json!({"hartbeat_ms": 1})),
         "hartbeat_ms",

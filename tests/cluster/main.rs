@@ -11,6 +11,7 @@ mod durable;
 mod export;
 mod faults;
 mod hostile;
+mod inline_apply;
 mod members_under_load;
 mod membership;
 mod memory_loss;

@@ -19,6 +19,7 @@
 //!   --durable DIR   stores the logs on disk below this folder
 //!   --sealed        encrypts the datagrams
 //!   --machine       gives each node of kontiki a state machine, which has its own thread
+//!   --inline        like --machine, with `inline_apply_ms`
 //! ```
 //!
 //! Each result is printed as one line of JSON.

@@ -50,6 +50,7 @@ pub struct Options {
     pub durable: Option<PathBuf>,
     pub sealed: bool,
     pub machine: bool,
+    pub inline: bool,
     pub entries: u64,
     /// Whether the logs are compacted in the tests `mem`, `recovery` and `growth`.
     pub snapshots: bool,
@@ -70,6 +71,7 @@ impl Options {
             durable: None,
             sealed: false,
             machine: false,
+            inline: false,
             entries: 0,
             snapshots: false,
         };
@@ -88,6 +90,7 @@ impl Options {
                 Long("durable") => options.durable = Some(args.value()?.into()),
                 Long("sealed") => options.sealed = true,
                 Long("machine") => options.machine = true,
+                Long("inline") => (options.machine, options.inline) = (true, true),
                 Long("entries") => entries = Some(args.value()?.parse()?),
                 Long("snapshots") => options.snapshots = true,
                 other => return Err(other.unexpected()),

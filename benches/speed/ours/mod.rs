@@ -66,7 +66,11 @@ impl Cluster {
         for (key, value) in keys.as_object().into_iter().flatten() {
             file[key] = value.clone();
         }
-        let config = configure(counter::add_to(Config::try_from(file)?, options.machine));
+        let mut config = Config::try_from(file)?;
+        if options.machine {
+            config = counter::add_to(config, options.inline)?;
+        }
+        let config = configure(config);
         let nodes: Vec<RaftNode> =
             names.iter().map(|name| RaftNode::new(&config, name)).collect::<Result<_, _>>()?;
         for node in &nodes {
