@@ -139,8 +139,7 @@ impl ApplyThread {
             JobEnd::Finished(result) => mailbox.enqueue(NodeInput::Done(result)),
             JobEnd::Panicked(reason) => mailbox.enqueue(NodeInput::MachinePanicked(reason)),
             JobEnd::Interrupted { duration_us } => {
-                let pause_us = (INLINE_PAUSE_FACTOR * duration_us).min(MAX_INLINE_PAUSE_US);
-                self.inline_paused_until = now.plus(pause_us);
+                self.inline_paused_until = now.plus(inline_pause_us(duration_us));
                 return self.send(job).map(|()| Some(duration_us));
             }
         }
@@ -173,6 +172,11 @@ impl Drop for ApplyThread {
         drop(self.tasks.take());
         let _ = self.thread.take().map(JoinHandle::join);
     }
+}
+
+/// Returns how long to pause inline jobs after one that has blocked the event loop for this time.
+fn inline_pause_us(blocked_us: u64) -> u64 {
+    (INLINE_PAUSE_FACTOR * blocked_us).min(MAX_INLINE_PAUSE_US)
 }
 
 /// Performs the tasks in order until the queue is closed, `should_stop` is set or a callback panics.

@@ -117,3 +117,19 @@ fn the_thread_finishes_a_slow_inline_job_and_performs_the_next_ones() {
     let is_inline = [19, 20].map(|factor| thread.is_inline(&job(), Time(factor * blocked_us)));
     assert_eq!(is_inline, [false, true]);
 }
+
+#[test]
+fn a_time_limit_can_be_shorter_than_the_interval_between_reports() {
+    let rsm = ReplicatedState::new("a", OWN, None, Vec::new());
+    let (worker, mut job) = (Worker::new(rsm, None, &Arc::default()), job());
+    let mailbox = mailbox();
+    let end = worker.lock().perform(&mailbox, &mut job, Duration::ZERO, || {});
+    assert!(matches!(end, JobEnd::Interrupted { .. }));
+    assert_eq!(job.entries.len(), 2);
+    assert_eq!(mailbox.inputs().len(), 1, "the first entry was not reported");
+}
+
+#[test]
+fn a_suspended_process_pauses_inline_jobs_for_at_most_a_minute() {
+    assert_eq!([5_000, 3_600_000_000].map(inline_pause_us), [100_000, 60_000_000]);
+}
