@@ -155,8 +155,7 @@ fn protocol_is_deterministic() {
 /// stateless parts of `std`, and two crates without I/O.
 #[test]
 fn protocol_modules_use_only_lower_modules() {
-    let outside =
-        ["super", "self", "std::collections", "std::fmt", "std::ops", "std::slice", "::core::net"];
+    let outside = ["super", "self", "std::collections", "std::fmt", "std::ops", "::core::net"];
     let crates = ["bytes", "ring::digest", "std::sync::Arc;", "crate"];
     for (module, lower) in PROTOCOL_MODULES {
         for (path, text) in sources(&format!("src/{module}")) {

@@ -197,6 +197,6 @@ impl<T> Engine<T> {
 
 /// Returns the entries after `before` up to `last`.
 fn entries(log: &Log, before: Index, last: Index) -> impl Iterator<Item = (Index, &LogEntry)> {
-    // With `take_while`, the number would be unknown, and a copy would need several allocations.
+    // `take` gives the iterator an exact length, so `collect` allocates only once.
     log.from(before.next()).take((last.0 - before.0) as usize)
 }

@@ -15,7 +15,6 @@
 mod totals;
 
 use std::collections::{VecDeque, vec_deque};
-use std::slice;
 
 use crate::ids::{Index, Term, Time};
 use crate::internal_entry::InternalEntry;
@@ -186,7 +185,9 @@ impl Log {
     /// Appends an entry and returns its index.
     #[inline(always)]
     pub fn append(&mut self, entry: LogEntry) -> Index {
-        let index = self.prepare_append(slice::from_ref(&entry));
+        let entries = [entry];
+        let index = self.prepare_append(&entries);
+        let [entry] = entries;
         self.entries.push_back(entry);
         index
     }

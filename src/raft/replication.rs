@@ -14,8 +14,6 @@
 //! It never acknowledges or commits later entries, whatever the leader's commit index is: these
 //! entries may come from an earlier leader.
 
-use std::slice;
-
 use crate::conf_state::{ConfState, MAX_VOTERS};
 use crate::ids::{Index, NodeId, Term, Time};
 
@@ -34,7 +32,9 @@ impl Raft {
     /// Appends an entry to the log, and returns its index.
     #[inline(always)]
     pub(super) fn append_to_log(&mut self, entry: LogEntry) -> Index {
-        self.prepare_append(slice::from_ref(&entry));
+        let entries = [entry];
+        self.prepare_append(&entries);
+        let [entry] = entries;
         self.log.append(entry)
     }
 

@@ -149,11 +149,11 @@ impl ValueCache {
     pub fn keep(&mut self, output: &Output) -> ValueRef {
         match output {
             Output::Json(Value::Null) => ValueRef::NULL,
-            output => self.keep_encoded(output),
+            output => self.encode_and_keep(output),
         }
     }
 
-    fn keep_encoded(&mut self, output: &Output) -> ValueRef {
+    fn encode_and_keep(&mut self, output: &Output) -> ValueRef {
         self.scratch.clear();
         if encode_output(output, &mut self.scratch).is_err() {
             return ValueRef::NOT_KEPT;

@@ -244,15 +244,15 @@ impl Worker {
     ) -> JobEnd {
         let Worker { snapshot_thread, rsm, snapshot_writer, should_stop } = self;
         let (mut stopwatch, mut reported_at) = (Stopwatch::start(), Duration::ZERO);
-        let mut report_at = REPORT_INTERVAL.min(limit);
+        let mut next_report_at = REPORT_INTERVAL.min(limit);
         let continues = |rsm: &ReplicatedState, results: &mut UnreportedResults, must_report| {
-            if must_report || stopwatch.roughly_elapsed() >= report_at {
+            if must_report || stopwatch.roughly_elapsed() >= next_report_at {
                 before_report();
                 let duration_us = (stopwatch.elapsed() - reported_at).as_micros() as u64;
                 let so_far = ApplyResult::so_far(rsm, std::mem::take(results));
                 mailbox.enqueue(NodeInput::Done(Box::new(ApplyResult { duration_us, ..so_far })));
                 reported_at = stopwatch.elapsed();
-                report_at = (reported_at + REPORT_INTERVAL).min(limit);
+                next_report_at = (reported_at + REPORT_INTERVAL).min(limit);
             }
             reported_at < limit && !should_stop.load(Ordering::Relaxed)
         };

@@ -1,7 +1,8 @@
 //! Measures the time of a job, and can be checked after each of its entries.
 //!
 //! Reading the exact clock can take longer than applying an entry. Linux also has a coarse clock,
-//! which is much cheaper, and advances every 1 to 10 ms. The exact clock is read only then.
+//! which is much cheaper, and advances every 1 to 10 ms. The exact clock is read only when
+//! the coarse one has advanced.
 
 use std::time::{Duration, Instant};
 
