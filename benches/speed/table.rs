@@ -80,6 +80,8 @@ const CASES: &[Case] = &[
     case(&[("    inline", "per_s")], "load --k 64 --inline", OURS),
     case(&[("state machine, 1,024", "per_s")], "load --k 1024 --machine", OURS),
     case(&[("    inline", "per_s")], "load --k 1024 --inline", OURS),
+    case(&[("    typed", "per_s")], "load --k 1024 --typed 1", OURS),
+    case(&[("    typed, request ids", "per_s")], "load --k 1024 --typed 1 --ids", OURS),
     case(&[("queries, one client", "p50_us")], "queries --k 1", OURS),
     case(&[("queries, 1,024 outstanding", "per_s")], "queries --k 1024", OURS),
     case(&[("on disk, one client", "p50_us")], "load --k 1", DURABLE).durable().quick(),

@@ -20,6 +20,8 @@
 //!   --sealed        encrypts the datagrams
 //!   --machine       gives each node of kontiki a state machine, which has its own thread
 //!   --inline        like --machine, with `inline_apply_ms`
+//!   --typed N       like --machine, with a `Replicated` type whose replies have N rows
+//!   --ids           gives each command a request id, for load with --typed
 //! ```
 //!
 //! Each result is printed as one line of JSON.

@@ -51,6 +51,9 @@ pub struct Options {
     pub sealed: bool,
     pub machine: bool,
     pub inline: bool,
+    /// The number of rows in each reply, if the state machine is typed.
+    pub typed_rows: Option<usize>,
+    pub ids: bool,
     pub entries: u64,
     /// Whether the logs are compacted in the tests `mem`, `recovery` and `growth`.
     pub snapshots: bool,
@@ -72,6 +75,8 @@ impl Options {
             sealed: false,
             machine: false,
             inline: false,
+            typed_rows: None,
+            ids: false,
             entries: 0,
             snapshots: false,
         };
@@ -91,12 +96,17 @@ impl Options {
                 Long("sealed") => options.sealed = true,
                 Long("machine") => options.machine = true,
                 Long("inline") => (options.machine, options.inline) = (true, true),
+                Long("typed") => options.typed_rows = Some(args.value()?.parse()?),
+                Long("ids") => options.ids = true,
                 Long("entries") => entries = Some(args.value()?.parse()?),
                 Long("snapshots") => options.snapshots = true,
                 other => return Err(other.unexpected()),
             }
         }
         let Some(test) = test else { return Ok(None) };
+        if options.ids && (options.typed_rows.is_none() || test != Test::Load) {
+            return Err("--ids needs --test load and --typed".into());
+        }
         options.test = test;
         options.k = k.unwrap_or(match test {
             Test::Threads => vec![64],

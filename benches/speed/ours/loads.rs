@@ -5,6 +5,7 @@ use std::error::Error;
 use kontiki::{Pending, RaftNode, Request};
 use serde_json::{Value, json};
 
+use super::typed::TypedCommands;
 use super::{Cluster, NAME, value};
 use crate::measure::{self, Client, Options, Test, closed_loop, many_threads};
 
@@ -66,6 +67,11 @@ pub fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
                     let clients = (0..k).map(|_| Commands::new(leader, size)).collect();
                     many_threads(clients, options.seconds)
                 }
+                _ if options.typed_rows.is_some() => closed_loop(
+                    &mut TypedCommands::new(leader, size, options.ids),
+                    k,
+                    options.seconds,
+                ),
                 _ => closed_loop(&mut Commands::new(leader, size), k, options.seconds),
             };
             measure::load_line(NAME, options.test, k, size, &sample);

@@ -3,6 +3,7 @@
 mod failures;
 mod loads;
 mod logs;
+mod typed;
 
 use std::error::Error;
 use std::net::UdpSocket;
@@ -69,6 +70,9 @@ impl Cluster {
         let mut config = Config::try_from(file)?;
         if options.machine {
             config = counter::add_to(config, options.inline)?;
+        }
+        if let Some(rows) = options.typed_rows {
+            config = config.state_machine(move |_| typed::RowSource(rows));
         }
         let config = configure(config);
         let nodes: Vec<RaftNode> =
