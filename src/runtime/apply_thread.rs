@@ -139,7 +139,7 @@ impl ApplyThread {
             JobEnd::Finished(result) => mailbox.enqueue(NodeInput::Done(result)),
             JobEnd::Panicked(reason) => mailbox.enqueue(NodeInput::MachinePanicked(reason)),
             JobEnd::Interrupted { duration_us } => {
-                self.inline_paused_until = now.plus(inline_pause_us(duration_us));
+                self.inline_paused_until = now.plus(duration_us + inline_pause_us(duration_us));
                 return self.send(job).map(|()| Some(duration_us));
             }
         }

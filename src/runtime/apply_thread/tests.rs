@@ -114,8 +114,28 @@ fn the_thread_finishes_a_slow_inline_job_and_performs_the_next_ones() {
         }
     }
     assert_eq!((outcomes, Vec::from_iter(was_inline.try_iter())), (3, vec![true, false]));
-    let is_inline = [19, 20].map(|factor| thread.is_inline(&job(), Time(factor * blocked_us)));
+    // The pause starts when the event loop continues.
+    let is_inline = [20, 21].map(|factor| thread.is_inline(&job(), Time(factor * blocked_us)));
     assert_eq!(is_inline, [false, true]);
+}
+
+#[test]
+fn a_panic_in_the_remaining_work_of_an_inline_job_names_its_entry() {
+    let config = Config::local(["a"]).unwrap().on_commit(|_, entry| match entry.index {
+        2 => std::thread::sleep(2 * INLINE_LIMIT),
+        _ => panic!("in {}", std::thread::current().name().unwrap()),
+    });
+    let rsm = ReplicatedState::new("a", OWN, None, config.commit_hooks().to_vec());
+    let mailbox = mailbox();
+    let mut thread = ApplyThread::spawn(&mailbox, rsm, None, INLINE_LIMIT).unwrap();
+    thread.perform_inline(&mailbox, job(), Time(0)).unwrap().expect("too slow");
+    let reason = loop {
+        let input = mailbox.inputs().recv_timeout(Duration::from_secs(30)).expect("a report");
+        if let NodeInput::MachinePanicked(reason) = input {
+            break reason;
+        }
+    };
+    assert!(reason.ends_with("panicked at entry 3, 1: in a-machine"), "{reason}");
 }
 
 #[test]
