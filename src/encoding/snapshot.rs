@@ -81,8 +81,15 @@ pub trait SnapshotSink {
     fn finish(self, id: SnapshotMeta) -> io::Result<SnapshotData>;
 }
 
+/// Room that a growing buffer keeps for the end of the snapshot. Without it, the few bytes after a
+/// long write would double the buffer.
+const SPARE_BYTES: usize = 4096;
+
 impl SnapshotSink for Vec<u8> {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.capacity() - self.len() < bytes.len() {
+            self.reserve(bytes.len() + SPARE_BYTES);
+        }
         self.extend_from_slice(bytes);
         Ok(())
     }
@@ -529,5 +536,14 @@ mod tests {
         assert_eq!(of_members, [malformed, None, malformed]);
         let name_at = bytes(&made).windows(5).rposition(|name| name == b"node2").expect("a name");
         assert_eq!(error_after(name_at + 4, b'3'), malformed, "node3 has another node id");
+    }
+
+    #[test]
+    fn the_end_of_a_snapshot_does_not_double_its_buffer() {
+        let mut buffer = Vec::new();
+        for length in [100, 1_000_000, 8] {
+            SnapshotSink::append(&mut buffer, &vec![0; length]).unwrap();
+        }
+        assert!(buffer.capacity() < 1_100_000, "{} bytes", buffer.capacity());
     }
 }
