@@ -31,7 +31,7 @@ use crate::state_machine::StateMachine;
 
 pub use self::pending::Pending;
 pub use self::reply::Reply;
-pub(crate) use self::reply::RequestResult;
+pub(crate) use self::reply::{RawReply, RequestResult};
 
 /// A request to the cluster: a command, a query, a lookup, a membership change or a leadership
 /// transfer.

@@ -1,14 +1,15 @@
-//! A committed entry of a client, and the result of a command or a query.
+//! A committed entry of a client.
 
 use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
 use serde_core::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::encoding::content::{self, Content};
 use crate::encoding::json::check_json;
+use crate::encoding::output::Output;
 
 /// A committed log entry with a value that a client sent.
 ///
@@ -200,29 +201,10 @@ impl fmt::Debug for Entry {
     }
 }
 
-/// The result of a command or a query.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Output {
-    Json(Value),
-    Bytes(Bytes),
-    /// The reason why a typed state machine has no reply. Untyped clients receive it as the JSON
-    /// object `{"error": reason}`, which could also be a reply.
-    Error(String),
-}
-
-impl Output {
-    /// Returns the result as untyped clients see it, with bytes as an array of numbers.
-    pub fn into_value(self) -> Value {
-        match self {
-            Output::Json(value) => value,
-            Output::Bytes(bytes) => json!(bytes[..]),
-            Output::Error(reason) => json!({ "error": reason }),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn entry(payload: &'static [u8], id: Range<usize>, json: Range<usize>) -> Entry {

@@ -13,10 +13,10 @@ use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::client::{Reply, Request};
+use crate::client::Request;
 use crate::encoding::content::excerpt;
+use crate::encoding::output::Output;
 use crate::entry::Entry;
-use crate::entry::Output;
 use crate::error::BoxError;
 use crate::program_log::{self, Fields};
 use crate::state_machine::sealed::Internal;
@@ -208,8 +208,8 @@ pub trait Codec: Sized {
     }
 
     #[doc(hidden)]
-    fn from_reply(reply: &Reply, _: Internal) -> Result<Self, BoxError> {
-        Self::decode(reply.bytes())
+    fn from_output(output: &Output, _: Internal) -> Result<Self, BoxError> {
+        Self::decode(if let Output::Bytes(bytes) = output { bytes } else { &[] })
     }
 }
 
@@ -227,17 +227,12 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
         Request::command(self)
     }
 
-    /// Returns JSON text if a `Value` cannot represent the reply, for example because of an integer
-    /// of more than 64 bits.
     fn to_output(&self, _: Internal) -> Result<Output, BoxError> {
-        match serde_json::to_value(self) {
-            Ok(value) => Ok(Output::Json(value)),
-            Err(_) => Ok(Output::Bytes(self.encode()?.into())),
-        }
+        Ok(Output::from_reply(self)?)
     }
 
-    fn from_reply(reply: &Reply, _: Internal) -> Result<T, BoxError> {
-        Ok(reply.parse()?)
+    fn from_output(output: &Output, _: Internal) -> Result<T, BoxError> {
+        Ok(output.parse()?)
     }
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::encoding::output::Output;
 use crate::entry::Entry;
-use crate::entry::Output;
 use crate::error::BoxError;
 use crate::status::Liveness;
 

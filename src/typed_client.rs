@@ -10,7 +10,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::client::{Pending, Reply, Request};
+use crate::client::{Pending, RawReply, Request};
+use crate::encoding::output::Output;
 use crate::error::RequestError;
 use crate::node::RaftNode;
 use crate::replicated::{Codec, Replicated};
@@ -111,7 +112,7 @@ impl<M: StateMachine> Client<M> {
     }
 
     /// Reads the state of this node at once, without contact with other nodes, and returns how old it
-    /// may be. See [`Request::local`] and [`Reply::age`].
+    /// may be. See [`Request::local`] and [`Reply::age`](crate::Reply::age).
     ///
     /// ```
     /// # use kontiki::{Client, Config, Entry, Fatal, RaftNode, Replicated};
@@ -208,7 +209,7 @@ impl<M: StateMachine> Client<M> {
     fn send<T>(
         &self,
         mut request: Request,
-        finish: impl FnOnce(Reply) -> Result<T, RequestError> + Send + Sync + 'static,
+        finish: impl FnOnce(RawReply) -> Result<T, RequestError> + Send + Sync + 'static,
     ) -> PendingReply<T> {
         if let Some(timeout) = self.timeout {
             request = request.within(timeout);
@@ -238,17 +239,17 @@ impl<M: Replicated> Client<M> {
     }
 }
 
-fn decode<T: Codec>(reply: Reply) -> Result<T, RequestError> {
+fn decode<T: Codec>(reply: RawReply) -> Result<T, RequestError> {
     let index = reply.index;
-    let no_reply = |reason| Err(RequestError::NoReply { index, reason });
-    if !reply.value_kept {
-        return no_reply("this node no longer stores it".to_string());
-    }
-    if reply.is_error {
-        return no_reply(reply.value["error"].as_str().unwrap_or_default().to_string());
-    }
-    let answer = T::from_reply(&reply, Internal(()));
-    answer.or_else(|error| no_reply(format!("{error:#}: {}", reply.value)))
+    let reason = match &reply.output {
+        None => "this node no longer stores it".to_string(),
+        Some(Output::Error(reason)) => reason.clone(),
+        Some(output) => match T::from_output(output, Internal(())) {
+            Ok(answer) => return Ok(answer),
+            Err(error) => format!("{error:#}: {}", reply.decode().value),
+        },
+    };
+    Err(RequestError::NoReply { index, reason })
 }
 
 impl<M> Clone for Client<M> {
@@ -263,7 +264,7 @@ impl<M> fmt::Debug for Client<M> {
     }
 }
 
-type Finish<T> = Box<dyn FnOnce(Reply) -> Result<T, RequestError> + Send + Sync>;
+type Finish<T> = Box<dyn FnOnce(RawReply) -> Result<T, RequestError> + Send + Sync>;
 
 /// The pending answer to a request of a [`Client`]. You can block on it or await it. If you drop it,
 /// the request continues, except for [`Client::wait_until`].
@@ -287,9 +288,9 @@ impl<T> PendingReply<T> {
     /// # Panics
     ///
     /// Panics if this value was polled as a future, and has already returned its answer.
-    pub fn wait(mut self) -> Result<T, RequestError> {
-        let reply = self.pending?.wait()?;
-        self.finish.take().expect(ANSWERED)(reply)
+    pub fn wait(self) -> Result<T, RequestError> {
+        let finish = self.finish.expect(ANSWERED);
+        finish(self.pending?.wait_raw()?)
     }
 }
 
@@ -301,7 +302,7 @@ impl<T> Future for PendingReply<T> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let answer = match &mut self.pending {
-            Ok(pending) => match Pin::new(pending).poll(context) {
+            Ok(pending) => match pending.poll_raw(context) {
                 Poll::Ready(answer) => answer,
                 Poll::Pending => return Poll::Pending,
             },
@@ -315,5 +316,24 @@ impl<T> Future for PendingReply<T> {
 impl<T> fmt::Debug for PendingReply<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("PendingReply").field(&self.pending).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::callback_guard::Process;
+
+    /// An error would invite the caller to repeat a command that has succeeded.
+    #[test]
+    #[should_panic(expected = "after it had returned its answer")]
+    fn waiting_for_an_answer_that_was_already_returned_panics() {
+        let (sender, receiver) = oneshot::async_channel();
+        sender.send(Ok(RawReply::new(1, 1, None))).unwrap();
+        let pending = Ok(Pending::new(receiver, Process::current()));
+        let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))) };
+        let answer = Pin::new(&mut reply).poll(&mut Context::from_waker(std::task::Waker::noop()));
+        assert_eq!(answer, Poll::Ready(Ok(())));
+        let _ = reply.wait();
     }
 }

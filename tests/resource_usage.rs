@@ -13,7 +13,7 @@ use std::{env, fs};
 use common::single::FnStateMachine;
 use common::skipped::skipped;
 use common::{ClusterBuilder, wait_reply};
-use kontiki::{Entry, Pending, Request};
+use kontiki::{Entry, Fatal, Pending, Replicated, Request};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 #[global_allocator]
@@ -72,8 +72,8 @@ struct Cost {
 fn commit(cluster: &common::Cluster, load: Load, commits: u64) {
     let leader = cluster.node(cluster.wait_leader());
     // The values are bytes, because without optimization, encoding JSON would take longer than
-    // everything else.
-    let value = vec![b'x'; load.size];
+    // everything else. A typed state machine decodes them as a number.
+    let value = format!("{:1$}", 1, load.size).into_bytes();
     let mut open: VecDeque<Pending> = VecDeque::with_capacity(load.outstanding);
     let mut sent = 0;
     while sent < commits || !open.is_empty() {
@@ -169,6 +169,23 @@ fn with_state_machine() -> ClusterBuilder {
     ClusterBuilder::voters(3).configure(move |config| config.state_machine(machine))
 }
 
+/// Replies with an enum, which would need two allocations as a `Value`.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct TypedMachine;
+
+impl Replicated for TypedMachine {
+    type Command = u8;
+    type Reply = Result<u64, ()>;
+
+    fn apply(&mut self, _: u8, entry: &Entry) -> Result<Self::Reply, Fatal> {
+        Ok(Ok(entry.index))
+    }
+}
+
+fn with_typed_machine() -> ClusterBuilder {
+    ClusterBuilder::voters(3).configure(|config| config.state_machine(|_| TypedMachine))
+}
+
 /// A single test, because parallel tests would affect the numbers. With one outstanding request, a
 /// commit needs an append and a reply for each follower, and wakes the followers, the leader and
 /// the client. Many outstanding requests share these costs.
@@ -200,4 +217,6 @@ fn commits_stay_within_their_cost_limits() {
     }
     // The nodes store short replies without allocations.
     check_cost(with_state_machine, small(1_024), &cost_of(0.05, 0.1, 1.5, 0.05));
+    // Only the client converts the reply to a `Value`.
+    check_cost(with_typed_machine, small(1_024), &cost_of(0.05, 0.1, 3.5, 0.05));
 }

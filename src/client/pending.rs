@@ -14,7 +14,7 @@ use crate::callback_guard::{self, Process};
 use crate::error::RequestError;
 use crate::spin_wait::SpinWait;
 
-use super::reply::{Reply, RequestResult};
+use super::reply::{RawReply, Reply, RequestResult};
 
 /// Maximum time for which a thread checks for its answer before it sleeps. Commits on a single
 /// machine usually take less. Commits that need a network or a disk usually take more.
@@ -93,7 +93,12 @@ impl Pending {
     ///
     /// If the request was refused or has failed. Its outcome can also be unknown. Each variant of
     /// [`RequestError`] describes how to react.
-    pub fn wait(mut self) -> Result<Reply, RequestError> {
+    pub fn wait(self) -> Result<Reply, RequestError> {
+        self.wait_raw().map(RawReply::decode)
+    }
+
+    /// Like `wait`, but does not decode the reply.
+    pub(crate) fn wait_raw(mut self) -> RequestResult {
         self.block(None)?;
         match self.state {
             PendingState::Answered(answer) => answer,
@@ -115,7 +120,7 @@ impl Pending {
         }
         // If the deadline is not representable, wait without a limit.
         self.block(Instant::now().checked_add(limit))?;
-        self.answer().cloned().transpose()
+        self.answer().transpose()
     }
 
     /// Returns the answer, or `None` if there is none yet. Never blocks.
@@ -127,7 +132,20 @@ impl Pending {
         if !self.has_answer() {
             self.check_process()?;
         }
-        self.answer().cloned().transpose()
+        self.answer().transpose()
+    }
+
+    /// Like `poll`, but neither decodes nor copies the reply, and therefore returns it only once.
+    pub(crate) fn poll_raw(&mut self, context: &mut Context<'_>) -> Poll<RequestResult> {
+        if !self.poll_answer(context) {
+            self.check_process()?;
+        }
+        match &mut self.state {
+            PendingState::Answered(answer) => {
+                Poll::Ready(std::mem::replace(answer, Err(RequestError::Unknown)))
+            }
+            PendingState::Waiting(_) => Poll::Pending,
+        }
     }
 
     /// Returns an error in a forked process, which never receives an answer. Needs a system call,
@@ -136,9 +154,9 @@ impl Pending {
         if self.process.is_current() { Ok(()) } else { Err(RequestError::Forked) }
     }
 
-    fn answer(&self) -> Option<&RequestResult> {
+    fn answer(&self) -> Option<Result<Reply, RequestError>> {
         match &self.state {
-            PendingState::Answered(answer) => Some(answer),
+            PendingState::Answered(answer) => Some(answer.clone().map(RawReply::decode)),
             PendingState::Waiting(_) => None,
         }
     }
@@ -210,7 +228,7 @@ impl Future for Pending {
         if !self.poll_answer(context) {
             self.check_process()?;
         }
-        self.answer().cloned().map_or(Poll::Pending, Poll::Ready)
+        self.answer().map_or(Poll::Pending, Poll::Ready)
     }
 }
 

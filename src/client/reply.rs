@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde_core::{Deserialize, de};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::entry::Output;
+use crate::encoding::json::parse_value;
+use crate::encoding::output::Output;
 use crate::error::RequestError;
 
 /// The answer to a successful request. See [`Pending`](crate::Pending) for an example.
@@ -42,32 +43,9 @@ pub struct Reply {
     /// Boxed, because few replies have bytes, and a reply is moved several times. Empty bytes are
     /// `None`, so that they need no allocation and equal replies compare as equal.
     pub(super) bytes: Option<Box<Bytes>>,
-    /// Whether a typed state machine has no reply to the command. `value` contains the reason.
-    pub(crate) is_error: bool,
 }
 
 impl Reply {
-    /// Creates a reply. `output` is `None` if the node does not have the result.
-    #[inline(always)] // builds the reply in its final place instead of copying it
-    pub(crate) fn new(index: u64, term: u64, output: Option<Output>) -> Reply {
-        let value_kept = output.is_some();
-        let is_error = matches!(output, Some(Output::Error(_)));
-        let (value, bytes) = match output {
-            Some(Output::Json(value)) => (value, None),
-            Some(Output::Bytes(bytes)) => {
-                (Value::Null, (!bytes.is_empty()).then(|| Box::new(bytes)))
-            }
-            Some(Output::Error(reason)) => (json!({ "error": reason }), None),
-            None => (Value::Null, None),
-        };
-        Reply { index, term, value, value_kept, age: None, bytes, is_error }
-    }
-
-    /// Sets the age of the state that has answered a local query, in microseconds.
-    pub(crate) fn set_age_us(&mut self, age_us: u64) {
-        self.age = Some(Duration::from_micros(age_us));
-    }
-
     /// Returns the result if it consists of bytes. Otherwise, the result is in `value`, and this
     /// function returns an empty slice. The following results consist of bytes:
     ///
@@ -101,22 +79,67 @@ impl Reply {
     pub fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
         match self.bytes() {
             _ if !self.value_kept => Err(de::Error::custom("the result is not available")),
-            // Some types can only be parsed from text, for example an empty tuple variant.
-            [] => T::deserialize(&self.value).or_else(|error| {
-                let text = self.value.to_string();
-                let mut parser = serde_json::Deserializer::from_reader(text.as_bytes());
-                T::deserialize(&mut parser).map_err(|_| error)
-            }),
+            [] => parse_value(&self.value),
             json => serde_json::from_slice(json),
         }
     }
 }
 
-/// The result of a request.
-pub(crate) type RequestResult = Result<Reply, RequestError>;
+/// A reply whose result is not decoded yet. The thread of the client converts it to a `Reply`, or
+/// to the reply type of its state machine. See `Reply` for the fields.
+#[derive(Clone, Debug)]
+pub(crate) struct RawReply {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    /// `None` if the node does not have the result.
+    pub(crate) output: Option<Output>,
+    pub(crate) age: Option<Duration>,
+}
+
+impl RawReply {
+    #[inline(always)] // builds the reply in its final place instead of copying it
+    pub(crate) fn new(index: u64, term: u64, output: Option<Output>) -> RawReply {
+        RawReply { index, term, output, age: None }
+    }
+
+    /// Sets the age of the state that has answered a local query, in microseconds.
+    pub(crate) fn set_age_us(&mut self, age_us: u64) {
+        self.age = Some(Duration::from_micros(age_us));
+    }
+
+    /// Returns the reply for an untyped client.
+    #[inline(always)] // for the same reason as `new`
+    pub(crate) fn decode(self) -> Reply {
+        let RawReply { index, term, output, age } = self;
+        let value_kept = output.is_some();
+        let (value, bytes) = match output {
+            Some(Output::Json(value)) => (value, None),
+            Some(Output::Bytes(bytes)) => {
+                (Value::Null, (!bytes.is_empty()).then(|| Box::new(bytes)))
+            }
+            Some(output) => (output.into_value(), None),
+            None => (Value::Null, None),
+        };
+        Reply { index, term, value, value_kept, age, bytes }
+    }
+}
+
+/// JSON text is equal to its `Value`.
+#[cfg(test)]
+impl PartialEq for RawReply {
+    fn eq(&self, other: &RawReply) -> bool {
+        let is_error = |reply: &RawReply| matches!(reply.output, Some(Output::Error(_)));
+        is_error(self) == is_error(other) && self.clone().decode() == other.clone().decode()
+    }
+}
+
+/// The result of a request inside of the node.
+pub(crate) type RequestResult = Result<RawReply, RequestError>;
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -125,7 +148,7 @@ mod tests {
         enum Answer {
             Done(),
         }
-        let reply = Reply::new(1, 1, Some(Output::Json(json!({"Done": []}))));
+        let reply = RawReply::new(1, 1, Some(Output::Json(json!({"Done": []})))).decode();
         assert_eq!(reply.parse::<Answer>().unwrap(), Answer::Done());
     }
 }

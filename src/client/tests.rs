@@ -12,7 +12,7 @@ use super::pending::thread_waker;
 use super::*;
 use crate::callback_guard::{self, Process};
 use crate::encoding::json::MAX_DEPTH;
-use crate::entry::Output;
+use crate::encoding::output::Output;
 use crate::error::RequestError;
 
 fn deep(levels: usize) -> String {
@@ -155,7 +155,11 @@ fn debug_shows_the_request() {
 }
 
 fn reply(index: u64) -> Reply {
-    Reply::new(index, 1, Some(Output::Json(json!({"ok": index}))))
+    raw_reply(index).decode()
+}
+
+fn raw_reply(index: u64) -> RawReply {
+    RawReply::new(index, 1, Some(Output::Json(json!({"ok": index}))))
 }
 
 fn pending() -> (oneshot::Sender<RequestResult>, Pending) {
@@ -203,7 +207,7 @@ fn all_methods_return_the_same_answer_again() {
     assert_eq!(pending.try_reply(), Ok(None));
     assert_eq!(pending.wait_timeout(Duration::ZERO), Ok(None));
     assert_eq!(pending.wait_timeout(Duration::from_millis(1)), Ok(None));
-    sender.send(Ok(reply(4))).unwrap();
+    sender.send(Ok(raw_reply(4))).unwrap();
     assert_eq!(block_on(&mut pending), Ok(reply(4)));
     assert_eq!(block_on(&mut pending), Ok(reply(4)), "polled again after the answer was ready");
     assert_eq!(pending.try_reply(), Ok(Some(reply(4))));
@@ -230,7 +234,7 @@ fn a_dropped_pending_does_not_affect_the_sender() {
     let waker = Waker::from(wakes.clone());
     assert!(Pin::new(&mut dropped).poll(&mut Context::from_waker(&waker)).is_pending());
     drop(dropped);
-    assert!(sender.send(Ok(reply(1))).is_err());
+    assert!(sender.send(Ok(raw_reply(1))).is_err());
     assert_eq!(wakes.0.load(Ordering::SeqCst), 0);
     drop(pending());
 }
@@ -244,7 +248,7 @@ fn try_reply_does_not_replace_the_waker_of_a_task() {
     assert!(Pin::new(&mut pending).poll(&mut context).is_pending());
     assert!(Pin::new(&mut pending).poll(&mut context).is_pending());
     assert_eq!(pending.try_reply(), Ok(None));
-    sender.send(Ok(reply(1))).unwrap();
+    sender.send(Ok(raw_reply(1))).unwrap();
     assert_eq!(wakes.0.load(Ordering::SeqCst), 1);
     assert_eq!(pending.wait(), Ok(reply(1)));
 }
@@ -274,7 +278,7 @@ fn waiting_threads_are_woken() {
     // Most threads are parked by now, but the test does not depend on it.
     thread::sleep(Duration::from_millis(2));
     for (n, sender, waiting) in answered {
-        sender.send(Ok(reply(n))).unwrap();
+        sender.send(Ok(raw_reply(n))).unwrap();
         assert_eq!(waiting.join().unwrap(), Ok(reply(n)));
     }
     for (_, sender, waiting) in unanswered {
@@ -288,7 +292,7 @@ fn a_thread_reuses_its_waker() {
     let (requests, node) = crossbeam_channel::unbounded::<oneshot::Sender<RequestResult>>();
     let node = thread::spawn(move || {
         for (n, sender) in node.iter().enumerate() {
-            let _ = sender.send(Ok(reply(n as u64)));
+            let _ = sender.send(Ok(raw_reply(n as u64)));
         }
     });
     for n in 0..2000 {
@@ -307,7 +311,7 @@ fn waiting_in_a_callback_does_not_block() {
     let _guard = callback_guard::enter();
     assert_eq!(first.wait_timeout(Duration::MAX), Err(RequestError::InCallback));
     assert_eq!(first.try_reply(), Ok(None), "the request continues");
-    sender.send(Ok(reply(1))).unwrap();
+    sender.send(Ok(raw_reply(1))).unwrap();
     assert_eq!(first.wait(), Ok(reply(1)), "an existing answer is returned");
     let (_sender, second) = pending();
     assert_eq!(second.wait(), Err(RequestError::InCallback));
@@ -328,6 +332,9 @@ fn the_address_of_a_new_member_is_normalized() {
 #[test]
 fn a_reply_without_a_json_value_is_not_parsed_as_null() {
     let text = Output::Bytes(u128::MAX.to_string().into());
-    assert_eq!(Reply::new(1, 1, Some(text)).parse::<Option<u128>>().unwrap(), Some(u128::MAX));
-    assert!(Reply::new(1, 1, None).parse::<Option<u8>>().is_err());
+    assert_eq!(
+        RawReply::new(1, 1, Some(text)).decode().parse::<Option<u128>>().unwrap(),
+        Some(u128::MAX)
+    );
+    assert!(RawReply::new(1, 1, None).decode().parse::<Option<u8>>().is_err());
 }

@@ -1,4 +1,4 @@
-//! Encodes requests as JSON, and verifies that the result can be decoded.
+//! Encodes requests and replies as JSON, and verifies that the result can be decoded.
 
 mod plain_strings;
 
@@ -8,15 +8,16 @@ use std::io::{self, Write};
 
 use serde_core::Serialize;
 use serde_core::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_json::Value;
 use serde_json::ser::{CompactFormatter, Formatter};
 
 use self::plain_strings::PlainStrings;
 
-/// Maximum length of the buffer that a thread keeps for its next request, in bytes.
+/// Maximum length of the buffer that a thread keeps for its next value, in bytes.
 const MAX_SCRATCH_BYTES: usize = 64 * 1024;
 
 thread_local! {
-    /// Buffer for the JSON of a request, whose length is not known in advance.
+    /// Buffer for the JSON of a value, whose length is not known in advance.
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -33,12 +34,47 @@ pub(crate) fn encode<T: Serialize + ?Sized, K>(
     value: &T,
     use_json: impl FnOnce(&[u8]) -> K,
 ) -> Result<K, String> {
+    encode_with(value, Numbers::Unchanged, use_json)
+}
+
+/// Like `encode`, but writes numbers as a `Value` would. Fails if a `Value` cannot contain them.
+pub(crate) fn encode_like_value<T: Serialize + ?Sized, K>(
+    value: &T,
+    use_json: impl FnOnce(&[u8]) -> K,
+) -> Result<K, String> {
+    encode_with(value, Numbers::LikeValue, use_json)
+}
+
+/// Parses a value as `T`, which can borrow from it.
+pub(crate) fn parse_value<'a, T: Deserialize<'a>>(value: &'a Value) -> serde_json::Result<T> {
+    // Some types can only be parsed from text, for example an empty tuple variant.
+    T::deserialize(value).or_else(|error| {
+        let text = value.to_string();
+        let mut parser = serde_json::Deserializer::from_reader(text.as_bytes());
+        T::deserialize(&mut parser).map_err(|_| error)
+    })
+}
+
+/// How numbers are encoded.
+#[derive(Clone, Copy, PartialEq)]
+enum Numbers {
+    Unchanged,
+    /// Integers of more than 64 bits are errors. An `f32` becomes an `f64`, because its shorter text
+    /// would be rounded twice if it is decoded through a `Value`.
+    LikeValue,
+}
+
+fn encode_with<T: Serialize + ?Sized, K>(
+    value: &T,
+    numbers: Numbers,
+    use_json: impl FnOnce(&[u8]) -> K,
+) -> Result<K, String> {
     // Take the buffer out of the thread-local variable while it is in use, because `serialize` may
     // create another request. A thread that is ending has no buffer.
     let mut scratch = SCRATCH.try_with(RefCell::take).unwrap_or_default();
     scratch.clear();
     let is_plain_string = Cell::new(false);
-    let mut formatter = CheckedFormatter::new(&is_plain_string);
+    let mut formatter = CheckedFormatter::new(&is_plain_string, numbers);
     let mut serializer = serde_json::Serializer::with_formatter(&mut scratch, &mut formatter);
     let written = value.serialize(PlainStrings::new(&mut serializer, &is_plain_string));
     let result = match written {
@@ -66,11 +102,18 @@ struct CheckedFormatter<'a> {
     is_string_start: bool,
     /// Whether the value may be impossible to decode, so that `check_json` must decide.
     is_suspicious: bool,
+    numbers: Numbers,
 }
 
 impl CheckedFormatter<'_> {
-    fn new(is_plain_string: &Cell<bool>) -> CheckedFormatter<'_> {
-        CheckedFormatter { is_plain_string, depth: 0, is_string_start: false, is_suspicious: false }
+    fn new(is_plain_string: &Cell<bool>, numbers: Numbers) -> CheckedFormatter<'_> {
+        CheckedFormatter {
+            is_plain_string,
+            depth: 0,
+            is_string_start: false,
+            is_suspicious: false,
+            numbers,
+        }
     }
 
     /// Counts an array or object that begins. Returns an error if it is nested too deeply, which
@@ -84,6 +127,22 @@ impl CheckedFormatter<'_> {
             ))),
         }
     }
+
+    /// Counts an array or object that ends. `serde_json` ends a collection twice if `Serialize`
+    /// announces it as empty and then adds elements.
+    fn close(&mut self) -> io::Result<()> {
+        let error =
+            || io::Error::other("a collection was serialized with length 0, but has elements");
+        self.depth = self.depth.checked_sub(1).ok_or_else(error)?;
+        Ok(())
+    }
+
+    fn check_integer(&self, fits_64_bits: bool) -> io::Result<()> {
+        match fits_64_bits || self.numbers == Numbers::Unchanged {
+            true => Ok(()),
+            false => Err(io::Error::other("an integer has more than 64 bits")),
+        }
+    }
 }
 
 impl Formatter for &mut CheckedFormatter<'_> {
@@ -93,7 +152,7 @@ impl Formatter for &mut CheckedFormatter<'_> {
     }
 
     fn end_array<W: Write + ?Sized>(&mut self, writer: &mut W) -> io::Result<()> {
-        self.depth -= 1;
+        self.close()?;
         writer.write_all(b"]")
     }
 
@@ -103,8 +162,25 @@ impl Formatter for &mut CheckedFormatter<'_> {
     }
 
     fn end_object<W: Write + ?Sized>(&mut self, writer: &mut W) -> io::Result<()> {
-        self.depth -= 1;
+        self.close()?;
         writer.write_all(b"}")
+    }
+
+    fn write_i128<W: Write + ?Sized>(&mut self, writer: &mut W, number: i128) -> io::Result<()> {
+        self.check_integer(i64::try_from(number).is_ok() || u64::try_from(number).is_ok())?;
+        CompactFormatter.write_i128(writer, number)
+    }
+
+    fn write_u128<W: Write + ?Sized>(&mut self, writer: &mut W, number: u128) -> io::Result<()> {
+        self.check_integer(u64::try_from(number).is_ok())?;
+        CompactFormatter.write_u128(writer, number)
+    }
+
+    fn write_f32<W: Write + ?Sized>(&mut self, writer: &mut W, number: f32) -> io::Result<()> {
+        match self.numbers {
+            Numbers::Unchanged => CompactFormatter.write_f32(writer, number),
+            Numbers::LikeValue => CompactFormatter.write_f64(writer, number.into()),
+        }
     }
 
     fn begin_string<W: Write + ?Sized>(&mut self, writer: &mut W) -> io::Result<()> {
@@ -138,7 +214,7 @@ impl Formatter for &mut CheckedFormatter<'_> {
             return [b"\"", bytes, b"\""].into_iter().try_for_each(|part| writer.write_all(part));
         }
         self.open()?;
-        self.depth -= 1;
+        self.close()?;
         CompactFormatter.write_byte_array(writer, bytes)
     }
 
@@ -267,7 +343,6 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
-    use serde_json::Value;
 
     use super::*;
 
@@ -291,7 +366,7 @@ mod tests {
     #[test]
     fn unparsed_json_is_checked() {
         let is_plain_string = Cell::new(false);
-        let mut formatter = CheckedFormatter::new(&is_plain_string);
+        let mut formatter = CheckedFormatter::new(&is_plain_string, Numbers::Unchanged);
         (&mut formatter).write_raw_fragment(&mut Vec::new(), "1e999").unwrap();
         assert!(formatter.is_suspicious);
         for text in ["1e999", "[1e999]", r#""\ud800""#, r#"{"\udc00": 1}"#, r#"{"a": ["\ud800x"]}"#]

@@ -1,6 +1,7 @@
 //! Encodings that datagrams, the log on disk and snapshots have in common.
 //!
 //! - `content` decodes the values of clients.
+//! - `output` converts the results of commands and queries.
 //! - `reader` decodes primitive values, and encodes varints.
 //! - `entry` encodes and decodes log entries and memberships.
 //! - `snapshot` encodes and decodes snapshots, for the transfer and for the disk.
@@ -13,6 +14,7 @@ pub mod command_buf;
 pub mod content;
 pub mod entry;
 pub mod json;
+pub mod output;
 pub mod reader;
 pub mod snapshot;
 

@@ -23,7 +23,7 @@ mod commands;
 mod conf_changes;
 mod queries;
 
-use crate::client::{Reply, Request, RequestKind, RequestResult};
+use crate::client::{RawReply, Request, RequestKind, RequestResult};
 use crate::error::RequestError;
 use crate::ids::{Index, NodeInstance, Time};
 use crate::protocol::Protocol;
@@ -247,7 +247,7 @@ impl<T> PendingRequests<T> {
 
     /// Processes the outcome of an applied entry that belongs to this node instance. Returns the
     /// reply if the command has already ended.
-    pub(super) fn on_outcome(&mut self, outcome: SessionOutcome) -> Option<Reply> {
+    pub(super) fn on_outcome(&mut self, outcome: SessionOutcome) -> Option<RawReply> {
         self.commands.on_outcome(outcome, &mut self.results)
     }
 

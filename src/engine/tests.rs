@@ -350,7 +350,7 @@ fn a_removed_node_sends_no_requests_while_it_is_added_again() {
     cluster.wait_for_answers(2 * SECOND);
     let answers: Vec<_> = commands.into_iter().map(|command| cluster.answer(command)).collect();
     let is_certain =
-        |answer: &RequestResult| matches!(answer, Ok(_) | Err(RequestError::Refused { .. }));
+        |answer: &Result<_, _>| matches!(answer, Ok(_) | Err(RequestError::Refused { .. }));
     assert!(answers.iter().all(is_certain), "{answers:?}");
     assert!(answers.first().is_some_and(Result::is_err), "{answers:?}");
 }

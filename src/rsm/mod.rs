@@ -62,10 +62,10 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use crate::callback_guard::{Callback, CallbackMonitor};
-use crate::client::{Reply, StateReader};
+use crate::client::{RawReply, StateReader};
 use crate::config::CommitHook;
+use crate::encoding::output::Output;
 use crate::entry::Entry;
-use crate::entry::Output;
 use crate::error::RequestError;
 use crate::ids::{Index, NodeInstance, Term};
 use crate::limit::Limit;
@@ -75,14 +75,15 @@ use crate::state_machine::StateMachine;
 use crate::state_machine::sealed::Internal;
 use crate::status::Liveness;
 
-use request_ids::RequestIds;
+use request_ids::{HashedId, RequestIds};
 use sessions::{SeqCheck, Sessions};
 use value_cache::{ValueCache, ValueRef};
 
 pub(crate) use limits::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW};
 
 /// The outcome of a request that this node sent since its last start.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
+#[cfg_attr(test, derive(PartialEq))]
 pub(crate) enum SessionOutcome {
     /// This node has a session. It may have been opened by an earlier request.
     Opened { session: Index },
@@ -92,7 +93,7 @@ pub(crate) enum SessionOutcome {
         session: Index,
         /// The sequence number of the command.
         seq: u64,
-        reply: Reply,
+        reply: RawReply,
     },
     /// The entry was not applied, because its sequence number is too far above the floor. A later
     /// entry with the same number may still be applied.
@@ -146,8 +147,9 @@ pub(crate) struct ReplicatedState {
 /// Number of own sessions to remember.
 const MAX_OWN_SESSIONS: Limit<usize> = Limit::new(64, 1..=2);
 
-/// The part that is the same on all nodes at the same index. There is one exception: the values of
-/// replies are missing on a node whose state machine had already applied the commands.
+/// The part that is the same on all nodes at the same index. Only the values of replies can
+/// differ. They are missing on a node whose state machine had already applied the commands, and the
+/// keys of a `HashMap` in them can have any order.
 struct AgreedState {
     /// Index of the last applied entry of any kind.
     applied: Index,
@@ -206,7 +208,7 @@ impl AgreedState {
     }
 
     /// Keeps the output of the command that was just applied, and remembers its request id.
-    fn cache_reply(&mut self, id: Option<&str>, output: Option<&Output>) -> CachedReply {
+    fn cache_reply(&mut self, id: Option<HashedId<'_>>, output: Option<&Output>) -> CachedReply {
         let cached = CachedReply {
             index: NonZeroU64::new(self.applied.0).expect("the log starts at index 1"),
             term: self.term,
@@ -218,14 +220,14 @@ impl AgreedState {
         cached
     }
 
-    fn reply(&self, cached: CachedReply) -> Reply {
+    fn reply(&self, cached: CachedReply) -> RawReply {
         reply(cached.index.get(), cached.term, self.values.output(cached.value))
     }
 }
 
-#[inline(always)] // for the same reason as `Reply::new`
-fn reply(index: u64, term: Term, output: Option<Output>) -> Reply {
-    Reply::new(index, term.0, output)
+#[inline(always)] // for the same reason as `RawReply::new`
+fn reply(index: u64, term: Term, output: Option<Output>) -> RawReply {
+    RawReply::new(index, term.0, output)
 }
 
 impl ReplicatedState {
@@ -329,7 +331,7 @@ impl ReplicatedState {
     /// Answers a query, given as JSON, from the current state: with the result of the state
     /// machine, or with the value of the newest command if there is no state machine. The caller
     /// must have checked that enough entries are applied for a linearizable read.
-    pub fn query(&self, query: &[u8]) -> Result<Reply, RequestError> {
+    pub fn query(&self, query: &[u8]) -> Result<RawReply, RequestError> {
         let output = match &self.state_machine {
             Some(state_machine) => {
                 let query =
@@ -346,7 +348,7 @@ impl ReplicatedState {
 
     /// Lets a function read the state machine. Returns `None` if the function has no answer yet. The
     /// function stores its answer itself.
-    pub fn read(&self, reader: &dyn StateReader) -> Option<Reply> {
+    pub fn read(&self, reader: &dyn StateReader) -> Option<RawReply> {
         let has_answer = self.state_machine.as_ref().is_none_or(|state_machine| {
             let _call = self.callback_monitor.enter(Callback::Query, self.state.applied.0);
             reader.read(&**state_machine)
@@ -363,8 +365,8 @@ impl ReplicatedState {
 
     /// Returns the reply to the command with this request id, if it is among the last `MAX_IDS`
     /// ids.
-    pub fn lookup(&self, id: &str) -> Result<Reply, RequestError> {
-        match self.state.ids.find(id) {
+    pub fn lookup(&self, id: &str) -> Result<RawReply, RequestError> {
+        match self.state.ids.find(self.state.ids.hash(id)) {
             Some(cached) => Ok(self.state.reply(cached)),
             None => Err(RequestError::NotFound { id: id.to_string() }),
         }
@@ -514,7 +516,8 @@ impl ReplicatedState {
             }
         }
         let mut report = |reply| outcomes.push(SessionOutcome::Replied { session, seq, reply });
-        if let Some(cached) = command.id.and_then(|id| self.state.ids.find(id)) {
+        let id = command.id.map(|id| self.state.ids.hash(id));
+        if let Some(cached) = id.and_then(|id| self.state.ids.find(id)) {
             self.state.values.hold(cached.value);
             self.state.sessions.store_reply(slot, seq, cached);
             if is_own {
@@ -528,7 +531,7 @@ impl ReplicatedState {
             return;
         }
         self.call_commit_hooks();
-        let cached = self.state.cache_reply(command.id, output.as_ref());
+        let cached = self.state.cache_reply(id, output.as_ref());
         self.state.sessions.store_reply(slot, seq, cached);
         if is_own {
             report(reply(cached.index.get(), cached.term, output));

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::tests::{TestEntry, TextMachine, instance, rsm_with, step};
 use super::value_cache::VALUE_COST_BYTES;
 use super::{ReplyLimits, SessionOutcome};
-use crate::client::Reply;
-use crate::entry::Output;
+use crate::client::RawReply;
+use crate::encoding::output::Output;
 use crate::ids::{Index, NodeInstance};
 
 #[derive(Clone)]
@@ -96,15 +96,15 @@ impl ReferenceModel {
         Some(number)
     }
 
-    fn reply(&self, reply: &ModelReply) -> Reply {
+    fn reply(&self, reply: &ModelReply) -> RawReply {
         let (value, dropped) = match reply.value {
             Some(value) => self.values[value].clone(),
             None => (Value::Null, false),
         };
-        Reply::new(reply.index, reply.term, (!dropped).then_some(Output::Json(value)))
+        RawReply::new(reply.index, reply.term, (!dropped).then_some(Output::Json(value)))
     }
 
-    fn lookup(&self, id: &str) -> Option<Reply> {
+    fn lookup(&self, id: &str) -> Option<RawReply> {
         let found = self.ids.iter().find(|(known, _)| known == id)?;
         Some(self.reply(&found.1))
     }
@@ -228,7 +228,7 @@ impl ReferenceModel {
         let reply = known.unwrap_or_else(|| {
             self.newest = json!(json);
             let value = TextMachine::value(json);
-            direct_reply = Some(Reply::new(index, term, Some(Output::Json(value.clone()))));
+            direct_reply = Some(RawReply::new(index, term, Some(Output::Json(value.clone()))));
             let reply = ModelReply { index, term, value: self.keep(value) };
             if let Some(id) = id {
                 self.ids.push((id.to_string(), reply.clone()));

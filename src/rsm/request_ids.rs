@@ -4,8 +4,11 @@
 //! the first one, and does not make the id newer. Commands without an id do not count, so they never
 //! displace an id that a client may still repeat.
 
-use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, Hasher, RandomState};
+
+use hashbrown::HashTable;
+use smallvec::SmallVec;
 
 use crate::encoding::DecodeError;
 use crate::encoding::reader::{Reader, put_bytes, put_varint};
@@ -22,50 +25,97 @@ pub(super) struct RequestIds {
     remembered: VecDeque<RememberedId>,
     /// The number of the first id in `remembered`. All ids are numbered consecutively in log order.
     first: u64,
-    /// The number of each id. Never iterated, because the order of a `HashMap` differs between
+    /// The lowest 32 bits of the number of each id. The table contains nothing else, so that more of
+    /// it fits into the caches of the processor. Never iterated, because its order differs between
     /// nodes.
-    numbers: HashMap<Arc<str>, u64>,
+    numbers: HashTable<u32>,
+    /// Has a random key, because clients choose the ids.
+    hasher: RandomState,
+    /// The total length of the ids.
+    id_bytes: usize,
 }
 
-#[derive(Debug)]
 struct RememberedId {
-    id: Arc<str>,
+    /// A UUID needs no allocation.
+    id: SmallVec<[u8; 36]>,
+    hash: u64,
     reply: CachedReply,
+}
+
+/// A request id with its hash, which is valid only for the `RequestIds` that has computed it.
+#[derive(Clone, Copy)]
+pub(super) struct HashedId<'a> {
+    id: &'a str,
+    hash: u64,
 }
 
 impl RequestIds {
     pub fn new(max_ids: usize) -> RequestIds {
-        RequestIds { max_ids, remembered: VecDeque::new(), first: 0, numbers: HashMap::new() }
-    }
-
-    /// Returns the reply to the command with this id.
-    pub fn find(&self, id: &str) -> Option<CachedReply> {
-        let number = self.numbers.get(id)?;
-        let position = usize::try_from(number - self.first).ok()?;
-        Some(self.remembered.get(position)?.reply)
-    }
-
-    /// Adds a new id. Forgets the oldest one if there are too many.
-    pub fn remember(&mut self, id: &str, reply: CachedReply, values: &mut ValueCache) {
-        values.hold(reply.value);
-        let is_new = self.add(id, reply);
-        assert!(is_new, "the id {id:?} was applied again while it was remembered");
-        if self.remembered.len() > self.max_ids
-            && let Some(oldest) = self.remembered.pop_front()
-        {
-            self.first += 1;
-            self.numbers.remove(&oldest.id);
-            values.release(oldest.reply.value);
+        assert!(u32::try_from(max_ids).is_ok(), "a limit of {max_ids} ids");
+        RequestIds {
+            max_ids,
+            remembered: VecDeque::new(),
+            first: 0,
+            numbers: HashTable::new(),
+            hasher: RandomState::new(),
+            id_bytes: 0,
         }
     }
 
-    /// Returns false if the id was already known.
-    fn add(&mut self, id: &str, reply: CachedReply) -> bool {
-        let id: Arc<str> = Arc::from(id);
+    /// Prepares an id for `find` and `remember`.
+    pub fn hash<'a>(&self, id: &'a str) -> HashedId<'a> {
+        let mut hasher = self.hasher.build_hasher();
+        hasher.write(id.as_bytes());
+        HashedId { id, hash: hasher.finish() }
+    }
+
+    /// Returns the reply to the command with this id.
+    pub fn find(&self, HashedId { id, hash }: HashedId<'_>) -> Option<CachedReply> {
+        let get = |number: &u32| &self.remembered[position(*number, self.first)];
+        let number = self.numbers.find(hash, |number| *get(number).id == *id.as_bytes())?;
+        Some(get(number).reply)
+    }
+
+    /// Adds a new id. Forgets the oldest one if there would be too many.
+    pub fn remember(&mut self, id: HashedId<'_>, reply: CachedReply, values: &mut ValueCache) {
+        assert!(
+            self.find(id).is_none(),
+            "the id {:?} was applied again while it was remembered",
+            id.id
+        );
+        if self.max_ids == 0 {
+            return;
+        }
+        values.hold(reply.value);
+        // Adding the id first would double the capacity of the queue.
+        if self.remembered.len() == self.max_ids {
+            values.release(self.forget_oldest().value);
+        }
+        self.add(id, reply);
+    }
+
+    /// Removes the oldest id, and returns its reply.
+    fn forget_oldest(&mut self) -> CachedReply {
+        let oldest = self.remembered.pop_front().expect("an id");
+        let entry =
+            self.numbers.find_entry(oldest.hash, |number| position(*number, self.first) == 0);
+        entry.expect("each id has a number").remove();
+        self.first += 1;
+        self.id_bytes -= oldest.id.len();
+        oldest.reply
+    }
+
+    /// Adds an id that is not known yet.
+    fn add(&mut self, HashedId { id, hash }: HashedId<'_>, reply: CachedReply) {
         let number = self.first + self.remembered.len() as u64;
-        let previous_number = self.numbers.insert(Arc::clone(&id), number);
-        self.remembered.push_back(RememberedId { id, reply });
-        previous_number.is_none()
+        let hash_of = |number: &u32| self.remembered[position(*number, self.first)].hash;
+        self.numbers.insert_unique(hash, number as u32, hash_of);
+        self.id_bytes += id.len();
+        self.remembered.push_back(RememberedId {
+            id: SmallVec::from_slice(id.as_bytes()),
+            hash,
+            reply,
+        });
     }
 
     /// Encodes the ids for a snapshot.
@@ -73,14 +123,14 @@ impl RequestIds {
         put_varint(out, self.first);
         put_varint(out, self.remembered.len() as u64);
         for remembered in &self.remembered {
-            put_bytes(remembered.id.as_bytes(), out);
+            put_bytes(&remembered.id, out);
             remembered.reply.encode(out);
         }
     }
 
     /// Returns the approximate number of bytes that `encode` writes.
     pub fn size_bytes(&self) -> usize {
-        self.remembered.iter().map(|remembered| remembered.id.len() + 16).sum()
+        self.id_bytes + 16 * self.remembered.len()
     }
 
     /// Decodes the ids. The values of `state` must have been decoded before.
@@ -104,7 +154,9 @@ impl RequestIds {
             let index = reply.index.get();
             let is_valid = (1..=MAX_ID_BYTES).contains(&id.len()) && previous < index;
             ensure(is_valid, || format!("id {id:?} at entry {index} after entry {previous}"))?;
-            ensure(ids.add(id, reply), || format!("duplicate id {id:?}"))?;
+            let hashed = ids.hash(id);
+            ensure(ids.find(hashed).is_none(), || format!("duplicate id {id:?}"))?;
+            ids.add(hashed, reply);
             previous = index;
         }
         Ok(ids)
@@ -118,6 +170,48 @@ impl RequestIds {
 
     #[cfg(test)]
     pub fn digest(&self) -> String {
-        format!("{} {:?}", self.first, self.remembered)
+        let ids =
+            Vec::from_iter(self.remembered.iter().map(|it| (str::from_utf8(&it.id), it.reply)));
+        format!("{} {ids:?} {}", self.first, self.id_bytes)
+    }
+}
+
+/// Converts an element of `RequestIds::numbers` to a position in `remembered`.
+fn position(number: u32, first: u64) -> usize {
+    number.wrapping_sub(first as u32) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ValueRef;
+    use super::*;
+    use crate::ids::Term;
+
+    fn reply(index: u64) -> CachedReply {
+        CachedReply { index: index.try_into().unwrap(), term: Term(1), value: ValueRef::NULL }
+    }
+
+    #[test]
+    fn the_newest_ids_are_found_when_their_numbers_exceed_32_bits() {
+        let mut ids = RequestIds { first: u64::from(u32::MAX) - 40, ..RequestIds::new(64) };
+        let id = |index| "x".repeat(index as usize);
+        for newest in 1..=200 {
+            ids.remember(ids.hash(&id(newest)), reply(newest), &mut ValueCache::new(0));
+            for index in 1..=200 {
+                let expected = (index..index + 64).contains(&newest).then(|| reply(index));
+                assert_eq!(ids.find(ids.hash(&id(index))), expected, "{index} after {newest}");
+            }
+        }
+        assert_eq!((ids.len(), ids.remembered.capacity()), (64, 64));
+    }
+
+    #[test]
+    fn ids_with_the_same_hash_are_distinguished() {
+        let mut ids = RequestIds::new(2);
+        let hashed = ["a", "b", "c", "d"].map(|id| HashedId { id, hash: 7 });
+        for (index, id) in (1..).zip(hashed) {
+            ids.remember(id, reply(index), &mut ValueCache::new(0));
+        }
+        assert_eq!(hashed.map(|id| ids.find(id)), [None, None, Some(reply(3)), Some(reply(4))]);
     }
 }

@@ -35,7 +35,8 @@
 //! Version 6 can still be read. It has no gaps, but a 0 for each removed value.
 //!
 //! A snapshot contains no data that is local to a node, and each state has exactly one encoding.
-//! Nodes in the same state produce the same bytes if their state machines do.
+//! Nodes in the same state produce the same bytes if their state machines encode the state and the
+//! replies identically. The protocol does not depend on this.
 //!
 //! Derived data is not stored, for example the number of holders of a value and the total sizes.
 //! The decoder refuses every state that no log can produce, so a decoded state never violates an

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 
 use super::value_cache::VALUE_COST_BYTES;
 use super::{ReplicatedState, ReplyLimits, SessionOutcome};
-use crate::client::Reply;
+use crate::client::RawReply;
 use crate::encoding::command_buf::CommandBuf;
 use crate::encoding::json::MAX_DEPTH;
+use crate::encoding::output::Output;
 use crate::entry::Entry;
-use crate::entry::Output;
 use crate::error::{BoxError, RequestError};
 use crate::ids::{BootId, Index, NodeId, NodeInstance, Term};
 use crate::operation;
@@ -153,7 +153,7 @@ fn refused(session: u64, seq: u64) -> Vec<SessionOutcome> {
 }
 
 fn replied(session: u64, seq: u64, index: u64, term: u64, value: Value) -> Vec<SessionOutcome> {
-    let reply = Reply::new(index, term, Some(Output::Json(value)));
+    let reply = RawReply::new(index, term, Some(Output::Json(value)));
     vec![SessionOutcome::Replied { session: Index(session), seq, reply }]
 }
 
@@ -213,7 +213,7 @@ fn a_repeated_request_id_gets_the_first_reply() {
     assert_eq!(step(&mut rsm, 5, &command(1, 0, 9)), []);
     assert_eq!(newest(&rsm), Some(3), "no later command was applied");
     let found = rsm.lookup("order-17").expect("it is remembered");
-    assert_eq!((found.index, found.term, found.value), (3, 4, json!("xxx")));
+    assert_eq!((found.index, found.term, found.decode().value), (3, 4, json!("xxx")));
     let missing = RequestError::NotFound { id: "order-18".to_string() };
     assert_eq!(rsm.lookup("order-18"), Err(missing));
 }
@@ -248,13 +248,14 @@ fn the_oldest_values_are_dropped_and_reported_as_not_kept() {
         assert_eq!(outcomes, replied(1, seq as u64, seq as u64 + 2, 1, json!("xxxxxxxxxx")));
     }
     let oldest = rsm.lookup("a").expect("the id is remembered");
+    let oldest = oldest.decode();
     assert_eq!((oldest.index, oldest.value, oldest.value_kept), (2, Value::Null, false));
-    assert!(rsm.lookup("b").expect("kept").value_kept);
+    assert!(rsm.lookup("b").expect("kept").decode().value_kept);
     let null = step(&mut rsm, 1, &with_id(1, 3, "d", 0));
     assert_eq!(null, replied(1, 3, 5, 1, Value::Null));
-    assert!(rsm.lookup("d").expect("kept").value_kept, "Null is always kept");
+    assert!(rsm.lookup("d").expect("kept").decode().value_kept, "Null is always kept");
     let again = step(&mut rsm, 1, &with_id(1, 4, "a", 10));
-    let reply = Reply::new(2, 1, None);
+    let reply = RawReply::new(2, 1, None);
     assert_eq!(again, [SessionOutcome::Replied { session: Index(1), seq: 4, reply }]);
 }
 
@@ -294,7 +295,7 @@ fn a_value_that_is_nested_too_deeply_is_reported_as_not_kept_by_all_nodes() {
             ReplicatedState::new("node", instance(number), Some(machine), Vec::new())
         });
         let value = NestingMachine::value(depth);
-        let expected = Reply::new(2, 1, is_kept.then(|| Output::Json(value.clone())));
+        let expected = RawReply::new(2, 1, is_kept.then(|| Output::Json(value.clone())));
         let log = [open(1), with_id(1, 0, "a", depth), with_id(1, 1, "a", depth)];
         let [_, first, repeated] = log.each_ref().map(|entry| step(&mut own, 1, entry));
         assert_eq!(first, replied(1, 0, 2, 1, value));
@@ -371,10 +372,10 @@ fn a_state_machine_with_its_own_storage_skips_applied_entries() {
     step(&mut rsm, 1, &open(1));
     step(&mut rsm, 1, &with_id(1, 0, "a", 5));
     let outcomes = step(&mut rsm, 1, &command(1, 1, 0));
-    let reply = Reply::new(3, 1, None);
+    let reply = RawReply::new(3, 1, None);
     assert_eq!(outcomes, [SessionOutcome::Replied { session: Index(1), seq: 1, reply }]);
     assert_eq!(applied.load(Ordering::Relaxed), 0);
-    assert!(!rsm.lookup("a").expect("remembered").value_kept);
+    assert!(!rsm.lookup("a").expect("remembered").decode().value_kept);
     assert_eq!(step(&mut rsm, 1, &command(1, 2, 1)), replied(1, 2, 4, 1, json!("x")));
     assert_eq!(applied.load(Ordering::Relaxed), 1);
 }
@@ -386,15 +387,15 @@ fn a_query_returns_the_state_machines_result_or_the_newest_value() {
     step(&mut with_machine, 1, &command(1, 0, 5));
     step(&mut with_machine, 2, &TestEntry::Internal);
     let reply = with_machine.query(br#"{"of": 1}"#).expect("it is JSON");
-    assert_eq!((reply.index, reply.term, reply.value_kept), (3, 2, true));
-    assert_eq!(reply.value, json!({"asked": {"of": 1}, "applied": 1}));
+    assert_eq!((reply.index, reply.term, reply.output.is_some()), (3, 2, true));
+    assert_eq!(reply.decode().value, json!({"asked": {"of": 1}, "applied": 1}));
     assert!(matches!(with_machine.query(b"{"), Err(RequestError::Invalid { .. })));
 
     let mut without = plain();
-    assert_eq!(without.query(b"0").expect("no machine").value, Value::Null);
+    assert_eq!(without.query(b"0").expect("no machine").decode().value, Value::Null);
     step(&mut without, 1, &open(1));
     assert_eq!(step(&mut without, 1, &command(1, 0, 5)), replied(1, 0, 2, 1, Value::Null));
-    assert_eq!(without.query(b"0").expect("no machine").value, json!(5));
+    assert_eq!(without.query(b"0").expect("no machine").decode().value, json!(5));
 }
 
 /// The log exceeds the limits for sessions, sequence numbers and values.

@@ -14,8 +14,8 @@ use smallvec::SmallVec;
 
 use crate::encoding::DecodeError;
 use crate::encoding::content::{BYTES_MARK, Content};
+use crate::encoding::output::Output;
 use crate::encoding::reader::{Reader, put_bytes, put_varint};
-use crate::entry::Output;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 
@@ -147,10 +147,7 @@ impl ValueCache {
     /// Stores a value with one holder.
     #[inline]
     pub fn keep(&mut self, output: &Output) -> ValueRef {
-        match output {
-            Output::Json(Value::Null) => ValueRef::NULL,
-            output => self.encode_and_keep(output),
-        }
+        if output.is_null() { ValueRef::NULL } else { self.encode_and_keep(output) }
     }
 
     fn encode_and_keep(&mut self, output: &Output) -> ValueRef {
@@ -205,7 +202,7 @@ impl ValueCache {
             return str::from_utf8(reason).ok().map(|reason| Output::Error(reason.to_string()));
         }
         match Content::decode(encoded)? {
-            Content::Json(json) => serde_json::from_str(json).ok().map(Output::Json),
+            Content::Json(json) => Output::from_stored(json.as_bytes()),
             Content::Bytes(bytes) => Some(Output::Bytes(Bytes::copy_from_slice(bytes))),
         }
     }
@@ -403,10 +400,11 @@ fn max_slots(max_bytes: usize) -> usize {
 fn encode_output(output: &Output, out: &mut Vec<u8>) -> serde_json::Result<()> {
     let (mark, bytes) = match output {
         Output::Json(value) => return serde_json::to_writer(out, value),
-        Output::Bytes(bytes) => (BYTES_MARK, &bytes[..]),
-        Output::Error(reason) => (ERROR_MARK, reason.as_bytes()),
+        Output::Text(text) => (None, text.as_bytes()),
+        Output::Bytes(bytes) => (Some(BYTES_MARK), &bytes[..]),
+        Output::Error(reason) => (Some(ERROR_MARK), reason.as_bytes()),
     };
-    out.push(mark);
+    out.extend(mark);
     out.extend_from_slice(bytes);
     Ok(())
 }
@@ -416,7 +414,7 @@ mod tests {
     use super::*;
 
     fn output(value: impl Into<Value>) -> Output {
-        Output::Json(value.into())
+        Output::from_reply(&value.into()).unwrap()
     }
 
     #[test]
@@ -467,13 +465,23 @@ mod tests {
         assert_eq!(values.output(value), Some(error));
     }
 
+    /// A `Value` would sort the keys as text.
+    #[test]
+    fn a_stored_reply_keeps_the_order_of_its_keys() {
+        let mut values = ValueCache::new(1000);
+        let reply = std::collections::BTreeMap::from([(9, 0), (10, 1)]);
+        let value = values.keep(&Output::from_reply(&reply).unwrap());
+        let Some(Output::Text(text)) = values.output(value) else { panic!("not text") };
+        assert_eq!(text.as_bytes(), br#"{"9":0,"10":1}"#);
+    }
+
     #[test]
     fn null_needs_no_memory() {
         let mut values = ValueCache::new(0);
         let null = values.keep(&output(Value::Null));
         values.hold(null);
         values.release(null);
-        assert_eq!((values.output(null), values.bytes()), (Some(output(Value::Null)), 0));
+        assert_eq!((values.output(null), values.bytes()), (Some(Output::Json(Value::Null)), 0));
         assert_eq!(values.capacity(), 0);
     }
 
@@ -559,9 +567,9 @@ mod tests {
     fn values_of_any_length_occupy_no_spare_memory() {
         let mut values = ValueCache::new(1 << 20);
         for length in [14, 15, MAX_SCRATCH_BYTES / 2, 0, 3 * MAX_SCRATCH_BYTES, 1] {
-            let output = Output::Json("x".repeat(length).into());
-            let value = values.keep(&output);
-            assert_eq!(values.output(value), Some(output));
+            let text = "x".repeat(length);
+            let value = values.keep(&Output::Json(text.clone().into()));
+            assert_eq!(values.output(value), Some(output(text)));
             assert_eq!(values.get(value.0).unwrap().encoded.capacity(), (length + 2).max(16));
             assert!(values.scratch.capacity() <= MAX_SCRATCH_BYTES);
         }

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use crate::callback_guard::{self, Callback, CallbackInProgress, CallbackMonitor};
 use crate::client::RequestResult;
 use crate::encoding::content::Content;
+use crate::encoding::output::Output;
 use crate::engine::{
     self, ApplyJob, ApplyResult, JOB_QUERIES_US, PendingSnapshot, UnreportedResults,
 };
@@ -146,11 +147,13 @@ impl ApplyThread {
         Ok(None)
     }
 
-    /// Lets the thread free the results that contain many allocations. This takes up to some
-    /// seconds, and would delay heartbeats in the event loop.
+    /// Passes large results to the thread, which frees them. This can take seconds, and would delay
+    /// heartbeats in the event loop.
     pub(super) fn free(&self, results: &mut Vec<RequestResult>) {
         results.retain(|result| {
-            result.as_ref().is_ok_and(|reply| reply.value.is_array() || reply.value.is_object())
+            result
+                .as_ref()
+                .is_ok_and(|reply| reply.output.as_ref().is_some_and(Output::is_slow_to_free))
         });
         if let Some(tasks) = self.tasks.as_ref().filter(|_| !results.is_empty()) {
             let _ = tasks.send(Task::Free(std::mem::take(results)));

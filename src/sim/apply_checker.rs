@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::checker::{Property, PropertyResult, broken, ensure};
+use crate::encoding::output::Output;
 use crate::entry::Entry;
-use crate::entry::Output;
 use crate::error::BoxError;
 use crate::ids::{Index, NodeInstance, Term};
 use crate::operation::Operation;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::checker::{Property, PropertyResult, PropertyViolation, broken, ensure};
-use crate::client::{Reply, Request, RequestKind, RequestResult};
+use crate::client::{Reply, Request, RequestKind};
 use crate::entry::Entry;
 use crate::error::RequestError;
 use crate::ids::Term;
@@ -354,7 +354,7 @@ impl SimClients {
     pub(super) fn on_answer(
         &mut self,
         ticket: u64,
-        answer: &RequestResult,
+        answer: &Result<Reply, RequestError>,
         committed: &[(LogEntry, Term)],
         fresh_at: u64,
         now: u64,

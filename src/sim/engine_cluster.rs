@@ -13,8 +13,9 @@
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::client::{Request, RequestResult};
+use crate::client::{RawReply, Reply, Request};
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput};
+use crate::error::RequestError;
 use crate::ids::{NodeInstance, Time};
 use crate::membership::address::NodeAddress;
 use crate::membership::peers::PeerConfig;
@@ -68,7 +69,7 @@ pub(crate) trait Network {
 struct SentRequest {
     sent_at: Time,
     /// When the request ended, and its result.
-    result: Option<(Time, RequestResult)>,
+    result: Option<(Time, Result<Reply, RequestError>)>,
 }
 
 /// Engines that are connected by a simulated network.
@@ -144,7 +145,7 @@ impl<N: Network> EngineCluster<N> {
     pub(crate) fn restart(&mut self, node: usize, keeps_log: bool) {
         let size = self.nodes.len();
         let mut output = EngineOutput::default();
-        let saved = self.nodes.remove(node).stop(&crate::error::RequestError::Stopped, &mut output);
+        let saved = self.nodes.remove(node).stop(&RequestError::Stopped, &mut output);
         self.take_results(&mut output);
         let engine = self.engine(node, size, keeps_log.then_some(saved));
         self.nodes.insert(node, engine);
@@ -160,7 +161,7 @@ impl<N: Network> EngineCluster<N> {
     }
 
     /// Returns the result of a request, or `None` if the request has not ended.
-    pub(crate) fn result(&self, ticket: u64) -> Option<&RequestResult> {
+    pub(crate) fn result(&self, ticket: u64) -> Option<&Result<Reply, RequestError>> {
         self.requests[ticket as usize].result.as_ref().map(|(_, result)| result)
     }
 
@@ -206,14 +207,18 @@ impl<N: Network> EngineCluster<N> {
     /// Runs until a request has ended, and returns its result. Panics if this takes longer than
     /// `micros`.
     #[cfg(any(test, fuzzing))]
-    pub(crate) fn answer_within(&mut self, micros: u64, ticket: u64) -> RequestResult {
+    pub(crate) fn answer_within(
+        &mut self,
+        micros: u64,
+        ticket: u64,
+    ) -> Result<Reply, RequestError> {
         self.run_until(micros, |cluster| cluster.result(ticket).is_some());
         self.answer(ticket)
     }
 
     /// Returns the result of a request that has ended.
     #[cfg(any(test, fuzzing))]
-    pub(crate) fn answer(&self, ticket: u64) -> RequestResult {
+    pub(crate) fn answer(&self, ticket: u64) -> Result<Reply, RequestError> {
         self.result(ticket).cloned().expect("the request has ended")
     }
 
@@ -268,7 +273,7 @@ impl<N: Network> EngineCluster<N> {
         for (ticket, result) in output.results.drain(..) {
             let request = &mut self.env.requests[ticket as usize];
             assert!(request.result.is_none(), "request {ticket} ended twice");
-            request.result = Some((Time(self.now), result));
+            request.result = Some((Time(self.now), result.map(RawReply::decode)));
             self.open_requests -= 1;
         }
     }

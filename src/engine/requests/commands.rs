@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::client::{Reply, RequestResult};
+use crate::client::{RawReply, RequestResult};
 use crate::encoding::command_buf::CommandBuf;
 use crate::error::RequestError;
 use crate::ids::{Index, NodeInstance, Time};
@@ -226,7 +226,7 @@ impl<T> Commands<T> {
         &mut self,
         outcome: SessionOutcome,
         results: &mut Vec<(T, RequestResult)>,
-    ) -> Option<Reply> {
+    ) -> Option<RawReply> {
         match outcome {
             SessionOutcome::Opened { session } if self.session.is_none() => {
                 self.session = Some(session);

@@ -10,8 +10,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::client::{Reply, RequestResult};
-use crate::entry::Output;
+use crate::client::{RawReply, RequestResult};
+use crate::encoding::output::Output;
 use crate::error::RequestError;
 use crate::ids::{Index, Term, Time};
 use crate::membership::address::NodeAddress;
@@ -152,7 +152,7 @@ impl<T> PendingRequest<T, PendingConfChange> {
 }
 
 /// Returns the reply to a successful change: the members in the format of the config file.
-fn reply((index, term, members): &(Index, Term, Membership)) -> Reply {
+fn reply((index, term, members): &(Index, Term, Membership)) -> RawReply {
     let node = |member: &Member| {
         let role = match member.role {
             MemberRole::Voter => "voter",
@@ -166,7 +166,7 @@ fn reply((index, term, members): &(Index, Term, Membership)) -> Reply {
         (member.name.clone(), node)
     };
     let nodes: Map<String, Value> = members.members.iter().map(node).collect();
-    Reply::new(index.0, term.0, Some(Output::Json(Value::Object(nodes))))
+    RawReply::new(index.0, term.0, Some(Output::Json(Value::Object(nodes))))
 }
 
 /// Returns whether the same change can succeed later, without another change of the members.

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::super::*;
 use super::cluster::{Cluster, TRIP};
-use crate::client::{Reply, Request, RequestKind, StateQuery, StateReader};
+use crate::client::{RawReply, Request, RequestKind, StateQuery, StateReader};
 use crate::ids::NodeInstance;
 use crate::protocol::ready::ReadState;
 use crate::sim::harness::{MILLISECOND, SECOND};
@@ -205,7 +205,7 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
         "conditions are cleaned up each second"
     );
     // The index of each reply is the ticket of its query.
-    let reply = |ticket| Ok(Reply::new(ticket, 1, None));
+    let reply = |ticket| Ok(RawReply::new(ticket, 1, None));
     for ticket in [1, 2, 4, 0] {
         let unwanted = requests.on_query_result(ticket + 1, reply(ticket), later);
         assert_eq!(unwanted, (ticket == 2).then(|| reply(ticket)));

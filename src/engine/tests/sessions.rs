@@ -152,7 +152,7 @@ fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
     requests.end_all(&RequestError::Stopped);
     assert_eq!(requests.next_timeout_at(), Time(u64::MAX));
     requests.add(1, Request::from("new"), now);
-    let reply = crate::client::Reply::new(5, 1, None);
+    let reply = crate::client::RawReply::new(5, 1, None);
     let unwanted =
         requests.on_outcome(SessionOutcome::Replied { session: Index(4), seq: 1, reply });
     assert!(unwanted.is_some());

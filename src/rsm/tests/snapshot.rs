@@ -16,7 +16,7 @@ use super::{
     replied, step, with_floor, with_id,
 };
 use crate::callback_guard;
-use crate::client::Reply;
+use crate::client::RawReply;
 use crate::entry::Entry;
 use crate::error::BoxError;
 use crate::ids::{Index, NodeInstance, Term};
@@ -102,7 +102,7 @@ pub(super) fn refusal(rsm: &mut ReplicatedState, bytes: &[u8]) -> String {
 }
 
 fn total(rsm: &ReplicatedState) -> Value {
-    rsm.query(b"0").expect("it is JSON").value
+    rsm.query(b"0").expect("it is JSON").decode().value
 }
 
 /// Returns a node that applied this log.
@@ -137,7 +137,7 @@ fn commands_repeated_after_a_snapshot_are_not_applied_again() {
         assert_eq!((newest(&empty), total(&empty)), (Some(5), before.clone()), "{repeated:?}");
     }
     let found = empty.lookup("order-17").expect("the id is in the snapshot");
-    assert_eq!((found.index, found.term, found.value), (3, 3, json!("xxxxx")));
+    assert_eq!((found.index, found.term, found.decode().value), (3, 3, json!("xxxxx")));
     assert_eq!(
         step(&mut empty, 4, &open(4)),
         opened(10),
@@ -165,7 +165,7 @@ fn own_requests_are_answered_from_a_snapshot() {
     step(&mut origin, 2, &null);
     let bytes = snapshot(&origin);
 
-    let reply = Reply::new(3, 2, None);
+    let reply = RawReply::new(3, 2, None);
     let dropped = vec![SessionOutcome::Replied { session: Index(1), seq: 4, reply }];
     let six = replied(1, 6, 4, 2, json!("xxx"));
     let seven = replied(1, 7, 5, 2, json!("xxxx"));
@@ -243,11 +243,11 @@ fn a_state_machine_with_newer_state_is_not_restored() {
         );
         let expected = if is_restored == 1 { total(&origin) } else { json!(5) };
         assert_eq!(total(&rsm), expected, "applied before: {applied_index}");
-        assert!(rsm.lookup("a").expect("it is in the snapshot").value_kept);
+        assert!(rsm.lookup("a").expect("it is in the snapshot").decode().value_kept);
         let next = &step(&mut rsm, 1, &with_id(1, 1, "b", 5))[..];
         let [SessionOutcome::Replied { reply, .. }] = next else { panic!("{next:?}") };
         assert_eq!(
-            reply.value_kept,
+            reply.output.is_some(),
             applied_index < 3,
             "entry 3 is applied unless the state machine has it"
         );
@@ -267,7 +267,7 @@ fn no_snapshot_while_the_state_machine_is_ahead_of_the_log() {
     assert_eq!(restore(&mut other, &snapshot(&rsm)), []);
     assert_eq!((total(&other), other.digest()), (json!(5), rsm.digest()));
     assert!(
-        !other.lookup("a").expect("it is in the snapshot").value_kept,
+        !other.lookup("a").expect("it is in the snapshot").decode().value_kept,
         "the first node did not keep it"
     );
 }

@@ -11,9 +11,9 @@ use bytes::Bytes;
 
 use super::*;
 use crate::Event;
-use crate::client::{Reply, Request};
+use crate::client::{RawReply, Request};
+use crate::encoding::output::{LARGE_BUFFER_BYTES, Output};
 use crate::encoding::snapshot;
-use crate::entry::Output;
 use crate::ids::{ClusterId, Term};
 use crate::internal_entry::InternalEntry;
 use crate::mailbox::{RequestLimiter, RunState};
@@ -80,7 +80,8 @@ struct DropWitness {
 
 impl AsRef<[u8]> for DropWitness {
     fn as_ref(&self) -> &[u8] {
-        b"reply"
+        // Small results are freed at once.
+        &[0; LARGE_BUFFER_BYTES]
     }
 }
 
@@ -98,9 +99,7 @@ fn the_thread_of_the_state_machine_frees_replies_that_no_client_waits_for() {
     let mut event_loop = start(&config, &poll, &mailbox);
     let (thread_name, dropped_by) = crossbeam_channel::unbounded();
     let witness = Bytes::from_owner(DropWitness { thread_name, mailbox: Arc::clone(&mailbox) });
-    let mut reply = Reply::new(1, 1, Some(Output::Bytes(witness)));
-    // Only arrays and objects are passed to that thread.
-    reply.value = serde_json::json!(["many", "allocations"]);
+    let reply = RawReply::new(1, 1, Some(Output::Bytes(witness)));
     let responder = Responder::acquire(&Arc::default(), 0, oneshot::async_channel().0).unwrap();
     event_loop.output.results.push((responder, Ok(reply)));
     event_loop.run(&mut poll);

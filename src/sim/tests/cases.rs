@@ -14,7 +14,8 @@ use super::bugs::{
     BuggyStateMachine, MemberCounter, SimBug, change_sent_messages, no_deduplication, output_bug,
 };
 use crate::checker::{self, Property, durability, log_safety, read_safety};
-use crate::client::{Reply, StateQuery};
+use crate::client::{RawReply, StateQuery};
+use crate::encoding::output::Output;
 use crate::engine::EngineOutput;
 use crate::error::RequestError;
 use crate::ids::{Index, Term, Time};
@@ -341,7 +342,7 @@ fn message_cases() -> Vec<Case> {
 }
 
 /// Changes all replies.
-fn change_replies(output: &mut EngineOutput<u64>, change: fn(&mut Reply)) {
+fn change_replies(output: &mut EngineOutput<u64>, change: fn(&mut RawReply)) {
     output.results.iter_mut().for_each(|(_, answer)| answer.iter_mut().for_each(change));
 }
 
@@ -358,7 +359,9 @@ fn answer_cases() -> Vec<Case> {
         }),
         // Every reply states that the cell is or was empty.
         case(&clients::LINEARIZABLE, with_cells, || {
-            output_bug(|output| change_replies(output, |reply| reply.value = Value::Null))
+            output_bug(|output| {
+                change_replies(output, |reply| reply.output = Some(Output::Json(Value::Null)))
+            })
         }),
     ]
 }

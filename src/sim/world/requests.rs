@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::client::{Request, RequestResult};
+use crate::client::{RawReply, Request, RequestResult};
 use crate::status::Role;
 
 use super::super::clients::OpenRequest;
@@ -82,6 +82,7 @@ impl SimWorld {
         ticket: u64,
         answer: RequestResult,
     ) -> StepResult {
+        let answer = answer.map(RawReply::decode);
         let age = answer.as_ref().ok().and_then(|reply| reply.age);
         let fresh_at = age.map_or(0, |age| self.now.saturating_sub(self.max_true_age_us(age)));
         let committed = self.history.committed_entries();
