@@ -22,6 +22,7 @@
 //!   --inline        like --machine, with `inline_apply_ms`
 //!   --typed N       like --machine, with a `Replicated` type whose replies have N rows
 //!   --ids           gives each command a request id, for load with --typed
+//!   --snapshot-every N  sets `snapshot_every` for kontiki
 //! ```
 //!
 //! Each result is printed as one line of JSON.

@@ -54,6 +54,7 @@ pub struct Options {
     /// The number of rows in each reply, if the state machine is typed.
     pub typed_rows: Option<usize>,
     pub ids: bool,
+    pub snapshot_every: Option<u64>,
     pub entries: u64,
     /// Whether the logs are compacted in the tests `mem`, `recovery` and `growth`.
     pub snapshots: bool,
@@ -77,6 +78,7 @@ impl Options {
             inline: false,
             typed_rows: None,
             ids: false,
+            snapshot_every: None,
             entries: 0,
             snapshots: false,
         };
@@ -98,6 +100,7 @@ impl Options {
                 Long("inline") => (options.machine, options.inline) = (true, true),
                 Long("typed") => options.typed_rows = Some(args.value()?.parse()?),
                 Long("ids") => options.ids = true,
+                Long("snapshot-every") => options.snapshot_every = Some(args.value()?.parse()?),
                 Long("entries") => entries = Some(args.value()?.parse()?),
                 Long("snapshots") => options.snapshots = true,
                 other => return Err(other.unexpected()),

@@ -64,6 +64,9 @@ impl Cluster {
         if options.sealed {
             file["secret"] = json!(SECRET);
         }
+        if let Some(entries) = options.snapshot_every {
+            file["snapshot_every"] = json!(entries);
+        }
         for (key, value) in keys.as_object().into_iter().flatten() {
             file[key] = value.clone();
         }
