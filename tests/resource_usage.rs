@@ -73,7 +73,7 @@ fn commit(cluster: &common::Cluster, load: Load, commits: u64) {
     let leader = cluster.node(cluster.wait_leader());
     // The values are bytes, because without optimization, encoding JSON would take longer than
     // everything else. A typed state machine decodes them as a number.
-    let value = format!("{:1$}", 1, load.size).into_bytes();
+    let value = format!("1{}", " ".repeat(load.size - 1)).into_bytes();
     let mut open: VecDeque<Pending> = VecDeque::with_capacity(load.outstanding);
     let mut sent = 0;
     while sent < commits || !open.is_empty() {

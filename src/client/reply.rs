@@ -124,7 +124,7 @@ impl RawReply {
     }
 }
 
-/// JSON text is equal to its `Value`.
+/// Compares replies as clients see them, so `Output::Text` can equal `Output::Json`.
 #[cfg(test)]
 impl PartialEq for RawReply {
     fn eq(&self, other: &RawReply) -> bool {

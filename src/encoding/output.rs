@@ -27,7 +27,7 @@ pub enum Output {
     Error(String),
 }
 
-/// JSON text within the limits of a `Value`. Short texts need no allocation.
+/// JSON text that a `Value` can represent. Short texts need no allocation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JsonText(SmallVec<[u8; 16]>);
 

@@ -29,9 +29,9 @@ pub(super) struct RequestIds {
     /// it fits into the caches of the processor. Never iterated, because its order differs between
     /// nodes.
     numbers: HashTable<u32>,
-    /// Has a random key, because clients choose the ids.
+    /// Has a random key, so that clients cannot choose ids that collide.
     hasher: RandomState,
-    /// The total length of the ids.
+    /// The total length of the ids. Summing it for each snapshot would read the whole queue.
     id_bytes: usize,
 }
 

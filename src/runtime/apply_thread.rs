@@ -147,8 +147,8 @@ impl ApplyThread {
         Ok(None)
     }
 
-    /// Passes large results to the thread, which frees them. This can take seconds, and would delay
-    /// heartbeats in the event loop.
+    /// Lets the thread free large results. Freeing them in the event loop could delay heartbeats by
+    /// seconds.
     pub(super) fn free(&self, results: &mut Vec<RequestResult>) {
         results.retain(|result| {
             result
