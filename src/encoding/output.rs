@@ -36,9 +36,9 @@ impl JsonText {
         &self.0
     }
 
-    pub(crate) fn to_value(&self) -> Value {
-        // An incorrect `Serialize` can still produce invalid text, for example a key without a value.
-        serde_json::from_slice(&self.0).unwrap_or_default()
+    /// Fails only if an incorrect `Serialize` has written invalid JSON.
+    fn to_value(&self) -> serde_json::Result<Value> {
+        serde_json::from_slice(&self.0)
     }
 }
 
@@ -72,7 +72,7 @@ impl Output {
             // Some types can only be parsed from a `Value`, for example if they borrow a string
             // with escapes.
             Output::Text(text) => {
-                serde_json::from_slice(&text.0).or_else(|_| T::deserialize(&text.to_value()))
+                serde_json::from_slice(&text.0).or_else(|_| T::deserialize(&text.to_value()?))
             }
             Output::Bytes(text) => serde_json::from_slice(text),
             Output::Error(reason) => Err(serde_core::de::Error::custom(reason)),
@@ -83,7 +83,9 @@ impl Output {
     pub(crate) fn into_value(self) -> Value {
         match self {
             Output::Json(value) => value,
-            Output::Text(text) => text.to_value(),
+            Output::Text(text) => {
+                text.to_value().unwrap_or_else(|error| json!({ "error": error.to_string() }))
+            }
             Output::Bytes(bytes) => json!(bytes[..]),
             Output::Error(reason) => json!({ "error": reason }),
         }
@@ -160,6 +162,19 @@ mod tests {
     }
 
     #[test]
+    fn invalid_text_is_an_error_even_if_the_reply_is_optional() {
+        let invalid = Output::Text(JsonText(SmallVec::from_slice(br#"{"key"}"#)));
+        assert!(invalid.parse::<Option<Value>>().is_err());
+        assert!(invalid.into_value()["error"].is_string());
+    }
+
+    #[test]
+    fn commands_keep_numbers_that_a_value_would_change() {
+        let text = json::encode(&(0.1f32, 1u128 << 64), <[u8]>::to_vec).unwrap();
+        assert_eq!(text, b"[0.1,18446744073709551616]");
+    }
+
+    #[test]
     fn a_decoder_can_borrow_a_string_with_escapes() {
         struct Lines(usize);
         impl<'de> Deserialize<'de> for Lines {
@@ -183,6 +198,7 @@ mod tests {
     fn an_empty_reply_is_null() {
         let outputs = [output(()), output("null"), Output::Bytes("null".into())];
         assert_eq!(outputs.map(|output| output.is_null()), [true, false, false]);
+        assert!(Output::Json(Value::Null).is_null());
     }
 
     #[test]
