@@ -203,6 +203,7 @@ mod tests {
             }
         }
         assert_eq!((ids.len(), ids.remembered.capacity()), (64, 64));
+        assert_eq!(ids.id_bytes, (137..=200).sum::<usize>());
     }
 
     #[test]
