@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The event loop never waits for the disk. Writes that arrive during a sync share the next one
-//! (group commit).
+//! (`group_commit`).
 //!
 //! Snapshots are written and read by a separate thread, because a large one would delay votes and
 //! acknowledgements. A snapshot from the leader replaces the log, so the log thread installs it, in
@@ -20,6 +20,8 @@
 //! A thread ends at any other error. After a failed write or sync, the contents of the disk are
 //! unknown until the log is opened again. Errors in the transfer of snapshots between nodes are
 //! exceptions: they are only reported to the event loop, and the data is transferred again.
+
+mod group_commit;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -41,6 +43,8 @@ use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::storage::{
     Contradiction, FileSystem, OsFiles, SnapshotStore, StorageError, SyncCounter, Wal,
 };
+
+use self::group_commit::{GroupCommit, WriteSummary};
 
 /// A batch is complete when its entries have this size, in bytes. This limits the memory for
 /// encoding a batch.
@@ -68,9 +72,21 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A task for the log thread.
 enum DiskRequest {
-    Write(Vec<WriteBatch>),
+    Write { records: Vec<WriteBatch>, summary: WriteSummary, issued_at: Instant },
     Trim(Index),
     Contradiction(Contradiction),
+}
+
+impl DiskRequest {
+    fn write(records: Vec<WriteBatch>, uncommitted: u64) -> DiskRequest {
+        let summary = WriteSummary {
+            entries: records.iter().map(|record| record.entries.len() as u64).sum(),
+            bytes: size(&records),
+            uncommitted,
+            is_urgent: records.iter().any(|it| it.hard.is_some() || it.install.is_some()),
+        };
+        DiskRequest::Write { records, summary, issued_at: Instant::now() }
+    }
 }
 
 /// A task for the snapshot thread.
@@ -121,10 +137,11 @@ impl DiskThread {
         Ok(disk)
     }
 
-    /// Queues these writes. They are written in order.
-    pub(super) fn write(&self, batches: &mut Vec<WriteBatch>) {
+    /// Queues these writes. They are written in order. `uncommitted` is the number of entries after
+    /// the commit index, including those in the writes.
+    pub(super) fn write(&self, batches: &mut Vec<WriteBatch>, uncommitted: u64) {
         if !batches.is_empty() {
-            self.send(DiskRequest::Write(std::mem::take(batches)));
+            self.send(DiskRequest::write(std::mem::take(batches), uncommitted));
         }
     }
 
@@ -204,14 +221,16 @@ struct PendingWork {
     contradiction: Option<Contradiction>,
     /// When a sync last checked that the active segment is still there.
     segment_checked_at: Option<Instant>,
+    group_commit: GroupCommit,
 }
 
 impl PendingWork {
     fn add(&mut self, request: DiskRequest) {
         match request {
-            DiskRequest::Write(batches) => {
-                self.bytes += size(&batches);
-                self.records.extend(batches);
+            DiskRequest::Write { records, summary, issued_at } => {
+                self.bytes += summary.bytes;
+                self.records.extend(records);
+                self.group_commit.on_write(summary, issued_at);
             }
             DiskRequest::Trim(base) => self.trim = Some(base),
             DiskRequest::Contradiction(contradiction) => self.contradiction = Some(contradiction),
@@ -224,6 +243,18 @@ impl PendingWork {
             && let Ok(request) = queue.try_recv()
         {
             self.add(request);
+        }
+    }
+
+    /// Adds the waiting requests, and those that are worth a short wait (`group_commit`).
+    fn fill_batch(&mut self, queue: &Receiver<DiskRequest>) {
+        self.add_waiting(queue);
+        self.group_commit.on_disk_free(Instant::now());
+        while let Some(deadline) = self.group_commit.deadline(Instant::now())
+            && let Ok(request) = queue.recv_deadline(deadline)
+        {
+            self.add(request);
+            self.add_waiting(queue);
         }
     }
 
@@ -279,8 +310,10 @@ impl PendingWork {
         loop {
             if self.appended.is_some() {
                 self.sync(wal, started_at)?;
-                write_time.record(started_at.elapsed().as_micros() as u64);
-                started_at = Instant::now();
+                let duration = started_at.elapsed();
+                write_time.record(duration.as_micros() as u64);
+                self.group_commit.on_synced(duration);
+                started_at += duration;
                 self.appended.take().into_iter().for_each(&mut written);
             }
             let mut bytes = 0;
@@ -398,7 +431,7 @@ fn write_log<F: FileSystem>(
     let mut file_check = FileCheck { mailbox, run, due_at, reported: None };
     while let Some(first) = next_request(wal, queue, &mut file_check)? {
         pending.add(first);
-        pending.add_waiting(queue);
+        pending.fill_batch(queue);
         let written = |number| mailbox.enqueue(NodeInput::OfRun(run, RunInput::Written(number)));
         let write_time = &mailbox.recorder.write_time;
         while !shortage.check(pending.finish(wal, write_time, written))? {

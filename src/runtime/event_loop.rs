@@ -428,7 +428,9 @@ impl<'a> EventLoop<'a> {
             self.resolver.resolve(name);
         }
         if let Some(disk) = &mut self.disk {
-            disk.write(&mut self.output.writes);
+            let protocol = self.engine.protocol();
+            let uncommitted = protocol.log().last_index().0 - protocol.commit_index().0;
+            disk.write(&mut self.output.writes, uncommitted);
             if let Some(base) = self.output.trim.take() {
                 disk.trim(base);
             }

@@ -10,6 +10,7 @@ mod disks;
 mod failed_calls;
 mod floods;
 mod forks;
+mod group_commit;
 mod large_cluster;
 mod large_state;
 mod membership_processes;

@@ -35,6 +35,10 @@ fn new_term() -> WriteBatch {
     WriteBatch { hard, ..WriteBatch::default() }
 }
 
+fn write_request(records: Vec<WriteBatch>) -> DiskRequest {
+    DiskRequest::write(records, 0)
+}
+
 fn used_bytes(files: &SimFiles) -> u64 {
     let names = crate::storage::ReadFiles::list(files).expect("no error");
     names.iter().map(|name| files.content(name).expect("a file").len() as u64).sum()
@@ -57,7 +61,7 @@ fn damage_last_frame(files: &SimFiles, segment: &str) {
 fn writes_do_not_wait_for_a_failed_trim() {
     let (sender, queue) = crossbeam_channel::unbounded();
     for _ in 0..2 {
-        sender.send(DiskRequest::Write(vec![WriteBatch::default()])).expect("a queue");
+        sender.send(write_request(vec![WriteBatch::default()])).expect("a queue");
     }
     let mut pending = PendingWork { trim: Some(Index(1)), ..PendingWork::default() };
     assert!(pending.collect(&queue));
@@ -74,7 +78,7 @@ fn the_last_write_is_marked_during_a_shortage() {
         entries: vec![LogEntry { term: Term(1), payload: Payload::Client(vec![7; bytes].into()) }],
         ..WriteBatch::default()
     };
-    for request in [DiskRequest::Trim(Index(2)), DiskRequest::Write(vec![write(2, 4, 20_000)])] {
+    for request in [DiskRequest::Trim(Index(2)), write_request(vec![write(2, 4, 20_000)])] {
         let files = SimFiles::new();
         let open = |files| Wal::open_sized(files, "node0", NodeId(7), 13_312);
         let (mut wal, _) = open(files.clone()).expect("a new log");
@@ -126,7 +130,7 @@ fn the_last_mark_is_synced_during_a_shortage() {
 
     let (_poll, mailbox) = mailbox();
     let (sender, queue) = crossbeam_channel::unbounded();
-    sender.send(DiskRequest::Write(vec![install])).expect("a queue");
+    sender.send(write_request(vec![install])).expect("a queue");
     std::thread::scope(|scope| {
         let log_thread = scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue));
         let (sender, started) = (sender, Instant::now());
@@ -184,7 +188,7 @@ fn repeated_attempts_during_a_shortage_are_no_progress() {
 
     let (_poll, mailbox) = mailbox();
     let (sender, queue) = crossbeam_channel::unbounded();
-    sender.send(DiskRequest::Write(vec![write()])).expect("a queue");
+    sender.send(write_request(vec![write()])).expect("a queue");
     drop(sender);
     assert!(write_log(&mailbox, 1, &mut wal, &queue).is_err_and(|it| it.is_shortage()));
     assert_eq!(wal.sync_counter().get() - before, 2, "only the first attempt counts");
@@ -200,7 +204,7 @@ fn syncs_are_counted_again_after_a_shortage() {
     let (_poll, mailbox) = mailbox();
     let (sender, queue) = crossbeam_channel::unbounded();
     let write = new_term();
-    sender.send(DiskRequest::Write(vec![write.clone()])).expect("a queue");
+    sender.send(write_request(vec![write.clone()])).expect("a queue");
     std::thread::scope(|scope| {
         scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue).expect("no error"));
         let (_sender, input) = (sender, mailbox.inputs().recv_timeout(Duration::from_secs(20)));
@@ -228,7 +232,7 @@ fn the_first_write_to_a_deleted_segment_is_not_reported_as_complete() {
     let (mut wal, dir) = real_log("first-write");
     std::fs::remove_dir_all(&dir.0).expect("no error");
     let mut pending = PendingWork::default();
-    pending.add(DiskRequest::Write(vec![new_term()]));
+    pending.add(write_request(vec![new_term()]));
     let written = |number| panic!("{number:?} is complete");
     assert!(pending.finish(&mut wal, &DurationRecorder::default(), written).is_err());
 }
@@ -277,7 +281,7 @@ fn a_contradiction_is_recorded_after_the_disk_has_failed() {
     let (sender, queue) = crossbeam_channel::unbounded();
     files.fail_next(FileOperation::Write, io::ErrorKind::Other);
     let hard = Some(HardState { term: Term(1), ..HardState::default() });
-    let write = DiskRequest::Write(vec![WriteBatch { hard, ..WriteBatch::default() }]);
+    let write = write_request(vec![WriteBatch { hard, ..WriteBatch::default() }]);
     sender.send(write).expect("a queue");
     std::thread::scope(|scope| {
         scope.spawn(|| run_log_thread(&mailbox, 1, wal, &queue));
@@ -340,7 +344,7 @@ fn the_last_batch_is_marked_when_idle_and_at_shutdown() {
         let hard = HardState { term: Term(term), ..HardState::default() };
         let (from, entries, install) = (None, Vec::new(), None);
         let number = WriteNumber(term);
-        disk.write(&mut vec![WriteBatch { number, hard: Some(hard), from, entries, install }]);
+        disk.write(&mut vec![WriteBatch { number, hard: Some(hard), from, entries, install }], 0);
         match mailbox.inputs().recv_timeout(Duration::from_secs(20)) {
             Ok(NodeInput::OfRun(1, RunInput::Written(written))) => assert_eq!(written, number),
             _ => panic!("the record was not written"),
@@ -382,7 +386,7 @@ fn reported_writes(sizes: &[usize]) -> Vec<u64> {
     let (_poll, mailbox) = mailbox();
     let (sender, queue) = crossbeam_channel::unbounded();
     for (number, bytes) in (1..).zip(sizes) {
-        sender.send(DiskRequest::Write(vec![write_of(number, *bytes)])).expect("a queue");
+        sender.send(write_request(vec![write_of(number, *bytes)])).expect("a queue");
     }
     drop(sender);
     write_log(&mailbox, 1, &mut wal, &queue).expect("no error");
@@ -405,7 +409,7 @@ fn writes_that_were_collected_during_a_shortage_are_split_into_batches() {
     let opened = Wal::open(SimFiles::new(), "node0", NodeId(7), |_| Ok(()));
     let (mut wal, _) = opened.expect("a new log");
     let (mut pending, mut reported) = (PendingWork::default(), Vec::new());
-    pending.add(DiskRequest::Write(vec![write_of(1, MAX_BATCH_BYTES), write_of(2, 1)]));
+    pending.add(write_request(vec![write_of(1, MAX_BATCH_BYTES), write_of(2, 1)]));
     let written = |number: WriteNumber| reported.push(number.0);
     pending.finish(&mut wal, &DurationRecorder::default(), written).expect("no error");
     assert_eq!(reported, [1, 2]);
@@ -415,7 +419,7 @@ fn writes_that_were_collected_during_a_shortage_are_split_into_batches() {
 #[test]
 fn a_trim_ends_the_wait_for_the_next_attempt() {
     let (sender, queue) = crossbeam_channel::unbounded();
-    for request in [DiskRequest::Trim(Index(1)), DiskRequest::Write(vec![new_term()])] {
+    for request in [DiskRequest::Trim(Index(1)), write_request(vec![new_term()])] {
         sender.send(request).expect("a queue");
     }
     let mut pending = PendingWork { records: vec![new_term()], ..PendingWork::default() };
@@ -436,7 +440,7 @@ fn the_log_is_trimmed_although_a_write_has_no_space() {
     fill_disk(&files);
     let bytes_before = used_bytes(&files);
     let mut pending = PendingWork { trim: Some(Index(2)), ..PendingWork::default() };
-    pending.add(DiskRequest::Write(vec![write_of(3, 20_000)]));
+    pending.add(write_request(vec![write_of(3, 20_000)]));
     let result = pending.finish(&mut wal, &DurationRecorder::default(), |_| {});
     assert!(result.is_err_and(|error| error.is_shortage()));
     assert!(used_bytes(&files) < bytes_before, "the older snapshot was not removed");
@@ -477,7 +481,7 @@ fn a_busy_log_thread_writes_marks() {
         // The thread ends when the sender is dropped, also if an assertion fails.
         let sender = sender;
         let write = || {
-            sender.send(DiskRequest::Write(vec![new_term()])).expect("a queue");
+            sender.send(write_request(vec![new_term()])).expect("a queue");
             mailbox.inputs().recv_timeout(Duration::from_secs(20)).expect("a report");
         };
         write();
@@ -504,5 +508,18 @@ fn the_disk_usage_is_measured_while_there_are_no_snapshots() {
     while mailbox.recorder.disk_bytes.load(Ordering::Relaxed) == 0 {
         assert!(started_at.elapsed() < Duration::from_secs(30), "no measurement in 30 s");
         std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn terms_and_snapshots_are_urgent() {
+    let entry = || WriteBatch { hard: None, ..write_of(1, 1) };
+    let install = WriteBatch { install: Some(snapshot_at(1)), ..WriteBatch::default() };
+    for (other, expected) in [(entry(), (2, false)), (new_term(), (1, true)), (install, (1, true))]
+    {
+        let DiskRequest::Write { summary, .. } = write_request(vec![entry(), other]) else {
+            panic!("another request");
+        };
+        assert_eq!((summary.entries, summary.is_urgent), expected);
     }
 }

@@ -1,0 +1,206 @@
+use super::*;
+use crate::rng::Rng;
+
+const SYNC: Duration = Duration::from_millis(2);
+/// Time between a reply and the next command of a client.
+const PAUSE: Duration = Duration::from_micros(100);
+
+fn write(entries: u64, uncommitted: u64) -> WriteSummary {
+    WriteSummary { entries, bytes: 1, uncommitted, is_urgent: false }
+}
+
+/// A log thread in virtual time.
+struct LogThread {
+    group_commit: GroupCommit,
+    now: Instant,
+}
+
+impl LogThread {
+    fn new() -> LogThread {
+        let group_commit = GroupCommit { timer_slack: Duration::ZERO, ..GroupCommit::default() };
+        LogThread { group_commit, now: Instant::now() }
+    }
+
+    /// Returns a thread that has learned to wait for a second client. Its batch is empty.
+    fn waiting() -> LogThread {
+        let mut log = LogThread::new();
+        log.group_commit.on_write(write(1, 2), log.now);
+        for _ in 0..2 {
+            log.group_commit.on_disk_free(log.now);
+            assert_eq!(log.time_left(), None, "nothing shows yet that a wait is useful");
+            log.sync(SYNC);
+            log.group_commit.on_write(write(1, 2), log.now - SYNC + PAUSE);
+        }
+        log.group_commit.on_disk_free(log.now);
+        assert_eq!(log.time_left(), Some(SYNC / 2));
+        assert_eq!(log.add(write(1, 2)), None);
+        log.sync(SYNC);
+        log
+    }
+
+    fn time_left(&self) -> Option<Duration> {
+        self.group_commit.deadline(self.now).map(|deadline| deadline - self.now)
+    }
+
+    /// Starts a batch with this write. Returns the maximum length of the wait.
+    fn start(&mut self, write: WriteSummary) -> Option<Duration> {
+        self.group_commit.on_write(write, self.now);
+        self.group_commit.on_disk_free(self.now);
+        self.time_left()
+    }
+
+    /// Adds a write after `PAUSE`. Returns the rest of the wait.
+    fn add(&mut self, write: WriteSummary) -> Option<Duration> {
+        self.now += PAUSE;
+        self.group_commit.on_write(write, self.now);
+        self.time_left()
+    }
+
+    fn sync(&mut self, duration: Duration) {
+        self.now += duration;
+        self.group_commit.on_synced(duration);
+    }
+
+    /// Writes a batch that starts with one entry. The others arrive soon afterwards. Returns
+    /// whether the thread waits for them.
+    fn waits_for(&mut self, others: u64, uncommitted: u64) -> bool {
+        let waits = self.start(write(1, uncommitted)).is_some();
+        self.add(write(others, uncommitted));
+        self.sync(SYNC);
+        waits
+    }
+
+    /// Writes a batch for commands with these arrival times, and removes them. Returns the length
+    /// of the wait.
+    fn serve(&mut self, arrivals: &mut Vec<Instant>, uncommitted: u64) -> Duration {
+        let mut take_until = |group_commit: &mut GroupCommit, time: Instant| {
+            let at = (*arrivals.first()? <= time).then(|| arrivals.remove(0))?;
+            group_commit.on_write(write(1, uncommitted), at);
+            Some(at)
+        };
+        while take_until(&mut self.group_commit, self.now).is_some() {}
+        let started_at = self.now;
+        self.group_commit.on_disk_free(started_at);
+        while let Some(deadline) = self.group_commit.deadline(self.now) {
+            self.now = take_until(&mut self.group_commit, deadline).unwrap_or(deadline);
+        }
+        let waited = self.now - started_at;
+        self.sync(SYNC);
+        waited
+    }
+}
+
+#[test]
+fn a_wait_ends_when_all_clients_of_the_previous_batch_have_sent_a_command() {
+    let mut log = LogThread::waiting();
+    assert_eq!(log.start(write(8, 8)), None);
+    log.sync(SYNC);
+    assert_eq!(log.start(write(1, 1)), Some(SYNC / 2));
+    assert_eq!(log.add(write(6, 7)), Some(SYNC / 2 - PAUSE));
+    assert_eq!(log.add(write(1, 8)), None);
+}
+
+#[test]
+fn the_last_remaining_client_waits_only_once() {
+    let mut log = LogThread::waiting();
+    assert_eq!(log.start(write(1, 1)), Some(SYNC / 2));
+    log.now += SYNC / 2;
+    assert_eq!(log.time_left(), None);
+    log.sync(SYNC);
+    assert_eq!(log.start(write(1, 1)), None);
+    assert!(log.group_commit.saving > 0.0, "other clients would still wait");
+}
+
+#[test]
+fn votes_and_large_batches_do_not_wait() {
+    let vote = WriteSummary { is_urgent: true, ..write(0, 9) };
+    let new_term = WriteSummary { is_urgent: true, ..write(1, 9) };
+    for other in [vote, new_term, WriteSummary { bytes: FULL_BYTES, ..write(1, 9) }] {
+        assert_eq!(LogThread::waiting().start(other), None, "{other:?}");
+        let mut log = LogThread::waiting();
+        assert!(log.start(write(1, 9)).is_some());
+        assert_eq!(log.add(other), None, "{other:?}");
+    }
+}
+
+#[test]
+fn waits_follow_the_duration_of_syncs_but_ignore_outliers() {
+    let wait_after = |syncs: u32, duration: Duration| {
+        let mut log = LogThread::waiting();
+        for _ in 0..syncs {
+            log.start(write(2, 2));
+            log.sync(duration);
+        }
+        log.start(write(1, 2))
+    };
+    assert_eq!(wait_after(1, 100 * SYNC), Some(SYNC * 9 / 16));
+    assert_eq!(wait_after(1, SYNC / 2), Some(SYNC / 4));
+    assert_eq!(wait_after(10, 2 * SYNC), Some(SYNC));
+    assert_eq!(wait_after(100, 100 * SYNC), Some(MAX_WAIT));
+}
+
+#[test]
+fn useless_waits_stop_soon() {
+    let mut log = LogThread::waiting();
+    assert!((0..100).all(|_| log.waits_for(1, 2)));
+    assert_eq!((0..100).filter(|_| log.waits_for(0, 2)).count(), 10);
+}
+
+#[test]
+fn with_a_coarse_timer_the_thread_waits_only_if_all_commands_arrive_in_time() {
+    for (slack_ms, others, expected) in [(0, 8, true), (15, 8, false), (15, 9, true)] {
+        let mut log = LogThread::new();
+        log.group_commit.timer_slack = Duration::from_millis(slack_ms);
+        assert_eq!((0..100).any(|_| log.waits_for(others, 10)), expected, "{slack_ms}, {others}");
+    }
+}
+
+/// Found by a review: a disk with a limited rate was idle during each wait, without any gain.
+#[test]
+fn the_time_for_transferring_bytes_does_not_lengthen_waits() {
+    for (bytes, sync_time) in [(125_000, SYNC / 2), (1_000_000, MIN_SYNC_TIME)] {
+        let mut log = LogThread::waiting();
+        log.start(WriteSummary { bytes, ..write(2, 2) });
+        log.sync(SYNC);
+        assert_eq!(log.start(write(1, 2)), Some(sync_time / 2));
+    }
+}
+
+/// On a long path, most uncommitted entries are in transit.
+#[test]
+fn a_small_part_of_the_pending_commands_is_not_worth_a_wait() {
+    let mut log = LogThread::new();
+    assert!((0..100).all(|_| !log.waits_for(9, 100)));
+}
+
+#[test]
+fn two_groups_of_clients_merge() {
+    for first_group in 1..8 {
+        let mut log = LogThread::new();
+        let (mut arrivals, mut batches) = (vec![log.now; first_group], Vec::new());
+        for _ in 0..10 {
+            arrivals.resize(8, log.now + PAUSE);
+            log.now = log.now.max(arrivals[0]);
+            log.serve(&mut arrivals, 8);
+            batches.push(8 - arrivals.len());
+        }
+        assert_eq!(batches[..2], [first_group, 8 - first_group]);
+        assert_eq!(batches[2..], [8; 8]);
+    }
+}
+
+#[test]
+fn commands_that_arrive_at_random_times_hardly_wait() {
+    for per_sync in [1, 2, 4, 16] {
+        let (mut log, mut rng) = (LogThread::waiting(), Rng::new(per_sync));
+        let random_time = |_| log.now + SYNC * rng.between(0, 1_000_000) as u32 / 1_000;
+        let mut arrivals: Vec<Instant> = (0..1_000 * per_sync).map(random_time).collect();
+        arrivals.sort();
+        let mut waited = Duration::ZERO;
+        while let Some(&next) = arrivals.first() {
+            log.now = log.now.max(next);
+            waited += log.serve(&mut arrivals, 2 * per_sync);
+        }
+        assert!(waited < 20 * SYNC, "{waited:?} with {per_sync} commands per sync");
+    }
+}
