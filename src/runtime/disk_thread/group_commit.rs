@@ -76,7 +76,7 @@ struct Wait {
 
 impl Wait {
     fn on_write(&mut self, write: WriteSummary, at: Instant) {
-        if at <= self.ends_at && !self.batch.is_ready() {
+        if at <= self.ends_at {
             self.batch.add(write);
             if self.batch.is_ready() {
                 self.ends_at = at;
@@ -108,6 +108,7 @@ pub(super) struct GroupCommit {
     sync_time: Option<Duration>,
     /// The moving average of `Wait::saving`.
     saving: f64,
+    /// `TIMER_SLACK`, except in tests.
     timer_slack: Duration,
 }
 
@@ -152,8 +153,8 @@ impl GroupCommit {
 
     /// Returns until when the batch waits for more writes, or `None` if it does not wait.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
-        let wait = self.wait.as_ref().filter(|wait| now < wait.ends_at)?;
-        (!wait.is_skipped && !wait.batch.is_ready()).then_some(wait.ends_at)
+        let wait = self.wait.as_ref()?;
+        (!wait.is_skipped && now < wait.ends_at).then_some(wait.ends_at)
     }
 
     /// Records that the batch was written and synced, which took this long.

@@ -120,7 +120,16 @@ fn votes_and_large_batches_do_not_wait() {
         let mut log = LogThread::waiting();
         assert!(log.start(write(1, 9)).is_some());
         assert_eq!(log.add(other), None, "{other:?}");
+        assert_eq!(log.start(write(1, 9)), None, "{other:?} is still in the batch");
     }
+}
+
+#[test]
+fn work_without_entries_does_not_wait_and_does_not_affect_later_waits() {
+    let mut log = LogThread::waiting();
+    assert_eq!(log.start(WriteSummary::default()), None);
+    log.sync(SYNC / 10);
+    assert_eq!(log.start(write(1, 1)), Some(SYNC / 2));
 }
 
 #[test]
