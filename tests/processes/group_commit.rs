@@ -1,4 +1,4 @@
-//! Clients that wait for their replies share the syncs of a slow disk. `strace` delays these syncs.
+//! Nodes with slow disks wait for more commands before a sync. `strace` delays these syncs.
 
 use std::{env, thread};
 
@@ -10,8 +10,7 @@ use crate::system_calls::strace;
 
 /// Environment variable that is set in the process with slow syncs.
 const SLOW_SYNCS: &str = "KONTIKI_SLOW_SYNCS";
-const CLIENTS: u64 = 3;
-const COMMANDS_PER_CLIENT: u64 = 10;
+const PAIRS: u64 = 4;
 
 /// Returns the number of batches that a node has synced.
 fn batches(node: &RaftNode) -> u64 {
@@ -23,26 +22,20 @@ fn batches(node: &RaftNode) -> u64 {
     }
 }
 
-/// Runs clients with different pauses, so that their commands do not arrive together. Returns
-/// whether all commands were committed.
-fn run_clients(node: &RaftNode) -> bool {
-    let commit_after = |pause_ms| {
-        thread::sleep(ms(pause_ms));
-        node.client_request("a value").and_then(|pending| pending.wait()).is_ok()
-    };
-    thread::scope(|scope| {
-        let spawn = |id| scope.spawn(move || (0..COMMANDS_PER_CLIENT).all(|_| commit_after(id)));
-        let clients: Vec<_> = (0..CLIENTS).map(spawn).collect();
-        clients.into_iter().all(|client| client.join().expect("no panic"))
-    })
+/// Sends two commands with a short pause between them. Returns whether both were committed.
+fn commit_pair(node: &RaftNode) -> bool {
+    let first = node.client_request("first");
+    thread::sleep(ms(4));
+    let second = node.client_request("second");
+    [first, second].into_iter().all(|sent| sent.and_then(|pending| pending.wait()).is_ok())
 }
 
-/// Without a wait before each sync, the clients form two groups, and need twice as many batches.
+/// Without a wait, the first command of each pair would start a sync alone.
 #[test]
-fn each_command_waits_for_one_sync() {
+fn commands_in_quick_succession_share_a_sync() {
     if env::var_os(SLOW_SYNCS).is_none() {
-        let Some(mut strace) = strace("fsync,fdatasync:retval=0:delay_enter=25ms") else { return };
-        let test = single_test(module_path!(), "each_command_waits_for_one_sync");
+        let Some(mut strace) = strace("fsync,fdatasync:retval=0:delay_enter=50ms") else { return };
+        let test = single_test(module_path!(), "commands_in_quick_succession_share_a_sync");
         strace.arg(test.get_program()).args(test.get_args()).env(SLOW_SYNCS, "1");
         let output = strace.output().expect("strace is installed");
         return assert!(
@@ -52,11 +45,10 @@ fn each_command_waits_for_one_sync() {
     }
     let cluster = ClusterBuilder::voters(3).durable().start();
     let all_batches = || cluster.all().map(batches).sum::<u64>();
-    for node in cluster.all() {
-        // A busy host can delay the clients of a run.
-        until("a run with about one batch per command and node", || {
-            let before = all_batches();
-            run_clients(node) && all_batches() - before <= 3 * (COMMANDS_PER_CLIENT + 3)
-        });
-    }
+    let leader = cluster.node(cluster.wait_leader());
+    // The nodes have to see a few pairs first, and a busy host can delay a command.
+    until("about one batch per pair on each node", || {
+        let before = all_batches();
+        (0..PAIRS).all(|_| commit_pair(leader)) && all_batches() - before <= 3 * (PAIRS + 1)
+    });
 }
