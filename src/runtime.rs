@@ -16,6 +16,7 @@ mod slow_callbacks;
 mod spin_limit;
 mod status_publisher;
 mod stopwatch;
+mod task_queue;
 #[cfg(test)]
 mod tests;
 

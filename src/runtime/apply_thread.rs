@@ -34,6 +34,7 @@ use crate::storage::{OsFiles, SnapshotWriter};
 
 use super::slow_callbacks::SlowCallbacks;
 use super::stopwatch::Stopwatch;
+use super::task_queue::receive;
 
 /// Interval at which a long job reports its results, so that clients get their replies.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
@@ -190,7 +191,7 @@ fn run(mailbox: &Arc<Mailbox>, worker: Arc<Mutex<Worker>>, task_queue: &Receiver
             assert!(matches!(task, Task::Free(_)), "the previous job has not ended");
         }
     };
-    for task in task_queue {
+    while let Ok(task) = receive(task_queue, None) {
         let mut job = match task {
             Task::Perform(job) => job,
             Task::Free(results) => {

@@ -45,6 +45,7 @@ use crate::storage::{
 };
 
 use self::group_commit::{GroupCommit, WriteSummary};
+use super::task_queue::receive;
 
 /// A batch is complete when its entries have this size, in bytes. This limits the memory for
 /// encoding a batch.
@@ -251,7 +252,7 @@ impl PendingWork {
         self.add_waiting(queue);
         self.group_commit.on_disk_free(Instant::now());
         while let Some(deadline) = self.group_commit.deadline(Instant::now())
-            && let Ok(request) = queue.recv_deadline(deadline)
+            && let Ok(request) = receive(queue, Some(deadline))
         {
             self.add(request);
             self.add_waiting(queue);
@@ -515,19 +516,19 @@ fn next_request<F: FileSystem>(
 ) -> Result<Option<DiskRequest>, StorageError> {
     file_check.run_if_due(wal);
     if wal.lacks_mark() {
-        match queue.recv_timeout(MARK_DELAY) {
+        match receive(queue, Some(Instant::now() + MARK_DELAY)) {
             Err(RecvTimeoutError::Timeout) => wal.mark()?,
             done => return Ok(done.ok()),
         }
     }
     if wal.has_unsynced() {
-        match queue.recv_timeout(SYNC_MARK_DELAY) {
+        match receive(queue, Some(Instant::now() + SYNC_MARK_DELAY)) {
             Err(RecvTimeoutError::Timeout) => wal.sync()?,
             done => return Ok(done.ok()),
         }
     }
     loop {
-        match queue.recv_deadline(file_check.due_at) {
+        match receive(queue, Some(file_check.due_at)) {
             Err(RecvTimeoutError::Timeout) => file_check.run_if_due(wal),
             done => return Ok(done.ok()),
         }

@@ -1,0 +1,47 @@
+//! Lets a worker thread wait for its next task.
+//!
+//! The blocking methods of `Receiver` yield the CPU several times before they sleep. If other
+//! threads keep the core busy, each yield costs a time slice of some milliseconds, and a new task
+//! does not end it. A sleeping thread usually runs as soon as it is woken. On an idle host, a few
+//! yields are faster than sleeping, so `spin_wait` decides between the two.
+
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
+
+use crate::spin_wait::SpinWait;
+
+/// Maximum number of yields before the thread sleeps.
+const MAX_YIELDS: usize = 4;
+/// While waits take longer than this, the thread sleeps immediately.
+const SHORT_WAIT: Duration = Duration::from_millis(1);
+
+/// Blocks until there is a task, the deadline passes, or the queue is closed and empty.
+pub(super) fn receive<T>(
+    queue: &Receiver<T>,
+    deadline: Option<Instant>,
+) -> Result<T, RecvTimeoutError> {
+    let mut spin = SpinWait::start(SHORT_WAIT);
+    for yields in 0.. {
+        if let Ok(task) = queue.try_recv() {
+            return Ok(task);
+        }
+        if yields == MAX_YIELDS || !spin.spin(deadline) {
+            break;
+        }
+    }
+    let result = sleep(queue, deadline);
+    spin.finish();
+    result
+}
+
+/// Like `receive`, without a yield.
+fn sleep<T>(queue: &Receiver<T>, deadline: Option<Instant>) -> Result<T, RecvTimeoutError> {
+    let mut select = Select::new();
+    select.recv(queue);
+    let selected = match deadline {
+        Some(deadline) => select.select_deadline(deadline).or(Err(RecvTimeoutError::Timeout))?,
+        None => select.select(),
+    };
+    Ok(selected.recv(queue)?)
+}
