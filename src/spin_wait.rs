@@ -38,12 +38,22 @@ pub(crate) struct SpinWait {
     /// When the wait becomes a long one.
     long_at: Instant,
     may_spin: bool,
+    max_yield_time: Duration,
 }
 
 impl SpinWait {
     /// Starts a wait in which the thread spins for at most `max_time`.
     pub(crate) fn start(max_time: Duration) -> SpinWait {
-        SpinWait { long_at: Instant::now() + max_time, may_spin: backoff() == 0 }
+        SpinWait {
+            long_at: Instant::now() + max_time,
+            may_spin: backoff() == 0,
+            max_yield_time: MAX_YIELD_TIME,
+        }
+    }
+
+    /// Like `start`, but a single yield may also take up to `max_time`.
+    pub(crate) fn start_with_long_yields(max_time: Duration) -> SpinWait {
+        SpinWait { max_yield_time: max_time, ..SpinWait::start(max_time) }
     }
 
     /// Yields the CPU. Returns `false` if the thread should sleep now.
@@ -57,7 +67,7 @@ impl SpinWait {
             return false;
         }
         yield_cpu();
-        if now.elapsed() > MAX_YIELD_TIME {
+        if now.elapsed() > self.max_yield_time {
             set_backoff(BACKOFF_AFTER_SLOW_YIELD);
             self.may_spin = false;
         }

@@ -13,15 +13,16 @@ use crate::spin_wait::SpinWait;
 
 /// Maximum number of yields before the thread sleeps.
 const MAX_YIELDS: usize = 4;
-/// While waits take longer than this, the thread sleeps immediately.
-const SHORT_WAIT: Duration = Duration::from_millis(1);
+/// While waits or yields take longer than this, the thread sleeps immediately. It is shorter than a
+/// usual time slice, but long enough for the event loop to process a batch on the same core.
+const SHORT_WAIT: Duration = Duration::from_micros(1_500);
 
 /// Blocks until there is a task, the deadline passes, or the queue is closed and empty.
 pub(super) fn receive<T>(
     queue: &Receiver<T>,
     deadline: Option<Instant>,
 ) -> Result<T, RecvTimeoutError> {
-    let mut spin = SpinWait::start(SHORT_WAIT);
+    let mut spin = SpinWait::start_with_long_yields(SHORT_WAIT);
     for yields in 0.. {
         if let Ok(task) = queue.try_recv() {
             return Ok(task);
