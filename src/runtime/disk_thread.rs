@@ -247,7 +247,7 @@ impl PendingWork {
         }
     }
 
-    /// Adds the waiting requests, and those that are worth a short wait (`group_commit`).
+    /// Adds the queued requests. Then waits briefly for more, if `group_commit` expects a gain.
     fn fill_batch(&mut self, queue: &Receiver<DiskRequest>) {
         self.add_waiting(queue);
         self.group_commit.on_disk_free(Instant::now());

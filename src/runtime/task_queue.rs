@@ -1,9 +1,9 @@
 //! Lets a worker thread wait for its next task.
 //!
 //! The blocking methods of `Receiver` yield the CPU several times before they sleep. If other
-//! threads keep the core busy, each yield costs a time slice of some milliseconds, and a new task
-//! does not end it. A sleeping thread usually runs as soon as it is woken. On an idle host, a few
-//! yields are faster than sleeping, so `spin_wait` decides between the two.
+//! threads keep the core busy, each yield takes some milliseconds, even if a task arrives earlier.
+//! A sleeping thread usually runs as soon as it is woken. But on an idle host, a few yields are
+//! faster than sleeping. So `spin_wait` decides between the two.
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +36,7 @@ pub(super) fn receive<T>(
     result
 }
 
-/// Like `receive`, without a yield.
+/// Like `receive`, but sleeps immediately. Unlike `Receiver::recv`, `Select` does not yield first.
 fn sleep<T>(queue: &Receiver<T>, deadline: Option<Instant>) -> Result<T, RecvTimeoutError> {
     let mut select = Select::new();
     select.recv(queue);

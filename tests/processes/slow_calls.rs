@@ -10,6 +10,7 @@ use crate::system_calls::strace;
 
 /// Environment variable that is set in the process with slow calls.
 const SLOW_CALLS: &str = "KONTIKI_SLOW_CALLS";
+/// Number of pairs of commands in one attempt.
 const PAIRS: u64 = 4;
 
 /// Runs the current test in another process with this fault, and requires that it passes. Returns

@@ -14,7 +14,7 @@
 //!
 //! Waiting is harmful if commands arrive at random times. So the thread waits only if this would
 //! have saved time recently. It calculates this from the arrival times, even while it does not
-//! wait. A trial on one node would show no gain, because a commit needs the syncs of a majority.
+//! wait. It cannot simply try a wait, because commits are only faster if a majority waits.
 
 use std::time::{Duration, Instant};
 
@@ -88,10 +88,11 @@ impl Wait {
     /// negative: the wait delays all of them, and saves a sync only for those that arrive during it.
     fn saving(&self, sync_time: Duration, timer_slack: Duration) -> f64 {
         let WriteSummary { entries, uncommitted, .. } = self.batch;
-        let new_share = (entries - self.initial_entries) as f64 / entries.max(uncommitted) as f64;
+        let collected_share =
+            (entries - self.initial_entries) as f64 / entries.max(uncommitted) as f64;
         let woken_at =
             if self.batch.is_ready() { self.ends_at } else { self.ends_at + timer_slack };
-        new_share * sync_time.as_secs_f64() - (woken_at - self.started_at).as_secs_f64()
+        collected_share * sync_time.as_secs_f64() - (woken_at - self.started_at).as_secs_f64()
     }
 }
 
