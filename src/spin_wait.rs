@@ -134,6 +134,17 @@ mod tests {
     }
 
     #[test]
+    fn long_yields_cause_a_back_off_only_if_they_exceed_the_whole_wait() {
+        let mut spin = SpinWait::start_with_long_yields(Duration::from_secs(60));
+        spin.spin_with(None, || thread::sleep(2 * MAX_YIELD_TIME));
+        assert_eq!(backoff(), 0);
+        let short = SpinWait::start_with_long_yields(2 * MAX_YIELD_TIME);
+        let mut spin = SpinWait { long_at: spin.long_at, ..short };
+        spin.spin_with(None, || thread::sleep(3 * MAX_YIELD_TIME));
+        assert_eq!(backoff(), BACKOFF_AFTER_SLOW_YIELD);
+    }
+
+    #[test]
     fn checking_ends_at_the_deadline() {
         let mut spin = start();
         assert!(!spin.spin(Some(Instant::now())));

@@ -46,3 +46,17 @@ fn sleep<T>(queue: &Receiver<T>, deadline: Option<Instant>) -> Result<T, RecvTim
     };
     Ok(selected.recv(queue)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_stops_yielding_after_a_long_wait() {
+        let (_sender, queue) = crossbeam_channel::unbounded::<()>();
+        let deadline = Instant::now() + Duration::from_secs(1);
+        assert_eq!(receive(&queue, Some(deadline)), Err(RecvTimeoutError::Timeout));
+        assert!(Instant::now() >= deadline);
+        assert!(!SpinWait::start(Duration::from_secs(60)).spin(None));
+    }
+}
