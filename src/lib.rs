@@ -226,6 +226,7 @@ mod status;
 mod storage;
 mod transport;
 mod typed_client;
+mod yielding;
 
 pub use client::{Pending, Reply, Request};
 pub use config::Config;

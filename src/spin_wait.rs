@@ -9,8 +9,9 @@
 //!   slice, whereas a sleeping thread runs as soon as it is woken.
 
 use std::cell::Cell;
-use std::thread;
 use std::time::{Duration, Instant};
+
+use super::yielding::try_yield;
 
 /// If a yield takes longer than this, other threads need the same CPU core.
 const MAX_YIELD_TIME: Duration = Duration::from_micros(200);
@@ -58,16 +59,20 @@ impl SpinWait {
 
     /// Yields the CPU. Returns `false` if the thread should sleep now.
     pub(crate) fn spin(&mut self, deadline: Option<Instant>) -> bool {
-        self.may_spin && self.spin_with(deadline, thread::yield_now)
+        self.may_spin && self.spin_with(deadline, try_yield)
     }
 
-    fn spin_with(&mut self, deadline: Option<Instant>, yield_cpu: impl FnOnce()) -> bool {
+    fn spin_with(
+        &mut self,
+        deadline: Option<Instant>,
+        yield_cpu: impl FnOnce(Instant) -> Option<Duration>,
+    ) -> bool {
         let now = Instant::now();
         if now >= self.long_at || deadline.is_some_and(|deadline| now >= deadline) {
             return false;
         }
-        yield_cpu();
-        if now.elapsed() > self.max_yield_time {
+        let Some(yield_time) = yield_cpu(now) else { return false };
+        if yield_time > self.max_yield_time {
             set_backoff(BACKOFF_AFTER_SLOW_YIELD);
             self.may_spin = false;
         }
@@ -122,7 +127,7 @@ mod tests {
     fn a_thread_sleeps_immediately_while_other_threads_need_the_core() {
         let mut spin = start();
         assert!(
-            spin.spin_with(None, || thread::sleep(2 * MAX_YIELD_TIME)),
+            spin.spin_with(None, |_| Some(2 * MAX_YIELD_TIME)),
             "the answer may have arrived during the yield"
         );
         assert!(!spin.spin(None));
@@ -136,12 +141,17 @@ mod tests {
     #[test]
     fn long_yields_cause_a_back_off_only_if_they_exceed_the_whole_wait() {
         let mut spin = SpinWait::start_with_long_yields(Duration::from_secs(60));
-        spin.spin_with(None, || thread::sleep(2 * MAX_YIELD_TIME));
+        spin.spin_with(None, |_| Some(2 * MAX_YIELD_TIME));
         assert_eq!(backoff(), 0);
         let short = SpinWait::start_with_long_yields(2 * MAX_YIELD_TIME);
         let mut spin = SpinWait { long_at: spin.long_at, ..short };
-        spin.spin_with(None, || thread::sleep(3 * MAX_YIELD_TIME));
+        spin.spin_with(None, |_| Some(3 * MAX_YIELD_TIME));
         assert_eq!(backoff(), BACKOFF_AFTER_SLOW_YIELD);
+    }
+
+    #[test]
+    fn a_thread_sleeps_if_it_may_not_yield() {
+        assert!(!start().spin_with(None, |_| None));
     }
 
     #[test]

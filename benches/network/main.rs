@@ -23,6 +23,7 @@
 //!   --follower        sends the requests to a follower, and compares with a client on the leader
 //!   --queries         sends linearizable queries instead of commands; the size has no effect
 //!   --one-down        stops one node, and compares with a complete cluster
+//!   --busy            with an endless loop on each core, like other programs on a shared host
 //!   --separate        without offloading: each datagram or TCP segment is a packet of its own
 //!   --loss PERCENT    drops received packets at random, and compares with a cluster that
 //!                     loses none; implies --separate
@@ -48,6 +49,8 @@
 //! a value. With large values, it is close to 2 if each follower gets each value once. It is lower
 //! if a follower falls behind, and higher if data is sent again.
 
+#[path = "../speed/busy_cores.rs"]
+mod busy_cores;
 #[path = "../speed/counter.rs"]
 mod counter;
 #[path = "../speed/floor.rs"]
@@ -99,6 +102,7 @@ struct Options {
     tcp: bool,
     settings: Settings,
     together: bool,
+    busy: bool,
     conditions: Conditions,
     /// Number and port of the node to run in this process.
     node: Option<(usize, u16)>,
@@ -121,6 +125,7 @@ fn options() -> Result<Options, lexopt::Error> {
         tcp: false,
         settings: Settings::default(),
         together: false,
+        busy: false,
         conditions: Conditions::default(),
         node: None,
         floor_on: None,
@@ -149,6 +154,7 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("follower") => options.settings.on_follower = true,
             Long("queries") => options.settings.queries = true,
             Long("one-down") => options.settings.one_down = true,
+            Long("busy") => options.busy = true,
             Long("separate") => options.conditions.separate = true,
             Long("loss") => options.conditions.loss_percent = args.value()?.parse()?,
             Long("delay") => {
@@ -192,6 +198,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     };
     measure::hosts::use_namespaces(&network.namespaces());
+    if options.busy {
+        busy_cores::occupy()?;
+    }
     if let Some(megabytes) = options.snapshot_mb {
         return measure_snapshot(&options, megabytes);
     }

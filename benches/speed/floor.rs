@@ -34,6 +34,7 @@ use mio::net::UdpSocket;
 use mio::{Events, Interest, Poll, Token, Waker};
 use socket2::{Domain, Socket, Type};
 
+use crate::measure::wait::yielding::try_yield;
 use crate::measure::{Client, hosts, poll_then_park};
 
 use self::batching::BatchGatherer;
@@ -260,11 +261,12 @@ impl Leader {
     /// Yields to the clients to collect a larger batch, like a node of the library.
     fn gather_requests(&mut self) {
         let mut before = 0;
-        let Ok(()) = self.gatherer.gather(|| {
+        let count_new_requests = || {
             let requests = self.requests.len();
             let new_requests = requests - std::mem::replace(&mut before, requests);
             Ok::<_, Infallible>(new_requests)
-        });
+        };
+        let Ok(()) = self.gatherer.gather(count_new_requests, try_yield);
     }
 
     fn has_room(&self) -> bool {

@@ -10,6 +10,7 @@
 //!                   without etcd, which must be installed
 //!   --only TEXT     only the cases whose names contain this text
 //!   --baseline FILE compares with another build of this benchmark instead of other systems
+//!   --busy          with an endless loop on each core, like other programs on a shared host
 //!   --plots         creates the plots in benches/plots/*.svg instead of the table
 //!   --durable DIR   folder for logs on disk (default: the target folder)
 //! cargo bench --bench speed -- --test load     a single measurement with JSON output
@@ -19,6 +20,7 @@
 //! systems are measured in turn for several rounds, so that other load on the machine affects all
 //! of them. The table contains the medians.
 
+mod busy_cores;
 mod counter;
 mod floor;
 mod measure;

@@ -11,7 +11,7 @@ use lexopt::prelude::*;
 use serde_json::Value;
 
 use crate::ours::NAME;
-use crate::plots;
+use crate::{busy_cores, plots};
 
 /// A measurement, and the systems for which it runs.
 struct Case {
@@ -104,6 +104,7 @@ const CASES: &[Case] = &[
 
 pub struct TableOptions {
     quick: bool,
+    busy: bool,
     plots: bool,
     rounds: usize,
     pub seconds: f64,
@@ -136,6 +137,7 @@ fn options() -> Result<TableOptions, lexopt::Error> {
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let mut options = TableOptions {
         quick: false,
+        busy: false,
         plots: false,
         rounds: 5,
         seconds: 2.0,
@@ -151,6 +153,7 @@ fn options() -> Result<TableOptions, lexopt::Error> {
             Long("quick") => {
                 options = TableOptions { quick: true, rounds: 1, seconds: 0.4, ..options };
             }
+            Long("busy") => options.busy = true,
             Long("plots") => options.plots = true,
             Long("rounds") => options.rounds = args.value()?.parse()?,
             Long("secs") => options.seconds = args.value()?.parse()?,
@@ -208,10 +211,13 @@ pub fn print() -> Result<(), Box<dyn Error>> {
     if chosen.is_empty() {
         return Err(format!("no case has {:?} in its name", options.only).into());
     }
+    let peers = if options.peers && options.baseline.is_none() { peers() } else { None };
+    if options.busy {
+        busy_cores::occupy()?;
+    }
     if let Some(program) = &options.baseline {
         return baseline::compare(program, &chosen, &options);
     }
-    let peers = if options.peers { peers() } else { None };
     let has_etcd = Command::new("etcd").arg("--version").output().is_ok();
     if peers.is_some() && !has_etcd {
         eprintln!("etcd is not installed, continuing without it");

@@ -34,6 +34,7 @@ use crate::spin_wait::SpinWait;
 use crate::storage::{Contradiction, OsFiles, Wal};
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::udp::{BoundSocket, DatagramSocket, SendError};
+use crate::yielding::try_yield;
 
 use super::apply_thread::{ApplyThread, ThreadEnded};
 use super::batching::BatchGatherer;
@@ -191,7 +192,7 @@ impl<'a> EventLoop<'a> {
                 self.engine.protocol_mut().set_log_syncs(disk.log_syncs(), now);
             }
             self.take_datagrams(now);
-            if let Err(reason) = gatherer.gather(|| self.take_inputs(now)) {
+            if let Err(reason) = gatherer.gather(|| self.take_inputs(now), try_yield) {
                 return reason;
             }
             let now = self.now();

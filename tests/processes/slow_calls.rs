@@ -29,6 +29,11 @@ fn run_with_fault(fault: &str) -> Option<String> {
     Some(fs::read_to_string(trace).expect("a trace"))
 }
 
+/// Runs the current test as if each yield lost a time slice, and returns the number of yields.
+fn count_long_yields() -> Option<usize> {
+    Some(run_with_fault("sched_yield:delay_enter=2ms")?.matches("sched_yield(").count())
+}
+
 /// Returns the number of batches that a node has synced.
 fn batches(node: &RaftNode) -> u64 {
     let metrics = node.check_committed_entry().metrics();
@@ -70,11 +75,25 @@ fn commands_in_quick_succession_share_a_sync() {
 fn threads_rarely_yield_if_this_takes_long() {
     const COMMANDS: usize = 200;
     if env::var_os(SLOW_CALLS).is_none() {
-        let Some(trace) = run_with_fault("sched_yield:delay_enter=2ms") else { return };
-        let yields = trace.matches("sched_yield(").count();
+        let Some(yields) = count_long_yields() else { return };
         return assert!((1..COMMANDS / 2).contains(&yields), "{yields} yields");
     }
     let cluster = ClusterBuilder::voters(1).durable().tally().start();
+    for number in 0..COMMANDS {
+        ask(cluster.node(0), serde_json::json!(number));
+    }
+}
+
+/// The event loop and the client tried to yield again after a few dozen commands. On a busy host,
+/// this took half of their time.
+#[test]
+fn a_high_rate_of_commands_does_not_cause_many_long_yields() {
+    const COMMANDS: usize = 10_000;
+    if env::var_os(SLOW_CALLS).is_none() {
+        let Some(yields) = count_long_yields() else { return };
+        return assert!((1..COMMANDS / 100).contains(&yields), "{yields} yields");
+    }
+    let cluster = ClusterBuilder::voters(1).start();
     for number in 0..COMMANDS {
         ask(cluster.node(0), serde_json::json!(number));
     }

@@ -32,7 +32,7 @@ mod closed_loop;
 pub mod hosts;
 mod options;
 mod process;
-mod wait;
+pub mod wait;
 
 pub use self::closed_loop::{Client, Sample, closed_loop, many_threads};
 pub use self::options::{Options, Test};

@@ -4,6 +4,9 @@
 #[path = "../../../src/spin_wait.rs"]
 #[allow(dead_code)] // used by the tests of the library
 mod spin_wait;
+#[path = "../../../src/yielding.rs"]
+#[allow(dead_code)] // used by the tests of the library
+pub mod yielding;
 
 use std::time::Duration;
 
