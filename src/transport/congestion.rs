@@ -18,7 +18,7 @@
 //! CUBIC takes each loss for congestion, so a random loss of 1 % would slow down a fast or long
 //! path to a fraction of its speed. Two lower limits prevent this. They depend on the capacity of
 //! the path: the rate at which datagrams arrive, multiplied by the shortest round trip time, as in
-//! BBR (`shortest_round_trip`).
+//! BBR (`shortest_round_trip`, `startup`).
 //!
 //! - While at most 2 % of the datagrams are lost, the window grows to the capacity plus a short
 //!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
@@ -46,6 +46,7 @@ mod priority;
 mod queue_growth;
 mod queue_limit;
 mod shortest_round_trip;
+mod startup;
 #[cfg(test)]
 mod tests;
 
@@ -60,6 +61,7 @@ use min_window::{MinWindow, PathState};
 use priority::WindowShare;
 use queue_growth::QueueGrowth;
 use shortest_round_trip::ShortestRoundTrip;
+use startup::Startup;
 
 pub use priority::Priority;
 pub use queue_limit::QueueLimit;
@@ -144,6 +146,7 @@ pub(super) struct CongestionWindow {
     jitter: Jitter,
     queue_growth: QueueGrowth,
     arrivals: ArrivalRate,
+    startup: Startup,
     losses: LossRate,
     min_window: MinWindow,
     share: WindowShare,
@@ -201,6 +204,7 @@ impl CongestionWindow {
             jitter: Jitter::default(),
             queue_growth: QueueGrowth::default(),
             arrivals: ArrivalRate::default(),
+            startup: Startup::default(),
             losses: LossRate::default(),
             min_window: MinWindow::default(),
             share: WindowShare::new(),
@@ -377,7 +381,7 @@ impl CongestionWindow {
     /// Otherwise the acknowledgement does not show that the path supports more.
     pub(super) fn on_acked(&mut self, acked_bytes: usize, was_full: bool, now: Time) {
         let acked = acked_bytes as f64;
-        self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now);
+        self.measure_rate(acked, was_full, now);
         self.count_datagrams(acked_bytes.div_ceil(self.datagram_bytes), 0, now);
         self.shortest_round_trip.add(self.round_trip_us);
         self.pause_if_due(now);
@@ -422,6 +426,14 @@ impl CongestionWindow {
         // Up to this size, the window grows as in slow start.
         self.bytes = self.bytes.max(self.min_bytes(now).min(bytes + acked));
         self.limit();
+    }
+
+    fn measure_rate(&mut self, acked: f64, was_full: bool, now: Time) {
+        // A yielded part of the window lowers the rate, but not the capacity of a free path.
+        let was_full = was_full && (self.share.usable() == 1.0 || self.is_path_full(now));
+        if let Some(measured) = self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now) {
+            self.startup.on_measured(measured);
+        }
     }
 
     /// Records that nothing is in flight. Reduces the window if it has built a long queue. It grows
@@ -499,13 +511,16 @@ impl CongestionWindow {
         !(self.losses.are_heavy && self.has_queue())
     }
 
-    /// Returns the largest window that keeps the queue on the path short at the current rate.
+    /// Returns the largest window that keeps the queue on the path short at the recent rate.
     /// Returns 0 after frequent losses, because the path may have no room for such a queue.
     fn short_queue_bytes(&self, now: Time) -> f64 {
         if self.losses.are_frequent(now) {
             return 0.0;
         }
-        self.arrivals.bytes_per_us() * self.with_short_queue_us(self.jitter.estimate_us())
+        // A single measurement may be too high, which would overload a full path.
+        let startup_rate = if self.is_path_full(now) { 0.0 } else { self.startup.bytes_per_us() };
+        let bytes_per_us = self.arrivals.bytes_per_us().max(startup_rate);
+        bytes_per_us * self.with_short_queue_us(self.jitter.estimate_us())
     }
 
     /// Returns the size below which a loss does not reduce the window, or 0.

@@ -4,6 +4,7 @@
 mod catch_up;
 mod fairness;
 mod fixed_rate;
+mod random_losses;
 mod tcp_stream;
 
 use std::collections::VecDeque;

@@ -5,7 +5,15 @@ use crate::ids::Time;
 /// Minimum time of a measurement of the arrival rate in microseconds.
 pub(super) const MIN_MEASUREMENT_US: u64 = 1_000;
 /// The rate of a path is the highest arrival rate within this number of measurements.
-const RATE_MEASUREMENTS: usize = 8;
+pub(super) const RATE_MEASUREMENTS: usize = 8;
+
+/// The arrival rate in one round trip.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Measurement {
+    pub(super) bytes_per_us: f64,
+    /// Whether the window was full all the time. Otherwise the path may support more.
+    pub(super) was_full: bool,
+}
 
 /// Measures how many bytes arrive per microsecond.
 #[derive(Debug, Default)]
@@ -44,21 +52,30 @@ impl ArrivalRate {
     }
 
     /// Records that bytes have arrived. If the window was not always full, the measurement can only
-    /// raise the average, as in BBR.
-    pub(super) fn on_arrived(&mut self, bytes: f64, was_full: bool, round_trip_us: u64, now: Time) {
+    /// raise the average, as in BBR. Returns the measurement if it is complete.
+    pub(super) fn on_arrived(
+        &mut self,
+        bytes: f64,
+        was_full: bool,
+        round_trip_us: u64,
+        now: Time,
+    ) -> Option<Measurement> {
         self.bytes += bytes;
         self.was_full &= was_full;
         let elapsed_us = now.since(self.started_at);
-        if elapsed_us >= round_trip_us.max(MIN_MEASUREMENT_US) {
-            let measured = self.bytes / elapsed_us as f64;
-            self.throughput = (self.throughput + measured) / 2.0;
-            let average = self.averages[0];
-            if self.was_full || measured > average {
-                self.averages.rotate_right(1);
-                self.averages[0] = average + (measured - average) / 4.0;
-            }
-            *self = ArrivalRate { started_at: now, bytes: 0.0, was_full, ..*self };
+        if elapsed_us < round_trip_us.max(MIN_MEASUREMENT_US) {
+            return None;
         }
+        let measured = self.bytes / elapsed_us as f64;
+        self.throughput = (self.throughput + measured) / 2.0;
+        let average = self.averages[0];
+        if self.was_full || measured > average {
+            self.averages.rotate_right(1);
+            self.averages[0] = average + (measured - average) / 4.0;
+        }
+        let measurement = Measurement { bytes_per_us: measured, was_full: self.was_full };
+        *self = ArrivalRate { started_at: now, bytes: 0.0, was_full, ..*self };
+        Some(measurement)
     }
 }
 
@@ -72,7 +89,8 @@ mod tests {
             let mut rate = ArrivalRate { was_full: true, ..ArrivalRate::default() };
             rate.set_bytes_per_us(8.0);
             rate.on_arrived(2_000.0, was_full_in_between, 1_000, Time(500));
-            rate.on_arrived(2_000.0, true, 1_000, Time(1_000));
+            let measured = rate.on_arrived(2_000.0, true, 1_000, Time(1_000));
+            assert_eq!(measured.map(|measured| measured.was_full), Some(was_full_in_between));
             rate.averages[0]
         };
         assert_eq!([true, false].map(rate_after), [7.0, 8.0]);

@@ -5,6 +5,8 @@ use crate::ids::Time;
 /// Losses are frequent if two samples in a row have a higher loss rate than this, as in BBRv2. One
 /// sample is not enough: if several acknowledgements are lost, many datagrams seem to be lost.
 const MAX_RANDOM_LOSS_PERCENT: usize = 2;
+/// A sample contains at least this many datagrams, and ends at least a round trip after the previous
+/// one. Otherwise even a brief overflow on a fast path would fill several samples.
 pub(super) const LOSS_SAMPLE_DATAGRAMS: usize = 1_024;
 /// Losses are heavy if one sample has a higher loss rate than this.
 const HEAVY_LOSS_PERCENT: usize = 5;
@@ -26,6 +28,8 @@ pub(super) struct LossRate {
     /// Number of datagrams in the current sample, and how many of them were lost.
     datagrams: usize,
     lost: usize,
+    /// The earliest end of the current sample.
+    min_end: Time,
     /// Whether the loss rate of the previous sample was too high.
     was_high: bool,
     /// Whether the latest loss rate exceeded `HEAVY_LOSS_PERCENT`.
@@ -54,7 +58,7 @@ impl LossRate {
     pub(super) fn add(&mut self, arrived: usize, lost: usize, round_trip_us: u64, now: Time) {
         self.datagrams += arrived + lost;
         self.lost += lost;
-        let is_complete = self.datagrams >= LOSS_SAMPLE_DATAGRAMS;
+        let is_complete = self.datagrams >= LOSS_SAMPLE_DATAGRAMS && now >= self.min_end;
         if is_complete || self.lost >= MIN_HEAVY_LOSSES {
             self.are_heavy = 100 * self.lost > HEAVY_LOSS_PERCENT * self.datagrams;
         }
@@ -66,6 +70,7 @@ impl LossRate {
             self.on_frequent(round_trip_us, now);
         }
         (self.datagrams, self.lost, self.was_high) = (0, 0, is_high);
+        self.min_end = now.plus(round_trip_us);
     }
 
     /// Starts or extends the period in which losses count as congestion.
@@ -90,14 +95,26 @@ mod tests {
     /// are in round trips.
     fn period_at(losses: &mut LossRate, round_trips: u64) -> u64 {
         let now = Time(round_trips * ROUND_TRIP_US);
-        (0..2).for_each(|_| losses.add(LOSS_SAMPLE_DATAGRAMS, 30, ROUND_TRIP_US, now));
+        for time in [Time(now.0 - ROUND_TRIP_US), now] {
+            losses.add(LOSS_SAMPLE_DATAGRAMS, 30, ROUND_TRIP_US, time);
+        }
         losses.congested_until.since(now) / ROUND_TRIP_US
+    }
+
+    #[test]
+    fn at_most_one_sample_ends_per_round_trip() {
+        let mut losses = LossRate::default();
+        let are_frequent = [0, 1, ROUND_TRIP_US - 1, ROUND_TRIP_US].map(Time).map(|now| {
+            losses.add(LOSS_SAMPLE_DATAGRAMS, 30, ROUND_TRIP_US, now);
+            losses.are_frequent(now)
+        });
+        assert_eq!(are_frequent, [false, false, false, true]);
     }
 
     #[test]
     fn losses_that_return_soon_count_as_congestion_for_longer() {
         let mut losses = LossRate::default();
-        let periods = [10, 100, 499, 600, 1_600].map(|at| period_at(&mut losses, at));
+        let periods = [10, 100, 499, 600, 1_601].map(|at| period_at(&mut losses, at));
         assert_eq!(periods, [200, 200, 800, 800, 200]);
     }
 }

@@ -148,8 +148,10 @@ fn heavy_losses_do_not_need_a_complete_sample() {
     let size_after_losses = |samples: &[(usize, usize)]| {
         let (mut window, mut now) = (window(), Time(0));
         grow(&mut window, &mut now, 6);
+        window.startup = Startup::default();
         window.losses = LossRate::default();
         for (arrived, lost) in samples {
+            now = now.plus(ROUND_TRIP_US);
             window.losses.add(*arrived, *lost, ROUND_TRIP_US, now);
         }
         (0..6).for_each(|_| window.on_lost(now));
@@ -335,6 +337,8 @@ fn a_long_queue_leaves_room_for_the_longest_datagrams() {
 #[test]
 fn frequent_losses_reduce_the_window() {
     let (mut window, mut now) = (window(), Time(0));
+    // `Bottleneck` rounds losses up, so those of a tiny window would be heavy.
+    grow(&mut window, &mut now, 5);
     let mut size_after = |loss_percent, round_trips| {
         let path = Bottleneck { capacity: 1_000, queue: 1_000, loss_percent };
         path.run(&mut window, &mut now, round_trips)[round_trips - 1]

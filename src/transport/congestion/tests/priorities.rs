@@ -70,6 +70,27 @@ fn a_path_with_heavy_losses_keeps_its_window_only_behind_a_long_queue() {
     assert_eq!(windows.map(|mut window| usable_after(&mut window, 1)), [320, 280, 280]);
 }
 
+/// Found by the benchmark: the lower rate counted as a lower capacity. Random losses then reduced the
+/// window, which lowered the rate further.
+#[test]
+fn yielding_lowers_the_capacity_only_if_the_path_is_full() {
+    let keeps_capacity = |priority, queue_us, lost| {
+        let mut window = with_low_priority(queue_us);
+        window.set_priority(priority);
+        usable_after(&mut window, 10);
+        window.arrivals.set_bytes_per_us(6.0);
+        for now in (11..30).map(|round| Time(round * 100_000)) {
+            window.count_losses(lost, now);
+            window.on_acked(100 * DATAGRAM, true, now);
+        }
+        window.arrivals.bytes_per_us() == 6.0
+    };
+    assert!(keeps_capacity(Priority::Low, 0, 0));
+    assert!(!keeps_capacity(Priority::Low, 20_000, 0));
+    assert!(!keeps_capacity(Priority::Low, 0, 20));
+    assert!(!keeps_capacity(Priority::Normal, 0, 0));
+}
+
 #[test]
 fn a_path_with_little_traffic_keeps_its_window() {
     let mut window = with_low_priority(20_000);

@@ -39,8 +39,8 @@ fn a_window_that_is_not_full_does_not_grow() {
 #[test]
 fn frequent_losses_on_a_short_path_count_as_congestion_for_a_second() {
     let mut losses = LossRate::default();
-    (0..2).for_each(|_| losses.add(LOSS_SAMPLE_DATAGRAMS, 30, 100, Time(0)));
-    assert_eq!([999_999, 1_000_000].map(|us| losses.are_frequent(Time(us))), [true, false]);
+    (0..2).for_each(|round| losses.add(LOSS_SAMPLE_DATAGRAMS, 30, 100, Time(100 * round)));
+    assert_eq!([1_000_099, 1_000_100].map(|us| losses.are_frequent(Time(us))), [true, false]);
 }
 
 /// Otherwise nothing could be sent, and the window would never grow.
@@ -247,4 +247,17 @@ fn bursts_are_shorter_while_many_datagrams_are_lost() {
         send_burst(&mut window, Time(0))
     });
     assert_eq!(bursts, [INITIAL_DATAGRAMS, MIN_DATAGRAMS, MIN_DATAGRAMS]);
+}
+
+/// The last round trip has carried 160 datagrams. The moving average is less than half as high.
+#[test]
+fn the_startup_uses_the_latest_rate_unless_the_path_is_full() {
+    let uses_latest_rate = [(0, 0), (20_000, 0), (0, 100)].map(|(queue_us, lost)| {
+        let (mut window, mut now) = (window(), Time(0));
+        grow(&mut window, &mut now, 6);
+        window.set_round_trip(ROUND_TRIP_US + queue_us);
+        window.count_losses(lost, now);
+        window.short_queue_bytes(now) > (160 * DATAGRAM) as f64
+    });
+    assert_eq!(uses_latest_rate, [true, false, false]);
 }

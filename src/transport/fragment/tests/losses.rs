@@ -2,33 +2,40 @@
 
 use super::*;
 
-/// Returns how long 20 MiB take with round trips of 2 ms, in microseconds. Even the largest
-/// minimum window needs 128 ms.
-fn transfer_time_us(loss_percent: u32) -> u64 {
+/// Returns a link with round trips of 2 ms.
+fn lossy_link(loss_percent: u32) -> FragmentLink {
     let mut link = FragmentLink::new(1_378, 40 * MIB, faults(loss_percent, 0, (1_000, 1_000)), 1);
     link.outgoing.set_peer_buffer(8 * MIB);
-    (0..20).for_each(|number| assert!(link.outgoing.push(number, message(1, MIB))));
+    link
+}
+
+/// Sends 1 MiB for each tag, and returns the time in microseconds. For 20 MiB, even the largest
+/// minimum window needs 128 ms.
+fn transfer_time_us(link: &mut FragmentLink, tags: std::ops::Range<u64>) -> u64 {
+    tags.for_each(|tag| assert!(link.outgoing.push(tag, message(1, MIB))));
     link.run()
 }
 
 /// Found by a benchmark: the window stayed at 128 KiB.
 #[test]
 fn rare_losses_do_not_keep_the_window_small() {
-    let took_us = transfer_time_us(1);
+    let took_us = transfer_time_us(&mut lossy_link(1), 0..20);
     assert!(took_us < 120_000, "{took_us} us");
 }
 
 #[test]
 fn frequent_losses_keep_the_window_small() {
-    let took_us = transfer_time_us(4);
+    let mut link = lossy_link(4);
+    // Losses count as frequent only after two samples.
+    transfer_time_us(&mut link, 0..3);
+    let took_us = transfer_time_us(&mut link, 3..23);
     assert!(took_us > 200_000, "{took_us} us");
 }
 
 /// The window and the bypass allow 128 KiB each per round trip.
 #[test]
 fn losses_of_proposals_reduce_a_full_window() {
-    let mut link = FragmentLink::new(1_378, 40 * MIB, faults(4, 0, (1_000, 1_000)), 1);
-    link.outgoing.set_peer_buffer(8 * MIB);
+    let mut link = lossy_link(4);
     for tag in 0..500 {
         link.outgoing.enqueue(tag, QueuedKind::ShortProposal, message(1, 40_000).into(), link.now);
     }
