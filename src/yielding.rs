@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 /// A yield of at least this length has lost a time slice. The library's own threads rarely keep a
 /// core for so long.
-const MIN_TIME_SLICE: Duration = Duration::from_micros(1_500);
+pub(crate) const MIN_TIME_SLICE: Duration = Duration::from_micros(1_500);
 /// Number of shorter yields in a row after which the core counts as free. On an overloaded core,
 /// about every second yield is short.
 const YIELDS_TO_RECOVER: u32 = 16;
 const MIN_PAUSE: Duration = Duration::from_millis(16);
 const PAUSE_GROWTH: u32 = 4;
-/// Limits how late a thread notices that its core is free again.
+/// With pauses of this length, a thread loses less than 1 % of its time to long yields.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 thread_local! {

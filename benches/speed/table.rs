@@ -59,7 +59,12 @@ impl Case {
 
 const CASES: &[Case] = &[
     case(&[("one client, one core", "p50_us")], "load --k 1", ALL).pinned().quick(),
-    case(&[("one client", "p50_us"), ("    99th percentile", "p99_us")], "load --k 1", ALL).quick(),
+    case(
+        &[("one client", "p50_us"), ("    99th percentile", "p99_us"), ("    commits", "per_s")],
+        "load --k 1",
+        ALL,
+    )
+    .quick(),
     case(&[("    encrypted", "p50_us")], "load --k 1 --sealed", OURS).quick(),
     case(&[("64 outstanding", "per_s")], "load --k 64", ALL).quick(),
     case(

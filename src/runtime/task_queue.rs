@@ -5,24 +5,23 @@
 //! A sleeping thread usually runs as soon as it is woken. But on an idle host, a few yields are
 //! faster than sleeping. So `spin_wait` decides between the two.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
 
 use crate::spin_wait::SpinWait;
+use crate::yielding::MIN_TIME_SLICE;
 
 /// Maximum number of yields before the thread sleeps.
 const MAX_YIELDS: usize = 4;
-/// While waits or yields take longer than this, the thread sleeps immediately. It is shorter than a
-/// usual time slice, but long enough for the event loop to process a batch on the same core.
-const SHORT_WAIT: Duration = Duration::from_micros(1_500);
 
 /// Blocks until there is a task, the deadline passes, or the queue is closed and empty.
 pub(super) fn receive<T>(
     queue: &Receiver<T>,
     deadline: Option<Instant>,
 ) -> Result<T, RecvTimeoutError> {
-    let mut spin = SpinWait::start_with_long_yields(SHORT_WAIT);
+    // The event loop may process a whole batch on this core during one yield.
+    let mut spin = SpinWait::start_with_long_yields(MIN_TIME_SLICE);
     for yields in 0.. {
         if let Ok(task) = queue.try_recv() {
             return Ok(task);
@@ -49,6 +48,8 @@ fn sleep<T>(queue: &Receiver<T>, deadline: Option<Instant>) -> Result<T, RecvTim
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
