@@ -429,7 +429,8 @@ impl CongestionWindow {
     }
 
     fn measure_rate(&mut self, acked: f64, was_full: bool, now: Time) {
-        // A yielded part of the window lowers the rate, but not the capacity of a free path.
+        // A path that yields (`priority`) sends less on purpose. Its rate then shows the capacity
+        // only if the path is full anyway.
         let was_full = was_full && (self.share.usable() == 1.0 || self.is_path_full(now));
         if let Some(measured) = self.arrivals.on_arrived(acked, was_full, self.round_trip_us, now) {
             self.startup.on_measured(measured);

@@ -29,7 +29,7 @@ pub(super) struct LossRate {
     datagrams: usize,
     lost: usize,
     /// The earliest end of the current sample.
-    min_end: Time,
+    earliest_end: Time,
     /// Whether the loss rate of the previous sample was too high.
     was_high: bool,
     /// Whether the latest loss rate exceeded `HEAVY_LOSS_PERCENT`.
@@ -58,7 +58,7 @@ impl LossRate {
     pub(super) fn add(&mut self, arrived: usize, lost: usize, round_trip_us: u64, now: Time) {
         self.datagrams += arrived + lost;
         self.lost += lost;
-        let is_complete = self.datagrams >= LOSS_SAMPLE_DATAGRAMS && now >= self.min_end;
+        let is_complete = self.datagrams >= LOSS_SAMPLE_DATAGRAMS && now >= self.earliest_end;
         if is_complete || self.lost >= MIN_HEAVY_LOSSES {
             self.are_heavy = 100 * self.lost > HEAVY_LOSS_PERCENT * self.datagrams;
         }
@@ -70,7 +70,7 @@ impl LossRate {
             self.on_frequent(round_trip_us, now);
         }
         (self.datagrams, self.lost, self.was_high) = (0, 0, is_high);
-        self.min_end = now.plus(round_trip_us);
+        self.earliest_end = now.plus(round_trip_us);
     }
 
     /// Starts or extends the period in which losses count as congestion.

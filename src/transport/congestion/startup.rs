@@ -12,7 +12,8 @@ use super::arrival_rate::{Measurement, RATE_MEASUREMENTS};
 
 /// The startup ends if the rate does not grow by this factor within `PLATEAU_MEASUREMENTS`.
 const MIN_GROWTH: f64 = 1.05;
-/// BBR waits for only three, but slower growth is harder to tell from the stalls of a busy host.
+/// Number of measurements without growth that end the startup. BBR uses three, but the stalls of a
+/// busy host can hide slow growth for that long.
 const PLATEAU_MEASUREMENTS: u32 = 8;
 
 /// The startup of one path. Rates are in bytes per microsecond.
@@ -24,18 +25,21 @@ pub(super) struct Startup {
     plateau_rate: f64,
     /// Number of measurements with a full window since then.
     plateau_len: u32,
-    has_ended: bool,
 }
 
 impl Startup {
+    fn has_ended(&self) -> bool {
+        self.plateau_len == PLATEAU_MEASUREMENTS
+    }
+
     /// Returns the highest recent rate, or 0 after the startup.
     pub(super) fn bytes_per_us(&self) -> f64 {
-        if self.has_ended { 0.0 } else { self.rates.into_iter().fold(0.0, f64::max) }
+        if self.has_ended() { 0.0 } else { self.rates.into_iter().fold(0.0, f64::max) }
     }
 
     /// Records a measurement, and ends the startup if the rate has stopped growing.
     pub(super) fn on_measured(&mut self, Measurement { bytes_per_us, was_full }: Measurement) {
-        if self.has_ended {
+        if self.has_ended() {
             return;
         }
         self.rates.rotate_right(1);
@@ -44,7 +48,6 @@ impl Startup {
             (self.plateau_rate, self.plateau_len) = (bytes_per_us, 0);
         } else if was_full {
             self.plateau_len += 1;
-            self.has_ended = self.plateau_len == PLATEAU_MEASUREMENTS;
         }
     }
 }
