@@ -13,7 +13,7 @@
 //!
 //! After a loss, the window returns quickly to the size at which the loss occurred, stays there for
 //! a while, and then grows faster and faster. Its growth depends on the time since the loss, not on
-//! the round trip time, so that long paths get a fair share.
+//! the round trip time, so that long paths get a fair share (`cubic`).
 //!
 //! CUBIC takes each loss for congestion, so a random loss of 1 % would slow down a fast or long
 //! path to a fraction of its speed. Two lower limits prevent this. They depend on the capacity of
@@ -39,6 +39,7 @@
 //! a snapshot as `send_window` allows. Small amounts may exceed the window (`bypass`).
 
 mod arrival_rate;
+mod cubic;
 mod jitter;
 mod loss_rate;
 mod min_window;
@@ -55,6 +56,7 @@ use crate::limit::Limit;
 use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 
 use arrival_rate::{ArrivalRate, MIN_MEASUREMENT_US};
+use cubic::{Epoch, Sizes};
 use jitter::Jitter;
 use loss_rate::LossRate;
 use min_window::{MinWindow, PathState};
@@ -68,10 +70,6 @@ pub use queue_limit::QueueLimit;
 
 /// The factor by which a loss reduces the window.
 const BETA: f64 = 0.7;
-/// The speed at which the window grows, in datagrams per cubic second.
-const C: f64 = 0.4;
-/// Additive increase per round trip, in datagrams, that is as aggressive as Reno with this `BETA`.
-const RENO_INCREASE: f64 = 3.0 * (1.0 - BETA) / (1.0 + BETA);
 /// The initial window, and the usual minimum length of a burst on long paths, in datagrams.
 const INITIAL_DATAGRAMS: usize = 10;
 /// The window if the node does not answer, and the minimum burst during many losses, in datagrams.
@@ -119,21 +117,6 @@ pub(super) fn memory_bytes(content_bytes: usize) -> usize {
     }
 }
 
-/// Replaces `powi`. Its rounding depends on the system, but simulations must be the same on all.
-fn cube(value: f64) -> f64 {
-    value * value * value
-}
-
-/// Replaces `cbrt` for the same reason. Finds the root of a value of at least 0 by bisection.
-fn cube_root(value: f64) -> f64 {
-    let (mut low, mut high) = (0.0, value + 1.0);
-    for _ in 0..80 {
-        let middle = (low + high) / 2.0;
-        (low, high) = if cube(middle) <= value { (middle, high) } else { (low, middle) };
-    }
-    low
-}
-
 /// The congestion window of one path. All sizes are in bytes.
 #[derive(Debug)]
 pub(super) struct CongestionWindow {
@@ -165,22 +148,6 @@ pub(super) struct CongestionWindow {
     next_burst_at: Time,
     /// Whether a datagram waits for the next burst although the window has room for it.
     awaits_burst: bool,
-}
-
-/// A period in which the window follows the cubic function.
-#[derive(Debug)]
-struct Epoch {
-    /// Time in which the window was full, in microseconds. Other times do not count, because they do
-    /// not show that the path supports more (RFC 9438, section 4.2).
-    full_us: u64,
-    /// When a datagram last arrived while the window was full.
-    acked_at: Time,
-    /// The plateau of the function, in bytes.
-    plateau: f64,
-    /// Seconds until the function reaches the plateau.
-    plateau_after: f64,
-    /// The window that Reno would have.
-    reno: f64,
 }
 
 /// The state of a window before losses that may turn out to be late datagrams.
@@ -313,9 +280,8 @@ impl CongestionWindow {
         let least = (MIN_DATAGRAMS * self.datagram_bytes) as f64;
         let most = (bursts * self.burst_bytes()).min(MAX_WINDOW as f64);
         self.bytes = self.bytes.min(most).max(least);
-        // Limit the estimate for Reno too, or the window would jump to it when the limit rises.
         if let Some(epoch) = &mut self.epoch {
-            epoch.reno = epoch.reno.min(self.bytes);
+            epoch.limit(self.bytes);
         }
     }
 
@@ -405,24 +371,11 @@ impl CongestionWindow {
             self.bytes += acked;
             return self.limit();
         }
+        let bytes = self.bytes;
         let datagram = self.datagram_bytes as f64;
-        let (bytes, previous_max) = (self.bytes, self.previous_max);
-        let epoch = self.epoch.get_or_insert_with(|| {
-            let plateau = previous_max.max(bytes);
-            let plateau_after = cube_root((plateau - bytes) / datagram / C);
-            Epoch { full_us: 0, acked_at: now, plateau, plateau_after, reno: bytes }
-        });
-        // While the window is full, datagrams arrive at least once per round trip or burst.
-        let max_gap_us = self.round_trip_us.max(BURST_INTERVAL_US);
-        epoch.full_us += now.since(epoch.acked_at).min(max_gap_us);
-        epoch.acked_at = now;
-        // The size that the function has after the next round trip.
-        let seconds = (epoch.full_us + self.round_trip_us) as f64 / 1e6;
-        let cubic = epoch.plateau + C * cube(seconds - epoch.plateau_after) * datagram;
-        let target = cubic.clamp(bytes, 1.5 * bytes);
-        let increase = if epoch.reno < previous_max { RENO_INCREASE } else { 1.0 };
-        epoch.reno += increase * datagram * acked / bytes;
-        self.bytes = (bytes + (target - bytes) * acked / bytes).max(epoch.reno);
+        let sizes = Sizes { window: bytes, previous_max: self.previous_max, datagram };
+        let epoch = self.epoch.get_or_insert_with(|| Epoch::new(sizes, now));
+        self.bytes = epoch.grow(sizes, acked, self.round_trip_us, now);
         // Up to this size, the window grows as in slow start.
         self.bytes = self.bytes.max(self.min_bytes(now).min(bytes + acked));
         self.limit();

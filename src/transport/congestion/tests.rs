@@ -489,10 +489,3 @@ fn a_late_datagram_does_not_undo_a_restart() {
     window.undo_losses();
     assert_eq!(window.datagrams(), 14);
 }
-
-#[test]
-fn the_cube_root_is_precise() {
-    for root in [0.0, 0.01, 0.5, 1.0, 3.0, 40.0] {
-        assert!((cube_root(cube(root)) - root).abs() < 1e-12, "{root}");
-    }
-}
