@@ -23,7 +23,8 @@
 //! - While at most 2 % of the datagrams are lost, the window grows to the capacity plus a short
 //!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
 //!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006). The delays of
-//!   busy hosts do not count as a queue (`jitter`).
+//!   busy hosts do not count as a queue (`jitter`). If even a short queue overflows, this limit is
+//!   lower, and applies only while the losses seem random (`overflow`).
 //! - More frequent losses often show congestion. So the second limit applies only for some time, and
 //!   only if it causes few additional losses (`min_window`). It is at most three times the capacity.
 //!
@@ -43,6 +44,7 @@ mod cubic;
 mod jitter;
 mod loss_rate;
 mod min_window;
+mod overflow;
 mod priority;
 mod queue_growth;
 mod queue_limit;
@@ -60,6 +62,7 @@ use cubic::{Epoch, Sizes};
 use jitter::Jitter;
 use loss_rate::LossRate;
 use min_window::{MinWindow, PathState};
+use overflow::{LossCause, Overflow};
 use priority::WindowShare;
 use queue_growth::QueueGrowth;
 use shortest_round_trip::ShortestRoundTrip;
@@ -100,6 +103,9 @@ const DEFAULT_BUFFER_BYTES: usize = 425_984;
 const UNDO_ROUND_TRIPS: u64 = 16;
 /// Time between two bursts in microseconds. Timers are not more precise.
 const BURST_INTERVAL_US: u64 = 1_000;
+/// The length of a burst on a congested path after slow start, relative to the average. Longer ones
+/// overflow a short queue although the path is partly idle. Linux paces TCP with a factor of 1.2.
+const CONGESTED_BURST_GAIN: f64 = 1.25;
 /// A burst that is late includes up to this number of missed ones. Otherwise a busy host would send
 /// only a part of its window in each round trip. Longer bursts overflow more routers.
 const MAX_MISSED_BURSTS: u64 = 7;
@@ -131,6 +137,7 @@ pub(super) struct CongestionWindow {
     arrivals: ArrivalRate,
     startup: Startup,
     losses: LossRate,
+    overflow: Overflow,
     min_window: MinWindow,
     share: WindowShare,
     bytes: f64,
@@ -173,6 +180,7 @@ impl CongestionWindow {
             arrivals: ArrivalRate::default(),
             startup: Startup::default(),
             losses: LossRate::default(),
+            overflow: Overflow::default(),
             min_window: MinWindow::default(),
             share: WindowShare::new(),
             bytes: (INITIAL_DATAGRAMS * datagram_bytes) as f64,
@@ -305,7 +313,7 @@ impl CongestionWindow {
         if now >= self.next_burst_at {
             let late_us = if self.awaits_burst { now.since(self.next_burst_at) } else { 0 };
             self.next_burst_at = now.plus(BURST_INTERVAL_US);
-            self.burst_left = self.burst((late_us / BURST_INTERVAL_US).min(MAX_MISSED_BURSTS));
+            self.burst_left = self.burst((late_us / BURST_INTERVAL_US).min(MAX_MISSED_BURSTS), now);
         }
         self.queue_growth.on_in_flight(bytes_in_flight);
         let has_room = self.has_room(bytes_in_flight);
@@ -313,22 +321,31 @@ impl CongestionWindow {
         has_room && !self.is_burst_over()
     }
 
-    /// Returns the length of a burst in bytes. On long paths, it is twice the average, so that the
-    /// window can grow. Each of the `missed` earlier ones adds the average.
-    fn burst(&self, missed: u64) -> f64 {
+    /// Returns the length of a burst in bytes. On long paths, it is up to twice the average, so that
+    /// the window can grow. Each of the `missed` earlier ones adds the average.
+    fn burst(&self, missed: u64, now: Time) -> f64 {
         let datagram = self.datagram_bytes as f64;
         let capacity = self.burst_bytes().max(datagram);
         match self.round_trip_us / (2 * BURST_INTERVAL_US) {
             0 if self.bytes <= capacity => f64::MAX,
             0 => capacity,
             bursts => {
-                let bytes = (2 + missed) as f64 * self.usable_bytes() / (2 * bursts) as f64;
+                let average = self.usable_bytes() / (2 * bursts) as f64;
+                // Only whole datagrams are sent, so a burst must exceed the average by one.
+                let bytes =
+                    ((self.burst_gain(now) + missed as f64) * average).max(average + datagram);
                 // A queue that is nearly full would drop most of a longer burst.
                 let min_datagrams =
                     if self.losses.are_high() { MIN_DATAGRAMS } else { INITIAL_DATAGRAMS };
                 bytes.max(min_datagrams as f64 * datagram).min(capacity)
             }
         }
+    }
+
+    /// Returns the length of a burst on a long path, relative to the average.
+    fn burst_gain(&self, now: Time) -> f64 {
+        let may_overflow = self.losses.are_frequent(now) && !self.has_queue();
+        if may_overflow && self.bytes >= self.slow_start_below { CONGESTED_BURST_GAIN } else { 2.0 }
     }
 
     /// Records that a datagram of this length was sent.
@@ -431,7 +448,7 @@ impl CongestionWindow {
         shortest_us + (SHORT_QUEUE_SHARE * shortest_us).max(jitter_us as f64) + SHORT_QUEUE_US
     }
 
-    /// Returns whether a queue or many losses show that the path has no spare capacity.
+    /// Returns whether a queue or losses show that the path has no spare capacity.
     pub(super) fn is_path_full(&self, now: Time) -> bool {
         let is_measured = self.shortest_round_trip.recent_us() > 0;
         let has_many_losses = self.losses.are_high() || self.losses.are_frequent(now);
@@ -466,15 +483,17 @@ impl CongestionWindow {
     }
 
     /// Returns the largest window that keeps the queue on the path short at the recent rate.
-    /// Returns 0 after frequent losses, because the path may have no room for such a queue.
+    /// It is smaller or 0 after frequent losses, because the path may have no room for such a queue.
     fn short_queue_bytes(&self, now: Time) -> f64 {
-        if self.losses.are_frequent(now) {
-            return 0.0;
-        }
         // A single measurement may be too high, which would overload a full path.
         let startup_rate = if self.is_path_full(now) { 0.0 } else { self.startup.bytes_per_us() };
         let bytes_per_us = self.arrivals.bytes_per_us().max(startup_rate);
-        bytes_per_us * self.with_short_queue_us(self.jitter.estimate_us())
+        let bytes = bytes_per_us * self.with_short_queue_us(self.jitter.estimate_us());
+        if !self.losses.are_frequent(now) {
+            return bytes;
+        }
+        let shortest_us = self.shortest_round_trip.long_term_us();
+        bytes.min(self.overflow.safe_bytes(shortest_us, self.datagram_bytes))
     }
 
     /// Returns the size below which a loss does not reduce the window, or 0.
@@ -493,8 +512,12 @@ impl CongestionWindow {
 
     fn count_datagrams(&mut self, arrived: usize, lost: usize, now: Time) {
         if arrived + lost > 0 {
-            self.losses.add(arrived, lost, self.round_trip_us, now);
-            self.min_window.add(arrived, lost, self.path_state(), now);
+            let path = self.path_state();
+            self.overflow.count_losses(lost, path);
+            if self.losses.add(arrived, lost, self.round_trip_us, now) {
+                self.overflow.on_frequent_losses(self.arrivals.throughput());
+            }
+            self.min_window.add(arrived, lost, path, now);
         }
     }
 
@@ -518,11 +541,24 @@ impl CongestionWindow {
         if self.losses.are_frequent_or_heavy(now) && !self.has_queue() {
             self.min_window.on_seemingly_random_loss(self.path_state(), now);
         }
+        if self.losses.are_frequent(now) {
+            self.on_lost_while_congested(now);
+        }
         self.bytes = (self.bytes * BETA).max(self.min_bytes(now).min(self.bytes));
         self.min_window.on_reduced(self.path_state(), now);
         self.slow_start_below = self.bytes;
         self.epoch = None;
         self.limit();
+    }
+
+    /// Classifies a loss on a congested path. If a short queue was full, the path stays congested.
+    /// A long queue does not need this, because the window reacts to its losses anyway.
+    fn on_lost_while_congested(&mut self, now: Time) {
+        let path = self.path_state();
+        let cause = self.overflow.classify_loss(path, self.jitter.estimate_us(), now);
+        if cause == LossCause::FullQueue && !path.has_queue {
+            self.losses.extend_period(self.round_trip_us, now);
+        }
     }
 
     /// Takes back the last reductions, because a datagram was not lost but arrived late (RFC 4015).

@@ -13,7 +13,7 @@ const HEAVY_LOSS_PERCENT: usize = 5;
 /// With this number of losses, an incomplete sample can show heavy losses. A sender with little
 /// data needs many seconds to complete one.
 const MIN_HEAVY_LOSSES: usize = 20;
-/// After frequent losses, each loss counts as congestion for this number of round trips, and at
+/// After frequent losses, the path counts as congested for this number of round trips, and at
 /// least for `MIN_CONGESTED_US` microseconds.
 const CONGESTED_ROUND_TRIPS: u64 = 200;
 const MIN_CONGESTED_US: u64 = 1_000_000;
@@ -21,6 +21,9 @@ const MIN_CONGESTED_US: u64 = 1_000_000;
 /// The growing window has then probably overflowed a short queue again, and other senders recover
 /// slowly from this.
 const RELAPSE_FACTOR: u64 = 4;
+/// Rare losses extend a period to at most this many times its usual length. This limits the harm if
+/// their cause is misjudged.
+const MAX_EXTENSION_FACTOR: u64 = 8;
 
 /// The recent losses of one path.
 #[derive(Debug, Default)]
@@ -34,13 +37,16 @@ pub(super) struct LossRate {
     was_high: bool,
     /// Whether the latest loss rate exceeded `HEAVY_LOSS_PERCENT`.
     pub(super) are_heavy: bool,
-    /// Until this time, losses count as congestion even if the queue on the path is short.
+    /// The end of the period in which the path counts as congested, even if its queue is short.
     pub(super) congested_until: Time,
+    /// When losses were last frequent.
+    frequent_at: Time,
     /// Whether this period has started soon after the previous one.
     is_relapse: bool,
 }
 
 impl LossRate {
+    /// Returns whether the period after frequent losses is still running.
     pub(super) fn are_frequent(&self, now: Time) -> bool {
         now < self.congested_until
     }
@@ -54,8 +60,15 @@ impl LossRate {
         self.are_heavy || self.was_high
     }
 
-    /// Records how many datagrams have arrived, and how many were lost.
-    pub(super) fn add(&mut self, arrived: usize, lost: usize, round_trip_us: u64, now: Time) {
+    /// Records how many datagrams have arrived, and how many were lost. Returns whether this
+    /// completes a sample that shows frequent losses.
+    pub(super) fn add(
+        &mut self,
+        arrived: usize,
+        lost: usize,
+        round_trip_us: u64,
+        now: Time,
+    ) -> bool {
         self.datagrams += arrived + lost;
         self.lost += lost;
         let is_complete = self.datagrams >= LOSS_SAMPLE_DATAGRAMS && now >= self.earliest_end;
@@ -63,26 +76,40 @@ impl LossRate {
             self.are_heavy = 100 * self.lost > HEAVY_LOSS_PERCENT * self.datagrams;
         }
         if !is_complete {
-            return;
+            return false;
         }
         let is_high = 100 * self.lost > MAX_RANDOM_LOSS_PERCENT * self.datagrams;
-        if is_high && self.was_high {
+        let are_frequent = is_high && self.was_high;
+        if are_frequent {
             self.on_frequent(round_trip_us, now);
         }
         (self.datagrams, self.lost, self.was_high) = (0, 0, is_high);
         self.earliest_end = now.plus(round_trip_us);
+        are_frequent
     }
 
-    /// Starts or extends the period in which losses count as congestion.
+    /// Starts or extends the period in which the path counts as congested.
     fn on_frequent(&mut self, round_trip_us: u64, now: Time) {
-        let period_us = (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US);
+        let period_us = period_us(round_trip_us);
         if !self.are_frequent(now) {
             let had_period = self.congested_until > Time(0);
             self.is_relapse = had_period && now.since(self.congested_until) < period_us;
         }
         let factor = if self.is_relapse { RELAPSE_FACTOR } else { 1 };
         self.congested_until = now.plus(factor * period_us);
+        self.frequent_at = now;
     }
+
+    /// Extends the current period, because its cause persists although losses have become rare.
+    pub(super) fn extend_period(&mut self, round_trip_us: u64, now: Time) {
+        let period_us = period_us(round_trip_us);
+        let latest_end = self.frequent_at.plus(MAX_EXTENSION_FACTOR * period_us);
+        self.congested_until = self.congested_until.max(now.plus(period_us).min(latest_end));
+    }
+}
+
+fn period_us(round_trip_us: u64) -> u64 {
+    (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US)
 }
 
 #[cfg(test)]
@@ -116,5 +143,16 @@ mod tests {
         let mut losses = LossRate::default();
         let periods = [10, 100, 499, 600, 1_601].map(|at| period_at(&mut losses, at));
         assert_eq!(periods, [200, 200, 800, 800, 200]);
+    }
+
+    #[test]
+    fn extensions_have_a_limit_and_never_shorten_a_period() {
+        let mut losses = LossRate::default();
+        assert_eq!([10, 300].map(|at| period_at(&mut losses, at)), [200, 800]);
+        let ends = [400, 1_000, 1_800].map(|at| {
+            losses.extend_period(ROUND_TRIP_US, Time(at * ROUND_TRIP_US));
+            losses.congested_until.0 / ROUND_TRIP_US
+        });
+        assert_eq!(ends, [1_100, 1_200, 1_900]);
     }
 }

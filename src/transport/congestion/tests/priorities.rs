@@ -50,7 +50,7 @@ fn bursts_spread_the_usable_window_over_the_round_trip() {
     let mut window = with_low_priority(20_000);
     usable_after(&mut window, 4);
     window.set_round_trip(10_000);
-    assert_eq!(window.burst(0), (160 / 5 * DATAGRAM) as f64);
+    assert_eq!(window.burst(0, Time(0)), (160 / 5 * DATAGRAM) as f64);
 }
 
 #[test]

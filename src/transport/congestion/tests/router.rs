@@ -19,11 +19,20 @@ struct Router {
     max_wait_us: u64,
     /// When the router can send the next datagram.
     free_at: Time,
+    /// Share of the datagrams that are lost at random, in thousandths.
+    loss_permille: u64,
+    rng: Rng,
 }
 
 impl Router {
     fn new(route_ms: u64, max_wait_ms: u64) -> Router {
-        Router { route_us: 1_000 * route_ms, max_wait_us: 1_000 * max_wait_ms, free_at: Time(0) }
+        Router {
+            route_us: 1_000 * route_ms,
+            max_wait_us: 1_000 * max_wait_ms,
+            free_at: Time(0),
+            loss_permille: 0,
+            rng: Rng::new(2),
+        }
     }
 
     /// Runs senders with these windows and longest stalls in milliseconds. Returns how many
@@ -45,7 +54,8 @@ impl Router {
     }
 
     fn send(&mut self, now: Time) -> Datagram {
-        let is_lost = self.free_at.since(now) > self.max_wait_us;
+        let is_lost = self.free_at.since(now) > self.max_wait_us
+            || self.rng.between(0, 999) < self.loss_permille;
         if !is_lost {
             self.free_at = self.free_at.max(now).plus(DATAGRAM_US);
         }
@@ -144,4 +154,15 @@ fn late_bursts_seldom_overflow_a_short_queue() {
     let [arrived] = Router::new(50, 5).run([(window(), 6)]);
     let percent = 100 * arrived * DATAGRAM_US / DURATION_US;
     assert!(percent >= 50, "{percent}");
+}
+
+/// After the queue had overflowed, each random loss counted as congestion. The sender got 10 %.
+#[test]
+fn random_losses_do_not_starve_a_sender_behind_a_short_queue() {
+    let percents = [(1, 0), (10, 0), (10, 3)].map(|(loss_permille, max_stall_ms)| {
+        let router = Router { loss_permille, ..Router::new(100, 5) };
+        let [arrived] = router.run([(window(), max_stall_ms)]);
+        100 * arrived * DATAGRAM_US / DURATION_US
+    });
+    assert!(percents.iter().all(|percent| *percent >= 40), "{percents:?}");
 }

@@ -39,7 +39,9 @@ fn a_window_that_is_not_full_does_not_grow() {
 #[test]
 fn frequent_losses_on_a_short_path_count_as_congestion_for_a_second() {
     let mut losses = LossRate::default();
-    (0..2).for_each(|round| losses.add(LOSS_SAMPLE_DATAGRAMS, 30, 100, Time(100 * round)));
+    for now in [Time(0), Time(100)] {
+        losses.add(LOSS_SAMPLE_DATAGRAMS, 30, 100, now);
+    }
     assert_eq!([1_000_099, 1_000_100].map(|us| losses.are_frequent(Time(us))), [true, false]);
 }
 
@@ -260,4 +262,56 @@ fn the_startup_uses_the_latest_rate_unless_the_path_is_full() {
         window.short_queue_bytes(now) > (160 * DATAGRAM) as f64
     });
     assert_eq!(uses_latest_rate, [true, false, false]);
+}
+
+#[test]
+fn bursts_are_shorter_on_a_congested_path_after_slow_start() {
+    let burst = |mut window: CongestionWindow, slow_start_below, queue_us| {
+        window.shortest_round_trip.add(ROUND_TRIP_US - queue_us);
+        (window.bytes, window.slow_start_below) = (1_000.0 * DATAGRAM as f64, slow_start_below);
+        send_burst(&mut window, Time(0))
+    };
+    // The average is 20 datagrams per millisecond.
+    assert_eq!(burst(window(), 0.0, 0), 40);
+    assert_eq!(burst(pure_cubic_window(), f64::MAX, 0), 40);
+    assert_eq!(burst(pure_cubic_window(), 0.0, 0), 25);
+    assert_eq!(burst(pure_cubic_window(), 0.0, 20_000), 40, "a long queue has room for bursts");
+}
+
+#[test]
+fn short_bursts_still_fill_the_window_in_one_round_trip() {
+    let mut window = pure_cubic_window();
+    window.shortest_round_trip.add(ROUND_TRIP_US);
+    window.losses.are_heavy = true;
+    (window.bytes, window.slow_start_below) = (115.0 * DATAGRAM as f64, 0.0);
+    assert_eq!(send_burst(&mut window, Time(0)), 3);
+}
+
+#[test]
+fn only_a_loss_at_a_short_queue_keeps_the_path_congested() {
+    let stays_congested = |was_congested: bool, queue_us| {
+        let (mut window, mut now) = (window(), Time(0));
+        grow(&mut window, &mut now, 5);
+        window.losses.congested_until = now.plus(was_congested.into());
+        window.set_round_trip(ROUND_TRIP_US + queue_us);
+        window.on_lost(now);
+        window.losses.are_frequent(now.plus(100 * ROUND_TRIP_US))
+    };
+    assert_eq!([0, 5_000, 20_000].map(|us| stays_congested(true, us)), [false, true, false]);
+    assert!(!stays_congested(false, 5_000));
+}
+
+/// Another sender may have taken a part of the path since the overflow.
+#[test]
+fn the_rate_at_an_overflow_counts_only_while_the_path_supports_it() {
+    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    grow(&mut window, &mut now, 1);
+    window.overflow.count_losses(100, PathState { queue_us: 5_000, ..window.path_state() });
+    window.overflow.on_frequent_losses(10.0);
+    (0..3).for_each(|_| window.on_lost(now));
+    let sizes = [10.0, 2.0].map(|rate| {
+        window.arrivals.set_bytes_per_us(rate);
+        window.short_queue_bytes(now)
+    });
+    assert_eq!(sizes, [425_000.0, 116_500.0]);
 }
