@@ -58,8 +58,7 @@ fn used_paths(code: &str) -> Vec<UsedPath> {
     let mut found = Vec::new();
     let mut declaration = String::new();
     for line in code.lines().map(str::trim) {
-        let start = line.split("use ").next().unwrap_or_default();
-        let is_use = line.contains("use ") && (start.is_empty() || start.starts_with("pub"));
+        let is_use = line.starts_with("use ") || line.starts_with("pub") && line.contains(" use ");
         if is_use || !declaration.is_empty() {
             declaration.push_str(line);
             if line.ends_with(';') {
@@ -136,4 +135,11 @@ fn definition(mut names: Module, all: &BTreeMap<Module, Vec<UsedPath>>) -> Modul
             _ => return module,
         }
     }
+}
+
+#[test]
+fn a_name_that_ends_with_use_is_not_an_import() {
+    let paths = used_paths("pub enum Cause {}\nuse a::b;\npub(super) use c::d;");
+    let paths: Vec<String> = paths.iter().map(|path| path.names.join("::")).collect();
+    assert_eq!(paths, ["a::b", "c::d"]);
 }
