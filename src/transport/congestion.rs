@@ -331,7 +331,7 @@ impl CongestionWindow {
             0 => capacity,
             bursts => {
                 let average = self.usable_bytes() / (2 * bursts) as f64;
-                // Only whole datagrams are sent, so a burst must exceed the average by one.
+                // Only whole datagrams are sent, so allow at least one more than the average.
                 let bytes =
                     ((self.burst_gain(now) + missed as f64) * average).max(average + datagram);
                 // A queue that is nearly full would drop most of a longer burst.

@@ -4,8 +4,8 @@
 //! and follows plain CUBIC for a period of hundreds of round trips (`loss_rate`). The next step
 //! depends on the cause of the losses in this period:
 //!
-//! - **Full queue:** the period continues. Otherwise the window would ignore losses again, and take
-//!   most of the path from other senders.
+//! - **Full queue:** the period is extended, up to a limit. Otherwise the window would ignore losses
+//!   again, and take most of the path from other senders.
 //! - **Random:** CUBIC would use only a fraction of the path. The sender may therefore keep most of
 //!   its rate at the overflow. BBRv2 keeps a similar distance from its `inflight_hi`.
 //!
@@ -36,7 +36,7 @@ const MIN_SAFE_DATAGRAMS: usize = 96;
 const MIN_QUEUE_US: u64 = 500;
 /// The weight of each lost datagram in the moving average of the queue.
 const DATAGRAM_WEIGHT: f64 = 1.0 / 32.0;
-/// The weight of each round trip with losses in `random_share`. Three in a row make a majority.
+/// The weight of each classified loss in `random_share`. Three random ones raise it above a half.
 const ROUND_TRIP_WEIGHT: f64 = 0.25;
 
 /// The probable cause of a loss.
@@ -81,7 +81,7 @@ impl Overflow {
         self.queue_at_losses_us += weight * (path.queue_us as f64 - self.queue_at_losses_us);
     }
 
-    /// Records that losses were frequent at this arrival rate. Earlier ones no longer count as random.
+    /// Records that losses were frequent at this arrival rate, and restarts the classification.
     pub(super) fn on_frequent_losses(&mut self, bytes_per_us: f64) {
         (self.bytes_per_us, self.full_queue_us) = (bytes_per_us, self.queue_at_losses_us);
         self.random_share = 0.0;
