@@ -32,6 +32,8 @@
 //!   --mbit N          limits the rate of all packets together, in megabits per second; implies
 //!                     --separate
 //!   --queue MS        with --mbit, drops packets that would have to wait longer (default: 20)
+//!   --duplex          with --mbit, each host sends at this rate through its own queue, so replies
+//!                     do not wait behind the data; kontiki's leader runs on the host that sends TCP
 //!   --congestion NAME congestion control of all TCP connections, for example cubic or bbr
 //!   --together        measures all systems at the same time, to show how they share the network
 //! ```
@@ -166,6 +168,7 @@ fn options() -> Result<Options, lexopt::Error> {
                 let millis = args.value()?.parse()?;
                 options.conditions.max_wait = Some(Duration::from_millis(millis));
             }
+            Long("duplex") => (options.conditions.duplex, options.settings.duplex) = (true, true),
             Long("congestion") => {
                 options.conditions.tcp_congestion = Some(args.value()?.string()?);
             }
@@ -188,7 +191,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         return node::run_floor(namespaces);
     }
     if let Some(namespaces) = &options.tcp_on {
-        return tcp::run(namespaces);
+        return tcp::run(namespaces, options.together);
     }
     let network = match Network::new(&options.conditions) {
         Ok(network) => network,
@@ -328,6 +331,7 @@ fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dy
     if options.tcp {
         let mut command = Command::new(&own);
         command.args(["--tcp-on", &network.namespaces()]);
+        command.args(options.together.then_some("--together"));
         systems.push(System::spawn("tcp", vec![command])?);
     }
     for name in ["openraft/tcp", "raft-rs/udp"] {

@@ -46,6 +46,8 @@ pub struct Conditions {
     pub delay: Duration,
     /// The rate that all packets share, in megabits per second. Implies `separate`.
     pub megabits: Option<f64>,
+    /// Whether this rate applies to the packets of each host separately.
+    pub duplex: bool,
     /// How long a packet can wait if the rate is limited. Packets that would have to wait longer are
     /// dropped, as by a router whose queue is full. `None` means 20 ms.
     pub max_wait: Option<Duration>,

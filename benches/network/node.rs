@@ -67,6 +67,8 @@ pub struct Settings {
     pub queries: bool,
     /// Whether one node stops at the start, so that each request needs both of the others.
     pub one_down: bool,
+    /// Whether each host has its own link. The first node then becomes the leader.
+    pub duplex: bool,
 }
 
 impl Settings {
@@ -79,7 +81,8 @@ impl Settings {
         let one_down = self.one_down.then(|| "--one-down".to_string());
         let machine = self.machine.then(|| "--machine".to_string());
         let inline = self.inline.then(|| "--inline".to_string());
-        [sealed, machine, inline, follower, buffer, queries, one_down].into_iter().flatten()
+        let duplex = self.duplex.then(|| "--duplex".to_string());
+        [sealed, machine, inline, follower, buffer, queries, one_down, duplex].into_iter().flatten()
     }
 }
 
@@ -122,11 +125,16 @@ pub fn run(number: usize, port: u16, settings: Settings) -> Result<(), Box<dyn E
     })
 }
 
-/// Waits for a leader that is not going to be stopped, and returns its number.
+/// Waits for a leader that suits the settings, and returns its number.
 fn wait_for_leader(node: &RaftNode, settings: Settings) -> usize {
     loop {
         let leader = node.check_committed_entry().leader;
         match (0..NODES).find(|number| leader == Some(name(*number))) {
+            Some(1..) if settings.duplex => {
+                // If the transfer fails, the loop repeats it.
+                let transfer = node.client_request(Request::transfer_leadership(name(0)));
+                let _ = transfer.and_then(Pending::wait);
+            }
             Some(number) if !(settings.one_down && number == STOPPED_NODE) => return number,
             _ => thread::sleep(Duration::from_millis(1)),
         }

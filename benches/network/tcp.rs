@@ -1,6 +1,8 @@
 //! Plain TCP streams from one host to the two others, for comparison.
 //!
-//! A value counts as committed when both hosts have acknowledged it.
+//! A value counts as committed when both hosts have acknowledged it. So the faster stream waits for
+//! the slower one. Streams that compete with a cluster are independent instead. Otherwise the faster
+//! stream would not use its full share.
 
 use std::error::Error;
 use std::io::{self, Read, Write};
@@ -26,10 +28,10 @@ struct Streams {
 }
 
 impl Streams {
-    fn connect(size: usize) -> io::Result<Streams> {
+    fn connect(receivers: &[usize], size: usize) -> io::Result<Streams> {
         let (sender, acknowledgements) = unbounded();
         let mut streams = Vec::new();
-        for host in 1..NODES {
+        for &host in receivers {
             let listener = hosts::on(host, || TcpListener::bind(hosts::address(host)))?;
             let address = listener.local_addr()?;
             let stream = hosts::on(0, || TcpStream::connect(address))?;
@@ -113,11 +115,19 @@ fn read_acknowledgements(mut stream: TcpStream, stream_index: usize, queue: &Sen
     }
 }
 
-/// Measures TCP streams until the input ends.
-pub fn run(namespaces: &str) -> Result<(), Box<dyn Error>> {
+/// Measures TCP streams until the input ends. If they are `independent`, each has its own client,
+/// and the result is that of the fastest stream, as the fastest follower determines the commits.
+pub fn run(namespaces: &str, independent: bool) -> Result<(), Box<dyn Error>> {
     hosts::use_namespaces(namespaces);
+    let receivers: Vec<usize> = (1..NODES).collect();
+    let streams_per_client = if independent { 1 } else { receivers.len() };
     hosts::serve(|k, size, seconds| {
-        let mut streams = Streams::connect(size).expect("connected hosts");
-        Some(closed_loop(&mut streams, k, seconds))
+        let start_client = |receivers| {
+            let mut streams = Streams::connect(receivers, size).expect("connected hosts");
+            thread::spawn(move || closed_loop(&mut streams, k, seconds))
+        };
+        let clients: Vec<_> = receivers.chunks(streams_per_client).map(start_client).collect();
+        let samples = clients.into_iter().map(|client| client.join().expect("no panic"));
+        samples.max_by(|a, b| a.per_second().total_cmp(&b.per_second()))
     })
 }

@@ -36,7 +36,7 @@ const UDP: u8 = 17;
 /// The arrival time of a packet, and its content.
 type DelayedPacket = (Instant, Vec<u8>);
 
-/// The connection that all packets share.
+/// The connection of all hosts, or of one host with `Conditions::duplex`.
 struct Connection {
     delay: Duration,
     /// The rate, or `None` if it is not limited.
@@ -47,6 +47,15 @@ struct Connection {
 }
 
 impl Connection {
+    fn new(conditions: &Conditions) -> Arc<Connection> {
+        Arc::new(Connection {
+            delay: conditions.delay,
+            max_wait: conditions.max_wait.unwrap_or(DEFAULT_MAX_WAIT),
+            bytes_per_second: conditions.megabits.map(|megabits| megabits * 1e6 / 8.0),
+            free_at: Mutex::new(Instant::now()),
+        })
+    }
+
     /// Returns the arrival time of a packet that is sent now, or `None` if it is dropped.
     fn arrival_time(&self, bytes: usize) -> Option<Instant> {
         let now = Instant::now();
@@ -66,15 +75,11 @@ pub fn connect(namespaces: &str, conditions: &Conditions) -> Result<(), Box<dyn 
     hosts::use_namespaces(namespaces);
     let devices: io::Result<Vec<_>> = (0..NODES).map(create_device).collect();
     let devices: Arc<[SyncDevice]> = devices?.into();
-    let connection = Arc::new(Connection {
-        delay: conditions.delay,
-        max_wait: conditions.max_wait.unwrap_or(DEFAULT_MAX_WAIT),
-        bytes_per_second: conditions.megabits.map(|megabits| megabits * 1e6 / 8.0),
-        free_at: Mutex::new(Instant::now()),
-    });
+    let shared = (!conditions.duplex).then(|| Connection::new(conditions));
     for node in 0..NODES {
         let (sender, receiver) = bounded(MAX_PACKETS);
-        let (from, connection) = (devices.clone(), connection.clone());
+        let connection = shared.clone().unwrap_or_else(|| Connection::new(conditions));
+        let from = devices.clone();
         thread::spawn(move || read_packets(&from[node], &connection, &sender));
         let to = devices.clone();
         thread::spawn(move || deliver_packets(&to, &receiver));
