@@ -24,9 +24,12 @@
 //!   queue, and a loss does not reduce it below this size. Above this size, it follows CUBIC.
 //!   Compound TCP combines losses and delays in a similar way (Tan et al., 2006). The delays of
 //!   busy hosts do not count as a queue (`jitter`). If even a short queue overflows, this limit is
-//!   lower, and applies only while the losses seem random (`overflow`).
+//!   lower (`overflow`).
 //! - More frequent losses often show congestion. So the second limit applies only for some time, and
 //!   only if it causes few additional losses (`min_window`). It is at most three times the capacity.
+//!
+//! While a full queue causes the losses, the first limit does not apply, and the second one is usually
+//! lower (`loss_cause`). Otherwise the limits would take the path from senders that react to losses.
 //!
 //! Even without losses, the window shrinks if a queue delays the heartbeats (`queue_limit`), and
 //! when such a queue has emptied (`queue_growth`). While another member is behind, a path may use
@@ -42,6 +45,7 @@
 mod arrival_rate;
 mod cubic;
 mod jitter;
+mod loss_cause;
 mod loss_rate;
 mod min_window;
 mod overflow;
@@ -60,9 +64,10 @@ use crate::raft::progress::{MAX_WINDOW, MIN_WINDOW};
 use arrival_rate::{ArrivalRate, MIN_MEASUREMENT_US};
 use cubic::{Epoch, Sizes};
 use jitter::Jitter;
+use loss_cause::{LossCause, QueueState};
 use loss_rate::LossRate;
 use min_window::{MinWindow, PathState};
-use overflow::{LossCause, Overflow};
+use overflow::Overflow;
 use priority::WindowShare;
 use queue_growth::QueueGrowth;
 use shortest_round_trip::ShortestRoundTrip;
@@ -85,6 +90,8 @@ const SHORT_QUEUE_SHARE: f64 = 0.125;
 /// Hosts delay datagrams by this time even if the network is idle, in microseconds. `Jitter`
 /// measures longer delays.
 const SHORT_QUEUE_US: f64 = 2_000.0;
+/// Delays of up to this many microseconds do not show any queue.
+const MIN_QUEUE_US: u64 = 500;
 /// The number of windows that Raft may have in flight. Data that waits for a lost datagram counts,
 /// too.
 const WINDOWS_IN_FLIGHT: usize = 2;
@@ -137,6 +144,7 @@ pub(super) struct CongestionWindow {
     arrivals: ArrivalRate,
     startup: Startup,
     losses: LossRate,
+    loss_cause: LossCause,
     overflow: Overflow,
     min_window: MinWindow,
     share: WindowShare,
@@ -180,6 +188,7 @@ impl CongestionWindow {
             arrivals: ArrivalRate::default(),
             startup: Startup::default(),
             losses: LossRate::default(),
+            loss_cause: LossCause::new(),
             overflow: Overflow::default(),
             min_window: MinWindow::default(),
             share: WindowShare::new(),
@@ -230,6 +239,7 @@ impl CongestionWindow {
     pub(super) fn on_answered(&mut self, sent_at: Time, now: Time) {
         self.jitter.add(now.since(sent_at), self.round_trip_us.max(MIN_MEASUREMENT_US), now);
         self.queue_growth.add(now.since(sent_at));
+        self.loss_cause.add(now.since(sent_at));
         let before_us = self.shortest_round_trip.recent_us();
         self.shortest_round_trip.on_answered(sent_at, now);
         if self.shortest_round_trip.recent_us() > before_us + self.queue_limit.delay_us {
@@ -501,8 +511,13 @@ impl CongestionWindow {
         // `throughput` follows a growing window more quickly.
         let bytes_per_us = self.arrivals.bytes_per_us().max(self.arrivals.throughput());
         let capacity = bytes_per_us * self.shortest_round_trip.recent_us() as f64;
-        let if_starved = self.min_window.bytes(self.datagram_bytes, now);
-        self.short_queue_bytes(now).max(if_starved.min(MAX_OVERLOAD * capacity))
+        let max_bytes = MAX_OVERLOAD * capacity;
+        let Self { min_window, datagram_bytes, round_trip_us, .. } = self;
+        if self.loss_cause.is_full_queue(now) {
+            min_window.bytes_at_full_queue(*datagram_bytes, *round_trip_us, now).min(max_bytes)
+        } else {
+            min_window.bytes(*datagram_bytes, now).min(max_bytes).max(self.short_queue_bytes(now))
+        }
     }
 
     /// Records that this number of datagrams was lost. `on_lost` reduces the window.
@@ -513,7 +528,7 @@ impl CongestionWindow {
     fn count_datagrams(&mut self, arrived: usize, lost: usize, now: Time) {
         if arrived + lost > 0 {
             let path = self.path_state();
-            self.overflow.count_losses(lost, path);
+            self.overflow.count_losses(lost, path.queue_us);
             if self.losses.add(arrived, lost, self.round_trip_us, now) {
                 self.overflow.on_frequent_losses(self.arrivals.throughput());
             }
@@ -538,11 +553,11 @@ impl CongestionWindow {
         // path. Release it earlier.
         let is_shrinking = self.bytes < self.previous_max;
         self.previous_max = if is_shrinking { self.bytes * (1.0 + BETA) / 2.0 } else { self.bytes };
-        if self.losses.are_frequent_or_heavy(now) && !self.has_queue() {
-            self.min_window.on_seemingly_random_loss(self.path_state(), now);
-        }
-        if self.losses.are_frequent(now) {
-            self.on_lost_while_congested(now);
+        let path = self.path_state();
+        let queue = QueueState::new(path, self.jitter.estimate_us(), self.losses.are_high());
+        self.loss_cause.on_lost(queue, self.round_trip_us, now);
+        if self.needs_trial(now) {
+            self.min_window.on_many_losses(path, now);
         }
         self.bytes = (self.bytes * BETA).max(self.min_bytes(now).min(self.bytes));
         self.min_window.on_reduced(self.path_state(), now);
@@ -551,14 +566,11 @@ impl CongestionWindow {
         self.limit();
     }
 
-    /// Classifies a loss on a congested path. If a short queue was full, the path stays congested.
-    /// A long queue does not need this, because the window reacts to its losses anyway.
-    fn on_lost_while_congested(&mut self, now: Time) {
-        let path = self.path_state();
-        let cause = self.overflow.classify_loss(path, self.jitter.estimate_us(), now);
-        if cause == LossCause::FullQueue && !path.has_queue {
-            self.losses.extend_period(self.round_trip_us, now);
-        }
+    /// Returns whether many datagrams are lost, either at random or because of another sender.
+    fn needs_trial(&self, now: Time) -> bool {
+        let seem_random = self.losses.are_frequent_or_heavy(now) && !self.has_queue();
+        // The end of slow start also causes heavy losses at a long queue, but only briefly.
+        seem_random || self.losses.remain_heavy() && self.path_state().is_crowded()
     }
 
     /// Takes back the last reductions, because a datagram was not lost but arrived late (RFC 4015).
@@ -566,6 +578,7 @@ impl CongestionWindow {
         let Some(before) = self.before_losses.take() else { return };
         self.bytes = self.bytes.max(before.bytes);
         (self.slow_start_below, self.previous_max) = (before.slow_start_below, before.previous_max);
+        self.loss_cause.withdraw();
         self.min_window.undo_since(before.first_at);
         self.epoch = None;
         self.limit();

@@ -21,9 +21,6 @@ const MIN_CONGESTED_US: u64 = 1_000_000;
 /// The growing window has then probably overflowed a short queue again, and other senders recover
 /// slowly from this.
 const RELAPSE_FACTOR: u64 = 4;
-/// Rare losses extend a period to at most this many times its usual length. This limits the harm if
-/// their cause is misjudged.
-const MAX_EXTENSION_FACTOR: u64 = 8;
 
 /// The recent losses of one path.
 #[derive(Debug, Default)]
@@ -37,10 +34,10 @@ pub(super) struct LossRate {
     was_high: bool,
     /// Whether the latest loss rate exceeded `HEAVY_LOSS_PERCENT`.
     pub(super) are_heavy: bool,
+    /// Whether each of the last two complete samples had heavy losses, newest first.
+    were_heavy: [bool; 2],
     /// The end of the period in which the path counts as congested, even if its queue is short.
     pub(super) congested_until: Time,
-    /// When losses were last frequent.
-    frequent_at: Time,
     /// Whether this period has started soon after the previous one.
     is_relapse: bool,
 }
@@ -53,6 +50,11 @@ impl LossRate {
 
     pub(super) fn are_frequent_or_heavy(&self, now: Time) -> bool {
         self.are_heavy || self.are_frequent(now)
+    }
+
+    /// Returns whether the last two complete samples had heavy losses.
+    pub(super) fn remain_heavy(&self) -> bool {
+        self.were_heavy == [true; 2]
     }
 
     /// Returns whether the latest loss rate was high or heavy, even if it was only one sample.
@@ -78,6 +80,7 @@ impl LossRate {
         if !is_complete {
             return false;
         }
+        self.were_heavy = [self.are_heavy, self.were_heavy[0]];
         let is_high = 100 * self.lost > MAX_RANDOM_LOSS_PERCENT * self.datagrams;
         let are_frequent = is_high && self.was_high;
         if are_frequent {
@@ -90,26 +93,14 @@ impl LossRate {
 
     /// Starts or extends the period in which the path counts as congested.
     fn on_frequent(&mut self, round_trip_us: u64, now: Time) {
-        let period_us = period_us(round_trip_us);
+        let period_us = (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US);
         if !self.are_frequent(now) {
             let had_period = self.congested_until > Time(0);
             self.is_relapse = had_period && now.since(self.congested_until) < period_us;
         }
         let factor = if self.is_relapse { RELAPSE_FACTOR } else { 1 };
         self.congested_until = now.plus(factor * period_us);
-        self.frequent_at = now;
     }
-
-    /// Extends the current period, because its cause persists although losses have become rare.
-    pub(super) fn extend_period(&mut self, round_trip_us: u64, now: Time) {
-        let period_us = period_us(round_trip_us);
-        let latest_end = self.frequent_at.plus(MAX_EXTENSION_FACTOR * period_us);
-        self.congested_until = self.congested_until.max(now.plus(period_us).min(latest_end));
-    }
-}
-
-fn period_us(round_trip_us: u64) -> u64 {
-    (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US)
 }
 
 #[cfg(test)]
@@ -143,16 +134,5 @@ mod tests {
         let mut losses = LossRate::default();
         let periods = [10, 100, 499, 600, 1_601].map(|at| period_at(&mut losses, at));
         assert_eq!(periods, [200, 200, 800, 800, 200]);
-    }
-
-    #[test]
-    fn extensions_have_a_limit_and_never_shorten_a_period() {
-        let mut losses = LossRate::default();
-        assert_eq!([10, 300].map(|at| period_at(&mut losses, at)), [200, 800]);
-        let ends = [400, 1_000, 1_800].map(|at| {
-            losses.extend_period(ROUND_TRIP_US, Time(at * ROUND_TRIP_US));
-            losses.congested_until.0 / ROUND_TRIP_US
-        });
-        assert_eq!(ends, [1_100, 1_200, 1_900]);
     }
 }

@@ -42,6 +42,9 @@ const SMALL_DATAGRAMS: f64 = 32.0;
 const USEFUL_DATAGRAMS: f64 = 16.0;
 /// The largest minimum window, in bytes.
 const MAX_BYTES: f64 = 327_680.0;
+/// The usual rate that the minimum allows at a full queue, which is 20 Mbit/s. Senders that react
+/// to losses make room for a larger window, so the loss rate does not show the harm to them.
+const FULL_QUEUE_BYTES_PER_US: f64 = 2.5;
 /// The minimum grows by this factor in each round trip. After its first reduction and in a trial,
 /// it grows by one datagram.
 const GROWTH_FACTOR: f64 = 1.4;
@@ -59,7 +62,7 @@ const CROWDED_LOSS_RATE: f64 = 0.25;
 const MARGIN_SHARE: f64 = 0.3;
 const MIN_MARGIN_DATAGRAMS: f64 = 12.0;
 
-/// Another trial requires this many round trips without seemingly random losses. A path that was
+/// Another trial requires this many round trips without calls of `on_many_losses`. A path that was
 /// idle for as long also forgets its background losses.
 const QUIET_ROUND_TRIPS: u64 = 1_024;
 /// The minimum at the start of a trial.
@@ -96,7 +99,7 @@ pub(super) struct PathState {
 impl PathState {
     /// Returns whether the queue may belong to a sender that ignores losses, such as BBR. BBR keeps
     /// twice the capacity in flight, so it overflows only a queue of up to half of the round trip.
-    fn is_crowded(&self) -> bool {
+    pub(super) fn is_crowded(&self) -> bool {
         (CROWDED_QUEUE_US..=self.round_trip_us / 2).contains(&self.queue_us)
     }
 
@@ -172,7 +175,7 @@ pub(super) struct MinWindow {
     /// The length of the pause after the last failed period, or 0 if a long period has followed.
     pause_round_trips: u64,
     round_trip_started_at: Time,
-    last_random_loss_at: Option<Time>,
+    many_losses_at: Option<Time>,
 }
 
 impl MinWindow {
@@ -180,6 +183,20 @@ impl MinWindow {
     pub(super) fn bytes(&self, datagram_bytes: usize, now: Time) -> f64 {
         let datagrams = if now < self.period.ends_at { self.period.datagrams } else { 0.0 };
         (datagrams * datagram_bytes as f64).min(MAX_BYTES)
+    }
+
+    /// Returns the minimum while a full queue causes the losses. Unless the path is crowded, it allows
+    /// at most `FULL_QUEUE_BYTES_PER_US`, or `STARVED_DATAGRAMS` if that is more.
+    pub(super) fn bytes_at_full_queue(
+        &self,
+        datagram_bytes: usize,
+        round_trip_us: u64,
+        now: Time,
+    ) -> f64 {
+        let bytes = self.bytes(datagram_bytes, now);
+        let starved_bytes = STARVED_DATAGRAMS * datagram_bytes as f64;
+        let max_bytes = (FULL_QUEUE_BYTES_PER_US * round_trip_us as f64).max(starved_bytes);
+        if self.period.is_crowded { bytes } else { bytes.min(max_bytes) }
     }
 
     /// Records how many datagrams have arrived, and how many were lost.
@@ -242,21 +259,24 @@ impl MinWindow {
         self.start(period, path, now);
     }
 
-    /// Records one of many losses on a path without a long queue. The first one after a long time
-    /// starts a trial, although the sender is not starved yet. So a path stays fast when it starts
-    /// to lose datagrams at random.
-    pub(super) fn on_seemingly_random_loss(&mut self, path: PathState, now: Time) {
-        let previous_at = self.last_random_loss_at.replace(now);
+    /// Records one of many losses that this sender has probably not caused. The first one after a
+    /// long time starts a trial, although the sender is not starved yet. So a path stays fast when
+    /// it starts to lose datagrams at random, or becomes crowded.
+    pub(super) fn on_many_losses(&mut self, path: PathState, now: Time) {
+        let previous_at = self.many_losses_at.replace(now);
         let is_first =
             previous_at.is_none_or(|at| now.since(at) >= path.duration_us(QUIET_ROUND_TRIPS));
         // A trial replaces a short period, but neither a long one nor the pause after a failure.
         let is_short = self.period.round_trips == *PERIOD_ROUND_TRIPS.start();
         if is_first && (is_short || now >= self.pause_ends_at) {
+            let is_crowded = path.is_crowded();
+            let min_rate = if is_crowded { CROWDED_LOSS_RATE } else { TRIAL_LOSS_RATE };
             let trial = Period {
                 round_trips: TRIAL_ROUND_TRIPS,
                 datagrams: TRIAL_DATAGRAMS,
                 is_trial: true,
-                tolerated_rate: self.tolerated_rate(TRIAL_LOSS_RATE),
+                is_crowded,
+                tolerated_rate: self.tolerated_rate(min_rate),
                 ..Period::default()
             };
             self.start(trial, path, now);
@@ -281,7 +301,7 @@ impl MinWindow {
             return;
         }
         if self.period.is_trial {
-            self.last_random_loss_at = None;
+            self.many_losses_at = None;
         }
         (self.period, self.pause_ends_at) = std::mem::take(&mut self.previous);
     }

@@ -1,3 +1,4 @@
+mod algorithms;
 mod priorities;
 mod router;
 mod rules;

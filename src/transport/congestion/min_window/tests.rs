@@ -167,7 +167,7 @@ fn only_the_first_random_loss_after_a_long_time_starts_a_trial() {
     let mut sender = Sender::default();
     let datagrams = [0, 31, 65, 1_023, 1_024].map(|round_trips| {
         sender.wait(round_trips);
-        sender.min_window.on_seemingly_random_loss(sender.path(), sender.now);
+        sender.min_window.on_many_losses(sender.path(), sender.now);
         sender.datagrams()
     });
     assert_eq!(datagrams, [96, 96, 0, 0, 96]);
@@ -177,12 +177,12 @@ fn only_the_first_random_loss_after_a_long_time_starts_a_trial() {
 fn a_trial_replaces_neither_a_long_period_nor_the_pause_after_a_failure() {
     let mut sender = Sender::starved(3, 0);
     sender.run(10, 3);
-    sender.min_window.on_seemingly_random_loss(sender.path(), sender.now);
+    sender.min_window.on_many_losses(sender.path(), sender.now);
     assert_eq!(sender.datagrams(), 327);
 
     let mut sender = Sender::default();
     sender.fail_period();
-    sender.min_window.on_seemingly_random_loss(sender.path(), sender.now);
+    sender.min_window.on_many_losses(sender.path(), sender.now);
     assert_eq!(sender.datagrams(), 0);
 }
 
@@ -192,7 +192,7 @@ fn a_cancelled_trial_restores_the_previous_period_and_can_start_again() {
     sender.on_starved();
     for _ in 0..2 {
         sender.wait(1);
-        sender.min_window.on_seemingly_random_loss(sender.path(), sender.now);
+        sender.min_window.on_many_losses(sender.path(), sender.now);
         assert_eq!(sender.datagrams(), 96);
         sender.min_window.undo_since(sender.now);
         assert_eq!(sender.datagrams(), 32);
@@ -209,4 +209,23 @@ fn a_late_datagram_changes_neither_an_older_period_nor_a_failed_one() {
     sender.min_window.undo_since(Time(0));
     sender.on_starved();
     assert_eq!(sender.datagrams(), 0);
+}
+
+#[test]
+fn a_full_queue_limits_the_minimum_unless_the_path_is_crowded() {
+    let bytes = [(0, 1_000), (0, 10_000), (20_000, 10_000)].map(|(queue_us, round_trip_us)| {
+        let sender = Sender::starved(3, queue_us);
+        sender.min_window.bytes_at_full_queue(DATAGRAM, round_trip_us, sender.now)
+    });
+    assert_eq!(bytes, [8_000.0, 25_000.0, 32_000.0]);
+}
+
+#[test]
+fn a_trial_on_a_crowded_path_tolerates_more_losses_and_grows() {
+    let datagrams = [10_000, 20_000].map(|queue_us| {
+        let mut sender = Sender { queue_us, ..Sender::default() };
+        sender.min_window.on_many_losses(sender.path(), sender.now);
+        sender.run(10, 20)
+    });
+    assert_eq!(datagrams, [67, 106]);
 }

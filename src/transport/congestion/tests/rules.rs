@@ -287,18 +287,57 @@ fn short_bursts_still_fill_the_window_in_one_round_trip() {
     assert_eq!(send_burst(&mut window, Time(0)), 3);
 }
 
+/// Returns a window after a loss at a peak with this queue.
+fn after_loss_at_peak(queue_us: u64, prepare: fn(&mut CongestionWindow)) -> CongestionWindow {
+    let (mut window, mut now) = (window(), Time(0));
+    grow(&mut window, &mut now, 4);
+    window.on_answered(Time(0), Time(ROUND_TRIP_US));
+    window.on_answered(Time(0), Time(ROUND_TRIP_US + queue_us));
+    window.set_round_trip(ROUND_TRIP_US + queue_us);
+    prepare(&mut window);
+    window.on_lost(now);
+    window
+}
+
 #[test]
-fn only_a_loss_at_a_short_queue_keeps_the_path_congested() {
-    let stays_congested = |was_congested: bool, queue_us| {
+fn a_delay_of_half_the_jitter_does_not_count_as_a_full_queue() {
+    let windows = [15_500, 15_501].map(|queue_us| after_loss_at_peak(queue_us, add_jitter));
+    assert_eq!(windows.map(|window| window.loss_cause.is_full_queue(Time(0))), [false, true]);
+}
+
+#[test]
+fn a_late_datagram_does_not_show_a_full_queue() {
+    let mut window = after_loss_at_peak(5_000, |_| {});
+    assert!(window.loss_cause.is_full_queue(Time(0)));
+    window.undo_losses();
+    assert!(!window.loss_cause.is_full_queue(Time(0)));
+}
+
+/// Found by the benchmark: the queue was always full, so most losses seemed random.
+#[test]
+fn many_losses_at_a_long_queue_need_no_peak() {
+    let is_full = |(queue_us, lost)| {
         let (mut window, mut now) = (window(), Time(0));
-        grow(&mut window, &mut now, 5);
-        window.losses.congested_until = now.plus(was_congested.into());
+        grow(&mut window, &mut now, 4);
         window.set_round_trip(ROUND_TRIP_US + queue_us);
+        window.count_losses(lost, now);
         window.on_lost(now);
-        window.losses.are_frequent(now.plus(100 * ROUND_TRIP_US))
+        window.loss_cause.is_full_queue(now)
     };
-    assert_eq!([0, 5_000, 20_000].map(|us| stays_congested(true, us)), [false, true, false]);
-    assert!(!stays_congested(false, 5_000));
+    assert_eq!([(10_000, 20), (10_000, 1), (5_000, 20)].map(is_full), [true, false, false]);
+}
+
+#[test]
+fn a_trial_at_a_long_queue_needs_a_crowded_path_and_lasting_heavy_losses() {
+    let needs_trial = |(queue_us, samples, lost)| {
+        let (mut window, mut now) = (window(), Time(0));
+        grow(&mut window, &mut now, 1);
+        window.set_round_trip(ROUND_TRIP_US + queue_us);
+        (0..samples).for_each(|_| _ = window.losses.add(LOSS_SAMPLE_DATAGRAMS, lost, 0, now));
+        window.needs_trial(now)
+    };
+    let cases = [(20_000, 2, 100), (10_000, 2, 100), (20_000, 1, 100), (20_000, 2, 30)];
+    assert_eq!(cases.map(needs_trial), [true, false, false, false]);
 }
 
 /// Another sender may have taken a part of the path since the overflow.
@@ -306,9 +345,8 @@ fn only_a_loss_at_a_short_queue_keeps_the_path_congested() {
 fn the_rate_at_an_overflow_counts_only_while_the_path_supports_it() {
     let (mut window, mut now) = (pure_cubic_window(), Time(0));
     grow(&mut window, &mut now, 1);
-    window.overflow.count_losses(100, PathState { queue_us: 5_000, ..window.path_state() });
+    window.overflow.count_losses(100, 5_000);
     window.overflow.on_frequent_losses(10.0);
-    (0..3).for_each(|_| window.on_lost(now));
     let sizes = [10.0, 2.0].map(|rate| {
         window.arrivals.set_bytes_per_us(rate);
         window.short_queue_bytes(now)
