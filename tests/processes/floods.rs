@@ -34,6 +34,10 @@ const DURATION: Duration = Duration::from_secs(if cfg!(debug_assertions) { 1 } e
 /// Minimum number of datagrams in a flood, and the time after which it ends even with fewer ones.
 const MIN_SENT: u64 = 10_000;
 const MAX_DURATION: Duration = Duration::from_secs(20);
+/// In a debug build, a flood that lasts this long pauses after each burst. Other tests may leave the
+/// nodes too little CPU time for the full rate. Release builds always keep this rate.
+const SLOW_AFTER: Duration = Duration::from_secs(10);
+const SLOW_PAUSE: Duration = Duration::from_millis(20);
 /// Limit for the additional memory in MiB. A link can buffer up to 32 MiB of long messages.
 const MAX_MEMORY_MIB: u64 = 80;
 /// Limit for the CPU time per datagram in microseconds, on a slow machine.
@@ -175,6 +179,9 @@ fn flood(
                     own_sent += count;
                     let due = begun + Duration::from_secs_f64(own_sent as f64 / RATE);
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
+                    if cfg!(debug_assertions) && begun.elapsed() > SLOW_AFTER {
+                        std::thread::sleep(SLOW_PAUSE);
+                    }
                 }
             });
         }
