@@ -239,7 +239,7 @@ impl CongestionWindow {
     pub(super) fn on_answered(&mut self, sent_at: Time, now: Time) {
         self.jitter.add(now.since(sent_at), self.round_trip_us.max(MIN_MEASUREMENT_US), now);
         self.queue_growth.add(now.since(sent_at));
-        self.loss_cause.add(now.since(sent_at));
+        self.loss_cause.add_round_trip(now.since(sent_at));
         let before_us = self.shortest_round_trip.recent_us();
         self.shortest_round_trip.on_answered(sent_at, now);
         if self.shortest_round_trip.recent_us() > before_us + self.queue_limit.delay_us {
@@ -578,7 +578,7 @@ impl CongestionWindow {
         let Some(before) = self.before_losses.take() else { return };
         self.bytes = self.bytes.max(before.bytes);
         (self.slow_start_below, self.previous_max) = (before.slow_start_below, before.previous_max);
-        self.loss_cause.withdraw();
+        self.loss_cause.require_confirmation();
         self.min_window.undo_since(before.first_at);
         self.epoch = None;
         self.limit();

@@ -29,8 +29,8 @@ const MAX_SCORE: u8 = 8;
 const RANDOM_WEIGHT: u8 = 2;
 /// From this score on, a full queue counts as the cause.
 const FULL_QUEUE_SCORE: u8 = 4;
-/// The result expires after this many round trips without a loss. The other senders may be gone.
-/// Each point above `FULL_QUEUE_SCORE` doubles the number.
+/// The result expires after this many round trips without a loss, because the other senders may be
+/// gone. Each point of the score above `FULL_QUEUE_SCORE` doubles this time.
 const EXPIRY_ROUND_TRIPS: u64 = 16;
 
 /// The state of the queue when a loss is detected.
@@ -40,8 +40,7 @@ pub(super) enum QueueState {
     Empty,
     /// There is a queue, but it may have room.
     Occupied,
-    /// The queue is long, and many datagrams are lost. A queue that is always full has no
-    /// peaks.
+    /// The queue is long, and many datagrams are lost. A queue that is always full has no peaks.
     Overloaded,
 }
 
@@ -98,7 +97,7 @@ impl LossCause {
     }
 
     /// Records the round trip of a single datagram.
-    pub(super) fn add(&mut self, sample_us: u64) {
+    pub(super) fn add_round_trip(&mut self, sample_us: u64) {
         let sample = sample_us as f64;
         self.round_trips.count += 1.0;
         self.round_trips.sum += sample;
@@ -115,7 +114,7 @@ impl LossCause {
             QueueState::Overloaded => true,
         };
         if !was_full && now >= self.expires_at {
-            self.withdraw();
+            self.require_confirmation();
         }
         self.score = match was_full {
             true => (self.score + 1).min(MAX_SCORE),
@@ -126,7 +125,7 @@ impl LossCause {
     }
 
     /// Lowers the score, so that a full queue counts as the cause only after another loss.
-    pub(super) fn withdraw(&mut self) {
+    pub(super) fn require_confirmation(&mut self) {
         self.score = self.score.min(FULL_QUEUE_SCORE - 1);
     }
 }
@@ -138,7 +137,7 @@ mod tests {
 
     /// Records these round trips and a loss. Returns whether a full queue counts as the cause.
     fn lose(cause: &mut LossCause, round_trips_ms: &[u64], queue: QueueState) -> bool {
-        round_trips_ms.iter().for_each(|ms| cause.add(1_000 * ms));
+        round_trips_ms.iter().for_each(|ms| cause.add_round_trip(1_000 * ms));
         cause.on_lost(queue, 1_000, Time(0));
         cause.is_full_queue(Time(0))
     }

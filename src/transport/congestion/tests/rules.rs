@@ -353,3 +353,22 @@ fn the_rate_at_an_overflow_counts_only_while_the_path_supports_it() {
     });
     assert_eq!(sizes, [425_000.0, 116_500.0]);
 }
+
+/// Found by a review: after frequent losses, a single overflow started a trial.
+#[test]
+fn one_burst_of_losses_on_a_congested_path_does_not_start_a_trial() {
+    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    grow(&mut window, &mut now, 1);
+    window.set_round_trip(ROUND_TRIP_US + 20_000);
+    window.count_losses(100, now);
+    assert!(!window.needs_trial(now));
+}
+
+#[test]
+fn the_minimum_at_a_full_queue_depends_on_the_capacity_of_the_path() {
+    let mut window = after_loss_at_peak(5_000, |window| window.losses.are_heavy = true);
+    assert!(window.loss_cause.is_full_queue(Time(0)));
+    window.arrivals = ArrivalRate::default();
+    window.arrivals.set_bytes_per_us(0.25);
+    assert_eq!(window.min_bytes(Time(0)), 37_500.0);
+}
