@@ -209,7 +209,10 @@ pub trait Codec: Sized {
 
     #[doc(hidden)]
     fn from_output(output: &Output, _: Internal) -> Result<Self, BoxError> {
-        Self::decode(if let Output::Bytes(bytes) = output { bytes } else { &[] })
+        match output {
+            Output::Bytes(bytes) => Self::decode(bytes),
+            _ => Err("the reply was stored as JSON, but its type now has its own `Codec`".into()),
+        }
     }
 }
 

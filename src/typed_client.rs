@@ -323,6 +323,30 @@ impl<T> fmt::Debug for PendingReply<T> {
 mod tests {
     use super::*;
     use crate::callback_guard::Process;
+    use crate::error::BoxError;
+
+    #[derive(Debug, PartialEq)]
+    struct Picture(Vec<u8>);
+
+    impl Codec for Picture {
+        fn encode(&self) -> Result<Vec<u8>, BoxError> {
+            Ok(self.0.clone())
+        }
+
+        fn decode(bytes: &[u8]) -> Result<Picture, BoxError> {
+            Ok(Picture(bytes.to_vec()))
+        }
+    }
+
+    /// Found by a review: after an upgrade, a repeated command returned an empty picture.
+    #[test]
+    fn a_reply_that_was_stored_as_json_is_not_decoded_as_another_format() {
+        let picture = |output| decode::<Picture>(RawReply::new(1, 1, output));
+        assert_eq!(picture(Some(Output::Bytes(Vec::new().into()))), Ok(Picture(Vec::new())));
+        for output in [Output::from_stored(b"[1,2]"), Some(Output::Json(().into()))] {
+            assert!(matches!(picture(output), Err(RequestError::NoReply { index: 1, .. })));
+        }
+    }
 
     /// An error would invite the caller to repeat a command that has succeeded.
     #[test]
