@@ -242,7 +242,9 @@ impl CongestionWindow {
         self.loss_cause.add_round_trip(now.since(sent_at));
         let before_us = self.shortest_round_trip.recent_us();
         self.shortest_round_trip.on_answered(sent_at, now);
-        if self.shortest_round_trip.recent_us() > before_us + self.queue_limit.delay_us {
+        // The average ignores an answer that has waited while a node was suspended.
+        let after_us = self.shortest_round_trip.recent_us().min(self.round_trip_us);
+        if after_us > before_us + self.queue_limit.delay_us {
             // The window has shrunk because a longer route looked like a queue. Let it grow again.
             self.slow_start_below = f64::MAX;
         }

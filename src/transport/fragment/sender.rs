@@ -476,7 +476,10 @@ impl FragmentSender {
         if was_repeated_needlessly && was_late && fragment.overtaken_count > 0 {
             // It was not lost, because an earlier transmission has arrived (RFC 3522).
             self.round_trip.on_late(fragment.first_sent_at, now);
-            self.window.undo_losses();
+            // The loss of a short proposal may not have reduced the window.
+            if fragment.first_order <= self.reduced_up_to {
+                self.window.undo_losses();
+            }
         }
     }
 

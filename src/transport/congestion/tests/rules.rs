@@ -148,6 +148,15 @@ fn slow_start_begins_again_only_if_the_route_has_become_much_longer() {
     assert_eq!([100_000, 100_001].map(is_in_slow_start), [false, true]);
 }
 
+/// Found by a review: if the node was suspended during the measurement, the route seemed longer.
+#[test]
+fn one_slow_answer_does_not_begin_slow_start_again() {
+    let (mut window, next_period_at) = (window_after_loss(&mut Time(0)), Time(30_000_000));
+    window.on_acked(DATAGRAM, false, next_period_at);
+    window.on_answered(next_period_at, next_period_at.plus(1_000_000));
+    assert!(window.bytes >= window.slow_start_below);
+}
+
 /// The queue limit allows round trips of 150 ms, and the minimum window has 131 datagrams.
 #[test]
 fn a_long_queue_reduces_the_window_to_the_size_that_the_rate_allows() {

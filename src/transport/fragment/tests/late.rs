@@ -60,3 +60,33 @@ fn a_fragment_is_late_if_its_answer_follows_that_of_a_later_message() {
     sender.on_ack(Time(3_000), &FragmentAck { following: &[0b10], ..ack(1, 3, 0) });
     assert!(waits_longer_after_ack(sender, 3));
 }
+
+/// Sends two short messages. The first one is overtaken and repeated. If it `is_late`, its first
+/// transmission then arrives, and otherwise the second one.
+fn repeat_one_of_two(sender: &mut FragmentSender, round: u64, kind: QueuedKind, is_late: bool) {
+    let (id, order, now) = (2 * round + 1, 3 * round + 1, Time(round * 1_000_000));
+    for tag in [id, id + 1] {
+        sender.enqueue(tag, kind, message(1, 500).into(), now);
+    }
+    assert_eq!(poll(sender, now), 2);
+    sender.on_ack(now.plus(1_000), &ack(id + 1, order + 1, 1));
+    assert_eq!(poll(sender, now.plus(3_000)), 1);
+    sender.on_ack(now.plus(4_000), &ack(id, if is_late { order } else { order + 2 }, 1));
+}
+
+/// Found by a review: a late proposal took back the last reduction, however old that was.
+#[test]
+fn a_late_proposal_does_not_take_back_the_reduction_for_another_loss() {
+    let window_after = |losses: &[(QueuedKind, bool)]| {
+        let mut sender = FragmentSender::new(1_378, MIB, TIMEOUT_US);
+        sender.set_first_round_trip(1_000);
+        for (round, (kind, is_late)) in (0..).zip(losses) {
+            repeat_one_of_two(&mut sender, round, *kind, *is_late);
+        }
+        assert!(sender.is_empty() && sender.push(9, message(9, 100_000)));
+        poll(&mut sender, Time(2_000_000))
+    };
+    assert_eq!(window_after(&[(QueuedKind::Other, true)]), 10);
+    assert_eq!(window_after(&[(QueuedKind::Other, false)]), 7);
+    assert_eq!(window_after(&[(QueuedKind::Other, false), (QueuedKind::ShortProposal, true)]), 7);
+}
