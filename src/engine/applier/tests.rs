@@ -7,10 +7,11 @@ use serde_json::Value;
 use super::*;
 use crate::encoding::command_buf::CommandBuf;
 use crate::error::BoxError;
-use crate::ids::{BootId, NodeId, NodeInstance};
+use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::membership::Member;
 use crate::operation;
 use crate::state_machine::StateMachine;
-use crate::status::Liveness;
+use crate::status::{Liveness, MemberRole};
 
 /// A state machine that records the entries and the liveness changes that it receives.
 struct Recorder {
@@ -154,4 +155,33 @@ fn an_interrupted_job_can_continue_without_repeating_or_omitting_work() {
         let answered = first.query_results.iter().chain(&rest.query_results);
         assert_eq!(Vec::from_iter(answered.map(|(number, _)| *number)), [1, 2, 3]);
     }
+}
+
+fn snapshot_of(replica: &mut ReplicatedState) -> Snapshot {
+    let voter = Member {
+        name: "a".to_string(),
+        address: ([127, 0, 0, 1], 1).into(),
+        node_id: Some(NodeId(1)),
+        role: MemberRole::Voter,
+    };
+    let request = SnapshotRequest {
+        at: replica.applied_entry(),
+        members: (Index(1), Membership::new(ClusterId(9), vec![voter])),
+        liveness: LivenessTable::default(),
+        is_complete: true,
+    };
+    PendingSnapshot::new(replica, request).unwrap().write(|_| Ok(Vec::new()), || false).unwrap()
+}
+
+#[test]
+fn an_interrupted_job_does_not_restore_its_snapshot_again() {
+    let (mut source, mut first_part, _) = prepare_job(0);
+    let entries = first_part.entries.split_off(3);
+    perform(&mut source, &mut first_part, |_, _, _| true, || true).unwrap();
+    let restore = Some(Box::new(snapshot_of(&mut source)));
+    let (mut replica, job, lines) = prepare_job(0);
+    let mut job = ApplyJob { restore, entries, liveness_changes: Vec::new(), ..job };
+    assert!(perform(&mut replica, &mut job, |_, _, _| false, || true).is_none());
+    perform(&mut replica, &mut job, |_, _, _| true, || true).unwrap();
+    assert_eq!(*lines.lock().unwrap(), ["persist", "entry 4", "entry 6"]);
 }

@@ -225,3 +225,20 @@ fn a_stale_read_is_detected() {
     world.step(old, |protocol, _| protocol.bug_confirms_reads_alone());
     world.read(old);
 }
+
+/// Otherwise, the memory of a leader would grow with each voter that it replaces.
+#[test]
+fn a_leader_forgets_the_read_rounds_of_a_removed_voter() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let follower = (leader + 1) % 3;
+    let is_remembered = |world: &World| {
+        let filter = &world.protocol(leader).duties.as_ref().unwrap().heartbeat_filter;
+        format!("{filter:?}").contains(&format!("{:?}", world.nodes[follower].node_id))
+    };
+    world.read(leader).unwrap();
+    world.run_for(1_000 * MS);
+    assert!(is_remembered(&world));
+    world.request_removal(leader, follower);
+    world.run_for(1_000 * MS);
+    assert!(!is_remembered(&world));
+}

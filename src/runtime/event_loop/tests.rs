@@ -386,6 +386,21 @@ fn the_duration_of_a_write_reaches_the_spin_limit() {
     assert_eq!(event_loop.spin_limit.max_time(Some(0)), Duration::from_micros(500));
 }
 
+#[test]
+fn the_end_of_the_log_reaches_the_spin_limit() {
+    let (config, mut poll, mailbox) = single_node();
+    let own_mailbox = Arc::clone(&mailbox);
+    let config = config.on_commit(move |_, _| own_mailbox.request_stop());
+    let mut event_loop = start(&config, &poll, &mailbox);
+    event_loop.spin_limit = SpinLimit::new(100);
+    (0..64).for_each(|_| request_command(&mut event_loop, Time(0)));
+    event_loop.run(&mut poll);
+    // Entries that the limit has not seen would count as a new batch, and raise it.
+    let last_index = event_loop.engine.protocol().log().last_index();
+    event_loop.spin_limit.on_iteration(last_index, Time(u64::MAX));
+    assert_eq!(event_loop.spin_limit.max_time(None), Duration::from_micros(100));
+}
+
 /// The datagrams are sent in groups. Single ones would not fit into the default buffer of Linux.
 #[cfg(target_os = "linux")]
 #[test]
