@@ -356,7 +356,7 @@ impl CongestionWindow {
 
     /// Returns the length of a burst on a long path, relative to the average.
     fn burst_gain(&self, now: Time) -> f64 {
-        let may_overflow = self.losses.are_frequent(now) && !self.has_queue();
+        let may_overflow = self.losses.show_congestion(now) && !self.has_queue();
         if may_overflow && self.bytes >= self.slow_start_below { CONGESTED_BURST_GAIN } else { 2.0 }
     }
 
@@ -463,7 +463,7 @@ impl CongestionWindow {
     /// Returns whether a queue or losses show that the path has no spare capacity.
     pub(super) fn is_path_full(&self, now: Time) -> bool {
         let is_measured = self.shortest_round_trip.recent_us() > 0;
-        let has_many_losses = self.losses.are_high() || self.losses.are_frequent(now);
+        let has_many_losses = self.losses.are_high() || self.losses.show_congestion(now);
         has_many_losses || is_measured && self.path_state().has_queue
     }
 
@@ -501,7 +501,7 @@ impl CongestionWindow {
         let startup_rate = if self.is_path_full(now) { 0.0 } else { self.startup.bytes_per_us() };
         let bytes_per_us = self.arrivals.bytes_per_us().max(startup_rate);
         let bytes = bytes_per_us * self.with_short_queue_us(self.jitter.estimate_us());
-        if !self.losses.are_frequent(now) {
+        if !self.losses.show_congestion(now) {
             return bytes;
         }
         let shortest_us = self.shortest_round_trip.long_term_us();
@@ -570,7 +570,8 @@ impl CongestionWindow {
 
     /// Returns whether many datagrams are lost, either at random or because of another sender.
     fn needs_trial(&self, now: Time) -> bool {
-        let seem_random = self.losses.are_frequent_or_heavy(now) && !self.has_queue();
+        let are_many = self.losses.are_heavy || self.losses.show_congestion(now);
+        let seem_random = are_many && !self.has_queue();
         // The end of slow start also causes heavy losses at a long queue, but only briefly.
         seem_random || self.losses.remain_heavy() && self.path_state().is_crowded()
     }

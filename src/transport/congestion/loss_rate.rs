@@ -44,12 +44,8 @@ pub(super) struct LossRate {
 
 impl LossRate {
     /// Returns whether the period after frequent losses is still running.
-    pub(super) fn are_frequent(&self, now: Time) -> bool {
+    pub(super) fn show_congestion(&self, now: Time) -> bool {
         now < self.congested_until
-    }
-
-    pub(super) fn are_frequent_or_heavy(&self, now: Time) -> bool {
-        self.are_heavy || self.are_frequent(now)
     }
 
     /// Returns whether the last two complete samples had heavy losses.
@@ -94,7 +90,7 @@ impl LossRate {
     /// Starts or extends the period in which the path counts as congested.
     fn on_frequent(&mut self, round_trip_us: u64, now: Time) {
         let period_us = (CONGESTED_ROUND_TRIPS * round_trip_us).max(MIN_CONGESTED_US);
-        if !self.are_frequent(now) {
+        if !self.show_congestion(now) {
             let had_period = self.congested_until > Time(0);
             self.is_relapse = had_period && now.since(self.congested_until) < period_us;
         }
@@ -122,11 +118,11 @@ mod tests {
     #[test]
     fn at_most_one_sample_ends_per_round_trip() {
         let mut losses = LossRate::default();
-        let are_frequent = [0, 1, ROUND_TRIP_US - 1, ROUND_TRIP_US].map(Time).map(|now| {
+        let show_congestion = [0, 1, ROUND_TRIP_US - 1, ROUND_TRIP_US].map(Time).map(|now| {
             losses.add(LOSS_SAMPLE_DATAGRAMS, 30, ROUND_TRIP_US, now);
-            losses.are_frequent(now)
+            losses.show_congestion(now)
         });
-        assert_eq!(are_frequent, [false, false, false, true]);
+        assert_eq!(show_congestion, [false, false, false, true]);
     }
 
     #[test]

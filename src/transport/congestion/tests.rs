@@ -19,8 +19,8 @@ fn window() -> CongestionWindow {
     window
 }
 
-/// Returns a window that takes each loss for congestion, as after frequent losses.
-fn pure_cubic_window() -> CongestionWindow {
+/// Returns the window of a path that counts as congested, as after frequent losses.
+fn congested_window() -> CongestionWindow {
     let mut window = window();
     window.losses.congested_until = Time(u64::MAX);
     window
@@ -66,7 +66,7 @@ fn the_window_doubles_until_the_first_loss() {
 /// The window returns to its previous size, stays there, and then grows beyond it.
 #[test]
 fn the_window_follows_the_cubic_function_after_a_loss() {
-    let mut window = pure_cubic_window();
+    let mut window = congested_window();
     let mut now = Time(0);
     grow(&mut window, &mut now, 7);
     window.on_lost(Time(0));
@@ -82,7 +82,7 @@ fn the_window_follows_the_cubic_function_after_a_loss() {
 /// While nothing long is sent, the state of the path is unknown.
 #[test]
 fn the_window_does_not_grow_during_a_pause() {
-    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    let (mut window, mut now) = (congested_window(), Time(0));
     grow(&mut window, &mut now, 7);
     window.on_lost(now);
     let before = grow(&mut window, &mut now, 20)[19];
@@ -94,7 +94,7 @@ fn the_window_does_not_grow_during_a_pause() {
 /// On short paths, the cubic function alone would be slower than other senders.
 #[test]
 fn the_window_grows_at_least_like_reno() {
-    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    let (mut window, mut now) = (congested_window(), Time(0));
     window.set_round_trip(1_000);
     grow(&mut window, &mut now, 5);
     window.on_lost(Time(0));
@@ -106,7 +106,7 @@ fn the_window_grows_at_least_like_reno() {
 
 #[test]
 fn the_window_stays_within_its_limits() {
-    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    let (mut window, mut now) = (congested_window(), Time(0));
     assert_eq!(grow(&mut window, &mut now, 10).last(), Some(&8_388));
     for _ in 0..20 {
         window.on_lost(Time(0));
@@ -170,7 +170,7 @@ fn heavy_losses_do_not_need_a_complete_sample() {
 /// become slower.
 #[test]
 fn the_minimum_window_does_not_depend_on_how_much_is_sent() {
-    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    let (mut window, mut now) = (congested_window(), Time(0));
     grow(&mut window, &mut now, 10);
     for _ in 0..100 {
         now = now.plus(ROUND_TRIP_US);
@@ -185,7 +185,7 @@ fn the_minimum_window_does_not_depend_on_how_much_is_sent() {
 /// A path can become longer, for example because a tunnel uses another route.
 #[test]
 fn the_minimum_window_adapts_to_a_longer_path() {
-    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    let (mut window, mut now) = (congested_window(), Time(0));
     window.set_round_trip(1_000);
     grow(&mut window, &mut now, 5);
     window.set_round_trip(60_000);
@@ -413,7 +413,7 @@ fn rare_losses_in_a_long_queue_reduce_the_window_below_its_minimum() {
 /// Senders that ignore losses, such as BBR, would otherwise take the whole path.
 #[test]
 fn losses_that_do_not_end_leave_the_minimum_window_most_of_the_time() {
-    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    let (mut window, mut now) = (congested_window(), Time(0));
     grow(&mut window, &mut now, 4);
     window.set_round_trip(ROUND_TRIP_US * 3 / 2);
     let grow_and_lose = |_| {

@@ -5,7 +5,7 @@ use super::*;
 
 /// Returns a window of 224 datagrams that follows the cubic function after a loss at 320.
 fn window_after_loss(now: &mut Time) -> CongestionWindow {
-    let mut window = pure_cubic_window();
+    let mut window = congested_window();
     window.set_queue_limit(QueueLimit::new(150_000, 2));
     grow(&mut window, now, 5);
     window.on_lost(*now);
@@ -42,7 +42,7 @@ fn frequent_losses_on_a_short_path_count_as_congestion_for_a_second() {
     for now in [Time(0), Time(100)] {
         losses.add(LOSS_SAMPLE_DATAGRAMS, 30, 100, now);
     }
-    assert_eq!([1_000_099, 1_000_100].map(|us| losses.are_frequent(Time(us))), [true, false]);
+    assert_eq!([1_000_099, 1_000_100].map(|us| losses.show_congestion(Time(us))), [true, false]);
 }
 
 /// Otherwise nothing could be sent, and the window would never grow.
@@ -117,7 +117,7 @@ fn the_window_catches_up_slowly_with_the_cubic_function() {
 /// RFC 9438, section 4.3.
 #[test]
 fn the_window_grows_by_a_datagram_in_each_round_trip_above_its_previous_maximum() {
-    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    let (mut window, mut now) = (congested_window(), Time(0));
     window.set_round_trip(1_000);
     grow(&mut window, &mut now, 5);
     window.on_lost(now);
@@ -282,14 +282,14 @@ fn bursts_are_shorter_on_a_congested_path_after_slow_start() {
     };
     // The average is 20 datagrams per millisecond.
     assert_eq!(burst(window(), 0.0, 0), 40);
-    assert_eq!(burst(pure_cubic_window(), f64::MAX, 0), 40);
-    assert_eq!(burst(pure_cubic_window(), 0.0, 0), 25);
-    assert_eq!(burst(pure_cubic_window(), 0.0, 20_000), 40, "a long queue has room for bursts");
+    assert_eq!(burst(congested_window(), f64::MAX, 0), 40);
+    assert_eq!(burst(congested_window(), 0.0, 0), 25);
+    assert_eq!(burst(congested_window(), 0.0, 20_000), 40, "a long queue has room for bursts");
 }
 
 #[test]
 fn short_bursts_still_fill_the_window_in_one_round_trip() {
-    let mut window = pure_cubic_window();
+    let mut window = congested_window();
     window.shortest_round_trip.add(ROUND_TRIP_US);
     window.losses.are_heavy = true;
     (window.bytes, window.slow_start_below) = (115.0 * DATAGRAM as f64, 0.0);
@@ -352,7 +352,7 @@ fn a_trial_at_a_long_queue_needs_a_crowded_path_and_lasting_heavy_losses() {
 /// Another sender may have taken a part of the path since the overflow.
 #[test]
 fn the_rate_at_an_overflow_counts_only_while_the_path_supports_it() {
-    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    let (mut window, mut now) = (congested_window(), Time(0));
     grow(&mut window, &mut now, 1);
     window.overflow.count_losses(100, 5_000);
     window.overflow.on_frequent_losses(10.0);
@@ -366,7 +366,7 @@ fn the_rate_at_an_overflow_counts_only_while_the_path_supports_it() {
 /// Found by a review: after frequent losses, a single overflow started a trial.
 #[test]
 fn one_burst_of_losses_on_a_congested_path_does_not_start_a_trial() {
-    let (mut window, mut now) = (pure_cubic_window(), Time(0));
+    let (mut window, mut now) = (congested_window(), Time(0));
     grow(&mut window, &mut now, 1);
     window.set_round_trip(ROUND_TRIP_US + 20_000);
     window.count_losses(100, now);
