@@ -62,6 +62,21 @@ pub(crate) fn read_chunk(mut message: OutboundMessage) -> ChunkResult {
     Ok(message)
 }
 
+/// The pauses after failures of one kind (exponential back-off).
+#[derive(Debug, Default)]
+struct Backoff {
+    failures: u32,
+}
+
+impl Backoff {
+    /// Records a failure. Returns the time until the next attempt, in microseconds.
+    fn next_pause_us(&mut self) -> u64 {
+        let pause_us = RETRY_US << self.failures;
+        self.failures = (self.failures + 1).min(MAX_RETRY_SHIFT);
+        pause_us
+    }
+}
+
 /// Decides when to take a snapshot, and tracks the one that is being created or saved.
 #[derive(Debug)]
 pub(super) struct Snapshotter {
@@ -87,8 +102,11 @@ pub(super) struct Snapshotter {
     complete_at: Time,
     /// Whether the last requested snapshot was for another member.
     pub(super) is_for_member: bool,
-    /// Number of snapshots that failed since the last one that was created.
-    failures: u32,
+    /// Counts the regular snapshots that failed since the last snapshot was created.
+    regular_backoff: Backoff,
+    /// Counts the failed snapshots for members. Only a complete snapshot resets it, because an
+    /// incomplete one needs far less space.
+    member_backoff: Backoff,
     /// Whether the state machine stores its state itself, so that regular snapshots are incomplete.
     is_persistent: bool,
     /// Size of the last incomplete snapshot. It contains the request ids and their replies.
@@ -101,8 +119,8 @@ pub(super) struct Snapshotter {
     trimmed: Option<Index>,
     /// A received snapshot that could not be decoded.
     undecodable: Option<SnapshotMeta>,
-    /// Number of snapshots that could not be read from the disk, and when this last happened.
-    unreadable_count: u32,
+    /// Counts the snapshots that could not be read from the disk, the last one at `unreadable_at`.
+    unreadable_backoff: Backoff,
     unreadable_at: Time,
 }
 
@@ -139,7 +157,8 @@ impl Snapshotter {
             retry_at: None,
             complete_at: Time(0),
             is_for_member: false,
-            failures: 0,
+            regular_backoff: Backoff::default(),
+            member_backoff: Backoff::default(),
             is_persistent: false,
             incomplete_bytes: latest.filter(|it| !it.is_complete).map_or(0, |it| it.id.length),
             stage: SnapshotStage::Idle,
@@ -147,7 +166,7 @@ impl Snapshotter {
             // The disk may still contain the log before the latest snapshot.
             trimmed: None,
             undecodable: None,
-            unreadable_count: 0,
+            unreadable_backoff: Backoff::default(),
             unreadable_at: Time(0),
         }
     }
@@ -237,29 +256,24 @@ impl Snapshotter {
         self.is_persistent = true;
     }
 
-    /// Records the size of a snapshot that was created.
-    fn record_size(&mut self, bytes: u64, is_complete: bool) {
+    /// Records that a snapshot of this size was created.
+    fn record_success(&mut self, bytes: u64, is_complete: bool) {
         self.snapshot_bytes = bytes;
-        if !is_complete {
+        self.regular_backoff = Backoff::default();
+        if is_complete {
+            self.member_backoff = Backoff::default();
+        } else {
             (self.is_persistent, self.incomplete_bytes) = (true, bytes);
         }
-    }
-
-    /// Returns the time until the next attempt after a failure.
-    fn next_retry_us(&mut self) -> u64 {
-        let shift = self.failures.min(MAX_RETRY_SHIFT);
-        self.failures += 1;
-        RETRY_US << shift
     }
 
     /// Records that the latest snapshot cannot be read. Returns the time until it is replaced, in
     /// microseconds. This time grows, because the disk may damage every snapshot.
     fn on_unreadable(&mut self, now: Time) -> u64 {
         if now.since(std::mem::replace(&mut self.unreadable_at, now)) > FORGET_UNREADABLE_US {
-            self.unreadable_count = 0;
+            self.unreadable_backoff = Backoff::default();
         }
-        let pause_us = RETRY_US << self.unreadable_count.min(MAX_RETRY_SHIFT);
-        self.unreadable_count += 1;
+        let pause_us = self.unreadable_backoff.next_pause_us();
         self.complete_at = self.complete_at.max(now.plus(pause_us));
         pause_us
     }
@@ -287,8 +301,7 @@ impl<T> Engine<T> {
         let stage = std::mem::replace(&mut self.snapshotter.stage, SnapshotStage::Idle);
         match stage {
             SnapshotStage::Created(Ok(snapshot)) => {
-                self.snapshotter.record_size(snapshot.id.length, snapshot.is_complete);
-                self.snapshotter.failures = 0;
+                self.snapshotter.record_success(snapshot.id.length, snapshot.is_complete);
                 match self.persistence {
                     Persistence::Memory => self.protocol.compact(*snapshot, now),
                     Persistence::Disk => {
@@ -300,7 +313,7 @@ impl<T> Engine<T> {
             // Until the next attempt, the log is compacted as if no member needed a snapshot.
             SnapshotStage::Created(Err(failure)) if self.snapshotter.is_for_member => {
                 self.snapshotter.forget_request();
-                let retry_us = self.snapshotter.next_retry_us();
+                let retry_us = self.snapshotter.member_backoff.next_pause_us();
                 self.snapshotter.complete_at = now.plus(retry_us);
                 if let SnapshotFailure::Machine(reason) = failure {
                     let seconds = retry_us / 1_000_000;
@@ -322,7 +335,7 @@ impl<T> Engine<T> {
                 if self.snapshotter.covered > self.snapshotter.requested => {}
             SnapshotStage::Created(Err(SnapshotFailure::Storage(_))) => {
                 self.snapshotter.forget_request();
-                let retry_us = self.snapshotter.next_retry_us();
+                let retry_us = self.snapshotter.regular_backoff.next_pause_us();
                 self.snapshotter.retry_at = Some(now.plus(retry_us));
             }
             other => self.snapshotter.stage = other,

@@ -43,11 +43,13 @@ impl<T> Engine<T> {
             self.take_liveness_changes(snapshot.id.index);
             self.snapshotter.on_restored(snapshot.id);
         }
+        let before = self.applying_index;
+        // The entries that the state machine had applied before a restart take almost no time.
+        let skipped = self.applier.machine_applied_index().0.saturating_sub(before.0);
         let max_entries = match self.applier.is_elsewhere() {
-            true => self.pace.job().min(MAX_JOB_ENTRIES.get()),
+            true => self.pace.job().saturating_add(skipped).min(MAX_JOB_ENTRIES.get()),
             false => MAX_JOB_ENTRIES.get(),
         };
-        let before = self.applying_index;
         let last = Index(self.protocol.applicable().0.min(before.0 + max_entries)).max(before);
         // After a restart, the user's state machine may be ahead of the log. Its replies would then
         // contain entries that are not known to be committed. A removed node refuses all requests.
@@ -116,10 +118,11 @@ impl<T> Engine<T> {
             self.applier.mark_idle();
         }
         self.machine_active_at = now;
-        // Internal entries take almost no time.
+        // Internal entries and skipped ones take almost no time, so they do not show the speed.
         let entries =
             result.state.client_entries.saturating_sub(self.applier.state().client_entries);
-        self.pace.report(entries, result.duration_us);
+        let has_skipped = self.is_machine_ahead_of(self.applied());
+        self.pace.report(if has_skipped { 0 } else { entries }, result.duration_us);
         self.protocol.set_pace(self.pace.room());
         self.process_applied(result, now)
     }

@@ -117,7 +117,7 @@ fn unreadable_snapshots_delay_the_next_one_more_only_if_they_are_frequent() {
 #[test]
 fn large_snapshots_of_a_persistent_state_machine_are_saved_less_often() {
     let mut persistent = snapshotter(100, 1_000, 0);
-    persistent.record_size(60 << 20, false);
+    persistent.record_success(60 << 20, false);
     persistent.on_applying(20 << 20);
     assert!(!persistent.is_due(Index(50_000), false, Time(0)));
     persistent.on_applying(10 << 20);
@@ -127,8 +127,8 @@ fn large_snapshots_of_a_persistent_state_machine_are_saved_less_often() {
 #[test]
 fn a_snapshot_for_a_member_does_not_delay_those_of_a_persistent_state_machine() {
     let mut persistent = snapshotter(100, 1_000, 0);
-    persistent.record_size(500, false);
-    persistent.record_size(1 << 30, true);
+    persistent.record_success(500, false);
+    persistent.record_success(1 << 30, true);
     assert!(persistent.is_due(Index(1_100), false, Time(0)));
 }
 

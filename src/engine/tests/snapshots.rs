@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::*;
 use crate::error::BoxError;
 use crate::protocol::StoredPart;
-use crate::snapshot::SnapshotMeta;
+use crate::snapshot::{Snapshot, SnapshotMeta};
 
 #[test]
 fn the_pause_after_a_storage_failure_doubles_up_to_a_limit() {
@@ -183,4 +183,42 @@ fn a_snapshot_sets_no_deadline_while_the_state_machine_is_ahead() {
         ReplicatedState::new("a", engine.protocol.me(), Some(Box::new(AheadMachine)), Vec::new());
     engine.applier = Applier::elsewhere(&rsm);
     assert!(engine.deadline() >= Time(3 * SECOND));
+}
+
+/// Found by a review: the small snapshots of a persistent state machine reset the pause, so the
+/// complete one filled the disk every two seconds.
+#[test]
+fn only_a_complete_snapshot_resets_the_pause_before_the_next_one_for_a_member() {
+    let members = with_a_snapshot_due().protocol.members().unwrap().clone();
+    let created =
+        snapshot::make((Index(40), Term(1)), (Index(1), &members), &Default::default(), &[]);
+    let mut engine = start_alone(PersistedState::empty(NodeId(1)), Persistence::Disk, 10);
+    let pauses = [false, false, false, true].map(|is_complete| {
+        let no_space = SnapshotFailure::Storage("no space".to_string());
+        for result in [Ok(Snapshot { is_complete, ..created.clone() }), Err(no_space)] {
+            engine.snapshotter.on_requested(Index(40), Time(0));
+            engine.snapshotter.is_for_member = result.is_err();
+            engine.snapshot_written(result);
+            engine.drive_compaction(&mut EngineOutput::default(), Time(0));
+        }
+        engine.snapshotter.due_at(true).unwrap().0 / SECOND
+    });
+    assert_eq!(pauses, [2, 4, 8, 2]);
+}
+
+/// Found by a review: after a restart, a slow state machine seemed to be very fast.
+#[test]
+fn entries_that_the_state_machine_has_already_applied_do_not_count_for_its_speed() {
+    let mut engine = with_a_snapshot_due();
+    let mut rsm =
+        ReplicatedState::new("a", engine.protocol.me(), Some(Box::new(AheadMachine)), Vec::new());
+    (engine.applier, engine.applying_index) = (Applier::elsewhere(&rsm), Index(0));
+    engine.snapshotter = Snapshotter::new(1_000, None, NodeId(8), None);
+    let (room, mut output) = (engine.pace.room(), EngineOutput::default());
+    engine.apply(&mut output, Time(0));
+    let mut job = output.job.take().unwrap();
+    assert!(job.entries.len() as u64 > engine.pace.job(), "skipped entries take no time");
+    let result = perform(&mut rsm, &mut job, |_, _, _| true, || true).unwrap();
+    engine.done(ApplyResult { duration_us: 10, outcomes: Vec::new(), ..result }, Time(0));
+    assert_eq!(engine.pace.room(), room);
 }
