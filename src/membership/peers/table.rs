@@ -38,10 +38,11 @@ impl PeerTable {
         is_new
     }
 
-    /// Forgets the membership of another cluster when this node joins `cluster`. Its members remain
+    /// Forgets the memberships of other clusters when this node joins `cluster`. Their members remain
     /// peers until the next change of the membership, because the leader can be one of them.
     pub fn on_joined(&mut self, cluster: ClusterId) {
         self.membership_hint.take_if(|(_, members)| members.cluster != cluster);
+        self.newer_log.take_if(|(_, log)| log.members.cluster != cluster);
     }
 
     /// Forgets the committed membership that another node has sent, because the own log contains it

@@ -266,9 +266,9 @@ fn is_bootstrapped_after(world: &mut World, duration_us: u64) -> bool {
     world.protocol(0).hard_state().cluster.is_some()
 }
 
-/// The config file of a names no other node, but b and c were added later and continue the cluster.
-#[test]
-fn a_node_that_lost_its_log_creates_no_cluster_while_another_voter_may_have_its_log() {
+/// Returns three stopped voters that have lost their logs. The config file of a names no other node,
+/// but a remembers that b and c were added later.
+fn after_the_loss_of_all_logs() -> World {
     let mut world = World::new(Plan::voters(1).spares(2));
     world.start_nodes(0..3);
     world.run_until(1_000 * MS, "a leader", World::is_settled);
@@ -276,10 +276,29 @@ fn a_node_that_lost_its_log_creates_no_cluster_while_another_voter_may_have_its_
     world.nodes[0].lost_log = summarize_lost_log(&world.protocol(0).clone().into_saved());
     (0..3).for_each(|node_index| world.erase_disk(node_index));
     world.history = ClusterHistory::default();
+    world
+}
+
+#[test]
+fn a_node_that_lost_its_log_creates_no_cluster_while_another_voter_may_have_its_log() {
+    let mut world = after_the_loss_of_all_logs();
     world.start_nodes([0, 1]);
     assert!(!is_bootstrapped_after(&mut world, 3_000 * MS), "c has not answered");
     world.start(2);
     assert!(is_bootstrapped_after(&mut world, 1_000 * MS));
+}
+
+/// Found by a review: the lost log seemed newer, so the leader used the old address of c.
+#[test]
+fn the_addresses_in_a_lost_log_do_not_apply_to_a_new_cluster() {
+    let mut world = after_the_loss_of_all_logs();
+    world.nodes[0].lost_log.as_mut().unwrap().last_term.0 = 50;
+    world.start_nodes(0..3);
+    assert!(is_bootstrapped_after(&mut world, 3_000 * MS));
+    (1..3).for_each(|node_index| world.erase_disk(node_index));
+    (world.nodes[1].name, world.nodes[2].name) = ("c".to_string(), "b".to_string());
+    world.start(1);
+    world.add(0, 1, true);
 }
 
 #[test]
