@@ -21,6 +21,7 @@ use crate::protocol::message::{LogLost, Message};
 use crate::raft::StepError;
 use crate::raft::message::{AppendEntries, AppendEntriesReply, AppendOutcome, HeartbeatReply};
 
+use super::check_quorum::QuorumCheck;
 use super::followers::{AcknowledgedEntries, Loss};
 use super::{Failure, ObsoleteLog, Protocol};
 
@@ -103,7 +104,9 @@ impl Protocol {
     fn resends_at(&self, loss: Loss, now: Time) -> Time {
         let has_answers = self.is_stored_by_majority(Index(0), loss, now);
         let timeouts = if has_answers { SLOW_DISK_TIMEOUTS } else { 1 };
-        loss.detected_at.plus(timeouts * self.config.raft.election_timeout_us.1)
+        // A round trip can take longer than the election timeout.
+        let timeout_us = self.quorum_check().map_or(0, QuorumCheck::contact_timeout_us);
+        loss.detected_at.plus(timeouts * timeout_us)
     }
 
     /// Replaces the followers that have lost acknowledged entries, or sends the entries again.

@@ -157,3 +157,26 @@ fn a_leader_with_late_replies_can_transfer_its_role_and_remove_a_voter() {
     world.run_for(2 * SECOND);
     world.remove(leader, (leader + 1) % 3);
 }
+
+/// Found by a review: the leader did not wait for the other voter, so the follower kept its node id,
+/// although it may have lost its votes.
+#[test]
+fn a_follower_that_lost_entries_is_replaced_where_round_trips_exceed_the_election_timeout() {
+    for (seed, delay_ms) in (0..12).zip([200, 400, 600].into_iter().cycle()) {
+        let mut world = World::new(Plan::voters(3).seed(seed));
+        world.faults.set_delay(delay_ms * MS, (delay_ms + 10) * MS);
+        world.start_nodes(0..3);
+        world.run_until(60 * SECOND, "the first leader", World::is_settled);
+        let leader = world.leaders()[0];
+        let old = (leader + 1) % 3;
+        let before = world.protocol(old).log().last_index();
+        assert!(world.propose(leader, "lost"));
+        world.run_for(10 * SECOND);
+        world.crash(old);
+        world.restore_old_disk(old, before.0);
+        world.start(old);
+        world.run_until(20 * SECOND, "the follower to give up its log", |world| {
+            world.protocol(old).obsolete_log().is_some()
+        });
+    }
+}
