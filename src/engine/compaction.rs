@@ -441,19 +441,28 @@ impl<T> Engine<T> {
     pub(crate) fn part_stored(&mut self, id: SnapshotMeta, result: io::Result<StoredPart>) {
         let bytes = self.unstored_parts.pop_front().expect("a part waits for the disk");
         self.protocol.on_part_stored(bytes);
-        if !self.protocol.is_receiving(id) {
+        let is_abandoned = self.abandoned_parts > 0;
+        self.abandoned_parts = self.abandoned_parts.saturating_sub(1);
+        if is_abandoned || !self.protocol.is_receiving(id) {
             return;
         }
         match result {
             Ok(StoredPart::Incomplete) => {}
             Ok(StoredPart::Complete(snapshot)) => self.received_snapshot = Some(*snapshot),
             Ok(StoredPart::Invalid(reason)) => {
-                self.protocol.stop_receiving(id);
+                self.abandon_transfer(id);
                 self.report_undecodable(id, reason);
             }
             // The caller reports the error.
-            Err(_) => self.protocol.stop_receiving(id),
+            Err(_) => self.abandon_transfer(id),
         }
+    }
+
+    /// Stops receiving a snapshot. The leader may send the same one again, so the results of the
+    /// parts that still wait for the disk must be ignored.
+    fn abandon_transfer(&mut self, id: SnapshotMeta) {
+        self.protocol.stop_receiving(id);
+        self.abandoned_parts = self.unstored_parts.len();
     }
 
     /// Installs the leader's snapshot if it is complete. Then outputs the next part to store, or a

@@ -145,6 +145,8 @@ pub(crate) struct Engine<T> {
     snapshot_part_bytes: usize,
     /// The length of each snapshot part that waits for the disk, the oldest first.
     unstored_parts: VecDeque<usize>,
+    /// How many of the oldest `unstored_parts` belong to transfers that have ended.
+    abandoned_parts: usize,
     /// A snapshot of the leader that is stored and can be installed.
     received_snapshot: Option<Snapshot>,
     /// The leader's snapshot of which some or all parts are stored. `None` after it was installed.
@@ -211,6 +213,7 @@ impl<T> Engine<T> {
             ),
             snapshot_part_bytes: config.snapshot_part_bytes,
             unstored_parts: VecDeque::new(),
+            abandoned_parts: 0,
             received_snapshot: None,
             stored_snapshot: None,
             freshness: Freshness::default(),

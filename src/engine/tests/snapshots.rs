@@ -54,6 +54,34 @@ fn a_stored_snapshot_is_discarded_unless_it_is_installed_or_incomplete() {
     assert_eq!(engine.protocol.snapshots().latest(), Some(&new));
 }
 
+/// Found by a review: a late error ended the next attempt. A late success installed a file that the
+/// next attempt was replacing.
+#[test]
+fn late_results_of_a_failed_transfer_do_not_affect_the_next_attempt() {
+    let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
+    cluster.run_for(SECOND);
+    let (protocol, now) = (cluster.protocol(leader), cluster.now());
+    let members = protocol.memberships().at(protocol.commit_index()).expect("members");
+    let sent = snapshot::make((Index(99), protocol.term()), members, protocol.liveness(), b"state");
+    let complete = || Ok(StoredPart::Complete(Box::new(sent.clone())));
+    let no_space = || Err(std::io::ErrorKind::StorageFull.into());
+    let engine = &mut cluster.nodes[(leader + 1) % 3];
+    engine.persistence = Persistence::Disk;
+    engine.resume_snapshot(sent.id, 1);
+    engine.unstored_parts.extend([0; 3]);
+    engine.part_stored(sent.id, no_space());
+
+    engine.resume_snapshot(sent.id, 1);
+    engine.unstored_parts.push_back(0);
+    let is_receiving = [no_space(), complete(), complete()].map(|result| {
+        engine.part_stored(sent.id, result);
+        engine.flush(&mut EngineOutput::default(), now);
+        engine.protocol.is_receiving(sent.id)
+    });
+    assert_eq!(is_receiving, [true, true, false]);
+    assert_eq!(engine.protocol.snapshots().latest(), Some(&sent));
+}
+
 /// Otherwise, a node that gets no more requests would keep a long log, and apply all of it again
 /// after each restart.
 #[test]
