@@ -112,8 +112,10 @@ pub enum Event {
         /// Index of the log entry with the change.
         index: u64,
     },
-    /// The node has saved a snapshot, which covers its log up to this index. If the leader sent the
-    /// snapshot, the state machine was restored from it, and did not apply the individual entries.
+    /// The node has saved or received a snapshot, which covers its log up to this index.
+    ///
+    /// A received snapshot is restored after this event, and replaces the individual entries. This
+    /// is complete when [`Status::applied_index`](crate::Status::applied_index) reaches the index.
     #[non_exhaustive]
     Snapshot {
         /// Name of the node.

@@ -59,8 +59,9 @@ impl fmt::Display for Export {
 /// it, use [`inspect`](crate::inspect). `export` and `inspect` can use a read-only backup, but a
 /// node needs write permission for the directory and all its files.
 ///
-/// `inspect` shows some further entries with a higher term, which replace the old members. To
-/// compare a backup with a node, use the results of `export` for both.
+/// `inspect` also accepts a directory without a log, so check that its output lists your entries.
+/// It shows some further entries with a higher term, which replace the old members. To compare a
+/// backup with a node, use the results of `export` for both.
 ///
 /// The copy contains all entries of the node. The old cluster may never have committed or
 /// acknowledged the last ones; the new cluster commits them. The copy of a follower may lack the

@@ -26,8 +26,10 @@
 //!   not simply repeat an `INCR`. Some client libraries do this by default.
 //! - After all other errors, the command had no effect: `CLUSTERDOWN` (no majority, or this node
 //!   does not take part), `TRYAGAIN` (too many requests), `ERR` (invalid command, the replies are too
-//!   long, or the request needs too much work). The other commands of the same pipeline or
-//!   transaction are executed.
+//!   long, or the request needs too much work).
+//! - If a command fails during its execution, the others of its pipeline or transaction still run.
+//!   An unknown command aborts its transaction. `CLUSTERDOWN`, `TRYAGAIN` and the limit
+//!   `"max_value_bytes"` apply to all commands of a request together.
 //! - A client must read replies while it sends a pipeline of more than about 100 KB. The node executes
 //!   the next commands only after it has sent the replies to the earlier ones. If the client sends
 //!   everything first, both can wait for each other, and the node closes the connection after

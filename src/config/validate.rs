@@ -48,7 +48,7 @@ const KEYS: [&str; 21] = [
 ];
 
 const HEARTBEAT_MS: RangeInclusive<u64> = 1..=60_000;
-const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 1..=600_000;
+const MAX_ELECTION_TIMEOUT_MS: u64 = 600_000;
 const FAILURE_TIMEOUT_MS: RangeInclusive<u64> = 20..=600_000;
 const REQUEST_TIMEOUT_MS: RangeInclusive<u64> = 1..=3_600_000;
 const TICK_MS: RangeInclusive<u64> = 10..=3_600_000;
@@ -249,8 +249,8 @@ fn election_timeout(keys: &RawConfig, heartbeat_ms: u64) -> Result<(u64, u64), E
     };
     let problem = match () {
         _ if longest < shortest => "has a maximum below its minimum".to_string(),
-        _ if !ELECTION_TIMEOUT_MS.contains(&longest) => {
-            format!("exceeds {} ms", ELECTION_TIMEOUT_MS.end())
+        _ if longest > MAX_ELECTION_TIMEOUT_MS => {
+            format!("exceeds {MAX_ELECTION_TIMEOUT_MS} ms")
         }
         _ if shortest < 2 * heartbeat_ms => {
             format!("has a minimum below two heartbeat intervals (heartbeat_ms is {heartbeat_ms})")
@@ -268,7 +268,7 @@ fn election_timeout(keys: &RawConfig, heartbeat_ms: u64) -> Result<(u64, u64), E
             "write [minimum, maximum], with a minimum of at least 2 * heartbeat_ms ({}), and a \
              maximum that is at least heartbeat_ms greater and at most {}, for example [{}, {}]",
             2 * heartbeat_ms,
-            ELECTION_TIMEOUT_MS.end(),
+            MAX_ELECTION_TIMEOUT_MS,
             5 * heartbeat_ms,
             10 * heartbeat_ms
         ),

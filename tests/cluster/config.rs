@@ -303,6 +303,7 @@ fn invalid_timeouts_are_rejected() {
         &["[59, 300]", "two heartbeat intervals", "heartbeat_ms is 30", "(60)"],
     );
     assert_rejected(election(150, 150), at, &["[150, 150] is too narrow", "heartbeat_ms greater"]);
+    assert_rejected(election(0, 0), at, &["two heartbeat intervals"]);
     assert_rejected(election(150, 179), at, &["too narrow"]);
     assert_rejected(election(150, 600_001), at, &["exceeds 600000 ms"]);
     assert!(Config::try_from(election(60, 90)).is_ok());
