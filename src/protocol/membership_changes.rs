@@ -106,10 +106,10 @@ impl Protocol {
     /// Handles another membership in the log: updates the peers and what the leader knows about the
     /// members.
     pub(super) fn on_membership_changed(&mut self, conf: NewConf, now: Time) {
-        let NewConf { index, is_rollback, term, role } = conf;
+        let NewConf { index, term, role } = conf;
         let found = self.memberships().at(index).filter(|(since, _)| *since == index);
         let members = found.expect("the log still contains the membership").1.clone();
-        let before = self.last_members.replace(members.clone()).filter(|_| !is_rollback);
+        let before = self.last_members.replace(members.clone());
         self.peers.members_changed(before.as_ref(), &members);
         self.update_peers();
         if before.as_ref() != Some(&members) {

@@ -139,8 +139,6 @@ impl Recipient {
 pub struct NewConf {
     /// The index of its entry. A later input may remove this entry.
     pub index: Index,
-    /// Whether it is in force again, because a later one was removed.
-    pub is_rollback: bool,
     /// The term and role of this node at that time. They can change later in the same step.
     pub term: Term,
     pub role: Role,

@@ -151,7 +151,7 @@ impl Raft {
         assert!(self.writes.durable() < index, "the snapshot at {index} is durable too early");
         self.trace(TraceLevel::Changes, || RaftTrace::Installed(index));
         self.emit(RaftEvent::SnapshotInstalled);
-        self.emit_new_conf(false);
+        self.emit_new_conf();
     }
 
     pub(super) fn on_install_snapshot_reply(

@@ -52,7 +52,7 @@ impl Raft {
             self.writes.add_bytes(entry.size_bytes());
             if let Some(conf) = entry.payload.conf_state() {
                 self.confs.push(index, conf);
-                self.emit_new_conf(false);
+                self.emit_new_conf();
             }
         }
     }
@@ -113,14 +113,14 @@ impl Raft {
             follower.verified = follower.verified.min(from.previous());
         }
         if self.confs.truncate_from(from) && self.conf().is_some() {
-            self.emit_new_conf(true);
+            self.emit_new_conf();
         }
     }
 
     /// Reports that another configuration is in force.
-    pub(super) fn emit_new_conf(&mut self, is_rollback: bool) {
+    pub(super) fn emit_new_conf(&mut self) {
         let (index, term, role) = (self.confs.current_index(), self.term(), self.role());
-        self.emit(RaftEvent::ConfChanged(NewConf { index, is_rollback, term, role }));
+        self.emit(RaftEvent::ConfChanged(NewConf { index, term, role }));
     }
 
     /// Handles the timeouts of the leader: unanswered messages and heartbeats.
