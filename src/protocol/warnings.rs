@@ -9,7 +9,7 @@
 //!   other voters or another cluster, or its settings are incompatible.
 //! - Another node supports none of the protocol versions of this node.
 
-use crate::ids::{Index, Time};
+use crate::ids::Time;
 use crate::membership::peers::Peer;
 use crate::membership::settings::Settings;
 use crate::membership::{Member, MemberRole, Membership};
@@ -209,10 +209,7 @@ impl Protocol {
             return;
         }
         self.reported.config_check_at = Some(now.plus(CONFIG_CHECK_INTERVAL_US));
-        let committed = self.memberships().at(self.commit_index());
-        let Some((_, members)) = committed.filter(|_| self.commit_index() > Index(0)) else {
-            return;
-        };
+        let Some(members) = self.members().filter(|_| self.knows_current_members()) else { return };
         let me = members.member(self.me().node_id);
         if me.is_none_or(|me| me.role == MemberRole::PromotingLearner) {
             return;
@@ -222,6 +219,15 @@ impl Protocol {
         if !differences.is_empty() {
             self.trace(TraceLevel::Changes, || TraceEvent::ConfigDrift(differences));
         }
+    }
+
+    /// Returns whether the latest membership in the log is committed, and probably still applies.
+    /// After a restart, the commit index is only that of the snapshot.
+    fn knows_current_members(&self) -> bool {
+        self.leader().is_some()
+            && self.log().term_at(self.commit_index()) == Some(self.term())
+            && self.confs().current_index() <= self.commit_index()
+            && self.snapshots().incoming.is_none()
     }
 
     fn differences(&self, members: &Membership) -> Vec<String> {

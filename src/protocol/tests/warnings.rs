@@ -189,3 +189,19 @@ fn each_difference_between_the_config_file_and_the_members_is_logged_once() {
     assert_logs(|others| others.push(neighbor(4, 5)), "Request::add_member(\"e\"");
     assert_logs(|others| others.push(neighbor(4, 3)), "Request::add_learner(\"e\"");
 }
+
+/// Found by a review: the node advised to add a member that was removed after its snapshot.
+#[test]
+fn the_config_file_is_not_compared_with_the_outdated_members_of_a_snapshot() {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3).learners(1));
+    world.run_for(100 * MS);
+    world.compact(0);
+    world.remove(leader, 3);
+    world.run_for(100 * MS);
+    (0..4).for_each(|node_index| world.crash(node_index));
+    world.start(0);
+    world.step(0, |protocol, _| protocol.config.others.truncate(2));
+    world.run_for(5_000 * MS);
+    let is_drift = |event| matches!(event, &TraceEvent::ConfigDrift(_));
+    assert!(!world.nodes[0].trace_events.iter().any(is_drift));
+}
