@@ -8,11 +8,17 @@
 //! - Round trips may also become longer after the election. So the leader keeps its role while new
 //!   replies of a majority arrive within each longest election timeout.
 //!
+//! The second rule also applies to each member alone. So a member stays in contact even if it is
+//! much farther away than the majority.
+//!
 //! Safety does not depend on this module: each commit and each linearizable read needs a majority.
 
+use std::collections::BTreeMap;
+
 use crate::ids::{NodeId, Time};
+use crate::raft::leader::Leader;
 use crate::raft::progress::Progress;
-use crate::raft::{RaftConfig, quorum};
+use crate::raft::{Raft, RaftConfig, quorum};
 
 use super::Protocol;
 
@@ -25,19 +31,19 @@ const SILENCE_DECAY: u64 = 64;
 /// microseconds. Another node may have a better link, and the health checks fail after two seconds.
 const MAX_LATE_REPLY_US: u64 = 1_500_000;
 
-/// Finds out when new replies of a majority last arrived. If a queue grows in the network, they
+/// Finds out when new replies of a member last arrived. If a queue grows in the network, they
 /// keep arriving, although they answer older and older messages.
 #[derive(Clone, Copy, Debug, Default)]
-struct QuorumReplies {
-    /// The time of the previous check, and the last message that a majority had answered by then.
+struct ReplyArrivals {
+    /// The time of the previous check, and the last message that was answered by then.
     checked_at: Time,
     acked_seq: u64,
     /// The last new replies arrived after this time.
     arrived_after: Time,
 }
 
-impl QuorumReplies {
-    /// Records that a majority has answered the message `acked_seq`. Returns the earliest time at
+impl ReplyArrivals {
+    /// Records that the message `acked_seq` has been answered. Returns the earliest time at
     /// which this can have happened: the node may have been suspended since the previous check.
     fn check(&mut self, acked_seq: u64, now: Time) -> Time {
         if acked_seq > self.acked_seq {
@@ -58,11 +64,12 @@ pub(super) struct QuorumCheck {
     /// is the longest election timeout plus the time that the votes took to arrive. It decreases if
     /// a majority answers faster now: one of the nodes may have been suspended during the election.
     max_silence_us: u64,
-    /// When the replies of a majority last arrived. The leader stays while they keep arriving.
-    replies: QuorumReplies,
-    /// A member is in contact if it has answered a heartbeat that is at most this old, in
-    /// microseconds. It is the longest election timeout plus the delay of the last replies.
-    max_heartbeat_age_us: u64,
+    /// The longest election timeout, in microseconds.
+    timeout_us: u64,
+    /// When the replies of each follower last arrived.
+    member_replies: BTreeMap<NodeId, ReplyArrivals>,
+    /// The longest `reply_delay_us` of the voters that are in contact.
+    max_voter_delay_us: u64,
 }
 
 impl QuorumCheck {
@@ -73,9 +80,9 @@ impl QuorumCheck {
         QuorumCheck {
             silence_counts_from: now,
             max_silence_us: timeout_us + election_us,
-            // No reply can have arrived before the election.
-            replies: QuorumReplies { checked_at: now, ..QuorumReplies::default() },
-            max_heartbeat_age_us: timeout_us,
+            timeout_us,
+            member_replies: BTreeMap::new(),
+            max_voter_delay_us: 0,
         }
     }
 
@@ -94,31 +101,70 @@ impl QuorumCheck {
         self.max_silence_us
     }
 
-    /// Returns for how long a member may be silent and still be in contact, in microseconds.
+    /// Returns the time within which each voter that is in contact answers, in microseconds.
     pub(super) fn contact_timeout_us(&self) -> u64 {
-        self.max_silence_us.max(self.max_heartbeat_age_us)
+        self.timeout_with_delay_us(self.max_voter_delay_us)
+    }
+
+    fn timeout_with_delay_us(&self, delay_us: u64) -> u64 {
+        self.max_silence_us.max((self.timeout_us + delay_us).min(MAX_LATE_REPLY_US))
+    }
+
+    /// Returns how long the last replies of a follower took at least, in microseconds.
+    pub(super) fn reply_delay_us(&self, member: NodeId, follower: &Progress) -> u64 {
+        let Some(replies) = self.member_replies.get(&member) else { return 0 };
+        replies.arrived_after.since(follower.contact_at)
     }
 
     /// Returns whether a follower has recently answered the leader.
-    pub(super) fn is_in_contact(&self, follower: &Progress, now: Time) -> bool {
-        now.since(follower.contact_at) <= self.contact_timeout_us()
+    pub(super) fn is_in_contact(&self, leader: &Leader, member: NodeId, now: Time) -> bool {
+        let Some(follower) = leader.progress().get(&member) else { return false };
+        let delay_us = self.reply_delay_us(member, follower);
+        now.since(follower.contact_at) <= self.timeout_with_delay_us(delay_us)
+    }
+
+    /// Records which followers have replied since the previous call.
+    fn measure_members(&mut self, raft: &Raft, now: Time) {
+        let Some((leader, conf)) = raft.leader_state().zip(raft.conf()) else { return };
+        self.member_replies.retain(|member, _| leader.progress().contains_key(member));
+        self.max_voter_delay_us = 0;
+        for (&member, follower) in leader.progress() {
+            // No reply can have arrived before the election, or before the member was added.
+            let none = ReplyArrivals { checked_at: self.silence_counts_from, ..Default::default() };
+            self.member_replies.entry(member).or_insert(none).check(follower.acked_seq, now);
+            let delay_us = self.reply_delay_us(member, follower);
+            if delay_us > self.max_voter_delay_us
+                && conf.is_voter(member)
+                && self.is_in_contact(leader, member, now)
+            {
+                self.max_voter_delay_us = delay_us;
+            }
+        }
+    }
+
+    /// Returns the time after which a new reply of each voter in a majority has arrived. Replies
+    /// that take too long do not count.
+    fn majority_replied_at(&self, raft: &Raft, now: Time) -> Time {
+        let Some((leader, conf)) = raft.leader_state().zip(raft.conf()) else { return Time(0) };
+        quorum::reached_by_majority(conf, |voter| match self.member_replies.get(&voter) {
+            _ if voter == raft.me().node_id => now,
+            Some(replies) if self.is_in_contact(leader, voter, now) => replies.arrived_after,
+            _ => Time(0),
+        })
     }
 
     /// Updates the limits, and returns whether the leader may keep its role until the next
-    /// heartbeat. A majority has answered the message `acked_seq`, and the round at `quorum_at`.
-    fn check(&mut self, config: &RaftConfig, acked_seq: u64, quorum_at: Time, now: Time) -> bool {
-        let (heartbeat_us, timeout_us) = (config.heartbeat_us, config.election_timeout_us.1);
+    /// heartbeat. A majority has replied since `replied_at`, and answered the round at `quorum_at`.
+    fn check(&mut self, heartbeat_us: u64, replied_at: Time, quorum_at: Time, now: Time) -> bool {
         let silent_since = quorum_at.max(self.silence_counts_from);
-        let replied_at = self.replies.check(acked_seq, now);
-        let gets_replies = now.since(replied_at) + heartbeat_us <= timeout_us
+        let gets_replies = now.since(replied_at) + heartbeat_us <= self.timeout_us
             && now.since(silent_since) < MAX_LATE_REPLY_US;
         if now.since(silent_since) + heartbeat_us > self.max_silence_us && !gets_replies {
             return false;
         }
-        self.max_heartbeat_age_us = timeout_us + replied_at.since(silent_since);
         if quorum_at > self.silence_counts_from {
             // The limit decreases slowly, because some answers may take longer.
-            let needed_us = timeout_us + 2 * now.since(quorum_at);
+            let needed_us = self.timeout_us + 2 * now.since(quorum_at);
             let excess_us = self.max_silence_us.saturating_sub(needed_us);
             self.max_silence_us -= excess_us.div_ceil(SILENCE_DECAY);
         }
@@ -130,11 +176,13 @@ impl Protocol {
     /// Steps down if this leader has lost contact with the majority. Called before the regular
     /// heartbeats are sent.
     pub(super) fn check_quorum(&mut self, now: Time) {
-        let Some((leader, conf)) = self.leader_state().zip(self.conf()) else { return };
-        let (acked_seq, quorum_at) = (leader.quorum_seq(conf), leader.quorum_at(conf, now));
-        if let Some(duties) = &mut self.duties
-            && !duties.quorum_check.check(&self.config.raft, acked_seq, quorum_at, now)
-        {
+        let Some((leader, conf)) = self.raft.leader_state().zip(self.raft.conf()) else { return };
+        let Some(duties) = &mut self.duties else { return };
+        let limits = &mut duties.quorum_check;
+        limits.measure_members(&self.raft, now);
+        let replied_at = limits.majority_replied_at(&self.raft, now);
+        let quorum_at = leader.quorum_at(conf, now);
+        if !limits.check(self.config.raft.heartbeat_us, replied_at, quorum_at, now) {
             self.raft.step_down("cannot reach a majority", now);
         }
     }
@@ -146,10 +194,8 @@ impl Protocol {
 
     /// Returns whether this node is the leader, and the member has recently answered it.
     pub(super) fn is_in_contact(&self, member: NodeId, now: Time) -> bool {
-        let Some((leader, check)) = self.leader_state().zip(self.quorum_check()) else {
-            return false;
-        };
-        leader.progress().get(&member).is_some_and(|follower| check.is_in_contact(follower, now))
+        let leading = self.leader_state().zip(self.quorum_check());
+        leading.is_some_and(|(leader, check)| check.is_in_contact(leader, member, now))
     }
 
     /// Returns whether this node is the leader, and all other members have recently answered it.
@@ -158,7 +204,7 @@ impl Protocol {
         let Some((leader, check)) = self.leader_state().zip(self.quorum_check()) else {
             return false;
         };
-        leader.progress().values().all(|follower| check.is_in_contact(follower, now))
+        leader.progress().keys().all(|member| check.is_in_contact(leader, *member, now))
     }
 
     /// Returns whether this leader is in contact with a majority that can acknowledge new entries.
@@ -179,7 +225,7 @@ mod tests {
     /// Otherwise, old replies in the socket would keep a leader in its role after a suspension.
     #[test]
     fn new_replies_count_from_the_previous_check() {
-        let mut replies = QuorumReplies::default();
+        let mut replies = ReplyArrivals::default();
         let checks = [(0, 30), (1, 60), (1, 90), (2, 1_000)];
         assert_eq!(checks.map(|(seq, now)| replies.check(seq, Time(now)).0), [0, 30, 30, 90]);
     }

@@ -63,7 +63,7 @@ impl Protocol {
             self.peers.by_node_id(node_id)?;
             Some(FollowerLog {
                 match_index: progress.match_index(),
-                is_in_contact: duties.quorum_check.is_in_contact(progress, now),
+                is_in_contact: duties.quorum_check.is_in_contact(leader, node_id, now),
             })
         };
         let max_round_us = self.config.raft.election_timeout_us.1;
@@ -289,7 +289,12 @@ impl Protocol {
                 self.has_whole_log(node_id) && self.is_in_contact(node_id, now)
             },
             earliest_transfer_at: &|node_id| self.earliest_transfer_at(node_id, now),
-            round_trip_us: &|node_id| leader.progress().get(&node_id)?.round_trip_us(),
+            round_trip_us: &|node_id| {
+                let follower = leader.progress().get(&node_id)?;
+                // The estimate may be too low, because it is measured only with entries.
+                let delay_us = duties.quorum_check.reply_delay_us(node_id, follower);
+                follower.round_trip_us().max(Some(delay_us))
+            },
             heartbeat_us: self.config.raft.heartbeat_us,
             election_timeout_us: self.config.raft.election_timeout_us.0,
             contact_timeout_us: duties.quorum_check.contact_timeout_us(),

@@ -142,7 +142,7 @@ impl Leader {
     }
 
     /// Returns the number of the last message that a majority has answered.
-    pub fn quorum_seq(&self, conf: &ConfState) -> u64 {
+    pub(super) fn quorum_seq(&self, conf: &ConfState) -> u64 {
         quorum::reached_by_majority(conf, |voter| self.acked_seq(voter)).min(self.seq)
     }
 

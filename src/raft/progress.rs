@@ -97,9 +97,9 @@ pub struct Progress {
     pub queue: SendQueue,
     /// Appends of up to this many bytes fit into a datagram.
     pub datagram_bytes: usize,
-    /// The number of the last append or chunk that timed out, and when it was sent. Its late reply
-    /// still measures the round trip. Otherwise the round trip of a path that became slow would
-    /// never be measured.
+    /// The number of the first unanswered append or chunk that timed out, and when it was sent. Its
+    /// late reply still measures the round trip. Otherwise the round trip of a path that became slow
+    /// would never be measured.
     timed_out: Option<(u64, Time)>,
     /// Number of timeouts in a row.
     unanswered: u32,
@@ -399,7 +399,7 @@ impl Progress {
             return false;
         };
         self.unanswered += 1;
-        self.timed_out = Some((seq, sent_at));
+        self.timed_out.get_or_insert((seq, sent_at));
         match &mut self.state {
             // The next probe is sent at the same index. Only a reply can change it.
             ProgressState::Probe { in_flight } => *in_flight = None,
@@ -458,7 +458,9 @@ impl Progress {
     }
 
     fn measure_timed_out(&mut self, seq: u64, now: Time) {
-        if let Some((_, sent_at)) = self.timed_out.take_if(|(timed_out, _)| *timed_out == seq) {
+        // If a later message is answered, the earlier one was probably lost.
+        let timed_out = self.timed_out.take_if(|(timed_out, _)| *timed_out <= seq);
+        if let Some((_, sent_at)) = timed_out.filter(|(timed_out, _)| *timed_out == seq) {
             self.on_round_trip(now.since(sent_at));
         }
     }

@@ -180,3 +180,90 @@ fn a_follower_that_lost_entries_is_replaced_where_round_trips_exceed_the_electio
         });
     }
 }
+
+/// Found by a review: each probe timed out before the reply to the previous one could be measured.
+#[test]
+fn a_leader_with_a_light_load_measures_round_trips_that_have_become_longer() {
+    let (mut world, leader) = behind_growing_queue(80);
+    world.run_for(SECOND);
+    for _ in 0..100 {
+        assert!(world.propose(leader, "x"));
+        world.run_for(20 * MS);
+    }
+    let progress = world.progress(leader, (leader + 1) % 3);
+    assert!(!progress.is_probing() && progress.round_trip_us() > Some(100 * MS), "{progress:?}");
+}
+
+/// Returns three voters: the leader, a near one, and one whose round trips have grown to 600 ms.
+/// Found by a review: this voter never counted as being in contact.
+fn with_a_distant_voter() -> (World, [usize; 3]) {
+    let (mut world, leader) = World::bootstrapped(Plan::voters(3));
+    let (near, distant) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.nodes[distant].send_delay_us = 600 * MS;
+    world.run_for(5 * SECOND);
+    (world, [leader, near, distant])
+}
+
+#[test]
+fn a_distant_voter_gets_its_vote_back_after_the_loss_of_its_log() {
+    let (mut world, [.., distant]) = with_a_distant_voter();
+    world.restart_with_empty_log(distant);
+    world.run_until(20 * SECOND, "its vote", |world| world.protocol(distant).is_voter());
+}
+
+#[test]
+fn a_distant_voter_counts_for_the_majority_that_remains_after_a_removal() {
+    let (mut world, [leader, near, _]) = with_a_distant_voter();
+    world.remove(leader, near);
+}
+
+#[test]
+fn a_distant_voter_keeps_the_leader_in_its_role_if_the_near_one_fails() {
+    let (mut world, [leader, near, _]) = with_a_distant_voter();
+    world.crash(near);
+    world.run_for(5 * SECOND);
+    assert_eq!((world.leaders(), world.history.leaders()), (vec![leader], 1));
+}
+
+#[test]
+fn a_distant_voter_can_take_over() {
+    let (mut world, [leader, _, distant]) = with_a_distant_voter();
+    world.propose(leader, "x");
+    world.request_transfer(leader, distant);
+    world.run_until(5 * SECOND, "the next leader", |world| world.leaders() == [distant]);
+    assert_eq!(world.conf_change_reply(leader), None, "the transfer has timed out");
+}
+
+#[test]
+fn a_distant_voter_extends_the_limits_only_for_itself_and_while_it_answers() {
+    let is_in_contact = |world: &World, leader, other: usize| {
+        world.protocol(leader).is_in_contact(world.nodes[other].node_id, world.clock(leader))
+    };
+    let (mut world, [leader, _, distant]) = with_a_distant_voter();
+    assert!(is_in_contact(&world, leader, distant));
+    world.crash(distant);
+    world.run_for(SECOND);
+    assert!(!is_in_contact(&world, leader, distant));
+    assert!(world.protocol(leader).quorum_check().unwrap().contact_timeout_us() < 400 * MS);
+
+    let (mut world, leader) = World::bootstrapped(Plan::voters(5));
+    let [distant, too_distant, near] = [1, 2, 3].map(|offset| (leader + offset) % 5);
+    world.nodes[distant].send_delay_us = 600 * MS;
+    world.run_for(5 * SECOND);
+    world.crash(near);
+    world.run_for(400 * MS);
+    assert!(!is_in_contact(&world, leader, near));
+    world.nodes[too_distant].send_delay_us = 1_600 * MS;
+    world.start(near);
+    world.run_for(5 * SECOND);
+    assert!(!is_in_contact(&world, leader, too_distant) && is_in_contact(&world, leader, distant));
+}
+
+#[test]
+fn a_voter_that_is_too_distant_does_not_delay_the_step_down() {
+    let (mut world, [_, near, distant]) = with_a_distant_voter();
+    world.nodes[distant].send_delay_us = 1_600 * MS;
+    world.run_for(5 * SECOND);
+    world.crash(near);
+    world.run_until(400 * MS, "no leader", |world| !has_leader(world));
+}

@@ -59,6 +59,8 @@ pub struct Node {
     pub lost_log: Option<LogSummary>,
     /// Microseconds by which the node's clock is ahead of the world's clock.
     pub clock_offset: u64,
+    /// Additional delay of its messages, in microseconds.
+    pub send_delay_us: u64,
     /// Writes in progress, the oldest first.
     pub writes: VecDeque<Pending>,
     /// Writes wait until the test completes them.
@@ -462,7 +464,7 @@ impl World {
         }
         for _ in 0..self.env.network.draw_copies((flight.from, flight.to), &self.env.faults) {
             let at = self.now + self.env.network.draw_delay(&self.env.faults);
-            self.schedule(at, flight.clone());
+            self.schedule(at + self.nodes[flight.from].send_delay_us, flight.clone());
         }
     }
 
