@@ -43,14 +43,13 @@ struct ReplyArrivals {
 }
 
 impl ReplyArrivals {
-    /// Records that the message `acked_seq` has been answered. Returns the earliest time at
-    /// which this can have happened: the node may have been suspended since the previous check.
-    fn check(&mut self, acked_seq: u64, now: Time) -> Time {
+    /// Records that the message `acked_seq` has been answered. A new reply counts from the previous
+    /// check, because the node may have been suspended since then.
+    fn check(&mut self, acked_seq: u64, now: Time) {
         if acked_seq > self.acked_seq {
             (self.acked_seq, self.arrived_after) = (acked_seq, self.checked_at);
         }
         self.checked_at = now;
-        self.arrived_after
     }
 }
 
@@ -130,8 +129,8 @@ impl QuorumCheck {
         self.max_voter_delay_us = 0;
         for (&member, follower) in leader.progress() {
             // No reply can have arrived before the election, or before the member was added.
-            let none = ReplyArrivals { checked_at: self.silence_counts_from, ..Default::default() };
-            self.member_replies.entry(member).or_insert(none).check(follower.acked_seq, now);
+            let new = ReplyArrivals { checked_at: self.silence_counts_from, ..Default::default() };
+            self.member_replies.entry(member).or_insert(new).check(follower.acked_seq, now);
             let delay_us = self.reply_delay_us(member, follower);
             if delay_us > self.max_voter_delay_us
                 && conf.is_voter(member)
@@ -142,8 +141,7 @@ impl QuorumCheck {
         }
     }
 
-    /// Returns the time after which a new reply of each voter in a majority has arrived. Replies
-    /// that take too long do not count.
+    /// Returns when a majority last replied. Only voters that are in contact count.
     fn majority_replied_at(&self, raft: &Raft, now: Time) -> Time {
         let Some((leader, conf)) = raft.leader_state().zip(raft.conf()) else { return Time(0) };
         quorum::reached_by_majority(conf, |voter| match self.member_replies.get(&voter) {
@@ -227,6 +225,10 @@ mod tests {
     fn new_replies_count_from_the_previous_check() {
         let mut replies = ReplyArrivals::default();
         let checks = [(0, 30), (1, 60), (1, 90), (2, 1_000)];
-        assert_eq!(checks.map(|(seq, now)| replies.check(seq, Time(now)).0), [0, 30, 30, 90]);
+        let arrived_after = checks.map(|(seq, now)| {
+            replies.check(seq, Time(now));
+            replies.arrived_after.0
+        });
+        assert_eq!(arrived_after, [0, 30, 30, 90]);
     }
 }
