@@ -39,6 +39,7 @@ use crate::snapshot::SnapshotMeta;
 use crate::snapshot_data::SnapshotData;
 
 use super::Protocol;
+use super::check_quorum::QuorumCheck;
 use super::message::{FetchChunk, FetchChunkReply, Message};
 use super::partial_snapshot::PartialSnapshot;
 
@@ -79,8 +80,8 @@ pub(super) enum FetchSource {
 #[derive(Clone, Debug)]
 pub(super) struct SourceSearch {
     started_at: Time,
-    /// How long to wait for members that do not answer, in microseconds.
-    timeout_us: u64,
+    /// How long it would take to send the follower's part again, in microseconds.
+    resend_us: u64,
     /// The members that do not have the snapshot.
     excluded: BTreeSet<NodeId>,
 }
@@ -154,9 +155,7 @@ impl Protocol {
         let rate = self.config.raft.snapshot_bytes_per_second.unwrap_or(u64::MAX);
         let resend_us =
             partial.received.saturating_mul(1_000_000) / rate.clamp(1, ASSUMED_BYTES_PER_SECOND);
-        // This is enough time for the reply of a member that is running.
-        let timeout_us = resend_us.max(self.config.raft.election_timeout_us.1);
-        let search = SourceSearch { started_at: now, timeout_us, excluded: BTreeSet::new() };
+        let search = SourceSearch { started_at: now, resend_us, excluded: BTreeSet::new() };
         duties.fetch_sources.insert(follower, FetchSource::Unknown(search));
     }
 
@@ -188,7 +187,10 @@ impl Protocol {
             true => MAX_SEARCH_US,
             false => MAX_URGENT_SEARCH_US,
         };
-        let has_expired = now.since(search.started_at) >= search.timeout_us.min(max_us);
+        // This is enough time for the reply of a member that is running.
+        let reply_us = self.quorum_check().map_or(0, QuorumCheck::contact_timeout_us);
+        let has_expired =
+            now.since(search.started_at) >= search.resend_us.max(reply_us).min(max_us);
         if candidates.is_empty() || has_expired {
             self.trace_step(|| format!("finds no member with the snapshot at {}", id.index));
             if let Some(leader) = self.raft.leader_state_mut() {

@@ -171,6 +171,20 @@ fn a_new_leader_keeps_the_entries_until_its_followers_have_answered() {
     assert!(bounds(&world, SECOND).0 > id.index.0, "the entries are kept for silent members");
 }
 
+/// Found by a review: the search ended before a reply could arrive.
+#[test]
+fn a_source_is_found_where_round_trips_exceed_the_election_timeout() {
+    let (mut world, _) = half_transferred(3);
+    // Without a rate limit, the part of the receiver is not worth a long search.
+    world.step(SECOND, |protocol, _| protocol.config.raft.snapshot_bytes_per_second = None);
+    world.request_transfer(FIRST, SECOND);
+    for node in [FIRST, RECEIVER] {
+        world.nodes[node].send_delay_us = 400 * MS;
+    }
+    world.run_until(2_000 * MS, "another leader", |world| world.leader() == Some(SECOND));
+    wait_for_source(&mut world);
+}
+
 /// As in a rolling restart.
 #[test]
 fn a_voter_keeps_the_entries_across_a_restart() {
