@@ -115,11 +115,15 @@ impl QuorumCheck {
         replies.arrived_after.since(follower.contact_at)
     }
 
+    /// Returns the time within which this follower answers if it is in contact, in microseconds.
+    pub(super) fn member_timeout_us(&self, member: NodeId, follower: &Progress) -> u64 {
+        self.timeout_with_delay_us(self.reply_delay_us(member, follower))
+    }
+
     /// Returns whether a follower has recently answered the leader.
     pub(super) fn is_in_contact(&self, leader: &Leader, member: NodeId, now: Time) -> bool {
         let Some(follower) = leader.progress().get(&member) else { return false };
-        let delay_us = self.reply_delay_us(member, follower);
-        now.since(follower.contact_at) <= self.timeout_with_delay_us(delay_us)
+        now.since(follower.contact_at) <= self.member_timeout_us(member, follower)
     }
 
     /// Records which followers have replied since the previous call.

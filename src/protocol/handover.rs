@@ -180,12 +180,13 @@ impl Protocol {
             |voter, it: &Progress| self.has_working_machine(voter) && it.match_index() >= index;
         match is_needed.then(|| self.best_voter(works, now)).flatten() {
             Some(successor) => {
+                let progress = &leader.progress()[&successor];
+                let interval_us = duties.quorum_check.member_timeout_us(successor, progress);
                 if !stall.is_in_progress() {
                     let text = "its state machine is stalled, so it asks another voter to lead";
                     self.warn(text.to_string());
                 }
-                if stall.try_ask(successor, self.has_whole_log(successor), contact_timeout_us, now)
-                {
+                if stall.try_ask(successor, self.has_whole_log(successor), interval_us, now) {
                     self.raft.ask_to_lead(successor);
                 }
             }

@@ -265,6 +265,17 @@ fn after_first_request_to_lead() -> (World, usize) {
     (world, asked)
 }
 
+/// Found by a review: the leader waited for as long as the distant voter would need.
+#[test]
+fn a_distant_voter_does_not_delay_the_next_request_to_a_near_one() {
+    let mut world = world(3, 0);
+    world.nodes[2].send_delay_us = 900 * MS;
+    set_hanging(&mut world, 0, true);
+    fill(&mut world);
+    world.run_until(4_000 * MS, "a request to lead", |it| it.events.values().any(is_timeout_now));
+    assert_eq!(lose_requests_to_lead(&mut world, 400 * MS), [1, 1]);
+}
+
 /// The first voter may have started its election, even if the state machine continues.
 #[test]
 fn a_requested_transfer_waits_for_the_voter_that_a_stalled_leader_has_asked() {
