@@ -313,14 +313,18 @@ impl Request {
     }
 
     /// Creates a request to transfer the leadership to the voter `to` (Raft thesis §3.10). The
-    /// leader first sends it the missing log entries. The new leader then takes over without
-    /// waiting for an election timeout. Commands are delayed during the transfer, but not refused.
+    /// new leader takes over without waiting for an election timeout. The reply arrives when `to` is
+    /// the leader, and contains its term.
     ///
-    /// The reply arrives when `to` is the leader, and contains its term. If `to` does not take over
-    /// within the minimum election timeout and three round trips, the current leader continues. The
-    /// request then ends with [`RequestError::Unavailable`] if `to` cannot be reached or lacks log
-    /// entries. Otherwise it ends with [`RequestError::Unknown`], because `to` may still take over
-    /// a moment later. See [`add_member`](Request::add_member).
+    /// 1. The leader waits until `to` has stored all earlier entries, and continues to accept
+    ///    commands. This may take the maximum election timeout, or longer with long round trips.
+    /// 2. It sends the remaining entries, and asks `to` to take over. This may take the minimum
+    ///    election timeout and three round trips. Meanwhile, commands are delayed, but not refused.
+    ///
+    /// If a step takes longer, the current leader continues. The request then ends with
+    /// [`RequestError::Unavailable`] if `to` cannot be reached or lacks log entries. Otherwise it
+    /// ends with [`RequestError::Unknown`], because `to` may still take over a moment later. See
+    /// [`add_member`](Request::add_member).
     pub fn transfer_leadership(to: impl Into<String>) -> Request {
         let to = to.into();
         Request::from_change(check_name(&to).map(|()| ConfChange::Transfer { to }))

@@ -6,14 +6,14 @@
 //!                            │                  └─► voter: catches up, then done
 //!                            └─► does not answer: refused
 //!   Remove    Waiting ─► Appended ─► done
-//!   Transfer  Transferring ─┬─► the next leader reports success
-//!                           └─► timeout: refused if the target was not asked, otherwise the
-//!                               outcome is unknown; the leader continues
+//!   Transfer  Waiting ─► Transferring ─┬─► the next leader reports success
+//!                                      └─► timeout: refused if the target was not asked,
+//!                                          otherwise the outcome is unknown
 //! ```
 //!
 //! - *Waiting*: the leader has not committed an entry of its term yet, or the previous membership
 //!   is not committed (Ongaro's note of 2015). Before a voter is removed, a majority of the
-//!   remaining voters must also have answered.
+//!   remaining voters must also have answered. A transfer waits only until its target has caught up.
 //! - *Verifying*: the new node has to prove its identity at the given address. A learner that
 //!   becomes a voter skips this stage.
 //! - *Appended*: the new membership is in the log. It is in force immediately, and is rolled back
@@ -27,8 +27,11 @@
 //! finds out whether they were carried out (*Reviewing*, `permits`). So each request is carried out
 //! at most once.
 
+mod transfer;
+
 use crate::ids::{Index, NodeId, NodeInstance, Term, Time};
 
+use self::transfer::{Transfer, begin_transfer, continue_transfer};
 use super::address::NodeAddress;
 use super::message::{
     ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Permit,
@@ -46,9 +49,6 @@ pub const SLOW_DISK_TIMEOUTS: u64 = 5;
 /// microseconds. If a name server does not answer, the system usually asks the next one after five
 /// seconds. Clients wait for ten seconds by default.
 const LOOKUP_TIMEOUT_US: u64 = 7_000_000;
-/// Number of round trips that a leadership transfer may take in addition to an election timeout:
-/// one for the last entries, one until the request for a vote arrives, and one in reserve.
-const TRANSFER_ROUND_TRIPS: u64 = 3;
 /// Maximum number of requests that wait until a new voter has caught up.
 const MAX_PROMOTION_WAITERS: usize = 64;
 
@@ -90,17 +90,6 @@ pub enum Stage {
     Appended(Index),
     /// The next leader receives the rest of the log, and is then asked to start an election.
     Transferring(Transfer),
-}
-
-/// A leadership transfer in progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Transfer {
-    /// The next leader.
-    pub to: NodeId,
-    /// When it was last asked to start an election.
-    asked_at: Option<Time>,
-    /// When the leader gives up.
-    ends_at: Time,
 }
 
 /// The result of receiving a request.
@@ -147,6 +136,7 @@ pub struct LeaderView<'a> {
     pub name: &'a str,
     pub term: Term,
     pub commit_index: Index,
+    pub last_index: Index,
     pub members: &'a Membership,
     /// Whether the leader may append another membership now.
     pub may_change_members: bool,
@@ -155,10 +145,9 @@ pub struct LeaderView<'a> {
     /// Returns whether a majority of the voters in this membership has stored the log up to this
     /// index, has answered a message that was sent after this time, and is still in contact.
     pub reaches_majority: &'a dyn Fn(&Membership, Index, Time) -> bool,
-    /// Returns whether this node has recently answered the leader.
-    pub is_in_contact: &'a dyn Fn(NodeId) -> bool,
-    /// Returns whether this node has the leader's whole log, and has recently answered the leader.
-    pub can_take_over: &'a dyn Fn(NodeId) -> bool,
+    /// Returns up to which index this node has stored the log, or `None` if it has not recently
+    /// answered the leader.
+    pub stored_index: &'a dyn Fn(NodeId) -> Option<Index>,
     /// Returns from when this node may be asked to start an election: now, or later if the leader
     /// has just asked another voter.
     pub earliest_transfer_at: &'a dyn Fn(NodeId) -> Time,
@@ -247,6 +236,16 @@ impl LeaderConfChanges {
         self.pending.is_none() && self.promotion_waiters.is_empty()
     }
 
+    /// Returns the name of the target if the pending request is a leadership transfer.
+    pub fn transfer_target(&self) -> Option<&str> {
+        let pending =
+            self.pending.as_ref().filter(|it| !matches!(it.stage, Stage::Reviewing(_)))?;
+        match &pending.request.change {
+            ConfChange::Transfer { to } => Some(to),
+            ConfChange::Add { .. } | ConfChange::Remove { .. } => None,
+        }
+    }
+
     /// Returns when to continue the pending request, if there is no other event.
     pub fn deadline(&self, heartbeat_us: u64) -> Option<Time> {
         let pending = self.pending.as_ref()?;
@@ -277,7 +276,9 @@ impl LeaderConfChanges {
                 pending.review(permit, self.last_transfer_permit, leader)
             }
             (_, Stage::Waiting) if leader.is_transferring => ConfChangeStep::Wait,
-            (ConfChange::Transfer { to }, Stage::Waiting) => begin_transfer(to, leader),
+            (ConfChange::Transfer { to }, Stage::Waiting) => {
+                begin_transfer(pending, to, leader, now)
+            }
             (ConfChange::Transfer { .. }, Stage::Transferring(transfer)) => {
                 continue_transfer(transfer, leader, now)
             }
@@ -400,6 +401,11 @@ impl AcceptedConfChange {
         }
     }
 
+    /// Returns the last index of the leader's log when it issued the permit.
+    fn last_index(&self) -> Index {
+        self.request.permit.map_or(Index(0), |permit| permit.last_index)
+    }
+
     fn begin_removing(&self, name: &str, leader: &LeaderView<'_>, now: Time) -> ConfChangeStep {
         let Some(member) = leader.members.named(name) else {
             return ConfChangeStep::End(Err(ConfChangeError::UnknownName));
@@ -411,7 +417,7 @@ impl AcceptedConfChange {
         // The new membership is in force immediately. If its voters cannot commit the entry, they
         // can neither commit anything else nor elect a leader. Voters that are missing may reply
         // soon, or be replaced by new node ids.
-        let last_index = self.request.permit.map_or(Index(0), |permit| permit.last_index);
+        let last_index = self.last_index();
         // A majority is also needed with the voters that are catching up. Otherwise fewer copies
         // than intended would be enough for a commit.
         let later = next.with_joining_voters();
@@ -491,49 +497,6 @@ fn append_or_refuse(members: &Membership, member: Member) -> ConfChangeStep {
     match members.with(member) {
         Some(next) => ConfChangeStep::Append(next),
         None => ConfChangeStep::End(Err(ConfChangeError::TooMany)),
-    }
-}
-
-fn begin_transfer(to: &str, leader: &LeaderView<'_>) -> ConfChangeStep {
-    if to == leader.name {
-        return ConfChangeStep::End(Err(ConfChangeError::LeadsAlready));
-    }
-    let Some(member) = leader.members.named(to) else {
-        return ConfChangeStep::End(Err(ConfChangeError::UnknownName));
-    };
-    match member.node_id.filter(|_| member.is_voter()) {
-        // During a transfer, the leader accepts no commands.
-        Some(node_id) if !(leader.is_in_contact)(node_id) => {
-            ConfChangeStep::End(Err(ConfChangeError::NotTakenOver))
-        }
-        Some(to) => {
-            // The estimate may be outdated. A member that is in contact answers within the limit.
-            let round_trip_us =
-                (leader.round_trip_us)(to).unwrap_or(0).min(leader.contact_timeout_us);
-            let timeout_us = leader.election_timeout_us + TRANSFER_ROUND_TRIPS * round_trip_us;
-            let ends_at = (leader.earliest_transfer_at)(to).plus(timeout_us);
-            ConfChangeStep::Transfer(Transfer { to, asked_at: None, ends_at })
-        }
-        None => ConfChangeStep::End(Err(ConfChangeError::NotAVoter)),
-    }
-}
-
-/// Continues a leadership transfer (thesis §3.10), during which the leader accepts no proposals.
-/// When the next leader can be reached and has the whole log, the leader asks it to start an
-/// election, and repeats this at each heartbeat interval. A node that was asked may still take over
-/// after the transfer has ended.
-fn continue_transfer(transfer: Transfer, leader: &LeaderView<'_>, now: Time) -> ConfChangeStep {
-    if now >= transfer.ends_at {
-        return match transfer.asked_at {
-            Some(_) => ConfChangeStep::Unknown,
-            None => ConfChangeStep::End(Err(ConfChangeError::NotTakenOver)),
-        };
-    }
-    let was_asked = transfer.asked_at.is_some_and(|at| now.since(at) < leader.heartbeat_us);
-    let is_due = !was_asked && now >= (leader.earliest_transfer_at)(transfer.to);
-    match (leader.can_take_over)(transfer.to) && is_due {
-        true => ConfChangeStep::AskToLead(Transfer { asked_at: Some(now), ..transfer }),
-        false => ConfChangeStep::Wait,
     }
 }
 

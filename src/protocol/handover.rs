@@ -28,9 +28,11 @@ use super::Protocol;
 ///   handover has just asked a voter, a resignation asks the same one, and a requested transfer to
 ///   another voter waits.
 /// - Otherwise a resignation continues a requested transfer. It delays a later one.
+/// - A requested transfer starts when its target has caught up. Before that, a resignation prefers
+///   this target only if it has all committed entries.
 #[derive(Clone, Debug)]
 pub(super) struct Handovers {
-    /// The next leader, if a client has requested a leadership transfer.
+    /// The next leader, if a transfer that a client has requested has started.
     requested: Option<NodeId>,
     /// Set if this node is about to stop.
     resignation: Option<Resignation>,
@@ -98,7 +100,11 @@ impl Protocol {
         let after_stall = stall.pending_request(now).filter(|(asked, _)| members.is_voter(*asked));
         let asked = resignation.and_then(|resignation| resignation.asked_voter());
         let asked = asked.or(after_stall.map(|(asked, _)| asked));
-        asked.or(*requested).or_else(|| self.best_voter(|_, _| true, now))
+        let is_waiting_target = |voter, it: &Progress| {
+            self.transfer_target() == Some(voter) && it.match_index() >= self.commit_index()
+        };
+        let requested = requested.or_else(|| self.best_voter(is_waiting_target, now));
+        asked.or(requested).or_else(|| self.best_voter(|_, _| true, now))
     }
 
     /// Returns the voter with the longest log among the suitable ones that have recently replied.

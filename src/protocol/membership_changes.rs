@@ -153,9 +153,16 @@ impl Protocol {
         }
     }
 
-    /// Continues a leadership transfer, because the next leader may have the whole log by now.
+    /// Returns the member to which a client wants to transfer the leadership, even if the transfer
+    /// has not started yet.
+    pub(super) fn transfer_target(&self) -> Option<NodeId> {
+        let name = self.duties.as_ref()?.conf_changes.transfer_target()?;
+        self.members()?.named(name)?.node_id
+    }
+
+    /// Continues a leadership transfer, because the next leader may have caught up by now.
     pub(super) fn drive_leadership_transfer(&mut self, now: Time) {
-        if self.is_transferring_leadership() {
+        if self.transfer_target().is_some() || self.is_transferring_leadership() {
             self.drive_conf_change(now);
             self.drive_resignation(now);
         }
@@ -278,15 +285,16 @@ impl Protocol {
             name: &self.config.own.name,
             term: self.term(),
             commit_index: self.commit_index(),
+            last_index: self.log().last_index(),
             members,
             may_change_members: self.may_start_change(),
             is_transferring: self.is_transferring_leadership(),
             reaches_majority: &|members, index, since| {
                 self.reaches_majority(members, index, since, now)
             },
-            is_in_contact: &|node_id| self.is_in_contact(node_id, now),
-            can_take_over: &|node_id| {
-                self.has_whole_log(node_id) && self.is_in_contact(node_id, now)
+            stored_index: &|node_id| {
+                let follower = leader.progress().get(&node_id)?;
+                self.is_in_contact(node_id, now).then(|| follower.match_index())
             },
             earliest_transfer_at: &|node_id| self.earliest_transfer_at(node_id, now),
             round_trip_us: &|node_id| {

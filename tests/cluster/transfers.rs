@@ -83,7 +83,7 @@ fn leader_continues_after_a_failed_transfer() {
         });
         let pending = cluster.node(leader).client_request(transfer(&cluster, to));
         let since = Instant::now();
-        // This command waits and is then committed by the old leader.
+        // This command is committed by the old leader.
         let waits = cluster.node(other).client_request(json!(is_cut)).expect("accepted");
         let error =
             common::wait_reply("the transfer", &mut pending.expect("accepted")).unwrap_err();

@@ -139,9 +139,68 @@ fn no_transfer_to_a_silent_voter_is_started() {
     world.crash(2);
     world.run_for(1_000 * MS);
     world.request_transfer(0, 2);
-    world.run_for(10 * MS);
-    assert!(world.propose(0, "x"));
+    for _ in 0..35 {
+        world.run_for(10 * MS);
+        assert!(world.propose(0, "x"));
+    }
     assert_eq!(world.outcome(0), ConfChangeOutcome::Refused(ConfChangeError::NotTakenOver));
+}
+
+/// Found by the simulator: the voter followed the leader, but its first reply was still in transit.
+#[test]
+fn a_transfer_waits_for_the_first_reply_of_a_restarted_voter() {
+    let mut world = World::with_spares(0);
+    world.crash(2);
+    world.run_for(1_000 * MS);
+    world.start(2);
+    world.run_until(100 * MS, "c to follow", |world| world.protocol(2).leader().is_some());
+    world.request_transfer(0, 2);
+    world.run_until(10 * MS, "c to lead", |world| world.leaders() == [2]);
+}
+
+/// Returns a cluster whose leader has accepted commands for 200 ms after the request for a
+/// transfer to c. The disk of c has not stored an earlier entry.
+fn with_transfer_to_lagging_voter() -> World {
+    let mut world = World::with_spares(0);
+    world.nodes[2].holds_writes = true;
+    assert!(world.propose(0, "earlier"));
+    world.request_transfer(0, 2);
+    for _ in 0..10 {
+        world.run_for(20 * MS);
+        assert!(world.propose(0, "x"), "commands wait for a voter that cannot take over");
+    }
+    world
+}
+
+/// Found by the simulator: the leader delayed all commands, and then gave up.
+#[test]
+fn a_leader_accepts_commands_until_the_next_leader_has_caught_up() {
+    let mut world = with_transfer_to_lagging_voter();
+    world.nodes[2].holds_writes = false;
+    world.restart(2);
+    world.run_until(200 * MS, "c to lead", |world| world.leaders() == [2]);
+}
+
+#[test]
+fn a_transfer_to_a_voter_that_does_not_catch_up_is_refused() {
+    let mut world = with_transfer_to_lagging_voter();
+    world.run_until(150 * MS, "the reply", |world| world.conf_change_reply(0).is_some());
+    assert_eq!(world.outcome(0), ConfChangeOutcome::Refused(ConfChangeError::NotTakenOver));
+}
+
+#[test]
+fn a_transfer_is_refused_if_the_voter_fails_while_it_receives_the_last_entries() {
+    let mut world = World::with_spares(0);
+    assert!(world.propose(0, "earlier"));
+    world.request_transfer(0, 2);
+    world.run_until(10 * MS, "the entry", |world| {
+        world.protocol(2).writes().durable() == world.protocol(0).log().last_index()
+    });
+    world.nodes[2].holds_writes = true;
+    assert!(world.propose(0, "last"));
+    world.run_until(10 * MS, "the pause", |world| world.protocol(0).pauses_proposals());
+    assert_eq!(world.outcome(0), ConfChangeOutcome::Refused(ConfChangeError::NotTakenOver));
+    assert!(world.propose(0, "x"));
 }
 
 /// A request to take over the leadership arrives after the leader has given up the transfer, but in

@@ -230,6 +230,8 @@ fn a_distant_voter_can_take_over() {
     let (mut world, [leader, _, distant]) = with_a_distant_voter();
     world.propose(leader, "x");
     world.request_transfer(leader, distant);
+    world.run_for(550 * MS);
+    assert!(world.propose(leader, "just before the pause"));
     world.run_until(5 * SECOND, "the next leader", |world| world.leaders() == [distant]);
     assert_eq!(world.conf_change_reply(leader), None, "the transfer has timed out");
 }

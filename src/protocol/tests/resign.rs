@@ -197,3 +197,18 @@ fn stopping_all_nodes_takes_little_time() {
         assert!(took < 100 * MS, "seed {seed}: {took} us");
     }
 }
+
+/// Found by a review: the transfer had not started yet, so the leader chose any voter.
+#[test]
+fn a_leader_that_stops_prefers_the_target_of_a_waiting_transfer_unless_it_is_behind() {
+    for (target, is_behind, successor) in [(1, false, 1), (2, false, 2), (1, true, 2)] {
+        let mut world = World::with_spares(0);
+        world.nodes[target].holds_writes = is_behind;
+        assert!(world.propose(0, "committed"));
+        world.run_for(10 * MS);
+        assert!(world.propose(0, "in transit"));
+        world.request_transfer(0, target);
+        stop(&mut world, 0);
+        assert_eq!(world.leaders(), [successor]);
+    }
+}
