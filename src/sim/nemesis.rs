@@ -271,7 +271,9 @@ impl Nemesis {
         &mut self,
         world: &mut SimWorld,
     ) -> Result<Recovery, Box<super::Violation>> {
-        let max_delay_us = micros(world.faults.max_extra_delay) + micros(world.faults.delay.1);
+        let max_distance_us = world.network.positions_us.iter().max().copied().unwrap_or(0);
+        let max_delay_us =
+            micros(world.faults.max_extra_delay) + micros(world.faults.delay.1) + max_distance_us;
         let may_crash = world.faults.crashes > 0;
         end_faults(world);
         world.stop_clients();
@@ -421,7 +423,7 @@ fn recovery_violation(world: &SimWorld, what: &str, within_us: u64) -> Box<super
 pub(super) fn end_faults(world: &mut SimWorld) {
     world.faults = Faults::NONE;
     world.network.restore_all_links();
-    world.network.remove_bottlenecks();
+    world.network.remove_delays();
     world.stop_flapping();
     world.name_service.end_faults();
     let now = world.now;

@@ -30,6 +30,9 @@ pub(crate) struct SimNetwork {
     limits: BTreeMap<(usize, usize), usize>,
     /// The bottlenecks, each with the time at which it ends.
     bottlenecks: BTreeMap<Traffic, (Bottleneck, u64)>,
+    /// The position of each node on a line, in microseconds. The distance between two nodes is
+    /// added to the delay of their datagrams. Missing positions are 0.
+    pub(crate) positions_us: Vec<u64>,
     /// When the last datagram leaves a bottleneck.
     pub(crate) queues_empty_at: u64,
     /// The longest time that a datagram has been in transit.
@@ -45,6 +48,7 @@ impl SimNetwork {
             cut_links: BTreeSet::new(),
             limits: BTreeMap::new(),
             bottlenecks: BTreeMap::new(),
+            positions_us: Vec::new(),
             queues_empty_at: 0,
             longest_delay_us: 0,
             rng,
@@ -83,9 +87,10 @@ impl SimNetwork {
         self.bottlenecks.insert(traffic, (bottleneck, ends_at));
     }
 
-    /// Removes all bottlenecks. The datagrams in their queues still arrive late.
-    pub(crate) fn remove_bottlenecks(&mut self) {
+    /// Removes all bottlenecks and distances. The datagrams in transit still arrive late.
+    pub(crate) fn remove_delays(&mut self) {
         self.bottlenecks.clear();
+        self.positions_us.clear();
     }
 
     /// Restores all links. The length limits and the bottlenecks remain.
@@ -117,7 +122,7 @@ impl SimNetwork {
         };
         let copies = self.draw_copies((from, to), faults);
         let arrival = |_| {
-            let at = leaves_at + self.draw_delay(faults);
+            let at = leaves_at + self.distance_us(from, to) + self.draw_delay(faults);
             self.longest_delay_us = self.longest_delay_us.max(at - now);
             let mut bytes = bytes.to_vec();
             if self.draw_fault(faults.corrupt_permille) {
@@ -126,6 +131,11 @@ impl SimNetwork {
             Arrival { at, bytes }
         };
         (0..copies).map(arrival).collect()
+    }
+
+    fn distance_us(&self, from: usize, to: usize) -> u64 {
+        let position = |node: usize| self.positions_us.get(node).copied().unwrap_or(0);
+        position(from).abs_diff(position(to))
     }
 
     /// Returns when a datagram of this length has passed the bottleneck of this traffic, if there is

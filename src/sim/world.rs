@@ -123,6 +123,9 @@ pub(super) struct Simulator {
     datagram_sealers: BTreeMap<NodeInstance, DatagramSealer>,
     /// Node that executed the last start, step or job. A panic is attributed to it.
     stepping_node: Option<usize>,
+    /// The node and the error of each failed request, by its ticket.
+    #[cfg(test)]
+    pub(super) failed_requests: BTreeMap<u64, (usize, crate::error::RequestError)>,
     /// Bug that a test injects.
     #[cfg(test)]
     pub(super) bug: Option<super::tests::SimBug>,
@@ -223,6 +226,8 @@ impl SimWorld {
             faults,
             scenario,
             lowest_clock_rate: TRUE_RATE,
+            #[cfg(test)]
+            failed_requests: BTreeMap::new(),
             #[cfg(test)]
             bug: None,
             #[cfg(test)]

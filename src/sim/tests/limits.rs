@@ -1,24 +1,17 @@
 //! Runs that reach the limits of a node: its queues are short, its config is unusual, or a voter is
-//! far behind.
+//! far behind or far away.
 //!
 //! `SEEDS=N` sets the number of runs in each test, and `FIRST=S` the first seed.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::super::*;
-use super::seeds::run_on_all_cores;
+use super::seeds::{run_on_all_cores, seeds};
 use crate::engine::EngineConfig;
 use crate::limit::lowering::{with_all_limits_lowered, with_lowered_limits};
 use crate::transport::path::DatagramLimits;
 use crate::{Entry, Fatal, Replicated};
-
-fn seeds(default_count: u64) -> Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
-    let first = number("FIRST").unwrap_or(0);
-    first..first + number("SEEDS").unwrap_or(default_count)
-}
 
 /// Returns a simulation with or without frequent membership changes. The lowest bit of the seed
 /// already decides whether there are ticks.
@@ -77,6 +70,20 @@ fn unusual_config(mut config: EngineConfig, seed: u64, boot_id: u64) -> EngineCo
 fn all_properties_hold_with_unusual_configs() {
     run_on_all_cores(seeds(100), |seed| {
         either_kind(seed).run_with(|world| world.env.adjust_config = unusual_config)
+    });
+}
+
+/// Round trips take up to 1.6 s until the faults end, and differ between the pairs of nodes.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+fn all_properties_hold_with_distant_nodes() {
+    run_on_all_cores(seeds(60), |seed| {
+        let mut rng = SimRng::new(seed ^ 0xd157);
+        let max_us = *rng.pick(&[50_000, 200_000, 800_000]);
+        let regions = [0, 0, rng.between(0, max_us), max_us];
+        either_kind(seed).fault_phase(Duration::from_secs(15)).run_with(|world| {
+            world.network.positions_us = world.nodes.iter().map(|_| *rng.pick(&regions)).collect();
+        })
     });
 }
 

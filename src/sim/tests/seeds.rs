@@ -13,16 +13,23 @@ use crate::ids::Index;
 use crate::protocol::Protocol;
 use crate::{Entry, Fatal, Replicated};
 
+/// Returns the seeds that the environment variables `FIRST` and `SEEDS` select.
+pub(super) fn seeds(default_count: u64) -> Range<u64> {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
+    let first = number("FIRST").unwrap_or(0);
+    first..first + number("SEEDS").unwrap_or(default_count)
+}
+
 /// Runs the simulations of these seeds on all cores.
 fn run_all(seeds: Range<u64>, make: fn(u64) -> Simulation) -> Vec<Report> {
     run_on_all_cores(seeds, |seed| make(seed).run())
 }
 
 /// Calls `run` for each seed, and panics after a violation.
-pub(super) fn run_on_all_cores(
+pub(super) fn run_on_all_cores<R: Send>(
     seeds: Range<u64>,
-    run: impl Fn(u64) -> Result<Report, Violation> + Sync,
-) -> Vec<Report> {
+    run: impl Fn(u64) -> Result<R, Violation> + Sync,
+) -> Vec<R> {
     let next = AtomicU64::new(seeds.start);
     let reports = Mutex::new(Vec::new());
     let work = || {
@@ -32,7 +39,9 @@ pub(super) fn run_on_all_cores(
                 return;
             }
             match run(seed) {
-                Ok(report) => reports.lock().expect("no other thread has panicked").push(report),
+                Ok(report) => {
+                    reports.lock().expect("no other thread has panicked").push((seed, report))
+                }
                 Err(violation) => panic!("{violation}"),
             }
         }
@@ -44,8 +53,8 @@ pub(super) fn run_on_all_cores(
         }
     });
     let mut reports = reports.into_inner().expect("no thread has panicked");
-    reports.sort_by_key(|report| report.seed);
-    reports
+    reports.sort_by_key(|(seed, _)| *seed);
+    reports.into_iter().map(|(_, report)| report).collect()
 }
 
 /// Repeats a run that once gave a false alarm. Disables the faults and requests that were added

@@ -136,7 +136,8 @@ impl SimWorld {
         if !running.engine.resign(running.clock.shows(now)) {
             return self.stop(node_index);
         }
-        running.schedule_step(now, 0);
+        // A real node sends the resulting messages in the same step.
+        running.next_step_at = running.paused_until.max(now + 1);
         self.trace_node(node_index, || "transfers its leadership before it stops".to_string());
         Ok(())
     }

@@ -13,7 +13,7 @@ use super::{SimWorld, StepResult, WorldEvent};
 
 impl SimWorld {
     /// Schedules the next requests of a client, unless it has been stopped.
-    pub(super) fn schedule_client(&mut self, client: usize) {
+    pub(in crate::sim) fn schedule_client(&mut self, client: usize) {
         if client >= self.scenario.clients {
             return;
         }
@@ -95,6 +95,8 @@ impl SimWorld {
             }
             Err(error) => format!("answered request {ticket}: {error}"),
         });
+        #[cfg(test)]
+        self.failed_requests.extend(answer.err().map(|error| (ticket, (node_index, error))));
         request.client.into_iter().for_each(|client| self.schedule_client(client));
         Ok(())
     }
