@@ -159,8 +159,8 @@ impl Protocol {
         duties.fetch_sources.insert(follower, FetchSource::Unknown(search));
     }
 
-    /// Asks the members for the snapshots that have no source yet, and ends the searches that have
-    /// failed. Called with each regular heartbeat.
+    /// Asks the members for the snapshots that have no source yet. Ends the searches that have
+    /// failed, and the transfers whose source has left. Called with each regular heartbeat.
     pub(super) fn search_sources(&mut self, now: Time) {
         let (Some(leader), Some(duties)) = (self.raft.leader_state(), &mut self.duties) else {
             return;
@@ -168,9 +168,21 @@ impl Protocol {
         // An interrupted transfer of a fetched snapshot is not resumed. It starts with a new search.
         duties.fetch_sources.retain(|follower, _| fetched_snapshot(leader, *follower).is_some());
         for (follower, source) in duties.fetch_sources.clone() {
-            if let FetchSource::Unknown(search) = source {
-                self.search_source(follower, &search, now);
+            match source {
+                FetchSource::Unknown(search) => self.search_source(follower, &search, now),
+                FetchSource::Member(source) => self.check_source(follower, source),
             }
+        }
+    }
+
+    /// Aborts a transfer if its source was removed or replaced. The requests would not be answered,
+    /// but would use up the rate limit of all transfers.
+    fn check_source(&mut self, follower: NodeId, source: NodeId) {
+        if let Some(leader) = self.raft.leader_state_mut()
+            && !leader.progress().contains_key(&source)
+            && let Some(id) = fetched_snapshot(leader, follower)
+        {
+            leader.abort_transfer(follower, id);
         }
     }
 

@@ -294,6 +294,19 @@ fn the_leader_sends_its_own_snapshot_if_the_source_fails() {
     }
 }
 
+/// Seed 72014234: the leader kept requesting chunks from a node id that had been replaced.
+#[test]
+fn the_leader_does_not_wait_for_a_source_that_has_left_the_cluster() {
+    let (mut world, id) = half_transferred(5);
+    change_leader(&mut world);
+    world.start(FIRST);
+    wait_for_source(&mut world);
+    world.crash(FIRST);
+    world.remove(SECOND, FIRST);
+    let waited_ms = wait_for_own_snapshot(&mut world, id);
+    assert!(waited_ms < 1_100, "{waited_ms} ms");
+}
+
 /// The source answers the search, but its chunks never arrive.
 #[test]
 fn a_transfer_without_progress_is_given_up_after_three_attempts() {
