@@ -79,6 +79,13 @@ impl Protocol {
                 return Err(InputError::UnknownSender);
             }
         };
+        // The sender may have another address now. A removed node gets no entries that show this.
+        if self.is_removed()
+            && self.peers.peers()[position].is_claimed()
+            && hello.members > self.members_index_for(from.node_id)
+        {
+            self.peers.inquire_of_all(now);
+        }
         if hello.challenge != 0 {
             let challenges_sender = match outcome {
                 HelloOutcome::Claims(_) => true,

@@ -106,6 +106,7 @@ impl PeerTable {
         for ((position, peer), turn) in self.peers.iter_mut().enumerate().zip(turns) {
             if peer.challenge_attempts >= MAX_CLAIM_HELLOS {
                 peer.is_challenge_needed = false;
+                peer.has_stale_boot_id &= !peer.is_removed;
                 if peer.verified.is_some() || peer.is_removed {
                     peer.claimed = None;
                 }
@@ -265,9 +266,8 @@ impl Peer {
         if self.is_pressing() {
             return Some(self.challenge_at);
         }
-        let unknown = self.verified.is_none() && !self.is_removed;
-        let wanted =
-            self.is_uninitialized || unknown || self.not_in_membership || self.is_unconfirmed();
+        let is_awaited = (self.verified.is_none() || self.is_uninitialized) && !self.is_removed;
+        let wanted = is_awaited || self.not_in_membership || self.is_unconfirmed();
         match (asker.votes || self.becomes_voter, asker.outside) {
             (true, outside) if outside || wanted => Some(self.challenge_at),
             (true, _) => {

@@ -1,9 +1,11 @@
 //! Host names of peers, and the IP addresses that they were resolved to.
 //!
 //! A name is resolved when the node starts, and again while its peer does not answer challenges.
-//! The names of former members are resolved only after one of these has sent a `Hello`.
 //! Before the first successful lookup, the peer has no address, and counts as not started. The
 //! caller resolves the names, because this can take seconds.
+//!
+//! The name of a former member is resolved only if there is a reason to challenge it. For example,
+//! it has sent a `Hello`, or this node finds no leader. It may have been added again.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +77,7 @@ impl PeerTable {
             return Vec::new();
         }
         let mut peers: Vec<&Peer> = self.peers.iter().collect();
-        peers.sort_by_key(|peer| !peer.becomes_voter);
+        peers.sort_by_key(|peer| (peer.is_removed, !peer.becomes_voter));
         let mut due: Vec<NodeAddress> = Vec::new();
         for (name, at) in peers.into_iter().flat_map(|peer| peer.lookups(&self.host_names, asker)) {
             if at <= now && !due.contains(name) {
@@ -157,7 +159,7 @@ impl Peer {
                 && self.challenged_at.is_some_and(|at| at > name.looked_up_at)
         };
         let needs_lookup = move |name: &&NodeAddress| names.0.get(name).is_none_or(may_have_moved);
-        let is_expected = !self.is_removed || self.is_claimed();
+        let is_expected = !self.is_removed || self.is_claimed() || self.challenge_attempts > 0;
         let host_names = (self.has_host_name && is_expected).then(|| self.host_names());
         let due = host_names.into_iter().flatten().filter(needs_lookup);
         due.map(move |name| (name, names.lookup_at(name, self.max_lookup_interval_us(asker))))
@@ -167,7 +169,7 @@ impl Peer {
         if self.is_claimed() {
             // Another instance uses the name of this peer, so it has probably been restarted.
             MIN_LOOKUP_INTERVAL_US
-        } else if self.becomes_voter && asker.lacks_leader {
+        } else if self.becomes_voter && !self.is_removed && asker.lacks_leader {
             LEADERLESS_LOOKUP_INTERVAL_US
         } else {
             MAX_LOOKUP_INTERVAL_US

@@ -135,6 +135,7 @@ impl PeerTable {
         for member in introduced.iter().filter(|member| member.name != own_name) {
             let peer = self.peer(&member.name, &member.address);
             peer.becomes_voter = member.role != MemberRole::Learner;
+            peer.is_removed = false;
             peer.member_address = Some(member.address.clone());
         }
         let is_member = |name: &String| {
