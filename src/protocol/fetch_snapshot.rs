@@ -170,14 +170,14 @@ impl Protocol {
         for (follower, source) in duties.fetch_sources.clone() {
             match source {
                 FetchSource::Unknown(search) => self.search_source(follower, &search, now),
-                FetchSource::Member(source) => self.check_source(follower, source),
+                FetchSource::Member(source) => self.abort_if_source_left(follower, source),
             }
         }
     }
 
     /// Aborts a transfer if its source was removed or replaced. The requests would not be answered,
     /// but would use up the rate limit of all transfers.
-    fn check_source(&mut self, follower: NodeId, source: NodeId) {
+    fn abort_if_source_left(&mut self, follower: NodeId, source: NodeId) {
         if let Some(leader) = self.raft.leader_state_mut()
             && !leader.progress().contains_key(&source)
             && let Some(id) = fetched_snapshot(leader, follower)

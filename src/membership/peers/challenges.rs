@@ -106,7 +106,9 @@ impl PeerTable {
         for ((position, peer), turn) in self.peers.iter_mut().enumerate().zip(turns) {
             if peer.challenge_attempts >= MAX_CLAIM_HELLOS {
                 peer.is_challenge_needed = false;
-                peer.has_stale_boot_id &= !peer.is_removed;
+                if peer.is_removed {
+                    peer.has_stale_boot_id = false;
+                }
                 if peer.verified.is_some() || peer.is_removed {
                     peer.claimed = None;
                 }

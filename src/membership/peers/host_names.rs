@@ -182,26 +182,47 @@ mod tests {
     use super::*;
     use crate::membership::peers::PeerConfig;
 
-    #[test]
-    fn the_names_of_voters_are_resolved_first() {
+    const LEADERLESS: ChallengePolicy = ChallengePolicy {
+        uninitialized: true,
+        lacks_leader: true,
+        outside: true,
+        votes: true,
+        leads: false,
+        has_host_name: false,
+        leaderless_since: Time(0),
+    };
+
+    /// Creates a table with a former voter, a learner and a voter.
+    fn peer_table() -> PeerTable {
         let peer = |name: &str, voter| PeerConfig {
             name: name.to_string(),
-            address: (format!("{name}.example"), 5565).into(),
+            address: (name.to_string(), 1).into(),
             voter,
         };
-        let others = vec![peer("a", false), peer("b", false), peer("z", true)];
-        let mut peers = PeerTable::new("own", others, 1_000_000, 1_000, Time(0));
-        let asker = ChallengePolicy {
-            uninitialized: true,
-            lacks_leader: true,
-            outside: true,
-            votes: true,
-            leads: false,
-            has_host_name: false,
-            leaderless_since: Time(0),
-        };
-        let names: Vec<String> =
-            peers.lookups_due(asker, Time(0)).iter().map(ToString::to_string).collect();
-        assert_eq!(names, ["z.example:5565", "a.example:5565", "b.example:5565"]);
+        let others = vec![peer("former", true), peer("learner", false), peer("voter", true)];
+        let mut table = PeerTable::new("own", others, 1_000_000, 1_000, Time(0));
+        table.peers[0].is_removed = true;
+        table
+    }
+
+    /// Returns the names to resolve if no peer has answered its challenges until `now`.
+    fn due_names(table: &mut PeerTable, now: Time) -> Vec<String> {
+        for peer in &mut table.peers {
+            (peer.challenge_attempts, peer.challenged_at) = (MOVED_AFTER_CHALLENGES, Some(now));
+        }
+        table.lookups_due(LEADERLESS, now).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn the_names_of_voters_are_resolved_first_and_those_of_former_members_last() {
+        assert_eq!(due_names(&mut peer_table(), Time(0)), ["voter:1", "learner:1", "former:1"]);
+    }
+
+    #[test]
+    fn the_name_of_a_former_voter_is_resolved_rarely_even_without_a_leader() {
+        let (mut table, name) = (peer_table(), "former:1".to_string());
+        let is_due = |second: &u64| due_names(&mut table, Time(second * 1_000_000)).contains(&name);
+        let seconds: Vec<u64> = (0..100).filter(is_due).collect();
+        assert_eq!(seconds, [0, 1, 3, 7, 15, 31, 63, 95]);
     }
 }
