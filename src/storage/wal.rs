@@ -125,6 +125,18 @@ impl<F: FileSystem> Wal<F> {
         };
         messages.extend(recovered.messages.iter().cloned());
         let mut active = open_active_segment(&files, &mut recovered, segment_bytes);
+        // A crash may have prevented the trim after the latest snapshot. The recovered records are
+        // durable now, so the older snapshots are not needed.
+        if let Some(latest) = &recovered.saved.snapshot
+            && active.as_ref().is_err_and(StorageError::is_shortage)
+        {
+            let latest = file_names::snapshot(latest.id.index, latest.id.term);
+            for name in listing.snapshots.iter().take_while(|name| **name != latest) {
+                let reason = "an old snapshot, whose space is needed";
+                messages.push(format!("{}: removed: {reason}", remove(name, reason)?));
+            }
+            active = open_active_segment(&files, &mut recovered, segment_bytes);
+        }
         // The file of a transfer has reserved the space for its whole snapshot.
         if let Some(transfer) =
             incoming.take_if(|_| active.as_ref().is_err_and(StorageError::is_shortage))

@@ -378,3 +378,23 @@ fn a_start_after_a_clean_stop_needs_no_space() {
     assert_eq!(recovered.saved.hard, hard(2, 9));
     assert!(wal.lacks_mark());
 }
+
+/// Pitfall full-disk: after an unfinished write, a start needs space for a new segment. The node
+/// has crashed before it removed its previous snapshot.
+#[test]
+fn a_start_removes_an_old_snapshot_if_it_needs_the_space() {
+    let (files, wal) = log_with_snapshot(Index(5));
+    let latest = snapshot(Index(10), Term(1));
+    wal.snapshot_writer().save(&latest).unwrap();
+    files.restart();
+    let segment = format!("log-{}", recovery::list(&files).unwrap().segments.last().unwrap());
+    files.damage(&segment, |bytes| bytes[FRAMES_AT as usize + 1_000] = 1);
+    let needed = SMALL_SEGMENT_BYTES + files.content("node").unwrap().len() as u64;
+    files.set_size_limit(Some(used_bytes(&files) + needed - 1));
+
+    let (_, recovered) = open(&files).expect("there is enough space without the old snapshot");
+    let message = "disk/snapshot-5-1: removed: an old snapshot, whose space is needed";
+    assert_eq!(recovered.messages.last().unwrap(), message);
+    files.crash(&mut |_| 0);
+    assert_eq!(open(&files).unwrap().1.saved.snapshot, Some(latest));
+}
