@@ -175,8 +175,7 @@ impl Protocol {
         }
     }
 
-    /// Aborts a transfer if its source was removed or replaced. The requests would not be answered,
-    /// but would use up the rate limit of all transfers.
+    /// Aborts a transfer if its source was removed or replaced. The requests would not be answered.
     fn abort_if_source_left(&mut self, follower: NodeId, source: NodeId) {
         if let Some(leader) = self.raft.leader_state_mut()
             && !leader.progress().contains_key(&source)

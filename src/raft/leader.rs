@@ -19,7 +19,7 @@ use super::progress::Progress;
 use super::quorum;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
-use super::snapshot_transfer::{ChunkRequest, SnapshotSource};
+use super::snapshot_transfer::{ChunkLimits, ChunkRequest, SnapshotSource};
 use super::step_error::StepError;
 
 /// Number of heartbeat rounds whose start times are kept.
@@ -278,7 +278,7 @@ impl Leader {
     pub(super) fn next_chunk(
         &mut self,
         follower: NodeId,
-        max_bytes: usize,
+        datagram_bytes: usize,
         now: Time,
     ) -> Option<(ChunkRequest, Option<SnapshotData>)> {
         let seq = self.seq + 1;
@@ -286,7 +286,8 @@ impl Leader {
         if !progress.may_send_chunk() || !self.snapshot_rate.allows(now) {
             return None;
         }
-        let (offset, length) = progress.next_chunk(max_bytes, seq, now)?;
+        let limits = ChunkLimits { datagram_bytes, probe_bytes: self.snapshot_rate.probe_bytes() };
+        let (offset, length) = progress.next_chunk(limits, seq, now)?;
         self.snapshot_rate.on_sent(length, now);
         self.seq = seq;
         let sender = progress.sender()?;

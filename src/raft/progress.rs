@@ -33,8 +33,8 @@
 //!
 //! The transport repeats the lost parts of the messages in its queue (`send_queue`), which include
 //! all that are longer than a datagram. The leader therefore waits at least two seconds for their
-//! replies. The timeout starts again whenever the reply to a heartbeat shows that an append waits in
-//! this queue, or for the follower's disk.
+//! replies. The timeout starts again whenever the reply to a heartbeat shows that an append or a
+//! chunk waits in this queue, or that an append waits for the follower's disk.
 //!
 //! After two timeouts in a row, the leader sends no more entries until the follower replies to a
 //! heartbeat. So a dead follower costs only heartbeats.
@@ -341,7 +341,8 @@ impl Progress {
                 if unused {
                     self.storing.get_or_insert(sender.id().index);
                 }
-                if unused || sender.is_unheard(now) {
+                let unheard_since = sender.unheard_since(now);
+                if unused || unheard_since.is_some_and(|at| !self.queue.may_contain(at)) {
                     // The probe finds out where the follower's log ends. It may have the snapshot
                     // by now.
                     let next_index = sender.id().index.next();
@@ -382,13 +383,11 @@ impl Progress {
         let (_, sent_at, bytes) = self.oldest_in_flight()?;
         let is_repeated_by_transport = bytes > self.datagram_bytes || !self.queue.is_empty();
         let least_us = if is_repeated_by_transport { LONG_REPLY_TIMEOUT_US } else { 0 };
-        // An append that waits in the queue or for the follower's disk is not lost.
-        let queued_until = sent_at.max(self.queue.active_at());
-        let since = match &self.state {
-            ProgressState::Replicate(inflights) => queued_until.max(inflights.received_at()),
-            ProgressState::Probe { .. } => queued_until,
-            ProgressState::Snapshot(_) | ProgressState::Paused => sent_at,
-        };
+        // A message that waits in the queue or for the follower's disk is not lost.
+        let mut since = sent_at.max(self.queue.active_at());
+        if let ProgressState::Replicate(inflights) = &self.state {
+            since = since.max(inflights.received_at());
+        }
         Some(since.plus(self.reply_timeout_us().max(least_us)))
     }
 

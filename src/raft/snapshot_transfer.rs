@@ -13,6 +13,10 @@
 //! Chunks and replies may be lost, duplicated or reordered. A chunk counts as lost when the leader
 //! receives a reply to a chunk that was sent clearly later, or no reply at all for too long.
 //!
+//! At the start and after a timeout, the leader sends only one chunk, the *probe*, and waits for
+//! a reply. With a rate limit, probes are short. Otherwise a follower that drops all chunks would
+//! use up the rate that other transfers need.
+//!
 //! The follower buffers chunks that arrive early, up to a limit. It discards an incomplete snapshot
 //! if the leader of the latest term has started to send a newer one, or if the entries that the
 //! snapshot covers are already committed.
@@ -83,6 +87,15 @@ pub struct ChunkRequest {
     pub length: u64,
 }
 
+/// What determines the length of a chunk.
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkLimits {
+    /// Number of bytes that fit into a datagram.
+    pub datagram_bytes: usize,
+    /// Maximum length of a probe in bytes, at least 1.
+    pub probe_bytes: usize,
+}
+
 /// The leader's side of a transfer to one follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -101,8 +114,7 @@ pub struct SnapshotSender {
     /// The value of `received` in the first reply.
     first_received: Option<u64>,
     chunks_sent: u64,
-    /// Whether the follower has answered since the last timeout. Until then, only one chunk at a
-    /// time is sent.
+    /// Whether the follower has answered since the last timeout. Until then, only probes are sent.
     answered: bool,
     /// Since when all chunks have been sent and answered. The follower may lack some of them
     /// nevertheless: it also answers the chunks of a transfer that it had to start over.
@@ -178,13 +190,14 @@ impl SnapshotSender {
         self.next < self.id.length || !self.lost.is_empty()
     }
 
-    /// Returns the offset and the length of the next chunk. `limit` bytes fit into a datagram.
-    pub fn next_chunk(&self, limit: usize) -> (u64, usize) {
+    /// Returns the offset and the length of the next chunk.
+    pub fn next_chunk(&self, limits: ChunkLimits) -> (u64, usize) {
         let (offset, length) = match self.lost.first_key_value() {
             Some((offset, length)) => (*offset, *length),
             None => (self.next, usize::try_from(self.id.length - self.next).unwrap_or(usize::MAX)),
         };
-        (offset, length.min(chunk_message_bytes(limit.max(1), length)))
+        let length = length.min(chunk_message_bytes(limits.datagram_bytes.max(1), length));
+        (offset, if self.answered { length } else { length.min(limits.probe_bytes) })
     }
 
     /// Records that this chunk was sent as message `seq`.
@@ -255,11 +268,11 @@ impl SnapshotSender {
         self.answered_since.is_some_and(|since| now.since(since) >= FORGOTTEN_AFTER_US)
     }
 
-    /// Returns whether the follower has answered no chunk for several seconds. Lost datagrams
-    /// cannot be the reason if it answers other messages, so it may have discarded the chunks that
-    /// it had.
-    pub fn is_unheard(&self, now: Time) -> bool {
-        self.waiting_since.is_some_and(|at| now.since(at) >= UNANSWERED_AFTER_US)
+    /// Returns since when the follower has answered no chunk, if this is several seconds ago. Lost
+    /// datagrams cannot be the reason if it answers other messages, so it may have discarded the
+    /// chunks that it had.
+    pub fn unheard_since(&self, now: Time) -> Option<Time> {
+        self.waiting_since.filter(|at| now.since(*at) >= UNANSWERED_AFTER_US)
     }
 
     /// Returns the oldest chunk in flight: the number of its message, when it was sent, and its

@@ -1,7 +1,7 @@
-//! Distinguishes appends that wait in the transport from lost ones.
+//! Distinguishes appends and chunks that wait in the transport from lost ones.
 //!
 //! The transport queues messages that do not fit into the congestion window, and repeats their lost
-//! parts itself. Heartbeats overtake this queue. If the leader also repeated a queued append, the
+//! parts itself. Heartbeats overtake this queue. If the leader also repeated a queued message, the
 //! copies would lengthen the queue, and cause further copies.
 
 use crate::ids::Time;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use crate::ids::{Index, Time};
-use crate::raft::snapshot_transfer::SnapshotSender;
+use crate::raft::snapshot_transfer::{ChunkLimits, SnapshotSender};
 use crate::snapshot::SnapshotMeta;
 
 use super::{MAX_TIMEOUTS, Progress, ProgressState};
@@ -46,13 +46,13 @@ impl Progress {
 
     /// Returns the offset and the length of the next chunk of the snapshot, if it may be sent now.
     /// Records the chunk as sent in the message `seq`.
-    pub fn next_chunk(&mut self, limit: usize, seq: u64, now: Time) -> Option<(u64, u64)> {
+    pub fn next_chunk(&mut self, limits: ChunkLimits, seq: u64, now: Time) -> Option<(u64, u64)> {
         if !self.may_send_chunk() {
             return None;
         }
-        self.datagram_bytes = limit;
+        self.datagram_bytes = limits.datagram_bytes;
         let sender = self.sender_mut()?;
-        let (offset, length) = sender.next_chunk(limit);
+        let (offset, length) = sender.next_chunk(limits);
         sender.on_sent(seq, offset, length, now);
         Some((offset, length as u64))
     }

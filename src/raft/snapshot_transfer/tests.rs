@@ -29,9 +29,13 @@ fn bytes(data: &SnapshotData) -> Bytes {
     data.in_memory().expect("it is in memory").clone()
 }
 
+fn without_rate_limit(datagram_bytes: usize) -> ChunkLimits {
+    ChunkLimits { datagram_bytes, probe_bytes: usize::MAX }
+}
+
 fn next_chunk(sender: &SnapshotSender, limit: usize) -> (u64, SnapshotData) {
     let SnapshotSource::Own(data) = &sender.source else { panic!("{sender:?} has no data") };
-    let (offset, length) = sender.next_chunk(limit);
+    let (offset, length) = sender.next_chunk(without_rate_limit(limit));
     (offset, data.slice(offset, length as u64))
 }
 
@@ -148,7 +152,7 @@ fn a_complete_snapshot_is_kept_until_it_is_stored() {
 fn send_all(sender: &mut SnapshotSender, mut seq: u64, limit: usize) -> Vec<(u64, usize)> {
     let mut sent = Vec::new();
     while sender.may_send(100_000) {
-        let (offset, length) = sender.next_chunk(limit);
+        let (offset, length) = sender.next_chunk(without_rate_limit(limit));
         sender.on_sent(seq, offset, length, Time(0));
         sent.push((offset, length));
         seq += 1;
@@ -187,14 +191,14 @@ fn a_slow_transfer_does_not_start_over() {
     let mut sender = SnapshotSender::new(&snapshot(10_000));
     for (number, seconds) in (1..9).zip((0..).step_by(10)) {
         let now = Time(seconds * 1_000_000);
-        assert!(!sender.is_unheard(now));
+        assert_eq!(sender.unheard_since(now), None);
         let (offset, chunk) = next_chunk(&sender, 1_000);
         sender.on_sent(number, offset, chunk.length() as usize, now);
         sender.on_reply(number, offset + chunk.length(), now.plus(100));
     }
     let (offset, chunk) = next_chunk(&sender, 1_000);
     sender.on_sent(9, offset, chunk.length() as usize, Time(90_000_000));
-    assert!(sender.is_unheard(Time(96_000_000)));
+    assert_eq!(sender.unheard_since(Time(96_000_000)), Some(Time(90_000_000)));
 }
 
 #[test]

@@ -219,21 +219,44 @@ fn the_log_is_not_kept_for_a_silent_member() {
     world.run_until(2_000 * MS, "a snapshot", World::is_settled);
 }
 
-/// Both transfers share the rate limit.
+/// The learner of `with_two_transfers`.
+const LEARNER: usize = 3;
+
+/// Creates a cluster in which a voter and a learner need a snapshot. The transfers share a rate
+/// limit, at which each takes 1.5 s. Also returns the voter.
+fn with_two_transfers(plan: Plan) -> (World, usize) {
+    let plan = Plan { state_bytes: 300_000, snapshot_rate: Some(200_000), ..plan };
+    let (mut world, leader) = World::bootstrapped(plan.learners(1));
+    let voter = (leader + 1) % 3;
+    world.run_until(1_000 * MS, "the learner", World::is_settled);
+    world.isolate(&[voter, LEARNER]);
+    world.propose(leader, "x");
+    world.run_for(3_100 * MS);
+    assert!(world.compact(leader));
+    world.network.restore_all_links();
+    (world, voter)
+}
+
 #[test]
 fn a_voter_gets_its_snapshot_before_a_learner() {
     for seed in 0..4 {
-        let plan = Plan { state_bytes: 300_000, snapshot_rate: Some(200_000), ..Plan::voters(3) };
-        let (mut world, leader) = World::bootstrapped(plan.learners(1).seed(seed));
-        let (voter, learner) = ((leader + 1) % 3, 3);
-        world.run_until(1_000 * MS, "the learner", World::is_settled);
-        world.isolate(&[voter, learner]);
-        world.propose(leader, "x");
-        world.run_for(3_100 * MS);
-        assert!(world.compact(leader));
-        world.network.restore_all_links();
+        let (mut world, voter) = with_two_transfers(Plan::voters(3).seed(seed));
         world.run_until(5_000 * MS, "a snapshot", |world| world.installs == 1);
         assert!(bounds(&world, voter).0 > 0, "seed {seed}");
+    }
+}
+
+/// Found by a review. The voter answers heartbeats, but drops chunks. The leader used up the rate
+/// limit by repeating them.
+#[test]
+fn a_voter_with_a_stalled_disk_does_not_delay_other_transfers() {
+    for append_bytes in [60_000, 8_000, 1_000] {
+        let (mut world, voter) = with_two_transfers(Plan { append_bytes, ..Plan::voters(3) });
+        world.step(voter, |protocol, _| protocol.raft.environment_mut().accepts_chunks = false);
+        world.run_until(2_000 * MS, "the learner's snapshot", |world| bounds(world, LEARNER).0 > 0);
+        assert_eq!(received(&world, voter), 0);
+        world.step(voter, |protocol, _| protocol.raft.environment_mut().accepts_chunks = true);
+        world.run_until(2_000 * MS, "the voter's snapshot", World::is_settled);
     }
 }
 

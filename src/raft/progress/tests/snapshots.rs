@@ -3,7 +3,10 @@
 use super::*;
 use crate::ids::ClusterId;
 use crate::membership::Membership;
+use crate::raft::snapshot_transfer::ChunkLimits;
 use crate::snapshot::{Snapshot, SnapshotMeta};
+
+const LIMITS: ChunkLimits = ChunkLimits { datagram_bytes: 1_000, probe_bytes: usize::MAX };
 
 fn sending_snapshot() -> (Progress, SnapshotMeta) {
     sending_snapshot_of(10_000)
@@ -31,7 +34,7 @@ fn sending_snapshot_of(length: u64) -> (Progress, SnapshotMeta) {
 #[test]
 fn a_late_reply_to_a_long_chunk_is_no_timeout() {
     let (mut progress, id) = sending_snapshot_of(100_000);
-    let (_, length) = progress.next_chunk(1_000, 1, Time(0)).expect("a chunk");
+    let (_, length) = progress.next_chunk(LIMITS, 1, Time(0)).expect("a chunk");
     assert!(length > 50_000);
     assert!(!progress.on_tick(Time(600_000)));
     progress.on_received(1, id, length, Time(600_000));
@@ -42,13 +45,13 @@ fn a_late_reply_to_a_long_chunk_is_no_timeout() {
 #[test]
 fn late_replies_to_chunks_measure_a_path_that_became_slow() {
     let (mut progress, id) = sending_snapshot();
-    progress.next_chunk(1_000, 1, Time(0)).expect("a chunk");
+    progress.next_chunk(LIMITS, 1, Time(0)).expect("a chunk");
     progress.on_received(1, id, 1_000, Time(1_000));
-    progress.next_chunk(1_000, 2, Time(10_000)).expect("a chunk");
+    progress.next_chunk(LIMITS, 2, Time(10_000)).expect("a chunk");
     assert!(progress.on_tick(Time(60_000)), "the timeout fits the previous round trip");
-    progress.next_chunk(1_000, 3, Time(60_000)).expect("the same chunk");
+    progress.next_chunk(LIMITS, 3, Time(60_000)).expect("the same chunk");
     progress.on_received(2, id, 2_000, Time(90_000));
-    progress.next_chunk(1_000, 4, Time(100_000)).expect("the next chunk");
+    progress.next_chunk(LIMITS, 4, Time(100_000)).expect("the next chunk");
     let timeout_us = progress.deadline().expect("a chunk is in flight").since(Time(100_000));
     assert!(timeout_us > 80_000, "replies take 80 ms, but time out after {timeout_us} us");
 }
@@ -59,7 +62,7 @@ fn an_interrupted_transfer_continues_with_the_same_snapshot() {
     for chunks in [1, 2] {
         let (mut progress, id) = sending_snapshot();
         for seq in 1..=chunks {
-            progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
+            progress.next_chunk(LIMITS, seq, Time(0)).expect("a chunk");
             progress.on_received(seq, id, 1_000 * seq, Time(1_000));
         }
         progress.on_restart(Index(9), Index(20));
@@ -76,7 +79,7 @@ fn an_interrupted_transfer_continues_with_the_same_snapshot() {
 fn a_partial_transfer_survives_attempts_without_progress() {
     let (mut progress, id) = sending_snapshot();
     for seq in 1..=2 {
-        progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
+        progress.next_chunk(LIMITS, seq, Time(0)).expect("a chunk");
         progress.on_received(seq, id, 1_000 * seq, Time(1_000));
     }
     let mut attempts = 0;
@@ -95,20 +98,43 @@ fn a_partial_transfer_survives_attempts_without_progress() {
 #[test]
 fn a_transfer_without_replies_is_restarted() {
     let (mut progress, id) = sending_snapshot();
-    progress.next_chunk(1_000, 1, Time(0)).expect("a chunk");
+    progress.next_chunk(LIMITS, 1, Time(0)).expect("a chunk");
     progress.on_received(1, id, 1_000, Time(1_000));
-    progress.next_chunk(1_000, 2, Time(1_000)).expect("a chunk");
+    progress.next_chunk(LIMITS, 2, Time(1_000)).expect("a chunk");
     let mut now = 1_000;
     while now < 5_000_000 {
         now += 30_000;
         progress.on_tick(Time(now));
         assert!(matches!(progress.state, ProgressState::Snapshot(_)), "after {now} us");
         progress.on_heartbeat_reply(1, Index(0), Time(now - 30_000));
-        while progress.next_chunk(1_000, 3, Time(now)).is_some() {}
+        while progress.next_chunk(LIMITS, 3, Time(now)).is_some() {}
     }
     progress.on_heartbeat_reply(1, Index(0), Time(now + 30_000));
     assert!(matches!(progress.state, ProgressState::Probe { .. }));
     assert_eq!(progress.next_index(), Index(10));
+}
+
+/// On a slow path, a chunk can wait in the transport for longer than all timeouts.
+#[test]
+fn a_queued_chunk_is_not_repeated_while_the_follower_answers_heartbeats() {
+    let (mut progress, _) = sending_snapshot_of(100_000);
+    progress.next_chunk(LIMITS, 1, Time(0)).expect("a chunk");
+    progress.queue.update(Some(Time(0)), Time(0));
+    for now in (1..10).map(|seconds| Time(seconds * 1_000_000)) {
+        progress.on_heartbeat_reply(2, Index(0), now);
+        assert!(!progress.on_tick(now) && progress.sender().is_some(), "at {now:?}");
+    }
+    assert!(progress.on_tick(Time(9_000_000 + LONG_REPLY_TIMEOUT_US)), "the follower is silent");
+}
+
+/// Each repetition enters the queue of the transport. This must not hide that none is answered.
+#[test]
+fn a_transfer_without_replies_is_restarted_although_a_later_chunk_is_queued() {
+    let (mut progress, _) = sending_snapshot();
+    progress.next_chunk(LIMITS, 1, Time(0)).expect("a chunk");
+    progress.queue.update(Some(Time(4_900_000)), Time(4_900_000));
+    progress.on_heartbeat_reply(2, Index(0), Time(5_000_000));
+    assert!(progress.is_probing());
 }
 
 #[test]
@@ -118,7 +144,7 @@ fn a_dead_follower_gets_no_chunks_after_two_timeouts() {
     assert!(!progress.may_send_chunk(), "the transport has no room");
     progress.set_window(MIN_WINDOW);
     for seq in 1..=2 {
-        progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
+        progress.next_chunk(LIMITS, seq, Time(0)).expect("a chunk");
         assert!(progress.on_tick(Time(1_000_000)));
     }
     assert!(!progress.may_send_chunk());
@@ -143,7 +169,7 @@ fn an_interrupted_transfer_is_forgotten_if_it_is_aborted_or_not_needed() {
     for is_aborted in [true, false] {
         let (mut progress, id) = sending_snapshot();
         for seq in 1..=2 {
-            progress.next_chunk(1_000, seq, Time(0)).expect("a chunk");
+            progress.next_chunk(LIMITS, seq, Time(0)).expect("a chunk");
             progress.on_received(seq, id, 1_000 * seq, Time(1_000));
         }
         progress.on_restart(Index(9), Index(20));
@@ -163,9 +189,9 @@ fn an_interrupted_transfer_is_forgotten_if_it_is_aborted_or_not_needed() {
 #[test]
 fn a_snapshot_is_not_sent_again_while_it_arrives_or_is_written() {
     let (mut progress, id) = sending_snapshot_of(2_000);
-    progress.next_chunk(1_000, 1, Time(0)).expect("a chunk");
+    progress.next_chunk(LIMITS, 1, Time(0)).expect("a chunk");
     progress.on_received(1, id, 1_000, Time(0));
-    progress.next_chunk(1_000, 2, Time(0)).expect("the last chunk");
+    progress.next_chunk(LIMITS, 2, Time(0)).expect("the last chunk");
     // The first reply was duplicated.
     progress.on_received(1, id, 1_000, Time(0));
     progress.on_received(2, id, 2_000, Time(1_500_000));
