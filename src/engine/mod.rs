@@ -61,7 +61,7 @@ use crate::transport::{MAX_LONG_BYTES, Transport};
 use self::compaction::Snapshotter;
 use self::freshness::{Freshness, LeaderCommit};
 use self::pace::ApplyPace;
-use self::requests::{PendingRequests, TimeoutCauses};
+use self::requests::{IncomingEntries, PendingRequests, TimeoutCauses};
 use self::ticks::{LeaderView, Ticks};
 
 pub(crate) use self::applier::{
@@ -375,9 +375,14 @@ impl<T> Engine<T> {
             return false;
         }
         let leader = self.protocol.leader_address();
-        let receiving_since = leader.and_then(|leader| self.transport.receiving_since(leader, now));
+        let incoming = IncomingEntries {
+            has_leader: self.protocol.leader().is_some(),
+            receiving_since: leader.and_then(|leader| self.transport.receiving_since(leader, now)),
+            last_index: self.protocol.log().last_index(),
+            leader_commit: self.known_commit_index(),
+        };
         let queue = self.proposal_queue(now);
-        self.requests.commands.requeue_late(queue, receiving_since, now)
+        self.requests.commands.requeue_late(queue, incoming, now)
     }
 
     /// Appends a tick if this node leads and a tick is due.
@@ -477,7 +482,7 @@ impl<T> Engine<T> {
                 self.transport.drop_appends_and_chunks();
             }
         }
-        self.requests.on_leader_change();
+        self.requests.on_leader_change(self.protocol.leader().map(|_| self.protocol.term()));
         true
     }
 

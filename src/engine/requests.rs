@@ -25,7 +25,7 @@ mod queries;
 
 use crate::client::{RawReply, Request, RequestKind, RequestResult};
 use crate::error::RequestError;
-use crate::ids::{Index, NodeInstance, Time};
+use crate::ids::{Index, NodeInstance, Term, Time};
 use crate::protocol::Protocol;
 use crate::protocol::trace::BootstrapWait;
 use crate::rsm::SessionOutcome;
@@ -35,6 +35,7 @@ use self::commands::Commands;
 use self::conf_changes::ConfChanges;
 use self::queries::{ExpiredQuery, Queries, WaitsFor};
 
+pub(super) use self::commands::IncomingEntries;
 pub(crate) use self::queries::JOB_QUERIES_US;
 
 /// The time at which a request ends without a reply.
@@ -238,9 +239,10 @@ impl<T> PendingRequests<T> {
         times.into_iter().flatten().fold(Time(u64::MAX), Time::min)
     }
 
-    /// Queues all requests again that the previous leader has not accepted.
-    pub(super) fn on_leader_change(&mut self) {
-        self.commands.on_leader_change();
+    /// Queues all requests again that the previous leader has not accepted. `leader_term` is the
+    /// term of the current leader, or `None` if there is none.
+    pub(super) fn on_leader_change(&mut self, leader_term: Option<Term>) {
+        self.commands.on_leader_change(leader_term);
         self.queries.on_leader_change();
         self.conf_changes.on_leader_change();
     }

@@ -12,6 +12,7 @@ mod moves;
 mod paths;
 mod sessions;
 mod slow_disk;
+mod slow_paths;
 mod slow_queries;
 mod slow_voter;
 mod snapshots;

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use crate::client::{RawReply, RequestResult};
 use crate::encoding::command_buf::CommandBuf;
 use crate::error::RequestError;
-use crate::ids::{Index, NodeInstance, Time};
+use crate::ids::{Index, NodeInstance, Term, Time};
 use crate::limit::Limit;
 use crate::operation::{self, Operation};
 use crate::protocol::Protocol;
@@ -30,6 +30,8 @@ use self::batch::ProposalBatch;
 use self::forward_window::ForwardWindow;
 use self::retry_timer::RetryTimer;
 use super::{Deadline, Delivery, PendingRequest, RequestState};
+
+pub(in crate::engine) use self::retry_timer::IncomingEntries;
 
 /// Additional time before a command is sent again, in microseconds per byte. A long command takes
 /// longer to reach the leader and to return in the log. Lost fragments are repeated separately, and
@@ -98,6 +100,8 @@ pub(in crate::engine) struct Commands<T> {
     /// When a command was last found in these entries.
     found_at: Time,
     retry_timer: RetryTimer,
+    /// The term of the last leader that this node has known.
+    leader_term: Term,
 }
 
 impl<T> Commands<T> {
@@ -124,6 +128,7 @@ impl<T> Commands<T> {
             highest_found: 0,
             found_at: Time(0),
             retry_timer: RetryTimer::STOPPED,
+            leader_term: Term(0),
         }
     }
 
@@ -165,11 +170,15 @@ impl<T> Commands<T> {
         Some(command)
     }
 
-    pub(super) fn on_leader_change(&mut self) {
+    /// Queues the sent commands again if there is a leader of a new term. If this node has only lost
+    /// contact with its leader for a while, the commands are still in transit or in the leader's log.
+    pub(super) fn on_leader_change(&mut self, leader_term: Option<Term>) {
+        self.opening = OPEN_SESSION;
+        let Some(term) = leader_term.filter(|term| *term != self.leader_term) else { return };
+        self.leader_term = term;
         let commands = self.commands.iter_mut().flatten();
         commands.for_each(|command| command.content.delivery.on_leader_change());
         self.queued_from = self.first_seq;
-        self.opening = OPEN_SESSION;
     }
 
     /// Queues the commands again whose entries were removed from the log, starting at `from`.
@@ -359,10 +368,10 @@ impl<T> Commands<T> {
     pub(in crate::engine) fn requeue_late(
         &mut self,
         queue: ProposalQueue,
-        receiving_since: Option<Time>,
+        incoming: IncomingEntries,
         now: Time,
     ) -> bool {
-        let due_at = self.retry_timer.take_expiry(self.retry_interval_us, receiving_since, now);
+        let due_at = self.retry_timer.take_expiry(self.retry_interval_us, incoming, now);
         let Some(due_at) = due_at else { return false };
         let delivered_until = queue.oldest_at.map_or(due_at, |oldest_at| oldest_at.min(due_at));
         let has_progress =

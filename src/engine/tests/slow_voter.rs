@@ -78,9 +78,20 @@ impl Network for SlowLink {
 
 /// A state machine whose state has a fixed size.
 #[derive(Clone, Copy)]
-struct FixedSize {
-    bytes: usize,
-    is_persistent: bool,
+pub(super) struct FixedSize {
+    pub(super) bytes: usize,
+    pub(super) is_persistent: bool,
+}
+
+impl FixedSize {
+    /// Gives each node of a new cluster this state machine.
+    pub(super) fn add_to(self, cluster: &mut EngineCluster<impl Network>) {
+        for engine in &mut cluster.nodes {
+            let (own, machine) = (engine.protocol.me(), Box::new(self));
+            let rsm = ReplicatedState::new("node", own, Some(machine), Vec::new());
+            engine.applier = Applier::here(rsm);
+        }
+    }
 }
 
 impl StateMachine for FixedSize {
@@ -119,11 +130,7 @@ impl Load {
 
     fn with(machine: FixedSize, network: SlowLink) -> Load {
         let mut cluster = EngineCluster::new(3, 1, network);
-        for engine in &mut cluster.nodes {
-            let (own, machine) = (engine.protocol.me(), Box::new(machine));
-            let rsm = ReplicatedState::new("node", own, Some(machine), Vec::new());
-            engine.applier = Applier::here(rsm);
-        }
+        machine.add_to(&mut cluster);
         let leader = cluster.wait_for_leader(None);
         cluster.run_for(SECOND);
         cluster.network.slow = Some((leader + 1) % 3);

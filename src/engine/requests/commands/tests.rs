@@ -15,8 +15,16 @@ fn a_delayed_check_repeats_only_the_commands_that_were_late_when_it_became_due()
         commands.push(PendingRequest::new((), deadline, CommandProgress { body, delivery }));
     }
     commands.retry_timer.start(100, Time(900));
-    assert!(!commands.requeue_late(ProposalQueue::EMPTY, Some(Time(950)), Time(1_000)));
-    assert!(commands.requeue_late(ProposalQueue::EMPTY, Some(Time(1_010)), Time(1_200)));
+    assert!(!commands.requeue_late(
+        ProposalQueue::EMPTY,
+        IncomingEntries::receiving_since(950),
+        Time(1_000)
+    ));
+    assert!(commands.requeue_late(
+        ProposalQueue::EMPTY,
+        IncomingEntries::receiving_since(1_010),
+        Time(1_200)
+    ));
     let states = commands.commands.iter().flatten().map(|it| it.content.delivery.state);
     let expected = [RequestState::Queued, RequestState::Sent { retry_at: Time(1_050) }];
     assert_eq!(states.collect::<Vec<_>>(), expected);
