@@ -432,6 +432,7 @@ impl Protocol {
             RaftEvent::Heartbeats(round) => self.send_heartbeat_round(round, now),
             RaftEvent::HeartbeatsSent => {
                 self.search_sources(now);
+                self.renew_slow_transfers(now);
                 self.check_slow_voters(now);
                 self.hand_over_if_stalled(now);
                 self.notify_removed();

@@ -45,6 +45,8 @@ use super::partial_snapshot::PartialSnapshot;
 
 /// A large snapshot is in transit for this time after a chunk of it was sent, in microseconds.
 const IN_TRANSIT_US: u64 = 3_000_000;
+/// A transfer is slow if a message has waited in the transport for this time, in microseconds.
+const SLOW_AFTER_US: u64 = IN_TRANSIT_US / 3;
 /// The leader waits for a source as long as it would take to send the follower's part again at this
 /// rate, or at the configured one if that is lower.
 const ASSUMED_BYTES_PER_SECOND: u64 = 10_000_000;
@@ -175,6 +177,22 @@ impl Protocol {
         }
     }
 
+    /// Keeps the snapshots of slow transfers in transit, because their next chunks may not be sent
+    /// for many seconds. Called with each regular heartbeat.
+    pub(super) fn renew_slow_transfers(&mut self, now: Time) {
+        let Some(leader) = self.leader_state() else { return };
+        let slow_before = Time(now.0.saturating_sub(SLOW_AFTER_US));
+        let slow = leader.progress().iter().filter(|(_, it)| it.queue.may_contain(slow_before));
+        let transfers = slow.filter_map(|(follower, it)| Some((*follower, it.sender()?.id())));
+        for (follower, id) in Vec::from_iter(transfers) {
+            match self.duties.as_ref().and_then(|duties| duties.fetch_sources.get(&follower)) {
+                Some(&FetchSource::Member(source)) => self.ask_for_snapshot(source, follower, id),
+                Some(FetchSource::Unknown(_)) => {}
+                None => _ = self.mark_in_transit(id, now),
+            }
+        }
+    }
+
     /// Aborts a transfer if its source was removed or replaced. The requests would not be answered.
     fn abort_if_source_left(&mut self, follower: NodeId, source: NodeId) {
         if let Some(leader) = self.raft.leader_state_mut()
@@ -208,11 +226,16 @@ impl Protocol {
                 leader.abort_transfer(follower, id);
             }
         } else if id.index <= self.commit_index() {
-            let first_byte = ChunkRequest { follower, seq: SEARCH_SEQ, id, offset: 0, length: 1 };
             for member in candidates {
-                self.request_chunk(member, first_byte);
+                self.ask_for_snapshot(member, follower, id);
             }
         }
+    }
+
+    /// Requests the first byte of a snapshot. If the member has it, it keeps the snapshot in transit.
+    fn ask_for_snapshot(&mut self, member: NodeId, follower: NodeId, id: SnapshotMeta) {
+        let first_byte = ChunkRequest { follower, seq: SEARCH_SEQ, id, offset: 0, length: 1 };
+        self.request_chunk(member, first_byte);
     }
 
     /// Requests a chunk from the source of its snapshot.

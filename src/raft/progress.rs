@@ -65,6 +65,9 @@ const MAX_ROUND_TRIP_US: u64 = 5_000_000;
 /// Minimum time that the leader waits for the reply to a message that is longer than a datagram, in
 /// microseconds. The transport repeats the lost parts of such messages.
 const LONG_REPLY_TIMEOUT_US: u64 = 2_000_000;
+/// A chunk may enter the transport this much after it was sent, in microseconds. Its data may have to
+/// be read from a disk, or fetched from another member.
+const MAX_CHUNK_READ_US: u64 = 1_000_000;
 /// After this number of timeouts in a row, the leader sends no entries or chunks until the follower
 /// replies.
 const MAX_TIMEOUTS: u32 = 2;
@@ -341,8 +344,8 @@ impl Progress {
                 if unused {
                     self.storing.get_or_insert(sender.id().index);
                 }
-                let unheard_since = sender.unheard_since(now);
-                if unused || unheard_since.is_some_and(|at| !self.queue.may_contain(at)) {
+                let is_delivered = |at: Time| !self.queue.may_contain(at.plus(MAX_CHUNK_READ_US));
+                if unused || sender.unheard_since(now).is_some_and(is_delivered) {
                     // The probe finds out where the follower's log ends. It may have the snapshot
                     // by now.
                     let next_index = sender.id().index.next();

@@ -41,7 +41,7 @@ impl SendQueue {
     }
 
     /// Returns whether the queue may still contain a message that was sent at this time.
-    pub(super) fn may_contain(&self, sent_at: Time) -> bool {
+    pub fn may_contain(&self, sent_at: Time) -> bool {
         self.oldest_at.is_some_and(|oldest_at| oldest_at <= sent_at)
     }
 }

@@ -13,6 +13,7 @@ use crate::protocol::Protocol;
 use crate::protocol::message::{FetchChunk, FetchChunkReply, Message};
 use crate::protocol::partial_snapshot::PartialSnapshot;
 use crate::raft::StepError;
+use crate::raft::environment::SendWindow;
 use crate::raft::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use crate::raft::snapshot_transfer::{SnapshotReceiver, SnapshotSource};
 use crate::snapshot::SnapshotMeta;
@@ -89,6 +90,31 @@ fn has_searched(world: &World) -> bool {
 fn wait_for_source(world: &mut World) {
     let is_found = |world: &World| matches!(source(world), Some(SnapshotSource::Caller));
     world.run_until(1_000 * MS, "a source", is_found);
+}
+
+/// Lets the messages to the receiver wait in the transport of this leader for five seconds.
+fn stall_path(world: &mut World, leader: usize) {
+    let receiver = world.protocol(RECEIVER).me().node_id;
+    world.step(leader, |protocol, now| {
+        let window = SendWindow { oldest_queued_at: Some(now), ..SendWindow::new(0) };
+        protocol.set_send_windows([(receiver, window)]);
+    });
+    world.run_for(5_000 * MS);
+}
+
+/// Found by a review. The source would drop the snapshot when it takes the next one.
+#[test]
+fn a_snapshot_stays_in_transit_while_its_chunks_wait_in_the_transport() {
+    let (mut world, _) = half_transferred(3);
+    stall_path(&mut world, FIRST);
+    assert!(world.protocol(FIRST).is_sending_latest_snapshot());
+
+    let (mut world, _) = half_transferred(5);
+    change_leader(&mut world);
+    world.start(FIRST);
+    wait_for_source(&mut world);
+    stall_path(&mut world, SECOND);
+    assert!(world.protocol(FIRST).is_sending_latest_snapshot(), "the chunks are fetched");
 }
 
 #[test]

@@ -119,7 +119,8 @@ fn a_transfer_without_replies_is_restarted() {
 fn a_queued_chunk_is_not_repeated_while_the_follower_answers_heartbeats() {
     let (mut progress, _) = sending_snapshot_of(100_000);
     progress.next_chunk(LIMITS, 1, Time(0)).expect("a chunk");
-    progress.queue.update(Some(Time(0)), Time(0));
+    let read_at = Time(20_000);
+    progress.queue.update(Some(read_at), read_at);
     for now in (1..10).map(|seconds| Time(seconds * 1_000_000)) {
         progress.on_heartbeat_reply(2, Index(0), now);
         assert!(!progress.on_tick(now) && progress.sender().is_some(), "at {now:?}");
