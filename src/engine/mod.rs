@@ -374,9 +374,12 @@ impl<T> Engine<T> {
         if !self.requests.commands.is_check_due(now) {
             return false;
         }
+        if self.protocol.leader().is_none() {
+            self.requests.commands.skip_check(now);
+            return false;
+        }
         let leader = self.protocol.leader_address();
         let incoming = IncomingEntries {
-            has_leader: self.protocol.leader().is_some(),
             receiving_since: leader.and_then(|leader| self.transport.receiving_since(leader, now)),
             last_index: self.protocol.log().last_index(),
             leader_commit: self.known_commit_index(),

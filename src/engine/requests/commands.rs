@@ -8,6 +8,8 @@
 
 mod batch;
 mod forward_window;
+mod log_lag;
+mod retries;
 mod retry_timer;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -24,14 +26,15 @@ use crate::protocol::Protocol;
 use crate::protocol::message::Propose;
 use crate::raft::types::Payload;
 use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
-use crate::transport::fragment::{ProposalQueue, QueueRoom};
+use crate::transport::fragment::QueueRoom;
 
 use self::batch::ProposalBatch;
 use self::forward_window::ForwardWindow;
+use self::log_lag::LogLag;
 use self::retry_timer::RetryTimer;
 use super::{Deadline, Delivery, PendingRequest, RequestState};
 
-pub(in crate::engine) use self::retry_timer::IncomingEntries;
+pub(in crate::engine) use self::retries::IncomingEntries;
 
 /// Additional time before a command is sent again, in microseconds per byte. A long command takes
 /// longer to reach the leader and to return in the log. Lost fragments are repeated separately, and
@@ -100,6 +103,7 @@ pub(in crate::engine) struct Commands<T> {
     /// When a command was last found in these entries.
     found_at: Time,
     retry_timer: RetryTimer,
+    log_lag: LogLag,
     /// The term of the last leader that this node has known.
     leader_term: Term,
 }
@@ -128,6 +132,7 @@ impl<T> Commands<T> {
             highest_found: 0,
             found_at: Time(0),
             retry_timer: RetryTimer::STOPPED,
+            log_lag: LogLag::default(),
             leader_term: Term(0),
         }
     }
@@ -353,41 +358,6 @@ impl<T> Commands<T> {
         }
     }
 
-    /// Returns whether to call `requeue_late`.
-    pub(in crate::engine) fn is_check_due(&self, now: Time) -> bool {
-        self.retry_timer.has_expired(now)
-    }
-
-    /// Queues the commands again that are due for a repetition. Commands in transit are not due:
-    ///
-    /// - The time in the `queue` to the leader does not count as a delay.
-    /// - While the leader's entries contain commands of this node, the later commands probably wait
-    ///   in the leader's queue. Only the earlier ones are missing (compare RFC 6298, section 5.3).
-    ///
-    /// Returns `false` if the check has to wait for messages from the leader (`retry_timer`).
-    pub(in crate::engine) fn requeue_late(
-        &mut self,
-        queue: ProposalQueue,
-        incoming: IncomingEntries,
-        now: Time,
-    ) -> bool {
-        let due_at = self.retry_timer.take_expiry(self.retry_interval_us, incoming, now);
-        let Some(due_at) = due_at else { return false };
-        let delivered_until = queue.oldest_at.map_or(due_at, |oldest_at| oldest_at.min(due_at));
-        let has_progress =
-            due_at.since(self.found_at) < self.retry_interval_us + queue.round_trip_us;
-        let overtaken_count = self.highest_found.saturating_sub(self.first_seq - 1) as usize;
-        let checked_count = if has_progress { overtaken_count } else { self.commands.len() };
-        for command in self.commands.iter_mut().take(checked_count).flatten() {
-            let state = &mut command.content.delivery.state;
-            if matches!(state, RequestState::Sent { retry_at } if *retry_at <= delivered_until) {
-                *state = RequestState::Queued;
-                self.queued_from = self.first_seq;
-            }
-        }
-        true
-    }
-
     /// Sends the queued commands until the leader accepts no more. If this node is the leader, it
     /// appends new commands to its own log. Other commands are sent in batches.
     fn send_queued(
@@ -581,6 +551,3 @@ fn decode_command(bytes: &[u8]) -> (CommandBuf, Option<Box<str>>) {
     };
     (CommandBuf::new(&bytes[command.value_range]), command.id.map(Box::from))
 }
-
-#[cfg(test)]
-mod tests;
