@@ -87,7 +87,7 @@ pub struct ChunkRequest {
     pub length: u64,
 }
 
-/// What determines the length of a chunk.
+/// The limits for the length of a chunk.
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkLimits {
     /// Number of bytes that fit into a datagram.

@@ -5,9 +5,10 @@
 
 use crate::ids::{Index, Time};
 
-/// Tracks the time up to which the log contains all entries that were known to be committed.
+/// Tracks how far the log is behind the commit index of the leader, as a time.
 #[derive(Debug, Default)]
 pub(super) struct LogLag {
+    /// The log contains all entries that were known to be committed at this time.
     complete_until: Time,
     /// A time, and the commit index that was known then. Until the log reaches this index, later
     /// ones are ignored. So a node that is always behind reaches it, too.
@@ -15,8 +16,7 @@ pub(super) struct LogLag {
 }
 
 impl LogLag {
-    /// Records the end of the log and the highest known commit index. Returns a time so that the log
-    /// contains all entries that were known to be committed then.
+    /// Records the end of the log and the highest known commit index. Returns `complete_until`.
     pub(super) fn update(&mut self, last_index: Index, leader_commit: Index, now: Time) -> Time {
         let (target_at, target_index) = self.target;
         if last_index >= leader_commit.min(target_index) {

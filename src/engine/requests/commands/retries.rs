@@ -52,7 +52,9 @@ impl<T> Commands<T> {
         self.requeue_due(overtaken_count, delivered_until);
         let is_cheap = self.missing_bytes() <= MAX_EARLY_RETRY_BYTES;
         let searched_until = if is_cheap { due_at } else { due_at.min(complete_until) };
-        if searched_until.since(self.found_at) >= self.retry_interval_us + queue.round_trip_us {
+        let has_progress =
+            searched_until.since(self.found_at) < self.retry_interval_us + queue.round_trip_us;
+        if !has_progress {
             self.requeue_due(self.commands.len(), delivered_until.min(searched_until));
         }
         true
@@ -111,7 +113,7 @@ mod tests {
         commands
     }
 
-    /// Checks for late commands. Returns which commands are queued, or `None` if the check has to wait.
+    /// Checks for late commands. Returns which ones are queued, or `None` if the check has to wait.
     fn check(
         commands: &mut Commands<()>,
         incoming: IncomingEntries,
