@@ -15,6 +15,7 @@ pub mod program;
 pub mod relay;
 pub mod rng;
 pub mod secret_variants;
+mod set_on_drop;
 pub mod single;
 pub mod skipped;
 #[cfg(target_os = "linux")]
@@ -36,6 +37,8 @@ use serde_json::{Value, json};
 use self::machine::Tally;
 use self::relay::Relay;
 use self::temp_dir::TempDir;
+
+pub use self::set_on_drop::SetOnDrop;
 
 /// Longest time to wait for anything. Much longer than needed, so that tests also pass on a machine
 /// under load.
@@ -99,15 +102,6 @@ pub fn until_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
 #[track_caller]
 pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     until_some(what, || condition().then_some(()));
-}
-
-/// Sets a flag on drop, also after a panic, so that other threads stop.
-pub struct SetOnDrop<'a>(pub &'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::SeqCst);
-    }
 }
 
 /// Runs `body`. In the meantime, another thread calls `background` repeatedly.

@@ -24,6 +24,8 @@ mod program;
 #[path = "../resp.rs"]
 #[allow(dead_code)]
 mod resp;
+#[path = "../../../tests/common/set_on_drop.rs"]
+mod set_on_drop;
 #[path = "../../../tests/common/skipped.rs"]
 mod skipped;
 #[path = "../store.rs"]
@@ -50,6 +52,7 @@ use serde_json::{Value, json};
 use crate::answers::ANSWERS;
 use crate::processes::{Cluster, NAMES, Node, wait_until};
 use crate::resp::Pipeline;
+use crate::set_on_drop::SetOnDrop;
 use crate::store::{Commands, Disk, Memory, Storage, Store};
 use crate::temp_dir::TempDir;
 
@@ -363,6 +366,7 @@ fn no_acknowledged_increment_is_lost_after_killing_the_leader_and_then_all_nodes
     let leader = leader(&cluster, 0);
     let (acknowledged, over) = (AtomicU64::new(0), AtomicBool::new(false));
     thread::scope(|scope| {
+        let _stop_clients = SetOnDrop(&over);
         for number in 0..3 {
             let mut client =
                 Client::connect(&cluster, number).expect("the node accepts connections");
@@ -391,7 +395,6 @@ fn no_acknowledged_increment_is_lost_after_killing_the_leader_and_then_all_nodes
         // More entries than one database transaction contains, but not enough for a snapshot.
         // Therefore, the database and the log must recover the state.
         reaches(1600);
-        over.store(true, Ordering::Relaxed);
     });
     let count = |number| {
         let output = cli(&cluster, number, "get n");
