@@ -158,6 +158,7 @@ fn commits_continue_while_the_leader_is_stopped() {
             longest
         };
         std::thread::scope(|scope| {
+            let _stop_clients = common::SetOnDrop(&is_stopped);
             let others = (0..3).filter(|node_index| *node_index != leader);
             let clients: Vec<_> =
                 others.map(|node_index| scope.spawn(move || commit_through(node_index))).collect();
