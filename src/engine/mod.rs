@@ -375,7 +375,7 @@ impl<T> Engine<T> {
             return false;
         }
         if self.protocol.leader().is_none() {
-            self.requests.commands.skip_check(now);
+            self.requests.commands.postpone_check(now);
             return false;
         }
         let leader = self.protocol.leader_address();

@@ -12,7 +12,6 @@ use crate::engine::requests::{Delivery, RequestState};
 use crate::ids::{Index, Time};
 use crate::transport::fragment::ProposalQueue;
 
-use super::retry_timer::RetryTimer;
 use super::{CommandBody, CommandProgress, Commands, PendingCommand};
 
 /// A repetition is cheap if all missing commands together have at most this many bytes.
@@ -83,11 +82,10 @@ impl<T> Commands<T> {
         self.commands.iter().flatten().map(length).sum()
     }
 
-    /// Skips a check that is due, because there is no leader. Otherwise all commands would be
+    /// Postpones a check that is due, because there is no leader. Otherwise all commands would be
     /// repeated, although the same leader may return.
-    pub(in crate::engine) fn skip_check(&mut self, now: Time) {
-        self.retry_timer = RetryTimer::STOPPED;
-        self.retry_timer.start(self.retry_interval_us, now);
+    pub(in crate::engine) fn postpone_check(&mut self, now: Time) {
+        self.retry_timer.advance(self.retry_interval_us, now);
     }
 }
 
@@ -130,14 +128,26 @@ mod tests {
         IncomingEntries { receiving_since: None, last_index, leader_commit }
     }
 
+    fn receiving(since: u64) -> IncomingEntries {
+        IncomingEntries { receiving_since: Some(Time(since)), ..lagging(0, 0) }
+    }
+
     /// Long messages overlap if fragments are lost, so some message may always be arriving.
     #[test]
     fn a_delayed_check_repeats_only_the_commands_that_were_late_when_it_became_due() {
         let mut commands = sent_commands(0, [900, 1_050]);
-        let receiving =
-            |since| IncomingEntries { receiving_since: Some(Time(since)), ..lagging(0, 0) };
         assert_eq!(check(&mut commands, receiving(950), 1_000), None);
         assert_eq!(check(&mut commands, receiving(1_010), 1_200), Some([true, false]));
+    }
+
+    /// Found by a review: if the node lost its leader during each long message, no check ever ran.
+    #[test]
+    fn a_delayed_check_survives_a_short_loss_of_the_leader() {
+        let mut commands = sent_commands(0, [900, 900]);
+        assert_eq!(check(&mut commands, receiving(950), 1_000), None);
+        commands.postpone_check(Time(1_100));
+        assert_eq!(commands.next_attempt_at(), Some(Time(1_200)));
+        assert_eq!(check(&mut commands, receiving(1_150), 1_200), Some([true, true]));
     }
 
     #[test]

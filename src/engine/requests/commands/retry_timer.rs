@@ -33,6 +33,16 @@ impl RetryTimer {
         now >= self.deadline || self.expired_at.is_some()
     }
 
+    /// Moves the deadline if it has passed, and returns whether it has. An earlier expiry that is held
+    /// back stays due.
+    pub(super) fn advance(&mut self, interval_us: u64, now: Time) -> bool {
+        let has_passed = now >= self.deadline;
+        if has_passed {
+            self.deadline = now.plus(interval_us);
+        }
+        has_passed
+    }
+
     /// Returns when the timer expired, if the check can run now. `receiving_since` is when the oldest
     /// incomplete message from the leader started to arrive.
     pub(super) fn take_expiry(
@@ -41,8 +51,7 @@ impl RetryTimer {
         receiving_since: Option<Time>,
         now: Time,
     ) -> Option<Time> {
-        if now >= self.deadline {
-            self.deadline = now.plus(interval_us);
+        if self.advance(interval_us, now) {
             self.expired_at.get_or_insert(now);
         }
         self.expired_at
