@@ -19,6 +19,8 @@ const FROM_FOLLOWER: usize = 1;
 struct SlowPath {
     follower: Option<usize>,
     is_cut: bool,
+    /// Whether all datagrams of the cluster pass the link to the follower.
+    is_shared: bool,
     round_trip_ms: u64,
     /// The link in each direction.
     links: [Bottleneck; 2],
@@ -26,6 +28,8 @@ struct SlowPath {
     sent_bytes: [u64; 2],
     /// Whether the nodes replace their whole logs by snapshots.
     compacts: bool,
+    /// Changes the timeouts of the nodes.
+    set_timeouts: fn(&mut EngineConfig),
 }
 
 impl SlowPath {
@@ -34,10 +38,12 @@ impl SlowPath {
         SlowPath {
             follower: None,
             is_cut: false,
+            is_shared: false,
             round_trip_ms,
             links: [Bottleneck::new(bytes_per_second, SECOND); 2],
             sent_bytes: [0; 2],
             compacts: false,
+            set_timeouts: |_| {},
         }
     }
 
@@ -56,6 +62,7 @@ impl SlowPath {
 impl Network for SlowPath {
     fn configure(&self, config: &mut EngineConfig) {
         config.request_timeout_us = 100 * SECOND;
+        (self.set_timeouts)(config);
         if self.compacts {
             (config.snapshot_every_bytes, config.protocol.tail_entries) = (Some(1), 0);
         }
@@ -67,7 +74,7 @@ impl Network for SlowPath {
 
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
         let direction = [to, Some(from)].iter().position(|node| *node == self.follower);
-        let arrives_at = match direction {
+        let arrives_at = match self.is_shared.then_some(TO_FOLLOWER).or(direction) {
             _ if bytes.len() > MAX_DATAGRAM_BYTES => None,
             None => Some(now.0 + 100),
             Some(_) if self.is_cut => None,
@@ -101,20 +108,61 @@ fn the_chunks_of_a_snapshot_are_sent_once() {
     assert!(percent <= 135, "the leader has sent {percent} % of the snapshot");
 }
 
-/// The commands had reached the leader, and their entries were in transit. The follower repeated
-/// them after each pause in the entries, and whenever late heartbeats made it start a pre-vote.
-#[test]
-fn forwarded_commands_are_sent_once() {
-    const TOTAL_BYTES: usize = 3_000_000;
+/// Lets the follower forward commands of this total length. Checks that they are committed, and
+/// that few are repeated.
+fn check_forwarding(total_bytes: usize, set_timeouts: fn(&mut EngineConfig)) {
     for command_bytes in [2_000, 100_000] {
-        let (mut cluster, _, follower) = SlowPath::new(250_000, 2).start(0);
-        for _ in 0..TOTAL_BYTES / command_bytes {
+        let path = SlowPath { set_timeouts, ..SlowPath::new(250_000, 2) };
+        let (mut cluster, _, follower) = path.start(0);
+        for _ in 0..total_bytes / command_bytes {
             cluster.add_request(follower, Request::bytes(vec![0; command_bytes]));
         }
         cluster.flush(follower);
         cluster.run_until(60 * SECOND, |cluster| cluster.open_requests() == 0);
         assert!((0..cluster.sent_requests()).all(|ticket| cluster.answer(ticket).is_ok()));
-        let percent = 100 * cluster.network.sent_bytes[FROM_FOLLOWER] / TOTAL_BYTES as u64;
+        let percent = 100 * cluster.network.sent_bytes[FROM_FOLLOWER] / total_bytes as u64;
         assert!(percent <= 120, "commands of {command_bytes} bytes: {percent} % were sent");
     }
+}
+
+/// The commands had reached the leader, and their entries were in transit. The follower repeated
+/// them after each pause in the entries, and whenever late heartbeats made it start a pre-vote.
+#[test]
+fn forwarded_commands_are_sent_once() {
+    check_forwarding(3_000_000, |_| {});
+}
+
+/// The last commands return shortly before their timeout. They miss it if the follower stops waiting
+/// for the entries in transit, and repeats them.
+#[test]
+fn forwarded_commands_are_sent_once_with_the_default_timeout() {
+    check_forwarding(1_200_000, |config| config.request_timeout_us = 10 * SECOND);
+}
+
+/// The guide recommends these election timeouts for such a link. With the default ones, there are
+/// elections. The failure timeout is the default one.
+#[test]
+fn timeouts_as_long_as_the_queue_keep_the_leader_on_a_shared_link() {
+    const PENDING_COMMANDS: usize = 1_024;
+    let set_timeouts = |config: &mut EngineConfig| {
+        config.protocol.raft.election_timeout_us = (SECOND, 2 * SECOND);
+        config.protocol.failure_timeout_us = Some(200 * MILLISECOND);
+    };
+    let path = SlowPath { is_shared: true, set_timeouts, ..SlowPath::new(250_000, 2) };
+    let (mut cluster, leader, follower) = path.start(0);
+    let term = cluster.protocol(leader).term();
+    let liveness = cluster.protocol(leader).liveness().clone();
+    assert_eq!(liveness.iter().filter(|(_, member)| member.up).count(), 3);
+    for _ in 0..600 {
+        for _ in cluster.open_requests()..PENDING_COMMANDS {
+            cluster.add_request(follower, Request::bytes([0; 500]));
+        }
+        cluster.flush(follower);
+        cluster.run_for(100 * MILLISECOND);
+    }
+    assert_eq!(cluster.protocol(leader).liveness(), &liveness);
+    assert_eq!(cluster.protocol(leader).term(), term);
+    // Each command crosses the link three times, so at most 10,000 can be committed.
+    let answered = cluster.sent_requests() as usize - cluster.open_requests();
+    assert!(answered >= 6_000, "{answered} commands were answered");
 }
