@@ -3,7 +3,7 @@
 
 use crate::checker::{Property, broken};
 use crate::liveness::MAX_RELAPSES;
-use crate::membership::Member;
+use crate::membership::{Member, MemberRole};
 use crate::protocol::Protocol;
 
 use super::world::members;
@@ -57,13 +57,15 @@ fn leader(world: &SimWorld) -> Option<&Protocol> {
     world.leader().and_then(|leader| world.protocol(leader))
 }
 
-/// Returns whether the other voters have a majority without this member.
+/// Returns whether the other voters have a majority without this member. A joining member counts as
+/// a voter, because the leader may promote it before it notices the stop.
 fn is_dispensable(world: &SimWorld, node_index: usize) -> bool {
     let Some(members) = leader(world).and_then(|protocol| protocol.members()) else { return false };
     let voters = members.voters().count();
     members.named(&world.nodes[node_index].name).is_some_and(|member| {
         let left = voters - usize::from(member.is_voter());
-        left >= members.majority()
+        let total = voters + usize::from(member.role == MemberRole::PromotingLearner);
+        left > total / 2
     })
 }
 

@@ -390,6 +390,14 @@ fn a_removed_node_may_campaign_until_its_name_is_resolved() {
     Simulation::of_members(56_115_904).run().unwrap_or_else(|violation| panic!("{violation}"));
 }
 
+/// This seed gave a false alarm. The check of the failure detector stopped a joining member just
+/// before the only voter promoted it. Without a majority, nobody could declare this member down.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_single_voter_needs_the_member_that_it_promotes() {
+    Simulation::new(76_005_850).run().unwrap_or_else(|violation| panic!("{violation}"));
+}
+
 /// Pitfall changed-addresses: nodes restart at other addresses. All of them can move at once or
 /// exchange their addresses, and some have an outdated config file for a while.
 #[test]
