@@ -58,7 +58,7 @@ fn leader(world: &SimWorld) -> Option<&Protocol> {
 }
 
 /// Returns whether the other voters have a majority without this member. A joining member counts as
-/// a voter, because the leader may promote it before it notices the stop.
+/// a voter, because the leader may promote it just after it has stopped.
 fn is_dispensable(world: &SimWorld, node_index: usize) -> bool {
     let Some(members) = leader(world).and_then(|protocol| protocol.members()) else { return false };
     let voters = members.voters().count();

@@ -74,7 +74,8 @@ impl Network for SlowPath {
 
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
         let direction = [to, Some(from)].iter().position(|node| *node == self.follower);
-        let arrives_at = match self.is_shared.then_some(TO_FOLLOWER).or(direction) {
+        let direction = if self.is_shared { Some(TO_FOLLOWER) } else { direction };
+        let arrives_at = match direction {
             _ if bytes.len() > MAX_DATAGRAM_BYTES => None,
             None => Some(now.0 + 100),
             Some(_) if self.is_cut => None,
@@ -132,8 +133,8 @@ fn forwarded_commands_are_sent_once() {
     check_forwarding(3_000_000, |_| {});
 }
 
-/// The last commands return shortly before their timeout. They miss it if the follower stops waiting
-/// for the entries in transit, and repeats them.
+/// The last commands return shortly before their timeout. If the follower repeats commands whose
+/// entries are in transit, the last ones time out.
 #[test]
 fn forwarded_commands_are_sent_once_with_the_default_timeout() {
     check_forwarding(1_200_000, |config| config.request_timeout_us = 10 * SECOND);
@@ -153,7 +154,8 @@ fn timeouts_as_long_as_the_queue_keep_the_leader_on_a_shared_link() {
     let term = cluster.protocol(leader).term();
     let liveness = cluster.protocol(leader).liveness().clone();
     assert_eq!(liveness.iter().filter(|(_, member)| member.up).count(), 3);
-    for _ in 0..600 {
+    let end = cluster.now + 60 * SECOND;
+    while cluster.now < end {
         for _ in cluster.open_requests()..PENDING_COMMANDS {
             cluster.add_request(follower, Request::bytes([0; 500]));
         }
@@ -162,7 +164,7 @@ fn timeouts_as_long_as_the_queue_keep_the_leader_on_a_shared_link() {
     }
     assert_eq!(cluster.protocol(leader).liveness(), &liveness);
     assert_eq!(cluster.protocol(leader).term(), term);
-    // Each command crosses the link three times, so at most 10,000 can be committed.
+    // Each command crosses the link three times, so at most 10,000 fit into this minute.
     let answered = cluster.sent_requests() as usize - cluster.open_requests();
     assert!(answered >= 6_000, "{answered} commands were answered");
 }

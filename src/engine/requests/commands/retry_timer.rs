@@ -33,8 +33,8 @@ impl RetryTimer {
         now >= self.deadline || self.expired_at.is_some()
     }
 
-    /// Moves the deadline if it has passed, and returns whether it has. An earlier expiry that is held
-    /// back stays due.
+    /// Starts the next interval if the deadline has passed. Returns whether it had passed. A check
+    /// that is already waiting stays due.
     pub(super) fn advance(&mut self, interval_us: u64, now: Time) -> bool {
         let has_passed = now >= self.deadline;
         if has_passed {
