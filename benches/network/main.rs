@@ -14,6 +14,8 @@
 //!   --peers FILE      program of `benches/peers`: compares with openraft (TCP) and raft-rs (UDP)
 //!   --floor           compares with the same threads and messages without the Raft protocol
 //!   --tcp             compares with plain TCP streams to the two other hosts
+//!   --udp             compares with plain UDP streams to them, for values of 16 KB or more;
+//!                     with --sealed, also with encrypted streams
 //!   --sealed          encrypts the datagrams of kontiki and of the baseline, and compares with a
 //!                     cluster that does not
 //!   --machine         gives each node a state machine, and compares with a cluster without one
@@ -38,8 +40,8 @@
 //!   --together        measures all systems at the same time, to show how they share the network
 //! ```
 //!
-//! A system has no result for values that are too long for it. raft-rs and the floor send datagrams
-//! of up to 60 KB, which the kernel splits into packets.
+//! A system has no result for values of a size that it does not support. raft-rs and the floor send
+//! datagrams of up to 60 KB, which the kernel splits into packets.
 //!
 //! By default, the client runs in the process of the leader. All systems run at the same time, and
 //! are measured in turn for several rounds, so that other load on the machine affects all of them.
@@ -64,9 +66,9 @@ mod namespaces;
 mod node;
 mod snapshot;
 mod tcp;
+mod udp;
 
 use std::error::Error;
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -102,6 +104,7 @@ struct Options {
     peers: Option<PathBuf>,
     floor: bool,
     tcp: bool,
+    udp: bool,
     settings: Settings,
     together: bool,
     busy: bool,
@@ -112,6 +115,8 @@ struct Options {
     floor_on: Option<String>,
     /// Prefix of the network namespaces, if this process runs the TCP streams.
     tcp_on: Option<String>,
+    /// Prefix of the network namespaces, if this process runs the UDP streams.
+    udp_on: Option<String>,
 }
 
 fn options() -> Result<Options, lexopt::Error> {
@@ -125,6 +130,7 @@ fn options() -> Result<Options, lexopt::Error> {
         peers: None,
         floor: false,
         tcp: false,
+        udp: false,
         settings: Settings::default(),
         together: false,
         busy: false,
@@ -132,6 +138,7 @@ fn options() -> Result<Options, lexopt::Error> {
         node: None,
         floor_on: None,
         tcp_on: None,
+        udp_on: None,
     };
     let mut args = lexopt::Parser::from_env();
     while let Some(arg) = args.next()? {
@@ -149,6 +156,8 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("floor-on") => options.floor_on = Some(args.value()?.string()?),
             Long("tcp") => options.tcp = true,
             Long("tcp-on") => options.tcp_on = Some(args.value()?.string()?),
+            Long("udp") => options.udp = true,
+            Long("udp-on") => options.udp_on = Some(args.value()?.string()?),
             Long("sealed") => options.settings.sealed = true,
             Long("machine") => options.settings.machine = true,
             Long("inline") => (options.settings.machine, options.settings.inline) = (true, true),
@@ -179,6 +188,10 @@ fn options() -> Result<Options, lexopt::Error> {
             other => return Err(other.unexpected()),
         }
     }
+    let Conditions { loss_percent, delay, megabits, .. } = options.conditions;
+    if options.udp && (loss_percent > 0.0 || !delay.is_zero() || megabits.is_some()) {
+        return Err("--udp cannot be combined with --loss, --delay or --mbit".into());
+    }
     Ok(options)
 }
 
@@ -192,6 +205,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     if let Some(namespaces) = &options.tcp_on {
         return tcp::run(namespaces, options.together);
+    }
+    if let Some(namespaces) = &options.udp_on {
+        return udp::run(namespaces, options.settings.sealed);
     }
     let network = match Network::new(&options.conditions) {
         Ok(network) => network,
@@ -249,6 +265,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     eprintln!();
     print_table(&systems, &cases, &figures);
+    for (one, other) in [("udp", "tcp"), ("sealed udp", "udp")] {
+        print_ratios(&systems, &figures, one, other);
+    }
     if !udp_shares.is_empty() {
         println!("bytes of UDP relative to TCP: {:.2}", median(&udp_shares, |share| *share));
     }
@@ -333,6 +352,17 @@ fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dy
         command.args(["--tcp-on", &network.namespaces()]);
         command.args(options.together.then_some("--together"));
         systems.push(System::spawn("tcp", vec![command])?);
+    }
+    let mut start_udp = |name, args: &[&str]| {
+        let mut command = Command::new(&own);
+        command.args(["--udp-on", &network.namespaces()]).args(args);
+        System::spawn(name, vec![command]).map(|system| systems.push(system))
+    };
+    if options.udp {
+        start_udp("udp", &[])?;
+    }
+    if options.udp && options.settings.sealed {
+        start_udp("sealed udp", &["--sealed"])?;
     }
     for name in ["openraft/tcp", "raft-rs/udp"] {
         if let Some(program) = &options.peers {
@@ -434,12 +464,7 @@ impl System {
 
     /// Returns the CPU time of all nodes in microseconds.
     fn cpu_us(&self) -> f64 {
-        let threads = |(child, _): &(Child, _)| fs::read_dir(format!("/proc/{}/task", child.id()));
-        let cpu_us = |thread: fs::DirEntry| {
-            let times = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
-            times.split(' ').next().and_then(|ns| ns.parse::<f64>().ok()).unwrap_or(0.0) / 1e3
-        };
-        self.nodes.iter().flat_map(threads).flatten().flatten().map(cpu_us).sum()
+        self.nodes.iter().map(|(child, _)| cpu_time_of(child).as_secs_f64() * 1e6).sum()
     }
 }
 
@@ -452,6 +477,18 @@ impl Drop for System {
             let _ = child.wait();
         }
     }
+}
+
+/// Returns the CPU time of a process, including that of its threads that have ended.
+#[cfg(target_os = "linux")]
+fn cpu_time_of(child: &Child) -> Duration {
+    let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(child.id() as i32));
+    clock.and_then(|clock| clock.now()).map_or(Duration::ZERO, Duration::from)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn cpu_time_of(_: &Child) -> Duration {
+    Duration::ZERO
 }
 
 /// Prints the figures of each system, and the ratios of the first system to each other system.
@@ -479,6 +516,19 @@ fn print_table(systems: &[System], cases: &[(usize, usize)], figures: &[Vec<Vec<
         }
         println!();
     }
+}
+
+/// Prints the rate of one system relative to another for each case, if both were measured.
+fn print_ratios(systems: &[System], figures: &[Vec<Vec<Figures>>], one: &str, other: &str) {
+    let position = |name| systems.iter().position(|system| system.name == name);
+    let Some((one_index, other_index)) = position(one).zip(position(other)) else { return };
+    print!("{one} relative to {other}:");
+    for case_figures in figures {
+        let rounds: Vec<_> =
+            case_figures[one_index].iter().zip(&case_figures[other_index]).collect();
+        print!(" {:.2}", median(&rounds, |(a, b)| a.commits_per_second / b.commits_per_second));
+    }
+    println!();
 }
 
 fn median<T>(figures: &[T], select: impl Fn(&T) -> f64) -> f64 {
