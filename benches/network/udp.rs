@@ -22,14 +22,14 @@ use socket2::SockRef;
 use crate::measure::{Client, closed_loop, hosts};
 use crate::namespaces::NODES;
 
-/// The streams do not combine values in a datagram, so they are needlessly slow with short ones.
+/// Shorter values are not measured, because the streams do not combine values in one datagram.
 const MIN_VALUE_BYTES: usize = 16 << 10;
 /// The longest datagram that fits into the MTU.
 const DATAGRAM_BYTES: usize = 1_472;
 /// The length of the checksum or the tag at the end of each datagram.
 const TRAILER_BYTES: usize = 16;
 const CONTENT_BYTES: usize = DATAGRAM_BYTES - TRAILER_BYTES;
-/// The content of the datagrams that one system call sends.
+/// The content that one system call sends. 44 datagrams fit into its limit of 64 KiB.
 const GROUP_BYTES: usize = 44 * CONTENT_BYTES;
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// A longer wait for an acknowledgement means that a datagram was lost.
