@@ -56,6 +56,13 @@ pub enum Health {
     /// Requests are waiting, but the state machine has returned no result for five seconds. The
     /// node logs a warning with the name of a slow function.
     Busy,
+    /// Nodes that should belong to the cluster of this node belong to another one. Both clusters may
+    /// accept commands. The node logs a warning with the remedy.
+    #[non_exhaustive]
+    Split {
+        /// Names of the nodes of the other cluster.
+        others: Vec<String>,
+    },
     /// The node was removed from its cluster.
     Removed,
     /// The node has failed, and does not recover on its own.
@@ -150,6 +157,9 @@ impl Health {
             }
             _ => {}
         }
+        if !status.split_from.is_empty() {
+            return Health::Split { others: status.split_from.clone() };
+        }
         let max_age = MAX_AGE.max(status.heartbeat * MAX_AGE_IN_HEARTBEATS);
         let is_recent = |age: Option<Duration>| age.is_some_and(|age| age < max_age);
         let is_stalled_for = |limit| status.commit_stalled_for.is_some_and(|time| time >= limit);
@@ -203,6 +213,9 @@ impl fmt::Display for Health {
                 f.write_str("stuck: nothing is committed although entries are waiting")
             }
             Health::Busy => f.write_str("busy: the state machine does not answer"),
+            Health::Split { others } => {
+                write!(f, "split: another cluster contains {}", others.join(", "))
+            }
             Health::Removed => f.write_str("removed from the cluster"),
             Health::Failed { reason } => write!(f, "failed: {reason}"),
         }

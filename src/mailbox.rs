@@ -198,6 +198,7 @@ pub(crate) struct PublishedStatus {
     /// Expected interval between the heartbeats of the leader.
     pub(crate) heartbeat: Duration,
     pub(crate) waiting_for: Vec<String>,
+    pub(crate) split_from: Vec<String>,
     /// The node id that this node voted for.
     pub(crate) vote: Option<NodeId>,
     /// The name of the node in `vote`.
@@ -280,6 +281,7 @@ impl PublishedStatus {
             quorum_at: None,
             heartbeat: Duration::ZERO,
             waiting_for: Vec::new(),
+            split_from: Vec::new(),
             vote: None,
             voted_for: None,
             commit_index: 0,

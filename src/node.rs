@@ -370,6 +370,7 @@ impl RaftNode {
             node_id: published.node_id,
             fencing_token: published.fencing_token.filter(|_| is_running),
             quorum_ago: published.quorum_at.map(time_since),
+            split_from: published.split_from.clone(),
             waiting_for: if is_running { published.waiting_for.clone() } else { Vec::new() },
             voted_for: published.voted_for.clone(),
             commit_index: published.commit_index,

@@ -117,6 +117,8 @@ pub struct Status {
     pub(crate) unapplied_commits: u64,
     /// Time since the state machine last returned a result. `None` if it has no work.
     pub(crate) machine_busy_for: Option<Duration>,
+    /// Names of the nodes that should belong to this cluster, but belong to another one.
+    pub(crate) split_from: Vec<String>,
     /// Heartbeat interval of the leader, or of this node if that is longer.
     pub(crate) heartbeat: Duration,
     /// Name of the cluster in the config, if there is one.
@@ -268,6 +270,7 @@ impl Status {
             state_age: None,
             unapplied_commits: 0,
             machine_busy_for: None,
+            split_from: Vec::new(),
             heartbeat: Duration::ZERO,
             cluster_name: None,
             program_version: 0,

@@ -42,6 +42,10 @@ pub(crate) struct ValidatedConfig {
     pub(crate) snapshot_every_bytes: Option<u64>,
     /// Interval between ticks, in microseconds. `None`: there are none.
     pub(crate) tick_us: Option<u64>,
+    /// Interval between comparisons of the states, in microseconds. `None`: only on request.
+    pub(crate) compare_every_us: Option<u64>,
+    /// Skipped commands up to this log index do not make the node unready.
+    pub(crate) accept_skipped_until: u64,
     /// Maximum rate at which this node sends snapshots to all other nodes together, if there is a
     /// limit.
     pub(crate) snapshot_bytes_per_second: Option<u64>,
@@ -56,9 +60,13 @@ pub(crate) struct ValidatedConfig {
     /// Maximum size of a datagram, in bytes. `None`: the limit of each path is determined
     /// automatically.
     pub(crate) datagram_bytes: Option<usize>,
+    /// Whether the node may pass several datagrams to the system as one group.
+    pub(crate) segmentation_offload: bool,
     /// Whether a majority of the voters can bootstrap the cluster. Otherwise all voters are
     /// necessary.
     pub(crate) bootstrap_by_majority: bool,
+    /// Whether the node may take part in the creation of a cluster.
+    pub(crate) may_bootstrap: bool,
 }
 
 impl ValidatedConfig {

@@ -61,6 +61,10 @@ fn defaults_and_units() {
             max_value_bytes: 1 << 20,
             datagram_bytes: None,
             bootstrap_by_majority: false,
+            may_bootstrap: true,
+            segmentation_offload: true,
+            compare_every_us: None,
+            accept_skipped_until: 0,
         }
     );
 }

@@ -23,7 +23,7 @@ use crate::transport::frame::LOOPBACK_DATAGRAM;
 use crate::transport::path::LEAST_BYTES;
 
 /// The keys of a config.
-const KEYS: [&str; 21] = [
+const KEYS: [&str; 24] = [
     "nodes",
     "cluster",
     "program_version",
@@ -36,11 +36,14 @@ const KEYS: [&str; 21] = [
     "failure_timeout_ms",
     "request_timeout_ms",
     "tick_ms",
+    "compare_every_ms",
+    "accept_skipped_until",
     "snapshot_every",
     "snapshot_every_bytes",
     "snapshot_bytes_per_second",
     "max_value_bytes",
     "datagram_bytes",
+    "segmentation_offload",
     "socket_buffer_bytes",
     "busy_poll_us",
     "inline_apply_ms",
@@ -52,6 +55,7 @@ const MAX_ELECTION_TIMEOUT_MS: u64 = 600_000;
 const FAILURE_TIMEOUT_MS: RangeInclusive<u64> = 20..=600_000;
 const REQUEST_TIMEOUT_MS: RangeInclusive<u64> = 1..=3_600_000;
 const TICK_MS: RangeInclusive<u64> = 10..=3_600_000;
+const COMPARE_EVERY_MS: RangeInclusive<u64> = 100..=2_592_000_000;
 const SNAPSHOT_EVERY: RangeInclusive<u64> = 1..=1_000_000_000;
 const SNAPSHOT_EVERY_BYTES: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
 const SNAPSHOT_BYTES_PER_SECOND: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
@@ -97,6 +101,8 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         false => Ok(None),
     };
     let tick_ms = optional("tick_ms", TICK_MS)?;
+    let compare_every_ms = optional("compare_every_ms", COMPARE_EVERY_MS)?;
+    let accept_skipped_until = integer(keys, "accept_skipped_until", 0, 0..=u64::MAX)?;
     let snapshot_every_bytes = optional("snapshot_every_bytes", SNAPSHOT_EVERY_BYTES)?;
     let snapshot_bytes_per_second =
         optional("snapshot_bytes_per_second", SNAPSHOT_BYTES_PER_SECOND)?;
@@ -104,7 +110,14 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         optional("program_version", PROGRAM_VERSION)?.map(|version| version as u32);
     let max_feature_level = optional("max_feature_level", FEATURE_LEVEL)?.map(|level| level as u32);
     let datagram_bytes = optional("datagram_bytes", DATAGRAM_BYTES)?.map(|bytes| bytes as usize);
-    let bootstrap = one_of(keys.get("bootstrap"), "bootstrap", ["all", "majority"])?;
+    let bootstrap = one_of(keys.get("bootstrap"), "bootstrap", ["all", "majority", "never"])?;
+    let segmentation_offload = match keys.get("segmentation_offload") {
+        None => true,
+        Some(Value::Bool(is_allowed)) => *is_allowed,
+        Some(other) => {
+            return Err(type_error("segmentation_offload", other, "write true or false"));
+        }
+    };
     Ok(ValidatedConfig {
         nodes,
         cluster_name,
@@ -119,13 +132,17 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         snapshot_every,
         snapshot_every_bytes,
         tick_us: tick_ms.map(|interval_ms| interval_ms * 1000),
+        compare_every_us: compare_every_ms.map(|interval_ms| interval_ms * 1000),
+        accept_skipped_until,
         snapshot_bytes_per_second,
         socket_buffer_bytes: buffer_bytes as usize,
         busy_poll_us,
         inline_apply_us: inline_apply_ms * 1000,
         max_value_bytes: value_bytes as usize,
         datagram_bytes,
+        segmentation_offload,
         bootstrap_by_majority: bootstrap == "majority",
+        may_bootstrap: bootstrap != "never",
     })
 }
 

@@ -49,18 +49,20 @@ pub(super) fn integer(
     }
 }
 
-/// Returns the value, which must be one of two words. The first one is the default.
-pub(super) fn one_of(
+/// Returns the value, which must be one of these words. The first one is the default.
+pub(super) fn one_of<const N: usize>(
     value: Option<&Value>,
     key_path: &str,
-    words: [&'static str; 2],
+    words: [&'static str; N],
 ) -> Result<&'static str, Error> {
     let Some(value) = value else {
         return Ok(words[0]);
     };
     let word = words.into_iter().find(|word| value.as_str() == Some(word));
     word.ok_or_else(|| {
-        type_error(key_path, value, &format!("write {:?} or {:?}", words[0], words[1]))
+        let words = words.map(|word| format!("{word:?}"));
+        let remedy = format!("write {} or {}", words[..N - 1].join(", "), words[N - 1]);
+        type_error(key_path, value, &remedy)
     })
 }
 

@@ -21,6 +21,8 @@ pub(crate) struct EngineConfig {
     pub(crate) snapshot_every_bytes: Option<u64>,
     /// Time between two ticks, in microseconds. `None` if there are none.
     pub(crate) tick_us: Option<u64>,
+    /// Time between two comparisons of the states, in microseconds. `None`: only on request.
+    pub(crate) compare_every_us: Option<u64>,
     /// Size of the parts in which a received snapshot is stored, in bytes. Only nodes with a disk
     /// store parts, and only if the snapshot is larger.
     pub(crate) snapshot_part_bytes: usize,
@@ -43,6 +45,7 @@ impl EngineConfig {
             snapshot_every: 10_000,
             snapshot_every_bytes: None,
             tick_us: None,
+            compare_every_us: None,
             snapshot_part_bytes: SNAPSHOT_PART_BYTES,
             persistence: Persistence::Memory,
             secrets: None,

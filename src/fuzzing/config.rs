@@ -141,6 +141,10 @@ fn check_rules(settings: &ValidatedConfig) {
         datagram_bytes,
         snapshot_bytes_per_second: _,
         bootstrap_by_majority: _,
+        may_bootstrap: _,
+        segmentation_offload: _,
+        compare_every_us: _,
+        accept_skipped_until: _,
     } = settings;
     assert!((1..=256).contains(&nodes.len()));
     assert!(nodes.is_sorted_by(|a, b| a.name < b.name), "{nodes:?}");

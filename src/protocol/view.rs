@@ -35,6 +35,11 @@ impl Protocol {
         self.applicable().0.saturating_sub(self.last_applied().0)
     }
 
+    /// Returns the names of the nodes that should belong to this cluster, but belong to another one.
+    pub fn split_from(&self, _now: Time) -> Vec<String> {
+        Vec::new()
+    }
+
     pub fn peers(&self) -> &[Peer] {
         self.peers.peers()
     }

@@ -54,6 +54,7 @@ pub(crate) fn engine_config(
         snapshot_every: settings.snapshot_every,
         snapshot_every_bytes: settings.snapshot_every_bytes,
         tick_us: settings.tick_us,
+        compare_every_us: settings.compare_every_us,
         snapshot_part_bytes: SNAPSHOT_PART_BYTES,
         persistence: match settings.data_dir {
             Some(_) => Persistence::Disk,

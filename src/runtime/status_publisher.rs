@@ -128,6 +128,7 @@ impl<'a> StatusPublisher<'a> {
         }
         published.waiting_for =
             protocol.bootstrap_wait(now).map_or_else(Vec::new, |wait| wait.names());
+        published.split_from = protocol.split_from(now);
         publish_contacts(protocol, &mut published, now, moment);
         drop(published);
         self.record_datagrams(engine.counts());

@@ -25,9 +25,11 @@ mod slow_machines;
 mod slow_shutdown;
 mod slow_voter;
 mod snapshots;
+mod splits;
 mod state_machine;
 #[cfg(target_os = "linux")]
 mod syncs;
+mod system;
 mod ticks;
 mod transfers;
 mod typed;

@@ -1,0 +1,1 @@
+//! Clusters that are split or stopped report the cause.
