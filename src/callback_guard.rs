@@ -30,9 +30,10 @@ pub(crate) enum Callback {
     Persist,
     Restore,
     OnCommit,
+    Digest,
 }
 
-const CALLBACKS: [Callback; 9] = [
+const CALLBACKS: [Callback; 10] = [
     Callback::Other,
     Callback::Apply,
     Callback::LivenessChange,
@@ -42,6 +43,7 @@ const CALLBACKS: [Callback; 9] = [
     Callback::Persist,
     Callback::Restore,
     Callback::OnCommit,
+    Callback::Digest,
 ];
 
 impl fmt::Display for Callback {
@@ -55,6 +57,7 @@ impl fmt::Display for Callback {
             Callback::Snapshot => "StateMachine::snapshot",
             Callback::Persist => "StateMachine::persist",
             Callback::Restore => "StateMachine::restore",
+            Callback::Digest => "StateMachine::digest",
             Callback::OnCommit => "the on_commit callback",
         })
     }

@@ -15,12 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_core::Serialize;
+use serde_core::de::DeserializeOwned;
 use smallvec::SmallVec;
 
 use crate::config;
 use crate::encoding::command_buf::CommandBuf;
 use crate::encoding::content::Content;
-use crate::encoding::json::encode;
+use crate::encoding::json::{encode, encode_exactly};
 #[cfg(doc)]
 use crate::error::RequestError;
 use crate::membership::address::NodeAddress;
@@ -33,8 +34,8 @@ pub use self::pending::Pending;
 pub use self::reply::Reply;
 pub(crate) use self::reply::{RawReply, RequestResult};
 
-/// A request to the cluster: a command, a query, a lookup, a membership change or a leadership
-/// transfer.
+/// A request to the cluster: a command, a query, a lookup, a membership change, a leadership
+/// transfer or a comparison of the states.
 ///
 /// Every value that implements [`Serialize`](serde_core::Serialize) is a command:
 /// `client_request(json!({"val": 1}))` or `client_request(MyCommand::Add(1))`. Creating a request
@@ -57,11 +58,12 @@ pub(crate) use self::reply::{RawReply, RequestResult};
 ///
 /// All values that `serde_json` can write and read back are supported. Arrays and objects can be
 /// nested up to 127 levels deep. The keys of objects are strings; numbers and `bool`s are
-/// converted. Numbers must be in the range of `f64`. As usual with `serde_json`, an `f64` that is
-/// NaN or infinite becomes `null`, and an integer of more than 64 bits becomes an `f64` when it is
-/// read back as a `Value`. `Some(None)`, `Some(())` and `Some(Value::Null)` become `None`, so use
-/// an enum of your own instead. Strings that start with `$serde_json::private::` are invalid,
-/// because `serde_json` can give them a special meaning.
+/// converted. Numbers must be in the range of `f64`, and must not be NaN or infinite. An integer of
+/// more than 64 bits becomes an `f64` when it is read back as a `Value`. `Some(None)`, `Some(())`
+/// and `Some(Value::Null)` become `null`, and a typed [`Client`](crate::Client) refuses them.
+/// Strings that start with `$serde_json::private::` are invalid, because `serde_json` can give them
+/// a special meaning. If the state machine is [`Replicated`](crate::Replicated), a command that it
+/// cannot decode is invalid, too.
 #[derive(Clone)]
 pub struct Request {
     pub(crate) kind: RequestKind,
@@ -78,6 +80,8 @@ pub(crate) enum RequestKind {
     Read { query: StateQuery, is_local: bool },
     /// A membership change or a leadership transfer.
     Change(Box<ConfChange>),
+    /// A comparison of the states of all nodes.
+    Compare,
     /// An invalid request, and why it is invalid.
     Invalid { reason: String },
 }
@@ -101,7 +105,7 @@ pub(crate) trait StateReader: Send + Sync {
     /// after the next change of the state.
     fn read(&self, state_machine: &dyn StateMachine) -> bool;
 
-    /// Returns whether this is a condition for which no client waits any more.
+    /// Returns whether no client waits for the answer any more.
     fn is_abandoned(&self) -> bool;
 }
 
@@ -136,15 +140,20 @@ impl Request {
         )
     }
 
+    /// Like `command`, for a type that the state machine decodes again.
+    pub(crate) fn exact_command<T: Serialize + DeserializeOwned>(value: &T) -> Request {
+        let buf = encode_exactly(value, CommandBuf::new);
+        Request::from_kind(buf.map(|buf| RequestKind::Command { buf, id: None }))
+    }
+
     /// Creates a command from arbitrary bytes, for large or binary data. JSON would need up to four
     /// times as much space. The bytes are copied once.
     ///
     /// The [`StateMachine`](crate::StateMachine) receives them as
     /// [`Entry::bytes`](crate::Entry::bytes).
     ///
-    /// The bytes are not checked. A [`Replicated`](crate::Replicated) type still decodes them as
-    /// its command, by default as JSON. This JSON must not contain a string that starts with
-    /// `$serde_json::private::`. In the state, such a key can cause all snapshots to fail.
+    /// A [`Replicated`](crate::Replicated) type still decodes them as its command, by default as
+    /// JSON.
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
@@ -209,14 +218,16 @@ impl Request {
         Request::from_kind(Ok(RequestKind::Read { query, is_local: true }))
     }
 
-    /// Returns the kind of the request for the metrics. Returns `None` for a condition, because its
-    /// duration says nothing about the node.
+    /// Returns the kind of the request for the metrics. Returns `None` for a condition or a
+    /// comparison, because their durations say nothing about the node.
     pub(crate) fn label(&self) -> Option<RequestLabel> {
         match &self.kind {
             RequestKind::Command { .. } | RequestKind::Invalid { .. } => {
                 Some(RequestLabel::Command)
             }
-            RequestKind::Read { query: StateQuery::Condition(_), .. } => None,
+            RequestKind::Read { query: StateQuery::Condition(_), .. } | RequestKind::Compare => {
+                None
+            }
             RequestKind::Read { .. } => Some(RequestLabel::Read),
             RequestKind::Change(_) => Some(RequestLabel::Change),
         }
@@ -330,6 +341,43 @@ impl Request {
         Request::from_change(check_name(&to).map(|()| ConfChange::Transfer { to }))
     }
 
+    /// Creates a request to compare the states of all members after the same log entry. They differ
+    /// if `apply` is not deterministic. The key `compare_every_ms` repeats the comparison.
+    ///
+    /// The `value` of the [`Reply`] lists the names of the members:
+    ///
+    /// - `equal`: The member has the same state as a majority of the voters.
+    /// - `different`: It has another state, and reports [`Health::Diverged`](crate::Health::Diverged).
+    ///   If no state has a majority, `equal` is empty, and all nodes only log an error.
+    /// - `unchecked`: It is down or late, has no state machine, or has another
+    ///   [program version](crate::Config::program_version).
+    ///
+    /// The reply arrives when all members that are up have hashed their states
+    /// ([`StateMachine::digest`]), or at the timeout of the request. This costs about as much as a
+    /// snapshot without the disk. It needs [feature level 2](crate::guide::operations#upgrades).
+    ///
+    /// ```
+    /// # use kontiki::{Config, Entry, Fatal, RaftNode, Replicated, Request};
+    /// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Counter(i64);
+    /// # impl Replicated for Counter {
+    /// #     type Command = ();
+    /// #     type Reply = ();
+    /// #     fn apply(&mut self, (): (), _: &Entry) -> Result<(), Fatal> { Ok(()) }
+    /// # }
+    /// # let config = Config::local(["node0"])?.state_machine(|_| Counter::default());
+    /// # let node = RaftNode::new(config, "node0")?;
+    /// # node.start()?;
+    /// use serde_json::json;
+    ///
+    /// let reply = node.client_request(Request::compare_states())?.wait()?;
+    /// assert_eq!(reply.value, json!({"equal": ["node0"], "different": [], "unchecked": []}));
+    /// # Ok::<(), kontiki::BoxError>(())
+    /// ```
+    pub fn compare_states() -> Request {
+        Request::from_kind(Ok(RequestKind::Compare))
+    }
+
     fn add(name: String, address: NodeAddress, voter: bool) -> Request {
         // The conversions normalize an address that the caller has built from a variant.
         let address = match address {
@@ -384,6 +432,7 @@ impl Request {
             (RequestKind::Change(_), _) => {
                 "a membership change or leadership transfer cannot have a request id".to_string()
             }
+            (RequestKind::Compare, _) => "a comparison cannot have a request id".to_string(),
             (RequestKind::Invalid { .. }, _) => return self,
         };
         self.kind = RequestKind::Invalid { reason };
@@ -465,6 +514,7 @@ impl fmt::Debug for Request {
                 ConfChange::Remove { name } => write!(f, "Request::remove_member({name:?})"),
                 ConfChange::Transfer { to } => write!(f, "Request::transfer_leadership({to:?})"),
             },
+            RequestKind::Compare => f.write_str("Request::compare_states()"),
             RequestKind::Invalid { reason } => write!(f, "Request::invalid({reason:?})"),
         }
     }

@@ -125,6 +125,15 @@ pub enum Event {
         /// Whether the leader sent the snapshot.
         received: bool,
     },
+    /// The state of the node differs from that of the majority
+    /// ([`Health::Diverged`](crate::Health::Diverged)). Reported again after a restart.
+    #[non_exhaustive]
+    Diverged {
+        /// Name of the node.
+        node: String,
+        /// Index of the log entry after which the states were compared.
+        index: u64,
+    },
     /// The node cannot write its log or a snapshot, because the operating system lacks disk space,
     /// memory or file descriptors, or this shortage is over. During a shortage, the node tries
     /// again until it succeeds, and acknowledges nothing that it cannot write. A leader that cannot
@@ -159,6 +168,7 @@ impl Event {
             | Event::MemberUp { node, .. }
             | Event::MemberDown { node, .. }
             | Event::Snapshot { node, .. }
+            | Event::Diverged { node, .. }
             | Event::Shortage { node, .. }
             | Event::Missed { node, .. } => node,
         }

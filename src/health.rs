@@ -20,9 +20,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Health {
-    /// The node has contact with a majority, and is up to date. It stays ready if it skips a
-    /// command that it cannot decode: see
-    /// [metrics and alerts](crate::guide::operations#metrics-and-alerts).
+    /// The node has contact with a majority, and is up to date.
     Ready,
     /// The program has not started the node, or has stopped it.
     Stopped,
@@ -56,6 +54,28 @@ pub enum Health {
     /// Requests are waiting, but the state machine has returned no result for five seconds. The
     /// node logs a warning with the name of a slow function.
     Busy,
+    /// The state of the node differs from that of a majority of the voters
+    /// ([`Request::compare_states`](crate::Request::compare_states)). The node still votes and
+    /// answers requests, but hands over the leadership. Restart it with an empty directory.
+    #[non_exhaustive]
+    Diverged {
+        /// Index of the log entry after which the states were compared.
+        index: u64,
+    },
+    /// The state of the node lacks commands that it could not decode, and that no node had checked.
+    /// See [`guide::state_machines`](crate::guide::state_machines#commands-that-cannot-be-decoded).
+    #[non_exhaustive]
+    SkippedCommands {
+        /// The number of the last of them, for the key `accept_skipped_until`.
+        until: u64,
+    },
+    /// The state machine could not create the last snapshot, so the log grows. The node tries again
+    /// after 2 s, and doubles this pause up to about four minutes.
+    #[non_exhaustive]
+    SnapshotFailed {
+        /// The error of the state machine.
+        reason: String,
+    },
     /// Nodes that should belong to the cluster of this node belong to another one. Both clusters may
     /// accept commands. The node logs a warning with the remedy.
     #[non_exhaustive]
@@ -180,6 +200,15 @@ impl Health {
         if is_stalled_for(STUCK_AFTER) {
             return Health::Stuck;
         }
+        if let Some(index) = status.diverged_at {
+            return Health::Diverged { index };
+        }
+        if let Some(until) = status.skipped_until {
+            return Health::SkippedCommands { until };
+        }
+        if let Some(reason) = &status.snapshot_failure {
+            return Health::SnapshotFailed { reason: reason.clone() };
+        }
         let is_joining = status.members.iter().any(|member| {
             member.node_id == Some(status.node_id) && member.role == MemberRole::PromotingLearner
         });
@@ -213,6 +242,13 @@ impl fmt::Display for Health {
                 f.write_str("stuck: nothing is committed although entries are waiting")
             }
             Health::Busy => f.write_str("busy: the state machine does not answer"),
+            Health::Diverged { index } => {
+                write!(f, "diverged: the state differed from the majority at entry {index}")
+            }
+            Health::SkippedCommands { until } => {
+                write!(f, "skipped commands that it cannot decode, up to number {until}")
+            }
+            Health::SnapshotFailed { reason } => write!(f, "snapshot failed: {reason}"),
             Health::Split { others } => {
                 write!(f, "split: another cluster contains {}", others.join(", "))
             }

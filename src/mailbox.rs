@@ -15,12 +15,12 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender};
 use mio::Waker;
 use oneshot::SendError;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use crate::callback_guard::{Process, drop_without_panic};
 use crate::client::{Request, RequestResult};
 use crate::clock::Moment;
-use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
+use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure, StateFaults};
 use crate::entry::Entry;
 use crate::error::{Error, RequestError};
 use crate::ids::{NodeId, Time, WriteNumber};
@@ -29,6 +29,7 @@ use crate::protocol::StoredPart;
 use crate::raft::PersistedState;
 use crate::recorder::{Recorder, RequestLabel};
 use crate::snapshot::{Snapshot, SnapshotMeta};
+use crate::state_machine::CommandCheck;
 use crate::status::{MemberStatus, Role};
 
 /// Maximum number of pending requests of a node.
@@ -48,6 +49,8 @@ pub(crate) enum NodeInput {
     Done(Box<ApplyResult>),
     /// The snapshot of the last job was written, or writing it has failed.
     SnapshotWritten(Box<Result<Snapshot, SnapshotFailure>>),
+    /// The state of the last job was hashed for a comparison, or hashing it has failed.
+    Hashed(Result<u64, String>),
     /// The thread of the state machine has panicked. Contains the name of the callback and the
     /// message.
     MachinePanicked(String),
@@ -165,6 +168,11 @@ impl Responder {
         Ok(responder)
     }
 
+    /// Returns whether the client has dropped its `Pending`.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
+    }
+
     /// Sends the answer, or returns it if the `Pending` was dropped. May call a waker of the user.
     #[inline]
     pub(crate) fn answer(mut self, answer: RequestResult) -> Result<(), RequestResult> {
@@ -199,6 +207,9 @@ pub(crate) struct PublishedStatus {
     pub(crate) heartbeat: Duration,
     pub(crate) waiting_for: Vec<String>,
     pub(crate) split_from: Vec<String>,
+    pub(crate) faults: StateFaults,
+    pub(crate) different_states: usize,
+    pub(crate) snapshot_failure: Option<String>,
     /// The node id that this node voted for.
     pub(crate) vote: Option<NodeId>,
     /// The name of the node in `vote`.
@@ -282,6 +293,9 @@ impl PublishedStatus {
             heartbeat: Duration::ZERO,
             waiting_for: Vec::new(),
             split_from: Vec::new(),
+            faults: StateFaults::default(),
+            different_states: 0,
+            snapshot_failure: None,
             vote: None,
             voted_for: None,
             commit_index: 0,
@@ -312,6 +326,8 @@ pub(crate) struct Mailbox {
     pub(crate) limiter: Arc<RequestLimiter>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) published: Mutex<PublishedStatus>,
+    /// The check of the current state machine for new commands.
+    pub(crate) command_check: RwLock<Option<CommandCheck>>,
     failure: Mutex<Option<String>>,
     /// Why the running node has no event loop at the moment.
     unavailable: Mutex<Option<String>>,
@@ -342,6 +358,7 @@ impl Mailbox {
             limiter: Arc::default(),
             recorder: Arc::new(Recorder::new(directory)),
             published: Mutex::new(PublishedStatus::empty()),
+            command_check: RwLock::new(None),
             failure: Mutex::new(None),
             unavailable: Mutex::new(None),
             is_unavailable: AtomicBool::new(false),

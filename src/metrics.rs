@@ -131,6 +131,16 @@ fn status_metrics(status: &Status) -> Vec<Metric> {
             "Lowest program version among the members.",
             f64::from(status.program_version),
         ),
+        gauge(
+            "kontiki_diverged",
+            "1 if the state of the node differs from that of the majority.",
+            flag(status.diverged_at.is_some()),
+        ),
+        gauge(
+            "kontiki_different_states",
+            "Members with a different state in the last comparison.",
+            status.different_states as f64,
+        ),
     ];
     if let Some(voters) = status.failure_tolerance() {
         metrics.push(gauge(

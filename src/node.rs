@@ -1,6 +1,7 @@
 //! The public type `RaftNode` and its five functions.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -13,6 +14,8 @@ use crate::callback_guard;
 use crate::client::{Pending, Request, RequestKind, StateQuery};
 use crate::clock::Moment;
 use crate::config::Config;
+use crate::encoding::command_buf::CommandBuf;
+use crate::encoding::content::without_mark;
 use crate::error::{Error, RequestError};
 use crate::ids::NodeId;
 use crate::mailbox::{
@@ -248,7 +251,7 @@ impl RaftNode {
     /// [`Request`] for the other kinds of requests. The node forwards the request to the leader,
     /// and sends it again after a packet loss or a change of the leader. The command is committed
     /// at most once. You can block on the returned [`Pending`], poll it, await it or drop it. If
-    /// you drop it, the request continues.
+    /// you drop it, the request continues, but a query that has not started yet is discarded.
     ///
     /// # Order
     ///
@@ -284,7 +287,8 @@ impl RaftNode {
     /// - [`RequestError::NotStarted`], [`Stopped`](RequestError::Stopped) or
     ///   [`Failed`](RequestError::Failed): The node is not running.
     /// - [`RequestError::Unavailable`]: The node is replacing its obsolete log with an empty one.
-    /// - [`RequestError::Invalid`]: The request is invalid.
+    /// - [`RequestError::Invalid`]: The request is invalid, for example a command that the typed
+    ///   state machine cannot decode.
     /// - [`RequestError::TooLarge`]: The request is larger than `max_value_bytes`.
     /// - [`RequestError::Busy`]: 65,536 requests, or requests with a total of 256 MiB, are pending
     ///   at this node.
@@ -297,7 +301,7 @@ impl RaftNode {
         self.enqueue_request(request).inspect_err(|_| recorder.record_failed_request(label))
     }
 
-    fn enqueue_request(&self, request: Request) -> Result<Pending, RequestError> {
+    fn enqueue_request(&self, mut request: Request) -> Result<Pending, RequestError> {
         if let Some(error) = self.inner.mailbox.request_error() {
             return Err(error);
         }
@@ -310,7 +314,7 @@ impl RaftNode {
             RequestKind::Command { buf, .. } => buf.size_bytes(),
             RequestKind::Read { query: StateQuery::Json(json), .. } => json.len(),
             // Functions have no size. Ids, names and addresses have limits of their own.
-            RequestKind::Read { .. } | RequestKind::Change(_) => 0,
+            RequestKind::Read { .. } | RequestKind::Change(_) | RequestKind::Compare => 0,
             RequestKind::Invalid { reason } => {
                 return Err(RequestError::Invalid { reason: reason.clone() });
             }
@@ -318,6 +322,9 @@ impl RaftNode {
         let limit = self.inner.config.settings().max_value_bytes;
         if bytes > limit {
             return Err(RequestError::TooLarge { bytes, limit });
+        }
+        if let RequestKind::Command { buf, .. } = &mut request.kind {
+            self.check_command(buf)?;
         }
         let (sender, receiver) = oneshot::async_channel();
         let responder = Responder::acquire(&self.inner.mailbox.limiter, bytes, sender)?;
@@ -327,6 +334,24 @@ impl RaftNode {
         }
         self.inner.mailbox.enqueue(NodeInput::Request(responder, request));
         Ok(Pending::new(receiver, self.inner.mailbox.process))
+    }
+
+    /// Decodes a command for a typed state machine. Other nodes stop if they cannot decode a checked
+    /// command, so garbage must not reach the log.
+    fn check_command(&self, buf: &mut CommandBuf) -> Result<(), RequestError> {
+        let Some(check) = *self.inner.mailbox.command_check.read() else { return Ok(()) };
+        let reason = match catch_unwind(AssertUnwindSafe(|| check(without_mark(buf.value())))) {
+            Ok(Ok(())) => {
+                buf.set_checked();
+                return Ok(());
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(panic) => {
+                format!("decoding the command panicked: {}", callback_guard::panic_message(&*panic))
+            }
+        };
+        self.inner.mailbox.recorder.record_codec_failures(1);
+        Err(RequestError::Invalid { reason })
     }
 
     /// Returns the status of this node: its role, the leader, the newest committed entry and the
@@ -370,6 +395,11 @@ impl RaftNode {
             node_id: published.node_id,
             fencing_token: published.fencing_token.filter(|_| is_running),
             quorum_ago: published.quorum_at.map(time_since),
+            skipped_until: Some(published.faults.skipped_until)
+                .filter(|until| *until > self.inner.config.settings().accept_skipped_until),
+            diverged_at: published.faults.diverged_at.map(|index| index.0),
+            different_states: published.different_states,
+            snapshot_failure: published.snapshot_failure.clone(),
             split_from: published.split_from.clone(),
             waiting_for: if is_running { published.waiting_for.clone() } else { Vec::new() },
             voted_for: published.voted_for.clone(),
@@ -464,6 +494,7 @@ fn spawn(
             Fields::default(),
         );
     }
+    *mailbox.command_check.write() = prepared.command_check();
     mailbox.recorder.measure_disk();
     mailbox.published.lock().reset_to(saved);
     // If the thread cannot be spawned, its closure is dropped. The slot keeps the state in this

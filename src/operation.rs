@@ -9,6 +9,16 @@
 //! renew    4 | session | floor
 //! ```
 //!
+//! From feature level 2 on:
+//!
+//! ```text
+//! command  5 | like 2, but checked
+//!          6 | session | seq | seq - floor | since | length of id | id | value, to the end
+//!          7 | like 6, but checked
+//! compare  8 | boot id, 8 bytes | number, 8 bytes
+//! digest   9 | index | node id | program version | voters | is voter | digest, 0 or 8 bytes
+//! ```
+//!
 //! The first byte is the kind. Numbers of 8 bytes are little endian, and all others are varints
 //! (`encoding::reader`). A command contains the difference between its sequence number and its
 //! floor, so a floor above the sequence number cannot be encoded. A request id has 1 to 256 bytes
@@ -34,9 +44,14 @@ const OPEN: u8 = 1;
 const COMMAND: u8 = 2;
 const COMMAND_WITH_ID: u8 = 3;
 const RENEW: u8 = 4;
+const CHECKED: u8 = 5;
+const DATED: u8 = 6;
+const CHECKED_AND_DATED: u8 = 7;
+const COMPARE: u8 = 8;
+const DIGEST: u8 = 9;
 
-/// Maximum length of the kind and three varints.
-const MAX_HEAD_BYTES: usize = 1 + 3 * MAX_VARINT_BYTES;
+/// Maximum length of the kind and five varints.
+const MAX_HEAD_BYTES: usize = 1 + 5 * MAX_VARINT_BYTES;
 
 /// A decoded client entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +67,25 @@ pub(crate) enum Operation<'a> {
         /// All requests of the session with a lower sequence number have ended.
         floor: u64,
     },
+    /// Asks all nodes for the digests of their states after this entry.
+    Compare,
+    /// The answer of one node.
+    Digest(DigestReport),
+}
+
+/// The digest of the state of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DigestReport {
+    /// The `Compare` entry.
+    pub index: Index,
+    pub node_id: NodeId,
+    /// The version of the node's own program.
+    pub program_version: u32,
+    /// The number of voters at `index`, and whether the node is one of them.
+    pub voters: u8,
+    pub is_voter: bool,
+    /// `None` if the node could not hash its state.
+    pub digest: Option<u64>,
 }
 
 /// A value to commit, once in its session.
@@ -65,6 +99,11 @@ pub(crate) struct Command<'a> {
     pub floor: u64,
     /// The request id, if the client has set one.
     pub id: Option<&'a str>,
+    /// An index that was committed while the request was pending. If the cluster has forgotten an
+    /// id after it, this may have been the id of a repetition, so the command is refused.
+    pub since: Option<Index>,
+    /// Whether the node that received the request could decode the value.
+    pub is_checked: bool,
     /// Position of the request id in the encoded operation; empty without one.
     pub id_range: Range<usize>,
     /// Position of the value in the encoded operation.
@@ -78,7 +117,9 @@ impl Operation<'_> {
         let (&kind, mut rest) = bytes.split_first()?;
         match kind {
             OPEN => decode_open(rest).map(Operation::Open),
-            COMMAND | COMMAND_WITH_ID => decode_command(bytes).map(Operation::Command),
+            _ if is_command(kind) => decode_command(bytes).map(Operation::Command),
+            COMPARE => decode_compare(bytes).map(|_| Operation::Compare),
+            DIGEST => decode_digest(rest).map(Operation::Digest),
             RENEW => {
                 let session = Index(take_varint(&mut rest).ok()?);
                 let floor = take_varint(&mut rest).ok()?;
@@ -90,11 +131,16 @@ impl Operation<'_> {
     }
 }
 
+#[inline(always)]
+fn is_command(kind: u8) -> bool {
+    matches!(kind, COMMAND | COMMAND_WITH_ID | CHECKED | DATED | CHECKED_AND_DATED)
+}
+
 /// Returns the session and the sequence number of a command, or `None` for other operations.
 /// Decodes only the head, so the result can be `Some` for invalid bytes.
 pub(crate) fn session_and_seq(bytes: &[u8]) -> Option<(Index, u64)> {
     let (&kind, mut rest) = bytes.split_first()?;
-    if kind != COMMAND && kind != COMMAND_WITH_ID {
+    if !is_command(kind) {
         return None;
     }
     let session = Index(take_varint(&mut rest).ok()?);
@@ -117,8 +163,29 @@ pub(crate) fn renew(session: Index, floor: u64) -> Bytes {
     Bytes::copy_from_slice(head.bytes())
 }
 
-/// Encodes a command. Without a request id, the value is usually not copied.
+/// Encodes the operation that starts a comparison. Its sender recognizes it by these numbers.
+pub(crate) fn compare(boot_id: BootId, number: u64) -> Bytes {
+    [&[COMPARE][..], &boot_id.0.to_le_bytes(), &number.to_le_bytes()].concat().into()
+}
+
+/// Returns the arguments of `compare`. For other operations, it usually reads only the length.
 #[inline]
+pub(crate) fn decode_compare(bytes: &[u8]) -> Option<(BootId, u64)> {
+    let [COMPARE, numbers @ ..] = <&[u8; 17]>::try_from(bytes).ok()? else { return None };
+    let (boot_id, number) = numbers.split_first_chunk::<8>()?;
+    Some((BootId(u64::from_le_bytes(*boot_id)), u64::from_le_bytes(number.try_into().ok()?)))
+}
+
+pub(crate) fn digest(report: &DigestReport) -> Bytes {
+    let DigestReport { index, node_id, program_version, voters, is_voter, digest } = *report;
+    let numbers = [index.0, node_id.0, program_version.into(), voters.into(), is_voter.into()];
+    let mut bytes = OperationHeader::new(DIGEST, &numbers).bytes().to_vec();
+    bytes.extend(digest.into_iter().flat_map(u64::to_le_bytes));
+    Bytes::from(bytes)
+}
+
+/// Encodes a command for feature level 1.
+#[cfg(any(test, fuzzing))]
 pub(crate) fn command(
     buf: CommandBuf,
     id: Option<&str>,
@@ -126,10 +193,31 @@ pub(crate) fn command(
     seq: u64,
     floor: u64,
 ) -> Bytes {
+    command_since(buf, id, session, seq, floor, None)
+}
+
+/// Encodes a command. `since` is a committed index, or `None` below feature level 2. Without a
+/// request id, the value is usually not copied.
+#[inline]
+pub(crate) fn command_since(
+    buf: CommandBuf,
+    id: Option<&str>,
+    session: Index,
+    seq: u64,
+    floor: u64,
+    since: Option<Index>,
+) -> Bytes {
     assert!(!buf.value().is_empty(), "a command has no value");
     assert!(floor <= seq, "floor {floor} is above the sequence number {seq}");
-    let kind = if id.is_some() { COMMAND_WITH_ID } else { COMMAND };
-    let head = OperationHeader::new(kind, &[session.0, seq, seq - floor]);
+    let (kind, count) = match (id, since) {
+        (None, Some(_)) if buf.is_checked() => (CHECKED, 3),
+        (None, _) => (COMMAND, 3),
+        (Some(_), None) => (COMMAND_WITH_ID, 3),
+        (Some(_), Some(_)) if buf.is_checked() => (CHECKED_AND_DATED, 4),
+        (Some(_), Some(_)) => (DATED, 4),
+    };
+    let numbers = [session.0, seq, seq - floor, since.unwrap_or_default().0];
+    let head = OperationHeader::new(kind, &numbers[..count]);
     let Some(id) = id else { return buf.with_head(head.bytes()) };
     assert!((1..=MAX_ID_BYTES).contains(&id.len()), "the request id has {} bytes", id.len());
     let mut bytes = Vec::with_capacity(head.len + 2 + id.len() + buf.value().len());
@@ -147,7 +235,7 @@ struct OperationHeader {
 }
 
 impl OperationHeader {
-    /// Encodes the kind and up to three numbers.
+    /// Encodes the kind and up to five numbers.
     #[inline]
     fn new(kind: u8, numbers: &[u64]) -> OperationHeader {
         let mut head = OperationHeader { buffer: [0; MAX_HEAD_BYTES], len: 0 };
@@ -175,6 +263,19 @@ fn decode_open(rest: &[u8]) -> Option<NodeInstance> {
     (node_id.0 != 0 && boot_id.0 != 0).then_some(NodeInstance { node_id, boot_id })
 }
 
+#[cold]
+fn decode_digest(mut rest: &[u8]) -> Option<DigestReport> {
+    let mut number = || take_varint(&mut rest).ok();
+    let (index, node_id) = (Index(number()?), NodeId(number()?));
+    let (program_version, voters) = (number()?.try_into().ok()?, number()?.try_into().ok()?);
+    let is_voter = number().filter(|flag| *flag <= 1)? == 1;
+    let digest = match rest {
+        [] => None,
+        bytes => Some(u64::from_le_bytes(bytes.try_into().ok()?)),
+    };
+    Some(DigestReport { index, node_id, program_version, voters, is_voter, digest })
+}
+
 #[inline(always)]
 fn decode_command(bytes: &[u8]) -> Option<Command<'_>> {
     let (&kind, mut rest) = bytes.split_first()?;
@@ -183,7 +284,11 @@ fn decode_command(bytes: &[u8]) -> Option<Command<'_>> {
     let floor = seq.checked_sub(take_varint(&mut rest).ok()?)?;
     let mut id = None;
     let mut id_range = 0..0;
-    if kind == COMMAND_WITH_ID {
+    let since = match kind {
+        DATED | CHECKED_AND_DATED => Some(Index(take_varint(&mut rest).ok()?)),
+        _ => None,
+    };
+    if kind == COMMAND_WITH_ID || since.is_some() {
         let length = usize::try_from(take_varint(&mut rest).ok()?).ok()?;
         if !(1..=MAX_ID_BYTES).contains(&length) {
             return None;
@@ -198,7 +303,19 @@ fn decode_command(bytes: &[u8]) -> Option<Command<'_>> {
         return None;
     }
     let value_range = bytes.len() - rest.len()..bytes.len();
-    Some(Command { session, seq, floor, id, id_range, value_range })
+    let is_checked = matches!(kind, CHECKED | CHECKED_AND_DATED);
+    Some(Command { session, seq, floor, id, since, is_checked, id_range, value_range })
+}
+
+impl Command<'_> {
+    /// Returns a copy of the value. `bytes` is the encoded operation.
+    pub fn to_buf(&self, bytes: &[u8]) -> CommandBuf {
+        let mut buf = CommandBuf::new(&bytes[self.value_range.clone()]);
+        if self.is_checked {
+            buf.set_checked();
+        }
+        buf
+    }
 }
 
 /// Panics if the bytes are a valid operation that has another encoding.
@@ -211,10 +328,16 @@ pub(crate) fn check_unique_encoding(bytes: &[u8]) {
         Some(Operation::Renew { session, floor }) => renew(session, floor),
         Some(Operation::Command(found)) => {
             assert_eq!(session_and_seq, Some((found.session, found.seq)));
+            let (buf, since) = (found.to_buf(bytes), found.is_checked.then_some(Index(0)));
             assert_eq!(found.id.map(str::as_bytes).unwrap_or_default(), &bytes[found.id_range]);
-            let buf = CommandBuf::new(&bytes[found.value_range]);
-            command(buf, found.id, found.session, found.seq, found.floor)
+            let since = found.since.or(since);
+            command_since(buf, found.id, found.session, found.seq, found.floor, since)
         }
+        Some(Operation::Compare) => {
+            let (boot_id, number) = decode_compare(bytes).expect("it is a comparison");
+            compare(boot_id, number)
+        }
+        Some(Operation::Digest(report)) => digest(&report),
     };
     assert_eq!(&again[..], bytes, "an operation has two encodings");
 }
@@ -249,11 +372,41 @@ mod tests {
     }
 
     #[test]
+    fn operations_of_feature_level_2_have_the_documented_format() {
+        let mut checked = buf("7");
+        checked.set_checked();
+        let encode =
+            |buf: &CommandBuf, id, since| command_since(buf.clone(), id, Index(1), 2, 2, since);
+        let report = DigestReport {
+            index: Index(4),
+            node_id: NodeId(5),
+            program_version: 6,
+            voters: 3,
+            is_voter: true,
+            digest: Some(0x0102),
+        };
+        let cases: [(Bytes, &[u8]); 7] = [
+            (encode(&checked, None, None), &[2, 1, 2, 0, b'7']),
+            (encode(&checked, None, Some(Index(9))), &[5, 1, 2, 0, b'7']),
+            (encode(&buf("7"), Some("a"), Some(Index(9))), &[6, 1, 2, 0, 9, 1, b'a', b'7']),
+            (encode(&checked, Some("a"), Some(Index(9))), &[7, 1, 2, 0, 9, 1, b'a', b'7']),
+            (compare(BootId(1), 2), &[8, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]),
+            (digest(&report), &[9, 4, 5, 6, 3, 1, 2, 1, 0, 0, 0, 0, 0, 0]),
+            (digest(&DigestReport { digest: None, ..report }), &[9, 4, 5, 6, 3, 1]),
+        ];
+        for (bytes, expected) in cases {
+            assert_eq!(bytes, expected);
+            assert!(Operation::decode(&bytes).is_some(), "{bytes:?}");
+            check_unique_encoding(&bytes);
+        }
+    }
+
+    #[test]
     fn invalid_encodings_are_rejected() {
         let cases: [(&str, &[u8]); 17] = [
             ("no bytes", &[]),
             ("kind 0", &[0]),
-            ("an unknown kind", &[5, 1, 1]),
+            ("an unknown kind", &[10, 1, 1]),
             ("a truncated open", &[1, 1, 0, 0, 0, 0, 0, 0, 0, 1]),
             (
                 "an open with trailing bytes",
@@ -329,7 +482,7 @@ mod tests {
         /// No input causes a panic, and each decoded operation has one encoding.
         #[test]
         fn each_operation_has_one_encoding(
-            kind in 0..6u8, tail in proptest::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..40),
+            kind in 0..11u8, tail in proptest::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..40),
         ) {
             let mut bytes = vec![kind];
             bytes.extend(tail);

@@ -8,19 +8,19 @@ use std::fmt;
 use std::io::Read;
 use std::time::Duration;
 
-use log::Level;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::client::Request;
 use crate::encoding::content::excerpt;
 use crate::encoding::output::Output;
+use crate::encoding::shape::{Ordered, inspect};
+use crate::encoding::state::{self, Formats};
 use crate::entry::Entry;
 use crate::error::BoxError;
-use crate::program_log::{self, Fields};
 use crate::state_machine::sealed::Internal;
-use crate::state_machine::{StateMachine, StateView};
+use crate::state_machine::{CommandCheck, StateMachine, StateView, Undecodable};
 use crate::status::Liveness;
 
 /// A state machine with its own types for commands and replies.
@@ -59,15 +59,10 @@ use crate::status::Liveness;
 ///
 /// # New versions of your program
 ///
-/// A command that this version of the program cannot decode is skipped, and the node logs a
-/// warning. The metric `kontiki_codec_failures_total` counts it. Nodes with a newer version apply
-/// it, so their state would differ. Only send new kinds of commands when all nodes run the new
-/// version. See
+/// A node refuses a request whose command it cannot decode. If it cannot decode a command that
+/// another node has accepted, it stops and keeps its log. So only send new kinds of commands when
+/// all nodes run the new version, and keep the old kinds. See
 /// [`guide::state_machines`](crate::guide::state_machines#new-versions-of-your-program).
-///
-/// A skipped command stays in the log. If a later version can decode it, only the nodes that have no
-/// later snapshot apply it. So if the metric has risen, wait until all nodes have taken a snapshot
-/// before you install such a version.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a replicated type",
     note = "implement `kontiki::Replicated` for `{Self}`"
@@ -116,6 +111,15 @@ pub trait Replicated: Restorable + Send + 'static {
         let _ = index;
         Ok(false)
     }
+
+    /// Returns a hash of the state. See [`StateMachine::digest`].
+    ///
+    /// By default, returns `None`. The node then hashes a state with `Serialize` itself, and ignores
+    /// the order in maps and hash sets. Implement this function for other collections whose order
+    /// can differ, or to leave out parts of the state.
+    fn digest(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// An error that stops a node. See [`Replicated::apply`].
@@ -154,9 +158,10 @@ impl fmt::Display for Fatal {
 /// A command or a reply that can be converted to bytes.
 ///
 /// All types that implement `Serialize` and `Deserialize` are converted to JSON. JSON is readable
-/// in log messages, and tolerates new fields. [`Restorable`] describes its limits. In a reply, the
-/// keys of a map can change their order, so use a list of pairs if it matters. For another format,
-/// implement this trait for a type without these two traits:
+/// in log messages, and tolerates new fields. Values that JSON would change are errors: NaN,
+/// infinite numbers, `Some(None)`, `Some(())` and `Some(Value::Null)`. [`Request`] describes the
+/// other limits. In a reply, the keys of a map can change their order, so use a list of pairs if it
+/// matters. For another format, implement this trait for a type without these two traits:
 ///
 /// ```
 /// use kontiki::{BoxError, Codec};
@@ -190,8 +195,9 @@ pub trait Codec: Sized {
     ///
     /// # Errors
     ///
-    /// If a command cannot be decoded, it has no effect on this node. If a reply cannot be decoded,
-    /// the client receives an error, but the command is committed.
+    /// The node that receives a request decodes its command first, and refuses it after an error.
+    /// A later error for this command stops a node. If a reply cannot be decoded, the client
+    /// receives an error, but the command is committed.
     fn decode(bytes: &[u8]) -> Result<Self, BoxError>;
 
     #[doc(hidden)]
@@ -227,7 +233,7 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
     }
 
     fn to_request(&self, _: Internal) -> Request {
-        Request::command(self)
+        Request::exact_command(self)
     }
 
     fn to_output(&self, _: Internal) -> Result<Output, BoxError> {
@@ -241,31 +247,26 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 
 /// A state that can be saved and restored.
 ///
-/// All types that implement `Serialize` and `Deserialize` are saved as JSON. Implement this trait
-/// yourself if the state is stored elsewhere, or if you need another format. Your type must then not
-/// implement both of them.
+/// All types that implement `Serialize` and `Deserialize` are saved as JSON, or as MessagePack if
+/// JSON cannot represent them: maps with tuples or structs as keys, NaN, or more than 127 levels of
+/// arrays and objects. MessagePack needs [feature level 2](crate::guide::operations#upgrades).
+/// Implement this trait yourself if the state is stored elsewhere, or if you need another format.
+/// Your type must then not implement both of them.
 ///
-/// # Limits of JSON
+/// # States that cannot be saved
 ///
-/// - The keys of maps must be strings or numbers.
-/// - Arrays and objects can be nested up to 127 levels deep. A `Value` of a valid command can
-///   exceed this limit as a part of the state, so check its depth in `apply`.
-/// - `f64` and `f32` must be finite. An infinite number or NaN becomes `null`, which only an
-///   `Option` accepts: `Some(NaN)` becomes `None`.
-/// - `Some(None)`, `Some(())` and `Some(Value::Null)` become `None`, because `Some` adds nothing to
-///   the JSON of its value. A restored node would then have a different state. Use an enum of your
-///   own instead.
-/// - The keys of a `Value` must not start with `$serde_json::private::`, because `serde_json` can
-///   give them a special meaning. Commands that contain such a string are invalid, unless they have
-///   their own [`Codec`] or are sent with [`Request::bytes`].
+/// The node reads each snapshot back, and compares the copy with the state. For a moment, the memory
+/// contains the state, the snapshot and the copy. If they differ, the node keeps its log, logs a
+/// warning, and reports [`Health::SnapshotFailed`](crate::Health::SnapshotFailed). The causes are:
 ///
-/// The node reads each snapshot back before it replaces the log. If this fails, the log is kept and
-/// grows, and the node logs a warning. For a moment, the memory contains the state, its JSON and the
-/// copy that was read back. This check does not detect values that become `None`.
+/// - `Some(None)`, `Some(())` and `Some(Value::Null)`, which become `None`. Use an enum of your own.
+/// - Nesting of more than 512 levels. Each collection, struct, variant and `Some` is one level. If
+///   commands can deepen the state, limit this in `apply`: Rust also drops values recursively.
+/// - A `Deserialize` that returns another value, as for ambiguous untagged enums.
 ///
 /// # Shared state
 ///
-/// When a state that is saved as JSON is restored, a new value replaces it. An `Arc` in it is then
+/// When a state with `Deserialize` is restored, a new value replaces it. An `Arc` in it is then
 /// no longer shared with the rest of the program, and fields with `#[serde(skip)]` have their
 /// default values. To keep them, implement this trait yourself. See
 /// [`guide::state_machines`](crate::guide::state_machines#reading-the-state-elsewhere) for an
@@ -312,68 +313,75 @@ pub trait Restorable {
         snapshot.read_to_end(&mut bytes)?;
         self.load_snapshot(&bytes)
     }
+
+    #[doc(hidden)]
+    fn saved_view_for_level_1(&self, _: Internal) -> Result<StateView, BoxError> {
+        self.state_view()
+    }
+
+    /// Returns `Null` for a snapshot that is not JSON.
+    #[doc(hidden)]
+    fn saved_json(&self, _: Internal) -> Result<Value, BoxError> {
+        Ok(serde_json::from_slice(&self.save_snapshot()?).unwrap_or_default())
+    }
+
+    #[doc(hidden)]
+    fn saved_digest(&self, _: Internal) -> Option<u64> {
+        None
+    }
 }
 
-/// Saves the state as JSON. The view of the state also verifies that it can be restored.
+/// Saves the state, and verifies that the snapshot restores the same state.
 impl<T: Serialize + DeserializeOwned> Restorable for T {
     fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
-        Ok(serde_json::to_vec(self)?)
+        state::save(self, Formats::All)?.verify()
     }
 
     fn state_view(&self) -> Result<StateView, BoxError> {
-        let snapshot = serde_json::to_vec(self)?;
-        // Reading takes longer than writing, so the view does it while further commands are applied.
-        let check: fn(&[u8]) -> Result<(), BoxError> = check_snapshot::<T>;
-        Ok(Box::new(move |out| {
-            check(&snapshot)?;
-            Ok(out.write_all(&snapshot)?)
-        }))
+        state::save(self, Formats::All).map(verifying_view)
     }
 
     fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        *self = serde_json::from_slice(snapshot)?;
+        *self = state::load(snapshot)?;
         Ok(())
+    }
+
+    fn saved_view_for_level_1(&self, _: Internal) -> Result<StateView, BoxError> {
+        state::save(self, Formats::OnlyJson).map(verifying_view)
+    }
+
+    fn saved_json(&self, _: Internal) -> Result<Value, BoxError> {
+        state::to_value(self)
+    }
+
+    fn saved_digest(&self, _: Internal) -> Option<u64> {
+        inspect(self, Ordered::Lists).ok().map(|shape| shape.digest)
     }
 }
 
-/// Returns an error if the state cannot be restored from this JSON.
-fn check_snapshot<T: DeserializeOwned>(snapshot: &[u8]) -> Result<(), BoxError> {
-    match serde_json::from_slice::<T>(snapshot) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(format!("the JSON of the state cannot be read back: {error}").into()),
-    }
+/// Returns a view that reads the state back while further commands are applied.
+fn verifying_view(saved: state::Unverified) -> StateView {
+    Box::new(move |out| Ok(out.write_all(&saved.verify()?)?))
 }
 
 /// Untyped clients can use typed state machines, too: commands and replies are JSON, and every
-/// query returns the whole state if it is saved as JSON. If there is no reply, because the command
-/// was skipped or the reply cannot be encoded, they receive `{"error": reason}`.
+/// query returns the whole state as JSON. If a reply cannot be encoded, they receive
+/// `{"error": reason}`.
 impl<M: Replicated> StateMachine for M {
     fn apply(&mut self, entry: &Entry) -> Value {
         match self.apply_entry(entry, Internal(())) {
             Ok(output) => output.into_value(),
+            Err(error) if error.is::<Undecodable>() => json!({ "error": error.to_string() }),
             Err(error) => panic!("{error:#}"),
         }
     }
 
+    fn command_check(&self, _: Internal) -> Option<CommandCheck> {
+        Some(|bytes| Ok(decode_command::<M>(bytes).map(drop)?))
+    }
+
     fn apply_entry(&mut self, entry: &Entry, token: Internal) -> Result<Output, BoxError> {
-        let command = match M::Command::decode(entry.bytes()) {
-            Ok(command) => command,
-            Err(error) => {
-                // The error may quote any part of the command.
-                let error = excerpt(&format!("{error:#}"));
-                program_log::write(
-                    Level::Warn,
-                    program_log::node_of(&std::thread::current()),
-                    format_args!(
-                        "skipped an entry, because this version of the program cannot decode the \
-                         command: {error}: {}",
-                        entry.content().excerpt()
-                    ),
-                    Fields { index: Some(entry.index), ..Fields::default() },
-                );
-                return Ok(Output::Error(format!("invalid command: {error}")));
-            }
-        };
+        let command = decode_command::<M>(entry.bytes())?;
         let reply = Replicated::apply(self, command, entry).map_err(|Fatal(error)| error)?;
         let output = reply.to_output(token);
         Ok(output.unwrap_or_else(|error| {
@@ -389,11 +397,22 @@ impl<M: Replicated> StateMachine for M {
         Replicated::on_tick(self, time, index);
     }
 
-    fn query(&self, _: &Value) -> Value {
-        self.save_snapshot()
-            .ok()
-            .and_then(|state| serde_json::from_slice(&state).ok())
-            .unwrap_or_default()
+    fn query(&self, query: &Value) -> Value {
+        let state = self.try_query(query, Internal(()));
+        state.unwrap_or_else(|error| json!({ "error": error.to_string() }))
+    }
+
+    fn try_query(&self, _: &Value, token: Internal) -> Result<Value, BoxError> {
+        let state = self.saved_json(token);
+        Ok(state.map_err(|error| format!("the state cannot be returned as JSON: {error:#}"))?)
+    }
+
+    fn state_view_for_level_1(&self, token: Internal) -> Result<StateView, BoxError> {
+        self.saved_view_for_level_1(token)
+    }
+
+    fn digest(&self) -> Option<u64> {
+        Replicated::digest(self).or_else(|| self.saved_digest(Internal(())))
     }
 
     /// Uses the view, because it also verifies that the state can be restored.
@@ -422,6 +441,11 @@ impl<M: Replicated> StateMachine for M {
     fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
         Replicated::persist(self, index)
     }
+}
+
+fn decode_command<M: Replicated>(bytes: &[u8]) -> Result<M::Command, Undecodable> {
+    // The error may quote any part of the command.
+    M::Command::decode(bytes).map_err(|error| Undecodable(excerpt(&format!("{error:#}"))))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ mod resources;
 mod shortage_retry;
 mod slow_callbacks;
 mod spin_limit;
+mod state_warnings;
 mod status_publisher;
 mod stopwatch;
 mod task_queue;

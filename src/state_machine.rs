@@ -1,6 +1,7 @@
 //! The trait `StateMachine`, which users implement.
 
 use std::any::{Any, TypeId, type_name};
+use std::fmt;
 use std::io::{self, Read};
 use std::time::Duration;
 
@@ -13,6 +14,22 @@ use crate::status::Liveness;
 
 /// Writes the state of a state machine at one point in time. See [`StateMachine::state_view`].
 pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> + Send>;
+
+/// Returns an error if a typed state machine cannot decode this command.
+pub(crate) type CommandCheck = fn(&[u8]) -> Result<(), BoxError>;
+
+/// The error of `StateMachine::apply_entry` for a command that cannot be decoded. The state has not
+/// changed.
+#[derive(Debug)]
+pub(crate) struct Undecodable(pub(crate) String);
+
+impl fmt::Display for Undecodable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "invalid command: {}", self.0)
+    }
+}
+
+impl std::error::Error for Undecodable {}
 
 /// The state of a program, which is the same on all nodes, because all nodes apply the same
 /// committed entries in the same order.
@@ -32,7 +49,8 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// The result of `apply` must depend only on the state and the entry. Do not use clocks, random
 /// numbers, environment variables, the iteration order of a `HashMap` or the results of I/O. Let
 /// the client determine such values and put them into the command. If the state of two nodes
-/// differs, they return different results from then on, and this is not detected.
+/// differs, they return different results from then on.
+/// [`Request::compare_states`](crate::Request::compare_states) detects this.
 ///
 /// # Panics
 ///
@@ -123,6 +141,24 @@ pub trait StateMachine: Any + Send {
     #[doc(hidden)]
     fn apply_entry(&mut self, entry: &Entry, _: sealed::Internal) -> Result<Output, BoxError> {
         Ok(Output::Json(self.apply(entry)))
+    }
+
+    /// Returns the check for new commands, if the commands have a type.
+    #[doc(hidden)]
+    fn command_check(&self, _: sealed::Internal) -> Option<CommandCheck> {
+        None
+    }
+
+    /// Calls `query`. Typed state machines can return an error.
+    #[doc(hidden)]
+    fn try_query(&self, query: &Value, _: sealed::Internal) -> Result<Value, BoxError> {
+        Ok(self.query(query))
+    }
+
+    /// Calls `state_view`. Typed state machines use only the formats of feature level 1.
+    #[doc(hidden)]
+    fn state_view_for_level_1(&self, _: sealed::Internal) -> Result<StateView, BoxError> {
+        self.state_view()
     }
 
     /// Returns the type of this state machine and its name.
@@ -230,7 +266,8 @@ pub trait StateMachine: Any + Send {
     ///
     /// # Errors
     ///
-    /// After an error, the log is kept, and the node tries again later.
+    /// After an error, the log is kept, and the node tries again later. Until then, its health is
+    /// [`SnapshotFailed`](crate::Health::SnapshotFailed).
     fn snapshot(&self) -> Result<Vec<u8>, BoxError>;
 
     /// Returns a view of the current state, which writes the same bytes as
@@ -285,12 +322,24 @@ pub trait StateMachine: Any + Send {
         Ok(Box::new(move |out| Ok(out.write_all(&snapshot)?)))
     }
 
+    /// Returns a hash of the state, for
+    /// [`Request::compare_states`](crate::Request::compare_states). Equal states must have the same
+    /// hash on all nodes.
+    ///
+    /// By default, returns `None`, and the node hashes the bytes of
+    /// [`state_view`](StateMachine::state_view) in another thread. Implement this function if equal
+    /// states can have different bytes, for example because a snapshot lists a `HashMap`.
+    fn digest(&self) -> Option<u64> {
+        None
+    }
+
     /// Makes the current state durable, for a state machine with its own persistent storage.
     /// Returns `true` if the state is durable. By default, does nothing and returns `false`.
     ///
-    /// The node then deletes its log up to `index` without a snapshot of the state. Therefore a
-    /// state machine that was restored from its storage must return at least this index from
-    /// [`applied`](StateMachine::applied). State and index must be saved atomically.
+    /// The node then deletes its log up to `index` without a snapshot of the state. Therefore
+    /// [`applied`](StateMachine::applied) must return at least this index from then on, also after a
+    /// restart. State and index must be saved atomically. If `applied` returns less, the node logs a
+    /// warning, and keeps its log until it has saved a snapshot of the whole state.
     ///
     /// Called instead of `snapshot`, normally after `snapshot_every` entries at the latest. The
     /// node saves the request ids and their replies each time, so the calls are less frequent if
@@ -335,7 +384,7 @@ pub trait StateMachine: Any + Send {
     /// Returns the index of the last applied entry, for a state machine with its own persistent
     /// storage. State machines that start with an empty state return 0, which is the default.
     ///
-    /// Called when the node starts. Entries up to this index are not applied again, and snapshots
+    /// Called when the node starts, and after `persist`. At the start, entries up to this index are not applied again, and snapshots
     /// up to this index are not restored. Therefore the index must be saved atomically with the
     /// state. The results of skipped entries are not available any more: see
     /// [`Reply::value_kept`](crate::Reply::value_kept). If the state machine is ahead of the node's

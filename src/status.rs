@@ -117,6 +117,14 @@ pub struct Status {
     pub(crate) unapplied_commits: u64,
     /// Time since the state machine last returned a result. `None` if it has no work.
     pub(crate) machine_busy_for: Option<Duration>,
+    /// The number of the last skipped command, unless the config accepts it.
+    pub(crate) skipped_until: Option<u64>,
+    /// The comparison in which the state differed from that of the majority.
+    pub(crate) diverged_at: Option<u64>,
+    /// Number of members with a different state in the last comparison.
+    pub(crate) different_states: usize,
+    /// Why the state machine could not create the last snapshot.
+    pub(crate) snapshot_failure: Option<String>,
     /// Names of the nodes that should belong to this cluster, but belong to another one.
     pub(crate) split_from: Vec<String>,
     /// Heartbeat interval of the leader, or of this node if that is longer.
@@ -270,6 +278,10 @@ impl Status {
             state_age: None,
             unapplied_commits: 0,
             machine_busy_for: None,
+            skipped_until: None,
+            diverged_at: None,
+            different_states: 0,
+            snapshot_failure: None,
             split_from: Vec::new(),
             heartbeat: Duration::ZERO,
             cluster_name: None,

@@ -18,7 +18,7 @@ use crate::replicated::{Codec, Replicated};
 use crate::state_machine::StateMachine;
 use crate::state_machine::sealed::Internal;
 
-use self::reader::{ConditionWaiter, TypedReader};
+use self::reader::{TypedReader, Waiter};
 
 /// Sends commands and queries with the types of your state machine.
 ///
@@ -189,7 +189,7 @@ impl<M: StateMachine> Client<M> {
         condition: impl FnMut(&M) -> Option<R> + Send + 'static,
     ) -> PendingReply<R> {
         let reader = TypedReader::new(condition);
-        let waiter = ConditionWaiter(reader.clone());
+        let waiter = Waiter(reader.clone());
         self.send(Request::wait_until(reader), move |_| waiter.take_answer())
     }
 
@@ -203,7 +203,8 @@ impl<M: StateMachine> Client<M> {
         let read_once = move |state: &M| function.take().map(|function| function(state));
         let reader = TypedReader::new(read_once);
         let request = Request::read_with(reader.clone(), is_local);
-        self.send(request, move |reply| Ok(finish(reader.take_answer()?, reply.age)))
+        let waiter = Waiter(reader);
+        self.send(request, move |reply| Ok(finish(waiter.take_answer()?, reply.age)))
     }
 
     fn send<T>(
@@ -267,7 +268,7 @@ impl<M> fmt::Debug for Client<M> {
 type Finish<T> = Box<dyn FnOnce(RawReply) -> Result<T, RequestError> + Send + Sync>;
 
 /// The pending answer to a request of a [`Client`]. You can block on it or await it. If you drop it,
-/// the request continues, except for [`Client::wait_until`].
+/// a command continues, but a query that has not run yet is discarded.
 #[must_use = "the request may have failed"]
 pub struct PendingReply<T> {
     pending: Result<Pending, RequestError>,

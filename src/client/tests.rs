@@ -32,6 +32,7 @@ fn json_of(request: Request) -> String {
         }
         RequestKind::Read { query, .. } => panic!("{query:?}"),
         RequestKind::Change(conf_change) => panic!("{conf_change:?}"),
+        RequestKind::Compare => panic!("a comparison"),
         RequestKind::Invalid { reason } => panic!("{reason}"),
     }
 }
@@ -74,10 +75,10 @@ fn replies_are_parsed_like_entries() {
 }
 
 #[test]
-fn nan_becomes_null() {
-    assert_eq!(json_of(Request::command(&f64::NAN)), "null");
-    assert_eq!(json_of(Request::command(&[f64::INFINITY])), "[null]");
-    assert_eq!(json_of(Request::from(json!(f64::NAN))), "null");
+fn numbers_must_be_finite() {
+    for request in [Request::command(&f64::NAN), Request::query(&[Some(f32::INFINITY)])] {
+        assert!(matches!(request.kind, RequestKind::Invalid { reason } if reason.contains("NaN")));
+    }
     assert_eq!(json_of(Request::command(&u128::MAX)), u128::MAX.to_string());
 }
 

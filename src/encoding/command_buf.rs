@@ -85,6 +85,16 @@ impl CommandBuf {
         &self.0[HEADROOM_BYTES..]
     }
 
+    /// Records that the state machine of this node can decode the value. The free space contains
+    /// this flag, so that requests stay small.
+    pub(crate) fn set_checked(&mut self) {
+        self.0[0] = 1;
+    }
+
+    pub(crate) fn is_checked(&self) -> bool {
+        self.0[0] == 1
+    }
+
     /// Returns the number of bytes that the client has passed, without the mark in front of them.
     pub(crate) fn size_bytes(&self) -> usize {
         without_mark(self.value()).len()

@@ -7,11 +7,14 @@ use std::fmt;
 use std::io::{self, Write};
 
 use serde_core::Serialize;
-use serde_core::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_core::de::{
+    self, Deserialize, DeserializeOwned, Deserializer, MapAccess, SeqAccess, Visitor,
+};
 use serde_json::Value;
 use serde_json::ser::{CompactFormatter, Formatter};
 
 use self::plain_strings::PlainStrings;
+use super::shape::{NON_FINITE, Ordered, inspect};
 
 /// Maximum length of the buffer that a thread keeps for its next value, in bytes.
 const MAX_SCRATCH_BYTES: usize = 64 * 1024;
@@ -34,15 +37,59 @@ pub(crate) fn encode<T: Serialize + ?Sized, K>(
     value: &T,
     use_json: impl FnOnce(&[u8]) -> K,
 ) -> Result<K, String> {
-    encode_with(value, Numbers::Unchanged, use_json)
+    let is_finite = || !inspect(value, Ordered::Tuples).is_ok_and(|shape| shape.has_non_finite);
+    encode_with(value, Numbers::Unchanged, |json, has_null| match !has_null || is_finite() {
+        true => Ok(use_json(json)),
+        false => Err(NON_FINITE.to_string()),
+    })
 }
 
-/// Like `encode`, but writes numbers as a `Value` would. Fails if a `Value` cannot contain them.
-pub(crate) fn encode_like_value<T: Serialize + ?Sized, K>(
+/// Like `encode`, but also verifies that no part of the value is read back as `None`.
+pub(crate) fn encode_exactly<T: Serialize + DeserializeOwned, K>(
     value: &T,
     use_json: impl FnOnce(&[u8]) -> K,
 ) -> Result<K, String> {
-    encode_with(value, Numbers::LikeValue, use_json)
+    encode_with(value, Numbers::Unchanged, |json, has_null| {
+        if has_null {
+            check_nulls(value, || serde_json::from_slice(json))
+                .map_err(|error| format!("the value cannot be read back: {error}"))?;
+        }
+        Ok(use_json(json))
+    })
+}
+
+/// Writes numbers as a `Value` would, and fails if a `Value` cannot contain them. `use_json` also
+/// receives whether the JSON contains `null`, so that it needs `check_nulls`.
+pub(crate) fn encode_like_value<T: Serialize + ?Sized, K>(
+    value: &T,
+    use_json: impl FnOnce(&[u8], bool) -> K,
+) -> Result<K, String> {
+    encode_with(value, Numbers::LikeValue, |json, has_null| Ok(use_json(json, has_null)))
+}
+
+/// Returns an error if JSON has turned a part of the value into `null`, and `read_back` does not
+/// restore it. Other differences are intended, such as a `Deserialize` that trims a text.
+pub(crate) fn check_nulls<T: Serialize>(
+    value: &T,
+    read_back: impl FnOnce() -> serde_json::Result<T>,
+) -> serde_json::Result<()> {
+    let shape = inspect(value, Ordered::Tuples)?;
+    if !shape.has_non_finite && !shape.has_null_in_some {
+        return Ok(());
+    }
+    match read_back() {
+        Err(_) if shape.has_non_finite => Err(de::Error::custom(NON_FINITE)),
+        copy => shape.check_copy(&copy?),
+    }
+}
+
+/// Encodes a value into a buffer of its own. Fails if it is nested too deeply, or contains a
+/// reserved string.
+pub(crate) fn to_vec<T: Serialize>(value: &T) -> serde_json::Result<Vec<u8>> {
+    let (mut json, is_plain_string) = (Vec::new(), Cell::new(false));
+    let mut formatter = CheckedFormatter::new(&is_plain_string, Numbers::Unchanged);
+    value.serialize(&mut serde_json::Serializer::with_formatter(&mut json, &mut formatter))?;
+    Ok(json)
 }
 
 /// Parses a value as `T`, which can borrow from it.
@@ -67,7 +114,7 @@ enum Numbers {
 fn encode_with<T: Serialize + ?Sized, K>(
     value: &T,
     numbers: Numbers,
-    use_json: impl FnOnce(&[u8]) -> K,
+    use_json: impl FnOnce(&[u8], bool) -> Result<K, String>,
 ) -> Result<K, String> {
     // Take the buffer out of the thread-local variable while it is in use, because `serialize` may
     // create another request. A thread that is ending has no buffer.
@@ -79,9 +126,9 @@ fn encode_with<T: Serialize + ?Sized, K>(
     let written = value.serialize(PlainStrings::new(&mut serializer, &is_plain_string));
     let result = match written {
         Err(error) => Err(format!("the value cannot be encoded as JSON: {error}")),
-        Ok(()) if !formatter.is_suspicious => Ok(use_json(&scratch)),
+        Ok(()) if !formatter.is_suspicious => use_json(&scratch, formatter.has_null),
         Ok(()) => match check_json(&scratch) {
-            Ok(()) => Ok(use_json(&scratch)),
+            Ok(()) => use_json(&scratch, formatter.has_null),
             Err(error) => Err(format!("the value's JSON cannot be decoded: {error}")),
         },
     };
@@ -102,6 +149,8 @@ struct CheckedFormatter<'a> {
     is_string_start: bool,
     /// Whether the value may be impossible to decode, so that `check_json` must decide.
     is_suspicious: bool,
+    /// Whether `null` was written. It may stand for a value that JSON cannot represent.
+    has_null: bool,
     numbers: Numbers,
 }
 
@@ -112,6 +161,7 @@ impl CheckedFormatter<'_> {
             depth: 0,
             is_string_start: false,
             is_suspicious: false,
+            has_null: false,
             numbers,
         }
     }
@@ -146,6 +196,11 @@ impl CheckedFormatter<'_> {
 }
 
 impl Formatter for &mut CheckedFormatter<'_> {
+    fn write_null<W: Write + ?Sized>(&mut self, writer: &mut W) -> io::Result<()> {
+        self.has_null = true;
+        writer.write_all(b"null")
+    }
+
     fn begin_array<W: Write + ?Sized>(&mut self, writer: &mut W) -> io::Result<()> {
         self.open()?;
         writer.write_all(b"[")

@@ -16,7 +16,9 @@ pub mod entry;
 pub mod json;
 pub mod output;
 pub mod reader;
+pub(crate) mod shape;
 pub mod snapshot;
+pub(crate) mod state;
 
 /// The reason why bytes were rejected. Each reason is counted under its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use smallvec::SmallVec;
 
 use super::json;
+use super::shape::{Ordered, inspect};
 
 /// Freeing a buffer of at least this length usually needs a system call.
 pub(crate) const LARGE_BUFFER_BYTES: usize = 1 << 20;
@@ -44,15 +45,30 @@ impl JsonText {
 
 impl Output {
     /// Encodes a typed reply as JSON. Returns `Bytes` if a `Value` cannot represent it, for example
-    /// because of an integer of more than 64 bits.
-    pub(crate) fn from_reply<T: Serialize>(reply: &T) -> serde_json::Result<Output> {
-        if let Ok(text) = json::encode_like_value(reply, SmallVec::from_slice) {
-            return Ok(Output::Text(JsonText(text)));
+    /// because of an integer of more than 64 bits. Fails if the client would read `None` instead of
+    /// a part of it.
+    pub(crate) fn from_reply<T: Serialize + DeserializeOwned>(
+        reply: &T,
+    ) -> serde_json::Result<Output> {
+        let (output, may_have_null) = Output::encode(reply)?;
+        if may_have_null {
+            json::check_nulls(reply, || output.parse())?;
         }
-        // Unlike a command, a reply may be nested deeply, or contain reserved strings.
+        Ok(output)
+    }
+
+    /// Also returns whether the JSON may contain `null`.
+    fn encode<T: Serialize>(reply: &T) -> serde_json::Result<(Output, bool)> {
+        let text = |json: &[u8], has_null| (Output::Text(JsonText(json.into())), has_null);
+        if let Ok(encoded) = json::encode_like_value(reply, text) {
+            return Ok(encoded);
+        }
+        // Unlike a command, a reply may contain reserved strings, and be nested up to the limit of
+        // `inspect`.
+        inspect(reply, Ordered::Tuples)?;
         match serde_json::to_value(reply) {
-            Ok(value) => Ok(Output::Json(value)),
-            Err(_) => Ok(Output::Bytes(serde_json::to_vec(reply)?.into())),
+            Ok(value) => Ok((Output::Json(value), true)),
+            Err(_) => Ok((Output::Bytes(serde_json::to_vec(reply)?.into()), true)),
         }
     }
 
@@ -121,7 +137,7 @@ mod tests {
     use super::*;
 
     fn output(reply: impl Serialize) -> Output {
-        Output::from_reply(&reply).unwrap()
+        Output::encode(&reply).unwrap().0
     }
 
     #[test]

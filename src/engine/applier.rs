@@ -6,6 +6,7 @@
 //! committed in the meantime. A slow `apply` therefore does not delay heartbeats. The runtime may
 //! also perform such a job in the event loop (`inline_apply_ms`), which the engine does not notice.
 
+use std::sync::Arc;
 use std::{fmt, io};
 
 use crate::client::{RequestResult, StateQuery};
@@ -17,14 +18,14 @@ use crate::internal_entry::InternalEntry;
 use crate::liveness::{LivenessChange, LivenessTable};
 use crate::membership::Membership;
 use crate::raft::types::{LogEntry, Payload};
-use crate::rsm::{ReplicatedState, SessionOutcome};
+use crate::rsm::{Comparison, MachineDigest, ReplicatedState, SessionOutcome, StateFaults};
 use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::snapshot_data::SnapshotData;
 use crate::snapshot_data::SnapshotReader;
 use crate::state_machine::StateView;
 
 /// Work for the replicated state, in this order: restore a snapshot, apply entries, answer
-/// queries, create a snapshot.
+/// queries, hash the state, create a snapshot.
 #[derive(Debug)]
 pub(crate) struct ApplyJob {
     /// A snapshot that replaces the whole state.
@@ -35,6 +36,8 @@ pub(crate) struct ApplyJob {
     pub(crate) liveness_changes: Vec<LivenessChange>,
     /// Queries to answer after the entries, with their numbers. Conditions come first.
     pub(crate) queries: Vec<(u64, StateQuery)>,
+    /// Whether to hash the state after the entries, for a comparison.
+    pub(crate) needs_digest: bool,
     /// The snapshot to create at the end.
     pub(crate) snapshot: Option<Box<SnapshotRequest>>,
 }
@@ -68,7 +71,9 @@ impl PendingSnapshot {
     ) -> Result<PendingSnapshot, BoxError> {
         let SnapshotRequest { at, members, liveness, is_complete } = request;
         assert_eq!(replica.applied(), at.0, "the snapshot would have a wrong index");
+        let feature_level = members.1.versions.features;
         let mut draft = SnapshotDraft::new(at, members, liveness);
+        replica.on_snapshot();
         replica.encode(draft.head_mut());
         // If the state machine's own storage were older than a complete snapshot, a restart would
         // restore the whole state.
@@ -77,7 +82,7 @@ impl PendingSnapshot {
             draft.set_incomplete();
             return Ok(PendingSnapshot { draft, view: None });
         }
-        Ok(PendingSnapshot { view: replica.state_view()?, draft })
+        Ok(PendingSnapshot { view: replica.state_view(feature_level)?, draft })
     }
 
     /// Writes the snapshot to the sink that `create` returns. `create` receives index and term of
@@ -159,6 +164,11 @@ pub(crate) struct AppliedState {
     pub(crate) time_us: u64,
     /// Number of client entries that were ever applied.
     pub(crate) client_entries: u64,
+    pub(crate) faults: StateFaults,
+    /// The newest comparison of the states.
+    pub(crate) comparison: Option<Arc<Comparison>>,
+    /// Whether a snapshot must follow at once, to save the faults.
+    pub(crate) needs_snapshot: bool,
 }
 
 /// The results of a job.
@@ -177,6 +187,8 @@ pub(crate) struct ApplyResult {
     pub(crate) has_used_query_time: bool,
     /// The queries for which the job had no time left.
     pub(crate) postponed_queries: Vec<(u64, StateQuery)>,
+    /// The requested digest, or why it could not be computed. `Ok(None)` if the node has none.
+    pub(crate) digest: Option<Result<Option<MachineDigest>, String>>,
     /// The requested snapshot, or why it could not be created.
     pub(crate) snapshot: Option<Result<PendingSnapshot, SnapshotFailure>>,
     /// Whether the state machine has stored its state itself, after a restore or after the node has
@@ -378,7 +390,8 @@ fn perform_with<'a>(
     let machine_index = Index(replica.machine_applied_index());
     let has_caught_up = first_applied < machine_index && machine_index <= replica.applied();
     let has_queries = !queries.is_empty();
-    let has_more_work = has_caught_up || has_queries || job.snapshot.is_some();
+    let reads_whole_state = job.needs_digest || job.snapshot.is_some();
+    let has_more_work = has_caught_up || has_queries || reads_whole_state;
     if !continues(replica, &mut results, has_more_work && replica.applied() > first_applied) {
         return None;
     }
@@ -410,9 +423,10 @@ fn perform_with<'a>(
     queries.drain(..performed_queries);
     let has_used_query_time = !queries.is_empty() || has_queries && !has_time();
     // The clients do not wait until the snapshot is created.
-    if job.snapshot.is_some() && !continues(replica, &mut results, has_queries) {
+    if reads_whole_state && !continues(replica, &mut results, has_queries) {
         return None;
     }
+    let digest = job.needs_digest.then(|| replica.machine_digest().map_err(|it| it.to_string()));
     let snapshot = job.snapshot.as_deref().cloned().map(|request| {
         PendingSnapshot::new(replica, request)
             .map_err(|error| SnapshotFailure::Machine(error.to_string()))
@@ -421,6 +435,7 @@ fn perform_with<'a>(
         is_finished: true,
         has_used_query_time,
         postponed_queries: std::mem::take(queries),
+        digest,
         snapshot,
         is_persistent,
         ..ApplyResult::so_far(replica, results)
@@ -465,11 +480,15 @@ impl ApplyResult {
                 session_age: replica.own_session_age(),
                 time_us: replica.time_us(),
                 client_entries: replica.client_entries(),
+                faults: replica.faults(),
+                comparison: replica.comparison().cloned(),
+                needs_snapshot: replica.needs_snapshot(),
             },
             outcomes,
             query_results,
             has_used_query_time: false,
             postponed_queries: Vec::new(),
+            digest: None,
             snapshot: None,
             is_persistent: false,
             failure: None,

@@ -96,7 +96,7 @@ pub(super) struct Snapshotter {
     log_bytes: u64,
     /// `covered` and `log_bytes` before this request.
     before_request: (Index, u64),
-    /// When to request a snapshot again, after the last one could not be stored.
+    /// When to request a snapshot again, after the last one has failed.
     retry_at: Option<Time>,
     /// Snapshots for other members are not requested before this time. It is set after a failure.
     complete_at: Time,
@@ -112,6 +112,8 @@ pub(super) struct Snapshotter {
     /// Size of the last incomplete snapshot. It contains the request ids and their replies.
     incomplete_bytes: u64,
     stage: SnapshotStage,
+    /// Why the state machine has failed to create a snapshot, until it succeeds or is restored.
+    machine_failure: Option<String>,
     /// When the snapshot in progress was requested. `None` after the warning that it is slow.
     requested_at: Option<Time>,
     /// The last index that was reported in `EngineOutput::trim`. `None` after the start and after a
@@ -162,6 +164,7 @@ impl Snapshotter {
             is_persistent: false,
             incomplete_bytes: latest.filter(|it| !it.is_complete).map_or(0, |it| it.id.length),
             stage: SnapshotStage::Idle,
+            machine_failure: None,
             requested_at: None,
             // The disk may still contain the log before the latest snapshot.
             trimmed: None,
@@ -196,10 +199,14 @@ impl Snapshotter {
             }
     }
 
+    /// Returns whether a snapshot at `index` can start before it is due.
+    fn can_start(&self, index: Index) -> bool {
+        matches!(self.stage, SnapshotStage::Idle) && self.retry_at.is_none() && index > self.covered
+    }
+
     /// Returns whether a snapshot at `index` can start before it is due, and would be complete.
     fn can_start_early(&self, index: Index) -> bool {
-        let is_idle = matches!(self.stage, SnapshotStage::Idle) && self.retry_at.is_none();
-        is_idle && index > self.covered && !self.is_persistent
+        self.can_start(index) && !self.is_persistent
     }
 
     /// Returns whether the log is short enough to postpone a snapshot that is due.
@@ -258,7 +265,7 @@ impl Snapshotter {
 
     /// Records that a snapshot of this size was created.
     fn record_success(&mut self, bytes: u64, is_complete: bool) {
-        self.snapshot_bytes = bytes;
+        (self.snapshot_bytes, self.machine_failure) = (bytes, None);
         self.regular_backoff = Backoff::default();
         if is_complete {
             self.member_backoff = Backoff::default();
@@ -288,8 +295,8 @@ impl Snapshotter {
         if id.index > self.covered {
             self.covered = id.index;
             (self.snapshot_bytes, self.log_bytes) = (id.length, 0);
-            // The restored snapshot replaces the one that could not be stored.
-            self.retry_at = None;
+            // The restored snapshot replaces the one that has failed.
+            (self.retry_at, self.machine_failure) = (None, None);
         }
     }
 }
@@ -323,20 +330,21 @@ impl<T> Engine<T> {
                     ));
                 }
             }
-            SnapshotStage::Created(Err(SnapshotFailure::Machine(reason))) => {
-                let interval_entries = self.snapshotter.interval_entries;
-                self.protocol.warn(format!(
-                    "the state machine failed to create a snapshot; the next attempt follows after \
-                     {interval_entries} entries: {reason}"
-                ));
-            }
             // If a newer snapshot was restored in the meantime, this one is not needed any more.
-            SnapshotStage::Created(Err(SnapshotFailure::Storage(_)))
+            SnapshotStage::Created(Err(_))
                 if self.snapshotter.covered > self.snapshotter.requested => {}
-            SnapshotStage::Created(Err(SnapshotFailure::Storage(_))) => {
+            SnapshotStage::Created(Err(failure)) => {
                 self.snapshotter.forget_request();
                 let retry_us = self.snapshotter.regular_backoff.next_pause_us();
                 self.snapshotter.retry_at = Some(now.plus(retry_us));
+                if let SnapshotFailure::Machine(reason) = failure {
+                    let seconds = retry_us / 1_000_000;
+                    self.protocol.warn(format!(
+                        "the state machine failed to create a snapshot, so the log keeps growing; \
+                         the next attempt follows after {seconds} s: {reason}"
+                    ));
+                    self.snapshotter.machine_failure = Some(reason);
+                }
             }
             other => self.snapshotter.stage = other,
         }
@@ -359,6 +367,11 @@ impl<T> Engine<T> {
     /// failure.
     pub(crate) fn has_pending_snapshot(&self) -> bool {
         self.snapshotter.is_pending(self.protocol.needs_complete_snapshot())
+    }
+
+    /// Returns why the state machine has failed to create the last regular snapshot.
+    pub(crate) fn snapshot_failure(&self) -> Option<&str> {
+        self.snapshotter.machine_failure.as_deref()
     }
 
     /// Records that the snapshot is durable.
@@ -385,7 +398,8 @@ impl<T> Engine<T> {
         let is_postponed =
             || self.protocol.is_sending_latest_snapshot() && self.snapshotter.can_postpone();
         let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed();
-        let starts_early = wants_early && self.snapshotter.can_start_early(last);
+        let starts_early = wants_early && self.snapshotter.can_start_early(last)
+            || self.applier.state().needs_snapshot && self.snapshotter.can_start(last);
         if !is_due && !starts_early || self.is_machine_ahead_of(last) {
             return None;
         }

@@ -50,7 +50,13 @@ impl<T> Engine<T> {
             true => self.pace.job().saturating_add(skipped).min(MAX_JOB_ENTRIES.get()),
             false => MAX_JOB_ENTRIES.get(),
         };
-        let last = Index(self.protocol.applicable().0.min(before.0 + max_entries)).max(before);
+        let applicable = self.protocol.applicable();
+        // A job ends at a comparison, so that the state can be hashed there.
+        let comparisons = &mut self.requests.comparisons;
+        let compare_at = comparisons.find_newest(self.protocol.log(), before, applicable);
+        let last = Index(before.0 + max_entries).min(compare_at.unwrap_or(applicable)).max(before);
+        let needs_digest =
+            compare_at == Some(last) && comparisons.begin_report(&self.protocol, last);
         // After a restart, the user's state machine may be ahead of the log. Its replies would then
         // contain entries that are not known to be committed. A removed node refuses all requests.
         let may_answer = !self.is_machine_ahead_of(last) && !self.protocol.is_removed();
@@ -63,7 +69,14 @@ impl<T> Engine<T> {
         self.applying_index = last;
         let liveness_changes = self.take_liveness_changes(last);
         self.pace.begin(restore.is_some());
-        let job = ApplyJob { restore, entries: Vec::new(), liveness_changes, queries, snapshot };
+        let job = ApplyJob {
+            restore,
+            entries: Vec::new(),
+            liveness_changes,
+            queries,
+            needs_digest,
+            snapshot,
+        };
         match self.applier.run(job, entries(self.protocol.log(), before, last)) {
             Ok(result) => {
                 self.process_applied(result, now);
@@ -138,7 +151,15 @@ impl<T> Engine<T> {
         if result.is_persistent {
             self.snapshotter.on_persisted();
         }
+        self.requests.comparisons.on_applied(applied, &result.state.comparison, now);
+        self.protocol.set_diverged(result.state.faults.diverged_at.is_some());
         self.applier.record_applied(result.state);
+        match result.digest {
+            Some(Ok(Some(digest))) => self.hashed(digest.finish(|| false)),
+            Some(Ok(None)) => self.requests.comparisons.on_digest(None),
+            Some(Err(reason)) => self.hashed(Err(reason)),
+            None => {}
+        }
         self.freshness.on_applied(applied, self.protocol.log());
         self.protocol.applied(applied);
         if let Some(snapshot) = result.snapshot {
@@ -166,6 +187,14 @@ impl<T> Engine<T> {
             self.requests.queries.pause_until(self.protocol.applicable().min(turn_end));
         }
         unwanted
+    }
+
+    /// Records the digest that a job has started, or why it could not be computed.
+    pub(crate) fn hashed(&mut self, digest: Result<u64, String>) {
+        if let Err(reason) = &digest {
+            self.protocol.warn(format!("cannot compare its state with other nodes: {reason}"));
+        }
+        self.requests.comparisons.on_digest(digest.ok());
     }
 
     /// Reports to the protocol since when the state machine is busy. Logs a warning when it falls

@@ -72,7 +72,8 @@ pub(crate) use self::compaction::{ChunkResult, read_chunk};
 pub(crate) use self::config::{EngineConfig, FIRST_APPEND_BYTES, Persistence, SNAPSHOT_PART_BYTES};
 pub(crate) use self::datagram_counters::DatagramCounters;
 pub(crate) use self::freshness::StateFreshness;
-pub(crate) use self::requests::JOB_QUERIES_US;
+pub(crate) use self::requests::{ComparisonResult, JOB_QUERIES_US};
+pub(crate) use crate::rsm::StateFaults;
 
 /// The result of a flush. Callers reuse it for the next one.
 #[derive(Debug)]
@@ -199,12 +200,11 @@ impl<T> Engine<T> {
         if applier.is_elsewhere() {
             protocol.set_pace(pace.room());
         }
+        let mut requests =
+            PendingRequests::new(protocol.me(), config.request_timeout_us, retry_interval_us);
+        requests.comparisons.set_interval(config.compare_every_us);
         Engine {
-            requests: PendingRequests::new(
-                protocol.me(),
-                config.request_timeout_us,
-                retry_interval_us,
-            ),
+            requests,
             snapshotter: Snapshotter::new(
                 config.snapshot_every,
                 config.snapshot_every_bytes,
@@ -272,6 +272,11 @@ impl<T> Engine<T> {
     /// Accepts a request. Its result will be part of an `EngineOutput`.
     pub(crate) fn request(&mut self, ticket: T, request: Request, now: Time) {
         self.requests.add(ticket, request, now);
+    }
+
+    /// Sets the function that finds the queries for which no client waits any more.
+    pub(crate) fn discard_queries_if(&mut self, is_abandoned: fn(&T) -> bool) {
+        self.requests.queries.discard_if(is_abandoned);
     }
 
     /// Records the snapshot that a job has started, or why it could not be written.
@@ -359,6 +364,7 @@ impl<T> Engine<T> {
         self.requests.end_due(&self.protocol, causes, now);
         if !is_stopping {
             let queue = self.proposal_queue(now);
+            self.requests.commands.set_known_commit(self.known_commit_index());
             self.requests.send(&mut self.protocol, self.applier.state().session_age, queue, now);
         }
     }
@@ -560,6 +566,16 @@ impl<T> Engine<T> {
     /// Returns the index of the last applied entry.
     pub(crate) fn applied(&self) -> Index {
         self.applier.applied()
+    }
+
+    /// Returns the signs that the state of this node is wrong.
+    pub(crate) fn state_faults(&self) -> StateFaults {
+        self.applier.state().faults
+    }
+
+    /// Returns the result of the last comparison of the states.
+    pub(crate) fn last_comparison(&self) -> Option<&ComparisonResult> {
+        self.requests.comparisons.last_result()
     }
 
     /// Returns the newest applied client entry.

@@ -14,12 +14,14 @@
 //! - A command is accepted when this node finds it in its log (`commands`).
 //! - A query or lookup is accepted when the leader has confirmed a read index (`queries`).
 //! - A configuration change is accepted when the leader has committed it (`conf_changes`).
+//! - A comparison of the states is accepted when this node finds it committed (`comparisons`).
 //!
 //! Each request ends with a reply or an error, at the latest at its deadline. The error is
 //! `Unknown` if the request may have taken effect. After any other error, the request certainly has
 //! no effect.
 
 mod commands;
+mod comparisons;
 mod conf_changes;
 mod queries;
 
@@ -32,10 +34,12 @@ use crate::rsm::SessionOutcome;
 use crate::transport::fragment::ProposalQueue;
 
 use self::commands::Commands;
+use self::comparisons::Comparisons;
 use self::conf_changes::ConfChanges;
 use self::queries::{ExpiredQuery, Queries, WaitsFor};
 
 pub(super) use self::commands::IncomingEntries;
+pub(crate) use self::comparisons::ComparisonResult;
 pub(crate) use self::queries::JOB_QUERIES_US;
 
 /// The time at which a request ends without a reply.
@@ -137,6 +141,7 @@ pub(super) struct PendingRequests<T> {
     pub(super) commands: Commands<T>,
     pub(super) queries: Queries<T>,
     pub(super) conf_changes: ConfChanges<T>,
+    pub(super) comparisons: Comparisons<T>,
     /// The results of requests that have ended.
     results: Vec<(T, RequestResult)>,
 }
@@ -155,6 +160,7 @@ impl<T> PendingRequests<T> {
             commands: Commands::new(own, timeout_us, retry_interval_us),
             queries: Queries::new(retry_interval_us),
             conf_changes: ConfChanges::new(retry_interval_us),
+            comparisons: Comparisons::new(own.boot_id, timeout_us, retry_interval_us),
             results: Vec::new(),
         }
     }
@@ -169,6 +175,7 @@ impl<T> PendingRequests<T> {
                 self.queries.add(ticket, deadline, query, is_local);
             }
             RequestKind::Change(change) => self.conf_changes.add(ticket, deadline, *change),
+            RequestKind::Compare => self.comparisons.add(ticket, deadline),
             RequestKind::Invalid { reason } => {
                 self.results.push((ticket, Err(RequestError::Invalid { reason })));
             }
@@ -205,6 +212,7 @@ impl<T> PendingRequests<T> {
             let deadline = change.deadline;
             self.results.push(change.end(|| late("carried out", deadline)));
         }
+        self.comparisons.end_due(protocol, &mut self.results, now);
     }
 
     /// Sends all requests that are due. `session_age` is the number of client entries since the
@@ -219,6 +227,7 @@ impl<T> PendingRequests<T> {
         self.queries.send(protocol, now);
         self.commands.send(protocol, session_age, queue.room, now);
         self.conf_changes.send(protocol, now);
+        self.comparisons.send(protocol, now);
     }
 
     /// Returns when to call `end_due` next.
@@ -227,6 +236,7 @@ impl<T> PendingRequests<T> {
             .next_timeout_at()
             .min(self.queries.next_timeout_at())
             .min(self.conf_changes.next_timeout_at())
+            .min(self.comparisons.next_timeout_at())
     }
 
     /// Returns when to call `send` next.
@@ -235,6 +245,7 @@ impl<T> PendingRequests<T> {
             self.commands.next_attempt_at(),
             self.queries.retry_at(),
             self.conf_changes.next_attempt_at(),
+            self.comparisons.next_attempt_at(),
         ];
         times.into_iter().flatten().fold(Time(u64::MAX), Time::min)
     }
@@ -274,7 +285,8 @@ impl<T> PendingRequests<T> {
         let error = || error.clone();
         self.results.extend(self.conf_changes.take_all().map(|change| change.end(error)));
         self.results.extend(self.commands.take_all().map(|command| command.fail(error)));
-        self.results.extend(self.queries.take_all().map(|ticket| (ticket, Err(error()))));
+        let reads = self.queries.take_all().chain(self.comparisons.take_all());
+        self.results.extend(reads.map(|ticket| (ticket, Err(error()))));
     }
 
     /// Moves the results of all requests that have ended into `results`.
@@ -285,6 +297,13 @@ impl<T> PendingRequests<T> {
             false => results.append(&mut self.results),
         }
     }
+}
+
+/// Returns whether all members understand the operations of feature level 2. The level never
+/// decreases, so this also holds for all entries that are proposed from now on.
+fn has_feature_level_2(protocol: &Protocol) -> bool {
+    let committed = protocol.memberships().at(protocol.commit_index());
+    committed.is_some_and(|(_, members)| members.versions.features >= 2)
 }
 
 /// Returns the error for a request that has reached its deadline and has had no effect. `missing`

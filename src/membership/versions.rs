@@ -19,8 +19,9 @@ use std::fmt;
 
 /// The protocol version of this build. Later builds will also support version 8, but no older one.
 pub const PROTOCOL_VERSION: u8 = 8;
-/// The highest feature level of this build.
-pub const FEATURE_LEVEL: u32 = 1;
+/// The highest feature level of this build. Level 2 adds the operations 5 to 9 (`operation`), version
+/// 8 of the replicated state (`rsm::snapshot`) and states in MessagePack (`encoding::state`).
+pub const FEATURE_LEVEL: u32 = 2;
 
 /// The versions from `oldest` to `newest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | a client requests it (`membership::conf_change`) | chosen by the client | pauses proposals |
 //! | this node stops (`resignation`) | the best voter | pauses proposals |
-//! | its state machine hangs (`stalled_machine`) | the best voter that works | pauses proposals |
+//! | its state machine hangs or has diverged (`stalled_machine`) | the best voter that works | pauses proposals |
 //! | it has no vote (thesis §4.2.2) | the best voter | steps down |
 //! | its disk hangs (`stalls`) | elected as after a crash | steps down |
 //!
@@ -178,10 +178,8 @@ impl Protocol {
         let last_tick = self.duties.as_ref().map_or(Index(0), |duties| duties.last_tick);
         let blocks_ticks = self.last_applied() < leader.term_start().max(last_tick);
         let blocks_others = self.backlog.blocks_proposals(&self.raft) || blocks_ticks;
-        let is_needed = self.is_machine_unfit_to_lead(now)
-            && blocks_others
-            && now >= stall.earliest_at
-            && !duties.handovers.is_transferring();
+        let hangs = self.is_machine_unfit_to_lead(now) && blocks_others && now >= stall.earliest_at;
+        let is_needed = (hangs || self.stalls.has_diverged) && !duties.handovers.is_transferring();
         let works =
             |voter, it: &Progress| self.has_working_machine(voter) && it.match_index() >= index;
         match is_needed.then(|| self.best_voter(works, now)).flatten() {
@@ -189,8 +187,10 @@ impl Protocol {
                 let progress = &leader.progress()[&successor];
                 let interval_us = duties.quorum_check.member_timeout_us(successor, progress);
                 if !stall.is_in_progress() {
-                    let text = "its state machine is stalled, so it asks another voter to lead";
-                    self.warn(text.to_string());
+                    let problem = if hangs { "is stalled" } else { "has diverged" };
+                    self.warn(format!(
+                        "its state machine {problem}, so it asks another voter to lead"
+                    ));
                 }
                 if stall.try_ask(successor, self.has_whole_log(successor), interval_us, now) {
                     self.raft.ask_to_lead(successor);
@@ -203,6 +203,8 @@ impl Protocol {
 
     /// Ends the handover for a stalled state machine, because it has applied another entry.
     pub(super) fn on_machine_progress(&mut self) {
-        self.change_handovers(|handovers| handovers.stall.end());
+        if !self.stalls.has_diverged {
+            self.change_handovers(|handovers| handovers.stall.end());
+        }
     }
 }

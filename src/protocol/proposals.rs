@@ -98,6 +98,11 @@ impl Protocol {
         }
     }
 
+    /// Returns the version of this node's program.
+    pub fn own_program_version(&self) -> u32 {
+        self.config.versions.program
+    }
+
     /// Sets the number of entries that may wait for the state machine, according to its speed. A
     /// leader at this limit accepts no proposals, so that its clients get their replies in time.
     pub fn set_pace(&mut self, entries: u64) {

@@ -48,6 +48,9 @@ pub(super) struct StallDetector {
     active_at: Time,
     /// Since when the state machine has been working without a result.
     machine_busy_since: Option<Time>,
+    /// Whether the state differs from that of the majority. Snapshots of this node would spread it,
+    /// so the node avoids the leadership as if its state machine hung.
+    pub(super) has_diverged: bool,
     pub(super) disk_load: DiskLoad,
     /// The number of syncs of the log, and when it last changed.
     log_syncs: u64,
@@ -63,6 +66,7 @@ impl StallDetector {
             running_since: now,
             active_at: now,
             machine_busy_since: None,
+            has_diverged: false,
             disk_load: DiskLoad::default(),
             log_syncs: 0,
             synced_at: now,
@@ -81,6 +85,11 @@ impl Protocol {
     /// idle.
     pub fn set_machine_busy_since(&mut self, since: Option<Time>) {
         self.stalls.machine_busy_since = since;
+    }
+
+    /// Records whether the state of this node differs from that of the majority.
+    pub fn set_diverged(&mut self, has_diverged: bool) {
+        self.stalls.has_diverged = has_diverged;
     }
 
     #[cfg(test)]
@@ -114,7 +123,7 @@ impl Protocol {
 
     /// Returns whether this node reports to its leader that its state machine hangs.
     pub(super) fn is_machine_stalled(&self, now: Time) -> bool {
-        self.stalls.machine_busy_us(now) >= FOLLOWER_STALL_US
+        self.stalls.has_diverged || self.stalls.machine_busy_us(now) >= FOLLOWER_STALL_US
     }
 
     /// Passes the current stalls and the state of the `backlog` to the algorithm. Must be called

@@ -24,6 +24,11 @@
 //! that was not applied before its session expired is never applied. A node that applies the expiry
 //! itself knows these commands, and sends them again in a new session.
 //!
+//! A repetition of a command may have been applied, and its id forgotten, while the first attempt
+//! was still on its way. So a command with an id carries an index that was committed while it was
+//! pending, and is refused if an id after this index was forgotten. If the request is still pending,
+//! its node sends it again with a newer index.
+//!
 //! # Local data
 //!
 //! The state machine, the commit hooks and the list of this node's own sessions are local to the
@@ -42,8 +47,10 @@
 //! - The commit hooks are not called for these entries.
 //! - Values that the other node did not keep are missing here as well.
 
+mod comparison;
 mod corrupt_snapshot;
 mod limits;
+mod machine_digest;
 #[cfg(test)]
 mod reference_model;
 mod request_ids;
@@ -59,6 +66,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use log::Level;
 use serde_json::Value;
 
 use crate::callback_guard::{Callback, CallbackMonitor};
@@ -66,20 +74,23 @@ use crate::client::{RawReply, StateReader};
 use crate::config::CommitHook;
 use crate::encoding::output::Output;
 use crate::entry::Entry;
-use crate::error::RequestError;
+use crate::error::{BoxError, RequestError};
 use crate::ids::{Index, NodeInstance, Term};
 use crate::limit::Limit;
 use crate::liveness::LivenessChange;
-use crate::operation::{Command, Operation};
-use crate::state_machine::StateMachine;
+use crate::operation::{Command, DigestReport, Operation};
+use crate::program_log::{self, Fields};
 use crate::state_machine::sealed::Internal;
+use crate::state_machine::{StateMachine, Undecodable};
 use crate::status::Liveness;
 
 use request_ids::{HashedId, RequestIds};
 use sessions::{SeqCheck, Sessions};
 use value_cache::{ValueCache, ValueRef};
 
+pub(crate) use comparison::{Comparison, Verdict};
 pub(crate) use limits::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW};
+pub(crate) use machine_digest::MachineDigest;
 
 /// The outcome of a request that this node sent since its last start.
 #[derive(Clone, Debug)]
@@ -95,8 +106,9 @@ pub(crate) enum SessionOutcome {
         seq: u64,
         reply: RawReply,
     },
-    /// The entry was not applied, because its sequence number is too far above the floor. A later
-    /// entry with the same number may still be applied.
+    /// The entry was not applied, because its sequence number is too far above the floor, or
+    /// because it is older than the remembered ids. A later entry with the same number may still be
+    /// applied.
     Refused {
         session: Index,
         /// The sequence number of the command.
@@ -112,6 +124,17 @@ pub(crate) enum SessionOutcome {
         /// they contain the replies of the session.
         has_all_replies: bool,
     },
+}
+
+/// The signs that the state machine has another state than the log prescribes. Snapshots contain
+/// them, so they stay with this state, also on another node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StateFaults {
+    /// The number of the last client entry that the state machine could not decode, or 0. Unlike an
+    /// index, this number fits into the snapshots of feature level 1.
+    pub(crate) skipped_until: u64,
+    /// The last comparison with a verdict for this state, if the verdict was `Different`.
+    pub(crate) diverged_at: Option<Index>,
 }
 
 /// A cached reply. The value is stored separately.
@@ -141,14 +164,20 @@ pub(crate) struct ReplicatedState {
     callback_monitor: Arc<CallbackMonitor>,
     /// Number of commands with an `Output::Error` since the last call of `take_codec_failures`.
     codec_failures: u64,
+    /// The newest comparison, unless a snapshot was restored since.
+    comparison: Option<Arc<Comparison>>,
+    /// The first skipped command that no snapshot covers.
+    unsaved_skip: Option<Index>,
+    /// Whether this node has warned that `persist` does not store its index.
+    has_warned_of_persist: bool,
     limits: ReplyLimits,
 }
 
 /// Number of own sessions to remember.
 const MAX_OWN_SESSIONS: Limit<usize> = Limit::new(64, 1..=2);
 
-/// The part that is the same on all nodes at the same index. Only the values of replies can
-/// differ. They are missing on a node whose state machine had already applied the commands, and the
+/// The part that is the same on all nodes at the same index. Only the faults and the values of
+/// replies can differ. Values are missing on a node whose state machine had already applied the commands, and the
 /// keys of a `HashMap` in them can have any order.
 struct AgreedState {
     /// Index of the last applied entry of any kind.
@@ -160,8 +189,7 @@ struct AgreedState {
     time_us: u64,
     /// Number of client entries applied. Sessions expire by this count.
     client_entries: u64,
-    /// Number of client entries that could not be decoded.
-    undecodable: u64,
+    faults: StateFaults,
     /// The last command that was applied, or on which the state machine has failed.
     newest: Option<Entry>,
     sessions: Sessions,
@@ -177,7 +205,7 @@ impl AgreedState {
             program_version: 0,
             time_us: 0,
             client_entries: 0,
-            undecodable: 0,
+            faults: StateFaults::default(),
             newest: None,
             sessions: Sessions::new(limits),
             ids: RequestIds::new(limits.max_ids),
@@ -269,6 +297,9 @@ impl ReplicatedState {
             commit_hooks,
             callback_monitor: Arc::default(),
             codec_failures: 0,
+            comparison: None,
+            unsaved_skip: None,
+            has_warned_of_persist: false,
             limits: limits.clone(),
         }
     }
@@ -292,12 +323,49 @@ impl ReplicatedState {
                 let AgreedState { sessions, values, .. } = &mut self.state;
                 sessions.renew(session, floor, client_entry, values);
             }
-            None => self.state.undecodable += 1,
+            Some(Operation::Compare) => {
+                self.comparison = Some(Arc::new(Comparison::new(index, term)));
+            }
+            Some(Operation::Digest(report)) => self.add_digest(report),
+            // No node writes such an entry, and all nodes ignore it.
+            None => {}
         }
         let AgreedState { sessions, values, .. } = &mut self.state;
         for session in sessions.expire(client_entry, values) {
             self.report_expired(session, true, outcomes);
         }
+    }
+
+    /// Adds a report to its comparison, and records the verdict of the majority for this node.
+    fn add_digest(&mut self, report: DigestReport) {
+        let Some(comparison) = self.comparison.as_mut().filter(|it| it.index == report.index)
+        else {
+            return;
+        };
+        Arc::make_mut(comparison).add(report);
+        match comparison.verdict(self.own_instance.node_id) {
+            Verdict::Equal => self.state.faults.diverged_at = None,
+            Verdict::Different if comparison.has_majority() => {
+                self.state.faults.diverged_at = Some(comparison.index);
+            }
+            Verdict::Different | Verdict::Unchecked => {}
+        }
+    }
+
+    /// Returns the newest comparison of the states.
+    pub fn comparison(&self) -> Option<&Arc<Comparison>> {
+        self.comparison.as_ref()
+    }
+
+    pub fn faults(&self) -> StateFaults {
+        self.state.faults
+    }
+
+    /// Returns whether only a snapshot can remember a skipped command. The state machine has stored
+    /// a later index, so it would not receive the command again after a restart.
+    pub fn needs_snapshot(&self) -> bool {
+        let skip = self.unsaved_skip.zip(self.state_machine.as_ref());
+        skip.is_some_and(|(index, machine)| machine.applied() >= index.0)
     }
 
     /// Skips a committed entry that is internal to the protocol. It must be the next one in the
@@ -339,7 +407,8 @@ impl ReplicatedState {
                         reason: format!("the query is not valid JSON: {error}"),
                     })?;
                 let _call = self.callback_monitor.enter(Callback::Query, self.state.applied.0);
-                Output::Json(state_machine.query(&query))
+                let answer = state_machine.try_query(&query, Internal(()));
+                Output::Json(answer.map_err(|it| RequestError::Invalid { reason: it.to_string() })?)
             }
             None => self.newest().map_or(Output::Json(Value::Null), Entry::to_output),
         };
@@ -409,12 +478,6 @@ impl ReplicatedState {
         self.state.client_entries
     }
 
-    #[cfg(test)]
-    /// Returns the number of client entries that could not be decoded.
-    pub fn undecodable(&self) -> u64 {
-        self.state.undecodable
-    }
-
     /// Returns the number of client entries since the last one that used this session, or `None`
     /// if the session is not live. A session expires when this number exceeds `SESSION_SPAN`.
     pub fn session_age(&self, session: Index) -> Option<u64> {
@@ -436,14 +499,14 @@ impl ReplicatedState {
             program_version,
             time_us,
             client_entries,
-            undecodable,
+            faults,
             newest,
             sessions,
             ids,
             values,
         } = &self.state;
         format!(
-            "{applied} {term} {program_version} {time_us} {client_entries} {undecodable} {newest:?}\n{}\n{}\n{}",
+            "{applied} {term} {program_version} {time_us} {client_entries} {faults:?} {newest:?}\n{}\n{}\n{}",
             sessions.digest(),
             ids.digest(),
             values.digest()
@@ -515,18 +578,24 @@ impl ReplicatedState {
                 return;
             }
         }
-        let mut report = |reply| outcomes.push(SessionOutcome::Replied { session, seq, reply });
+        let replied = |reply| SessionOutcome::Replied { session, seq, reply };
         let id = command.id.map(|id| self.state.ids.hash(id));
         if let Some(cached) = id.and_then(|id| self.state.ids.find(id)) {
             self.state.values.hold(cached.value);
             self.state.sessions.store_reply(slot, seq, cached);
             if is_own {
-                report(self.state.reply(cached));
+                outcomes.push(replied(self.state.reply(cached)));
+            }
+            return;
+        }
+        if command.since.is_some_and(|since| self.state.ids.may_have_forgotten_after(since)) {
+            if is_own {
+                outcomes.push(SessionOutcome::Refused { session, seq });
             }
             return;
         }
         self.state.set_newest(payload, command);
-        let output = self.call_state_machine();
+        let output = self.call_state_machine(command.is_checked);
         if self.failure.is_some() {
             return;
         }
@@ -534,7 +603,7 @@ impl ReplicatedState {
         let cached = self.state.cache_reply(id, output.as_ref());
         self.state.sessions.store_reply(slot, seq, cached);
         if is_own {
-            report(reply(cached.index.get(), cached.term, output));
+            outcomes.push(replied(reply(cached.index.get(), cached.term, output)));
         }
     }
 
@@ -553,28 +622,62 @@ impl ReplicatedState {
 
     /// Passes the newest command to the state machine. Returns `None` if the state machine fails,
     /// or had applied the command before this start.
-    fn call_state_machine(&mut self) -> Option<Output> {
+    fn call_state_machine(&mut self, is_checked: bool) -> Option<Output> {
         let Some(state_machine) = &mut self.state_machine else {
             return Some(Output::Json(Value::Null));
         };
         let entry = self.state.newest.as_ref().expect("a command is being applied");
-        if entry.index <= self.machine_applied_index {
+        let call = self.callback_monitor.enter(Callback::Apply, entry.index);
+        let error = if entry.index > self.machine_applied_index {
+            match state_machine.apply_entry(entry, Internal(())) {
+                Ok(output) => {
+                    self.codec_failures += u64::from(matches!(output, Output::Error(_)));
+                    return Some(output);
+                }
+                Err(error) => error,
+            }
+        } else {
+            // The state machine may have skipped the command before this start.
+            let check = state_machine.command_check(Internal(())).filter(|_| !is_checked)?;
+            check(entry.bytes()).err()?
+        };
+        drop(call);
+        self.on_apply_error(&error, is_checked)
+    }
+
+    /// Skips the newest command if it cannot be decoded and no node has checked it, because it may
+    /// be garbage for all nodes. Any other error stops this node.
+    #[cold]
+    fn on_apply_error(&mut self, error: &BoxError, is_checked: bool) -> Option<Output> {
+        let entry = self.state.newest.as_ref().expect("a command is being applied");
+        let (index, excerpt) = (entry.index, entry.content().excerpt());
+        let Some(Undecodable(reason)) = error.downcast_ref() else {
+            let callback = Callback::Apply;
+            self.failure =
+                Some(format!("{callback} failed at entry {index}, {excerpt}: {error:#}"));
+            return None;
+        };
+        self.codec_failures += 1;
+        if is_checked {
+            self.failure = Some(format!(
+                "this version of the program cannot decode the command at entry {index}, \
+                 {excerpt}: {reason}. The log is kept. Start the node with a version that can \
+                 decode this command"
+            ));
             return None;
         }
-        let _call = self.callback_monitor.enter(Callback::Apply, entry.index);
-        match state_machine.apply_entry(entry, Internal(())) {
-            Ok(output) => {
-                self.codec_failures += u64::from(matches!(output, Output::Error(_)));
-                Some(output)
-            }
-            Err(error) => {
-                let (index, excerpt) = (entry.index, entry.content().excerpt());
-                let callback = Callback::Apply;
-                self.failure =
-                    Some(format!("{callback} failed at entry {index}, {excerpt}: {error:#}"));
-                None
-            }
-        }
+        program_log::write(
+            Level::Warn,
+            &self.node_name,
+            format_args!(
+                "skipped an entry, because this version of the program cannot decode the command: \
+                 {reason}: {excerpt}"
+            ),
+            Fields { index: Some(index), ..Fields::default() },
+        );
+        self.state.faults.skipped_until = self.state.client_entries;
+        self.unsaved_skip.get_or_insert(Index(index));
+        Some(Output::Error(error.to_string()))
     }
 
     /// Passes the newest command to the commit hooks.

@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 
 use crate::encoding::DecodeError;
 use crate::encoding::reader::{Reader, put_bytes, put_varint};
+use crate::ids::Index;
 use crate::operation::MAX_ID_BYTES;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
@@ -74,6 +75,12 @@ impl RequestIds {
         let get = |number: &u32| &self.remembered[position(*number, self.first)];
         let number = self.numbers.find(hash, |number| *get(number).id == *id.as_bytes())?;
         Some(get(number).reply)
+    }
+
+    /// Returns whether the id of a command after `index` may have been forgotten.
+    pub fn may_have_forgotten_after(&self, index: Index) -> bool {
+        let oldest = self.remembered.front().filter(|_| self.first > 0);
+        oldest.is_some_and(|oldest| oldest.reply.index.get() - 1 > index.0)
     }
 
     /// Adds a new id. Forgets the oldest one if there would be too many.

@@ -7,9 +7,10 @@
 //! little endian.
 //!
 //! ```text
-//!   1 version (7)
+//!   1 version (8 if the state has diverged, otherwise 7)
 //!   n applied, n its term, n program version, n cluster time in microseconds
-//!   n client entries, n client entries that could not be decoded
+//!   n client entries, n number of the last one that was skipped (0: none)
+//!   only in version 8: n index of the comparison in which the state has diverged (never 0)
 //!   newest     n index (0: no command yet, and no further fields), n term, n program version,
 //!              n length (0: no id), id, n length, value
 //!   values     n number of the first, n count of numbers, then the values and gaps in order:
@@ -34,7 +35,7 @@
 //!
 //! Version 6 can still be read. It has no gaps, but a 0 for each removed value.
 //!
-//! A snapshot contains no data that is local to a node, and each state has exactly one encoding.
+//! Except for `StateFaults`, a snapshot contains no data that is local to a node. Each state has exactly one encoding.
 //! Nodes in the same state produce the same bytes if their state machines encode the state and the
 //! replies identically. The protocol does not depend on this.
 //!
@@ -46,6 +47,7 @@ use std::io;
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
+use log::Level;
 
 use crate::callback_guard::Callback;
 use crate::encoding::reader::{Reader, put_bytes, put_varint};
@@ -53,16 +55,22 @@ use crate::encoding::{DecodeError, content};
 use crate::entry::Entry;
 use crate::error::BoxError;
 use crate::ids::{Index, Term};
+use crate::membership::versions::FEATURE_LEVEL;
 use crate::operation::MAX_ID_BYTES;
+use crate::program_log::{self, Fields};
 use crate::state_machine::StateView;
+use crate::state_machine::sealed::Internal;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
+use super::machine_digest::MachineDigest;
 use super::request_ids::RequestIds;
 use super::sessions::Sessions;
 use super::value_cache::{ValueCache, ValueRef};
 use super::{AgreedState, CachedReply, ReplicatedState, ReplyLimits, SessionOutcome};
 
-const VERSION: u8 = 7;
+const VERSION: u8 = 8;
+/// The version of a state that has not diverged. All builds can read it.
+const VERSION_WITHOUT_DIVERGENCE: u8 = 7;
 /// The oldest version that can be read.
 const VERSION_WITHOUT_GAPS: u8 = 6;
 
@@ -96,11 +104,34 @@ impl ReplicatedState {
     /// Fails if the state machine returns an error, or if it has its own persistent storage and is
     /// still ahead of the replicated state after a restart. A node that restored such a snapshot
     /// would apply the additional entries twice.
-    pub fn state_view(&self) -> Result<Option<StateView>, BoxError> {
+    pub fn state_view(&self, feature_level: u32) -> Result<Option<StateView>, BoxError> {
         let Some(machine) = &self.state_machine else { return Ok(None) };
         self.check_machine_index()?;
         let _call = self.callback_monitor.enter(Callback::Snapshot, self.state.applied.0);
-        machine.state_view().map(Some)
+        match feature_level {
+            ..2 => machine.state_view_for_level_1(Internal(())).map(Some),
+            _ => machine.state_view().map(Some),
+        }
+    }
+
+    /// Returns the digest of the state machine, or the view to hash. Returns `None` if there is no
+    /// state machine, or if it is ahead of the replicated state.
+    pub fn machine_digest(&mut self) -> Result<Option<MachineDigest>, BoxError> {
+        let machine = self.state_machine.as_ref().filter(|_| self.check_machine_index().is_ok());
+        let Some(machine) = machine else { return Ok(None) };
+        let call = self.callback_monitor.enter(Callback::Digest, self.state.applied.0);
+        if let Some(digest) = machine.digest() {
+            return Ok(Some(MachineDigest::Ready(digest)));
+        }
+        drop(call);
+        // The view may be a read transaction that sees only the stored state.
+        self.persist()?;
+        Ok(self.state_view(FEATURE_LEVEL)?.map(MachineDigest::OfView))
+    }
+
+    /// Records that a snapshot of the current state has started.
+    pub fn on_snapshot(&mut self) {
+        self.unsaved_skip = None;
     }
 
     /// Lets the state machine store its state itself. Returns whether it did. Fails for the same
@@ -110,7 +141,24 @@ impl ReplicatedState {
         let Some(machine) = &mut self.state_machine else { return Ok(false) };
         let applied = self.state.applied.0;
         let _call = self.callback_monitor.enter(Callback::Persist, applied);
-        machine.persist(applied)
+        if !machine.persist(applied)? {
+            return Ok(false);
+        }
+        // Without the index, the stored state cannot replace the log.
+        let stored = machine.applied();
+        if stored < applied && !std::mem::replace(&mut self.has_warned_of_persist, true) {
+            program_log::write(
+                Level::Warn,
+                &self.node_name,
+                format_args!(
+                    "`persist({applied})` has succeeded, but `applied` returns {stored}; store the \
+                     index with the state. Until then, the log is only replaced by snapshots of \
+                     the whole state"
+                ),
+                Fields::default(),
+            );
+        }
+        Ok(stored >= applied)
     }
 
     /// Returns an error if the state machine is ahead of the replicated state.
@@ -131,7 +179,7 @@ impl ReplicatedState {
     pub fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
-        if let Some(view) = self.state_view()? {
+        if let Some(view) = self.state_view(FEATURE_LEVEL)? {
             view(&mut bytes)?;
         }
         Ok(bytes)
@@ -195,6 +243,7 @@ impl ReplicatedState {
             (None, true) => return Err(NODE_WITHOUT_MACHINE.into()),
         }
         self.state = state;
+        (self.comparison, self.unsaved_skip) = (None, None);
         self.report_own_outcomes(outcomes);
         Ok(())
     }
@@ -242,16 +291,17 @@ impl AgreedState {
             program_version,
             time_us,
             client_entries,
-            undecodable,
+            faults,
             newest,
             sessions,
             ids,
             values,
         } = self;
-        out.push(VERSION);
-        let program_version = u64::from(*program_version);
-        let numbers = [applied.0, term.0, program_version, *time_us, *client_entries, *undecodable];
-        for number in numbers {
+        out.push(if faults.diverged_at.is_some() { VERSION } else { VERSION_WITHOUT_DIVERGENCE });
+        let (program_version, skipped_until) = (u64::from(*program_version), faults.skipped_until);
+        let numbers =
+            [applied.0, term.0, program_version, *time_us, *client_entries, skipped_until];
+        for number in numbers.into_iter().chain(faults.diverged_at.map(|index| index.0)) {
             put_varint(out, number);
         }
         put_newest(newest.as_ref(), out);
@@ -264,27 +314,30 @@ impl AgreedState {
         reader: &mut Reader<'_>,
         limits: &ReplyLimits,
     ) -> Result<AgreedState, CorruptSnapshot> {
-        let has_gaps = match reader.u8()? {
-            VERSION => true,
-            VERSION_WITHOUT_GAPS => false,
-            _ => return Err(DecodeError::Version.into()),
-        };
+        let version = reader.u8()?;
+        if !(VERSION_WITHOUT_GAPS..=VERSION).contains(&version) {
+            return Err(DecodeError::Version.into());
+        }
+        let has_gaps = version > VERSION_WITHOUT_GAPS;
         let mut state = AgreedState::new(limits);
         state.applied = Index(reader.varint()?);
         state.term = Term(reader.varint()?);
         state.program_version = take_program_version(reader)?;
         state.time_us = reader.varint()?;
         state.client_entries = reader.varint()?;
-        state.undecodable = reader.varint()?;
-        let AgreedState { applied, term, client_entries, undecodable, .. } = state;
+        state.faults.skipped_until = reader.varint()?;
+        if version == VERSION {
+            state.faults.diverged_at = Some(Index(reader.varint()?));
+        }
+        let AgreedState { applied, term, client_entries, faults, .. } = state;
         let is_valid = applied.0 < MAX_INDEX
             && client_entries <= applied.0
-            && undecodable <= client_entries
+            && faults.skipped_until <= client_entries
+            && faults.diverged_at.is_none_or(|index| (1..=applied.0).contains(&index.0))
             && (applied.0 > 0 || term.0 == 0);
         ensure(is_valid, || {
             format!(
-                "{client_entries} client entries, {undecodable} of them undecodable, \
-                 up to entry {applied} of term {term}"
+                "{client_entries} client entries up to entry {applied} of term {term}, with {faults:?}"
             )
         })?;
         state.newest = take_newest(reader, applied, term)?;

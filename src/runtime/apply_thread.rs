@@ -1,5 +1,5 @@
 //! The thread that calls the user's state machine and commit hooks. It performs one job at a time.
-//! Snapshots are written by a second thread, while the state machine applies further entries. If
+//! Other threads write snapshots and hash the state, while the state machine applies further entries. If
 //! user code panics, the node fails, but the program continues.
 //!
 //! Passing a job to this thread and back can take longer than the job itself. With
@@ -20,16 +20,14 @@ use crate::callback_guard::{self, Callback, CallbackInProgress, CallbackMonitor}
 use crate::client::RequestResult;
 use crate::encoding::content::Content;
 use crate::encoding::output::Output;
-use crate::engine::{
-    self, ApplyJob, ApplyResult, JOB_QUERIES_US, PendingSnapshot, UnreportedResults,
-};
+use crate::engine::{self, ApplyJob, ApplyResult, JOB_QUERIES_US, UnreportedResults};
 use crate::error::Error;
 use crate::ids::Time;
 use crate::mailbox::{Mailbox, NodeInput};
 use crate::operation::Operation;
 use crate::program_log::MACHINE_THREAD;
 use crate::raft::types::Payload;
-use crate::rsm::ReplicatedState;
+use crate::rsm::{MachineDigest, ReplicatedState};
 use crate::storage::{OsFiles, SnapshotWriter};
 
 use super::slow_callbacks::SlowCallbacks;
@@ -43,6 +41,10 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 const INLINE_PAUSE_FACTOR: u64 = 20;
 /// Maximum length of this pause. A job also seems slow if the process was suspended.
 const MAX_INLINE_PAUSE_US: u64 = 60_000_000;
+
+/// Size of the stack of the threads that run code of the state machine. Serde and destructors use
+/// recursion for a nested state. The system provides memory only for the part that is used.
+const STACK_BYTES: usize = 32 << 20;
 
 /// Work for the thread.
 enum Task {
@@ -96,6 +98,7 @@ impl ApplyThread {
         };
         let thread = std::thread::Builder::new()
             .name(name.clone())
+            .stack_size(STACK_BYTES)
             .spawn(thread_main)
             .map_err(|source| Error::Io { doing: format!("spawn the thread {name}"), source })?;
         let (tasks, thread) = (Some(tasks), Some(thread));
@@ -121,7 +124,8 @@ impl ApplyThread {
     /// save the state take too long. This includes those of a state machine that is ahead of the log.
     pub(super) fn is_inline(&self, job: &ApplyJob, now: Time) -> bool {
         let is_ahead = job.entries.first().is_some_and(|(index, _)| index.0 <= self.machine_index);
-        let is_long = job.restore.is_some() || job.snapshot.is_some() || is_ahead;
+        let is_long =
+            job.restore.is_some() || job.snapshot.is_some() || job.needs_digest || is_ahead;
         !self.inline_limit.is_zero() && now >= self.inline_paused_until && !is_long
     }
 
@@ -211,8 +215,9 @@ fn run(mailbox: &Arc<Mailbox>, worker: Arc<Mutex<Worker>>, task_queue: &Receiver
 
 /// Performs jobs, in the apply thread or inline.
 struct Worker {
-    /// Declared first, so that this thread ends before the state machine is dropped.
-    snapshot_thread: Option<SnapshotThread>,
+    /// Declared first, so that these threads end before the state machine is dropped.
+    snapshot_thread: Option<ViewThread>,
+    digest_thread: Option<ViewThread>,
     rsm: ReplicatedState,
     snapshot_writer: Option<SnapshotWriter<OsFiles>>,
     should_stop: Arc<AtomicBool>,
@@ -234,7 +239,13 @@ impl Worker {
         should_stop: &Arc<AtomicBool>,
     ) -> Arc<Mutex<Worker>> {
         let should_stop = Arc::clone(should_stop);
-        Arc::new(Mutex::new(Worker { snapshot_thread: None, rsm, snapshot_writer, should_stop }))
+        Arc::new(Mutex::new(Worker {
+            snapshot_thread: None,
+            digest_thread: None,
+            rsm,
+            snapshot_writer,
+            should_stop,
+        }))
     }
 
     /// Performs a job. Sends intermediate results to the mailbox, and calls `before_report` each
@@ -246,7 +257,7 @@ impl Worker {
         limit: Duration,
         before_report: impl Fn(),
     ) -> JobEnd {
-        let Worker { snapshot_thread, rsm, snapshot_writer, should_stop } = self;
+        let Worker { snapshot_thread, digest_thread, rsm, snapshot_writer, should_stop } = self;
         let (mut stopwatch, mut reported_at) = (Stopwatch::start(), Duration::ZERO);
         let mut next_report_at = REPORT_INTERVAL.min(limit);
         let continues = |rsm: &ReplicatedState, results: &mut UnreportedResults, must_report| {
@@ -279,8 +290,25 @@ impl Worker {
                 if let Some(Ok(pending)) = result.snapshot.take_if(|snapshot| snapshot.is_ok()) {
                     // The engine requests one snapshot at a time, so the last thread has finished.
                     let writer = snapshot_writer.clone();
-                    let thread = SnapshotThread::spawn(mailbox, pending, writer, should_stop);
-                    snapshot_thread.replace(thread);
+                    let write = move |should_stop: &dyn Fn() -> bool| {
+                        NodeInput::SnapshotWritten(Box::new(match writer {
+                            Some(writer) => pending.write(|at| writer.create(at), should_stop),
+                            None => pending.write(|_| Ok(Vec::new()), should_stop),
+                        }))
+                    };
+                    snapshot_thread.replace(ViewThread::spawn(
+                        mailbox,
+                        "snapshot",
+                        should_stop,
+                        write,
+                    ));
+                }
+                let has_view = |it: &mut _| matches!(it, Ok(Some(MachineDigest::OfView(_))));
+                if let Some(Ok(Some(digest))) = result.digest.take_if(has_view) {
+                    let hash = |should_stop: &dyn Fn() -> bool| {
+                        NodeInput::Hashed(digest.finish(should_stop))
+                    };
+                    digest_thread.replace(ViewThread::spawn(mailbox, "digest", should_stop, hash));
                 }
                 JobEnd::Finished(Box::new(result))
             }
@@ -293,34 +321,28 @@ impl Worker {
     }
 }
 
-/// Writes a snapshot while the state machine applies further entries.
-struct SnapshotThread(Option<JoinHandle<()>>);
+/// Runs a view of the state while the state machine applies further entries.
+struct ViewThread(Option<JoinHandle<()>>);
 
-impl SnapshotThread {
-    /// Starts the thread. If the system cannot create one, writes the snapshot in the calling
-    /// thread.
+impl ViewThread {
+    /// Starts a thread that passes the result of `work` to the node. If the system cannot create
+    /// one, does the work in the calling thread.
     fn spawn(
         mailbox: &Arc<Mailbox>,
-        pending: PendingSnapshot,
-        snapshot_writer: Option<SnapshotWriter<OsFiles>>,
+        purpose: &str,
         should_stop: &Arc<AtomicBool>,
-    ) -> SnapshotThread {
-        let pending = Arc::new(Mutex::new(Some(pending)));
+        work: impl FnOnce(&dyn Fn() -> bool) -> NodeInput + Send + 'static,
+    ) -> ViewThread {
         let (slot, mailbox, should_stop) =
-            (Arc::clone(&pending), Arc::clone(mailbox), Arc::clone(should_stop));
-        let name = format!("{}-snapshot", mailbox.name);
+            (Mutex::new(Some(work)), Arc::clone(mailbox), Arc::clone(should_stop));
+        let name = format!("{}-{purpose}", mailbox.name);
         let write = move || {
             let _guard = callback_guard::enter();
-            let Some(pending) = slot.lock().take() else { return };
-            let written = catch_unwind(AssertUnwindSafe(|| {
-                let should_stop = || should_stop.load(Ordering::Relaxed);
-                match &snapshot_writer {
-                    Some(writer) => pending.write(|at| writer.create(at), should_stop),
-                    None => pending.write(|_| Ok(Vec::new()), should_stop),
-                }
-            }));
-            mailbox.enqueue(match written {
-                Ok(snapshot) => NodeInput::SnapshotWritten(Box::new(snapshot)),
+            let Some(work) = slot.lock().take() else { return };
+            let result =
+                catch_unwind(AssertUnwindSafe(|| work(&|| should_stop.load(Ordering::Relaxed))));
+            mailbox.enqueue(match result {
+                Ok(input) => input,
                 // The stop lets the writes of the view fail, which may have caused the panic.
                 Err(_) if should_stop.load(Ordering::Relaxed) => return,
                 Err(panic) => {
@@ -331,17 +353,21 @@ impl SnapshotThread {
         };
         let write = Arc::new(write);
         let thread_write = Arc::clone(&write);
-        match std::thread::Builder::new().name(name).spawn(move || thread_write()) {
-            Ok(thread) => SnapshotThread(Some(thread)),
+        match std::thread::Builder::new()
+            .name(name)
+            .stack_size(STACK_BYTES)
+            .spawn(move || thread_write())
+        {
+            Ok(thread) => ViewThread(Some(thread)),
             Err(_) => {
                 write();
-                SnapshotThread(None)
+                ViewThread(None)
             }
         }
     }
 }
 
-impl Drop for SnapshotThread {
+impl Drop for ViewThread {
     fn drop(&mut self) {
         let _ = self.0.take().map(JoinHandle::join);
     }

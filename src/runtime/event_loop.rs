@@ -147,6 +147,7 @@ impl<'a> EventLoop<'a> {
         let saved = PersistedState { node_id, ..saved };
         let mut engine =
             Engine::new(engine_config, saved, instance.boot_id, seed, applier, Time(0));
+        engine.discard_queries_if(Responder::is_abandoned);
         if let Some((id, stored)) = incoming {
             engine.resume_snapshot(id, stored);
         }
@@ -167,7 +168,7 @@ impl<'a> EventLoop<'a> {
             spin_limit: SpinLimit::new(config.settings().busy_poll_us),
             socket_ready: true,
             retry_receive: false,
-            publisher: StatusPublisher::new(mailbox, started_at),
+            publisher: StatusPublisher::new(mailbox, config, started_at),
             send_errors: 0,
         })
     }
@@ -349,6 +350,7 @@ impl<'a> EventLoop<'a> {
                     }
                     self.engine.snapshot_written(*result);
                 }
+                Ok(NodeInput::Hashed(digest)) => self.engine.hashed(digest),
                 Ok(NodeInput::Stop(run)) if run == self.run => {
                     if !self.engine.resign(now) {
                         return Err(StopReason::Stopped);

@@ -16,7 +16,8 @@ use crate::membership::Membership;
 use crate::membership::message::LogSummary;
 use crate::protocol::stored_members;
 use crate::raft::PersistedState;
-use crate::state_machine::StateMachine;
+use crate::state_machine::sealed::Internal;
+use crate::state_machine::{CommandCheck, StateMachine};
 use crate::storage::{self, OsFiles, Wal};
 use crate::transport::udp::{self, BoundSocket};
 
@@ -37,6 +38,11 @@ pub(crate) struct NodeResources {
 }
 
 impl NodeResources {
+    /// Returns the check for new commands, if the state machine has one.
+    pub(crate) fn command_check(&self) -> Option<CommandCheck> {
+        self.state_machine.as_ref()?.command_check(Internal(()))
+    }
+
     /// Returns the state that was recovered from disk, if the node has one.
     pub(crate) fn recovered(&self) -> Option<&PersistedState> {
         self.disk.as_ref().map(|(_, saved)| saved)

@@ -21,7 +21,7 @@ pub(super) struct SlowCallbacks {
 
 impl SlowCallbacks {
     /// Checks the current call. Returns it if it has been running for more than a second and is the
-    /// first slow one of its kind within an hour. Never returns a snapshot or restore, which may
+    /// first slow one of its kind within an hour. Never returns a snapshot, restore or digest, which may
     /// take long.
     pub(super) fn check(
         &mut self,
@@ -36,7 +36,8 @@ impl SlowCallbacks {
             _ => 0,
         };
         self.observed = Some((call, running_us, now));
-        let is_snapshot_callback = matches!(call.callback, Callback::Snapshot | Callback::Restore);
+        let is_snapshot_callback =
+            matches!(call.callback, Callback::Snapshot | Callback::Restore | Callback::Digest);
         self.reported.retain(|(_, at)| now.since(*at) < REPORT_INTERVAL_US);
         if running_us < SLOW_CALLBACK_US
             || is_snapshot_callback

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::Moment;
+use crate::config::Config;
 use crate::engine::{DatagramCounters, Engine};
 use crate::ids::{Index, NodeId, Time};
 use crate::mailbox::{LastContact, Mailbox, PublishedMember, PublishedStatus, Responder};
@@ -11,12 +12,15 @@ use crate::protocol::Protocol;
 use crate::recorder::DatagramLabel;
 use crate::status::{Liveness, MemberStatus, Role};
 
+use super::state_warnings::StateWarnings;
+
 /// Minimum interval between updates of the last contacts if nothing else changes, in microseconds.
 const CONTACTS_INTERVAL_US: u64 = 1_000;
 
 /// Publishes the status of one node.
 pub(super) struct StatusPublisher<'a> {
     mailbox: &'a Arc<Mailbox>,
+    state_warnings: StateWarnings<'a>,
     started_at: Moment,
     /// The time of the last complete update.
     last_update: Option<Time>,
@@ -54,9 +58,14 @@ impl MembersVersion {
 
 impl<'a> StatusPublisher<'a> {
     /// Creates the publisher of a node. The times of its engine are relative to `started_at`.
-    pub(super) fn new(mailbox: &'a Arc<Mailbox>, started_at: Moment) -> StatusPublisher<'a> {
+    pub(super) fn new(
+        mailbox: &'a Arc<Mailbox>,
+        config: &'a Config,
+        started_at: Moment,
+    ) -> StatusPublisher<'a> {
         StatusPublisher {
             mailbox,
+            state_warnings: StateWarnings::new(&mailbox.name, config),
             started_at,
             last_update: None,
             members_version: None,
@@ -69,6 +78,7 @@ impl<'a> StatusPublisher<'a> {
     /// one is recent.
     pub(super) fn publish(&mut self, engine: &mut Engine<Responder>, force: bool, now: Time) {
         let freshness = engine.state_freshness(now);
+        self.state_warnings.report(engine.state_faults(), engine.last_comparison());
         let protocol = engine.protocol();
         let role = protocol.role();
         let moment = |time: Time| self.started_at.plus(Duration::from_micros(time.0));
@@ -83,6 +93,11 @@ impl<'a> StatusPublisher<'a> {
         }
         published.commit_index = published.commit_index.max(commit_index);
         published.applied_index = engine.applied().0;
+        published.faults = engine.state_faults();
+        published.different_states = engine.last_comparison().map_or(0, |it| it.different.len());
+        if published.snapshot_failure.as_deref() != engine.snapshot_failure() {
+            published.snapshot_failure = engine.snapshot_failure().map(str::to_string);
+        }
         published.state_fresh_at = freshness.fresh_at.map(moment);
         published.unapplied_commits = freshness.unapplied_commits;
         published.machine_busy_at = engine.machine_busy_at().map(moment);

@@ -22,7 +22,7 @@ use crate::ids::{Index, NodeInstance, Term};
 use crate::operation::Operation;
 use crate::raft::types::{LogEntry, Payload};
 use crate::state_machine::sealed::Internal;
-use crate::state_machine::{StateMachine, StateView};
+use crate::state_machine::{StateMachine, StateView, Undecodable};
 use crate::status;
 
 use super::scenario::SimMachineFactory;
@@ -407,7 +407,10 @@ impl RecordingStateMachine {
 
     fn apply_to_machine(&mut self, entry: &Entry) -> Value {
         let output = self.machine.apply_entry(entry, Internal(()));
-        let output = output.unwrap_or_else(|error| panic!("{error:#}"));
+        let output = output.unwrap_or_else(|error| match error.is::<Undecodable>() {
+            true => Output::Error(error.to_string()),
+            false => panic!("{error:#}"),
+        });
         if let Output::Error(reason) = &output {
             let what = format!("entry {} is {}: {reason}", entry.index, entry.json());
             self.apply_history.lock().record(broken(&COMMANDS_ARE_VALID, what));

@@ -112,7 +112,22 @@ pub(super) struct RunningNode {
     pub(super) snapshot_errors: u32,
 }
 
+/// Correct state machines have the same digest after the same entry.
+const NO_FALSE_DIVERGENCE: Property = Property {
+    name: "No False Divergence",
+    source: "Request::compare_states: only different states are reported",
+};
+
 impl RunningNode {
+    /// Checks that no comparison has found a difference.
+    pub(super) fn check_comparison(&self) -> PropertyResult {
+        let (faults, result) = (self.engine.state_faults(), self.engine.last_comparison());
+        let is_equal = result.is_none_or(|result| result.different.is_empty());
+        ensure(&NO_FALSE_DIVERGENCE, is_equal && faults.diverged_at.is_none(), || {
+            format!("{faults:?}, {result:?}")
+        })
+    }
+
     pub(super) fn new(
         engine: Engine<u64>,
         apply_thread: Option<SimApplyThread>,

@@ -99,6 +99,12 @@ pub(super) struct Scenario {
 }
 
 impl Scenario {
+    /// Returns the interval of the comparisons of the states, in microseconds. The state machines of
+    /// users are not compared, because equal states may have different snapshots.
+    pub(super) fn compare_every_us(&self) -> Option<u64> {
+        (matches!(self.load, Load::Cells) && self.seed % 10 == 8).then_some(300_000)
+    }
+
     /// Lets sessions expire while commands are pending, both in the log and in snapshots.
     pub(super) fn with_expiring_sessions(self) -> Scenario {
         Scenario {

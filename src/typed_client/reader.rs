@@ -99,16 +99,16 @@ impl<M, F, R> Drop for TypedReader<M, F, R> {
     }
 }
 
-/// The client of a condition. The condition is abandoned when this value is dropped.
-pub(super) struct ConditionWaiter<M, F, R>(pub(super) Arc<TypedReader<M, F, R>>);
+/// The client of a query or a condition. The function is abandoned when this value is dropped.
+pub(super) struct Waiter<M, F, R>(pub(super) Arc<TypedReader<M, F, R>>);
 
-impl<M, F, R> ConditionWaiter<M, F, R> {
+impl<M, F, R> Waiter<M, F, R> {
     pub(super) fn take_answer(self) -> Result<R, RequestError> {
         self.0.take_answer()
     }
 }
 
-impl<M, F, R> Drop for ConditionWaiter<M, F, R> {
+impl<M, F, R> Drop for Waiter<M, F, R> {
     fn drop(&mut self) {
         self.0.is_abandoned.store(true, Ordering::SeqCst);
         self.0.clear();

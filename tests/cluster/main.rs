@@ -5,6 +5,7 @@ mod common;
 
 mod addresses;
 mod api;
+mod comparisons;
 mod config;
 mod detector;
 mod durable;
@@ -33,4 +34,5 @@ mod system;
 mod ticks;
 mod transfers;
 mod typed;
+mod typed_checks;
 mod upgrades;

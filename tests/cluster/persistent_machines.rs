@@ -33,7 +33,7 @@ struct Control {
 /// A list that stores itself in a file.
 struct PersistentList {
     path: PathBuf,
-    /// When the file was opened, it contained all entries up to this index.
+    /// When the file was opened or last persisted, it contained all entries up to this index.
     index: u64,
     values: Vec<Value>,
     control: Arc<Control>,
@@ -94,6 +94,7 @@ impl StateMachine for PersistentList {
         if !self.control.saves_nothing.load(Ordering::SeqCst) {
             self.save(index)?;
         }
+        self.index = index;
         Ok(true)
     }
 }

@@ -59,8 +59,8 @@ fn typed_clients_work_at_every_node() {
     // Untyped requests use JSON. A command of another type has no effect.
     let node = cluster.node(0);
     assert_eq!(ask(node, 1).value, json!(14));
-    let reply = ask(node, json!("one")).value;
-    assert!(reply["error"].as_str().is_some_and(|text| text.contains("invalid type")), "{reply}");
+    let error = node.client_request(json!("one")).expect_err("the command is refused");
+    assert!(error.to_string().contains("invalid type"), "{error}");
     assert_eq!(ask(node, Request::query(&())).value, json!(14));
 }
 
@@ -267,8 +267,7 @@ impl Replicated for Growth {
     }
 }
 
-/// JSON contains `null` instead of an infinite number. The log must be kept, because such a
-/// snapshot cannot be restored.
+/// JSON would contain `null` instead of an infinite number.
 #[test]
 fn state_that_json_cannot_represent_survives_a_restart() {
     let dir = TempDir::new();
@@ -304,7 +303,6 @@ impl Replicated for Limits {
 
 #[test]
 fn node_with_an_infinite_initial_state_can_be_restarted() {
-    captured_log();
     let node = single(|config| {
         config.state_machine(|_| Limits {
             maximum: f64::INFINITY,
@@ -318,7 +316,24 @@ fn node_with_an_infinite_initial_state_can_be_restarted() {
         let maximum = limits.query(|limits| limits.maximum).wait();
         assert_eq!(maximum.expect("an answer"), f64::INFINITY);
     }
-    // The library does not know whether the state is new or shared with the previous run.
+}
+
+/// The library does not know whether the state is new, or shared with the previous run.
+#[test]
+fn an_initial_state_that_cannot_be_saved_causes_a_warning_at_the_restart() {
+    #[derive(Serialize, Deserialize)]
+    struct Patch(Option<Option<u8>>);
+    impl Replicated for Patch {
+        type Command = ();
+        type Reply = ();
+        fn apply(&mut self, (): (), _: &Entry) -> Result<(), Fatal> {
+            Ok(())
+        }
+    }
+    captured_log();
+    let node = single(|config| config.state_machine(|_| Patch(Some(None))));
+    node.stop();
+    node.start().expect("the node restarts");
     let is_warning = |line: &str| line.contains("single: the initial state cannot be restored");
     assert!(captured_log().iter().any(|(_, line)| is_warning(line)));
 }
@@ -439,16 +454,17 @@ fn node_survives_panics_in_destructors_of_abandoned_queries() {
     let (sender, dropped) = mpsc::channel();
     let (barrier, result) = (Arc::new(Barrier::new(2)), PanicsOnDrop(sender.clone()));
     let in_query = Arc::clone(&barrier);
-    drop(counter.query(move |_| {
+    let running = counter.query(move |_| {
         in_query.wait();
         in_query.wait();
         result
-    }));
+    });
     barrier.wait();
-    // The state machine is busy, so this query times out.
+    drop(running);
+    // The state machine is busy, so this query never runs.
     let captured = PanicsOnDrop(sender);
     drop(counter.within(ms(1)).query(move |_| drop(captured)));
-    dropped.recv_timeout(ms(20_000)).expect("the query has timed out");
+    dropped.recv_timeout(ms(20_000)).expect("the function is dropped");
     barrier.wait();
     dropped.recv_timeout(ms(20_000)).expect("the result is dropped");
     assert_eq!(counter.command(1).wait().expect("committed"), 1);

@@ -48,7 +48,8 @@ impl StateMachine for Recorder {
         Ok(())
     }
 
-    fn persist(&mut self, _: u64) -> Result<bool, BoxError> {
+    fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
+        self.applied = index;
         self.line("persist".to_string());
         Ok(true)
     }
@@ -92,6 +93,7 @@ fn prepare_job(applied: u64) -> (ReplicatedState, ApplyJob, Arc<Mutex<Vec<String
             change(false, 7),
         ],
         queries: Vec::new(),
+        needs_digest: false,
         snapshot: None,
     };
     (replica, job, lines)

@@ -21,7 +21,7 @@ use crate::encoding::command_buf::CommandBuf;
 use crate::error::RequestError;
 use crate::ids::{Index, NodeInstance, Term, Time};
 use crate::limit::Limit;
-use crate::operation::{self, Operation};
+use crate::operation::{self, Command, Operation};
 use crate::protocol::Protocol;
 use crate::protocol::message::Propose;
 use crate::raft::types::Payload;
@@ -32,7 +32,7 @@ use self::batch::ProposalBatch;
 use self::forward_window::ForwardWindow;
 use self::log_lag::LogLag;
 use self::retry_timer::RetryTimer;
-use super::{Deadline, Delivery, PendingRequest, RequestState};
+use super::{Deadline, Delivery, PendingRequest, RequestState, has_feature_level_2};
 
 pub(in crate::engine) use self::retries::IncomingEntries;
 
@@ -106,6 +106,8 @@ pub(in crate::engine) struct Commands<T> {
     log_lag: LogLag,
     /// The term of the last leader that this node has known.
     leader_term: Term,
+    /// The highest commit index that this node knows.
+    known_commit: Index,
 }
 
 impl<T> Commands<T> {
@@ -134,7 +136,12 @@ impl<T> Commands<T> {
             retry_timer: RetryTimer::STOPPED,
             log_lag: LogLag::default(),
             leader_term: Term(0),
+            known_commit: Index(0),
         }
+    }
+
+    pub(in crate::engine) fn set_known_commit(&mut self, index: Index) {
+        self.known_commit = index;
     }
 
     #[inline(always)]
@@ -252,11 +259,12 @@ impl<T> Commands<T> {
                 self.remove_ended();
             }
             SessionOutcome::Replied { reply, .. } => return Some(reply),
-            // The sequence number is too far above the floor of the session. The command was not
-            // applied, and its sequence number is still unused. Renew the session, which raises the
-            // floor, and then send the command again.
+            // The command was not applied, and its sequence number is still unused. Remove both
+            // possible causes before it is sent again: raise the floor, and update `since`.
             SessionOutcome::Refused { session, seq } if self.session == Some(session) => {
+                let known_commit = self.known_commit;
                 if let Some(command) = self.slot(seq).and_then(Option::as_mut) {
+                    command.content.update_since(known_commit);
                     command.content.delivery.state = RequestState::Sent { retry_at: Time(0) };
                     self.must_renew = true;
                 }
@@ -283,7 +291,8 @@ impl<T> Commands<T> {
             match command.content.body {
                 CommandBody::Encoded(bytes) if has_all_replies => {
                     // The command was not applied, and all nodes skip its remaining copies.
-                    let (buf, id) = decode_command(&bytes);
+                    let old = decode_command(&bytes);
+                    let (buf, id) = (old.to_buf(&bytes), old.id.map(Box::from));
                     self.add(command.ticket, command.deadline, buf, id);
                 }
                 CommandBody::Encoded(_) => {
@@ -376,6 +385,7 @@ impl<T> Commands<T> {
             let is_pending = |seq| self.commands[(seq - floor) as usize].is_some();
             end = self.forward_window.extend(floor, end, is_pending);
         }
+        let since = has_feature_level_2(protocol).then_some(self.known_commit);
         let mut batch = ProposalBatch::default();
         let mut seq = self.queued_from;
         while seq < end {
@@ -399,7 +409,7 @@ impl<T> Commands<T> {
                 }
                 continue;
             }
-            let bytes = command.content.encode(session, seq, floor);
+            let bytes = command.content.encode(session, seq, floor, since);
             if leads && !retry {
                 let Ok(index) = protocol.propose(bytes) else { break };
                 command.may_have_taken_effect = true;
@@ -529,25 +539,37 @@ impl CommandProgress {
         matches!(self.body, CommandBody::Draft { .. })
     }
 
-    /// Returns the encoded command. The first call encodes it with the given session, sequence
-    /// number and floor. Later calls return the same bytes.
-    fn encode(&mut self, session: Index, seq: u64, floor: u64) -> Bytes {
+    /// Returns the encoded command. The first call encodes it with the given arguments. Later
+    /// calls return the same bytes.
+    fn encode(&mut self, session: Index, seq: u64, floor: u64, since: Option<Index>) -> Bytes {
         match &mut self.body {
             CommandBody::Encoded(bytes) => bytes.clone(),
             CommandBody::Draft { buf, id } => {
                 let buf = std::mem::take(buf);
-                let bytes = operation::command(buf, id.as_deref(), session, seq, floor);
+                let bytes =
+                    operation::command_since(buf, id.as_deref(), session, seq, floor, since);
                 self.body = CommandBody::Encoded(bytes.clone());
                 bytes
             }
         }
     }
+
+    /// Encodes a command again that has the field `since`.
+    fn update_since(&mut self, index: Index) {
+        let CommandBody::Encoded(bytes) = &mut self.body else { return };
+        let old = decode_command(bytes);
+        if old.since.is_some() {
+            let Command { session, seq, floor, id, .. } = old;
+            *bytes =
+                operation::command_since(old.to_buf(bytes), id, session, seq, floor, Some(index));
+        }
+    }
 }
 
-/// Returns the value and the request id of a command that this node has encoded.
-fn decode_command(bytes: &[u8]) -> (CommandBuf, Option<Box<str>>) {
+/// Decodes a command that this node has encoded.
+fn decode_command(bytes: &[u8]) -> Command<'_> {
     let Some(Operation::Command(command)) = Operation::decode(bytes) else {
         panic!("this node has encoded an invalid command");
     };
-    (CommandBuf::new(&bytes[command.value_range]), command.id.map(Box::from))
+    command
 }

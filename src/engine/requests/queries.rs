@@ -15,7 +15,8 @@
 //! A job spends only `JOB_QUERIES_US` on queries, so that they do not block commands. The remaining
 //! queries are postponed. All queries except conditions then pause until the entries that wait at
 //! this moment are applied, which can take several jobs. The pause lasts at most about half a
-//! second (`pace`). Queries that expire in the meantime are dropped.
+//! second (`pace`). Queries that expire in the meantime are dropped, and so are those for which no
+//! client waits any more.
 //!
 //! A condition is a local query that may have no answer yet (`conditions`).
 
@@ -122,6 +123,8 @@ pub(in crate::engine) struct Queries<T> {
     last_number: u64,
     /// Whether the last call of `take_ready` has reached its limit.
     is_limited: bool,
+    /// Returns whether the client of a query no longer waits for it.
+    is_abandoned: fn(&T) -> bool,
 }
 
 impl<T> Queries<T> {
@@ -142,7 +145,12 @@ impl<T> Queries<T> {
             conditions: Conditions::new(),
             last_number: 0,
             is_limited: false,
+            is_abandoned: |_| false,
         }
+    }
+
+    pub(in crate::engine) fn discard_if(&mut self, is_abandoned: fn(&T) -> bool) {
+        self.is_abandoned = is_abandoned;
     }
 
     /// Adds a query. A local query is answered from the current state of this node.
@@ -248,6 +256,7 @@ impl<T> Queries<T> {
             .partition(|(query, _)| query.deadline.at.since(now) <= 2 * JOB_QUERIES_US);
         self.resume(postponed, &mut ready);
         let mut start = |queries: &mut Vec<PendingQuery<T>>, room: &mut usize, fresh_at| {
+            queries.retain(|query| !(self.is_abandoned)(&query.ticket));
             let count = queries.len().min(*room);
             *room -= count;
             let numbers = self.last_number + 1..self.last_number + 1 + count as u64;
@@ -285,11 +294,14 @@ impl<T> Queries<T> {
         self.paused_until = index;
     }
 
-    /// Removes the postponed queries from `applying`, and returns them. Drops the expired ones.
+    /// Removes the postponed queries from `applying`, and returns them. Drops the expired and the
+    /// abandoned ones.
     fn take_postponed(&mut self) -> Vec<(ApplyingQuery<T>, StateQuery)> {
         let postponed = std::mem::take(&mut self.postponed).into_iter();
+        let is_abandoned = self.is_abandoned;
         postponed
             .filter_map(|(number, content)| Some((self.take_applying(number)?, content)))
+            .filter(|(query, _)| !is_abandoned(&query.ticket))
             .collect()
     }
 

@@ -23,7 +23,7 @@ fn with_limits(limits: &ReplyLimits, seed: u64) -> (Cluster, AppliedAt) {
     for engine in &mut cluster.nodes {
         let applied_at = Arc::clone(&applied_at);
         let hook = Arc::new(move |_: &str, entry: &Entry| {
-            let value = entry.parse().expect("a number");
+            let value = serde_json::from_slice(entry.bytes()).expect("a number");
             applied_at.lock().entry(value).or_default().insert(entry.index);
         });
         let rsm = ReplicatedState::with_limits("a", engine.protocol.me(), None, vec![hook], limits);
@@ -156,4 +156,44 @@ fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
     let unwanted =
         requests.on_outcome(SessionOutcome::Replied { session: Index(4), seq: 1, reply });
     assert!(unwanted.is_some());
+}
+
+/// Sends a command with an id at a follower that is cut off, and repeats it at the leader. The link
+/// returns after the cluster has forgotten the id. Returns how often the command was applied, and
+/// the result of the first attempt.
+fn heal_after_the_id_is_forgotten(
+    timeout_ms: u64,
+    is_repeated: bool,
+) -> (usize, Option<RequestError>) {
+    let limits = ReplyLimits { max_ids: 5, ..ReplyLimits::default() };
+    let (mut cluster, applied_at) = with_limits(&limits, 1);
+    let leader = cluster.wait_for_leader(None);
+    let follower = (leader + 1) % 3;
+    // The transport repeats a long message by itself.
+    let order = || Request::bytes(format!("{}1", " ".repeat(100_000))).id("order");
+    let opening = cluster.command(follower, json!(0));
+    cluster.answer_within(1_000_000, opening).expect("the session is open");
+    cluster.isolate(follower);
+    let first = cluster.request(follower, order().within(Duration::from_millis(timeout_ms)));
+    let others = (2..10).map(|value| Request::from(value).id(value.to_string()));
+    for request in is_repeated.then(order).into_iter().chain(others) {
+        let ticket = cluster.request(leader, request);
+        cluster.answer_within(1_000_000, ticket).expect("the leader has a majority");
+    }
+    let healed_at = cluster.now().plus(60_000);
+    cluster.run_until(1_000_000, |cluster| cluster.now() >= healed_at);
+    cluster.heal();
+    cluster.run_until(9_000_000, |cluster| cluster.now() >= healed_at.plus(3_000_000));
+    let count = applied_at.lock().get(&1).map_or(0, BTreeSet::len);
+    (count, cluster.answer(first).err())
+}
+
+#[test]
+fn an_ended_request_is_not_applied_after_its_id_was_forgotten() {
+    assert_eq!(heal_after_the_id_is_forgotten(50, true), (1, Some(RequestError::Unknown)));
+}
+
+#[test]
+fn a_pending_request_is_applied_although_it_is_older_than_all_remembered_ids() {
+    assert_eq!(heal_after_the_id_is_forgotten(10_000, false), (1, None));
 }

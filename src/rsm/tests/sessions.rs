@@ -110,7 +110,7 @@ fn every_entry_that_names_a_session_renews_it() {
     step(&mut rsm, 1, &TestEntry::Undecodable);
     step(&mut rsm, 1, &TestEntry::Undecodable);
     assert_eq!(step(&mut rsm, 1, &TestEntry::Undecodable), expired(1));
-    assert_eq!(rsm.undecodable(), 11);
+    assert_eq!(rsm.faults().skipped_until, 0, "all nodes ignore these entries");
 }
 
 #[test]

@@ -32,7 +32,9 @@ struct SnapshotFields {
     program_version: u64,
     time_us: u64,
     client_entries: u64,
-    undecodable: u64,
+    skipped_until: u64,
+    /// Only in version 8.
+    diverged_at: u64,
     newest: Option<NewestFields>,
     values: (u64, Vec<Vec<u8>>),
     sessions: Vec<SessionFields>,
@@ -55,7 +57,10 @@ impl SnapshotFields {
             _ => numbers(out, &[index, term, value]),
         };
         numbers(&mut out, &[self.applied, self.term, self.program_version, self.time_us]);
-        numbers(&mut out, &[self.client_entries, self.undecodable]);
+        numbers(&mut out, &[self.client_entries, self.skipped_until]);
+        if self.version == 8 {
+            numbers(&mut out, &[self.diverged_at]);
+        }
         match &self.newest {
             Some((index, term, program_version, id, json)) => {
                 numbers(&mut out, &[*index, *term, *program_version]);
@@ -112,7 +117,8 @@ fn fields() -> SnapshotFields {
         program_version: 5,
         time_us: 300,
         client_entries: 8,
-        undecodable: 1,
+        skipped_until: 0,
+        diverged_at: 0,
         newest: Some((8, 3, 5, b"b".to_vec(), b"0".to_vec())),
         values: (1, vec![b"\"xxxxx\"".to_vec(), vec![]]),
         sessions: vec![
@@ -217,13 +223,26 @@ fn check(cases: &[(&str, &str, Change)]) {
 }
 
 #[test]
+fn the_faults_of_a_state_are_restored_and_saved_again() {
+    let bytes = SnapshotFields { version: 8, skipped_until: 7, diverged_at: 5, ..fields() }.bytes();
+    let mut rsm = with_hash_machine(instance(1), &limits());
+    rsm.restore_bytes(&bytes, &mut Vec::new()).expect("a valid snapshot");
+    assert_eq!((rsm.faults().skipped_until, rsm.faults().diverged_at), (7, Some(Index(5))));
+    assert_eq!(snapshot(&rsm), bytes);
+}
+
+#[test]
 fn impossible_headers_are_refused() {
     check(&[
         ("another version", "version", |fields| fields.version = 1),
         ("an index above the limit", "client entries", |fields| fields.applied = 1 << 62),
         ("more client entries than entries", "10 client", |fields| fields.client_entries = 10),
-        ("more undecodable entries than client entries", "9 of them", |fields| {
-            fields.undecodable = 9
+        ("a skipped command that does not exist", "skipped_until: 9", |fields| {
+            fields.skipped_until = 9
+        }),
+        ("a comparison at index 0", "diverged_at", |fields| fields.version = 8),
+        ("a comparison after the last entry", "diverged_at", |fields| {
+            (fields.version, fields.diverged_at) = (8, 10);
         }),
         ("the newest command after the last entry", "entry 10", |fields| {
             fields.newest = Some((10, 3, 5, vec![], b"0".to_vec()));

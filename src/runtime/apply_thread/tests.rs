@@ -22,6 +22,7 @@ fn job() -> ApplyJob {
         entries: (1..).map(Index).zip(entries).collect(),
         liveness_changes: Vec::new(),
         queries: Vec::new(),
+        needs_digest: false,
         snapshot: None,
     }
 }

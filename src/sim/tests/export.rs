@@ -215,7 +215,7 @@ fn commands(entries: &[LogEntry]) -> BTreeSet<Bytes> {
     let value = |entry: &LogEntry| match &entry.payload {
         Payload::Client(bytes) => match Operation::decode(bytes)? {
             Operation::Command(command) => Some(bytes.slice(command.value_range)),
-            Operation::Open(_) | Operation::Renew { .. } => None,
+            _ => None,
         },
         Payload::Internal(_) => None,
     };

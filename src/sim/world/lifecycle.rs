@@ -121,6 +121,7 @@ impl SimWorld {
             request_timeout_us: self.scenario.request_timeout_us,
             snapshot_every: self.scenario.snapshot_every,
             tick_us: self.scenario.tick_us,
+            compare_every_us: self.scenario.compare_every_us(),
             snapshot_part_bytes: 1_000,
             persistence: if self.scenario.disks { Persistence::Disk } else { Persistence::Memory },
             secrets: self.scenario.secrets(self.nodes[node_index].starts),

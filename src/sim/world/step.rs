@@ -56,10 +56,12 @@ impl SimWorld {
         let bounds_result = running.engine.check_bounds();
         let contact_result = running.check_contact(self.now);
         let sleep_result = running.check_sleep();
+        let comparison_result = running.check_comparison();
         self.verify(Some(node_index), raft_result)?;
         self.verify(Some(node_index), bounds_result)?;
         self.verify(Some(node_index), contact_result)?;
         self.verify(Some(node_index), sleep_result)?;
+        self.verify(Some(node_index), comparison_result)?;
         let versions_result = self.check_versions(node_index);
         self.verify(Some(node_index), versions_result)?;
         if let Some(apply_history) = &self.apply_history {

@@ -1,0 +1,395 @@
+//! The checking serializer. It reads a value as serde presents it, and writes nothing.
+//!
+//! JSON changes some values without an error: NaN and `Some(None)` both become `null`. A value
+//! survives a format if the copy that is read back has the same `Shape::digest`. The digest also
+//! compares the states of the nodes, so its algorithm is part of feature level 2.
+
+use std::any::type_name;
+
+use serde_core::ser::{self, Error as _, Serialize, Serializer};
+use serde_json::{Error, Result};
+use twox_hash::XxHash64;
+
+/// Maximum nesting of a value. Each collection, struct, variant and `Some` is one level. The limit
+/// ends the recursion before the stack overflows.
+pub(crate) const MAX_NESTING: usize = 512;
+
+/// The sequences in which the order of the elements is significant. The order of a map never is.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Ordered {
+    /// All sequences except hash sets, whose order differs between equal values.
+    Lists,
+    /// Only tuples. A `Serialize` of the user may write a hash map as a list.
+    Tuples,
+}
+
+/// The result of `inspect`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Shape {
+    pub(crate) digest: u64,
+    /// Whether the value contains NaN or an infinite number.
+    pub(crate) has_non_finite: bool,
+    /// Whether a `Some` contains a value that is written as `null`.
+    pub(crate) has_null_in_some: bool,
+}
+
+/// Returns the shape of a value. Fails if its `Serialize` fails, or if it is nested too deeply.
+pub(crate) fn inspect<T: Serialize + ?Sized>(value: &T, ordered: Ordered) -> Result<Shape> {
+    let mut inspector = Inspector { shape: Shape::default(), ordered, nesting: 0, in_some: false };
+    value.serialize(&mut inspector)?;
+    Ok(inspector.shape)
+}
+
+impl Shape {
+    /// Returns an error unless `copy` has this shape, which must be that of `Ordered::Tuples`.
+    pub(crate) fn check_copy<T: Serialize>(self, copy: &T) -> Result<()> {
+        if inspect(copy, Ordered::Tuples)?.digest == self.digest {
+            return Ok(());
+        }
+        Err(Error::custom(match self {
+            Shape { has_null_in_some: true, .. } => {
+                "`Some(None)`, `Some(())` and `Some(Value::Null)` become `None`; use an enum instead"
+            }
+            Shape { has_non_finite: true, .. } => NON_FINITE,
+            _ => "its `Deserialize` returns another value than its `Serialize` has written",
+        }))
+    }
+}
+
+/// The error for a number that JSON cannot represent.
+pub(crate) const NON_FINITE: &str = "JSON cannot represent NaN or an infinite number";
+
+/// Distinguishes values that have the same bytes.
+#[derive(Clone, Copy)]
+enum Tag {
+    Bool = 1,
+    Signed,
+    Unsigned,
+    Float,
+    Text,
+    Bytes,
+    None,
+    Some,
+    Unit,
+    Name,
+    Begin,
+    End,
+}
+
+struct Inspector {
+    shape: Shape,
+    ordered: Ordered,
+    nesting: usize,
+    /// Whether the next value is the content of a `Some`.
+    in_some: bool,
+}
+
+impl Inspector {
+    fn add(&mut self, tag: Tag, bytes: &[u8]) -> Result<()> {
+        self.in_some = false;
+        self.shape.digest = XxHash64::oneshot(self.shape.digest ^ tag as u64, bytes);
+        Ok(())
+    }
+
+    fn add_null(&mut self, tag: Tag) -> Result<()> {
+        self.shape.has_null_in_some |= self.in_some;
+        self.add(tag, &[])
+    }
+
+    fn add_inner<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        if self.nesting == MAX_NESTING {
+            return Err(Error::custom(format!("it is nested more than {MAX_NESTING} levels deep")));
+        }
+        self.nesting += 1;
+        let result = value.serialize(&mut *self);
+        self.nesting -= 1;
+        result
+    }
+
+    fn begin(&mut self, is_ordered: bool) -> Result<Collection<'_>> {
+        self.add(Tag::Begin, &[])?;
+        let outer = (!is_ordered).then(|| std::mem::take(&mut self.shape.digest));
+        Ok(Collection { inspector: self, outer, sum: 0 })
+    }
+
+    fn begin_variant(&mut self, variant: &str) -> Result<Collection<'_>> {
+        self.add(Tag::Name, variant.as_bytes())?;
+        self.begin(true)
+    }
+}
+
+/// A sequence, map or struct. If it has no order, the digests of its elements are added up.
+struct Collection<'a> {
+    inspector: &'a mut Inspector,
+    /// The digest before a collection without an order.
+    outer: Option<u64>,
+    sum: u64,
+}
+
+impl Collection<'_> {
+    fn add_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        self.inspector.add_inner(value)?;
+        if self.outer.is_some() {
+            self.sum = self.sum.wrapping_add(std::mem::take(&mut self.inspector.shape.digest));
+        }
+        Ok(())
+    }
+
+    fn add_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<()> {
+        self.inspector.add(Tag::Name, name.as_bytes())?;
+        self.add_element(value)
+    }
+
+    fn finish(self) -> Result<()> {
+        if let Some(outer) = self.outer {
+            self.inspector.shape.digest = outer;
+        }
+        self.inspector.add(Tag::End, &self.sum.to_le_bytes())
+    }
+}
+
+macro_rules! integers {
+    ($tag:expr, $($function:ident($type:ty)),*) => {$(
+        fn $function(self, number: $type) -> Result<()> {
+            self.add($tag, &number.to_le_bytes())
+        }
+    )*};
+}
+
+impl<'a> Serializer for &'a mut Inspector {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Collection<'a>;
+    type SerializeTuple = Collection<'a>;
+    type SerializeTupleStruct = Collection<'a>;
+    type SerializeTupleVariant = Collection<'a>;
+    type SerializeMap = Collection<'a>;
+    type SerializeStruct = Collection<'a>;
+    type SerializeStructVariant = Collection<'a>;
+
+    integers!(Tag::Signed, serialize_i8(i8), serialize_i16(i16), serialize_i32(i32));
+    integers!(Tag::Signed, serialize_i64(i64), serialize_i128(i128));
+    integers!(Tag::Unsigned, serialize_u8(u8), serialize_u16(u16), serialize_u32(u32));
+    integers!(Tag::Unsigned, serialize_u64(u64), serialize_u128(u128));
+
+    fn serialize_bool(self, flag: bool) -> Result<()> {
+        self.add(Tag::Bool, &[u8::from(flag)])
+    }
+
+    fn serialize_f32(self, number: f32) -> Result<()> {
+        self.serialize_f64(number.into())
+    }
+
+    fn serialize_f64(self, number: f64) -> Result<()> {
+        self.shape.has_non_finite |= !number.is_finite();
+        // The bits of a NaN differ between processors.
+        let bits = if number.is_nan() { u64::MAX } else { number.to_bits() };
+        self.add(Tag::Float, &bits.to_le_bytes())
+    }
+
+    fn serialize_char(self, character: char) -> Result<()> {
+        self.serialize_str(character.encode_utf8(&mut [0; 4]))
+    }
+
+    fn serialize_str(self, text: &str) -> Result<()> {
+        self.add(Tag::Text, text.as_bytes())
+    }
+
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<()> {
+        self.add(Tag::Bytes, bytes)
+    }
+
+    fn serialize_none(self) -> Result<()> {
+        self.add_null(Tag::None)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<()> {
+        self.add(Tag::Some, &[])?;
+        self.in_some = true;
+        self.add_inner(value)
+    }
+
+    fn serialize_unit(self) -> Result<()> {
+        self.add_null(Tag::Unit)
+    }
+
+    fn serialize_unit_struct(self, _: &str) -> Result<()> {
+        self.serialize_unit()
+    }
+
+    fn serialize_unit_variant(self, _: &str, _: u32, variant: &str) -> Result<()> {
+        self.add(Tag::Name, variant.as_bytes())
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<()> {
+        self.add_inner(value)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &str,
+        _: u32,
+        variant: &str,
+        value: &T,
+    ) -> Result<()> {
+        self.add(Tag::Name, variant.as_bytes())?;
+        self.add_inner(value)
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Collection<'a>> {
+        self.begin(self.ordered == Ordered::Lists)
+    }
+
+    /// Serde presents a hash set like a list, so only the name of its type reveals it.
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<()> {
+        let is_hashed = || type_name::<I>().split('<').next().is_some_and(|it| it.contains("hash"));
+        let mut collection = self.begin(self.ordered == Ordered::Lists && !is_hashed())?;
+        items.into_iter().try_for_each(|item| collection.add_element(&item))?;
+        collection.finish()
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Collection<'a>> {
+        self.begin(true)
+    }
+
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Collection<'a>> {
+        self.begin(true)
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        _: &str,
+        _: u32,
+        variant: &str,
+        _: usize,
+    ) -> Result<Collection<'a>> {
+        self.begin_variant(variant)
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Collection<'a>> {
+        self.begin(false)
+    }
+
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Collection<'a>> {
+        self.begin(true)
+    }
+
+    fn serialize_struct_variant(
+        self,
+        _: &str,
+        _: u32,
+        variant: &str,
+        _: usize,
+    ) -> Result<Collection<'a>> {
+        self.begin_variant(variant)
+    }
+}
+
+/// Implements the traits of serde whose function passes one element, or one field with its name.
+macro_rules! collections {
+    ($($trait:ident::$function:ident($($name:ident)?) => $add:ident),* $(,)?) => {$(
+        impl ser::$trait for Collection<'_> {
+            type Ok = ();
+            type Error = Error;
+
+            fn $function<T>(&mut self, $($name: &'static str,)? value: &T) -> Result<()>
+            where
+                T: Serialize + ?Sized,
+            {
+                self.$add($($name,)? value)
+            }
+
+            fn end(self) -> Result<()> {
+                self.finish()
+            }
+        }
+    )*};
+}
+
+collections! {
+    SerializeSeq::serialize_element() => add_element,
+    SerializeTuple::serialize_element() => add_element,
+    SerializeTupleStruct::serialize_field() => add_element,
+    SerializeTupleVariant::serialize_field() => add_element,
+    SerializeStruct::serialize_field(name) => add_field,
+    SerializeStructVariant::serialize_field(name) => add_field,
+}
+
+impl ser::SerializeMap for Collection<'_> {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
+        self.inspector.add_inner(key)
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        self.add_element(value)
+    }
+
+    fn end(self) -> Result<()> {
+        self.finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+    use super::*;
+
+    fn digest(value: impl Serialize) -> u64 {
+        inspect(&value, Ordered::Lists).unwrap().digest
+    }
+
+    #[test]
+    fn equal_hash_maps_and_hash_sets_have_the_same_digest() {
+        let set = || HashSet::<u32>::from_iter(0..100);
+        let map = || HashMap::<u32, _>::from_iter((0..20).map(|key| (key, set())));
+        assert_eq!(digest(map()), digest(map()));
+    }
+
+    /// All nodes of a cluster must compute the same digest, whatever their version of the library.
+    #[test]
+    fn the_algorithm_does_not_change() {
+        let value = (BTreeMap::from([("a", Some(1.5))]), vec![-1_i8], 2_u64, (), true);
+        assert_eq!(digest(value), 10_296_796_646_678_574_339);
+    }
+
+    #[test]
+    fn different_values_have_different_digests() {
+        let digests = [
+            digest(vec![1, 2]),
+            digest(vec![2, 1]),
+            digest(vec![HashSet::from([1]), HashSet::from([2])]),
+            digest(vec![HashSet::from([2]), HashSet::from([1])]),
+            digest(vec![vec![1], vec![2]]),
+            digest(vec![vec![1, 2], vec![]]),
+            digest(BTreeMap::from([(1, 2), (3, 4)])),
+            digest(BTreeMap::from([(1, 4), (3, 2)])),
+            digest((0, BTreeMap::from([(1, 2)]))),
+            digest((1, BTreeMap::from([(1, 2)]))),
+            digest(("ab", "c")),
+            digest(("a", "bc")),
+            digest(None::<()>),
+            digest(Some(None::<()>)),
+            digest(Some(())),
+            digest(Ok::<u8, u8>(1)),
+            digest(Err::<u8, u8>(1)),
+            digest(f64::INFINITY),
+            digest(f64::NAN),
+        ];
+        assert_eq!(BTreeSet::from(digests).len(), digests.len());
+    }
+
+    #[test]
+    fn values_that_json_writes_as_null_are_found() {
+        #[derive(serde::Serialize)]
+        struct Wrapped(Option<u8>);
+        let flags = |shape: Result<Shape>| shape.map(|it| (it.has_non_finite, it.has_null_in_some));
+        let harmless = (Some(1.0), None::<u8>, Some([()]));
+        assert_eq!(flags(inspect(&harmless, Ordered::Lists)).unwrap(), (false, false));
+        assert_eq!(flags(inspect(&[f32::NAN], Ordered::Lists)).unwrap(), (true, false));
+        assert_eq!(flags(inspect(&Some(Wrapped(None)), Ordered::Lists)).unwrap(), (false, true));
+    }
+}

@@ -1,0 +1,74 @@
+//! Reports that the state of this node, or of another one, is not what the log prescribes.
+
+use log::Level;
+
+use crate::config::Config;
+use crate::engine::{ComparisonResult, StateFaults};
+use crate::event::Event;
+use crate::ids::Index;
+use crate::program_log::{self, Fields};
+
+const CAUSES: &str = "Either `apply` is not deterministic, or equal states have different \
+     snapshots, for example because they list a hash table. For the latter, implement `digest`";
+
+/// Logs each fault once.
+pub(super) struct StateWarnings<'a> {
+    node: &'a str,
+    config: &'a Config,
+    /// Skipped commands up to this number are accepted or were reported.
+    skipped_until: u64,
+    has_diverged: bool,
+    last_comparison: Index,
+}
+
+impl<'a> StateWarnings<'a> {
+    pub(super) fn new(node: &'a str, config: &'a Config) -> StateWarnings<'a> {
+        let skipped_until = config.settings().accept_skipped_until;
+        StateWarnings {
+            node,
+            config,
+            skipped_until,
+            has_diverged: false,
+            last_comparison: Index(0),
+        }
+    }
+
+    pub(super) fn report(&mut self, faults: StateFaults, comparison: Option<&ComparisonResult>) {
+        let StateFaults { skipped_until, diverged_at } = faults;
+        if skipped_until > self.skipped_until {
+            self.skipped_until = skipped_until;
+            let text = format!(
+                "not ready, because its state lacks commands that the program could not decode. If \
+                 another node has applied them, restart this node with an empty directory and a \
+                 program that decodes them. If they are invalid, set \"accept_skipped_until\": \
+                 {skipped_until} in the config"
+            );
+            self.log(Level::Warn, &text, None);
+        }
+        let had_diverged = std::mem::replace(&mut self.has_diverged, diverged_at.is_some());
+        if let Some(index) = diverged_at.filter(|_| !had_diverged) {
+            let text = format!(
+                "its state differs from that of the majority; restart this node with an empty \
+                 directory. {CAUSES}"
+            );
+            self.log(Level::Error, &text, Some(index));
+            self.config.emit(&Event::Diverged { node: self.node.to_string(), index: index.0 });
+        }
+        if let Some(result) = comparison.filter(|result| result.index != self.last_comparison) {
+            self.last_comparison = result.index;
+            if result.equal.is_empty() && !result.different.is_empty() {
+                let names = result.different.join(", ");
+                let text = format!(
+                    "the states of {names} differ, and no state has a majority of the voters. \
+                     {CAUSES}"
+                );
+                self.log(Level::Error, &text, Some(result.index));
+            }
+        }
+    }
+
+    fn log(&self, level: Level, text: &str, index: Option<Index>) {
+        let fields = Fields { index: index.map(|index| index.0), ..Fields::default() };
+        program_log::write(level, self.node, format_args!("{text}"), fields);
+    }
+}

@@ -1,0 +1,203 @@
+//! Comparisons find nodes with different states.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use kontiki::{
+    BoxError, Entry, Event, Fatal, Health, Replicated, Request, Role, StateMachine, prometheus,
+};
+use log::Level;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::common::captured_log::captured_log;
+use crate::common::{Cluster, ClusterBuilder, ask, request_error, until, while_repeating};
+
+#[derive(Default, Serialize, Deserialize)]
+struct Jobs {
+    open: HashSet<u32>,
+    owners: HashMap<u32, String>,
+    #[serde(skip)]
+    node: String,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Add(u32),
+    /// Takes half of the jobs in the order of the hash set.
+    TakeAny,
+    /// The node with this name reads its clock.
+    ReadClock(String),
+}
+
+impl Replicated for Jobs {
+    type Command = Command;
+    type Reply = ();
+    fn apply(&mut self, command: Command, _: &Entry) -> Result<(), Fatal> {
+        match command {
+            Command::Add(count) => {
+                self.open.extend(0..count);
+                self.owners.extend((0..count).map(|job| (job, String::new())));
+            }
+            Command::TakeAny => self.open = self.open.iter().step_by(2).copied().collect(),
+            Command::ReadClock(node) if node == self.node => {
+                self.owners.insert(0, format!("{:?}", std::time::SystemTime::now()));
+            }
+            Command::ReadClock(_) => {}
+        }
+        Ok(())
+    }
+}
+
+fn start(builder: ClusterBuilder) -> Cluster {
+    captured_log();
+    let jobs = |name: &str| Jobs { node: name.to_string(), ..Jobs::default() };
+    let cluster = builder.configure(move |config| config.state_machine(jobs)).start();
+    cluster.commit_everywhere(0, json!({"Add": 100}));
+    cluster
+}
+
+/// Returns the indexes of the nodes that are equal, different and unchecked.
+fn compare(cluster: &Cluster, at: usize) -> [Vec<usize>; 3] {
+    // A member that is marked down by mistake on a busy machine would be unchecked.
+    until("all running nodes to be up", || {
+        let members = cluster.status_of(at).members;
+        (0..cluster.count()).all(|node| !cluster.has_node(node) || members[node].is_up())
+    });
+    let value = ask(cluster.node(at), Request::compare_states()).value;
+    let index = |name: &Value| cluster.names.iter().position(|it| name == it).expect("a member");
+    ["equal", "different", "unchecked"]
+        .map(|key| value[key].as_array().expect("names").iter().map(index).collect())
+}
+
+fn patient() -> Value {
+    json!({"failure_timeout_ms": 2000})
+}
+
+fn has_diverged(cluster: &Cluster, node: usize) -> bool {
+    matches!(cluster.status_of(node).health(), Health::Diverged { .. })
+}
+
+fn wait_for_error(node: &str, text: &str) {
+    let matches = |line: &str| line.starts_with(node) && line.contains(text);
+    until(text, || captured_log().iter().any(|(level, it)| *level == Level::Error && matches(it)));
+}
+
+#[test]
+fn equal_states_with_hash_tables_cause_no_alarm_under_load() {
+    let mut cluster = start(ClusterBuilder::voters(3).learners(1).keys(patient()));
+    let node = cluster.node(0);
+    while_repeating(
+        || drop(ask(node, Command::Add(100))),
+        || {
+            (0..4).for_each(|at| {
+                assert_eq!(compare(&cluster, at), [vec![0, 1, 2, 3], vec![], vec![]])
+            })
+        },
+    );
+    cluster.drop_node(2);
+    assert_eq!(compare(&cluster, 3), [vec![0, 1, 3], vec![], vec![2]]);
+}
+
+#[test]
+fn a_diverged_leader_hands_over_and_stays_unready_until_it_is_emptied() {
+    let keys = json!({"failure_timeout_ms": 2000, "snapshot_every": 50});
+    let mut cluster = start(ClusterBuilder::voters(3).named("clock").durable().keys(keys));
+    let (events, leader) = (cluster.configs[0].events(), cluster.wait_leader());
+    let (name, other) = (cluster.names[leader].clone(), (leader + 1) % 3);
+    ask(cluster.node(other), Command::ReadClock(name.clone()));
+    let [equal, different, _] = compare(&cluster, other);
+    assert_eq!((equal.len(), different), (2, vec![leader]));
+    until("the health", || has_diverged(&cluster, leader));
+    wait_for_error(&name, "restart this node with an empty directory");
+    until("the event", || {
+        events.try_iter().any(|it| matches!(it, Event::Diverged { node, .. } if node == name))
+    });
+    let status = cluster.status_of(leader);
+    assert!(status.health().is_alive() && status.is_voter());
+    assert!(prometheus(&[status]).contains(&format!("kontiki_diverged{{node=\"{name}\"}} 1")));
+    until("another leader", || equal.iter().any(|it| cluster.status_of(*it).role == Role::Leader));
+    assert!(!has_diverged(&cluster, other));
+
+    // Snapshots replace the entries of the comparison.
+    (0..200).for_each(|_| drop(ask(cluster.node(leader), Command::Add(0))));
+    cluster.drop_node(leader);
+    cluster.restart(leader);
+    until("the health after a restart", || has_diverged(&cluster, leader));
+
+    cluster.drop_node(leader);
+    std::fs::remove_dir_all(cluster.folder(leader)).expect("the directory exists");
+    cluster.restart(leader);
+    until("the node to be ready", || cluster.status_of(leader).has_rejoined());
+    assert_eq!(compare(&cluster, leader)[0], [0, 1, 2]);
+}
+
+#[test]
+fn periodic_comparisons_report_three_different_states_without_blame() {
+    let keys = json!({"failure_timeout_ms": 2000, "compare_every_ms": 100});
+    let cluster = start(ClusterBuilder::voters(3).named("any").keys(keys));
+    ask(cluster.node(0), Command::TakeAny);
+    for (node, name) in cluster.names.iter().enumerate() {
+        wait_for_error(name, "the states of any0, any1, any2 differ");
+        let metric = format!("kontiki_different_states{{node=\"{name}\"}} 3");
+        until(&metric, || prometheus(&[cluster.status_of(node)]).contains(&metric));
+        assert!(!has_diverged(&cluster, node));
+    }
+    assert_eq!(compare(&cluster, 1), [vec![], vec![0, 1, 2], vec![]]);
+}
+
+/// Its state changes if a command contains the name of its node.
+struct Untyped {
+    state: String,
+    node: String,
+    digest: Option<u64>,
+}
+
+impl StateMachine for Untyped {
+    fn apply(&mut self, entry: &Entry) -> Value {
+        if entry.value() == self.node {
+            self.state.push('!');
+        }
+        Value::Null
+    }
+    fn query(&self, _: &Value) -> Value {
+        Value::Null
+    }
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(self.state.clone().into_bytes())
+    }
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.state = String::from_utf8(snapshot.to_vec())?;
+        Ok(())
+    }
+    fn digest(&self) -> Option<u64> {
+        self.digest
+    }
+}
+
+#[test]
+fn snapshots_are_compared_unless_the_state_machine_has_a_digest() {
+    for (digest, different) in [(None, vec![1]), (Some(7), vec![])] {
+        let machine = move |name: &str| Untyped { state: String::new(), node: name.into(), digest };
+        let builder = ClusterBuilder::voters(3).keys(patient());
+        let cluster = builder.configure(move |config| config.state_machine(machine)).start();
+        cluster.commit_everywhere(0, json!("node1"));
+        let [_, found, unchecked] = compare(&cluster, 0);
+        assert_eq!((found, unchecked), (different, vec![]));
+    }
+}
+
+#[test]
+fn nodes_without_a_state_machine_are_unchecked() {
+    let cluster = ClusterBuilder::voters(1).start();
+    ask(cluster.node(0), 1);
+    assert_eq!(compare(&cluster, 0), [vec![], vec![], vec![0]]);
+}
+
+#[test]
+fn a_comparison_needs_feature_level_2() {
+    let cluster = start(ClusterBuilder::voters(1).keys(json!({"max_feature_level": 1})));
+    let request = Request::compare_states().within(Duration::from_millis(200));
+    let error = request_error(cluster.node(0), request);
+    assert!(error.to_string().contains("need feature level 2"), "{error}");
+}
