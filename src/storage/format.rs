@@ -71,6 +71,8 @@ const FORMAT_VERSION: u32 = 6;
 const NODE_MAGIC: &[u8; 8] = b"KONTNODE";
 const SEGMENT_MAGIC: &[u8; 8] = b"KONTILOG";
 const SNAPSHOT_MAGIC: &[u8; 8] = b"KONTSNAP";
+/// Length of the kind and the version, with which the headers of all versions start.
+const VERSION_END: usize = 12;
 pub(super) const NODE_BYTES: usize = 256;
 pub(super) const SEGMENT_HEAD_BYTES: usize = 128;
 /// The unit in which disks lose data. The header and each mark have their own block.
@@ -129,22 +131,21 @@ fn check_head<'a>(
     magic: &[u8; 8],
     size: usize,
 ) -> Result<Reader<'a>, FormatError> {
-    let Some(head) = bytes.get(..size) else {
-        return Err(FormatError::Damaged("the file is shorter than its header"));
-    };
-    let mut reader = Reader::over(&head[..size - 4]);
+    let too_short = FormatError::Damaged("the file is shorter than its header");
+    let mut reader = Reader::over(bytes.get(..VERSION_END).ok_or(too_short)?);
     if reader.array()? != *magic {
         return Err(FormatError::Damaged("it is not a file of this kind"));
     }
-    // Checked before the checksum, which may be at another position in other versions.
+    // Checked before the length and the checksum, because other versions have other headers.
     let version = reader.u32()?;
     if version != FORMAT_VERSION {
         return Err(FormatError::Version(version));
     }
+    let head = bytes.get(..size).ok_or(too_short)?;
     if crc32fast::hash(&head[..size - 4]).to_le_bytes() != head[size - 4..] {
         return Err(FormatError::Damaged("the checksum of its header is wrong"));
     }
-    Ok(reader)
+    Ok(Reader::over(&head[VERSION_END..size - 4]))
 }
 
 /// A leader has sent an entry that differs from the committed entry of this node at the same index.
