@@ -45,6 +45,7 @@ impl fmt::Display for Export {
 /// `from` is the directory of a node (`<data_dir>/<name>`), which may be running. It is not
 /// modified. `to` is the directory of the first node of the new cluster (`<new data_dir>/<name>`).
 /// Its last part is the name of this node, and it must not exist. Blocks until all data is durable.
+/// On Unix, new directories get the mode 0700, and files 0600.
 ///
 /// - **Backup:** keep the new directory.
 /// - **Restore:** start the node with the new directory, and all others with empty ones. Then add

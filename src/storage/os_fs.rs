@@ -1,7 +1,7 @@
 //! Files of the operating system, in a directory that is locked while a node uses it. `ReadOnlyDir`
 //! reads the files without this lock.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl OsFiles {
         create_dirs(dir).doing(|| format!("create the directory {}", dir.display()))?;
         let dir_handle = open_dir(dir).doing(|| format!("open the directory {}", dir.display()))?;
         let path = dir.join(LOCK_FILE);
-        let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
+        let opened = private_file().create(true).truncate(false).write(true).open(&path);
         let lock = opened.doing(|| format!("open {}", path.display()))?;
         let try_lock = || {
             lock.try_lock().and_then(|()| lock_dir(&dir_handle)).map_err(|error| match error {
@@ -107,6 +107,25 @@ fn retryable_if_open(error: io::Error, path: &Path) -> io::Error {
     error
 }
 
+/// Returns options with which only the owner can access a new file. A log contains all data of the
+/// program. On Windows, the file inherits the rights of its directory.
+fn private_file() -> OpenOptions {
+    #[cfg_attr(not(unix), allow(unused_mut))]
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+/// Like `private_file`, for a new directory.
+fn private_dir() -> DirBuilder {
+    #[cfg_attr(not(unix), allow(unused_mut))]
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder
+}
+
 /// Creates the directory and its parents. Syncs the parent of each new directory, because a power
 /// failure could otherwise remove the directory with the log. If there is no log yet, an existing
 /// directory counts as new: the previous start may have ended before it synced the parent.
@@ -117,7 +136,7 @@ fn create_dirs(dir: &Path) -> io::Result<()> {
     let is_new = !retry_interrupted(|| dir.try_exists())?;
     if is_new {
         dir.parent().filter(|parent| !parent.as_os_str().is_empty()).map_or(Ok(()), create_dirs)?;
-        retry_interrupted(|| fs::create_dir_all(dir))?;
+        retry_interrupted(|| private_dir().recursive(true).create(dir))?;
     }
     let result = sync_parent(dir);
     match result.as_ref().map_err(io::Error::kind) {
@@ -275,7 +294,7 @@ impl ReadFiles for OsFiles {
 impl FileSystem for OsFiles {
     fn create(&self, name: &str, len: u64) -> io::Result<OsFile> {
         let path = self.path(name);
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
+        let file = private_file().read(true).write(true).create_new(true).open(&path)?;
         match allocate(&file, len) {
             Ok(()) => Ok(OsFile::new(file, &self.0.closer)),
             Err(error) => {

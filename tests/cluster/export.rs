@@ -426,3 +426,42 @@ fn the_program_version_is_kept_if_a_node_restarts_with_its_own_log() {
     cluster.node(0).start().expect("the node starts");
     assert_eq!(cluster.status_of(0).program_version, 2);
 }
+
+/// Logs and exports contain all data of the program, so other users must not read them.
+#[cfg(unix)]
+#[test]
+fn new_directories_and_files_are_private_and_existing_ones_keep_their_modes() {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    let mode = |path: &Path| format!("{:o}", path.metadata().unwrap().permissions().mode() & 0o777);
+    let files = |dir: &Path| Vec::from_iter(dir.read_dir().unwrap().map(|at| at.unwrap().path()));
+    let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode));
+    let root = crate::common::temp_dir::TempDir::new();
+    set_mode(root.path(), 0o755).unwrap();
+    let [log, copy] = ["data/a", "backups/monday/a"].map(|path| root.path().join(path));
+    let run = |snapshot_every: u64| {
+        let keys = json!({"data_dir": log.parent(), "snapshot_every": snapshot_every});
+        let node = RaftNode::new(Config::local(["a"]).unwrap().with(keys).unwrap(), "a").unwrap();
+        node.start().unwrap();
+        until("a snapshot", || {
+            ask(&node, "a value");
+            let is_snapshot = |file: &PathBuf| file.to_string_lossy().contains("/snapshot-");
+            files(&log).iter().any(|file| is_snapshot(file) && file.extension().is_none())
+        });
+    };
+    run(5);
+    export(&log, &copy).unwrap();
+    for dir in [&log, &copy] {
+        for new_dir in dir.ancestors().take_while(|dir| *dir != root.path()) {
+            assert_eq!(mode(new_dir), "700", "{new_dir:?}");
+        }
+        files(dir).iter().for_each(|file| assert_eq!(mode(file), "600", "{file:?}"));
+    }
+    assert_eq!(mode(root.path()), "755");
+
+    let existing = [(log.clone(), 0o750), (log.join("lock"), 0o644), (log.join("log-1"), 0o640)];
+    existing.iter().for_each(|(path, mode)| set_mode(path, *mode).unwrap());
+    run(10_000);
+    assert_eq!(existing.map(|(path, _)| mode(&path)), ["750", "644", "640"]);
+}
