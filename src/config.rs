@@ -352,10 +352,11 @@ impl Config {
             return Err(validate::not_an_object("the keys", &keys));
         };
         let replaces_data_dir = new_keys.contains_key("data_dir");
-        let is_secret = |key: &String| key == "secret" || key == "secret_file";
-        let replaces_secret = new_keys.keys().any(is_secret);
+        let replaces_secret = new_keys.keys().any(|key| key == "secret" || key == "secret_file");
         let mut keys = self.inner.keys.clone();
-        keys.retain(|key, _| !(replaces_secret && is_secret(key)));
+        for alternative in new_keys.keys().filter_map(|key| validate::alternative_key(key)) {
+            keys.remove(alternative);
+        }
         keys.extend(new_keys);
         let mut settings = validate::validate(&keys)?;
         settings.data_dir = match replaces_data_dir {

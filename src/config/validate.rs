@@ -50,6 +50,9 @@ const KEYS: [&str; 24] = [
     "bootstrap",
 ];
 
+/// The deprecated name of the key `bootstrap`. Error messages do not offer it.
+const FORMER_BOOTSTRAP_KEY: &str = "founding";
+
 const HEARTBEAT_MS: RangeInclusive<u64> = 1..=60_000;
 const MAX_ELECTION_TIMEOUT_MS: u64 = 600_000;
 const FAILURE_TIMEOUT_MS: RangeInclusive<u64> = 20..=600_000;
@@ -69,7 +72,7 @@ const VALUE_BYTES: RangeInclusive<u64> = 1..=MAX_VALUE_BYTES as u64;
 
 /// Validates a config with the key `nodes`. Relative paths stay relative.
 pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
-    for key in keys.keys() {
+    for key in keys.keys().filter(|key| *key != FORMER_BOOTSTRAP_KEY) {
         check_key(key, "", &KEYS)?;
     }
     let nodes = match keys.get("nodes") {
@@ -110,7 +113,7 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         optional("program_version", PROGRAM_VERSION)?.map(|version| version as u32);
     let max_feature_level = optional("max_feature_level", FEATURE_LEVEL)?.map(|level| level as u32);
     let datagram_bytes = optional("datagram_bytes", DATAGRAM_BYTES)?.map(|bytes| bytes as usize);
-    let bootstrap = one_of(keys.get("bootstrap"), "bootstrap", ["all", "majority", "never"])?;
+    let bootstrap = bootstrap(keys)?;
     let segmentation_offload = match keys.get("segmentation_offload") {
         None => true,
         Some(Value::Bool(is_allowed)) => *is_allowed,
@@ -146,6 +149,17 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
     })
 }
 
+/// Returns the key that cannot be combined with this one, because both set the same thing.
+pub(super) fn alternative_key(key: &str) -> Option<&'static str> {
+    match key {
+        "secret" => Some("secret_file"),
+        "secret_file" => Some("secret"),
+        "bootstrap" => Some(FORMER_BOOTSTRAP_KEY),
+        FORMER_BOOTSTRAP_KEY => Some("bootstrap"),
+        _ => None,
+    }
+}
+
 /// Returns whether the config is a map of names to nodes, as in raft-lite, and not an object with
 /// the key `nodes`. A node can also have the name `nodes`.
 pub(super) fn is_flat(keys: &RawConfig) -> bool {
@@ -162,7 +176,7 @@ pub(super) fn is_flat(keys: &RawConfig) -> bool {
 /// Validates a map of names to nodes.
 pub(super) fn check_flat(keys: &RawConfig) -> Result<(), Error> {
     for (key, value) in keys {
-        if KEYS.contains(&key.as_str()) && !value.is_object() {
+        if (KEYS.contains(&key.as_str()) || key == FORMER_BOOTSTRAP_KEY) && !value.is_object() {
             return Err(Error::config(
                 key,
                 format!("{} is listed among the nodes", show(value)),
@@ -178,6 +192,17 @@ pub(super) fn not_an_object(what: &str, value: &Value) -> Error {
     let remedy = "write an object of keys, such as \
                   {\"nodes\": {\"node0\": {\"ip\": \"127.0.0.1\", \"port\": 5565}}}";
     type_error(what, value, remedy)
+}
+
+fn bootstrap(keys: &RawConfig) -> Result<&'static str, Error> {
+    let has_former_key = keys.contains_key(FORMER_BOOTSTRAP_KEY);
+    if has_former_key && keys.contains_key("bootstrap") {
+        let remedy = "remove this key, which is the former name of bootstrap";
+        let problem = "cannot be combined with bootstrap";
+        return Err(Error::config(FORMER_BOOTSTRAP_KEY, problem, remedy));
+    }
+    let key = if has_former_key { FORMER_BOOTSTRAP_KEY } else { "bootstrap" };
+    one_of(keys.get(key), key, ["all", "majority", "never"])
 }
 
 fn cluster_name(keys: &RawConfig) -> Result<Option<String>, Error> {

@@ -344,9 +344,27 @@ fn values_out_of_range_are_rejected() {
         assert!(Config::try_from(file(json!({at: good}))).is_ok());
     }
     for bad in [json!("most"), json!(true)] {
-        let words = [&bad.to_string(), "\"all\" or \"majority\""];
+        let words = [&bad.to_string(), "\"all\", \"majority\" or \"never\""];
         assert_rejected(file(json!({"bootstrap": bad})), "bootstrap", &words);
     }
+}
+
+#[test]
+fn founding_is_the_former_name_of_bootstrap() {
+    let has_bootstrap = |config: &Config, value: &str| {
+        assert!(format!("{config:?}").contains(&format!("bootstrap: {value:?}")), "{config:?}");
+    };
+    let config = Config::try_from(file(json!({"founding": "majority"}))).unwrap();
+    has_bootstrap(&config, "majority");
+    // Each of the two names replaces the other.
+    let config = config.with(json!({"bootstrap": "all"})).unwrap();
+    has_bootstrap(&config, "all");
+    has_bootstrap(&config.with(json!({"founding": "majority"})).unwrap(), "majority");
+
+    assert_rejected(file(json!({"founding": "most"})), "founding", &["\"majority\""]);
+    let both = file(json!({"founding": "all", "bootstrap": "majority"}));
+    assert_rejected(both, "founding", &["cannot be combined with bootstrap"]);
+    assert_rejected(json!({"a": node(1), "founding": "all"}), "founding", &["among the nodes"]);
 }
 
 #[test]
@@ -431,9 +449,10 @@ fn with_data_dir_names_must_be_valid_folder_names() {
 fn unknown_keys_are_rejected_with_a_suggestion() {
     let listed = "the keys are nodes, cluster, program_version, max_feature_level, data_dir, \
                   secret_file, secret, heartbeat_ms, election_timeout_ms, failure_timeout_ms, \
-                  request_timeout_ms, tick_ms, snapshot_every, snapshot_every_bytes, \
-                  snapshot_bytes_per_second, max_value_bytes, datagram_bytes, \
-                  socket_buffer_bytes, busy_poll_us, inline_apply_ms, bootstrap";
+                  request_timeout_ms, tick_ms, compare_every_ms, accept_skipped_until, \
+                  snapshot_every, snapshot_every_bytes, snapshot_bytes_per_second, \
+                  max_value_bytes, datagram_bytes, segmentation_offload, socket_buffer_bytes, \
+                  busy_poll_us, inline_apply_ms, bootstrap";
     assert_rejected(
         file(json!({"hartbeat_ms": 1})),
         "hartbeat_ms",
