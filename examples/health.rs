@@ -6,7 +6,8 @@
 //! - `/livez` fails if the first node has failed. The program must be restarted then.
 //! - `/readyz` fails while the first node cannot process requests.
 //! - `/rejoined` fails until the first node has all duties of a voter again after a restart. During
-//!   an upgrade, wait for this before you stop the next node.
+//!   an upgrade, wait for this before you stop the next node. In a StatefulSet, use it as the
+//!   readiness probe of voters.
 //! - `/metrics` returns the metrics of all three nodes in the text format of Prometheus.
 
 use std::io::{self, ErrorKind, Read, Write};

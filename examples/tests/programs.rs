@@ -422,6 +422,12 @@ fn slow_clients_do_not_block_probes() {
     assert!(began.elapsed() < Duration::from_secs(10), "the probe waited for idle clients");
 }
 
+/// Returns the paths of the probes in the StatefulSet of the guide.
+fn probe_paths() -> Vec<&'static str> {
+    let probes = include_str!("../../src/docs/containers.md").split("httpGet: {path: ").skip(1);
+    probes.filter_map(|probe| probe.split(',').next()).collect()
+}
+
 #[test]
 fn probes_report_a_lost_majority() {
     let names = ["a", "b", "c"];
@@ -435,6 +441,9 @@ fn probes_report_a_lost_majority() {
     let get = |path| get(address, path);
     until_some("the node to be ready", || get("/readyz").contains("200 OK").then_some(()));
     until_some("the node to vote", || get("/rejoined").contains("200 OK").then_some(()));
+    let probes = probe_paths();
+    assert_eq!(probes, ["/livez", "/livez", "/rejoined"], "startup, liveness and readiness");
+    assert!(probes.iter().all(|path| get(path).contains("200 OK")));
     assert!(get("/metrics").contains("\nkontiki_ready{node=\"a\"} 1\n"));
     assert!(get("/metrics").contains("\nkontiki_has_rejoined{node=\"a\"} 1\n"));
     nodes[1].stop();
