@@ -184,6 +184,7 @@ mod client;
 mod clock;
 mod conf_state;
 mod config;
+mod deprecated;
 mod detach;
 mod encoding;
 mod engine;
@@ -230,6 +231,8 @@ mod yielding;
 
 pub use client::{Pending, Reply, Request};
 pub use config::Config;
+#[allow(deprecated)]
+pub use deprecated::{Committed, Member, Verdict};
 pub use entry::Entry;
 pub use error::{BoxError, Error, RequestError};
 pub use event::Event;

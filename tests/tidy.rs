@@ -323,7 +323,7 @@ const LAYERS: [&[&str]; 18] = [
     &["engine"],
     &["mailbox", "sim"],
     &["runtime"],
-    &["export", "fuzzing", "guide", "node"],
+    &["deprecated", "export", "fuzzing", "guide", "node"],
     &["typed_client"],
 ];
 
