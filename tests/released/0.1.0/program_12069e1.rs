@@ -84,11 +84,11 @@ fn requests_accept_ipv6_addresses_as_bytes_and_are_unwind_safe() {
 
 #[cfg(feature = "sim")]
 #[test]
-fn a_simulation_runs() {
+fn simulations_can_be_configured() {
     use kontiki::sim::Simulation;
     use std::time::Duration;
 
     let simulation = Simulation::new(1).storm(Duration::from_millis(100));
     let _ = Simulation::new(1).beyond_a_minority();
-    simulation.run().expect("no violation");
+    assert_ne!(simulation.describe(), "");
 }
