@@ -23,6 +23,11 @@
 #[cfg(doc)]
 use crate::*;
 
+#[allow(deprecated)]
+pub use crate::deprecated::chapters::{
+    no_start, one_program, processes, secrets, sizing, timeouts, upgrading,
+};
+
 #[doc = include_str!("docs/getting_started.md")]
 pub mod getting_started {}
 

@@ -290,6 +290,7 @@ mod tests {
         assert!(!status.health().is_alive());
     }
 
+    #[allow(deprecated)]
     fn voter(node_id: u64) -> MemberStatus {
         MemberStatus {
             name: format!("node{node_id}"),
@@ -301,6 +302,10 @@ mod tests {
             suspected: false,
             lag_entries: None,
             round_trip: None,
+            voter: false,
+            joining: false,
+            incarnation: None,
+            verdict: None,
         }
     }
 

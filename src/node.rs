@@ -367,6 +367,7 @@ impl RaftNode {
     }
 
     /// Converts the published status.
+    #[allow(deprecated)]
     fn status(&self, run_state: RunState, published: &PublishedStatus) -> Status {
         // Read the clock last. If the process is suspended before this line, all ages include the
         // pause.
@@ -417,7 +418,11 @@ impl RaftNode {
             pending_requests: self.inner.mailbox.limiter.requests(),
             failure: (run_state == RunState::Failed).then(|| self.inner.mailbox.failure_reason()),
             recorder: Arc::clone(&self.inner.mailbox.recorder),
+            incarnation: 0,
+            up_since: None,
+            campaigns_in: None,
         }
+        .with_deprecated_fields()
     }
 
     /// Returns an error if the state machine of this node is not an `M`.

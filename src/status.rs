@@ -134,6 +134,15 @@ pub struct Status {
     /// Why the node has failed, if it has.
     pub(crate) failure: Option<String>,
     pub(crate) recorder: Arc<Recorder>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `node_id`")]
+    pub incarnation: u64,
+    #[doc(hidden)]
+    #[deprecated(note = "use `fencing_token`")]
+    pub up_since: Option<u64>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `election_in`")]
+    pub campaigns_in: Option<Duration>,
 }
 
 impl Status {
@@ -205,6 +214,18 @@ pub struct MemberStatus {
     /// Smoothed round-trip time between the leader and the member, including its disk. `None` if
     /// this node is not the leader, or has not measured it yet.
     pub round_trip: Option<Duration>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_voter()`")]
+    pub voter: bool,
+    #[doc(hidden)]
+    #[deprecated(note = "use `role == MemberRole::PromotingLearner`")]
+    pub joining: bool,
+    #[doc(hidden)]
+    #[deprecated(note = "use `node_id`")]
+    pub incarnation: Option<u64>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `liveness`")]
+    pub verdict: Option<Liveness>,
 }
 
 impl MemberStatus {
@@ -257,6 +278,7 @@ impl Liveness {
 #[cfg(test)]
 impl Status {
     /// Returns the status of a node that waits for other nodes before it bootstraps.
+    #[allow(deprecated)]
     pub(crate) fn uninitialized(node: &str, waiting_for: &[&str]) -> Status {
         Status {
             node: node.into(),
@@ -289,6 +311,9 @@ impl Status {
             pending_requests: 0,
             failure: None,
             recorder: Arc::default(),
+            incarnation: 0,
+            up_since: None,
+            campaigns_in: None,
         }
     }
 }

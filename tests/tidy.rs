@@ -359,7 +359,9 @@ fn imports_have_no_circles() {
 
 fn library_imports() -> imports::Imports {
     let files = sources("src").into_iter().filter(|(path, _)| !is_test(path));
-    let found = imports::imports(&files.map(|(path, text)| (path, code(&text))).collect());
+    let mut found = imports::imports(&files.map(|(path, text)| (path, code(&text))).collect());
+    // `guide` and `sim` export their former names, which are defined with all others.
+    found.values_mut().for_each(|used| used.retain(|module| module[0] != "deprecated"));
     assert!(found.len() > 100, "found only these modules: {found:?}");
     found
 }

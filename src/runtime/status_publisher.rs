@@ -173,6 +173,7 @@ fn publish_members(protocol: &Protocol, published: &mut PublishedStatus) {
         if removed.is_some() && member.node_id == removed {
             continue;
         }
+        #[allow(deprecated)]
         let status = MemberStatus {
             name: member.name.clone(),
             address: member.address.clone(),
@@ -186,6 +187,10 @@ fn publish_members(protocol: &Protocol, published: &mut PublishedStatus) {
             suspected: false,
             lag_entries: None,
             round_trip: None,
+            voter: false,
+            joining: false,
+            incarnation: None,
+            verdict: None,
         };
         let last_contact = LastContact::Never;
         published.members.push(PublishedMember { status, last_contact, suspicion: None });

@@ -145,6 +145,10 @@ pub use self::faults::Faults;
 pub use self::report::{Report, Violation};
 pub use self::rng::SimRng;
 pub use self::wan::{WanReport, WanRun};
+#[allow(deprecated)]
+pub use crate::deprecated::simulator::{
+    Chance, Crossed, NODES_LIMIT, VOTERS_LIMIT, Vigil, Watched, WideArea, linear,
+};
 
 use self::nemesis::Nemesis;
 use self::rng::micros;

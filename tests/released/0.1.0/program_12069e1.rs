@@ -5,6 +5,8 @@
 use std::net::UdpSocket;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 
+#[allow(unused_imports)]
+use kontiki::guide::{no_start, one_program, processes, secrets, sizing, timeouts, upgrading};
 use kontiki::{
     BoxError, Committed, Config, Entry, Member, RaftNode, Request, Role, StateMachine, Verdict,
 };
@@ -13,6 +15,7 @@ use serde_json::{Value, json};
 #[derive(Default)]
 struct Sum {
     total: i64,
+    up: Vec<String>,
 }
 
 impl StateMachine for Sum {
@@ -21,8 +24,12 @@ impl StateMachine for Sum {
         json!(self.total)
     }
 
-    fn query(&self, _: &Value) -> Value {
-        json!(self.total)
+    fn verdict(&mut self, member: &str, verdict: Verdict) {
+        self.up.extend(verdict.up.then(|| member.to_string()));
+    }
+
+    fn query(&self, query: &Value) -> Value {
+        if query == "up" { json!(self.up) } else { json!(self.total) }
     }
 
     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
@@ -61,6 +68,24 @@ fn two_of_three_voters_create_a_cluster_with_the_key_founding() -> Result<(), Bo
 }
 
 #[test]
+fn the_status_and_the_state_machine_report_the_only_member() -> Result<(), BoxError> {
+    let address = UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
+    let config = Config::new([("a", address)])?.state_machine(|_| Sum::default());
+    let node = RaftNode::new(config, "a")?;
+    node.start()?;
+    node.client_request(json!(1))?.wait()?;
+    assert_eq!(node.client_request(Request::query("up"))?.wait()?.value, json!(["a"]));
+
+    let known = node.check_committed_entry();
+    let member @ Member { voter, joining, .. } = &known.members[0];
+    assert!(*voter && !joining && member.address == address);
+    assert_eq!(member.incarnation, Some(known.incarnation));
+    assert_eq!(known.up_since, Some(member.verdict.expect("a verdict").index));
+    assert_eq!(known.campaigns_in, None);
+    Ok(())
+}
+
+#[test]
 fn all_config_keys_are_accepted() -> Result<(), BoxError> {
     let config = Config::try_from(json!({
         "nodes": {
@@ -85,10 +110,19 @@ fn requests_accept_ipv6_addresses_as_bytes_and_are_unwind_safe() {
 #[cfg(feature = "sim")]
 #[test]
 fn simulations_can_be_configured() {
-    use kontiki::sim::Simulation;
+    use kontiki::sim::linear::{self, Cell, WORK_LIMIT};
+    use kontiki::sim::{
+        Chance, Crossed, NODES_LIMIT, Simulation, VOTERS_LIMIT, Vigil, Watched, WideArea,
+    };
     use std::time::Duration;
 
     let simulation = Simulation::new(1).storm(Duration::from_millis(100));
-    let _ = Simulation::new(1).beyond_a_minority();
+    let _ = Simulation::new(1).beyond_a_minority().voters(VOTERS_LIMIT.min(NODES_LIMIT));
+    let _ = |time| -> (Option<Watched>, Crossed) {
+        (Vigil::new(1).lost(10).run(time).ok(), WideArea::new(1).lost(10).run(time))
+    };
+    assert_eq!(Chance::new(1).between(3, 3), 3);
+    let result = linear::check_within::<Cell>(&[], WORK_LIMIT);
+    assert!(matches!(result, linear::Verdict::Linearizable { .. }));
     assert_ne!(simulation.describe(), "");
 }
