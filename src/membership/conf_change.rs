@@ -7,8 +7,9 @@
 //!                            └─► does not answer: refused
 //!   Remove    Waiting ─► Appended ─► done
 //!   Transfer  Waiting ─► Transferring ─┬─► the next leader reports success
-//!                                      └─► timeout: refused if the target was not asked,
-//!                                          otherwise the outcome is unknown
+//!               │                      └─► timeout: refused if the target was not asked,
+//!               │                          otherwise the outcome is unknown
+//!               └─► the target is the leader: done
 //! ```
 //!
 //! - *Waiting*: the leader has not committed an entry of its term yet, or the previous membership
@@ -180,7 +181,10 @@ impl AcceptedConfChange {
         let is_reviewed = matches!(self.stage, Stage::Reviewing(_));
         match outcome {
             ConfChangeOutcome::Done { .. } => {
-                assert!(may_have_effect || is_reviewed, "done, but not carried out: {self:?}");
+                // A transfer to the leader itself needs no step.
+                let is_transfer = matches!(self.request.change, ConfChange::Transfer { .. });
+                let may_be_done = may_have_effect || is_reviewed || is_transfer;
+                assert!(may_be_done, "done, but not carried out: {self:?}");
             }
             ConfChangeOutcome::Refused(_) => {
                 assert!(!may_have_effect && !is_reviewed, "refused, but perhaps done: {self:?}");

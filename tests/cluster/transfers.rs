@@ -114,8 +114,25 @@ fn leader_continues_after_a_failed_transfer() {
     until("the node to be the leader", || cluster.status_of(to).role == Role::Leader);
 }
 
-/// Transfers to learners, unknown nodes and the leader itself are rejected immediately with the
-/// reason.
+/// The request asks for a state that exists already, so a script can repeat it.
+#[test]
+fn transfer_to_the_leader_succeeds_without_an_election() {
+    let cluster = ClusterBuilder::voters(3).learners(1).start();
+    cluster.commit_everywhere(0, json!("before"));
+    let leader = cluster.wait_leader();
+    let term = cluster.status_of(leader).term;
+    for through in 0..4 {
+        assert_eq!(ask(cluster.node(through), transfer(&cluster, leader)).term, term);
+    }
+    let status = cluster.status_of(leader);
+    assert_eq!((status.role, status.term), (Role::Leader, term));
+
+    // This leader has not committed an entry yet when it gets the request.
+    let single = ClusterBuilder::voters(1).durable().start();
+    ask(single.node(0), transfer(&single, 0));
+}
+
+/// Transfers to learners and unknown nodes are rejected immediately with the reason.
 #[test]
 fn transfer_to_a_node_that_cannot_lead_is_rejected() {
     let cluster = ClusterBuilder::voters(3).learners(1).start();
@@ -125,8 +142,6 @@ fn transfer_to_a_node_that_cannot_lead_is_rejected() {
     for through in 0..4 {
         let reason = rejection_reason(cluster.node(through), transfer(&cluster, 3));
         assert_eq!(reason, "node3 is not a voter, and only voters can lead");
-        let reason = rejection_reason(cluster.node(through), transfer(&cluster, leader));
-        assert_eq!(reason, format!("{} is already the leader", cluster.names[leader]));
         let reason = rejection_reason(cluster.node(through), Request::transfer_leadership("node9"));
         assert_eq!(reason, "there is no member node9");
     }

@@ -32,7 +32,11 @@ pub(super) fn begin_transfer(
     now: Time,
 ) -> ConfChangeStep {
     if name == leader.name {
-        return ConfChangeStep::End(Err(ConfChangeError::LeadsAlready));
+        // The reply contains the committed membership, which a new leader does not know yet.
+        return match leader.may_change_members {
+            true => ConfChangeStep::End(Ok(())),
+            false => ConfChangeStep::Wait,
+        };
     }
     let Some(member) = leader.members.named(name) else {
         return ConfChangeStep::End(Err(ConfChangeError::UnknownName));
