@@ -314,7 +314,8 @@ impl Request {
 
     /// Creates a request to transfer the leadership to the voter `to` (Raft thesis §3.10). The
     /// new leader takes over without waiting for an election timeout. The reply arrives when `to` is
-    /// the leader, and contains its term.
+    /// the leader, and contains its term. If `to` already leads, the request succeeds and changes
+    /// nothing.
     ///
     /// 1. The leader waits until `to` has stored all earlier entries, and continues to accept
     ///    commands. This may take the maximum election timeout, or longer with long round trips.

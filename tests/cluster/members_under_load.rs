@@ -206,11 +206,6 @@ fn transfer_leadership(node: &RaftNode, to: &str) {
         match wait_reply("a transfer", &mut pending) {
             Ok(_) => true,
             Err(error) if error.is_retryable() => false,
-            // An earlier transfer was completed after its timeout.
-            Err(RequestError::Refused { reason, .. }) => {
-                assert!(reason.contains("is already the leader"), "{reason}");
-                true
-            }
             // The reply was lost. The next request shows whether the transfer took place.
             Err(RequestError::Unknown) => false,
             Err(error) => panic!("the transfer failed with: {error}"),

@@ -98,13 +98,9 @@ fn impossible_changes_are_rejected_with_the_reason() {
     let cluster = Cluster::new(json!({}));
     let mut nodes: Vec<Node> = NAMES.map(|name| cluster.start(name)).into();
     nodes[0].ask("\"before\"", "ok ");
-    let first = leader(&nodes);
-    let transfer = format!(":transfer {}", NAMES[first]);
-    let leads = format!("{} is already the leader", NAMES[first]);
     let add = format!(":add node7 {}:{}", cluster.address, cluster.port(7));
     for (line, expected) in [
         (":remove node7", "there is no member node7"),
-        (&transfer, &leads),
         (":transfer node7", "there is no member node7"),
         (&add, "node7 does not answer at "),
     ] {
