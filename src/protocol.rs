@@ -42,6 +42,7 @@
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
 //! - `disputes` verifies reported safety violations, and `lost_entries` replaces members whose
 //!   disks were reset.
+//! - `splits` detects that nodes which belong together are in different clusters.
 //! - `versions` raises the versions of the cluster after a rolling upgrade, and stops a node that
 //!   does not support them.
 //! - `message` defines the messages. `outbox` sends them when the state that they depend on is
@@ -89,6 +90,7 @@ mod proposals;
 mod raft_messages;
 mod removal;
 mod snapshots;
+mod splits;
 mod stalls;
 mod stop;
 #[cfg(test)]
@@ -123,6 +125,7 @@ use self::memberships::Memberships;
 use self::outbox::Outbox;
 use self::ready::Ready;
 use self::removal::Removal;
+use self::splits::Splits;
 use self::stalls::StallDetector;
 use self::trace::{TraceEvent, TraceLevel};
 use self::warnings::ReportedProblems;
@@ -176,6 +179,7 @@ pub struct Protocol {
     stalls: StallDetector,
     removal: Removal,
     disputes: Disputes,
+    splits: Splits,
     failure: Option<Failure>,
     reported: ReportedProblems,
     outbox: Outbox,
@@ -234,6 +238,7 @@ impl Protocol {
             backlog: Backlog::new(config.unapplied, &raft),
             recovered_index: raft.log().last_index(),
             last_members: Memberships::of(&raft).current().cloned(),
+            splits: Splits::new(config.raft.election_timeout_us.1),
             raft,
             config,
             peers,
@@ -312,6 +317,12 @@ impl Protocol {
 
     /// Verifies the sender of a message and passes the message on.
     fn route(&mut self, sender: Sender, envelope: Envelope, now: Time) -> Result<(), InputError> {
+        if self.is_foreign(envelope.cluster)
+            && let Some(members) = Memberships::of(&self.raft).current()
+            && let Some(text) = self.splits.on_foreign_message(&envelope, members, &self.peers, now)
+        {
+            self.warn(text);
+        }
         if !matches!(envelope.message, Message::Hello(_)) {
             self.verify(sender, &envelope, now)?;
         }
@@ -439,6 +450,7 @@ impl Protocol {
                 self.replace_lost_logs(now);
                 self.drive_membership(now);
                 self.raise_versions(now);
+                self.report_silent_members(now);
             }
             RaftEvent::HeartbeatReceived(heartbeat) => self.on_heartbeat(&heartbeat, now),
             RaftEvent::LeaderTicked => {
@@ -528,8 +540,10 @@ impl Protocol {
         let policy = self.challenge_policy();
         self.challenge_peers(policy, now);
         self.outbox.ready.lookups.extend(self.peers.lookups_due(policy, now));
+        self.report_lost_voters(now);
         if is_uninitialized {
             self.report_bootstrap_wait(now);
+            self.check_awaited_versions();
         } else {
             self.forget_newer_log();
             self.report_quorum_loss();

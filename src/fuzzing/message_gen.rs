@@ -235,6 +235,8 @@ pub(super) fn hello(feed: &mut Feed<'_>) -> Message {
         heartbeat_us: feed.u64(),
         election_timeout_us: (feed.u64(), feed.u64()),
         bootstrap_by_majority: feed.flag(),
+        // Taking further bytes would change the meaning of the stored inputs.
+        forbids_bootstrap: voters & 1 == 1,
     };
     Message::Hello(Hello {
         name,

@@ -163,9 +163,11 @@ pub struct Peer {
     /// The cluster that it belonged to at that time, or 0.
     pub cluster: ClusterId,
     /// Whether this node belonged to another cluster at that time.
-    is_foreign: bool,
+    pub is_foreign: bool,
     /// The fingerprint of the voters in its config file at that time.
     voters_in_file: u64,
+    /// Whether its config forbids the bootstrap.
+    forbids_bootstrap: bool,
     versions: SupportedVersions,
     /// The heartbeat interval of the verified instance, in microseconds. It is not validated.
     pub heartbeat_us: u64,
@@ -465,6 +467,7 @@ impl PeerTable {
         peer.is_foreign = is_foreign;
         (peer.voters_in_file, peer.versions) = (hello.voters, hello.versions);
         peer.heartbeat_us = hello.settings.heartbeat_us;
+        peer.forbids_bootstrap = hello.settings.forbids_bootstrap;
         peer.claimed = None;
         peer.is_challenge_needed = false;
         peer.has_stale_boot_id = false;
@@ -506,6 +509,7 @@ impl Peer {
             is_foreign: false,
             cluster: ClusterId(0),
             voters_in_file: 0,
+            forbids_bootstrap: false,
             versions: SupportedVersions::default(),
             heartbeat_us: 0,
             heard_at: None,
@@ -547,6 +551,18 @@ impl Peer {
     /// peer may have added it again, or may know who did.
     pub fn may_know_of_return(&self) -> bool {
         self.is_claimed() || self.is_challenge_needed || self.has_stale_boot_id
+    }
+
+    /// Returns when it last answered, if it is a voter in the config file and belongs to another
+    /// cluster.
+    pub fn foreign_voter_at(&self) -> Option<Time> {
+        self.answered_at.filter(|_| self.is_foreign && self.node.voter)
+    }
+
+    /// Returns whether the config file of the verified instance would let it create a cluster alone.
+    pub fn may_bootstrap_alone(&self) -> bool {
+        let alone = PeerConfig { voter: true, ..self.node.clone() };
+        !self.forbids_bootstrap && self.voters_in_file == fingerprint([&alone].into_iter())
     }
 
     /// Returns whether an instance uses this name that is not verified yet.

@@ -20,6 +20,8 @@ pub struct Settings {
     pub election_timeout_us: (u64, u64),
     /// Whether a majority of the voters may bootstrap the cluster.
     pub bootstrap_by_majority: bool,
+    /// Whether no cluster may be bootstrapped with this node as a voter.
+    pub forbids_bootstrap: bool,
 }
 
 impl Settings {
@@ -46,7 +48,8 @@ impl Settings {
                 ));
             }
         }
-        if uninitialized && self.bootstrap_by_majority != other.bootstrap_by_majority {
+        let may_bootstrap = uninitialized && !self.forbids_bootstrap && !other.forbids_bootstrap;
+        if may_bootstrap && self.bootstrap_by_majority != other.bootstrap_by_majority {
             let value = |settings: &Settings| match settings.bootstrap_by_majority {
                 true => "majority",
                 false => "all",
@@ -70,6 +73,7 @@ mod tests {
             heartbeat_us: heartbeat_ms * 1000,
             election_timeout_us: (election_ms.0 * 1000, election_ms.1 * 1000),
             bootstrap_by_majority: by_majority,
+            ..Settings::default()
         }
     }
 
@@ -100,6 +104,7 @@ mod tests {
             heartbeat_us: u64::MAX,
             election_timeout_us: (u64::MAX, 0),
             bootstrap_by_majority: true,
+            ..Settings::default()
         };
         assert_eq!(Settings::default().conflicts("a", &most, "b", false).len(), 1);
         assert!(most.conflicts("a", &most, "b", true).is_empty());

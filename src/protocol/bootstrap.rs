@@ -43,6 +43,9 @@ impl Protocol {
         };
         self.reported.next_wait_log_at = now.plus(interval_us);
         self.report_missing_voters(now);
+        if !is_first {
+            self.report_forbidden_bootstrap(now);
+        }
     }
 
     /// Returns what this node waits for. Returns `None` if it belongs to a cluster, or creates one
@@ -58,6 +61,7 @@ impl Protocol {
             | BootstrapStatus::Unsure(names)
             | BootstrapStatus::Without(names) => Some(BootstrapWait::ForVoters(names)),
             BootstrapStatus::Remembered(names) => Some(BootstrapWait::ForAdmission(names)),
+            BootstrapStatus::Forbidden(names) => Some(BootstrapWait::ForExistingCluster(names)),
             BootstrapStatus::FilesDiffer(names) => Some(self.waiting_for_same_voters(names)),
         }
     }
@@ -82,14 +86,14 @@ impl Protocol {
             BootstrapStatus::FilesDiffer(names) => self.report_different_voters(&names),
             BootstrapStatus::By(_)
             | BootstrapStatus::Missing(_)
+            | BootstrapStatus::Forbidden(_)
             | BootstrapStatus::Remembered(_) => self.peers.end_round(),
         }
     }
 
     pub(super) fn bootstrap_status(&self, now: Time) -> BootstrapStatus {
-        let (own, by_majority) = (&self.config.own, self.config.bootstrap_by_majority);
         let (node_id, voters) = (self.me().node_id, self.voters_in_file());
-        match self.peers.bootstrap_status(own, node_id, voters, by_majority, now) {
+        match self.peers.bootstrap_status(&self.config.own, node_id, voters, self.settings(), now) {
             BootstrapStatus::Here(members) => match self.missing_lost_voters() {
                 missing if missing.is_empty() => BootstrapStatus::Here(members),
                 missing => BootstrapStatus::Missing(missing),
@@ -112,6 +116,7 @@ impl Protocol {
     }
 
     fn bootstrap(&mut self, members: Vec<Member>, now: Time) {
+        assert!(self.config.may_bootstrap, "the config forbids the bootstrap");
         let cluster = ClusterId(self.raft.random().secure.next_nonzero());
         self.trace(TraceLevel::Changes, || TraceEvent::Bootstrapped(cluster));
         let members = Membership::new(cluster, members);

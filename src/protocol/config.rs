@@ -27,6 +27,8 @@ pub struct ProtocolConfig {
     pub failure_timeout_us: Option<u64>,
     /// Whether a majority of the voters may bootstrap the cluster.
     pub bootstrap_by_majority: bool,
+    /// Whether this node may be a voter at the bootstrap of a cluster.
+    pub may_bootstrap: bool,
     /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
     /// proposals.
     pub unapplied: BacklogLimit,
@@ -51,6 +53,7 @@ impl ProtocolConfig {
             max_feature_level: None,
             failure_timeout_us: Some(200_000),
             bootstrap_by_majority: false,
+            may_bootstrap: true,
             unapplied: BacklogLimit::DEFAULT,
             tail_entries: 10_000,
             append_bytes: 1_000,

@@ -51,6 +51,7 @@ impl Protocol {
             self.ask_about_unknown_node(now);
         }
         let is_foreign = self.is_foreign(cluster);
+        let was_foreign = self.peers.by_node_id(from.node_id).is_some_and(|peer| peer.is_foreign);
         let is_superseded = self.is_superseded(&hello, from.node_id);
         let outcome = self
             .peers
@@ -60,6 +61,11 @@ impl Protocol {
             HelloOutcome::Verified { peer, is_new, has_moved } => {
                 if is_new || has_moved {
                     self.update_links();
+                }
+                if is_foreign && (is_new || !was_foreign) {
+                    let (peer, is_voter) = (hello.name.clone(), self.peers()[peer].node.voter);
+                    let event = TraceEvent::Foreign { peer, cluster, is_voter };
+                    self.trace(TraceLevel::Changes, || event);
                 }
                 self.on_verified(peer, is_new);
                 if is_new {
@@ -193,12 +199,10 @@ impl Protocol {
         let peer = &self.peers.peers()[position];
         let Some(instance) = peer.verified else { return };
         if is_new {
-            let (name, cluster) = (peer.node.name.clone(), peer.cluster);
-            let event = match self.is_foreign(cluster) {
-                true => TraceEvent::Foreign { peer: name, cluster },
-                false => TraceEvent::Verified { peer: name, uninitialized: peer.is_uninitialized },
-            };
-            self.trace(TraceLevel::Changes, || event);
+            if !peer.is_foreign {
+                let (peer, uninitialized) = (peer.node.name.clone(), peer.is_uninitialized);
+                self.trace(TraceLevel::Changes, || TraceEvent::Verified { peer, uninitialized });
+            }
             let (base_index, last_index) = (self.log().base_index(), self.log().last_index());
             if let Some((leader, follower)) = self.follower_mut(instance.node_id, self.term()) {
                 leader.on_restart(instance.node_id, base_index, last_index);
@@ -409,8 +413,9 @@ impl Protocol {
         if self.leader().is_some() {
             versions.program = 0;
         }
-        // A node that was removed does not have to support the versions of the cluster.
-        if self.hard_state().cluster.is_none() || hint.members.is_member(self.me().node_id) {
+        // A node that was removed does not have to support the versions of the cluster. An
+        // uninitialized node may belong to another one (`check_awaited_versions`).
+        if hint.members.is_member(self.me().node_id) {
             self.check_versions(versions);
         }
         if !self.has_membership(hint.index, &hint.members) {
@@ -440,6 +445,7 @@ impl Protocol {
             heartbeat_us: self.config.raft.heartbeat_us,
             election_timeout_us: self.config.raft.election_timeout_us,
             bootstrap_by_majority: self.config.bootstrap_by_majority,
+            forbids_bootstrap: !self.config.may_bootstrap,
         }
     }
 }

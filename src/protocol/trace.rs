@@ -61,6 +61,8 @@ pub enum TraceEvent {
     Foreign {
         peer: String,
         cluster: ClusterId,
+        /// Whether it is a voter in the config file, so that this node is not ready.
+        is_voter: bool,
     },
     /// A problem that a person should know about.
     Warning(String),
@@ -86,6 +88,8 @@ pub enum BootstrapWait {
         /// The voters in the file of this node.
         voters: Vec<String>,
     },
+    /// The config of this node, or of these other voters, forbids the bootstrap.
+    ForExistingCluster(Vec<String>),
 }
 
 impl BootstrapWait {
@@ -94,6 +98,7 @@ impl BootstrapWait {
         match self {
             BootstrapWait::ForVoters(names)
             | BootstrapWait::ForAdmission(names)
+            | BootstrapWait::ForExistingCluster(names)
             | BootstrapWait::ForSameVoters { names, .. } => names,
             BootstrapWait::ForBootstrapNode(name) => vec![name],
         }
@@ -125,6 +130,13 @@ impl fmt::Display for BootstrapWait {
                  file of this node ({}). Give all nodes the same voters and restart them",
                 names.join(", "),
                 voters.join(", ")
+            ),
+            BootstrapWait::ForExistingCluster(names) => write!(
+                f,
+                "creates no cluster, because bootstrap is \"never\" in the config of {}. If the \
+                 cluster exists, add its members to the config file and restart this node. To \
+                 create a new cluster, remove the key for the first start",
+                if names.is_empty() { "this node".to_string() } else { names.join(", ") }
             ),
         }
     }
@@ -204,10 +216,15 @@ impl fmt::Display for TraceEvent {
                 write!(f, "{peer} is reachable, and has an empty log")
             }
             TraceEvent::Verified { peer, uninitialized: false } => write!(f, "{peer} is reachable"),
-            TraceEvent::Foreign { peer, cluster } => write!(
+            TraceEvent::Foreign { peer, cluster, is_voter } => write!(
                 f,
-                "{peer} is ignored, because it belongs to another cluster, {cluster}. Stop one of \
-                 the two nodes, or give them different config files and addresses"
+                "{peer} is ignored, because it belongs to another cluster, {cluster}.{} Both \
+                 clusters may accept commands, for example if a backup was restored on several \
+                 nodes. Keep one cluster: start the nodes of the other one with empty directories \
+                 and a config file that names all nodes, and add them with Request::add_member. If \
+                 {peer} is not needed here, stop it, or remove it from the members and the config \
+                 file",
+                if *is_voter { " This node is not ready while both run." } else { "" }
             ),
             TraceEvent::Warning(text) | TraceEvent::Step(text) | TraceEvent::Message(text) => {
                 f.write_str(text)

@@ -85,6 +85,29 @@ impl Protocol {
         }
     }
 
+    /// Handles a cluster with versions that this uninitialized node does not support. The node stops
+    /// if all other voters in its config file belong to this cluster. Otherwise it only warns,
+    /// because the cluster may be a leftover, and another one may add this node.
+    pub(super) fn check_awaited_versions(&mut self) {
+        let Some((_, members)) = self.peers.membership_hint() else { return };
+        let (cluster, own) = (members.versions, self.config.versions);
+        if own.support(cluster) {
+            return;
+        }
+        let failure = Failure::UnsupportedVersions { cluster, own };
+        let is_inside = |peer: &Peer| peer.verified.is_some() && peer.cluster == members.cluster;
+        let mut voters = self.peers().iter().filter(|peer| peer.node.voter).peekable();
+        if voters.peek().is_some() && voters.all(is_inside) {
+            self.fail(failure);
+        } else if !std::mem::replace(&mut self.reported.unsupported_cluster, true) {
+            let names = self.peers.names(is_inside).join(", ");
+            self.warn(format!(
+                "cannot join the cluster of {names}, and waits for another one. If this is the \
+                 right cluster: {failure}"
+            ));
+        }
+    }
+
     /// Stops this node if it does not support these versions of the cluster.
     pub(super) fn check_versions(&mut self, cluster: ClusterVersions) {
         let own = self.config.versions;

@@ -36,8 +36,8 @@ impl Protocol {
     }
 
     /// Returns the names of the nodes that should belong to this cluster, but belong to another one.
-    pub fn split_from(&self, _now: Time) -> Vec<String> {
-        Vec::new()
+    pub fn split_from(&self, now: Time) -> Vec<String> {
+        self.splits.others(&self.peers, now)
     }
 
     pub fn peers(&self) -> &[Peer] {

@@ -4,6 +4,7 @@
 //! - Too few of the other nodes answer: three seconds after the first start, and after ten seconds
 //!   without a majority. The warning contains every address at which they were tried.
 //! - A majority has lost its logs.
+//! - The config forbids the bootstrap, and no cluster adds this node.
 //! - Replies take longer than the election timeout.
 //! - The config file differs from the membership, or contradicts the files of other nodes: it names
 //!   other voters or another cluster, or its settings are incompatible.
@@ -17,11 +18,15 @@ use crate::membership::{Member, MemberRole, Membership};
 use crate::protocol::trace::{BootstrapWait, TraceEvent, TraceLevel};
 
 use super::Protocol;
+use super::memberships::Memberships;
 
 /// Time after which a node that waits for the bootstrap warns, in microseconds.
 const FIRST_START_WARNING_US: u64 = 3_000_000;
 /// Time without a majority after which a member warns, in microseconds.
 const NO_MAJORITY_WARNING_US: u64 = 10_000_000;
+/// Time without a leader after which a node that starts no elections checks whether a majority has
+/// lost its logs, in microseconds.
+const LOST_VOTERS_WARNING_US: u64 = 3_000_000;
 /// Number of failed elections after which this node checks whether a majority has lost its logs,
 /// and whether it was removed. After as many election timeouts, it tells the voters about its log.
 pub(super) const FAILED_ELECTIONS: u64 = 4;
@@ -39,6 +44,10 @@ pub struct ReportedProblems {
     pub config_check_at: Option<Time>,
     /// Whether it was logged that voters are missing for the bootstrap.
     pub missing_voters: bool,
+    /// Whether it was logged that a config forbids the bootstrap.
+    pub forbidden_bootstrap: bool,
+    /// Whether it was logged that this uninitialized node does not support the versions of a cluster.
+    pub unsupported_cluster: bool,
     /// The start of the loss of contact that was logged last.
     pub contact_lost_at: Option<Time>,
     /// Peers whose config files name other voters.
@@ -84,6 +93,26 @@ impl Protocol {
         ));
     }
 
+    /// Warns once if only a config prevents the bootstrap.
+    pub(super) fn report_forbidden_bootstrap(&mut self, now: Time) {
+        if !self.reported.forbidden_bootstrap
+            && let Some(wait @ BootstrapWait::ForExistingCluster(_)) = self.bootstrap_wait(now)
+        {
+            self.reported.forbidden_bootstrap = true;
+            self.warn(wait.to_string());
+        }
+    }
+
+    /// Warns if this node leads, and a silent member may have created a cluster of its own.
+    pub(super) fn report_silent_members(&mut self, now: Time) {
+        if let Some(leader) = self.raft.leader_state()
+            && let Some(members) = Memberships::of(&self.raft).current()
+            && let Some(text) = self.splits.check_silent_members(leader, members, &self.peers, now)
+        {
+            self.warn(text);
+        }
+    }
+
     /// Warns once if the cluster cannot be bootstrapped because voters do not answer.
     pub(super) fn report_missing_voters(&mut self, now: Time) {
         let since = self.peers.started_at();
@@ -112,10 +141,9 @@ impl Protocol {
         let others = members.voters().filter(|voter| voter.node_id != Some(self.me().node_id));
         let missing = self.describe_silent(others.map(|voter| voter.name.as_str()), since, now);
         // A majority may have lost its logs. After some elections, `report_quorum_loss` logs this.
-        if missing.is_empty()
-            && self.may_campaign()
-            && (self.timers().pre_vote_attempts <= FAILED_ELECTIONS || self.reported.quorum_loss)
-        {
+        let has_few_elections =
+            self.may_campaign() && self.timers().pre_vote_attempts <= FAILED_ELECTIONS;
+        if missing.is_empty() && (has_few_elections || self.reported.quorum_loss) {
             return;
         }
         self.reported.contact_lost_at = Some(since);
@@ -194,6 +222,50 @@ impl Protocol {
             self.reported.quorum_loss = true;
             self.trace(TraceLevel::Changes, || TraceEvent::QuorumLost(names));
         }
+    }
+
+    /// Logs once that a majority has lost its logs, if this node starts no elections: it is a
+    /// learner, or has lost its log, too. It then knows the members from another node.
+    pub(super) fn report_lost_voters(&mut self, now: Time) {
+        if self.leader().is_some() || self.reported.quorum_loss {
+            return;
+        }
+        let since = self.quorum_at(now).unwrap_or(Time(0)).max(self.stalls.resumed_at);
+        if self.may_campaign() || self.is_removed() || now.since(since) < LOST_VOTERS_WARNING_US {
+            return;
+        }
+        let newest = self.peers.newest_hint(self.last_entry(), |_, _| true);
+        let Some(members) = newest.or(self.members()) else { return };
+        let (own, is_empty) = (&self.config.own.name, self.hard_state().cluster.is_none());
+        let has_lost_log = |voter: &&Member| {
+            let node_id = match self.peers.by_name(&voter.name) {
+                Some(peer) => peer.verified.filter(|_| peer.is_uninitialized),
+                None => Some(self.me()).filter(|_| is_empty && voter.name == *own),
+            };
+            node_id.is_some_and(|it| voter.node_id != Some(it.node_id))
+        };
+        let lost: Vec<&str> = members.voters().filter(has_lost_log).map(|it| &*it.name).collect();
+        if members.voters().count() - lost.len() >= members.majority() {
+            return;
+        }
+        let mut left =
+            self.peers.names(|peer| peer.verified.is_some() && peer.cluster == members.cluster);
+        left.extend((!is_empty).then(|| own.clone()));
+        if left.is_empty() {
+            return;
+        }
+        let (lost, left) = (lost.join(", "), left.join(", "));
+        let text = format!(
+            "there is no log on {}, so the cluster cannot elect a leader. No new cluster is \
+             created while its data remains on {}. First check whether a volume is not mounted, \
+             or data_dir is wrong. To keep the data, copy it with kontiki::export and start a new \
+             cluster with the copy, or save it with a local query if there is no data_dir. To \
+             discard the data, restart each node that has it with an empty log",
+            lost.escape_debug(),
+            left.escape_debug()
+        );
+        self.reported.quorum_loss = true;
+        self.warn(text);
     }
 
     /// Logs the differences between config file and membership once after each start, with the

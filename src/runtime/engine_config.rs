@@ -41,6 +41,7 @@ pub(crate) fn engine_config(
             max_feature_level: settings.max_feature_level,
             failure_timeout_us: Some(settings.failure_timeout_us),
             bootstrap_by_majority: settings.bootstrap_by_majority,
+            may_bootstrap: settings.may_bootstrap,
             unapplied: BacklogLimit::DEFAULT,
             tail_entries: settings.snapshot_every,
             append_bytes: FIRST_APPEND_BYTES,

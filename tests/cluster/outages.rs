@@ -201,7 +201,7 @@ const OUTAGES: &[Outage] = &[
             scene.restart_with(config);
         },
         node: 2,
-        health: "ready", // in its own cluster
+        health: "split: another cluster contains node0, node1",
         metric: ("kontiki_datagrams_total{event=\"ignored\"}", |count| count > 0.0),
     },
     Outage {

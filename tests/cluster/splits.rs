@@ -1,1 +1,242 @@
-//! Clusters that are split or stopped report the cause.
+//! Clusters that are split or stopped report the cause. The tests follow the advice in the warnings.
+//!
+//! All tests of this process share one logger, so each test uses its own node names.
+
+use std::fs;
+
+use kontiki::{Config, Health, Request, Role, export};
+use serde_json::{Value, json};
+
+use crate::common::captured_log::captured_log;
+use crate::common::forge::SECRET;
+use crate::common::{Cluster, ClusterBuilder, ask, until, until_some};
+
+/// Starts to capture the log, and returns a builder for nodes whose names start with `prefix`.
+fn voters(count: usize, prefix: &str) -> ClusterBuilder {
+    captured_log();
+    ClusterBuilder::voters(count).named(prefix)
+}
+
+/// Waits for a warning of a node that contains `part`, and returns it.
+#[track_caller]
+fn warning(cluster: &Cluster, node_index: usize, part: &str) -> String {
+    let prefix = format!("{}: ", cluster.names[node_index]);
+    until_some(&format!("the warning {prefix}{part}"), || {
+        let mut lines = captured_log().into_iter().map(|(_, line)| line);
+        lines.find(|line| line.starts_with(&prefix) && line.contains(part))
+    })
+}
+
+/// Returns the names of the other cluster's nodes if a node reports a split.
+fn split_from(cluster: &Cluster, node_index: usize) -> Option<Vec<String>> {
+    match cluster.status_of(node_index).health() {
+        Health::Split { others, .. } => Some(others),
+        _ => None,
+    }
+}
+
+#[track_caller]
+fn wait_ready(cluster: &Cluster, node_indexes: impl IntoIterator<Item = usize>) {
+    for node_index in node_indexes {
+        until(&format!("{} to be ready", cluster.names[node_index]), || {
+            cluster.status_of(node_index).health().is_ready()
+        });
+    }
+}
+
+fn restart_empty(cluster: &mut Cluster, node_index: usize) {
+    cluster.drop_node(node_index);
+    fs::remove_dir_all(cluster.folder(node_index)).expect("an existing folder");
+    cluster.restart(node_index);
+}
+
+/// Replaces the directory of a stopped node with its export.
+fn restore_own_export(cluster: &Cluster, node_index: usize) {
+    let folder = cluster.folder(node_index);
+    let old = folder.with_extension("old");
+    fs::rename(&folder, &old).expect("an existing folder");
+    export(&old, &folder).expect("exported");
+}
+
+fn change_config(cluster: &mut Cluster, node_index: usize, change: impl FnOnce(Config) -> Config) {
+    cluster.configs[node_index] = change(cluster.configs[node_index].clone());
+}
+
+fn set_keys(cluster: &mut Cluster, node_index: usize, keys: Value) {
+    change_config(cluster, node_index, |config| config.with(keys).expect("valid keys"));
+}
+
+/// Pitfall: second-cluster.
+#[test]
+fn a_backup_that_is_restored_on_all_nodes_makes_them_unready() {
+    let mut cluster = voters(3, "backup").durable().tally().start();
+    cluster.commit_everywhere(0, json!("before"));
+    (0..3).for_each(|node_index| cluster.drop_node(node_index));
+    (0..3).for_each(|node_index| restore_own_export(&cluster, node_index));
+    (0..3).for_each(|node_index| cluster.restart(node_index));
+    for node_index in 0..3 {
+        let mut others = cluster.names.clone();
+        others.remove(node_index);
+        until("the split", || split_from(&cluster, node_index).as_ref() == Some(&others));
+        let text = warning(&cluster, node_index, "belongs to another cluster");
+        assert!(text.contains("empty directories") && text.contains("add_member"), "{text}");
+    }
+
+    for node_index in [1, 2] {
+        restart_empty(&mut cluster, node_index);
+        ask(cluster.node(0), cluster.add_request(node_index));
+    }
+    wait_ready(&cluster, 0..3);
+    assert_eq!(ask(cluster.node(2), Request::query("before")).value, json!(1));
+}
+
+/// Returns a cluster that has grown from one node, whose config still names only itself.
+fn grown_cluster(prefix: &str, keys: Value) -> Cluster {
+    let mut cluster = voters(1, prefix).keys(keys).durable().tally().start();
+    cluster.add_voter(0);
+    cluster.add_voter(0);
+    cluster.commit_everywhere(0, json!("before"));
+    cluster
+}
+
+/// Pitfall: second-cluster.
+#[test]
+fn a_first_node_that_creates_a_second_cluster_is_unready_and_both_sides_warn() {
+    for (prefix, keys) in [("grown", json!({})), ("sealedgrown", json!({ "secret": SECRET }))] {
+        let mut cluster = grown_cluster(prefix, keys);
+        restart_empty(&mut cluster, 0);
+        until("the split", || split_from(&cluster, 0).is_some());
+        let text = warning(&cluster, 0, "receives messages from another cluster");
+        assert!(text.contains("config file") && text.contains("empty directory"), "{text}");
+        let leader = cluster.wait_leader_among(1..3);
+        let text = warning(&cluster, leader, "second cluster");
+        assert!(text.contains(&format!("{prefix}0 does not answer")), "{text}");
+        assert!(split_from(&cluster, 0).is_some());
+        wait_ready(&cluster, 1..3);
+
+        cluster.configs[0] = cluster.configs[2].clone();
+        restart_empty(&mut cluster, 0);
+        until("the node to rejoin", || cluster.status_of(0).has_rejoined());
+        assert_eq!(ask(cluster.node(0), Request::query("before")).value, json!(1));
+    }
+}
+
+/// The operator wants two clusters, and follows the other advice.
+#[test]
+fn a_node_is_ready_again_when_the_other_cluster_has_removed_it() {
+    let mut cluster = grown_cluster("parted", json!({}));
+    restart_empty(&mut cluster, 0);
+    warning(&cluster, 0, "remove this node from its members and config files");
+    until("the split", || split_from(&cluster, 0).is_some());
+    ask(cluster.node(1), Request::remove_member("parted0"));
+    wait_ready(&cluster, 0..3);
+}
+
+/// Pitfall: second-cluster.
+#[test]
+fn bootstrap_never_prevents_the_second_cluster() {
+    let mut cluster = grown_cluster("never", json!({}));
+    set_keys(&mut cluster, 0, json!({"bootstrap": "never"}));
+    restart_empty(&mut cluster, 0);
+    let text = warning(&cluster, 0, "bootstrap is \"never\"");
+    assert!(text.contains("add its members to the config file"), "{text}");
+    assert_eq!(cluster.status_of(0).role, Role::Uninitialized);
+
+    cluster.drop_node(0);
+    cluster.configs[0] = cluster.configs[2].clone();
+    set_keys(&mut cluster, 0, json!({"bootstrap": "never"}));
+    cluster.restart(0);
+    until("the node to rejoin", || cluster.status_of(0).has_rejoined());
+    assert_eq!(ask(cluster.node(0), Request::query("before")).value, json!(1));
+}
+
+#[test]
+fn bootstrap_never_on_one_voter_stops_the_bootstrap_by_another() {
+    let mut cluster = voters(3, "veto").build();
+    (0..3).for_each(|node_index| cluster.drop_node(node_index));
+    set_keys(&mut cluster, 2, json!({"bootstrap": "never"}));
+    (0..3).for_each(|node_index| cluster.restart(node_index));
+    warning(&cluster, 0, "bootstrap is \"never\" in the config of veto2");
+    assert_eq!(cluster.status_of(0).waiting_for, ["veto2"]);
+
+    cluster.drop_node(2);
+    cluster.configs[2] = cluster.configs[0].clone();
+    cluster.restart(2);
+    wait_ready(&cluster, 0..3);
+}
+
+/// Restarts all voters without their logs, while the learner keeps running.
+fn lose_all_voters(builder: ClusterBuilder, is_durable: bool) -> Cluster {
+    let mut cluster = builder.learners(1).durable_if(is_durable).tally().start();
+    cluster.commit_everywhere(0, json!("before"));
+    (0..3).for_each(|node_index| cluster.drop_node(node_index));
+    for node_index in 0..3 {
+        match is_durable {
+            true => restart_empty(&mut cluster, node_index),
+            false => cluster.restart(node_index),
+        }
+    }
+    for node_index in 0..4 {
+        let text = warning(&cluster, node_index, "there is no log on");
+        for part in [&cluster.names[3], "kontiki::export", "local query", "empty log"] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+    cluster
+}
+
+/// Pitfall: silent-quorum-loss.
+#[test]
+fn voters_without_logs_start_a_new_cluster_when_the_learner_restarts() {
+    let mut cluster = lose_all_voters(voters(3, "memory"), false);
+    assert_eq!(ask(cluster.node(3), Request::local("before")).value, json!(1));
+    cluster.drop_node(3);
+    cluster.restart(3);
+    wait_ready(&cluster, 0..4);
+}
+
+/// Pitfall: silent-quorum-loss.
+#[test]
+fn voters_without_logs_continue_with_the_export_of_the_learner() {
+    let mut cluster = lose_all_voters(voters(3, "rescued"), true);
+    cluster.drop_node(3);
+    restore_own_export(&cluster, 3);
+    cluster.restart(3);
+    for node_index in 0..3 {
+        ask(cluster.node(3), cluster.add_request(node_index));
+    }
+    wait_ready(&cluster, 0..4);
+    assert_eq!(ask(cluster.node(0), Request::query("before")).value, json!(1));
+}
+
+#[test]
+fn a_member_of_the_old_cluster_with_a_newer_program_stops_no_node() {
+    let builder = voters(3, "leftover").durable();
+    let mut cluster = builder.configure(|config| config.program_version(1)).start();
+    cluster.commit_everywhere(0, json!("before"));
+    let backup = cluster.folder(0).with_extension("backup");
+    export(cluster.folder(0), &backup).expect("exported");
+    for node_index in 0..3 {
+        cluster.drop_node(node_index);
+        change_config(&mut cluster, node_index, |config| config.program_version(2));
+        cluster.restart(node_index);
+    }
+    until("version 2", || cluster.status_of(2).program_version == 2);
+    for node_index in [0, 1] {
+        cluster.drop_node(node_index);
+        change_config(&mut cluster, node_index, |config| config.program_version(1));
+    }
+    restart_empty(&mut cluster, 1);
+    warning(&cluster, 1, "cannot join the cluster of leftover2");
+    fs::remove_dir_all(cluster.folder(0)).expect("an existing folder");
+    fs::rename(&backup, cluster.folder(0)).expect("an existing folder");
+    cluster.restart(0);
+    ask(cluster.node(0), cluster.add_request(1));
+    for node_index in [0, 1] {
+        until("the split", || split_from(&cluster, node_index) == Some(vec!["leftover2".into()]));
+        warning(&cluster, node_index, "leftover2 is ignored, because it belongs to another");
+    }
+
+    cluster.drop_node(2);
+    wait_ready(&cluster, 0..2);
+}

@@ -15,6 +15,7 @@
 //!    remember a cluster that all voters have lost.
 //! 5. If it still knows the log that it has lost, the voters in that log have lost theirs as well.
 //!    The file may not name these voters.
+//! 6. No voter has `"bootstrap": "never"` in its config.
 //!
 //! The bootstrap record has index 1 and term 0. It contains the names and addresses of all nodes in
 //! the file, and the node ids of the voters. Every node that has the record sends it to the
@@ -55,7 +56,7 @@
 //!    can have elected it, so they are a majority. They belong to A and never vote in B, so B does
 //!    not elect a leader.
 //!
-//! The proof does not need the time limit in condition 2, nor the conditions 4 and 5.
+//! The proof does not need the time limit in condition 2, nor the conditions 4 to 6.
 //!
 //! # Bootstrap by a majority
 //!
@@ -104,6 +105,7 @@
 
 use crate::ids::{NodeId, Time};
 
+use super::super::settings::Settings;
 use super::super::{Member, MemberRole, Membership};
 use super::{ANSWER_MAX_AGE_US, Peer, PeerConfig, PeerTable};
 
@@ -148,6 +150,8 @@ pub enum BootstrapStatus {
     Remembered(Vec<String>),
     /// The config files of these voters name other voters than the file of this node.
     FilesDiffer(Vec<String>),
+    /// The configs of these other voters forbid the bootstrap. Empty if the own config does.
+    Forbidden(Vec<String>),
 }
 
 /// Whether a cluster can still elect its first leader, from the view of a voter whose log contains
@@ -170,7 +174,7 @@ impl PeerTable {
         own: &PeerConfig,
         node_id: NodeId,
         voters_in_file: u64,
-        by_majority: bool,
+        settings: Settings,
         now: Time,
     ) -> BootstrapStatus {
         let initialized = self.names(|peer| peer.verified.is_some() && !peer.is_uninitialized);
@@ -208,11 +212,18 @@ impl PeerTable {
         let is_long_silent =
             |peer: &Peer| now.since(peer.name_used_at.unwrap_or(self.started_at)) >= timeout_us;
         let enough = missing.is_empty()
-            || by_majority
+            || settings.bootstrap_by_majority
                 && present * 2 > file_voters
                 && voters().filter(|peer| !is_ready(peer)).all(is_long_silent);
         if !enough {
             return BootstrapStatus::Missing(missing);
+        }
+        if own.voter && settings.forbids_bootstrap {
+            return BootstrapStatus::Forbidden(Vec::new());
+        }
+        let forbid = self.names(|peer| peer.node.voter && is_ready(peer) && peer.forbids_bootstrap);
+        if !forbid.is_empty() {
+            return BootstrapStatus::Forbidden(forbid);
         }
         let first = voters()
             .filter(|peer| is_ready(peer))

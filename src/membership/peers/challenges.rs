@@ -275,7 +275,11 @@ impl Peer {
             (true, _) => {
                 let is_asked = asker.lacks_leader && self.becomes_voter && !self.is_removed;
                 let turn_at = is_asked.then(|| self.turn_at(asker, VOTER_TURN));
-                turn_at.into_iter().chain(self.silent_at(asker, moved_after_us)).min()
+                // A voter in another cluster makes this node unready only while it answers.
+                let recheck_at = self.foreign_voter_at().and(self.challenged_at);
+                let recheck_at = recheck_at.map(|at| at.plus(MAX_HELLO_INTERVAL_US));
+                let silent_at = self.silent_at(asker, moved_after_us);
+                [turn_at, recheck_at, silent_at].into_iter().flatten().min()
             }
             (false, true) => Some(self.turn_at(asker, turn)),
             (false, false) => None,

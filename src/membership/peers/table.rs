@@ -43,6 +43,10 @@ impl PeerTable {
     pub fn on_joined(&mut self, cluster: ClusterId) {
         self.membership_hint.take_if(|(_, members)| members.cluster != cluster);
         self.newer_log.take_if(|(_, log)| log.members.cluster != cluster);
+        // The next answer shows whether such a peer still belongs to another cluster.
+        for peer in &mut self.peers {
+            peer.is_challenge_needed |= peer.cluster.0 != 0 && peer.cluster != cluster;
+        }
     }
 
     /// Forgets the committed membership that another node has sent, because the own log contains it

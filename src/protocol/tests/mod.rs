@@ -43,6 +43,7 @@ mod resign;
 mod returning_members;
 mod script;
 mod snapshots;
+mod splits;
 mod state_machine;
 mod suspended_detection;
 mod suspicions;

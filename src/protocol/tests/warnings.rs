@@ -83,8 +83,10 @@ fn nodes_do_not_blame_the_election_timeout_for_a_lost_majority() {
         for node_index in 0..4 {
             assert_eq!(warnings(&world, node_index), [""; 0]);
         }
-        let refers = |text: &&str| text.ends_with("all voters answer: see their warnings");
-        assert_eq!(world.warnings(3).into_iter().filter(refers).count(), 1);
+        for warnings in [1, 2, 3].map(|node_index| world.warnings(node_index)) {
+            let names_cause = |text: &str| text.starts_with("there is no log on b, c, so");
+            assert!(matches!(warnings[..], [text] if names_cause(text)), "{warnings:?}");
+        }
     }
 }
 

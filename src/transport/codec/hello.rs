@@ -11,6 +11,7 @@
 //!                      1 bootstrap by majority
 //!     2  cluster name  UTF-8
 //!     3  lost log      no content; present if `confirms_lost_log` is true
+//!     4  no bootstrap  no content; present if `forbids_bootstrap` is true
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
@@ -28,6 +29,7 @@ use super::take_index;
 const SETTINGS: u64 = 1;
 const CLUSTER_NAME: u64 = 2;
 const LOST_LOG: u64 = 3;
+const NO_BOOTSTRAP: u64 = 4;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -46,7 +48,7 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
     out.extend_from_slice(&hello.voters.to_le_bytes());
     put_varint(out, hello.led.0);
 
-    let Settings { heartbeat_us, election_timeout_us, bootstrap_by_majority } = hello.settings;
+    let Settings { heartbeat_us, election_timeout_us, bootstrap_by_majority, .. } = hello.settings;
     let times = [heartbeat_us, election_timeout_us.0, election_timeout_us.1];
     let mut settings = Vec::new();
     times.into_iter().for_each(|time| put_varint(&mut settings, time));
@@ -56,8 +58,12 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
     let is_valid = cluster_name.is_none_or(|name| (1..=MAX_NAME_BYTES).contains(&name.len()));
     assert!(is_valid, "an invalid cluster name: {:?}", hello.cluster_name);
     let lost_log = hello.confirms_lost_log.then_some(&[][..]);
-    let extensions =
-        [(SETTINGS, Some(&settings[..])), (CLUSTER_NAME, cluster_name), (LOST_LOG, lost_log)];
+    let extensions = [
+        (SETTINGS, Some(&settings[..])),
+        (CLUSTER_NAME, cluster_name),
+        (LOST_LOG, lost_log),
+        (NO_BOOTSTRAP, hello.settings.forbids_bootstrap.then_some(&[][..])),
+    ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
     for (tag, bytes) in present() {
@@ -93,6 +99,7 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             SETTINGS => hello.settings = take_settings(&mut extension)?,
             CLUSTER_NAME => hello.cluster_name = Some(take_cluster_name(&mut extension)?),
             LOST_LOG => hello.confirms_lost_log = true,
+            NO_BOOTSTRAP => hello.settings.forbids_bootstrap = true,
             _ => continue,
         }
         extension.finish()?;
@@ -114,6 +121,7 @@ fn take_settings(from: &mut Reader<'_>) -> Result<Settings, DecodeError> {
         heartbeat_us: from.varint()?,
         election_timeout_us: (from.varint()?, from.varint()?),
         bootstrap_by_majority: from.flag()?,
+        ..Settings::default()
     })
 }
 

@@ -446,6 +446,7 @@ fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
         stalls: _,
         removal,
         disputes: _,
+        splits: _,
         failure,
         reported: _,
         outbox,
