@@ -542,6 +542,11 @@ impl Config {
         self.inner.listen.get(name).copied()
     }
 
+    /// Returns whether the program has set a function that creates a state machine.
+    pub(crate) fn has_state_machine(&self) -> bool {
+        self.inner.state_machine_factory.is_some()
+    }
+
     /// Creates a state machine for a node. Returns `None` if the program has not set a function for
     /// this.
     pub(crate) fn make_state_machine(
