@@ -42,7 +42,8 @@
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
 //! - `disputes` verifies reported safety violations, and `lost_entries` replaces members whose
 //!   disks were reset.
-//! - `splits` detects that nodes which belong together are in different clusters.
+//! - `splits` detects that nodes which belong together are in different clusters. `machines`
+//!   decides what nodes with and without a state machine may do together.
 //! - `versions` raises the versions of the cluster after a rolling upgrade, and stops a node that
 //!   does not support them.
 //! - `message` defines the messages. `outbox` sends them when the state that they depend on is
@@ -81,6 +82,7 @@ mod log_retention;
 mod log_summary;
 mod lost_entries;
 mod machine_index;
+mod machines;
 mod membership_changes;
 mod memberships;
 #[cfg(test)]

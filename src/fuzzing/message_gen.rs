@@ -237,6 +237,7 @@ pub(super) fn hello(feed: &mut Feed<'_>) -> Message {
         bootstrap_by_majority: feed.flag(),
         // Taking further bytes would change the meaning of the stored inputs.
         forbids_bootstrap: voters & 1 == 1,
+        has_machine: (voters & 2 == 2).then_some(voters & 4 == 4),
     };
     Message::Hello(Hello {
         name,

@@ -154,6 +154,8 @@ pub struct LeaderView<'a> {
     pub earliest_transfer_at: &'a dyn Fn(NodeId) -> Time,
     /// Returns the round trip time to this node in microseconds, if it is known.
     pub round_trip_us: &'a dyn Fn(NodeId) -> Option<u64>,
+    /// Returns whether the leader has a state machine, and this node has none.
+    pub lacks_machine: &'a dyn Fn(NodeId) -> bool,
     /// The interval between heartbeats in microseconds.
     pub heartbeat_us: u64,
     /// The shortest election timeout in microseconds.
@@ -292,6 +294,10 @@ impl LeaderConfChanges {
                 ConfChangeStep::End(Err(ConfChangeError::AlreadyMember))
             }
             (ConfChange::Add { name, address, voter }, Stage::Waiting) => {
+                let learner = leader.members.named(name).filter(|member| !member.is_voter());
+                if *voter && learner.and_then(|it| it.node_id).is_some_and(leader.lacks_machine) {
+                    return ConfChangeStep::End(Err(ConfChangeError::NoMachine));
+                }
                 begin_adding(name, address, *voter, leader.members)
             }
             (ConfChange::Add { address, .. }, Stage::Verifying { .. })
@@ -482,6 +488,9 @@ fn add_verified(
     }
     if !peer.supports(leader.members.versions) {
         return ConfChangeStep::End(Err(ConfChangeError::OldVersion));
+    }
+    if voter && peer.verified.is_some_and(|instance| (leader.lacks_machine)(instance.node_id)) {
+        return ConfChangeStep::End(Err(ConfChangeError::NoMachine));
     }
     // Another change may have started in the meantime.
     if !leader.may_change_members {

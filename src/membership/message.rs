@@ -187,4 +187,6 @@ pub enum ConfChangeError {
     LeadsAlready,
     /// The member could not be asked in time to take over, and the leader continues.
     NotTakenOver,
+    /// The leader has a state machine, and the future voter or leader has none.
+    NoMachine,
 }

@@ -147,7 +147,7 @@ pub struct Peer {
     member_id: Option<NodeId>,
     /// Whether it is or will become a voter, according to the latest known membership. Before the
     /// bootstrap: according to the config file.
-    becomes_voter: bool,
+    pub becomes_voter: bool,
     /// Whether a client has asked to add it, and this is not done yet.
     pub pending_join: bool,
     /// Whether it is a peer only because it is a former member.
@@ -168,6 +168,8 @@ pub struct Peer {
     voters_in_file: u64,
     /// Whether its config forbids the bootstrap.
     forbids_bootstrap: bool,
+    /// Whether it has a state machine. `None` if its release does not state this.
+    pub has_machine: Option<bool>,
     versions: SupportedVersions,
     /// The heartbeat interval of the verified instance, in microseconds. It is not validated.
     pub heartbeat_us: u64,
@@ -468,6 +470,7 @@ impl PeerTable {
         (peer.voters_in_file, peer.versions) = (hello.voters, hello.versions);
         peer.heartbeat_us = hello.settings.heartbeat_us;
         peer.forbids_bootstrap = hello.settings.forbids_bootstrap;
+        peer.has_machine = hello.settings.has_machine;
         peer.claimed = None;
         peer.is_challenge_needed = false;
         peer.has_stale_boot_id = false;
@@ -510,6 +513,7 @@ impl Peer {
             cluster: ClusterId(0),
             voters_in_file: 0,
             forbids_bootstrap: false,
+            has_machine: None,
             versions: SupportedVersions::default(),
             heartbeat_us: 0,
             heard_at: None,

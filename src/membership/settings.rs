@@ -22,6 +22,8 @@ pub struct Settings {
     pub bootstrap_by_majority: bool,
     /// Whether no cluster may be bootstrapped with this node as a voter.
     pub forbids_bootstrap: bool,
+    /// Whether the node has a state machine. `None` if its release does not state this.
+    pub has_machine: Option<bool>,
 }
 
 impl Settings {

@@ -62,6 +62,7 @@ impl Protocol {
             | BootstrapStatus::Without(names) => Some(BootstrapWait::ForVoters(names)),
             BootstrapStatus::Remembered(names) => Some(BootstrapWait::ForAdmission(names)),
             BootstrapStatus::Forbidden(names) => Some(BootstrapWait::ForExistingCluster(names)),
+            BootstrapStatus::MachinesDiffer(names) => Some(BootstrapWait::ForSameMachine(names)),
             BootstrapStatus::FilesDiffer(names) => Some(self.waiting_for_same_voters(names)),
         }
     }
@@ -87,6 +88,7 @@ impl Protocol {
             BootstrapStatus::By(_)
             | BootstrapStatus::Missing(_)
             | BootstrapStatus::Forbidden(_)
+            | BootstrapStatus::MachinesDiffer(_)
             | BootstrapStatus::Remembered(_) => self.peers.end_round(),
         }
     }

@@ -53,7 +53,19 @@ impl Protocol {
     /// a new one instead. The follower still needs it, because no other event of a flush changes the
     /// log or the role.
     pub(super) fn on_snapshot_needed(&mut self, node_id: NodeId, now: Time) {
+        let differs = self.machines().differs(node_id);
         let Some((leader, follower)) = self.follower_mut(node_id, self.term()) else { return };
+        if differs {
+            if !std::mem::replace(&mut follower.is_denied_snapshot, true) {
+                self.warn(format!(
+                    "{} needs a snapshot, but gets none, because only one of the two nodes has a \
+                     state machine. Start it with the same program as this node, and with an empty \
+                     directory",
+                    self.name_of(node_id)
+                ));
+            }
+            return;
+        }
         let match_index = leader.progress()[&node_id].match_index();
         let partial = follower.partial_snapshot.take().filter(|it| it.id.index > match_index);
         if let Some(partial) = partial.filter(|partial| self.should_continue(*partial)) {

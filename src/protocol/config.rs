@@ -29,6 +29,8 @@ pub struct ProtocolConfig {
     pub bootstrap_by_majority: bool,
     /// Whether this node may be a voter at the bootstrap of a cluster.
     pub may_bootstrap: bool,
+    /// Whether this node has a state machine.
+    pub has_machine: bool,
     /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
     /// proposals.
     pub unapplied: BacklogLimit,
@@ -54,6 +56,7 @@ impl ProtocolConfig {
             failure_timeout_us: Some(200_000),
             bootstrap_by_majority: false,
             may_bootstrap: true,
+            has_machine: false,
             unapplied: BacklogLimit::DEFAULT,
             tail_entries: 10_000,
             append_bytes: 1_000,

@@ -17,6 +17,8 @@ pub(super) struct FollowerRecord {
     pub(super) last_append_seq: u64,
     /// Whether its current instance has reported that its state machine is not stalled.
     pub(super) has_working_machine: bool,
+    /// Whether it was logged that its current instance gets no snapshot (`machines`).
+    pub(super) is_denied_snapshot: bool,
     /// The part of an earlier leader's snapshot that it has reported (`choose_snapshot`).
     pub(super) partial_snapshot: PartialSnapshotReports,
 }
@@ -31,6 +33,7 @@ impl Protocol {
     /// Returns whether the state machine of a follower is known to work.
     pub(super) fn has_working_machine(&self, node_id: NodeId) -> bool {
         self.follower(node_id).is_some_and(|follower| follower.has_working_machine)
+            && !self.machines().is_missing_on(node_id)
     }
 
     /// Returns this leader and its record of a follower, if this node leads in `term`.

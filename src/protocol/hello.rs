@@ -200,13 +200,18 @@ impl Protocol {
         let Some(instance) = peer.verified else { return };
         if is_new {
             if !peer.is_foreign {
+                let warning = self.machines().warning(peer);
                 let (peer, uninitialized) = (peer.node.name.clone(), peer.is_uninitialized);
                 self.trace(TraceLevel::Changes, || TraceEvent::Verified { peer, uninitialized });
+                if let Some(text) = warning {
+                    self.warn(text);
+                }
             }
             let (base_index, last_index) = (self.log().base_index(), self.log().last_index());
             if let Some((leader, follower)) = self.follower_mut(instance.node_id, self.term()) {
                 leader.on_restart(instance.node_id, base_index, last_index);
                 follower.has_working_machine = false;
+                follower.is_denied_snapshot = false;
             }
         }
         self.send_bootstrap_record(position);
@@ -446,6 +451,7 @@ impl Protocol {
             election_timeout_us: self.config.raft.election_timeout_us,
             bootstrap_by_majority: self.config.bootstrap_by_majority,
             forbids_bootstrap: !self.config.may_bootstrap,
+            has_machine: Some(self.config.has_machine),
         }
     }
 }

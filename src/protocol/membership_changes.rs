@@ -9,7 +9,7 @@ use crate::membership::Membership;
 use crate::membership::autopilot::FollowerLog;
 use crate::membership::conf_change::{ConfChangeStep, LeaderView, Receipt, Stage};
 use crate::membership::message::{
-    ConfChange, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
+    ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
 
 use crate::protocol::message::Message;
@@ -18,6 +18,7 @@ use crate::raft::event::NewConf;
 use crate::raft::quorum;
 
 use super::Protocol;
+use super::machines::Machines;
 use super::memberships::{Memberships, members_payload};
 use super::trace::{TraceEvent, TraceRecord};
 
@@ -61,6 +62,9 @@ impl Protocol {
             let progress = leader.progress().get(&node_id)?;
             // Skip a member that is not verified. It may have returned with another node id.
             self.peers.by_node_id(node_id)?;
+            if Machines::of(&self.config, &self.peers).is_missing_on(node_id) {
+                return None;
+            }
             Some(FollowerLog {
                 match_index: progress.match_index(),
                 is_in_contact: duties.quorum_check.is_in_contact(leader, node_id, now),
@@ -303,6 +307,7 @@ impl Protocol {
                 let delay_us = duties.quorum_check.reply_delay_us(node_id, follower);
                 follower.round_trip_us().max(Some(delay_us))
             },
+            lacks_machine: &|node_id| self.machines().is_missing_on(node_id),
             heartbeat_us: self.config.raft.heartbeat_us,
             election_timeout_us: self.config.raft.election_timeout_us.0,
             contact_timeout_us: duties.quorum_check.contact_timeout_us(),
@@ -396,10 +401,16 @@ impl Protocol {
         self.send_conf_change_reply(from, reply);
     }
 
-    fn send_conf_change_reply(&mut self, from: NodeInstance, reply: ConfChangeReply) {
+    fn send_conf_change_reply(&mut self, from: NodeInstance, mut reply: ConfChangeReply) {
         if from == self.me() {
             self.outbox.ready.changes.push(reply);
         } else {
+            // A release that does not announce its state machine cannot decode this reason.
+            if reply.outcome == ConfChangeOutcome::Refused(ConfChangeError::NoMachine)
+                && self.peers.by_node_id(from.node_id).is_some_and(|it| it.has_machine.is_none())
+            {
+                reply.outcome = ConfChangeOutcome::Refused(ConfChangeError::OldVersion);
+            }
             self.send_to_instance(from, Message::ConfChangeReply(reply));
         }
     }

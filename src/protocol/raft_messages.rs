@@ -19,6 +19,9 @@ impl Protocol {
         now: Time,
     ) -> Result<(), StepError> {
         self.update_stalls(now);
+        if self.machines().blocks(from.node_id, &message, &self.raft, || self.members()) {
+            return Ok(());
+        }
         match message {
             RaftMessage::PreVote(ref request) => {
                 self.explain_refusal(from.node_id, request);

@@ -90,6 +90,8 @@ pub enum BootstrapWait {
     },
     /// The config of this node, or of these other voters, forbids the bootstrap.
     ForExistingCluster(Vec<String>),
+    /// These voters have a state machine and this node has none, or the other way round.
+    ForSameMachine(Vec<String>),
 }
 
 impl BootstrapWait {
@@ -99,6 +101,7 @@ impl BootstrapWait {
             BootstrapWait::ForVoters(names)
             | BootstrapWait::ForAdmission(names)
             | BootstrapWait::ForExistingCluster(names)
+            | BootstrapWait::ForSameMachine(names)
             | BootstrapWait::ForSameVoters { names, .. } => names,
             BootstrapWait::ForBootstrapNode(name) => vec![name],
         }
@@ -130,6 +133,12 @@ impl fmt::Display for BootstrapWait {
                  file of this node ({}). Give all nodes the same voters and restart them",
                 names.join(", "),
                 voters.join(", ")
+            ),
+            BootstrapWait::ForSameMachine(names) => write!(
+                f,
+                "cannot bootstrap the cluster: only some voters have a state machine, and this \
+                 node differs from {}. Start all voters with the same state machine",
+                names.join(", ")
             ),
             BootstrapWait::ForExistingCluster(names) => write!(
                 f,

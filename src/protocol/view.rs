@@ -9,6 +9,7 @@ use crate::membership::peers::Peer;
 
 use super::Protocol;
 use super::failure::{Failure, ObsoleteLog};
+use super::machines::Machines;
 use super::memberships::Memberships;
 
 impl Protocol {
@@ -38,6 +39,10 @@ impl Protocol {
     /// Returns the names of the nodes that should belong to this cluster, but belong to another one.
     pub fn split_from(&self, now: Time) -> Vec<String> {
         self.splits.others(&self.peers, now)
+    }
+
+    pub(super) fn machines(&self) -> Machines<'_> {
+        Machines::of(&self.config, &self.peers)
     }
 
     pub fn peers(&self) -> &[Peer] {

@@ -42,6 +42,7 @@ pub(crate) fn engine_config(
             failure_timeout_us: Some(settings.failure_timeout_us),
             bootstrap_by_majority: settings.bootstrap_by_majority,
             may_bootstrap: settings.may_bootstrap,
+            has_machine: config.has_state_machine(),
             unapplied: BacklogLimit::DEFAULT,
             tail_entries: settings.snapshot_every,
             append_bytes: FIRST_APPEND_BYTES,

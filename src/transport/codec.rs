@@ -126,7 +126,7 @@ const CHANGE_PERMITTED: u8 = 2;
 const CHANGE_UNKNOWN: u8 = 3;
 
 /// A `ConfChangeOutcome::Refused` is encoded as the position of its reason in this list.
-const REFUSAL_REASONS: [ConfChangeError; 13] = [
+const REFUSAL_REASONS: [ConfChangeError; 14] = [
     ConfChangeError::AlreadyMember,
     ConfChangeError::UnknownName,
     ConfChangeError::AnotherChange,
@@ -140,6 +140,7 @@ const REFUSAL_REASONS: [ConfChangeError; 13] = [
     ConfChangeError::LeadsAlready,
     ConfChangeError::NotTakenOver,
     ConfChangeError::OldVersion,
+    ConfChangeError::NoMachine,
 ];
 
 const OUTCOME_MATCHED: u8 = 0;

@@ -9,7 +9,10 @@ use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
 use crate::common::forge::SECRET;
-use crate::common::{Cluster, ClusterBuilder, ask, until, until_some};
+use crate::common::machine::Tally;
+use crate::common::{
+    Cluster, ClusterBuilder, ask, ms, rejection_reason, request_error, state, until, until_some,
+};
 
 /// Starts to capture the log, and returns a builder for nodes whose names start with `prefix`.
 fn voters(count: usize, prefix: &str) -> ClusterBuilder {
@@ -239,4 +242,124 @@ fn a_member_of_the_old_cluster_with_a_newer_program_stops_no_node() {
 
     cluster.drop_node(2);
     wait_ready(&cluster, 0..2);
+}
+
+// ---------------------------------------------------------------- state machines
+
+fn with_tally(config: Config) -> Config {
+    config.state_machine(|_| Tally::default())
+}
+
+/// Starts the nodes. Only those in `with_machine` have a state machine.
+fn start_mixed(builder: ClusterBuilder, with_machine: &[usize]) -> Cluster {
+    let mut cluster = builder.build();
+    for node_index in 0..cluster.count() {
+        cluster.drop_node(node_index);
+        if with_machine.contains(&node_index) {
+            change_config(&mut cluster, node_index, with_tally);
+        }
+        cluster.restart(node_index);
+    }
+    cluster
+}
+
+fn restart_with_tally(cluster: &mut Cluster, node_index: usize) {
+    cluster.drop_node(node_index);
+    change_config(cluster, node_index, with_tally);
+    cluster.restart(node_index);
+}
+
+#[test]
+fn voters_with_and_without_a_state_machine_create_no_cluster() {
+    let mut cluster = start_mixed(voters(3, "mixed"), &[1, 2]);
+    warning(&cluster, 0, "mixed0 has no state machine, but mixed1 has one");
+    warning(&cluster, 1, "mixed0 has no state machine, but mixed1 has one");
+    let error = request_error(cluster.node(1), Request::from(json!(1)).within(ms(1_000)));
+    assert!(error.to_string().contains("only some voters have a state machine"), "{error}");
+
+    restart_with_tally(&mut cluster, 0);
+    wait_ready(&cluster, 0..3);
+}
+
+#[test]
+fn a_node_without_a_state_machine_is_added_only_as_a_learner() {
+    let mut cluster = voters(1, "added").build();
+    let plain = cluster.configs[0].clone();
+    restart_with_tally(&mut cluster, 0);
+    let with_machine = std::mem::replace(&mut cluster.configs[0], plain);
+    let new = cluster.new_member();
+    cluster.configs[0] = with_machine;
+    let assert_refused = |cluster: &Cluster| {
+        let reason = rejection_reason(cluster.node(0), cluster.add_request(new));
+        assert!(reason.starts_with("added1 has no state machine"), "{reason}");
+    };
+    assert_refused(&cluster);
+    ask(cluster.node(0), Request::add_learner("added1", cluster.address_of(new)));
+    cluster.commit_everywhere(new, json!("through the learner"));
+    assert_refused(&cluster);
+
+    restart_with_tally(&mut cluster, new);
+    wait_ready(&cluster, [new]);
+    ask(cluster.node(0), cluster.add_request(new));
+    assert_eq!(state(cluster.node(new))["values"], json!(1));
+}
+
+#[test]
+fn a_voter_that_restarts_without_its_state_machine_does_not_lead() {
+    let mut cluster = voters(3, "plain").durable().build();
+    let plain = cluster.configs[2].clone();
+    (0..3).for_each(|node_index| restart_with_tally(&mut cluster, node_index));
+    cluster.commit_everywhere(0, json!("before"));
+    cluster.drop_node(2);
+    // With the shortest timeout, it would win each election.
+    let keys = json!({"election_timeout_ms": [80, 90]});
+    cluster.configs[2] = plain.with(keys).expect("valid keys");
+    cluster.restart(2);
+    warning(&cluster, 2, "plain2 has no state machine");
+    for round in 0..4 {
+        cluster.commit_everywhere(2, json!(round));
+        let leader = cluster.wait_leader();
+        let reason = rejection_reason(cluster.node(2), Request::transfer_leadership("plain2"));
+        assert!(reason.starts_with("plain2 has no state machine"), "{reason}");
+        cluster.drop_node(leader);
+        cluster.restart(leader);
+        assert_ne!(cluster.wait_leader(), 2);
+    }
+}
+
+/// The state machine applies the whole log, so this works until the first snapshot.
+#[test]
+fn a_state_machine_can_be_added_in_a_rolling_restart() {
+    for (prefix, is_durable) in [("rolling", false), ("rollingdisk", true)] {
+        let mut cluster = voters(3, prefix).durable_if(is_durable).start();
+        for node_index in 0..3 {
+            cluster.commit_everywhere(node_index, json!(node_index));
+            restart_with_tally(&mut cluster, node_index);
+            until("the node to rejoin", || cluster.status_of(node_index).has_rejoined());
+        }
+        assert!((0..3).all(|node_index| state(cluster.node(node_index))["values"] == json!(3)));
+    }
+}
+
+/// The snapshot would replace the log of the learner, which could not restore it.
+#[test]
+fn no_snapshot_is_sent_between_nodes_with_and_without_a_state_machine() {
+    for (prefix, with_machine) in [("fromwith", 0), ("towith", 1)] {
+        let builder = voters(1, prefix).learners(1).durable().keys(json!({"snapshot_every": 20}));
+        let mut cluster = start_mixed(builder, &[with_machine]);
+        cluster.commit_everywhere(0, json!("before"));
+        cluster.drop_node(1);
+        // A new leader keeps no entries for the learner.
+        cluster.drop_node(0);
+        cluster.restart(0);
+        (0..300).for_each(|n| drop(ask(cluster.node(0), json!(n))));
+        cluster.restart(1);
+        warning(&cluster, 0, &format!("{prefix}1 needs a snapshot, but gets none"));
+        let health = cluster.status_of(1).health();
+        assert!(health.is_alive() && !health.is_ready(), "{health}");
+
+        cluster.configs[1] = cluster.configs[0].clone();
+        restart_empty(&mut cluster, 1);
+        cluster.commit_everywhere(0, json!("after"));
+    }
 }

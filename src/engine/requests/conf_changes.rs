@@ -181,6 +181,7 @@ fn is_temporary(error: ConfChangeError) -> bool {
         | ConfChangeError::NoVoterLeft
         | ConfChangeError::Foreign
         | ConfChangeError::OldVersion
+        | ConfChangeError::NoMachine
         | ConfChangeError::TooMany
         | ConfChangeError::AddressTaken
         | ConfChangeError::NotAVoter
@@ -221,6 +222,10 @@ fn describe(change: &ConfChange, error: ConfChangeError) -> String {
         ConfChangeError::OldVersion => format!(
             "{name} runs an older version of the program than all members; start it with the \
              current version"
+        ),
+        ConfChangeError::NoMachine => format!(
+            "{name} has no state machine, but the leader has one; start it with the same state \
+             machine"
         ),
         ConfChangeError::TooMany => {
             format!("a cluster has at most {MAX_VOTERS} voters and {} members", MAX_MEMBERS)

@@ -44,6 +44,9 @@ pub(super) fn begin_transfer(
     let Some(to) = member.node_id.filter(|_| member.is_voter()) else {
         return ConfChangeStep::End(Err(ConfChangeError::NotAVoter));
     };
+    if (leader.lacks_machine)(to) {
+        return ConfChangeStep::End(Err(ConfChangeError::NoMachine));
+    }
     if (leader.stored_index)(to).is_none_or(|index| index < request.last_index()) {
         return match now.since(request.since) > leader.contact_timeout_us {
             true => ConfChangeStep::End(Err(ConfChangeError::NotTakenOver)),

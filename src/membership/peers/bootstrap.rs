@@ -16,6 +16,7 @@
 //! 5. If it still knows the log that it has lost, the voters in that log have lost theirs as well.
 //!    The file may not name these voters.
 //! 6. No voter has `"bootstrap": "never"` in its config.
+//! 7. All voters have a state machine, or none has.
 //!
 //! The bootstrap record has index 1 and term 0. It contains the names and addresses of all nodes in
 //! the file, and the node ids of the voters. Every node that has the record sends it to the
@@ -56,7 +57,7 @@
 //!    can have elected it, so they are a majority. They belong to A and never vote in B, so B does
 //!    not elect a leader.
 //!
-//! The proof does not need the time limit in condition 2, nor the conditions 4 to 6.
+//! The proof does not need the time limit in condition 2, nor the conditions 4 to 7.
 //!
 //! # Bootstrap by a majority
 //!
@@ -152,6 +153,8 @@ pub enum BootstrapStatus {
     FilesDiffer(Vec<String>),
     /// The configs of these other voters forbid the bootstrap. Empty if the own config does.
     Forbidden(Vec<String>),
+    /// These voters have a state machine and this node has none, or the other way round.
+    MachinesDiffer(Vec<String>),
 }
 
 /// Whether a cluster can still elect its first leader, from the view of a voter whose log contains
@@ -224,6 +227,13 @@ impl PeerTable {
         let forbid = self.names(|peer| peer.node.voter && is_ready(peer) && peer.forbids_bootstrap);
         if !forbid.is_empty() {
             return BootstrapStatus::Forbidden(forbid);
+        }
+        let differ = self.names(|peer| {
+            let machines = peer.has_machine.zip(settings.has_machine);
+            peer.node.voter && is_ready(peer) && machines.is_some_and(|(theirs, own)| theirs != own)
+        });
+        if own.voter && !differ.is_empty() {
+            return BootstrapStatus::MachinesDiffer(differ);
         }
         let first = voters()
             .filter(|peer| is_ready(peer))

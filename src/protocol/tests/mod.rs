@@ -26,6 +26,7 @@ mod lost_entries;
 mod lying_peers;
 mod machine_index;
 mod machine_stall;
+mod machines;
 mod membership;
 mod memory;
 mod network;

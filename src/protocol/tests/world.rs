@@ -45,6 +45,8 @@ pub struct Node {
     /// The port at which the node can be reached: its index + 1, plus a multiple of 100.
     pub port: u16,
     pub cluster_name: Option<String>,
+    /// Whether the node announces a state machine from its next start on.
+    pub has_machine: bool,
     /// The versions that the node supports from its next start on.
     pub versions: SupportedVersions,
     /// `max_feature_level` in its config from its next start on.
@@ -208,6 +210,7 @@ impl World {
         ProtocolConfig {
             cluster_name: self.nodes[node_index].cluster_name.clone(),
             versions: self.nodes[node_index].versions,
+            has_machine: self.nodes[node_index].has_machine,
             max_feature_level: self.nodes[node_index].max_feature_level,
             lost_log: self.nodes[node_index].lost_log.clone(),
             failure_timeout_us: self.plan.failure_timeout_us,

@@ -12,6 +12,7 @@
 //!     2  cluster name  UTF-8
 //!     3  lost log      no content; present if `confirms_lost_log` is true
 //!     4  no bootstrap  no content; present if `forbids_bootstrap` is true
+//!     5  machine       1 whether the sender has a state machine
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
@@ -30,6 +31,7 @@ const SETTINGS: u64 = 1;
 const CLUSTER_NAME: u64 = 2;
 const LOST_LOG: u64 = 3;
 const NO_BOOTSTRAP: u64 = 4;
+const MACHINE: u64 = 5;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -58,11 +60,13 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
     let is_valid = cluster_name.is_none_or(|name| (1..=MAX_NAME_BYTES).contains(&name.len()));
     assert!(is_valid, "an invalid cluster name: {:?}", hello.cluster_name);
     let lost_log = hello.confirms_lost_log.then_some(&[][..]);
+    let machine = hello.settings.has_machine.map(|has_machine| [u8::from(has_machine)]);
     let extensions = [
         (SETTINGS, Some(&settings[..])),
         (CLUSTER_NAME, cluster_name),
         (LOST_LOG, lost_log),
         (NO_BOOTSTRAP, hello.settings.forbids_bootstrap.then_some(&[][..])),
+        (MACHINE, machine.as_ref().map(|flag| &flag[..])),
     ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
@@ -100,6 +104,7 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             CLUSTER_NAME => hello.cluster_name = Some(take_cluster_name(&mut extension)?),
             LOST_LOG => hello.confirms_lost_log = true,
             NO_BOOTSTRAP => hello.settings.forbids_bootstrap = true,
+            MACHINE => hello.settings.has_machine = Some(extension.flag()?),
             _ => continue,
         }
         extension.finish()?;
@@ -178,6 +183,18 @@ mod tests {
         let bytes = encoded(&confirming);
         assert!(bytes.ends_with(&[3, 0]), "{bytes:?}");
         assert_eq!(decoded(&bytes), Ok(confirming));
+    }
+
+    #[test]
+    fn the_ban_of_the_bootstrap_and_the_state_machine_are_extensions() {
+        for has_machine in [false, true] {
+            let mut hello = hello();
+            hello.settings.forbids_bootstrap = true;
+            hello.settings.has_machine = Some(has_machine);
+            let bytes = encoded(&hello);
+            assert!(bytes.ends_with(&[4, 0, 5, 1, u8::from(has_machine)]), "{bytes:?}");
+            assert_eq!(decoded(&bytes), Ok(hello));
+        }
     }
 
     /// A later version may add extensions with greater tags.
