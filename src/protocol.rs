@@ -108,7 +108,7 @@ use ::core::net::SocketAddr;
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::liveness::LivenessTracker;
 use crate::membership::Membership;
-use crate::membership::peers::{BootstrapStatus, Peer, PeerTable};
+use crate::membership::peers::{BootstrapStatus, Peer, PeerTable, fingerprint};
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::event::RaftEvent;
 use crate::raft::message::RaftMessage;
@@ -155,6 +155,8 @@ const MAX_TERM_GAP: u64 = 1 << 32;
 #[cfg_attr(test, derive(Clone))]
 pub struct Protocol {
     config: ProtocolConfig,
+    /// The fingerprint of the voters in the config file.
+    voters_in_file: u64,
     raft: Raft,
     peers: PeerTable,
     /// The latest membership, for comparison with the next. A snapshot can replace its entry.
@@ -241,6 +243,7 @@ impl Protocol {
             recovered_index: raft.log().last_index(),
             last_members: Memberships::of(&raft).current().cloned(),
             splits: Splits::new(config.raft.election_timeout_us.1),
+            voters_in_file: fingerprint(config.others.iter().chain([&config.own])),
             raft,
             config,
             peers,

@@ -3,7 +3,7 @@
 
 use crate::ids::{ClusterId, Index, Term, Time};
 use crate::membership::message::Bootstrapped;
-use crate::membership::peers::{BootstrapStatus, Prospect, fingerprint};
+use crate::membership::peers::{BootstrapStatus, Prospect};
 use crate::membership::{Member, Membership};
 
 use crate::internal_entry::InternalEntry;
@@ -94,7 +94,7 @@ impl Protocol {
     }
 
     pub(super) fn bootstrap_status(&self, now: Time) -> BootstrapStatus {
-        let (node_id, voters) = (self.me().node_id, self.voters_in_file());
+        let (node_id, voters) = (self.me().node_id, self.voters_in_file);
         match self.peers.bootstrap_status(&self.config.own, node_id, voters, self.settings(), now) {
             BootstrapStatus::Here(members) => match self.missing_lost_voters() {
                 missing if missing.is_empty() => BootstrapStatus::Here(members),
@@ -135,11 +135,6 @@ impl Protocol {
         // timeout.
         self.raft.campaign(now);
         self.process_events(now);
-    }
-
-    /// Returns the fingerprint of the voters in the config file.
-    pub(super) fn voters_in_file(&self) -> u64 {
-        fingerprint(self.config.others.iter().chain([&self.config.own]))
     }
 
     /// Sends the bootstrap record to an uninitialized voter whose node id is in the record. The peer

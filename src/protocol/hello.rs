@@ -184,7 +184,7 @@ impl Protocol {
             answer,
             is_uninitialized: self.hard_state().cluster.is_none(),
             members: self.members_index_for(to.node_id),
-            voters: self.voters_in_file(),
+            voters: self.voters_in_file,
             led: self.disputes.elected_in,
             confirms_lost_log: self.replaces_lost_log(to.node_id, now),
             versions: self.config.versions,
@@ -272,6 +272,7 @@ impl Protocol {
             votes: self.members().map_or(self.config.own.voter, |members| members.is_voter(me)),
             leads: self.leads(),
             has_host_name: self.config.own.address.socket_addr().is_none(),
+            voters_in_file: self.voters_in_file,
             leaderless_since: resumed_at.max(timed_out_at.unwrap_or_default()),
         }
     }

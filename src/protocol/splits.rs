@@ -8,12 +8,12 @@
 //! | A member is silent, and its file may name no other voter | the same, as seen by the first cluster | the leader warns |
 //!
 //! An unknown node cannot be verified and gets no answer, so the first cluster sees only silence.
-//! Its messages count only if it sends the heartbeats of a leader, or if this cluster has a single
-//! voter. So a leftover node without a leader does not affect a cluster with several voters.
+//! Its messages count only if it has led since its start, or if this cluster has a single voter. So
+//! a leftover node that cannot be elected does not affect a cluster with several voters.
 //!
 //! A sign expires when it is not repeated, so the node is ready again soon after the cause is gone.
 
-use crate::ids::{NodeId, Time};
+use crate::ids::{NodeId, Term, Time};
 use crate::membership::Membership;
 use crate::membership::peers::PeerTable;
 use crate::raft::leader::Leader;
@@ -42,7 +42,7 @@ pub(super) struct Splits {
 /// An uninterrupted series of messages from unknown nodes of other clusters.
 #[derive(Clone, Debug)]
 struct Stranger {
-    /// The first sender: its escaped name, or its node id if the message contained no name.
+    /// The escaped name of a sender, or a node id until a `Hello` has arrived.
     name: String,
     first_at: Time,
     last_at: Time,
@@ -85,24 +85,27 @@ impl Splits {
         now: Time,
     ) -> Option<String> {
         let Envelope { cluster, from, message, .. } = envelope;
-        let is_heartbeat = matches!(message, Message::Raft(RaftMessage::Heartbeat(_)));
-        if !is_heartbeat && members.voters().count() > 1 {
-            return None;
-        }
-        let name = match message {
+        let (name, has_led) = match message {
             Message::Hello(hello) if peers.by_name(&hello.name).is_none() => {
-                hello.name.escape_debug().to_string()
+                (Some(&hello.name), hello.led > Term(0))
             }
-            Message::Raft(_) if peers.by_node_id(from.node_id).is_none() => {
-                from.node_id.to_string()
+            Message::Raft(message) if peers.by_node_id(from.node_id).is_none() => {
+                (None, matches!(message, RaftMessage::Heartbeat(_)))
             }
             _ => return None,
         };
+        if !has_led && members.voters().count() > 1 {
+            return None;
+        }
         self.stranger.take_if(|it| now.since(it.last_at) >= self.expiry_us);
-        let first = || Stranger { name: name.clone(), first_at: now, last_at: now };
+        let first = || Stranger { name: from.node_id.to_string(), first_at: now, last_at: now };
         let stranger = self.stranger.get_or_insert_with(first);
+        if let Some(name) = name {
+            stranger.name = name.escape_debug().to_string();
+        }
         let was_reported = stranger.is_persistent();
         stranger.last_at = now;
+        let name = &stranger.name;
         (stranger.is_persistent() && !was_reported).then(|| {
             format!(
                 "is not ready, because it receives messages from another cluster, {cluster} (node \

@@ -114,7 +114,9 @@ fn a_first_node_that_creates_a_second_cluster_is_unready_and_both_sides_warn() {
         let leader = cluster.wait_leader_among(1..3);
         let text = warning(&cluster, leader, "second cluster");
         assert!(text.contains(&format!("{prefix}0 does not answer")), "{text}");
-        assert!(split_from(&cluster, 0).is_some());
+        until("the name of the leader", || {
+            split_from(&cluster, 0) == Some(vec![cluster.names[leader].clone()])
+        });
         wait_ready(&cluster, 1..3);
 
         cluster.configs[0] = cluster.configs[2].clone();
@@ -217,7 +219,7 @@ fn a_member_of_the_old_cluster_with_a_newer_program_stops_no_node() {
     let builder = voters(3, "leftover").durable();
     let mut cluster = builder.configure(|config| config.program_version(1)).start();
     cluster.commit_everywhere(0, json!("before"));
-    let backup = cluster.folder(0).with_extension("backup");
+    let backup = cluster.folder(0).with_file_name("backup").join("leftover0");
     export(cluster.folder(0), &backup).expect("exported");
     for node_index in 0..3 {
         cluster.drop_node(node_index);
@@ -312,7 +314,7 @@ fn a_voter_that_restarts_without_its_state_machine_does_not_lead() {
     cluster.commit_everywhere(0, json!("before"));
     cluster.drop_node(2);
     // With the shortest timeout, it would win each election.
-    let keys = json!({"election_timeout_ms": [80, 90]});
+    let keys = json!({"election_timeout_ms": [90, 120]});
     cluster.configs[2] = plain.with(keys).expect("valid keys");
     cluster.restart(2);
     warning(&cluster, 2, "plain2 has no state machine");

@@ -208,8 +208,12 @@ impl Peer {
     pub(super) fn silent_at(&self, asker: ChallengePolicy, moved_after_us: u64) -> Option<Time> {
         // A member that receives heartbeats cannot see that its replies go to an old address of the
         // leader. Repeated challenges make it resolve the name again (`lacks_answer`).
-        let may_miss_leader = asker.leads && asker.has_host_name && self.member_id.is_some();
-        let may_help = self.has_several_addresses() || may_miss_leader;
+        let may_miss_leader = asker.has_host_name;
+        // A member with another config file may have lost its log, and created a second cluster.
+        // With a secret, only a `Hello` reaches it and reveals the first one.
+        let may_have_split = self.voters_in_file != asker.voters_in_file;
+        let may_help = self.has_several_addresses()
+            || asker.leads && self.member_id.is_some() && (may_miss_leader || may_have_split);
         let heard_at = self.heard_at.filter(|_| may_help && !self.is_removed)?;
         Some(heard_at.plus(moved_after_us / 2).max(self.challenge_at))
     }

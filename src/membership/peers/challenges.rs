@@ -62,6 +62,8 @@ pub struct ChallengePolicy {
     pub leads: bool,
     /// Whether it has a host name. Its IP address may then have changed since a member verified it.
     pub has_host_name: bool,
+    /// The fingerprint of the voters in its config file.
+    pub voters_in_file: u64,
     /// Since when it counts as having no leader: one election timeout after its last contact with a
     /// majority. The time before its start, or before the end of a suspension, does not count.
     pub leaderless_since: Time,

@@ -429,6 +429,7 @@ fn reset_write_numbers(protocol: &mut Protocol) {
 fn hash_protocol(protocol: &Protocol, hasher: &mut DefaultHasher) {
     let Protocol {
         config: _,
+        voters_in_file: _,
         raft,
         peers,
         last_members: _,
