@@ -69,6 +69,5 @@ fn a_node_of_an_earlier_release_may_lead_and_gets_only_reasons_that_it_knows() {
     world.request_transfer(1, 2);
     assert_eq!(world.outcome(1), ConfChangeOutcome::Refused(ConfChangeError::OldVersion));
     world.request_transfer(0, 1);
-    world.wait_until_done(0);
-    assert_eq!(world.leaders(), [1]);
+    world.run_until(100 * MS, "the transfer", |world| world.leaders() == [1]);
 }

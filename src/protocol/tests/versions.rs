@@ -152,7 +152,8 @@ fn a_node_with_an_old_program_stops_when_the_version_has_risen() {
     }
 }
 
-/// The cluster has no leader, so the node cannot learn the version from the log.
+/// The cluster has no leader, so the node cannot learn the version from the log. A node without a
+/// log only warns, because the single member that it reaches may be a leftover of another cluster.
 #[test]
 fn a_node_with_an_old_program_stops_without_a_leader() {
     for has_log in [true, false] {
@@ -169,7 +170,10 @@ fn a_node_with_an_old_program_stops_without_a_leader() {
         world.start(2);
         world.run_for(1_000 * MS);
         let failure = world.protocol(2).failure();
-        assert!(matches!(failure, Some(Failure::UnsupportedVersions { .. })), "{failure:?}");
+        let has_stopped = matches!(failure, Some(Failure::UnsupportedVersions { .. }));
+        assert_eq!(has_stopped, has_log, "{failure:?}");
+        let warnings = world.warnings(2);
+        assert!(warnings.iter().any(|text| text.contains("only supports 3")), "{warnings:?}");
     }
 }
 
