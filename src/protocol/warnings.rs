@@ -46,7 +46,7 @@ pub struct ReportedProblems {
     pub missing_voters: bool,
     /// Whether it was logged that a config forbids the bootstrap.
     pub forbidden_bootstrap: bool,
-    /// Whether it was logged that this uninitialized node does not support the versions of a cluster.
+    /// Whether it was logged that this uninitialized node is too old for a cluster.
     pub unsupported_cluster: bool,
     /// The start of the loss of contact that was logged last.
     pub contact_lost_at: Option<Time>,
@@ -237,9 +237,10 @@ impl Protocol {
         let newest = self.peers.newest_hint(self.last_entry(), |_, _| true);
         let Some(members) = newest.or(self.members()) else { return };
         let (own, is_empty) = (&self.config.own.name, self.hard_state().cluster.is_none());
+        let is_inside = |peer: &Peer| peer.verified.is_some() && peer.cluster == members.cluster;
         let has_lost_log = |voter: &&Member| {
             let node_id = match self.peers.by_name(&voter.name) {
-                Some(peer) => peer.verified.filter(|_| peer.is_uninitialized),
+                Some(peer) => peer.verified.filter(|_| peer.is_uninitialized || is_inside(peer)),
                 None => Some(self.me()).filter(|_| is_empty && voter.name == *own),
             };
             node_id.is_some_and(|it| voter.node_id != Some(it.node_id))
@@ -249,7 +250,7 @@ impl Protocol {
             return;
         }
         let mut left =
-            self.peers.names(|peer| peer.verified.is_some() && peer.cluster == members.cluster);
+            self.peers.names(|peer| is_inside(peer) && !lost.contains(&&*peer.node.name));
         left.extend((!is_empty).then(|| own.clone()));
         if left.is_empty() {
             return;

@@ -84,7 +84,8 @@ fn nodes_do_not_blame_the_election_timeout_for_a_lost_majority() {
             assert_eq!(warnings(&world, node_index), [""; 0]);
         }
         for warnings in [1, 2, 3].map(|node_index| world.warnings(node_index)) {
-            let names_cause = |text: &str| text.starts_with("there is no log on b, c, so");
+            // The leader may replace b before it steps down.
+            let names_cause = |text: &str| text.contains("c, so the cluster cannot elect a leader");
             assert!(matches!(warnings[..], [text] if names_cause(text)), "{warnings:?}");
         }
     }
