@@ -42,6 +42,8 @@
 //! - `failure_detection` connects the leader to the failure detector in `liveness`.
 //! - `disputes` verifies reported safety violations, and `lost_entries` replaces members whose
 //!   disks were reset.
+//! - `splits` detects that nodes which belong together are in different clusters. `machines`
+//!   decides what nodes with and without a state machine may do together.
 //! - `versions` raises the versions of the cluster after a rolling upgrade, and stops a node that
 //!   does not support them.
 //! - `message` defines the messages. `outbox` sends them when the state that they depend on is
@@ -80,6 +82,7 @@ mod log_retention;
 mod log_summary;
 mod lost_entries;
 mod machine_index;
+mod machines;
 mod membership_changes;
 mod memberships;
 #[cfg(test)]
@@ -89,6 +92,7 @@ mod proposals;
 mod raft_messages;
 mod removal;
 mod snapshots;
+mod splits;
 mod stalls;
 mod stop;
 #[cfg(test)]
@@ -104,7 +108,7 @@ use ::core::net::SocketAddr;
 use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::liveness::LivenessTracker;
 use crate::membership::Membership;
-use crate::membership::peers::{BootstrapStatus, Peer, PeerTable};
+use crate::membership::peers::{BootstrapStatus, Peer, PeerTable, fingerprint};
 use crate::protocol::message::{Envelope, Message};
 use crate::raft::event::RaftEvent;
 use crate::raft::message::RaftMessage;
@@ -123,6 +127,7 @@ use self::memberships::Memberships;
 use self::outbox::Outbox;
 use self::ready::Ready;
 use self::removal::Removal;
+use self::splits::Splits;
 use self::stalls::StallDetector;
 use self::trace::{TraceEvent, TraceLevel};
 use self::warnings::ReportedProblems;
@@ -150,6 +155,8 @@ const MAX_TERM_GAP: u64 = 1 << 32;
 #[cfg_attr(test, derive(Clone))]
 pub struct Protocol {
     config: ProtocolConfig,
+    /// The fingerprint of the voters in the config file.
+    voters_in_file: u64,
     raft: Raft,
     peers: PeerTable,
     /// The latest membership, for comparison with the next. A snapshot can replace its entry.
@@ -176,6 +183,7 @@ pub struct Protocol {
     stalls: StallDetector,
     removal: Removal,
     disputes: Disputes,
+    splits: Splits,
     failure: Option<Failure>,
     reported: ReportedProblems,
     outbox: Outbox,
@@ -234,6 +242,8 @@ impl Protocol {
             backlog: Backlog::new(config.unapplied, &raft),
             recovered_index: raft.log().last_index(),
             last_members: Memberships::of(&raft).current().cloned(),
+            splits: Splits::new(config.raft.election_timeout_us.1),
+            voters_in_file: fingerprint(config.others.iter().chain([&config.own])),
             raft,
             config,
             peers,
@@ -312,6 +322,12 @@ impl Protocol {
 
     /// Verifies the sender of a message and passes the message on.
     fn route(&mut self, sender: Sender, envelope: Envelope, now: Time) -> Result<(), InputError> {
+        if self.is_foreign(envelope.cluster)
+            && let Some(members) = Memberships::of(&self.raft).current()
+            && let Some(text) = self.splits.on_foreign_message(&envelope, members, &self.peers, now)
+        {
+            self.warn(text);
+        }
         if !matches!(envelope.message, Message::Hello(_)) {
             self.verify(sender, &envelope, now)?;
         }
@@ -439,6 +455,7 @@ impl Protocol {
                 self.replace_lost_logs(now);
                 self.drive_membership(now);
                 self.raise_versions(now);
+                self.report_silent_members(now);
             }
             RaftEvent::HeartbeatReceived(heartbeat) => self.on_heartbeat(&heartbeat, now),
             RaftEvent::LeaderTicked => {
@@ -528,8 +545,10 @@ impl Protocol {
         let policy = self.challenge_policy();
         self.challenge_peers(policy, now);
         self.outbox.ready.lookups.extend(self.peers.lookups_due(policy, now));
+        self.report_lost_voters(now);
         if is_uninitialized {
             self.report_bootstrap_wait(now);
+            self.check_awaited_versions();
         } else {
             self.forget_newer_log();
             self.report_quorum_loss();

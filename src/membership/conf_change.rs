@@ -7,8 +7,9 @@
 //!                            └─► does not answer: refused
 //!   Remove    Waiting ─► Appended ─► done
 //!   Transfer  Waiting ─► Transferring ─┬─► the next leader reports success
-//!                                      └─► timeout: refused if the target was not asked,
-//!                                          otherwise the outcome is unknown
+//!               │                      └─► timeout: refused if the target was not asked,
+//!               │                          otherwise the outcome is unknown
+//!               └─► the target is the leader: done
 //! ```
 //!
 //! - *Waiting*: the leader has not committed an entry of its term yet, or the previous membership
@@ -153,6 +154,8 @@ pub struct LeaderView<'a> {
     pub earliest_transfer_at: &'a dyn Fn(NodeId) -> Time,
     /// Returns the round trip time to this node in microseconds, if it is known.
     pub round_trip_us: &'a dyn Fn(NodeId) -> Option<u64>,
+    /// Returns whether the leader has a state machine, and this node has none.
+    pub lacks_machine: &'a dyn Fn(NodeId) -> bool,
     /// The interval between heartbeats in microseconds.
     pub heartbeat_us: u64,
     /// The shortest election timeout in microseconds.
@@ -180,7 +183,10 @@ impl AcceptedConfChange {
         let is_reviewed = matches!(self.stage, Stage::Reviewing(_));
         match outcome {
             ConfChangeOutcome::Done { .. } => {
-                assert!(may_have_effect || is_reviewed, "done, but not carried out: {self:?}");
+                // A transfer to the leader itself needs no step.
+                let is_transfer = matches!(self.request.change, ConfChange::Transfer { .. });
+                let may_be_done = may_have_effect || is_reviewed || is_transfer;
+                assert!(may_be_done, "done, but not carried out: {self:?}");
             }
             ConfChangeOutcome::Refused(_) => {
                 assert!(!may_have_effect && !is_reviewed, "refused, but perhaps done: {self:?}");
@@ -288,6 +294,10 @@ impl LeaderConfChanges {
                 ConfChangeStep::End(Err(ConfChangeError::AlreadyMember))
             }
             (ConfChange::Add { name, address, voter }, Stage::Waiting) => {
+                let learner = leader.members.named(name).filter(|member| !member.is_voter());
+                if *voter && learner.and_then(|it| it.node_id).is_some_and(leader.lacks_machine) {
+                    return ConfChangeStep::End(Err(ConfChangeError::NoMachine));
+                }
                 begin_adding(name, address, *voter, leader.members)
             }
             (ConfChange::Add { address, .. }, Stage::Verifying { .. })
@@ -478,6 +488,9 @@ fn add_verified(
     }
     if !peer.supports(leader.members.versions) {
         return ConfChangeStep::End(Err(ConfChangeError::OldVersion));
+    }
+    if voter && peer.verified.is_some_and(|instance| (leader.lacks_machine)(instance.node_id)) {
+        return ConfChangeStep::End(Err(ConfChangeError::NoMachine));
     }
     // Another change may have started in the meantime.
     if !leader.may_change_members {

@@ -32,7 +32,11 @@ pub(super) fn begin_transfer(
     now: Time,
 ) -> ConfChangeStep {
     if name == leader.name {
-        return ConfChangeStep::End(Err(ConfChangeError::LeadsAlready));
+        // The reply contains the committed membership, which a new leader does not know yet.
+        return match leader.may_change_members {
+            true => ConfChangeStep::End(Ok(())),
+            false => ConfChangeStep::Wait,
+        };
     }
     let Some(member) = leader.members.named(name) else {
         return ConfChangeStep::End(Err(ConfChangeError::UnknownName));
@@ -40,6 +44,9 @@ pub(super) fn begin_transfer(
     let Some(to) = member.node_id.filter(|_| member.is_voter()) else {
         return ConfChangeStep::End(Err(ConfChangeError::NotAVoter));
     };
+    if (leader.lacks_machine)(to) {
+        return ConfChangeStep::End(Err(ConfChangeError::NoMachine));
+    }
     if (leader.stored_index)(to).is_none_or(|index| index < request.last_index()) {
         return match now.since(request.since) > leader.contact_timeout_us {
             true => ConfChangeStep::End(Err(ConfChangeError::NotTakenOver)),

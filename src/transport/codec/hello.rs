@@ -11,6 +11,8 @@
 //!                      1 bootstrap by majority
 //!     2  cluster name  UTF-8
 //!     3  lost log      no content; present if `confirms_lost_log` is true
+//!     4  no bootstrap  no content; present if `forbids_bootstrap` is true
+//!     5  machine       1 whether the sender has a state machine
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
@@ -28,6 +30,8 @@ use super::take_index;
 const SETTINGS: u64 = 1;
 const CLUSTER_NAME: u64 = 2;
 const LOST_LOG: u64 = 3;
+const NO_BOOTSTRAP: u64 = 4;
+const MACHINE: u64 = 5;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -46,7 +50,7 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
     out.extend_from_slice(&hello.voters.to_le_bytes());
     put_varint(out, hello.led.0);
 
-    let Settings { heartbeat_us, election_timeout_us, bootstrap_by_majority } = hello.settings;
+    let Settings { heartbeat_us, election_timeout_us, bootstrap_by_majority, .. } = hello.settings;
     let times = [heartbeat_us, election_timeout_us.0, election_timeout_us.1];
     let mut settings = Vec::new();
     times.into_iter().for_each(|time| put_varint(&mut settings, time));
@@ -56,8 +60,14 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
     let is_valid = cluster_name.is_none_or(|name| (1..=MAX_NAME_BYTES).contains(&name.len()));
     assert!(is_valid, "an invalid cluster name: {:?}", hello.cluster_name);
     let lost_log = hello.confirms_lost_log.then_some(&[][..]);
-    let extensions =
-        [(SETTINGS, Some(&settings[..])), (CLUSTER_NAME, cluster_name), (LOST_LOG, lost_log)];
+    let machine = hello.settings.has_machine.map(|has_machine| [u8::from(has_machine)]);
+    let extensions = [
+        (SETTINGS, Some(&settings[..])),
+        (CLUSTER_NAME, cluster_name),
+        (LOST_LOG, lost_log),
+        (NO_BOOTSTRAP, hello.settings.forbids_bootstrap.then_some(&[][..])),
+        (MACHINE, machine.as_ref().map(|flag| &flag[..])),
+    ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
     for (tag, bytes) in present() {
@@ -93,6 +103,8 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             SETTINGS => hello.settings = take_settings(&mut extension)?,
             CLUSTER_NAME => hello.cluster_name = Some(take_cluster_name(&mut extension)?),
             LOST_LOG => hello.confirms_lost_log = true,
+            NO_BOOTSTRAP => hello.settings.forbids_bootstrap = true,
+            MACHINE => hello.settings.has_machine = Some(extension.flag()?),
             _ => continue,
         }
         extension.finish()?;
@@ -114,6 +126,7 @@ fn take_settings(from: &mut Reader<'_>) -> Result<Settings, DecodeError> {
         heartbeat_us: from.varint()?,
         election_timeout_us: (from.varint()?, from.varint()?),
         bootstrap_by_majority: from.flag()?,
+        ..Settings::default()
     })
 }
 
@@ -170,6 +183,18 @@ mod tests {
         let bytes = encoded(&confirming);
         assert!(bytes.ends_with(&[3, 0]), "{bytes:?}");
         assert_eq!(decoded(&bytes), Ok(confirming));
+    }
+
+    #[test]
+    fn the_ban_of_the_bootstrap_and_the_state_machine_are_extensions() {
+        for has_machine in [false, true] {
+            let mut hello = hello();
+            hello.settings.forbids_bootstrap = true;
+            hello.settings.has_machine = Some(has_machine);
+            let bytes = encoded(&hello);
+            assert!(bytes.ends_with(&[4, 0, 5, 1, u8::from(has_machine)]), "{bytes:?}");
+            assert_eq!(decoded(&bytes), Ok(hello));
+        }
     }
 
     /// A later version may add extensions with greater tags.
