@@ -32,17 +32,34 @@ impl<T> Engine<T> {
                 }
                 PathEvent::Removed(address) => self.protocol.set_append_bytes(address, None),
                 PathEvent::Reduced { address, from_bytes, to_bytes } => {
-                    let mut peers = self.protocol.peers().iter();
-                    let peer = peers.find(|peer| peer.address == Some(address));
-                    let name = peer.map_or("a former peer", |peer| &peer.node.name);
+                    let name = self.name_at(address);
                     self.protocol.warn(format!(
                         "datagrams to {name} ({address}) are limited to {to_bytes} bytes now, \
                          because longer ones are lost; datagrams of up to {from_bytes} bytes \
                          arrived before"
                     ));
                 }
+                PathEvent::GroupsDropped(address) => {
+                    let name = self.name_at(address);
+                    self.protocol.warn(format!(
+                        "datagrams to {name} ({address}) are sent one by one now, because the path \
+                         drops groups of them. Check the offload settings of the network \
+                         interfaces, or set \"segmentation_offload\": false"
+                    ));
+                }
             }
         }
+    }
+
+    /// Returns the name of the peer at this address, for a warning.
+    pub(crate) fn name_at(&self, address: SocketAddr) -> &str {
+        let peer = self.protocol.peers().iter().find(|peer| peer.address == Some(address));
+        peer.map_or("a former peer", |peer| &peer.node.name)
+    }
+
+    /// Sets whether the socket sends datagrams in groups. If not, the paths need no check for this.
+    pub(crate) fn set_offload(&mut self, has_offload: bool) {
+        self.transport.set_offload(has_offload);
     }
 
     /// Records that the system rejected a datagram as too long.

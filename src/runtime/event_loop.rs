@@ -147,6 +147,7 @@ impl<'a> EventLoop<'a> {
         let saved = PersistedState { node_id, ..saved };
         let mut engine =
             Engine::new(engine_config, saved, instance.boot_id, seed, applier, Time(0));
+        engine.set_offload(bound_socket.socket.max_group_len() > 1);
         if let Some((id, stored)) = incoming {
             engine.resume_snapshot(id, stored);
         }

@@ -61,6 +61,9 @@ pub(crate) fn open_resources(
         Some(address) => bind(address)?,
         None => bind_all(own.address.port(), bind)?,
     };
+    if !config.settings().segmentation_offload {
+        bound_socket.socket.disable_groups();
+    }
     poll.register(bound_socket.socket.source(), SOCKET, Interest::READABLE)
         .map_err(io(format!("watch the socket of {name}")))?;
     let disk = open_storage::open(config, name)?;

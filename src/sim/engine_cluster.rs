@@ -23,11 +23,14 @@ use crate::protocol::Protocol;
 use crate::protocol::trace::TraceRecord;
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
-use crate::transport::datagram_batch::datagrams;
+use crate::transport::udp::MAX_GROUP_BYTES;
 
 use super::harness::{Environment, Harness, SECOND};
 use super::network::Arrival;
 use super::rng::SimRng;
+
+/// Number of datagrams that Linux sends in one system call.
+const MAX_GROUP_LEN: usize = 64;
 
 /// The network between the engines.
 pub(crate) trait Network {
@@ -53,6 +56,12 @@ pub(crate) trait Network {
 
     /// Returns whether the sender's operating system refuses to send datagrams of this length.
     fn rejects(&self, _bytes: usize) -> bool {
+        false
+    }
+
+    /// Returns whether a packet of this length is dropped before `send`. With segmentation offload,
+    /// a packet can contain a group of datagrams.
+    fn drops_packet(&mut self, _bytes: usize, _is_group: bool, _now: Time) -> bool {
         false
     }
 
@@ -243,16 +252,12 @@ impl<N: Network> EngineCluster<N> {
         let (now, mut output) = (self.now(), std::mem::take(&mut self.output));
         self.nodes[node].flush(&mut output, now);
         let mut sent_bytes = 0;
-        for (address, bytes) in datagrams(&output.datagrams) {
-            sent_bytes += bytes.len();
-            if self.network.rejects(bytes.len()) {
-                self.nodes[node].refused(address, bytes.len(), now);
-                continue;
-            }
-            let to = (0..self.nodes.len()).find(|to| self.network.has_address(*to, address));
-            for arrival in self.network.send(node, to, bytes, now) {
-                let to = to.expect("only datagrams to a node arrive");
-                self.schedule(arrival.at, (to, arrival.bytes));
+        for batch in &output.datagrams {
+            for (packet, length) in batch.groups(MAX_GROUP_LEN, MAX_GROUP_BYTES) {
+                sent_bytes += packet.len();
+                if !self.network.drops_packet(packet.len(), packet.len() > length, now) {
+                    packet.chunks(length).for_each(|bytes| self.send(node, batch.to, bytes));
+                }
             }
         }
         self.nodes[node].recycle(&mut output.datagrams);
@@ -267,6 +272,18 @@ impl<N: Network> EngineCluster<N> {
             }
         }
         sent_bytes
+    }
+
+    fn send(&mut self, node: usize, address: SocketAddr, bytes: &[u8]) {
+        let now = self.now();
+        if self.network.rejects(bytes.len()) {
+            return self.nodes[node].refused(address, bytes.len(), now);
+        }
+        let to = (0..self.nodes.len()).find(|to| self.network.has_address(*to, address));
+        for arrival in self.network.send(node, to, bytes, now) {
+            let to = to.expect("only datagrams to a node arrive");
+            self.schedule(arrival.at, (to, arrival.bytes));
+        }
     }
 
     fn take_results(&mut self, output: &mut EngineOutput<u64>) {

@@ -19,6 +19,8 @@ pub struct DatagramBatch {
     pub to: SocketAddr,
     /// Whether the receiver has been silent for some time. Its host may be switched off.
     pub has_silent_receiver: bool,
+    /// Whether the system may send several of the datagrams as one packet.
+    pub(super) allows_groups: bool,
     buffers: BatchBuffers,
 }
 
@@ -34,7 +36,7 @@ impl DatagramBatch {
     pub(super) fn new(to: SocketAddr, buffers: BatchBuffers) -> DatagramBatch {
         let total = buffers.ends.last().copied().unwrap_or(0);
         assert_eq!(total, buffers.bytes.len(), "the datagrams have a wrong total length");
-        DatagramBatch { to, has_silent_receiver: false, buffers }
+        DatagramBatch { to, has_silent_receiver: false, allows_groups: true, buffers }
     }
 
     /// Creates a batch with copies of these datagrams.
@@ -76,6 +78,7 @@ impl DatagramBatch {
         max_bytes: usize,
     ) -> impl Iterator<Item = (&[u8], usize)> {
         let BatchBuffers { bytes, ends } = &self.buffers;
+        let max_datagrams = if self.allows_groups { max_datagrams } else { 1 };
         let (mut start, mut ends) = (0, ends.iter().copied().peekable());
         std::iter::from_fn(move || {
             let (first, mut end) = (start, ends.next()?);

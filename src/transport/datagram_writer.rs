@@ -8,6 +8,7 @@ use crate::protocol::message::Envelope;
 use super::crypto::DatagramSealer;
 use super::datagram_batch::{BatchBuffers, BufferPool, DatagramBatch};
 use super::frame::{FrameWriter, Header};
+use super::grouping::Round;
 use super::message_bytes::MessageSlice;
 use super::path::{self, DatagramLimits, Path, Probe, ProbeAnswer};
 
@@ -167,16 +168,43 @@ impl DatagramWriter {
         context: &mut SendContext,
         batches: &mut Vec<DatagramBatch>,
     ) {
+        self.probe_batch(header, &[probe.number], probe.bytes, context, batches);
+        self.probe_batch(header, &[probe.number + 1], 0, context, batches);
+    }
+
+    /// Appends a group of two probes, and then two single ones, to `batches`.
+    pub(super) fn probe_groups(
+        &mut self,
+        header: &Header,
+        Round { number, grouped_bytes, single_bytes }: Round,
+        context: &mut SendContext,
+        batches: &mut Vec<DatagramBatch>,
+    ) {
+        self.probe_batch(header, &[number, number + 1], grouped_bytes, context, batches);
+        self.probe_batch(header, &[number + 2], single_bytes, context, batches);
+        self.probe_batch(header, &[number + 3], single_bytes, context, batches);
+    }
+
+    /// Appends a batch with one datagram for each probe. Each is padded to `bytes`, unless this is
+    /// 0.
+    fn probe_batch(
+        &mut self,
+        header: &Header,
+        numbers: &[u64],
+        bytes: usize,
+        context: &mut SendContext,
+        batches: &mut Vec<DatagramBatch>,
+    ) {
         assert!(self.header.is_none() && self.ends.is_empty(), "other datagrams are waiting");
-        for (number, bytes) in [(probe.number, probe.bytes), (probe.number + 1, 0)] {
-            self.prepare_buffers(context);
-            self.frame.begin(header, probe.bytes, context.sealer.integrity());
+        self.prepare_buffers(context);
+        for number in numbers {
+            self.frame.begin(header, bytes.max(path::LEAST_BYTES), context.sealer.integrity());
             context.part.clear();
-            path::put_probe(number, self.frame.room().min(bytes), &mut context.part);
+            path::put_probe(*number, self.frame.room().min(bytes), &mut context.part);
             self.frame.push(&context.part);
             self.seal(context);
-            batches.extend(self.take_batch());
         }
+        batches.extend(self.take_batch());
     }
 
     /// Answers probes in a separate, short datagram, because a long one might be lost.

@@ -8,7 +8,7 @@
 //!
 //! Each link measures how long its datagrams may be (`path`), and reports how many bytes of entries
 //! fit into one (`PathEvent`). The protocol uses this limit to save work. Longer appends still
-//! arrive, in fragments.
+//! arrive, in fragments. Each link also checks whether groups of datagrams arrive (`grouping`).
 
 mod heartbeat_copy;
 mod tags;
@@ -34,9 +34,11 @@ use super::fragment::{
     FragmentReceiver, FragmentSender, MAX_LONG_BYTES, ProposalQueue, QueuedKind,
 };
 use super::frame::{DatagramFrame, Header};
+use super::grouping::GroupCheck;
 use super::message_bytes::MessageSlice;
 use super::message_encoder::MessageEncoder;
 use super::path::{DatagramLimits, is_loopback};
+use super::udp::MAX_GROUP_BYTES;
 use super::{DatagramPart, DecodeError, codec, decode_part};
 
 use heartbeat_copy::HeartbeatCopy;
@@ -59,6 +61,8 @@ pub struct Transport {
     own_address: SocketAddr,
     own: NodeInstance,
     limits: DatagramLimits,
+    /// Whether the socket sends datagrams in groups.
+    has_offload: bool,
     election_timeout_us: u64,
     links: Vec<Link>,
     /// Greater than all message and acknowledgement numbers of removed links.
@@ -88,6 +92,8 @@ pub enum PathEvent {
         /// The new maximum length, in bytes.
         to_bytes: usize,
     },
+    /// The path to this address drops groups of datagrams, so they are sent one by one.
+    GroupsDropped(SocketAddr),
     /// No peer uses the address any more.
     Removed(SocketAddr),
 }
@@ -110,6 +116,7 @@ struct Link {
     fragment_sender: FragmentSender,
     fragment_receiver: FragmentReceiver,
     heartbeat_copy: Option<HeartbeatCopy>,
+    group_check: GroupCheck,
     /// Received probes that have not been answered yet.
     probes: Vec<u64>,
     /// The last `PathEvent::AppendLimit`, in bytes.
@@ -131,6 +138,7 @@ impl Transport {
             own_address,
             own,
             limits,
+            has_offload: true,
             election_timeout_us,
             links: Vec::new(),
             next_number: 0,
@@ -139,6 +147,11 @@ impl Transport {
             path_events: Vec::new(),
             catch_up: CatchUp::default(),
         }
+    }
+
+    /// Sets whether the socket sends datagrams in groups. The default is `true`.
+    pub fn set_offload(&mut self, has_offload: bool) {
+        self.has_offload = has_offload;
     }
 
     /// Returns the position of the link to this address, if there is one.
@@ -370,17 +383,29 @@ impl Transport {
                 link.send_fragments(&header(instance), &mut self.context);
             }
             link.writer.complete(&mut self.context);
+            let batch = link.writer.take_batch();
+            let probed = link.writer.probed;
+            let can_probe = || peers.clone().any(|peer| peer == (address, Some(probed)));
+            let has_group = || self.has_offload && batch.as_ref().is_some_and(has_group);
+            let round = link.group_check.poll(has_group, link.writer.path.bytes(), now);
+            if let Some(mut batch) = batch {
+                batch.allows_groups = link.group_check.allows_groups();
+                batches.push(batch);
+            }
             if !link.probes.is_empty() {
                 let header = header(instance);
                 link.writer.answer_probes(&header, &mut link.probes, &mut self.context);
+                // In a group, the answers might be dropped.
+                batches.extend(link.writer.take_batch());
             }
-            batches.extend(link.writer.take_batch());
             if let Some(probe) = link.writer.path.poll(now) {
-                let to = link.writer.probed;
-                match peers.clone().any(|peer| peer == (address, Some(to))) {
-                    true => link.writer.probe(&header(to), probe, &mut self.context, batches),
+                match can_probe() {
+                    true => link.writer.probe(&header(probed), probe, &mut self.context, batches),
                     false => link.writer.path.cancel(),
                 }
+            }
+            if let Some(round) = round.filter(|_| can_probe()) {
+                link.writer.probe_groups(&header(probed), round, &mut self.context, batches);
             }
             link.follow_path(now, &mut self.path_events);
         }
@@ -458,6 +483,7 @@ impl Link {
             fragment_sender,
             fragment_receiver: FragmentReceiver::new(MAX_LONG_BYTES, FRAGMENT_TIMEOUT_US),
             heartbeat_copy: None,
+            group_check: GroupCheck::default(),
             probes: Vec::new(),
             append_limit: None,
         }
@@ -517,6 +543,7 @@ impl Link {
             DatagramPart::Probe(_) => {}
             DatagramPart::ProbeAnswer(answer) => {
                 self.writer.path.on_answer(answer.number, now);
+                self.group_check.on_answer(answer.number);
                 self.fragment_sender
                     .set_peer_buffer((answer.buffer_kib as usize).saturating_mul(1_024));
                 self.fragment_sender.set_first_round_trip(self.writer.path.round_trip_us());
@@ -552,7 +579,15 @@ impl Link {
             let to_bytes = self.writer.path.bytes();
             events.push(PathEvent::Reduced { address, from_bytes, to_bytes });
         }
+        if self.group_check.take_warning(now) {
+            events.push(PathEvent::GroupsDropped(address));
+        }
     }
+}
+
+/// Returns whether the system can send two of these datagrams together.
+fn has_group(batch: &DatagramBatch) -> bool {
+    batch.groups(2, MAX_GROUP_BYTES).any(|(group, length)| group.len() > length)
 }
 
 /// The terms in a leader's log never decrease, and never exceed the leader's own term. Followers

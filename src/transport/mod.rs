@@ -7,7 +7,7 @@
 //!   datagram ─► crypto ─► frame ─► decode_part ─┬─ message ───────────────────────────► message
 //!                                               ├─ fragment ─► fragment::receiver ─────► message
 //!                                               ├─ acknowledgement ─► fragment::sender
-//!                                               └─ probe or its answer ─► path
+//!                                               └─ probe or its answer ─► path, grouping
 //! ```
 //!
 //! - `link` contains the `Transport`, with one link to each other node.
@@ -23,6 +23,7 @@
 //! - `catch_up` decides when the other paths leave capacity to a member that is behind.
 //! - `round_trip` measures the round trip time, and determines how long to wait for an answer.
 //! - `path` measures how long the datagrams on a path may be.
+//! - `grouping` finds out whether a path drops datagrams that the system sends together.
 //! - `reorder` buffers appends that arrive before their predecessors.
 //! - `udp` sends and receives datagrams. A failed send counts as a lost datagram.
 //!
@@ -48,6 +49,7 @@ mod datagram_writer;
 mod entry_buffers;
 pub mod fragment;
 pub mod frame;
+mod grouping;
 pub mod link;
 mod message_bytes;
 mod message_encoder;

@@ -29,7 +29,7 @@ use super::datagram_batch::DatagramBatch;
 /// Maximum length of a datagram, and of several datagrams that are received together, in bytes.
 pub const MAX_DATAGRAM_BYTES: usize = 65_536;
 /// Maximum length of the datagrams that are sent together, in bytes.
-const MAX_GROUP_BYTES: usize = 65_000;
+pub const MAX_GROUP_BYTES: usize = 65_000;
 /// Number of buffers of `MAX_DATAGRAM_BYTES` that a system call can fill.
 const RECEIVE_BUFFERS: usize = 2;
 /// Whether a system call that did not fill all buffers has received everything that was available.
@@ -285,6 +285,11 @@ impl DatagramSocket {
     /// Returns the number of datagrams that one system call can send.
     pub fn max_group_len(&self) -> usize {
         self.max_group_len
+    }
+
+    /// Sends all further datagrams one by one.
+    pub fn disable_groups(&mut self) {
+        self.max_group_len = 1;
     }
 
     /// Returns whether half of the send buffer is in use. Linux then reports that the socket is not

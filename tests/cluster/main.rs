@@ -29,7 +29,6 @@ mod splits;
 mod state_machine;
 #[cfg(target_os = "linux")]
 mod syncs;
-mod system;
 mod ticks;
 mod transfers;
 mod typed;

@@ -20,6 +20,7 @@ mod program;
 mod rng;
 #[path = "../common/skipped.rs"]
 mod skipped;
+mod system;
 
 use std::io::{self, BufRead, BufReader};
 use std::panic::{self, AssertUnwindSafe};

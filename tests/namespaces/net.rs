@@ -132,9 +132,16 @@ impl Network {
     /// The bridge then drops longer datagrams, unless they are sent together with others.
     pub fn reduce_mtu_of_bridge(&self, mtu: usize) {
         for number in 0..NODES {
-            let (node, port) = (&self.namespace(number), &format!("to-node{number}"));
+            let port = &format!("to-node{number}");
             ip(&["-n", &self.bridge(), "link", "set", port, "mtu", &mtu.to_string()]);
-            ip(&["-n", node, "link", "set", "eth0", "gso_max_segs", "64"]);
+        }
+        self.enable_offload();
+    }
+
+    /// Lets datagrams that are sent together stay one packet until they arrive.
+    pub fn enable_offload(&self) {
+        for number in 0..NODES {
+            ip(&["-n", &self.namespace(number), "link", "set", "eth0", "gso_max_segs", "64"]);
         }
     }
 
@@ -214,13 +221,13 @@ pub struct NetworkFaults {
     receives: [[bool; NODES]; NODES],
     lost_percent: u32,
     /// Longer packets are dropped without an ICMP message.
-    longest_packet: usize,
+    longest_packet: Option<usize>,
 }
 
 impl NetworkFaults {
     /// No faults.
     pub fn none() -> NetworkFaults {
-        NetworkFaults { receives: [[true; NODES]; NODES], lost_percent: 0, longest_packet: MTU }
+        NetworkFaults { receives: [[true; NODES]; NODES], lost_percent: 0, longest_packet: None }
     }
 
     /// Drops this percentage of the datagrams.
@@ -230,7 +237,7 @@ impl NetworkFaults {
 
     /// Drops packets above this length, although the interfaces accept them.
     pub fn max_packet_len(longest_packet: usize) -> NetworkFaults {
-        NetworkFaults { longest_packet, ..NetworkFaults::none() }
+        NetworkFaults { longest_packet: Some(longest_packet), ..NetworkFaults::none() }
     }
 
     /// Keeps only the links between these pairs.
@@ -287,8 +294,8 @@ impl NetworkFaults {
             let how = "-m statistic --mode random --probability";
             rules += &format!("-A INPUT {how} {lost} -j DROP\n");
         }
-        if self.longest_packet < MTU {
-            let dropped = self.longest_packet + 1;
+        if let Some(longest_packet) = self.longest_packet {
+            let dropped = longest_packet + 1;
             rules += &format!("-A INPUT -i eth0 -m length --length {dropped}:65535 -j DROP\n");
         }
         rules + "COMMIT\n"

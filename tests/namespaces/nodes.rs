@@ -42,6 +42,7 @@ struct NodeOutput {
     number: usize,
     history: Arc<History>,
     lines: Mutex<VecDeque<String>>,
+    warnings: Mutex<Vec<String>>,
     /// Last report of the node about the leader.
     leader_report: Mutex<LeaderReport>,
     /// Minimum length of the next value, in bytes.
@@ -77,6 +78,7 @@ impl Node {
             number,
             history: Arc::clone(history),
             lines: Mutex::default(),
+            warnings: Mutex::default(),
             leader_report: Mutex::default(),
             long: AtomicUsize::new(0),
             over: AtomicBool::new(false),
@@ -104,6 +106,11 @@ impl Node {
     /// Returns whether this process has reported that it became a voter again.
     pub fn is_voter_again(&self) -> bool {
         lock(&self.output.leader_report).is_voter_again
+    }
+
+    /// Returns all warnings of this process that contain the text.
+    pub fn warnings(&self, text: &str) -> Vec<String> {
+        lock(&self.output.warnings).iter().filter(|line| line.contains(text)).cloned().collect()
     }
 
     /// Makes the next value of the writer this many bytes long.
@@ -217,6 +224,9 @@ impl NodeOutput {
         // Every node prints every entry. These lines would hide the others.
         if line.starts_with("committed ") {
             return;
+        }
+        if line.contains(" WARN ") {
+            lock(&self.warnings).push(line.to_string());
         }
         let mut lines = lock(&self.lines);
         if lines.len() == LINES_KEPT {

@@ -1,6 +1,8 @@
 //! Tests networks that drop long datagrams, systems that refuse to send them, long values with a
 //! secret, and datagrams with several messages.
 
+mod groups;
+
 use serde_json::json;
 
 use super::cluster::Cluster;

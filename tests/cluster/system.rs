@@ -1,1 +1,0 @@
-//! What a node asks of the operating system, and how it reports the errors of the system.
