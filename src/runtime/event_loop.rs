@@ -417,8 +417,8 @@ impl<'a> EventLoop<'a> {
         self.socket.send(&self.output.datagrams, |to, length, error| {
             self.send_errors += 1;
             self.mailbox.recorder.record_datagrams(DatagramLabel::SendFailed, 1);
-            self.logger.log_send_error(to, error);
-            if error == SendError::TooLong {
+            self.logger.log_send_error(self.engine.name_at(to), to, error, now);
+            if SendError::of(error) == SendError::TooLong {
                 self.engine.refused(to, length, now);
             }
         });

@@ -41,9 +41,10 @@ use crate::transport::udp::{BoundSocket, SendError};
 
 /// Minimum interval between reports of dropped datagrams, in microseconds.
 const COUNTS_INTERVAL_US: u64 = 10_000_000;
-/// A problem with the encryption is reported again if it did not occur for this time, in
-/// microseconds.
+/// A problem is reported again if it did not occur for this time, in microseconds.
 const PROBLEM_PAUSE_US: u64 = 300_000_000;
+/// Maximum number of problems in a `RecurringProblems`. Further ones are not reported.
+const MAX_PROBLEMS: usize = 64;
 
 /// Logs and sends the events of one node.
 pub(super) struct EventLogger<'a> {
@@ -64,6 +65,8 @@ pub(super) struct EventLogger<'a> {
     /// The problems in `log_refused_datagram`.
     encryption_problems: [RecurringProblem; 3],
     slow_inline_jobs: RecurringProblem,
+    /// By destination and error code.
+    failed_sends: RecurringProblems<(SocketAddr, Option<i32>)>,
 }
 
 /// A problem that is reported only once while it lasts.
@@ -76,8 +79,31 @@ impl RecurringProblem {
     /// Records that the problem has occurred. Returns whether to report it: it has occurred for the
     /// first time, or again after a pause.
     fn record(&mut self, now: Time) -> bool {
-        let previous_at = self.last_at.replace(now);
-        previous_at.is_none_or(|at| now.since(at) >= PROBLEM_PAUSE_US)
+        let is_new = self.is_over(now);
+        self.last_at = Some(now);
+        is_new
+    }
+
+    fn is_over(&self, now: Time) -> bool {
+        self.last_at.is_none_or(|at| now.since(at) >= PROBLEM_PAUSE_US)
+    }
+}
+
+/// One `RecurringProblem` for each key.
+struct RecurringProblems<K>(Vec<(K, RecurringProblem)>);
+
+impl<K: PartialEq> RecurringProblems<K> {
+    /// Records that the problem with this key has occurred. Returns whether to report it.
+    fn record(&mut self, key: K, now: Time) -> bool {
+        if let Some((_, problem)) = self.0.iter_mut().find(|(known, _)| *known == key) {
+            return problem.record(now);
+        }
+        self.0.retain(|(_, problem)| !problem.is_over(now));
+        let has_room = self.0.len() < MAX_PROBLEMS;
+        if has_room {
+            self.0.push((key, RecurringProblem { last_at: Some(now) }));
+        }
+        has_room
     }
 }
 
@@ -95,6 +121,7 @@ impl<'a> EventLogger<'a> {
             delayed_work: Vec::new(),
             encryption_problems: Default::default(),
             slow_inline_jobs: RecurringProblem::default(),
+            failed_sends: RecurringProblems(Vec::new()),
         }
     }
 
@@ -198,9 +225,24 @@ impl<'a> EventLogger<'a> {
         log_while_stopped(self.mailbox, Level::Info, "shut down");
     }
 
-    pub(super) fn log_send_error(&self, to: SocketAddr, error: SendError) {
-        if program_log::is_enabled(Level::Trace) {
-            self.log_text(Level::Trace, &format!("cannot send to {to}: {}", error.name()));
+    /// Warns once of each error that blocks the datagrams to a peer, while it lasts. A full buffer
+    /// and a rejected length are normal, and the transport adapts to them.
+    pub(super) fn log_send_error(
+        &mut self,
+        name: &str,
+        to: SocketAddr,
+        error: &io::Error,
+        now: Time,
+    ) {
+        let is_normal = matches!(SendError::of(error), SendError::Full | SendError::TooLong);
+        if !is_normal && self.failed_sends.record((to, error.raw_os_error()), now) {
+            let text = format!(
+                "cannot send to {name} ({to}): {error}. Check this address, and the routes and the \
+                 firewall of this host"
+            );
+            self.log_text(Level::Warn, &text);
+        } else if program_log::is_enabled(Level::Trace) {
+            self.log_text(Level::Trace, &format!("cannot send to {to}: {error}"));
         }
     }
 
@@ -500,6 +542,18 @@ mod tests {
         let mut problem = RecurringProblem::default();
         let reported = [1, 2, 6, 31, 32].map(|at| problem.record(minute(at)));
         assert_eq!(reported, [true, false, false, true, false]);
+    }
+
+    #[test]
+    fn problems_of_many_peers_cause_a_limited_number_of_reports() {
+        let mut problems = RecurringProblems(Vec::new());
+        let mut reports = |keys: std::ops::Range<usize>, minute: u64| {
+            keys.filter(|key| problems.record(*key, Time(minute * 60_000_000))).count()
+        };
+        assert_eq!(reports(0..2, 0), 2);
+        assert_eq!(reports(0..1_000, 1), MAX_PROBLEMS - 2);
+        assert_eq!(reports(0..1_000, 5), 0, "the problems last");
+        assert_eq!(reports(999..1_000, 10), 1, "the other problems are over");
     }
 
     /// Reports a shortage that delays this work, calls `body`, and returns the reasons in all

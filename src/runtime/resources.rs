@@ -54,8 +54,14 @@ pub(crate) fn open_resources(
     let io = |doing: String| move |source: io::Error| Error::Io { doing, source };
     let buffer_bytes = config.settings().socket_buffer_bytes;
     let bind = |address: SocketAddr| {
-        udp::bind(address, buffer_bytes)
-            .map_err(io(format!("bind a UDP socket to {address} for {name}")))
+        udp::bind(address, buffer_bytes).map_err(|source| {
+            let mut doing = format!("bind a UDP socket to {address} for {name}");
+            if source.kind() == io::ErrorKind::AddrNotAvailable {
+                doing += " (this host does not have this address; if it is a public or forwarded \
+                          one, set a local address with Config::listen_at)";
+            }
+            Error::Io { doing, source }
+        })
     };
     let mut bound_socket = match config.listen_address(name).or(own.address.socket_addr()) {
         Some(address) => bind(address)?,
@@ -137,13 +143,15 @@ mod tests {
     #[test]
     fn the_bind_error_contains_the_address_and_the_error_code() {
         let used = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        for address in [used.local_addr().unwrap(), "192.0.2.1:5565".parse().unwrap()] {
+        let public = "192.0.2.1:5565".parse().unwrap();
+        for address in [used.local_addr().unwrap(), public] {
             let (config, poll) =
                 (Config::new([("a", address)]).unwrap(), mio::Poll::new().unwrap());
             let result = open_resources(&config, "a", None, poll.registry()).map(drop);
             let Err(Error::Io { doing, source }) = result else { panic!("{result:?}") };
             assert!(source.raw_os_error().is_some(), "{source:?}");
             assert!(doing.contains(&address.to_string()), "{doing}");
+            assert_eq!(doing.contains("Config::listen_at"), address == public, "{doing}");
         }
     }
 

@@ -6,9 +6,9 @@
 //! socket, and one system call for each datagram.
 //!
 //! An error during a send counts as a lost datagram, as if a router had dropped it. This covers
-//! full buffers, unreachable peers, missing routes and firewalls. Such errors are only counted,
-//! because all important messages are repeated until they are answered. If a datagram was too long,
-//! its path also uses shorter ones from then on (`path`).
+//! full buffers, unreachable peers, missing routes and firewalls. Such errors are only counted and
+//! logged, because all important messages are repeated until they are answered. If a datagram was
+//! too long, its path also uses shorter ones from then on (`path`).
 //!
 //! All peers share one send buffer. If a host in the local network is switched off, Linux holds
 //! each datagram to it for up to three seconds, and the datagram keeps its space in the buffer. A
@@ -211,17 +211,8 @@ pub enum SendError {
 }
 
 impl SendError {
-    /// Returns the name under which this reason is counted.
-    pub fn name(self) -> &'static str {
-        match self {
-            SendError::Full => "full",
-            SendError::Unreachable => "unreachable",
-            SendError::TooLong => "too_long",
-            SendError::Other => "other",
-        }
-    }
-
-    fn of(error: &io::Error) -> SendError {
+    /// Classifies an error of the system.
+    pub fn of(error: &io::Error) -> SendError {
         /// Error codes of Linux, of the BSDs and macOS, and of Windows. Std has no `ErrorKind` for
         /// them.
         const NO_BUFFERS: [i32; 3] = [105, 55, 10055];
@@ -254,28 +245,30 @@ impl DatagramSocket {
         self.families
     }
 
-    /// Sends datagrams, several in one system call where possible. Calls `on_lost` with the address
-    /// and length of each datagram that could not be sent.
+    /// Sends datagrams, several in one system call where possible. Calls `on_lost` with the address,
+    /// the length and the error of each datagram that could not be sent.
     pub fn send(
         &mut self,
         batches: &[DatagramBatch],
-        mut on_lost: impl FnMut(SocketAddr, usize, SendError),
+        mut on_lost: impl FnMut(SocketAddr, usize, &io::Error),
     ) {
         for batch in batches {
             for (group, length) in batch.groups(self.max_group_len(), MAX_GROUP_BYTES) {
                 let result = if batch.has_silent_receiver && self.is_half_full() {
-                    Err(SendError::Full)
+                    Err(ErrorKind::WouldBlock.into())
                 } else if group.len() > length {
                     self.send_group(group, length, batch.to)
                 } else {
                     Ok(false)
                 };
-                if result == Ok(true) {
+                if matches!(result, Ok(true)) {
                     continue;
                 }
                 for datagram in group.chunks(length) {
-                    if let Err(error) = result.and_then(|_| self.send_one(datagram, batch.to)) {
+                    if let Err(error) = &result {
                         on_lost(batch.to, datagram.len(), error);
+                    } else if let Err(error) = self.send_one(datagram, batch.to) {
+                        on_lost(batch.to, datagram.len(), &error);
                     }
                 }
             }
@@ -302,7 +295,7 @@ impl DatagramSocket {
     /// Sends a group of datagrams in one system call. All of them have this length, except for the
     /// last one, which may be shorter. Returns `false` if they must be sent one by one: the network
     /// interface may not support groups, or the datagrams are too long for it.
-    fn send_group(&self, group: &[u8], length: usize, to: SocketAddr) -> Result<bool, SendError> {
+    fn send_group(&self, group: &[u8], length: usize, to: SocketAddr) -> io::Result<bool> {
         let Some(offload) = &self.offload else { return Ok(false) };
         let transmit = Transmit {
             destination: self.families.mapped(to),
@@ -315,17 +308,17 @@ impl DatagramSocket {
             Ok(()) => Ok(true),
             Err(error) => match SendError::of(&error) {
                 SendError::TooLong | SendError::Other => Ok(false),
-                error => Err(error),
+                SendError::Full | SendError::Unreachable => Err(error),
             },
         }
     }
 
-    fn send_one(&self, datagram: &[u8], to: SocketAddr) -> Result<(), SendError> {
+    fn send_one(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
         loop {
             match self.socket.send_to(datagram, self.families.mapped(to)) {
                 Ok(_) => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(SendError::of(&error)),
+                Err(error) => return Err(error),
             }
         }
     }

@@ -1,5 +1,7 @@
 //! Interfaces that drop groups of datagrams, and errors that the operating system reports.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::cluster::{ALL, Cluster, MAX_RECOVERY_TIME};
@@ -51,4 +53,28 @@ fn lost_groups_cause_no_warning_if_others_arrive() {
     let Some(cluster) = write_long_values(json!({}), &NetworkFaults::loss(5)) else { return };
     assert_eq!(group_warnings(&cluster), [""; 0]);
     cluster.finish("random losses of groups");
+}
+
+/// The namespaces have no route to other networks, and no name server.
+#[test]
+fn a_missing_route_and_an_unknown_name_cause_one_warning_each() {
+    let nodes = json!({
+        "far": {"ip": "10.8.0.1", "port": 5565, "role": "learner"},
+        "unknown": {"host": "unknown.kontiki.example", "port": 5565, "role": "learner"},
+    });
+    let Some(mut cluster) = Cluster::new(json!({ "nodes": nodes })) else { return };
+    let (leader, _) = cluster.roles();
+    let texts = [
+        "cannot send to far (10.8.0.1:5565): Network is unreachable",
+        "cannot resolve unknown.kontiki.example:5565: failed to lookup address information",
+    ];
+    for text in texts {
+        let warning = || cluster.node(leader).warnings(text).pop();
+        let warning = cluster.until_some(text, Duration::from_secs(20), warning);
+        cluster.log(&warning);
+    }
+    // The node tries both again in this time.
+    cluster.wait(cluster.history.now(), Duration::from_secs(4));
+    assert_eq!(texts.map(|text| cluster.node(leader).warnings(text).len()), [1, 1]);
+    cluster.finish("a missing route and an unknown name");
 }

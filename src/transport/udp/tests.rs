@@ -41,7 +41,8 @@ fn bind_waits_for_an_address_that_is_released_soon() {
 /// Sends datagrams and returns the errors.
 fn send(from: &mut BoundSocket, to: SocketAddr, datagrams: &[Vec<u8>]) -> Vec<SendError> {
     let mut errors = Vec::new();
-    from.socket.send(&[DatagramBatch::of(to, datagrams)], |_, _, error| errors.push(error));
+    from.socket
+        .send(&[DatagramBatch::of(to, datagrams)], |_, _, error| errors.push(SendError::of(error)));
     errors
 }
 
@@ -162,7 +163,7 @@ fn a_refused_group_does_not_disable_offload() {
     if !cfg!(target_os = "linux") || a.socket.max_group_len() == 1 {
         return;
     }
-    assert_eq!(a.socket.send_group(&[7; 60_000], 10, b.address), Ok(false));
+    assert!(!a.socket.send_group(&[7; 60_000], 10, b.address).unwrap());
     assert_offload_is_used(&mut a, &mut b);
 }
 
