@@ -65,8 +65,8 @@ pub(crate) enum RunInput {
     PartStored(SnapshotMeta, io::Result<StoredPart>),
     /// The snapshot data of a message was read from disk, or reading it has failed.
     ChunkRead(Box<ChunkResult>),
-    /// A host name was resolved to these addresses.
-    Resolved(NodeAddress, Vec<SocketAddr>),
+    /// A host name was resolved to these addresses, or its lookup has failed.
+    Resolved(NodeAddress, io::Result<Vec<SocketAddr>>),
     /// A shortage delays this work. Contains the reason, or `None` if the shortage is over.
     Shortage(DelayedWork, Option<String>),
     /// Another program has deleted this file, which a restart needs.

@@ -391,8 +391,12 @@ impl<'a> EventLoop<'a> {
                 }
                 self.engine.part_stored(id, result);
             }
-            RunInput::Resolved(name, mut addresses) => {
+            RunInput::Resolved(name, result) => {
                 self.resolver.on_resolved(&name);
+                let mut addresses = result.unwrap_or_else(|error| {
+                    self.logger.log_lookup_error(&name, &error, now);
+                    Vec::new()
+                });
                 if let Some(text) = self.resolver.remove_unreachable(&name, &mut addresses) {
                     self.engine.protocol_mut().warn(text);
                 }

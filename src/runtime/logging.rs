@@ -31,6 +31,7 @@ use crate::keyring::Keyring;
 use crate::liveness::LivenessChange;
 use crate::mailbox::{DelayedWork, Mailbox, Responder};
 use crate::membership::Member;
+use crate::membership::address::NodeAddress;
 use crate::program_log::{self, Fields};
 use crate::protocol::Protocol;
 use crate::protocol::trace::{TraceEvent, TraceLevel, TraceRecord};
@@ -67,6 +68,8 @@ pub(super) struct EventLogger<'a> {
     slow_inline_jobs: RecurringProblem,
     /// By destination and error code.
     failed_sends: RecurringProblems<(SocketAddr, Option<i32>)>,
+    /// By the text of the warning, because these errors have no code.
+    failed_lookups: RecurringProblems<String>,
 }
 
 /// A problem that is reported only once while it lasts.
@@ -122,6 +125,7 @@ impl<'a> EventLogger<'a> {
             encryption_problems: Default::default(),
             slow_inline_jobs: RecurringProblem::default(),
             failed_sends: RecurringProblems(Vec::new()),
+            failed_lookups: RecurringProblems(Vec::new()),
         }
     }
 
@@ -243,6 +247,17 @@ impl<'a> EventLogger<'a> {
             self.log_text(Level::Warn, &text);
         } else if program_log::is_enabled(Level::Trace) {
             self.log_text(Level::Trace, &format!("cannot send to {to}: {error}"));
+        }
+    }
+
+    /// Warns once of each error in the lookups of a host name, while it lasts.
+    pub(super) fn log_lookup_error(&mut self, name: &NodeAddress, error: &io::Error, now: Time) {
+        let text = format!(
+            "cannot resolve {name}: {error}. The node tries again. If this lasts, check the name \
+             and the name service"
+        );
+        if self.failed_lookups.record(text.clone(), now) {
+            self.log_text(Level::Warn, &text);
         }
     }
 

@@ -3,6 +3,7 @@
 //! lookups.
 
 use std::collections::VecDeque;
+use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Weak};
 use std::thread;
@@ -92,14 +93,11 @@ impl Resolver {
     }
 }
 
-/// Returns the IP addresses of a host name, or none if it cannot be resolved.
-fn lookup(name: &NodeAddress) -> Vec<SocketAddr> {
+/// Returns the IP addresses of a host name.
+fn lookup(name: &NodeAddress) -> io::Result<Vec<SocketAddr>> {
     match name {
-        NodeAddress::Ip(address) => vec![*address],
-        NodeAddress::Host(host, port) => {
-            let found = (host.as_str(), *port).to_socket_addrs();
-            found.map_or(Vec::new(), Iterator::collect)
-        }
+        NodeAddress::Ip(address) => Ok(vec![*address]),
+        NodeAddress::Host(host, port) => Ok((host.as_str(), *port).to_socket_addrs()?.collect()),
     }
 }
 
@@ -137,7 +135,7 @@ mod tests {
         let resolve = |host: &str| {
             resolver.resolve(NodeAddress::Host(host.to_string(), 1));
             let input = mailbox.inputs().recv_timeout(Duration::from_secs(20));
-            let Ok(NodeInput::OfRun(1, RunInput::Resolved(name, mut addresses))) = input else {
+            let Ok(NodeInput::OfRun(1, RunInput::Resolved(name, Ok(mut addresses)))) = input else {
                 panic!("no result in 20 s");
             };
             let warning = resolver.remove_unreachable(&name, &mut addresses);
