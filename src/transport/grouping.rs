@@ -3,10 +3,10 @@
 //! A group stays one packet until a network interface splits it. Some virtual interfaces drop such
 //! a packet without reporting an error.
 //!
-//! While a link has groups to send, it sends a *round* of four probes once per second: a group of
-//! two, and then two single ones. If only the single probes are answered, the round has failed, and
-//! the next one follows immediately. After `MAX_FAILED_ROUNDS`, the link sends its datagrams one by
-//! one. The rounds continue once per second, and any answer to a grouped probe enables groups again.
+//! After a loss, a link that has a group to send adds a *round* of four probes: a group of two, and
+//! then two single ones. If only the single probes are answered, the round has failed, and the next
+//! one follows immediately. After `MAX_FAILED_ROUNDS`, the link sends its datagrams one by one. The
+//! rounds continue once per second, and any answer to a grouped probe enables groups again.
 //!
 //! Other causes of loss do not have this pattern:
 //!
@@ -45,6 +45,9 @@ pub(super) struct Round {
 /// Decides whether the datagrams to one address may be sent in groups.
 #[derive(Debug, Default)]
 pub(super) struct GroupCheck {
+    /// Whether data was lost since a grouped probe was answered. Other paths get no probes, because
+    /// they would delay the heartbeats on a slow link.
+    has_loss: bool,
     sent_rounds: u64,
     /// Bitmap of the answered probes of the last round.
     answered: u8,
@@ -63,6 +66,11 @@ impl GroupCheck {
         self.failed_rounds < MAX_FAILED_ROUNDS
     }
 
+    /// Records that data was lost on the path.
+    pub(super) fn on_loss(&mut self) {
+        self.has_loss = true;
+    }
+
     /// Returns the round that is due. `has_group` returns whether the datagrams of this flush can
     /// form a group. `datagram_bytes` is the maximum length of a datagram on the path.
     pub(super) fn poll(
@@ -71,7 +79,8 @@ impl GroupCheck {
         datagram_bytes: usize,
         now: Time,
     ) -> Option<Round> {
-        if !(std::mem::take(&mut self.is_round_due) || now >= self.check_at && has_group()) {
+        let is_check_due = self.has_loss && now >= self.check_at && has_group();
+        if !std::mem::take(&mut self.is_round_due) && !is_check_due {
             return None;
         }
         let number = FIRST_NUMBER + ROUND_LEN * self.sent_rounds;
@@ -89,13 +98,16 @@ impl GroupCheck {
         let Some(offset) = number.checked_sub(FIRST_NUMBER) else { return };
         let (round, position) = (offset / ROUND_LEN, offset % ROUND_LEN);
         if round < self.sent_rounds && position < 2 {
-            (self.failed_rounds, self.is_round_due, self.needs_warning) = (0, false, false);
+            self.failed_rounds = 0;
+            (self.has_loss, self.is_round_due, self.needs_warning) = (false, false, false);
         }
         if round + 1 != self.sent_rounds || self.answered & (1 << position) != 0 {
             return;
         }
         self.answered |= 1 << position;
         if self.answered == 0b1100 && self.allows_groups() {
+            // A late answer to an earlier group may have reset `has_loss`.
+            self.has_loss = true;
             self.failed_rounds += 1;
             self.is_round_due = self.allows_groups();
             self.needs_warning = !self.allows_groups();
@@ -118,6 +130,7 @@ mod tests {
     use crate::rng::Rng;
 
     fn poll(check: &mut GroupCheck, second: u64) -> Option<Round> {
+        check.on_loss();
         check.poll(|| true, 1_452, Time(second * 1_000_000))
     }
 

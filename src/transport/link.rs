@@ -386,6 +386,9 @@ impl Transport {
             let batch = link.writer.take_batch();
             let probed = link.writer.probed;
             let can_probe = || peers.clone().any(|peer| peer == (address, Some(probed)));
+            if link.fragment_sender.take_loss() {
+                link.group_check.on_loss();
+            }
             let has_group = || self.has_offload && batch.as_ref().is_some_and(has_group);
             let round = link.group_check.poll(has_group, link.writer.path.bytes(), now);
             if let Some(mut batch) = batch {

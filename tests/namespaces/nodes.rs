@@ -225,7 +225,7 @@ impl NodeOutput {
         if line.starts_with("committed ") {
             return;
         }
-        if line.contains(" WARN ") {
+        if line.contains("WARN ") {
             lock(&self.warnings).push(line.to_string());
         }
         let mut lines = lock(&self.lines);

@@ -17,7 +17,7 @@ fn write_long_values(keys: Value, faults: &NetworkFaults) -> Option<Cluster> {
     cluster.network().enable_offload();
     cluster.set_faults(faults);
     for node in [leader, follower, leader] {
-        let took = cluster.write_long(node, 1_000_000, MAX_RECOVERY_TIME);
+        let took = cluster.write_long(node, 1_000_000, 2 * MAX_RECOVERY_TIME);
         cluster.log(&format!("1 MB at node{node} took {took:?}"));
     }
     Some(cluster)

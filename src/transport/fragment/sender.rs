@@ -52,6 +52,8 @@ pub struct FragmentSender {
     arrival_order: ArrivalOrder,
     /// The last loss counts as recent until this transmission (`RECENT_LOSS_FRAGMENTS`).
     recent_loss_until: u64,
+    /// Whether fragments were lost since the last call of `take_loss`.
+    has_new_loss: bool,
     last_sent_at: Time,
     /// Number of probes since the last acknowledgement, or since the end of an interruption.
     probes: u32,
@@ -100,6 +102,7 @@ impl FragmentSender {
             next_order: 1,
             arrival_order: ArrivalOrder::new(),
             recent_loss_until: 0,
+            has_new_loss: false,
             last_sent_at: Time(0),
             probes: 0,
             silence: Silence::default(),
@@ -305,6 +308,12 @@ impl FragmentSender {
     /// Returns whether fragments wait for the window, and others have recently been lost.
     pub fn is_congested(&self) -> bool {
         self.is_window_full() && self.has_recent_loss()
+    }
+
+    /// Returns whether fragments were lost since the last call. A few timeouts do not count, because
+    /// a long queue causes them, too.
+    pub fn take_loss(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_loss)
     }
 
     fn has_recent_loss(&self) -> bool {

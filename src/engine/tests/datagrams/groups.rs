@@ -108,6 +108,15 @@ fn long_values_are_committed_quickly_if_groups_are_dropped() {
 }
 
 #[test]
+fn dropped_groups_are_found_on_a_long_path_with_random_losses() {
+    let (mut cluster, leader) = start();
+    cluster.network.datagrams.faults.set_delay(50 * MILLISECOND, 52 * MILLISECOND);
+    (cluster.network.drops_groups, cluster.network.loss_permille) = (true, 10);
+    commit(&mut cluster, leader, 200_000, 5 * SECOND);
+    assert!(!warnings(&cluster).is_empty());
+}
+
+#[test]
 fn groups_are_sent_only_while_they_arrive() {
     let (mut cluster, leader) = start();
     for drops_groups in [false, true, false, true] {
@@ -118,6 +127,20 @@ fn groups_are_sent_only_while_they_arrive() {
         assert_eq!(cluster.network.long_groups == 0, drops_groups);
     }
     assert_eq!(warnings(&cluster).len(), 2, "one for each follower");
+}
+
+/// Each command fits into a datagram, so the first ones are not sent in fragments.
+#[test]
+fn bursts_of_short_commands_are_committed_if_groups_are_dropped() {
+    let (mut cluster, leader) = start();
+    cluster.network.drops_groups = true;
+    for _ in 0..10 {
+        for _ in 0..3 {
+            cluster.add_request(leader, Request::from(json!("x".repeat(800))));
+        }
+        commit(&mut cluster, leader, 800, 300 * MILLISECOND);
+    }
+    assert!(!warnings(&cluster).is_empty());
 }
 
 #[test]

@@ -95,6 +95,7 @@ impl FragmentSender {
     }
 
     fn on_lost(&mut self, transmission: Transmission, is_overtaken: bool) {
+        self.has_new_loss |= is_overtaken || self.probes > MAX_PROBES;
         let position = self.position(transmission.message).expect("the message is queued");
         let message = &mut self.queue[position];
         message.on_lost(transmission, is_overtaken);
