@@ -148,6 +148,7 @@ impl<'a> EventLoop<'a> {
         let mut engine =
             Engine::new(engine_config, saved, instance.boot_id, seed, applier, Time(0));
         engine.discard_queries_if(Responder::is_abandoned);
+        engine.set_offload(bound_socket.socket.max_group_len() > 1);
         if let Some((id, stored)) = incoming {
             engine.resume_snapshot(id, stored);
         }
@@ -392,8 +393,12 @@ impl<'a> EventLoop<'a> {
                 }
                 self.engine.part_stored(id, result);
             }
-            RunInput::Resolved(name, mut addresses) => {
+            RunInput::Resolved(name, result) => {
                 self.resolver.on_resolved(&name);
+                let mut addresses = result.unwrap_or_else(|error| {
+                    self.logger.log_lookup_error(&name, &error, now);
+                    Vec::new()
+                });
                 if let Some(text) = self.resolver.remove_unreachable(&name, &mut addresses) {
                     self.engine.protocol_mut().warn(text);
                 }
@@ -418,8 +423,8 @@ impl<'a> EventLoop<'a> {
         self.socket.send(&self.output.datagrams, |to, length, error| {
             self.send_errors += 1;
             self.mailbox.recorder.record_datagrams(DatagramLabel::SendFailed, 1);
-            self.logger.log_send_error(to, error);
-            if error == SendError::TooLong {
+            self.logger.log_send_error(self.engine.name_at(to), to, error, now);
+            if SendError::of(error) == SendError::TooLong {
                 self.engine.refused(to, length, now);
             }
         });
