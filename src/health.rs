@@ -125,8 +125,8 @@ impl Status {
     }
 
     /// Returns how many of the voters that are up may still fail without stopping the cluster. 0 if
-    /// this node has no contact with a majority, or if nothing is committed. `None` if this node
-    /// does not run, has been removed, or does not know the members.
+    /// this node has no contact with a majority, if the cluster is split, or if nothing is committed.
+    /// `None` if this node does not run, has been removed, or does not know the members.
     ///
     /// Each node sees only some of the problems, so use the lowest value of all nodes. A voter counts
     /// itself only while it is [ready](Health::is_ready), and the others only if it has received
@@ -146,7 +146,7 @@ impl Status {
         let usable = voters.filter(|voter| voter.is_up()).filter(is_usable).count();
         let tolerance = match health {
             Health::Failed { .. } | Health::Stopped | Health::Removed => return None,
-            Health::NoQuorum { .. } | Health::Stuck => 0,
+            Health::NoQuorum { .. } | Health::Stuck | Health::Split { .. } => 0,
             _ => usable.saturating_sub(majority),
         };
         (!self.members.is_empty()).then_some(tolerance)

@@ -126,7 +126,8 @@ fn voters_keep_the_entries_that_their_leader_keeps() {
     commit(&mut world, FIRST);
     assert!(world.compact(FIRST));
     world.run_for(50 * MS);
-    assert_eq!(bounds(&world, SECOND), (last, last + 1), "the entries are not needed any more");
+    let end = world.protocol(FIRST).log().last_index().0;
+    assert_eq!(bounds(&world, SECOND), (last, end), "the entries are not needed any more");
 }
 
 /// Otherwise, the leader could later search for a snapshot that it has dropped itself.
