@@ -56,7 +56,8 @@ pub enum Health {
     Busy,
     /// The state of the node differs from that of a majority of the voters
     /// ([`Request::compare_states`](crate::Request::compare_states)). The node still votes and
-    /// answers requests, but hands over the leadership. Restart it with an empty directory.
+    /// answers requests, but hands over the leadership. See
+    /// [`guide::state_machines`](crate::guide::state_machines#comparing-the-states).
     #[non_exhaustive]
     Diverged {
         /// Index of the log entry after which the states were compared.
@@ -96,14 +97,15 @@ pub enum Health {
 impl Status {
     /// Returns whether this node has all duties of a voter again after a restart: it votes, is
     /// connected to a majority, and has heard from all voters that are up. When you restart nodes one
-    /// after the other, wait for this before you stop the next one.
+    /// after the other, wait for this before you stop the next one. A
+    /// [failed snapshot](Health::SnapshotFailed) does not count, because the upgrade may be its remedy.
     ///
     /// The node may still be marked down, for `failure_timeout_ms` or longer. If your program assigns
     /// work to the members that are up, also wait for [`MemberStatus::is_up`].
     pub fn has_rejoined(&self) -> bool {
         let mut expected = self.members.iter().filter(|member| member.is_voter() && member.is_up());
         self.is_voter()
-            && self.health().is_ready()
+            && matches!(self.health(), Health::Ready | Health::SnapshotFailed { .. })
             && expected.all(|member| member.heard_ago.is_some())
     }
 
@@ -206,9 +208,6 @@ impl Health {
         if let Some(until) = status.skipped_until {
             return Health::SkippedCommands { until };
         }
-        if let Some(reason) = &status.snapshot_failure {
-            return Health::SnapshotFailed { reason: reason.clone() };
-        }
         let is_joining = status.members.iter().any(|member| {
             member.node_id == Some(status.node_id) && member.role == MemberRole::PromotingLearner
         });
@@ -219,7 +218,10 @@ impl Health {
         if is_busy && status.pending_requests > 0 {
             return Health::Busy;
         }
-        Health::Ready
+        match &status.snapshot_failure {
+            Some(reason) => Health::SnapshotFailed { reason: reason.clone() },
+            None => Health::Ready,
+        }
     }
 }
 

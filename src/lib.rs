@@ -126,7 +126,7 @@
 //! 1. **Safety.** The five properties of Raft (Figure 3 of the paper) hold.
 //! 2. **Linearizability.** Commands and queries are linearizable. Each command is committed at most
 //!    once. Commands with the same [`id`](Request::id) are committed once, as long as the cluster
-//!    remembers the id. It remembers the last 131,072 ids.
+//!    remembers the id. It remembers at least the last 131,072 ids.
 //! 3. **Durability.** Acknowledged commands survive the loss of any minority of the voters. With
 //!    `data_dir`, they also survive if all nodes are killed or lose power at the same time. A node
 //!    that lost its log joins again on its own, and [`is_voter`](Status::is_voter) returns `true`

@@ -99,8 +99,8 @@ pub(crate) struct Command<'a> {
     pub floor: u64,
     /// The request id, if the client has set one.
     pub id: Option<&'a str>,
-    /// An index that was committed while the request was pending. If the cluster has forgotten an
-    /// id after it, this may have been the id of a repetition, so the command is refused.
+    /// An index that was committed while the request was pending. A command that arrives too long
+    /// after it is refused, because its id may have been forgotten meanwhile.
     pub since: Option<Index>,
     /// Whether the node that received the request could decode the value.
     pub is_checked: bool,

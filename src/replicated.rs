@@ -8,6 +8,7 @@ use std::fmt;
 use std::io::Read;
 use std::time::Duration;
 
+use log::Level;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -16,9 +17,10 @@ use crate::client::Request;
 use crate::encoding::content::excerpt;
 use crate::encoding::output::Output;
 use crate::encoding::shape::{Ordered, inspect};
-use crate::encoding::state::{self, Formats};
+use crate::encoding::state;
 use crate::entry::Entry;
 use crate::error::BoxError;
+use crate::program_log::{self, Fields};
 use crate::state_machine::sealed::Internal;
 use crate::state_machine::{CommandCheck, StateMachine, StateView, Undecodable};
 use crate::status::Liveness;
@@ -262,7 +264,8 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 /// - `Some(None)`, `Some(())` and `Some(Value::Null)`, which become `None`. Use an enum of your own.
 /// - Nesting of more than 512 levels. Each collection, struct, variant and `Some` is one level. If
 ///   commands can deepen the state, limit this in `apply`: Rust also drops values recursively.
-/// - A `Deserialize` that returns another value, as for ambiguous untagged enums.
+/// - A `Deserialize` that returns another value, as for ambiguous untagged enums. Mark a cache with
+///   `#[serde(skip)]` instead of `skip_deserializing`.
 ///
 /// # Shared state
 ///
@@ -314,11 +317,6 @@ pub trait Restorable {
         self.load_snapshot(&bytes)
     }
 
-    #[doc(hidden)]
-    fn saved_view_for_level_1(&self, _: Internal) -> Result<StateView, BoxError> {
-        self.state_view()
-    }
-
     /// Returns `Null` for a snapshot that is not JSON.
     #[doc(hidden)]
     fn saved_json(&self, _: Internal) -> Result<Value, BoxError> {
@@ -334,20 +332,18 @@ pub trait Restorable {
 /// Saves the state, and verifies that the snapshot restores the same state.
 impl<T: Serialize + DeserializeOwned> Restorable for T {
     fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
-        state::save(self, Formats::All)?.verify()
+        state::save(self)?.verify()
     }
 
     fn state_view(&self) -> Result<StateView, BoxError> {
-        state::save(self, Formats::All).map(verifying_view)
+        let saved = state::save(self)?;
+        // The view reads the state back while further commands are applied.
+        Ok(Box::new(move |out| Ok(out.write_all(&saved.verify()?)?)))
     }
 
     fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         *self = state::load(snapshot)?;
         Ok(())
-    }
-
-    fn saved_view_for_level_1(&self, _: Internal) -> Result<StateView, BoxError> {
-        state::save(self, Formats::OnlyJson).map(verifying_view)
     }
 
     fn saved_json(&self, _: Internal) -> Result<Value, BoxError> {
@@ -359,11 +355,6 @@ impl<T: Serialize + DeserializeOwned> Restorable for T {
     }
 }
 
-/// Returns a view that reads the state back while further commands are applied.
-fn verifying_view(saved: state::Unverified) -> StateView {
-    Box::new(move |out| Ok(out.write_all(&saved.verify()?)?))
-}
-
 /// Untyped clients can use typed state machines, too: commands and replies are JSON, and every
 /// query returns the whole state as JSON. If a reply cannot be encoded, they receive
 /// `{"error": reason}`.
@@ -371,7 +362,16 @@ impl<M: Replicated> StateMachine for M {
     fn apply(&mut self, entry: &Entry) -> Value {
         match self.apply_entry(entry, Internal(())) {
             Ok(output) => output.into_value(),
-            Err(error) if error.is::<Undecodable>() => json!({ "error": error.to_string() }),
+            // Another state machine wraps this one, so the node does not learn of the error.
+            Err(error) if error.is::<Undecodable>() => {
+                program_log::write(
+                    Level::Warn,
+                    program_log::node_of(&std::thread::current()),
+                    format_args!("skipped an entry: {error}: {}", entry.content().excerpt()),
+                    Fields { index: Some(entry.index), ..Fields::default() },
+                );
+                json!({ "error": error.to_string() })
+            }
             Err(error) => panic!("{error:#}"),
         }
     }
@@ -405,10 +405,6 @@ impl<M: Replicated> StateMachine for M {
     fn try_query(&self, _: &Value, token: Internal) -> Result<Value, BoxError> {
         let state = self.saved_json(token);
         Ok(state.map_err(|error| format!("the state cannot be returned as JSON: {error:#}"))?)
-    }
-
-    fn state_view_for_level_1(&self, token: Internal) -> Result<StateView, BoxError> {
-        self.saved_view_for_level_1(token)
     }
 
     fn digest(&self) -> Option<u64> {

@@ -155,12 +155,6 @@ pub trait StateMachine: Any + Send {
         Ok(self.query(query))
     }
 
-    /// Calls `state_view`. Typed state machines use only the formats of feature level 1.
-    #[doc(hidden)]
-    fn state_view_for_level_1(&self, _: sealed::Internal) -> Result<StateView, BoxError> {
-        self.state_view()
-    }
-
     /// Returns the type of this state machine and its name.
     #[doc(hidden)]
     fn machine_type(&self, _: sealed::Internal) -> (TypeId, &'static str) {

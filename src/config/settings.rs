@@ -44,7 +44,7 @@ pub(crate) struct ValidatedConfig {
     pub(crate) tick_us: Option<u64>,
     /// Interval between comparisons of the states, in microseconds. `None`: only on request.
     pub(crate) compare_every_us: Option<u64>,
-    /// Skipped commands up to this log index do not make the node unready.
+    /// Skipped commands up to this number do not make the node unready.
     pub(crate) accept_skipped_until: u64,
     /// Maximum rate at which this node sends snapshots to all other nodes together, if there is a
     /// limit.

@@ -51,7 +51,10 @@ impl Shape {
                 "`Some(None)`, `Some(())` and `Some(Value::Null)` become `None`; use an enum instead"
             }
             Shape { has_non_finite: true, .. } => NON_FINITE,
-            _ => "its `Deserialize` returns another value than its `Serialize` has written",
+            _ => {
+                "its `Deserialize` returns another value than its `Serialize` has written; check untagged \
+                 enums, and replace `skip_deserializing` by `skip`"
+            }
         }))
     }
 }

@@ -4,6 +4,8 @@
 //! MessagePack with the names of fields and variants. MessagePack allows any keys in maps, NaN and
 //! deeper nesting. Builds without feature level 2 cannot read it.
 
+use std::cell::Cell;
+
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 use serde_json::Value;
@@ -16,11 +18,18 @@ use super::shape::{NON_FINITE, Ordered, Shape, inspect};
 /// The first byte of a state in MessagePack. JSON never contains this byte.
 const MESSAGE_PACK_MARK: u8 = 0xc1;
 
-/// The formats in which a state may be saved.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Formats {
-    OnlyJson,
-    All,
+thread_local! {
+    /// The state machines of users can wrap each other, so no argument could pass this to `save`.
+    static IS_ONLY_JSON: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Calls a function in which `save` uses only the formats of this feature level.
+pub(crate) fn at_feature_level<R>(level: u32, function: impl FnOnce() -> R) -> R {
+    // After a panic, the node fails, and this thread saves nothing more.
+    let previous = IS_ONLY_JSON.replace(level < 2);
+    let result = function();
+    IS_ONLY_JSON.set(previous);
+    result
 }
 
 /// A saved state that was not read back yet. Reading takes longer than writing, and does not need
@@ -41,17 +50,18 @@ impl Unverified {
     }
 }
 
-pub(crate) fn save<T>(state: &T, formats: Formats) -> Result<Unverified, BoxError>
+pub(crate) fn save<T>(state: &T) -> Result<Unverified, BoxError>
 where
     T: Serialize + DeserializeOwned,
 {
     let write = || {
         // This comes first, because it limits the recursion of the other serializers.
         let shape = inspect(state, Ordered::Tuples)?;
-        let bytes = match formats {
-            Formats::OnlyJson => serde_json::to_vec(state)?,
-            Formats::All if shape.has_non_finite => to_message_pack(state)?,
-            Formats::All => json::to_vec(state).or_else(|_| to_message_pack(state))?,
+        let bytes = match IS_ONLY_JSON.get() {
+            true => serde_json::to_vec(state)
+                .map_err(|error| format!("{error}; feature level 2 allows any keys in maps"))?,
+            false if shape.has_non_finite => to_message_pack(state)?,
+            false => json::to_vec(state).or_else(|_| to_message_pack(state))?,
         };
         let check = |bytes: &[u8], shape: Shape| Ok(shape.check_copy(&load::<T>(bytes)?)?);
         Ok(Unverified { bytes, shape, check })
@@ -93,24 +103,23 @@ mod tests {
 
     use super::*;
 
-    fn saved<T: Serialize + DeserializeOwned>(
-        state: &T,
-        formats: Formats,
-    ) -> Result<Vec<u8>, String> {
-        save(state, formats).and_then(Unverified::verify).map_err(|error| error.to_string())
+    fn saved<T: Serialize + DeserializeOwned>(state: &T, level: u32) -> Result<Vec<u8>, String> {
+        at_feature_level(level, || save(state))
+            .and_then(Unverified::verify)
+            .map_err(|error| error.to_string())
     }
 
     #[track_caller]
     fn needs_message_pack<T: Serialize + DeserializeOwned + PartialEq + Debug>(state: T) {
-        assert_eq!(load::<T>(&saved(&state, Formats::All).unwrap()).unwrap(), state);
-        assert!(saved(&state, Formats::OnlyJson).is_err());
+        assert_eq!(load::<T>(&saved(&state, 2).unwrap()).unwrap(), state);
+        assert!(saved(&state, 1).is_err());
     }
 
     #[test]
     fn a_state_is_json_if_json_can_represent_it() {
         let state = (BTreeMap::from([(1, Some(0.1_f32))]), u128::MAX);
-        assert_eq!(saved(&state, Formats::All).unwrap(), serde_json::to_vec(&state).unwrap());
-        assert!(saved(&HashSet::<u32>::from_iter(0..100), Formats::All).is_ok());
+        assert_eq!(saved(&state, 2).unwrap(), serde_json::to_vec(&state).unwrap());
+        assert!(saved(&HashSet::<u32>::from_iter(0..100), 2).is_ok());
     }
 
     #[test]
@@ -134,7 +143,7 @@ mod tests {
         struct Grid {
             at: BTreeMap<(u8, u8), bool>,
         }
-        let bytes = saved(&Grid { at: [((1, 2), true)].into() }, Formats::All).unwrap();
+        let bytes = saved(&Grid { at: [((1, 2), true)].into() }, 2).unwrap();
         assert_eq!(bytes, b"\xc1\x81\xa2at\x81\x92\x01\x02\xc3");
     }
 
@@ -149,9 +158,9 @@ mod tests {
         #[derive(Serialize, Deserialize)]
         struct Chain(Option<Box<Chain>>);
         let error = |result: Result<Vec<u8>, String>| result.unwrap_err();
-        assert!(error(saved(&Some(None::<u8>), Formats::All)).contains("become `None`"));
-        assert!(error(saved(&Number::Integer(1), Formats::All)).contains("another value"));
+        assert!(error(saved(&Some(None::<u8>), 2)).contains("become `None`"));
+        assert!(error(saved(&Number::Integer(1), 2)).contains("another value"));
         let chain = (0..300).fold(Chain(None), |inner, _| Chain(Some(Box::new(inner))));
-        assert!(error(saved(&chain, Formats::All)).contains("more than 512 levels"));
+        assert!(error(saved(&chain, 2)).contains("more than 512 levels"));
     }
 }

@@ -23,6 +23,8 @@ pub(crate) struct EngineConfig {
     pub(crate) tick_us: Option<u64>,
     /// Time between two comparisons of the states, in microseconds. `None`: only on request.
     pub(crate) compare_every_us: Option<u64>,
+    /// Skipped commands up to this number do not keep the node from leading.
+    pub(crate) accept_skipped_until: u64,
     /// Size of the parts in which a received snapshot is stored, in bytes. Only nodes with a disk
     /// store parts, and only if the snapshot is larger.
     pub(crate) snapshot_part_bytes: usize,
@@ -46,6 +48,7 @@ impl EngineConfig {
             snapshot_every_bytes: None,
             tick_us: None,
             compare_every_us: None,
+            accept_skipped_until: 0,
             snapshot_part_bytes: SNAPSHOT_PART_BYTES,
             persistence: Persistence::Memory,
             secrets: None,

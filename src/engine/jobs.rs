@@ -152,7 +152,9 @@ impl<T> Engine<T> {
             self.snapshotter.on_persisted();
         }
         self.requests.comparisons.on_applied(applied, &result.state.comparison, now);
-        self.protocol.set_diverged(result.state.faults.diverged_at.is_some());
+        let faults = result.state.faults;
+        let has_skipped = faults.skipped_until > self.accept_skipped_until;
+        self.protocol.set_diverged(faults.diverged_at.is_some() || has_skipped);
         self.applier.record_applied(result.state);
         match result.digest {
             Some(Ok(Some(digest))) => self.hashed(digest.finish(|| false)),

@@ -154,6 +154,7 @@ pub(crate) struct Engine<T> {
     stored_snapshot: Option<SnapshotMeta>,
     freshness: Freshness,
     ticks: Ticks,
+    accept_skipped_until: u64,
     /// The error that stopped the replicated state, if there was one.
     fatal_error: Option<String>,
     /// The term and the leader at the last notification of `requests`.
@@ -218,6 +219,7 @@ impl<T> Engine<T> {
             stored_snapshot: None,
             freshness: Freshness::default(),
             ticks: Ticks::new(config.tick_us),
+            accept_skipped_until: config.accept_skipped_until,
             fatal_error: None,
             protocol,
             ready: Ready::default(),

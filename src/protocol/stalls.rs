@@ -48,8 +48,8 @@ pub(super) struct StallDetector {
     active_at: Time,
     /// Since when the state machine has been working without a result.
     machine_busy_since: Option<Time>,
-    /// Whether the state differs from that of the majority. Snapshots of this node would spread it,
-    /// so the node avoids the leadership as if its state machine hung.
+    /// Whether the state differs from that of the majority, or lacks skipped commands. Snapshots
+    /// would spread it, so the node avoids the leadership as if its state machine hung.
     pub(super) has_diverged: bool,
     pub(super) disk_load: DiskLoad,
     /// The number of syncs of the log, and when it last changed.

@@ -13,7 +13,7 @@ pub(crate) const SESSION_SPAN: u64 = 1_000_000;
 /// Maximum number of live sessions. Part of the format.
 const MAX_SESSIONS: usize = 1024;
 
-/// Number of request ids that are remembered. Part of the format.
+/// Minimum number of request ids that are remembered (`request_ids`). Part of the format.
 const MAX_IDS: usize = 131_072;
 
 /// Maximum total size of the values of cached replies, in bytes. Part of the format.

@@ -24,10 +24,10 @@
 //! that was not applied before its session expired is never applied. A node that applies the expiry
 //! itself knows these commands, and sends them again in a new session.
 //!
-//! A repetition of a command may have been applied, and its id forgotten, while the first attempt
-//! was still on its way. So a command with an id carries an index that was committed while it was
-//! pending, and is refused if an id after this index was forgotten. If the request is still pending,
-//! its node sends it again with a newer index.
+//! Another attempt of a command may be applied, and its id forgotten, while this attempt is on its
+//! way. So a command with an id carries an index that was committed while it was pending, and is
+//! refused if it arrives too long after that (`request_ids`). If the request is still pending, its
+//! node sends it again with a newer index.
 //!
 //! # Local data
 //!
@@ -107,7 +107,7 @@ pub(crate) enum SessionOutcome {
         reply: RawReply,
     },
     /// The entry was not applied, because its sequence number is too far above the floor, or
-    /// because it is older than the remembered ids. A later entry with the same number may still be
+    /// because its id may have been forgotten. A later entry with the same number may still be
     /// applied.
     Refused {
         session: Index,
@@ -168,6 +168,8 @@ pub(crate) struct ReplicatedState {
     comparison: Option<Arc<Comparison>>,
     /// The first skipped command that no snapshot covers.
     unsaved_skip: Option<Index>,
+    /// The index of the last snapshot, and the faults in it.
+    last_snapshot: (Index, StateFaults),
     /// Whether this node has warned that `persist` does not store its index.
     has_warned_of_persist: bool,
     limits: ReplyLimits,
@@ -236,14 +238,19 @@ impl AgreedState {
     }
 
     /// Keeps the output of the command that was just applied, and remembers its request id.
-    fn cache_reply(&mut self, id: Option<HashedId<'_>>, output: Option<&Output>) -> CachedReply {
+    fn cache_reply(
+        &mut self,
+        id: Option<HashedId<'_>>,
+        has_since: bool,
+        output: Option<&Output>,
+    ) -> CachedReply {
         let cached = CachedReply {
             index: NonZeroU64::new(self.applied.0).expect("the log starts at index 1"),
             term: self.term,
             value: output.map_or(ValueRef::NOT_KEPT, |output| self.values.keep(output)),
         };
         if let Some(id) = id {
-            self.ids.remember(id, cached, &mut self.values);
+            self.ids.remember(id, cached, has_since, &mut self.values);
         }
         cached
     }
@@ -299,6 +306,7 @@ impl ReplicatedState {
             codec_failures: 0,
             comparison: None,
             unsaved_skip: None,
+            last_snapshot: Default::default(),
             has_warned_of_persist: false,
             limits: limits.clone(),
         }
@@ -361,11 +369,17 @@ impl ReplicatedState {
         self.state.faults
     }
 
-    /// Returns whether only a snapshot can remember a skipped command. The state machine has stored
-    /// a later index, so it would not receive the command again after a restart.
+    /// Returns whether a restart would lose a fault, because it would not apply its cause again:
+    ///
+    /// - The state machine has stored an index after a skipped command.
+    /// - The last snapshot covers the start of a comparison, but not its verdict.
     pub fn needs_snapshot(&self) -> bool {
         let skip = self.unsaved_skip.zip(self.state_machine.as_ref());
+        let (saved_at, saved) = self.last_snapshot;
+        let verdict =
+            self.state.faults.diverged_at.filter(|index| Some(*index) != saved.diverged_at);
         skip.is_some_and(|(index, machine)| machine.applied() >= index.0)
+            || verdict.is_some_and(|index| index <= saved_at)
     }
 
     /// Skips a committed entry that is internal to the protocol. It must be the next one in the
@@ -588,7 +602,7 @@ impl ReplicatedState {
             }
             return;
         }
-        if command.since.is_some_and(|since| self.state.ids.may_have_forgotten_after(since)) {
+        if command.since.is_some_and(|since| self.state.ids.is_late(since)) {
             if is_own {
                 outcomes.push(SessionOutcome::Refused { session, seq });
             }
@@ -600,7 +614,7 @@ impl ReplicatedState {
             return;
         }
         self.call_commit_hooks();
-        let cached = self.state.cache_reply(id, output.as_ref());
+        let cached = self.state.cache_reply(id, command.since.is_some(), output.as_ref());
         self.state.sessions.store_reply(slot, seq, cached);
         if is_own {
             outcomes.push(replied(reply(cached.index.get(), cached.term, output)));

@@ -3,6 +3,10 @@
 //! The newest `max_ids` ids are remembered. A later command with the same id receives the reply to
 //! the first one, and does not make the id newer. Commands without an id do not count, so they never
 //! displace an id that a client may still repeat.
+//!
+//! A command needs time to reach the log, and its id may be forgotten meanwhile. So from feature
+//! level 2 on, the table has spare room for half as many ids again. A command is refused if so many
+//! ids were added since it was sent that they fill this room (`is_late`).
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -77,14 +81,31 @@ impl RequestIds {
         Some(get(number).reply)
     }
 
-    /// Returns whether the id of a command after `index` may have been forgotten.
-    pub fn may_have_forgotten_after(&self, index: Index) -> bool {
-        let oldest = self.remembered.front().filter(|_| self.first > 0);
-        oldest.is_some_and(|oldest| oldest.reply.index.get() - 1 > index.0)
+    fn spare_ids(&self) -> usize {
+        self.max_ids.div_ceil(2)
+    }
+
+    /// Returns whether the table uses its spare room, which feature level 1 does not allow.
+    pub fn uses_spare_room(&self) -> bool {
+        self.remembered.len() > self.max_ids
+    }
+
+    /// Returns whether an id may have been forgotten that was among the newest `max_ids` at the
+    /// entry `since`, or that was added later.
+    pub fn is_late(&self, since: Index) -> bool {
+        let first_spare = self.remembered.len().saturating_sub(self.spare_ids());
+        self.first > 0
+            && self.remembered.get(first_spare).is_some_and(|it| it.reply.index.get() > since.0)
     }
 
     /// Adds a new id. Forgets the oldest one if there would be too many.
-    pub fn remember(&mut self, id: HashedId<'_>, reply: CachedReply, values: &mut ValueCache) {
+    pub fn remember(
+        &mut self,
+        id: HashedId<'_>,
+        reply: CachedReply,
+        may_use_spare_room: bool,
+        values: &mut ValueCache,
+    ) {
         assert!(
             self.find(id).is_none(),
             "the id {:?} was applied again while it was remembered",
@@ -95,7 +116,8 @@ impl RequestIds {
         }
         values.hold(reply.value);
         // Adding the id first would double the capacity of the queue.
-        if self.remembered.len() == self.max_ids {
+        let len = self.remembered.len();
+        if len == self.max_ids + self.spare_ids() || len == self.max_ids && !may_use_spare_room {
             values.release(self.forget_oldest().value);
         }
         self.add(id, reply);
@@ -118,6 +140,9 @@ impl RequestIds {
         let hash_of = |number: &u32| self.remembered[position(*number, self.first)].hash;
         self.numbers.insert_unique(hash, number as u32, hash_of);
         self.id_bytes += id.len();
+        if self.remembered.len() == self.max_ids {
+            self.remembered.reserve_exact(self.spare_ids());
+        }
         self.remembered.push_back(RememberedId {
             id: SmallVec::from_slice(id.as_bytes()),
             hash,
@@ -145,11 +170,12 @@ impl RequestIds {
         reader: &mut Reader<'_>,
         state: &mut AgreedState,
         max_ids: usize,
+        may_use_spare_room: bool,
     ) -> Result<RequestIds, CorruptSnapshot> {
         let now = state.client_entries;
         let mut ids = RequestIds::new(max_ids);
         ids.first = reader.varint()?;
-        let count = reader.count(max_ids)?;
+        let count = reader.count(max_ids + if may_use_spare_room { ids.spare_ids() } else { 0 })?;
         // A client entry carries at most one id.
         ensure(ids.first <= now.saturating_sub(count as u64), || {
             format!("{count} ids from number {} on, but only {now} client entries", ids.first)
@@ -203,7 +229,7 @@ mod tests {
         let mut ids = RequestIds { first: u64::from(u32::MAX) - 40, ..RequestIds::new(64) };
         let id = |index| "x".repeat(index as usize);
         for newest in 1..=200 {
-            ids.remember(ids.hash(&id(newest)), reply(newest), &mut ValueCache::new(0));
+            ids.remember(ids.hash(&id(newest)), reply(newest), false, &mut ValueCache::new(0));
             for index in 1..=200 {
                 let expected = (index..index + 64).contains(&newest).then(|| reply(index));
                 assert_eq!(ids.find(ids.hash(&id(index))), expected, "{index} after {newest}");
@@ -214,11 +240,31 @@ mod tests {
     }
 
     #[test]
+    fn a_command_is_late_before_any_id_that_it_could_repeat_is_forgotten() {
+        let mut ids = RequestIds::new(8);
+        for newest in 1..=40_u64 {
+            ids.remember(
+                ids.hash(&newest.to_string()),
+                reply(newest),
+                true,
+                &mut ValueCache::new(0),
+            );
+            for since in 0..=newest {
+                let mut repeatable = since.saturating_sub(7).max(1)..=newest;
+                let has_all = repeatable.all(|id| ids.find(ids.hash(&id.to_string())).is_some());
+                assert!(has_all || ids.is_late(Index(since)), "sent at {since}, now {newest}");
+            }
+            assert!(!ids.is_late(Index(newest.saturating_sub(3))), "a recent command");
+        }
+        assert_eq!((ids.len(), ids.remembered.capacity()), (12, 12));
+    }
+
+    #[test]
     fn ids_with_the_same_hash_are_distinguished() {
         let mut ids = RequestIds::new(2);
         let hashed = ["a", "b", "c", "d"].map(|id| HashedId { id, hash: 7 });
         for (index, id) in (1..).zip(hashed) {
-            ids.remember(id, reply(index), &mut ValueCache::new(0));
+            ids.remember(id, reply(index), false, &mut ValueCache::new(0));
         }
         assert_eq!(hashed.map(|id| ids.find(id)), [None, None, Some(reply(3)), Some(reply(4))]);
     }

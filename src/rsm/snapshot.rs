@@ -7,10 +7,10 @@
 //! little endian.
 //!
 //! ```text
-//!   1 version (8 if the state has diverged, otherwise 7)
+//!   1 version (8 if the state has diverged or the ids use their spare room, otherwise 7)
 //!   n applied, n its term, n program version, n cluster time in microseconds
 //!   n client entries, n number of the last one that was skipped (0: none)
-//!   only in version 8: n index of the comparison in which the state has diverged (never 0)
+//!   only in version 8: n index of the comparison in which the state has diverged (0: none)
 //!   newest     n index (0: no command yet, and no further fields), n term, n program version,
 //!              n length (0: no id), id, n length, value
 //!   values     n number of the first, n count of numbers, then the values and gaps in order:
@@ -51,6 +51,7 @@ use log::Level;
 
 use crate::callback_guard::Callback;
 use crate::encoding::reader::{Reader, put_bytes, put_varint};
+use crate::encoding::state::at_feature_level;
 use crate::encoding::{DecodeError, content};
 use crate::entry::Entry;
 use crate::error::BoxError;
@@ -59,7 +60,6 @@ use crate::membership::versions::FEATURE_LEVEL;
 use crate::operation::MAX_ID_BYTES;
 use crate::program_log::{self, Fields};
 use crate::state_machine::StateView;
-use crate::state_machine::sealed::Internal;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::machine_digest::MachineDigest;
@@ -69,8 +69,8 @@ use super::value_cache::{ValueCache, ValueRef};
 use super::{AgreedState, CachedReply, ReplicatedState, ReplyLimits, SessionOutcome};
 
 const VERSION: u8 = 8;
-/// The version of a state that has not diverged. All builds can read it.
-const VERSION_WITHOUT_DIVERGENCE: u8 = 7;
+/// The version of all states that feature level 1 can produce.
+const VERSION_OF_LEVEL_1: u8 = 7;
 /// The oldest version that can be read.
 const VERSION_WITHOUT_GAPS: u8 = 6;
 
@@ -108,10 +108,8 @@ impl ReplicatedState {
         let Some(machine) = &self.state_machine else { return Ok(None) };
         self.check_machine_index()?;
         let _call = self.callback_monitor.enter(Callback::Snapshot, self.state.applied.0);
-        match feature_level {
-            ..2 => machine.state_view_for_level_1(Internal(())).map(Some),
-            _ => machine.state_view().map(Some),
-        }
+        let view = at_feature_level(feature_level, || machine.state_view())?;
+        Ok(Some(Box::new(move |out| at_feature_level(feature_level, || view(out)))))
     }
 
     /// Returns the digest of the state machine, or the view to hash. Returns `None` if there is no
@@ -129,9 +127,10 @@ impl ReplicatedState {
         Ok(self.state_view(FEATURE_LEVEL)?.map(MachineDigest::OfView))
     }
 
-    /// Records that a snapshot of the current state has started.
+    /// Records that a snapshot of the current state has started, or was restored.
     pub fn on_snapshot(&mut self) {
         self.unsaved_skip = None;
+        self.last_snapshot = (self.state.applied, self.state.faults);
     }
 
     /// Lets the state machine store its state itself. Returns whether it did. Fails for the same
@@ -243,7 +242,8 @@ impl ReplicatedState {
             (None, true) => return Err(NODE_WITHOUT_MACHINE.into()),
         }
         self.state = state;
-        (self.comparison, self.unsaved_skip) = (None, None);
+        self.comparison = None;
+        self.on_snapshot();
         self.report_own_outcomes(outcomes);
         Ok(())
     }
@@ -284,6 +284,10 @@ impl AgreedState {
         128 + newest + self.values.size_bytes() + self.sessions.size_bytes() + self.ids.size_bytes()
     }
 
+    fn needs_level_2(&self) -> bool {
+        self.faults.diverged_at.is_some() || self.ids.uses_spare_room()
+    }
+
     fn encode(&self, out: &mut Vec<u8>) {
         let AgreedState {
             applied,
@@ -297,11 +301,13 @@ impl AgreedState {
             ids,
             values,
         } = self;
-        out.push(if faults.diverged_at.is_some() { VERSION } else { VERSION_WITHOUT_DIVERGENCE });
+        let needs_level_2 = self.needs_level_2();
+        out.push(if needs_level_2 { VERSION } else { VERSION_OF_LEVEL_1 });
+        let diverged_at = needs_level_2.then(|| faults.diverged_at.unwrap_or_default().0);
         let (program_version, skipped_until) = (u64::from(*program_version), faults.skipped_until);
         let numbers =
             [applied.0, term.0, program_version, *time_us, *client_entries, skipped_until];
-        for number in numbers.into_iter().chain(faults.diverged_at.map(|index| index.0)) {
+        for number in numbers.into_iter().chain(diverged_at) {
             put_varint(out, number);
         }
         put_newest(newest.as_ref(), out);
@@ -327,13 +333,13 @@ impl AgreedState {
         state.client_entries = reader.varint()?;
         state.faults.skipped_until = reader.varint()?;
         if version == VERSION {
-            state.faults.diverged_at = Some(Index(reader.varint()?));
+            state.faults.diverged_at = Some(Index(reader.varint()?)).filter(|index| index.0 > 0);
         }
         let AgreedState { applied, term, client_entries, faults, .. } = state;
         let is_valid = applied.0 < MAX_INDEX
             && client_entries <= applied.0
             && faults.skipped_until <= client_entries
-            && faults.diverged_at.is_none_or(|index| (1..=applied.0).contains(&index.0))
+            && faults.diverged_at.is_none_or(|index| index <= applied)
             && (applied.0 > 0 || term.0 == 0);
         ensure(is_valid, || {
             format!(
@@ -344,7 +350,10 @@ impl AgreedState {
         // Sessions and ids refer to values, so the values come first.
         state.values = ValueCache::decode(reader, has_gaps, client_entries, limits.max_kept_bytes)?;
         state.sessions = Sessions::decode(reader, &mut state, limits)?;
-        state.ids = RequestIds::decode(reader, &mut state, limits.max_ids)?;
+        state.ids = RequestIds::decode(reader, &mut state, limits.max_ids, version == VERSION)?;
+        ensure(state.needs_level_2() == (version == VERSION), || {
+            format!("version {version} is not necessary")
+        })?;
         state.values.check_holders()?;
         Ok(state)
     }

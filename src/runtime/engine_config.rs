@@ -56,6 +56,7 @@ pub(crate) fn engine_config(
         snapshot_every: settings.snapshot_every,
         snapshot_every_bytes: settings.snapshot_every_bytes,
         tick_us: settings.tick_us,
+        accept_skipped_until: settings.accept_skipped_until,
         compare_every_us: settings.compare_every_us,
         snapshot_part_bytes: SNAPSHOT_PART_BYTES,
         persistence: match settings.data_dir {

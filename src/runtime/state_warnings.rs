@@ -8,6 +8,8 @@ use crate::event::Event;
 use crate::ids::Index;
 use crate::program_log::{self, Fields};
 
+const RESET: &str =
+    "restart this node with an empty directory, without the state machine's own storage";
 const CAUSES: &str = "Either `apply` is not deterministic, or equal states have different \
      snapshots, for example because they list a hash table. For the latter, implement `digest`";
 
@@ -39,18 +41,14 @@ impl<'a> StateWarnings<'a> {
             self.skipped_until = skipped_until;
             let text = format!(
                 "not ready, because its state lacks commands that the program could not decode. If \
-                 another node has applied them, restart this node with an empty directory and a \
-                 program that decodes them. If they are invalid, set \"accept_skipped_until\": \
+                 another node has applied them, {RESET}, and with a program that decodes them. If they are invalid, set \"accept_skipped_until\": \
                  {skipped_until} in the config"
             );
             self.log(Level::Warn, &text, None);
         }
         let had_diverged = std::mem::replace(&mut self.has_diverged, diverged_at.is_some());
         if let Some(index) = diverged_at.filter(|_| !had_diverged) {
-            let text = format!(
-                "its state differs from that of the majority; restart this node with an empty \
-                 directory. {CAUSES}"
-            );
+            let text = format!("its state differs from that of the majority; {RESET}. {CAUSES}");
             self.log(Level::Error, &text, Some(index));
             self.config.emit(&Event::Diverged { node: self.node.to_string(), index: index.0 });
         }

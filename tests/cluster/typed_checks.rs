@@ -176,6 +176,20 @@ fn a_skipped_command_is_remembered_until_the_operator_accepts_it() {
     assert!(skipped_until(&cluster, 0) > number, "a later command is not accepted");
 }
 
+#[test]
+fn a_leader_that_has_skipped_a_command_hands_over() {
+    let mut cluster = start("leads", 3, json!({"max_feature_level": 1}), history::<WithDelete>);
+    install::<First>(&mut cluster, 0);
+    cluster.wait_voter(0);
+    until("node 0 to lead", || {
+        let transfer = cluster.node(0).client_request(Request::transfer_leadership("leads0"));
+        transfer.and_then(|pending| pending.wait()).is_ok()
+    });
+    ask(cluster.node(1), "Delete");
+    skipped_until(&cluster, 0);
+    cluster.wait_leader_among(1..3);
+}
+
 /// A state machine that stores the index of each command at once.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "")]
@@ -310,7 +324,9 @@ fn feature_level_1_saves_only_json() {
     let keys = json!({"snapshot_every": 10, "max_feature_level": 1});
     let cluster = start("oldgrid", 1, keys, Grid::default);
     (0..30).for_each(|number| drop(ask(cluster.node(0), number)));
-    assert!(snapshot_failure(&cluster).contains("key must be a string"));
+    let reason = snapshot_failure(&cluster);
+    assert!(reason.contains("key must be a string") && reason.contains("level 2"), "{reason}");
+    assert!(cluster.status_of(0).has_rejoined(), "the rolling upgrade must continue");
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -158,6 +158,11 @@ fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
     assert!(unwanted.is_some());
 }
 
+/// Returns a command with an id. It is so long that the transport repeats it by itself.
+fn long_order() -> Request {
+    Request::bytes(format!("{}1", " ".repeat(100_000))).id("order")
+}
+
 /// Sends a command with an id at a follower that is cut off, and repeats it at the leader. The link
 /// returns after the cluster has forgotten the id. Returns how often the command was applied, and
 /// the result of the first attempt.
@@ -169,14 +174,12 @@ fn heal_after_the_id_is_forgotten(
     let (mut cluster, applied_at) = with_limits(&limits, 1);
     let leader = cluster.wait_for_leader(None);
     let follower = (leader + 1) % 3;
-    // The transport repeats a long message by itself.
-    let order = || Request::bytes(format!("{}1", " ".repeat(100_000))).id("order");
     let opening = cluster.command(follower, json!(0));
     cluster.answer_within(1_000_000, opening).expect("the session is open");
     cluster.isolate(follower);
-    let first = cluster.request(follower, order().within(Duration::from_millis(timeout_ms)));
-    let others = (2..10).map(|value| Request::from(value).id(value.to_string()));
-    for request in is_repeated.then(order).into_iter().chain(others) {
+    let first = cluster.request(follower, long_order().within(Duration::from_millis(timeout_ms)));
+    let others = (2..12).map(|value| Request::from(value).id(value.to_string()));
+    for request in is_repeated.then(long_order).into_iter().chain(others) {
         let ticket = cluster.request(leader, request);
         cluster.answer_within(1_000_000, ticket).expect("the leader has a majority");
     }
@@ -196,4 +199,30 @@ fn an_ended_request_is_not_applied_after_its_id_was_forgotten() {
 #[test]
 fn a_pending_request_is_applied_although_it_is_older_than_all_remembered_ids() {
     assert_eq!(heal_after_the_id_is_forgotten(10_000, false), (1, None));
+}
+
+/// The id is still remembered when the repetition ends, and is forgotten before it arrives.
+#[test]
+fn a_delayed_repetition_is_not_applied_after_its_id_was_forgotten() {
+    for (before, after) in [(4, 2), (4, 4), (2, 9)] {
+        let (mut cluster, applied_at) =
+            with_limits(&ReplyLimits { max_ids: 5, ..Default::default() }, 1);
+        let leader = cluster.wait_for_leader(None);
+        let follower = (leader + 1) % 3;
+        let commit = |cluster: &mut Cluster, node, request| {
+            let ticket = cluster.request(node, request);
+            cluster.answer_within(1_000_000, ticket).expect("the leader has a majority");
+        };
+        let other = |value: u64| Request::from(value).id(value.to_string());
+        commit(&mut cluster, follower, long_order());
+        (10..10 + before).for_each(|value| commit(&mut cluster, follower, other(value)));
+        cluster.isolate(follower);
+        let repetition = cluster.request(follower, long_order().within(Duration::from_millis(20)));
+        assert_eq!(cluster.answer_within(30_000, repetition), Err(RequestError::Unknown));
+        (20..20 + after).for_each(|value| commit(&mut cluster, leader, other(value)));
+        cluster.heal();
+        let end = cluster.now().plus(3_000_000);
+        cluster.run_until(9_000_000, |cluster| cluster.now() >= end);
+        assert_eq!(applied_at.lock()[&1].len(), 1, "{before} and {after} other ids");
+    }
 }

@@ -4,7 +4,8 @@ use super::super::ReplyLimits;
 use super::snapshot::{refusal, snapshot, with_hash_machine};
 use super::{TestEntry, command, instance, open, plain, step, with_floor, with_id};
 use crate::encoding::reader::put_varint;
-use crate::ids::{Index, Term};
+use crate::ids::{Index, NodeId, Term};
+use crate::operation::{self, DigestReport};
 
 /// Encoded index, term and value of a reply. The index is 0 if the slot is free.
 type ReplyFields = (u64, u64, u64);
@@ -232,6 +233,34 @@ fn the_faults_of_a_state_are_restored_and_saved_again() {
 }
 
 #[test]
+fn a_verdict_needs_a_snapshot_if_the_last_one_covers_its_comparison() {
+    for has_snapshot in [false, true] {
+        let mut rsm = with_hash_machine(instance(1), &limits());
+        let own = instance(1).node_id;
+        rsm.apply(Index(1), Term(1), &operation::compare(instance(1).boot_id, 1), &mut Vec::new());
+        if has_snapshot {
+            rsm.on_snapshot();
+        }
+        for (index, node_id) in (2..).zip([own, NodeId(77), NodeId(78)]) {
+            let digest = Some(u64::from(node_id == own));
+            let report = DigestReport {
+                index: Index(1),
+                node_id,
+                program_version: 0,
+                voters: 3,
+                is_voter: true,
+                digest,
+            };
+            rsm.apply(Index(index), Term(1), &operation::digest(&report), &mut Vec::new());
+        }
+        assert_eq!(rsm.faults().diverged_at, Some(Index(1)));
+        assert_eq!(rsm.needs_snapshot(), has_snapshot);
+        rsm.on_snapshot();
+        assert!(!rsm.needs_snapshot());
+    }
+}
+
+#[test]
 fn impossible_headers_are_refused() {
     check(&[
         ("another version", "version", |fields| fields.version = 1),
@@ -240,7 +269,7 @@ fn impossible_headers_are_refused() {
         ("a skipped command that does not exist", "skipped_until: 9", |fields| {
             fields.skipped_until = 9
         }),
-        ("a comparison at index 0", "diverged_at", |fields| fields.version = 8),
+        ("a needless version", "not necessary", |fields| fields.version = 8),
         ("a comparison after the last entry", "diverged_at", |fields| {
             (fields.version, fields.diverged_at) = (8, 10);
         }),

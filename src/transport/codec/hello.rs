@@ -172,7 +172,9 @@ mod tests {
             &[1, 1, 4, 0, 0, 0, 0], // settings
         ]
         .concat();
-        assert_eq!(decoded(&bytes), Ok(hello()));
+        let mut expected = hello();
+        expected.versions.features.newest = 1;
+        assert_eq!(decoded(&bytes), Ok(expected));
         let named = Hello { cluster_name: Some("x".to_string()), ..hello() };
         assert_eq!(decoded(&encoded(&named)), Ok(named));
     }
