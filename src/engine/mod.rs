@@ -64,9 +64,10 @@ use self::pace::ApplyPace;
 use self::requests::{IncomingEntries, PendingRequests, TimeoutCauses};
 use self::ticks::{LeaderView, Ticks};
 
+#[cfg(any(test, feature = "sim"))]
+pub(crate) use self::applier::PendingSnapshot;
 pub(crate) use self::applier::{
-    Applier, ApplyJob, ApplyResult, PendingSnapshot, SnapshotFailure, SnapshotRequest,
-    UnreportedResults, perform,
+    Applier, ApplyJob, ApplyResult, SnapshotFailure, SnapshotRequest, UnreportedResults, perform,
 };
 pub(crate) use self::compaction::{ChunkResult, read_chunk};
 pub(crate) use self::config::{EngineConfig, FIRST_APPEND_BYTES, Persistence, SNAPSHOT_PART_BYTES};
