@@ -145,7 +145,8 @@ impl<T> Comparisons<T> {
             digest: None,
         };
         self.report = Some((report, Delivery::NEW));
-        *self.hashing.get_or_insert(index) == index
+        // A comparison from before this node joined may belong to another program, or to a backup.
+        members.member(node_id).is_some() && *self.hashing.get_or_insert(index) == index
     }
 
     /// Records the digest of the state. `None` if this node has none.

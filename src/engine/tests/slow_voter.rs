@@ -87,14 +87,20 @@ impl FixedSize {
     /// Gives each node of a new cluster this state machine.
     pub(super) fn add_to(self, cluster: &mut EngineCluster<impl Network>) {
         for engine in &mut cluster.nodes {
-            let (own, machine) = (engine.protocol.me(), Box::new(self));
+            let (own, machine) =
+                (engine.protocol.me(), Box::new(FixedMachine { size: self, applied: 0 }));
             let rsm = ReplicatedState::new("node", own, Some(machine), Vec::new());
             engine.applier = Applier::here(rsm);
         }
     }
 }
 
-impl StateMachine for FixedSize {
+struct FixedMachine {
+    size: FixedSize,
+    applied: u64,
+}
+
+impl StateMachine for FixedMachine {
     fn apply(&mut self, _: &Entry) -> Value {
         Value::Null
     }
@@ -104,11 +110,16 @@ impl StateMachine for FixedSize {
     }
 
     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
-        Ok(vec![0; self.bytes])
+        Ok(vec![0; self.size.bytes])
     }
 
-    fn persist(&mut self, _: u64) -> Result<bool, BoxError> {
-        Ok(self.is_persistent)
+    fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
+        self.applied = index;
+        Ok(self.size.is_persistent)
+    }
+
+    fn applied(&self) -> u64 {
+        self.applied
     }
 
     fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
