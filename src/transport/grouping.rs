@@ -24,10 +24,14 @@ const FIRST_NUMBER: u64 = 1 << 62;
 const ROUND_LEN: u64 = 4;
 /// Maximum length of a probe. Two of the longest datagrams on loopback do not fit into a group.
 const MAX_PROBE_BYTES: usize = 8_900;
+/// Two probes of this length exceed an Ethernet frame.
+const HALF_FRAME_BYTES: usize = 800;
 /// Number of failed rounds after which groups count as dropped.
 const MAX_FAILED_ROUNDS: u32 = 10;
-/// Minimum time between two rounds, unless the first one has failed.
-const CHECK_EVERY_US: u64 = 1_000_000;
+/// Minimum time between two checks. Probes take bandwidth from a slow link that is full.
+const CHECK_EVERY_US: u64 = 5_000_000;
+/// The same after a failed round.
+const RECHECK_EVERY_US: u64 = 1_000_000;
 /// Minimum time between two warnings about one path.
 const WARN_EVERY_US: u64 = 600_000_000;
 
@@ -85,9 +89,11 @@ impl GroupCheck {
         }
         let number = FIRST_NUMBER + ROUND_LEN * self.sent_rounds;
         self.sent_rounds += 1;
-        (self.answered, self.check_at) = (0, now.plus(CHECK_EVERY_US));
+        let pause_us = if self.failed_rounds == 0 { CHECK_EVERY_US } else { RECHECK_EVERY_US };
+        (self.answered, self.check_at) = (0, now.plus(pause_us));
         // Some paths drop only groups that are longer than a datagram may be.
-        let grouped_bytes = datagram_bytes.min(MAX_PROBE_BYTES);
+        let half_bytes = (datagram_bytes / 2 + 64).max(HALF_FRAME_BYTES);
+        let grouped_bytes = half_bytes.min(datagram_bytes).min(MAX_PROBE_BYTES);
         // Padding is wasted while groups arrive.
         let single_bytes = if self.failed_rounds == 0 { 0 } else { grouped_bytes };
         Some(Round { number, grouped_bytes, single_bytes })
