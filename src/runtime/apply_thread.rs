@@ -6,6 +6,9 @@
 //! `inline_apply_ms`, the event loop therefore performs jobs *inline*. If one exceeds this time, the
 //! thread performs its remaining work, and the following jobs for a while. The engine gets the same
 //! reports in both cases.
+//!
+//! The event loop checks the time only between two calls, with a precision of 10 ms or better. The
+//! metrics count a job that the thread finishes as two batches.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};

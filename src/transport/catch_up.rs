@@ -16,6 +16,8 @@
 //! - A member is *too slow* if it still receives less than the others, and has not become faster.
 //!   The attempt then fails, and the leader *ignores* this member for some time: no path yields to
 //!   it. This time grows with each further failure.
+//!
+//! Attempts cost a few percent of the commits, and more on long paths or next to other programs.
 
 #[cfg(test)]
 mod tests;

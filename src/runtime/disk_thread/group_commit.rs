@@ -15,6 +15,9 @@
 //! Waiting is harmful if commands arrive at random times. So the thread waits only if this would
 //! have saved time recently. It calculates this from the arrival times, even while it does not
 //! wait. It cannot simply try a wait, because commits are only faster if a majority waits.
+//!
+//! A wait gains nothing for large batches, or if most clients need more than half a sync for their
+//! next command. A command that just misses a wait takes up to half a sync longer.
 
 use std::time::{Duration, Instant};
 

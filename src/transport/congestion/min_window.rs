@@ -23,6 +23,8 @@
 //!
 //! Two kinds of periods tolerate more losses. On a *crowded* path, another sender seems to keep the
 //! queue full. A *trial* starts when losses first become frequent, before the sender is starved.
+//! In both, the sender can take more than its share. On a path with many random losses, each pause
+//! slows down large transfers for 20 or more round trips.
 
 #[cfg(test)]
 mod tests;

@@ -17,6 +17,10 @@
 //! together. But other nodes continue, and short paths resume earlier than long ones. If the pause
 //! has shortened the round trip, there was a queue, and a part of it may be left. Such a
 //! measurement does not raise the estimate.
+//!
+//! Until the next measurement, a longer route looks like a queue, and can shrink the window. Rare
+//! losses count as congestion until five measurements have confirmed the route (`long_term_us`).
+//! Only long messages are measured, so this takes at least two minutes.
 
 use crate::ids::Time;
 
