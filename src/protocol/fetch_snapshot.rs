@@ -17,7 +17,9 @@
 //!
 //! The algorithm decides which chunk to send next, as for the leader's own snapshot
 //! (`raft::snapshot_transfer`). This module only provides the data. If no member has the snapshot,
-//! the leader sends its own one from the start.
+//! the leader sends its own one from the start. This happens if the predecessor does not return in
+//! time, or has replaced its snapshot: it had started the next one before the transfer, or the
+//! transfer has paused for longer than `IN_TRANSIT_US`.
 //!
 //! After the snapshot, the follower needs the next entries from the new leader. Therefore all
 //! voters keep the entries that their leader keeps (`log_retention`), within their own limit

@@ -11,6 +11,9 @@
 //!
 //! The second limit rises to the length of the snapshot, and the last row applies only to large
 //! snapshots. If commits wait for a voter that is far behind, `slow_voters` overrides these rules.
+//!
+//! A transfer starts over if the entries after its snapshot are removed. If the state machine has
+//! its own storage, a new leader may know no snapshot length, so its limit does not rise.
 
 mod slow_voters;
 

@@ -2,6 +2,15 @@
 //!
 //! The missing entries can be much larger than the state. The leader then asks the engine for a new
 //! snapshot, and compacts entries that the voter lacks, so that the voter gets this snapshot.
+//! Commits then resume after the wait in `index_needed_by_slow_voter` and one transfer. A new
+//! command also waits for those that the leader has accepted before it, which can total 40 MiB.
+//!
+//! The voter gets the entries instead in these cases:
+//!
+//! - The snapshot is too large, or its rate limit makes it too slow (`early_base`).
+//! - The state machine has its own storage, so the size of a complete snapshot is unknown.
+//! - The leader has restarted during the wait, so it does not know which entries after its snapshot
+//!   are committed.
 
 use crate::ids::{Index, NodeId, Time};
 use crate::limit::Limit;
