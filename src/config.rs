@@ -69,7 +69,8 @@ use self::state_machine_factory::StateMachineFactory;
 /// # Ok::<(), kontiki::Error>(())
 /// ```
 ///
-#[doc = include_str!("docs/config_keys.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/config_keys.md")]
 ///
 /// A map of names to nodes, without the key `nodes`, is also valid. This is the format of
 /// raft-lite. All settings then have their default values. Unknown and duplicate keys are errors.

@@ -19,60 +19,75 @@
 //! | How does the library work? | [`architecture`] |
 //! | How does the library differ from others? | [`comparison`] |
 
-// The links in the chapters are resolved in this module.
-#[cfg(doc)]
-use crate::*;
+// Each chapter defines its links for a git host. The first definition of a link counts, so
+// `rustdoc_links.txt` replaces them here.
 
 #[allow(deprecated)]
 pub use crate::deprecated::chapters::{
     no_start, one_program, processes, secrets, sizing, timeouts, upgrading,
 };
 
-#[doc = include_str!("docs/getting_started.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/getting_started.md")]
 pub mod getting_started {}
 
-#[doc = include_str!("docs/requests.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/requests.md")]
 pub mod requests {}
 
-#[doc = include_str!("docs/state_machines.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/state_machines.md")]
 pub mod state_machines {}
 
-#[doc = include_str!("docs/async_runtimes.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/async_runtimes.md")]
 pub mod async_runtimes {}
 
-#[doc = include_str!("docs/shutdown.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/shutdown.md")]
 pub mod shutdown {}
 
-#[doc = include_str!("docs/containers.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/containers.md")]
 pub mod containers {}
 
-#[doc = include_str!("docs/configuration.md")]
-#[doc = include_str!("docs/config_keys.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/configuration.md")]
+#[doc = include_str!("../docs/config_keys.md")]
 pub mod configuration {}
 
-#[doc = include_str!("docs/membership.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/membership.md")]
 pub mod membership {}
 
-#[doc = include_str!("docs/security.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/security.md")]
 pub mod security {}
 
-#[doc = include_str!("docs/failure_detector.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/failure_detector.md")]
 pub mod failure_detector {}
 
-#[doc = include_str!("docs/testing.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/testing.md")]
 pub mod testing {}
 
-#[doc = include_str!("docs/operations.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/operations.md")]
 pub mod operations {}
 
-#[doc = include_str!("docs/troubleshooting.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/troubleshooting.md")]
 pub mod troubleshooting {}
 
-#[doc = include_str!("docs/performance.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/performance.md")]
 pub mod performance {}
 
-#[doc = include_str!("docs/architecture.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/architecture.md")]
 pub mod architecture {}
 
-#[doc = include_str!("docs/comparison.md")]
+#[doc = include_str!("../docs/rustdoc_links.txt")]
+#[doc = include_str!("../docs/comparison.md")]
 pub mod comparison {}

@@ -13,6 +13,8 @@ use serde_json::Value;
 
 #[path = "tidy/imports.rs"]
 mod imports;
+#[path = "tidy/links.rs"]
+mod links;
 
 /// Returns the Rust files of a module with their content: those below its folder, and its root if
 /// this is next to the folder, like `src/protocol.rs`.
@@ -399,9 +401,9 @@ fn simulated_code_does_not_depend_on_the_system() {
 #[test]
 fn documented_path_of_a_request_exists() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let text = fs::read_to_string(path.join("docs/architecture.md")).expect("the chapter");
+    let text = fs::read_to_string(path.join("../docs/architecture.md")).expect("the chapter");
     let (_, section) = text.split_once("# The path of a request").expect("the section");
-    let (section, _) = section.split_once("\n# ").expect("the next section");
+    let (section, _) = section.split_once("\n## ").expect("the next section");
     let mut files = BTreeMap::new();
     let mut file = "";
     for code in section.lines().filter(|line| line.starts_with("| ")).flat_map(|line| {
@@ -536,7 +538,7 @@ fn package_is_small_and_complete() {
         "LICENSE-MIT",
         "LICENSE-APACHE",
         "cluster.json",
-        "src/docs/getting_started.md",
+        "docs/getting_started.md",
     ];
     for file in named {
         assert!(listed.contains(file), "{file} is not in the package");

@@ -424,7 +424,7 @@ fn slow_clients_do_not_block_probes() {
 
 /// Returns the paths of the probes in the StatefulSet of the guide.
 fn probe_paths() -> Vec<&'static str> {
-    let probes = include_str!("../../src/docs/containers.md").split("httpGet: {path: ").skip(1);
+    let probes = include_str!("../../docs/containers.md").split("httpGet: {path: ").skip(1);
     probes.filter_map(|probe| probe.split(',').next()).collect()
 }
 

@@ -125,7 +125,7 @@ fn bug_in_a_state_machine_is_found() {
 #[test]
 fn guide_contains_the_code_of_the_example() {
     let read = |path| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap();
-    let (guide, example) = (read("../src/docs/testing.md"), read("simulate_my_machine.rs"));
+    let (guide, example) = (read("../docs/testing.md"), read("simulate_my_machine.rs"));
     let shown = guide.split("```rust,ignore\n").nth(1).expect("a block of the example");
     let shown = shown.split("```").next().unwrap_or_default();
     assert!(shown.contains("Simulation::new") && example.contains(shown), "{shown}");
