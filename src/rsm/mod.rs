@@ -179,8 +179,8 @@ pub(crate) struct ReplicatedState {
 const MAX_OWN_SESSIONS: Limit<usize> = Limit::new(64, 1..=2);
 
 /// The part that is the same on all nodes at the same index. Only the faults and the values of
-/// replies can differ. Values are missing on a node whose state machine had already applied the commands, and the
-/// keys of a `HashMap` in them can have any order.
+/// replies can differ. Values are missing on a node whose state machine had already applied the
+/// commands, and the keys of a `HashMap` in them can have any order.
 struct AgreedState {
     /// Index of the last applied entry of any kind.
     applied: Index,

@@ -5,8 +5,8 @@
 //! displace an id that a client may still repeat.
 //!
 //! A command needs time to reach the log, and its id may be forgotten meanwhile. So from feature
-//! level 2 on, the table has spare room for half as many ids again. A command is refused if so many
-//! ids were added since it was sent that they fill this room (`is_late`).
+//! level 2 on, the table has spare room for half as many ids again. A command is refused if the ids
+//! that were added since it was sent fill this room (`is_late`).
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, Hasher, RandomState};

@@ -158,7 +158,7 @@ fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
     assert!(unwanted.is_some());
 }
 
-/// Returns a command with an id. It is so long that the transport repeats it by itself.
+/// Returns a command with an id. It needs fragments, which the transport repeats by itself.
 fn long_order() -> Request {
     Request::bytes(format!("{}1", " ".repeat(100_000))).id("order")
 }
