@@ -63,11 +63,13 @@ fn lock(client: &Client<Shared>) -> Option<u64> {
 /// Makes a node refuse all requests with `Busy` for half a second.
 fn overload<M: Replicated>(client: &Client<M>) {
     let (release, released) = mpsc::channel::<()>();
-    drop(client.local(move |_| released.recv()));
-    while client.node().client_request(Request::query(&Value::Null)).is_ok() {}
+    let blocker = client.local(move |_| released.recv());
+    let query = || client.node().client_request(Request::query(&Value::Null)).ok();
+    let queries: Vec<_> = std::iter::from_fn(query).collect();
     thread::spawn(move || {
         thread::sleep(Duration::from_millis(500));
-        drop(release);
+        // The node discards queries that are dropped.
+        drop((release, blocker, queries));
     });
 }
 

@@ -190,7 +190,8 @@ fn stop_waits_only_for_the_current_query() {
 /// Sends a slow query, which sends the next one while it runs. This ends when the node is stopped.
 fn send_slow_queries(client: Client<Tally>) {
     let next = client.clone();
-    drop(client.local(move |_| {
+    // The node would discard a query that is dropped.
+    std::mem::forget(client.local(move |_| {
         send_slow_queries(next);
         thread::sleep(ms(150));
     }));
