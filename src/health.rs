@@ -67,7 +67,7 @@ pub enum Health {
     /// See [`guide::state_machines`](crate::guide::state_machines#commands-that-cannot-be-decoded).
     #[non_exhaustive]
     SkippedCommands {
-        /// The number of the last of them, for the key `accept_skipped_until`.
+        /// The number of the last skipped command, for the key `accept_skipped_until`.
         until: u64,
     },
     /// The state machine could not create the last snapshot, so the log grows. The node tries again

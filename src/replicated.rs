@@ -198,8 +198,8 @@ pub trait Codec: Sized {
     /// # Errors
     ///
     /// The node that receives a request decodes its command first, and refuses it after an error.
-    /// A later error for this command stops a node. If a reply cannot be decoded, the client
-    /// receives an error, but the command is committed.
+    /// A node that cannot decode an accepted command stops. If a reply cannot be decoded, the
+    /// client receives an error, but the command is committed.
     fn decode(bytes: &[u8]) -> Result<Self, BoxError>;
 
     #[doc(hidden)]
@@ -257,9 +257,9 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 ///
 /// # States that cannot be saved
 ///
-/// The node reads each snapshot back, and compares the copy with the state. For a moment, the memory
-/// contains the state, the snapshot and the copy. If they differ, the node keeps its log, logs a
-/// warning, and reports [`Health::SnapshotFailed`](crate::Health::SnapshotFailed). The causes are:
+/// The node reads each snapshot back, so for a moment the memory contains the state, the snapshot
+/// and the copy. If the copy differs from the state, the node keeps its log, logs a warning, and
+/// reports [`Health::SnapshotFailed`](crate::Health::SnapshotFailed). The causes are:
 ///
 /// - `Some(None)`, `Some(())` and `Some(Value::Null)`, which become `None`. Use an enum of your own.
 /// - Nesting of more than 512 levels. Each collection, struct, variant and `Some` is one level. If

@@ -385,7 +385,8 @@ pub trait StateMachine: Any + Send {
     /// Returns the index of the last applied entry, for a state machine with its own persistent
     /// storage. State machines that start with an empty state return 0, which is the default.
     ///
-    /// Called when the node starts, and after `persist`. At the start, entries up to this index are not applied again, and snapshots
+    /// Called when the node starts, and after `persist`. At the start, entries up to this index
+    /// are not applied again, and snapshots
     /// up to this index are not restored. Therefore the index must be saved atomically with the
     /// state. The results of skipped entries are not available any more: see
     /// [`Reply::value_kept`](crate::Reply::value_kept). If the state machine is ahead of the node's

@@ -133,7 +133,7 @@ pub(crate) struct StateFaults {
     /// The number of the last client entry that the state machine could not decode, or 0. Unlike an
     /// index, this number fits into the snapshots of feature level 1.
     pub(crate) skipped_until: u64,
-    /// The last comparison with a verdict for this state, if the verdict was `Different`.
+    /// The comparison in which this state differed from the majority, until one finds it equal.
     pub(crate) diverged_at: Option<Index>,
 }
 

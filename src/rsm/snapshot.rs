@@ -35,7 +35,8 @@
 //!
 //! Version 6 can still be read. It has no gaps, but a 0 for each removed value.
 //!
-//! Except for `StateFaults`, a snapshot contains no data that is local to a node. Each state has exactly one encoding.
+//! Except for `StateFaults`, a snapshot contains no data that is local to a node. Each state has
+//! exactly one encoding.
 //! Nodes in the same state produce the same bytes if their state machines encode the state and the
 //! replies identically. The protocol does not depend on this.
 //!
