@@ -177,76 +177,134 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod callback_guard;
-#[cfg(any(test, feature = "sim"))]
-mod checker;
-mod client;
-mod clock;
-mod conf_state;
-mod config;
-mod deprecated;
-mod detach;
-mod encoding;
+mod api;
+mod cluster;
 mod engine;
-mod entry;
-mod error;
-mod event;
-mod export;
-#[cfg(any(test, all(fuzzing, feature = "sim")))]
-#[doc(hidden)]
-pub mod fuzzing;
-pub mod guide;
-mod health;
-mod ids;
-mod internal_entry;
-mod keyring;
-mod limit;
-mod liveness;
-mod mailbox;
-mod membership;
-mod metrics;
-mod node;
-mod operation;
-mod program_log;
-mod protocol;
 mod raft;
-mod recorder;
-mod replicated;
-mod rng;
 mod rsm;
-mod rtt;
 mod runtime;
 #[cfg(any(test, feature = "sim"))]
 #[cfg_attr(docsrs, doc(cfg(feature = "sim")))]
 pub mod sim;
-mod snapshot;
-mod snapshot_data;
-mod spin_wait;
-mod state_machine;
-mod status;
 mod storage;
+#[cfg(test)]
+mod tests;
 mod transport;
-mod typed_client;
-mod yielding;
+mod types;
 
-pub use client::{Pending, Reply, Request};
-pub use config::Config;
+pub use api::client::{Pending, Reply, Request};
+pub use api::config::Config;
 #[allow(deprecated)]
-pub use deprecated::{Committed, Member, Verdict};
-pub use entry::Entry;
-pub use error::{BoxError, Error, RequestError};
-pub use event::Event;
-pub use export::{Export, export};
-pub use health::Health;
-pub use membership::address::NodeAddress;
-pub use metrics::{Metric, MetricValue, prometheus};
-pub use node::RaftNode;
-pub use recorder::Histogram;
-pub use replicated::{Codec, Fatal, Replicated, Restorable};
-pub use state_machine::{StateMachine, StateView};
-pub use status::{Liveness, MemberRole, MemberStatus, Role, Status};
+pub use api::deprecated::{Committed, Member, Verdict};
+pub use api::entry::Entry;
+pub use api::error::{BoxError, Error, RequestError};
+pub use api::event::Event;
+pub use api::health::Health;
+pub use api::metrics::{Metric, MetricValue, prometheus};
+pub use api::recorder::Histogram;
+pub use api::replicated::{Codec, Fatal, Replicated, Restorable};
+pub use api::state_machine::{StateMachine, StateView};
+pub use api::status::{Liveness, MemberRole, MemberStatus, Role, Status};
+pub use runtime::export::{Export, export};
+pub use runtime::node::RaftNode;
+pub use runtime::typed_client::{Client, PendingReply};
 pub use storage::inspect;
-pub use typed_client::{Client, PendingReply};
+pub use types::membership::address::NodeAddress;
+
+/// How to use the library, operate a cluster, and test your program.
+///
+/// | question | chapter |
+/// |---|---|
+/// | How do I start a cluster? What is the bootstrap? | [`getting_started`] |
+/// | How do I read and write? How do I avoid stale reads, retry a request, or compare and set? | [`requests`] |
+/// | How do I replicate my own data structures? | [`state_machines`] |
+/// | How do I use a node with tokio or axum? | [`async_runtimes`] |
+/// | How do I shut down a node without losing requests? | [`shutdown`] |
+/// | How do I run nodes in Docker or Kubernetes? | [`containers`] |
+/// | Which settings are there, and which timeouts do I need? | [`configuration`] |
+/// | How do I add, remove or replace a node? | [`membership`] |
+/// | How do I protect the communication between the nodes? | [`security`] |
+/// | How do I find out which nodes are up? | [`failure_detector`] |
+/// | How do I test my state machine? | [`testing`] |
+/// | How do I monitor, back up, recover and upgrade a cluster? | [`operations`] |
+/// | Why does a node not start, or not work? | [`troubleshooting`] |
+/// | How fast is a cluster, and which resources does a node need? | [`performance`] |
+/// | How does the library work? | [`architecture`] |
+/// | How does the library differ from others? | [`comparison`] |
+pub mod guide {
+    // Each chapter defines its links for a git host. The first definition of a link counts, so
+    // `rustdoc_links.txt` replaces them here.
+
+    #[allow(deprecated)]
+    pub use crate::api::deprecated::chapters::{
+        no_start, one_program, processes, secrets, sizing, timeouts, upgrading,
+    };
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/getting_started.md")]
+    pub mod getting_started {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/requests.md")]
+    pub mod requests {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/state_machines.md")]
+    pub mod state_machines {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/async_runtimes.md")]
+    pub mod async_runtimes {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/shutdown.md")]
+    pub mod shutdown {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/containers.md")]
+    pub mod containers {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/configuration.md")]
+    #[doc = include_str!("../docs/config_keys.md")]
+    pub mod configuration {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/membership.md")]
+    pub mod membership {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/security.md")]
+    pub mod security {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/failure_detector.md")]
+    pub mod failure_detector {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/testing.md")]
+    pub mod testing {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/operations.md")]
+    pub mod operations {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/troubleshooting.md")]
+    pub mod troubleshooting {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/performance.md")]
+    pub mod performance {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/architecture.md")]
+    pub mod architecture {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/comparison.md")]
+    pub mod comparison {}
+}
 
 /// Compiles the examples in the README.
 #[cfg(doctest)]

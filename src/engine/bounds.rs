@@ -1,6 +1,6 @@
 //! Checks that a node's memory is bounded, for simulations and tests.
 
-use crate::checker::{BOUNDED, PropertyResult, check_bounds, ensure};
+use crate::sim::checker::{BOUNDED, PropertyResult, check_bounds, ensure};
 use crate::transport::MAX_LONG_BYTES;
 
 use super::Engine;

@@ -1,10 +1,10 @@
 //! The settings of an engine.
 
-use crate::keyring::Keyring;
+use crate::cluster::ClusterConfig;
 #[cfg(any(test, fuzzing, feature = "sim"))]
-use crate::membership::peers::PeerConfig;
-use crate::protocol::ProtocolConfig;
+use crate::cluster::peers::PeerConfig;
 use crate::transport::path::DatagramLimits;
+use crate::types::keyring::Keyring;
 
 /// Maximum length of the entries in an append before the path to the peer is known, in bytes.
 pub(crate) const FIRST_APPEND_BYTES: usize = 1_000;
@@ -13,7 +13,7 @@ pub(crate) const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 
 /// The settings of an engine.
 pub(crate) struct EngineConfig {
-    pub(crate) protocol: ProtocolConfig,
+    pub(crate) protocol: ClusterConfig,
     pub(crate) request_timeout_us: u64,
     /// Number of entries between two snapshots.
     pub(crate) snapshot_every: u64,
@@ -42,7 +42,7 @@ impl EngineConfig {
     /// Returns the default settings of a node that keeps its log in memory and uses no secret.
     pub(crate) fn in_memory(own: PeerConfig, others: Vec<PeerConfig>) -> EngineConfig {
         EngineConfig {
-            protocol: ProtocolConfig::with_defaults(own, others),
+            protocol: ClusterConfig::with_defaults(own, others),
             request_timeout_us: 10_000_000,
             snapshot_every: 10_000,
             snapshot_every_bytes: None,

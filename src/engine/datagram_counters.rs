@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::InputError;
+use crate::cluster::InputError;
 use crate::transport::DecodeError;
 
 /// Numbers of received datagrams, and of rejected datagrams and messages.

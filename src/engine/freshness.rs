@@ -8,8 +8,8 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::{Index, Term, Time};
 use crate::raft::log::Log;
+use crate::types::ids::{Index, Term, Time};
 
 /// The commit index of a leader.
 #[derive(Clone, Copy, Debug)]
@@ -81,8 +81,8 @@ impl Freshness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::internal_entry::InternalEntry;
-    use crate::raft::types::{LogEntry, Payload};
+    use crate::types::internal_entry::InternalEntry;
+    use crate::types::log_entry::{LogEntry, Payload};
 
     /// Records the commit indexes, with the times 0, 1 and so on, before any entry is applied.
     /// Returns `fresh_at` after each entry of a log with the terms 1, 1, 2 and 2.

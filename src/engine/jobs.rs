@@ -4,12 +4,12 @@
 //! may also restore a snapshot before the entries, and start a new one after them. There is one job
 //! at a time.
 
-use crate::client::{RequestResult, StateQuery};
-use crate::ids::{Index, Time};
-use crate::limit::Limit;
-use crate::liveness::LivenessChange;
+use crate::api::client::{RequestResult, StateQuery};
 use crate::raft::log::Log;
-use crate::raft::types::LogEntry;
+use crate::types::ids::{Index, Time};
+use crate::types::limit::Limit;
+use crate::types::liveness::LivenessChange;
+use crate::types::log_entry::LogEntry;
 
 use super::applier::{ApplyJob, ApplyResult};
 use super::pace::PaceChange;
@@ -50,18 +50,18 @@ impl<T> Engine<T> {
             true => self.pace.job().saturating_add(skipped).min(MAX_JOB_ENTRIES.get()),
             false => MAX_JOB_ENTRIES.get(),
         };
-        let applicable = self.protocol.applicable();
+        let applicable = self.protocol.raft().applicable();
         // A job ends at a comparison, so that the state can be hashed there.
         let comparisons = &mut self.requests.comparisons;
-        let compare_at = comparisons.find_newest(self.protocol.log(), before, applicable);
+        let compare_at = comparisons.find_newest(self.protocol.raft().log(), before, applicable);
         let last = Index(before.0 + max_entries).min(compare_at.unwrap_or(applicable)).max(before);
         let needs_digest =
             compare_at == Some(last) && comparisons.begin_report(&self.protocol, last);
         // After a restart, the user's state machine may be ahead of the log. Its replies would then
         // contain entries that are not known to be committed. A removed node refuses all requests.
-        let may_answer = !self.is_machine_ahead_of(last) && !self.protocol.is_removed();
+        let may_answer = !self.is_machine_ahead_of(last) && !self.protocol.raft().is_removed();
         let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
-        self.snapshotter.on_applying(self.protocol.log().totals(before, last).memory_bytes);
+        self.snapshotter.on_applying(self.protocol.raft().log().totals(before, last).memory_bytes);
         let snapshot = self.request_snapshot(last, now).map(Box::new);
         if last == before && queries.is_empty() && restore.is_none() && snapshot.is_none() {
             return false;
@@ -77,7 +77,7 @@ impl<T> Engine<T> {
             needs_digest,
             snapshot,
         };
-        match self.applier.run(job, entries(self.protocol.log(), before, last)) {
+        match self.applier.run(job, entries(self.protocol.raft().log(), before, last)) {
             Ok(result) => {
                 self.process_applied(result, now);
                 true
@@ -95,10 +95,14 @@ impl<T> Engine<T> {
         if !self.requests.queries.waits_for_state() {
             return Vec::new();
         }
-        if self.protocol.leads() && self.requests.queries.has_local() {
-            self.record_leader_commit(self.protocol.term(), self.protocol.commit_index(), now);
+        if self.protocol.raft().leads() && self.requests.queries.has_local() {
+            self.record_leader_commit(
+                self.protocol.raft().term(),
+                self.protocol.raft().commit_index(),
+                now,
+            );
         }
-        let fresh_at = self.freshness.fresh_at(last, self.protocol.log());
+        let fresh_at = self.freshness.fresh_at(last, self.protocol.raft().log());
         self.requests.queries.take_ready(last, fresh_at, self.max_job_queries(last), now)
     }
 
@@ -108,8 +112,9 @@ impl<T> Engine<T> {
             return usize::MAX;
         }
         // The newest value may come from a snapshot to restore, this job, or an earlier job.
-        let snapshot = self.protocol.snapshots().latest().filter(|it| it.id.index > self.applied());
-        let entries = entries(self.protocol.log(), self.applying_index, last);
+        let snapshot =
+            self.protocol.raft().snapshots().latest().filter(|it| it.id.index > self.applied());
+        let entries = entries(self.protocol.raft().log(), self.applying_index, last);
         let sizes = entries.map(|(_, entry)| entry.size_bytes());
         let snapshot_bytes = snapshot.map(|it| usize::try_from(it.id.length).unwrap_or(usize::MAX));
         let sizes = sizes.chain(snapshot_bytes);
@@ -162,7 +167,7 @@ impl<T> Engine<T> {
             Some(Err(reason)) => self.hashed(Err(reason)),
             None => {}
         }
-        self.freshness.on_applied(applied, self.protocol.log());
+        self.freshness.on_applied(applied, self.protocol.raft().log());
         self.protocol.applied(applied);
         if let Some(snapshot) = result.snapshot {
             let written = snapshot.and_then(|pending| pending.write(|_| Ok(Vec::new()), || false));
@@ -186,7 +191,7 @@ impl<T> Engine<T> {
         self.requests.queries.postpone(result.postponed_queries);
         if result.has_used_query_time {
             let turn_end = Index(self.applying_index.0.saturating_add(self.pace.turn()));
-            self.requests.queries.pause_until(self.protocol.applicable().min(turn_end));
+            self.requests.queries.pause_until(self.protocol.raft().applicable().min(turn_end));
         }
         unwanted
     }
@@ -207,7 +212,7 @@ impl<T> Engine<T> {
         }
         // Another leader would have to start this snapshot again, and would hand over, too.
         let is_exempt =
-            self.protocol.leads() && self.snapshotter.is_creating_for_member(self.applied());
+            self.protocol.raft().leads() && self.snapshotter.is_creating_for_member(self.applied());
         let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
         self.protocol.set_machine_busy_since(busy_since);
         let waiting = self.protocol.unapplied_commits();

@@ -37,26 +37,26 @@ mod trace_text;
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 
-use crate::client::{Request, RequestResult};
-use crate::config::MAX_VALUE_BYTES;
-use crate::entry::Entry;
-use crate::error::RequestError;
-use crate::ids::{BootId, Index, NodeId, Term, Time};
-use crate::limit::Limit;
-use crate::liveness::LivenessChange;
-use crate::membership::address::NodeAddress;
-use crate::protocol::Protocol;
-use crate::protocol::ready::{OutboundMessage, Ready};
-use crate::protocol::trace::TraceRecord;
+use crate::api::client::{Request, RequestResult};
+use crate::api::config::MAX_VALUE_BYTES;
+use crate::api::entry::Entry;
+use crate::api::error::RequestError;
+use crate::cluster::Cluster;
+use crate::cluster::ready::{OutboundMessage, Ready};
+use crate::cluster::trace::TraceRecord;
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
-use crate::rng::Seed;
-use crate::snapshot::{Snapshot, SnapshotMeta};
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::fragment::ProposalQueue;
 use crate::transport::reorder::ReorderBuffer;
 use crate::transport::{MAX_LONG_BYTES, Transport};
+use crate::types::ids::{BootId, Index, NodeId, Term, Time};
+use crate::types::limit::Limit;
+use crate::types::liveness::LivenessChange;
+use crate::types::membership::address::NodeAddress;
+use crate::types::rng::Seed;
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use self::compaction::Snapshotter;
 use self::freshness::{Freshness, LeaderCommit};
@@ -85,7 +85,7 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) results: Vec<(T, RequestResult)>,
     /// Work for the state machine's thread, if there is one.
     pub(crate) job: Option<ApplyJob>,
-    /// Writes for the disk, if there is one, in order. The caller calls `Protocol::written` when
+    /// Writes for the disk, if there is one, in order. The caller calls `Cluster::written` when
     /// they are durable.
     pub(crate) writes: Vec<WriteBatch>,
     /// Messages with data of a snapshot on disk. The caller passes them to `read_chunk`, and the
@@ -100,7 +100,7 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) save: Option<Snapshot>,
     /// The disk can delete the log up to this index, because a durable snapshot covers it.
     pub(crate) trim: Option<Index>,
-    /// Host names to resolve. The caller passes the results to `Protocol::resolved`.
+    /// Host names to resolve. The caller passes the results to `Cluster::resolved`.
     pub(crate) lookups: Vec<NodeAddress>,
     /// Trace events.
     pub(crate) trace: Vec<TraceRecord>,
@@ -126,7 +126,7 @@ impl<T> Default for EngineOutput<T> {
 
 /// A node.
 pub(crate) struct Engine<T> {
-    protocol: Protocol,
+    protocol: Cluster,
     ready: Ready,
     transport: Transport,
     reorder_buffer: ReorderBuffer,
@@ -187,11 +187,11 @@ impl<T> Engine<T> {
         let own_address = own_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
         let retry_interval_us = config.protocol.raft.heartbeat_us * 2;
         let election_timeout_us = config.protocol.raft.election_timeout_us.0;
-        let mut protocol = Protocol::new(config.protocol, state, boot_id, seed, now);
+        let mut protocol = Cluster::new(config.protocol, state, boot_id, seed, now);
         protocol.set_machine_index(applier.machine_applied_index());
-        let sealer = DatagramSealer::new(config.secrets.as_ref(), protocol.me());
+        let sealer = DatagramSealer::new(config.secrets.as_ref(), protocol.raft().me());
         let transport = Transport::new(
-            protocol.me(),
+            protocol.raft().me(),
             own_address,
             config.datagram_limits,
             config.receive_buffer_bytes,
@@ -202,16 +202,19 @@ impl<T> Engine<T> {
         if applier.is_elsewhere() {
             protocol.set_pace(pace.room());
         }
-        let mut requests =
-            PendingRequests::new(protocol.me(), config.request_timeout_us, retry_interval_us);
+        let mut requests = PendingRequests::new(
+            protocol.raft().me(),
+            config.request_timeout_us,
+            retry_interval_us,
+        );
         requests.comparisons.set_interval(config.compare_every_us);
         Engine {
             requests,
             snapshotter: Snapshotter::new(
                 config.snapshot_every,
                 config.snapshot_every_bytes,
-                protocol.me().node_id,
-                protocol.snapshots().latest(),
+                protocol.raft().me().node_id,
+                protocol.raft().snapshots().latest(),
             ),
             snapshot_part_bytes: config.snapshot_part_bytes,
             unstored_parts: VecDeque::new(),
@@ -244,30 +247,34 @@ impl<T> Engine<T> {
     fn record_leader_commit(&mut self, term: Term, index: Index, now: Time) {
         if let Some(quorum_at) = self.protocol.quorum_at(now).filter(|at| at.0 > 0) {
             let commit = LeaderCommit { index, term, quorum_at };
-            self.freshness.record(commit, self.applier.applied(), self.protocol.log());
+            self.freshness.record(commit, self.applier.applied(), self.protocol.raft().log());
         }
     }
 
     /// Returns the highest commit index that this node knows, even if it lacks these entries.
     fn known_commit_index(&self) -> Index {
-        self.protocol.commit_index().max(self.freshness.newest_commit())
+        self.protocol.raft().commit_index().max(self.freshness.newest_commit())
     }
 
     /// Returns whether the log has entries that the cluster has not committed. If this node is far
     /// behind, its own commit index says nothing about the cluster.
     pub(crate) fn waits_for_commit(&self) -> bool {
-        self.known_commit_index() < self.protocol.log().last_index()
+        self.known_commit_index() < self.protocol.raft().log().last_index()
     }
 
     /// Returns how up to date the applied state is.
     pub(crate) fn state_freshness(&mut self, now: Time) -> StateFreshness {
-        if self.protocol.leads() {
-            self.record_leader_commit(self.protocol.term(), self.protocol.commit_index(), now);
+        if self.protocol.raft().leads() {
+            self.record_leader_commit(
+                self.protocol.raft().term(),
+                self.protocol.raft().commit_index(),
+                now,
+            );
         }
         let applied = self.applier.applied();
         let committed = self.known_commit_index();
         StateFreshness {
-            fresh_at: self.freshness.fresh_at(applied, self.protocol.log()),
+            fresh_at: self.freshness.fresh_at(applied, self.protocol.raft().log()),
             unapplied_commits: committed.0.saturating_sub(applied.0),
         }
     }
@@ -304,7 +311,7 @@ impl<T> Engine<T> {
             && self.fatal_error.is_none()
             && self.protocol.failure().is_none()
             && !self.waits_for_snapshot();
-        let has_entries = self.applying_index < self.protocol.applicable();
+        let has_entries = self.applying_index < self.protocol.raft().applicable();
         if can_apply && (has_entries || self.requests.queries.has_more_ready()) {
             return Time(0);
         }
@@ -327,7 +334,7 @@ impl<T> Engine<T> {
             // finds the requests that are already in the log. Otherwise they would be sent twice. A
             // removed node that is added again hears from the leader before it learns of its
             // admission. Until then, it refuses all requests below, and must not send them.
-            if self.leader() == self.known_leader && !self.protocol.is_removed() {
+            if self.leader() == self.known_leader && !self.protocol.raft().is_removed() {
                 self.drive_requests(now);
             }
             let has_new_input = self.process_ready(output, now);
@@ -339,8 +346,8 @@ impl<T> Engine<T> {
             }
         }
         self.watch_state_machine(now);
-        self.reorder_buffer.clear_other_terms(self.protocol.term());
-        let cluster = self.protocol.hard_state().cluster.unwrap_or_default();
+        self.reorder_buffer.clear_other_terms(self.protocol.raft().term());
+        let cluster = self.protocol.raft().hard_state().cluster.unwrap_or_default();
         let peers = self.protocol.peers().iter();
         let peers = peers.filter_map(|peer| Some((peer.address?, peer.verified)));
         self.transport.finish(cluster, peers, now, &mut output.datagrams);
@@ -352,7 +359,7 @@ impl<T> Engine<T> {
             self.requests.end_all(&RequestError::Unavailable { reason: reason.to_string() });
         } else if let Some(reason) = self.failure() {
             self.requests.end_all(&RequestError::Failed { reason });
-        } else if self.protocol.is_removed() {
+        } else if self.protocol.raft().is_removed() {
             let reason = "this node was removed from its cluster".to_string();
             self.requests.end_all(&RequestError::Refused { reason });
         }
@@ -383,14 +390,14 @@ impl<T> Engine<T> {
         if !self.requests.commands.is_check_due(now) {
             return false;
         }
-        if self.protocol.leader().is_none() {
+        if self.protocol.raft().leader().is_none() {
             self.requests.commands.postpone_check(now);
             return false;
         }
         let leader = self.protocol.leader_address();
         let incoming = IncomingEntries {
             receiving_since: leader.and_then(|leader| self.transport.receiving_since(leader, now)),
-            last_index: self.protocol.log().last_index(),
+            last_index: self.protocol.raft().log().last_index(),
             leader_commit: self.known_commit_index(),
         };
         let queue = self.proposal_queue(now);
@@ -399,16 +406,16 @@ impl<T> Engine<T> {
 
     /// Appends a tick if this node leads and a tick is due.
     fn append_tick(&mut self, now: Time) {
-        if self.ticks.take_warning(self.protocol.leads(), self.applier.state().time_us) {
+        if self.ticks.take_warning(self.protocol.raft().leads(), self.applier.state().time_us) {
             let text = "the cluster time stops while this node leads, because its config has no \
                         tick_ms; set this key on all voters";
             self.protocol.warn(text.to_string());
         }
         let leader = || {
-            let leader = self.protocol.leader_state()?;
+            let leader = self.protocol.raft().leader_state()?;
             let has_applied = self.applier.applied() >= leader.term_start();
             has_applied.then(|| LeaderView {
-                term: self.protocol.term(),
+                term: self.protocol.raft().term(),
                 applied_us: self.applier.state().time_us,
                 may_append: !self.protocol.pauses_proposals(),
             })
@@ -420,7 +427,8 @@ impl<T> Engine<T> {
 
     /// Returns whether there is more work now that entries have been applied.
     fn has_more(&self) -> bool {
-        self.requests.commands.has_queued() || self.applying_index < self.protocol.applicable()
+        self.requests.commands.has_queued()
+            || self.applying_index < self.protocol.raft().applicable()
     }
 
     /// Processes the output of the protocol. Returns whether another round is needed. Datagrams are
@@ -428,7 +436,7 @@ impl<T> Engine<T> {
     /// events have no influence on the behaviour.
     fn process_ready(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
         // `flush_in_memory` may make this node the leader.
-        let was_leader = self.protocol.leads();
+        let was_leader = self.protocol.raft().leads();
         self.update_send_windows(now);
         let appended = match self.persistence {
             Persistence::Memory => self.protocol.flush_in_memory(now, &mut self.ready),
@@ -476,7 +484,7 @@ impl<T> Engine<T> {
     }
 
     fn leader(&self) -> (Term, Option<NodeId>) {
-        (self.protocol.term(), self.protocol.leader())
+        (self.protocol.raft().term(), self.protocol.raft().leader())
     }
 
     /// Notifies the pending requests if the leader has changed. Returns whether it has.
@@ -487,14 +495,15 @@ impl<T> Engine<T> {
         }
         self.known_leader = leader;
         self.counts_at_leader_change.clone_from(&self.counts);
-        if self.protocol.leader().is_some() {
+        if self.protocol.raft().leader().is_some() {
             self.transport.drop_proposals(self.protocol.leader_address());
-            if !self.protocol.leads() {
+            if !self.protocol.raft().leads() {
                 // Queued data of an earlier term would delay the messages of the new leader.
                 self.transport.drop_appends_and_chunks();
             }
         }
-        self.requests.on_leader_change(self.protocol.leader().map(|_| self.protocol.term()));
+        self.requests
+            .on_leader_change(self.protocol.raft().leader().map(|_| self.protocol.raft().term()));
         true
     }
 
@@ -523,7 +532,8 @@ impl<T> Engine<T> {
     /// Returns whether this node has resigned and can stop now: it has a successor, has waited long
     /// enough for one, or has failed.
     pub(crate) fn may_stop(&self, now: Time) -> bool {
-        let has_successor = self.protocol.leader().is_some() && !self.protocol.leads();
+        let has_successor =
+            self.protocol.raft().leader().is_some() && !self.protocol.raft().leads();
         let is_ready = has_successor || self.protocol.failure().is_some();
         self.stops_at.is_some_and(|at| is_ready || now >= at)
     }
@@ -556,13 +566,13 @@ impl<T> Engine<T> {
     }
 
     /// Returns the protocol.
-    pub(crate) fn protocol(&self) -> &Protocol {
+    pub(crate) fn protocol(&self) -> &Cluster {
         &self.protocol
     }
 
     /// Returns the protocol, for the inputs that concern no other part of the engine: `written`,
     /// `set_log_syncs`, `caught_up`, `resolved` and the trace level.
-    pub(crate) fn protocol_mut(&mut self) -> &mut Protocol {
+    pub(crate) fn protocol_mut(&mut self) -> &mut Cluster {
         &mut self.protocol
     }
 

@@ -4,7 +4,7 @@
 //! commands wait at the nodes that received them, where they can still end without effect. In the
 //! log, they would be applied long after their clients have given up.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// Time that it may take to apply all waiting entries, in microseconds.
 const ROOM_US: u64 = 2_000_000;

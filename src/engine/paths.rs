@@ -3,19 +3,19 @@
 
 use std::net::SocketAddr;
 
-use crate::ids::{Index, Time};
 use crate::raft::progress::Progress;
 use crate::transport::{PathEvent, Priority};
+use crate::types::ids::{Index, Time};
 
 use super::Engine;
 
 impl<T> Engine<T> {
     /// Gives priority to the members that are behind, and passes the send windows to the leader.
     pub(super) fn update_send_windows(&mut self, now: Time) {
-        let Some(leader) = self.protocol.leader_state() else {
+        let Some(leader) = self.protocol.raft().leader_state() else {
             return self.transport.set_priorities(now, |_| Priority::Normal);
         };
-        let commit_index = self.protocol.commit_index();
+        let commit_index = self.protocol.raft().commit_index();
         self.transport.set_priorities(now, |member| {
             let progress = leader.progress().get(&member);
             progress.map_or(Priority::Low, |progress| priority_of(progress, commit_index))
@@ -84,10 +84,10 @@ fn priority_of(progress: &Progress, commit_index: Index) -> Priority {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::encoding::snapshot;
-    use crate::ids::{ClusterId, Term};
-    use crate::membership::Membership;
     use crate::raft::snapshot_transfer::SnapshotSender;
+    use crate::types::encoding::snapshot;
+    use crate::types::ids::{ClusterId, Term};
+    use crate::types::membership::Membership;
 
     /// Found by a review: the member that was furthest behind yielded to the others.
     #[test]

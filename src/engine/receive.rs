@@ -1,14 +1,14 @@
 //! Turns received datagrams into messages, and passes these to the protocol. Appends that have
 //! overtaken an earlier one are passed on again after it has arrived.
 
-use crate::ids::Time;
-use crate::operation::Operation;
-use crate::protocol::message::{Envelope, Message};
-use crate::protocol::{InputError, Sender};
+use crate::cluster::wire::message::{Envelope, Message};
+use crate::cluster::{InputError, Sender};
 use crate::raft::message::RaftMessage;
 use crate::transport::frame::Header;
 use crate::transport::reorder::ReorderBuffer;
 use crate::transport::{DecodeError, PartError};
+use crate::types::ids::Time;
+use crate::types::operation::Operation;
 
 use super::Engine;
 
@@ -47,16 +47,18 @@ impl<T> Engine<T> {
     /// After any other append, also passes the buffered appends that continue it.
     fn receive(&mut self, sender: Sender, envelope: Envelope, now: Time) {
         let is_append = envelope.message.append().is_some();
-        let is_early = ReorderBuffer::is_early(&envelope.message, self.protocol.log().last_index());
+        let is_early =
+            ReorderBuffer::is_early(&envelope.message, self.protocol.raft().log().last_index());
         let early = is_early.then(|| envelope.clone());
         if !self.step(sender, envelope, now) || !is_append {
             return;
         }
         if let Some(envelope) = early {
-            return self.reorder_buffer.insert(envelope, self.protocol.term());
+            return self.reorder_buffer.insert(envelope, self.protocol.raft().term());
         }
-        while let Some(next) =
-            self.reorder_buffer.next(self.protocol.term(), self.protocol.log().last_index())
+        while let Some(next) = self
+            .reorder_buffer
+            .next(self.protocol.raft().term(), self.protocol.raft().log().last_index())
         {
             let sender = self.protocol.find_sender(next.cluster, next.from, next.to);
             self.step(sender, next, now);
@@ -82,7 +84,9 @@ impl<T> Engine<T> {
             self.counts.drop_message(error);
             return false;
         }
-        if let Some((term, index)) = heartbeat.filter(|(term, _)| *term == self.protocol.term()) {
+        if let Some((term, index)) =
+            heartbeat.filter(|(term, _)| *term == self.protocol.raft().term())
+        {
             self.record_leader_commit(term, index, now);
         }
         true

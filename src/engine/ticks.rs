@@ -9,7 +9,7 @@
 //! The leader skips a tick while it has not applied the previous one (`tick_cluster_time`). So
 //! ticks do not pile up if the leader has no majority, or if its state machine is slow.
 
-use crate::ids::{Term, Time};
+use crate::types::ids::{Term, Time};
 
 /// Decides when the next tick is due.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! Formats the trace events of a node for log messages.
 
-use crate::membership::MemberRole;
-use crate::protocol::trace::TraceEvent;
+use crate::cluster::trace::TraceEvent;
+use crate::types::membership::MemberRole;
 
 use super::Engine;
 

@@ -12,7 +12,7 @@
 //! of the follower. The notice for a forwarded command is therefore sent a second time after 1 ms,
 //! unless an append replaces it.
 
-use crate::ids::{Index, Time};
+use crate::types::ids::{Index, Time};
 
 /// Time that a notice waits for an append to replace it, in microseconds.
 const NOTICE_DELAY_US: u64 = 1_000;

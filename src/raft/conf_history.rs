@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use crate::conf_state::ConfState;
-use crate::ids::Index;
-use crate::snapshot::Snapshot;
+use crate::types::conf_state::ConfState;
+use crate::types::ids::Index;
+use crate::types::snapshot::Snapshot;
 
 use super::log::Log;
 

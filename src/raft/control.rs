@@ -1,9 +1,9 @@
 //! The functions with which the caller carries out its decisions about snapshots, members and the
 //! leadership. The paper describes most of these steps, but leaves open when to take them.
 
-use crate::ids::{ClusterId, Index, NodeId, Term, Time};
-use crate::rng::Generators;
-use crate::snapshot::{Snapshot, SnapshotMeta};
+use crate::types::ids::{ClusterId, Index, NodeId, Term, Time};
+use crate::types::rng::Generators;
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use super::environment::Environment;
 use super::event::HeartbeatPurpose;
@@ -12,8 +12,8 @@ use super::message::{RaftMessage, TimeoutNow};
 use super::snapshot_state::SnapshotState;
 use super::snapshot_transfer::SnapshotSender;
 use super::trace::{RaftTrace, TraceLevel};
-use super::types::{LogEntry, Payload};
 use super::{Raft, StepError};
+use crate::types::log_entry::{LogEntry, Payload};
 
 /// Snapshots.
 impl Raft {

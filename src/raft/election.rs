@@ -40,7 +40,7 @@
 //! They need the votes of a majority in their own logs, and do not count themselves. When such a
 //! leader has committed its log, it transfers the leadership to a voter.
 
-use crate::ids::{NodeId, Term, Time};
+use crate::types::ids::{NodeId, Term, Time};
 
 use super::Raft;
 use super::environment::Elections;
@@ -53,7 +53,7 @@ use super::rate_limit::RateLimit;
 use super::role_state::{Candidate, PreCandidate, RoleState};
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
-use super::types::Payload;
+use crate::types::log_entry::Payload;
 
 impl Raft {
     /// Returns whether this node starts elections without a vote, see the introduction of this

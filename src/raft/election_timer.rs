@@ -2,8 +2,8 @@
 //!
 //! Each timeout is random, so that one node usually starts before the others.
 
-use crate::ids::{NodeId, Time};
-use crate::rng::Rng;
+use crate::types::ids::{NodeId, Time};
+use crate::types::rng::Rng;
 
 /// The election timeout of one node, and its attempts since it last knew a leader.
 #[derive(Clone, Debug, Default)]

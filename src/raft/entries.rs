@@ -4,12 +4,12 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::ids::Index;
-use crate::limit::Limit;
+use crate::types::ids::Index;
+use crate::types::limit::Limit;
 
 use super::log::Log;
 use super::message_size::{AppendLimits, MIN_LONG_MESSAGE_BYTES};
-use super::types::LogEntry;
+use crate::types::log_entry::LogEntry;
 
 /// Maximum number of entries in one append.
 const MAX_APPEND_ENTRIES: Limit<usize> = Limit::new(4096, 1..=5);
@@ -153,8 +153,8 @@ fn count_for_append(log: &Log, selection: Selection) -> (usize, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Term;
-    use crate::raft::types::Payload;
+    use crate::types::ids::Term;
+    use crate::types::log_entry::Payload;
 
     #[test]
     fn followers_share_entries_only_if_they_need_the_same_ones() {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::{NodeId, Time};
-use crate::internal_entry::InternalEntry;
+use crate::types::ids::{NodeId, Time};
+use crate::types::internal_entry::InternalEntry;
 
 use super::message_size::{AppendLimits, LONG_APPEND_BYTES, fast_append_bytes};
 use super::progress::MIN_WINDOW;

@@ -3,12 +3,12 @@
 //! The protocol processes all events after each step. It sends the messages, and lets the other
 //! modules react to the changes.
 
-use crate::ids::{Index, NodeId, NodeInstance, Term, Time, WriteNumber};
+use crate::types::ids::{Index, NodeId, NodeInstance, Term, Time, WriteNumber};
 
 use super::message::{Heartbeat, RaftMessage};
-use super::role::Role;
 use super::snapshot_transfer::ChunkRequest;
 use super::trace::RaftTrace;
+use crate::types::role::Role;
 
 #[derive(Clone, Debug)]
 pub enum RaftEvent {

@@ -1,12 +1,12 @@
 //! The persistent state of a node.
 
-use crate::ids::{ClusterId, Index, NodeId, Term, WriteNumber};
-use crate::snapshot::Snapshot;
+use crate::types::ids::{ClusterId, Index, NodeId, Term, WriteNumber};
+use crate::types::snapshot::Snapshot;
 
 use super::conf_history::ConfHistory;
 use super::log::Log;
-use super::role::Role;
-use super::types::LogEntry;
+use crate::types::log_entry::LogEntry;
+use crate::types::role::Role;
 
 /// The part of the persistent state that must be durable before any message depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -21,8 +21,8 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::{Index, Time};
-use crate::limit::Limit;
+use crate::types::ids::{Index, Time};
+use crate::types::limit::Limit;
 
 /// Maximum number of appends in flight to one follower.
 const MAX_APPENDS: Limit<usize> = Limit::new(1024, 1..=6);

@@ -3,14 +3,14 @@
 
 use bytes::Bytes;
 
-use crate::ids::{Index, NodeInstance, Time, WriteNumber};
-use crate::snapshot::SnapshotMeta;
+use crate::types::ids::{Index, NodeInstance, Time, WriteNumber};
+use crate::types::snapshot::SnapshotMeta;
 
 use super::event::RaftEvent;
 use super::message::{RaftMessage, ReadIndex};
-use super::types::Payload;
 use super::write_tracker::WriteRequest;
 use super::{Raft, StepError};
+use crate::types::log_entry::Payload;
 
 /// The work for the disk at the end of a batch of inputs.
 #[derive(Debug)]

@@ -8,8 +8,8 @@
 //! - Each chunk states which snapshot it belongs to, so a transfer can be resumed after a loss.
 //! - A follower acknowledges a snapshot in the same way as entries, when it is durable.
 
-use crate::ids::{Index, NodeId, Time};
-use crate::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
+use crate::types::ids::{Index, NodeId, Time};
+use crate::types::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
 
 use super::Raft;
 use super::conf_history::ConfHistory;
@@ -19,7 +19,7 @@ use super::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use super::snapshot_transfer::ChunkRequest;
 use super::step_error::StepError;
 use super::trace::{RaftTrace, TraceLevel};
-use super::types::LogEntry;
+use crate::types::log_entry::LogEntry;
 
 /// The highest index at which a snapshot may end.
 const MAX_INDEX: Index = Index(u64::MAX / 2);

@@ -23,7 +23,7 @@
 //! No assertion relies on the honesty of another node. For example, forged votes can elect a leader
 //! before its own vote is durable, so nothing asserts the opposite.
 
-use crate::ids::{Index, NodeId, WriteNumber};
+use crate::types::ids::{Index, NodeId, WriteNumber};
 
 use super::Raft;
 use super::message::{AppendEntries, AppendOutcome, PreVote, RaftMessage, RequestVote};

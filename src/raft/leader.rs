@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
-use crate::conf_state::ConfState;
-use crate::ids::{Index, NodeId, Term, Time};
-use crate::limit::Limit;
-use crate::snapshot::SnapshotMeta;
-use crate::snapshot_data::SnapshotData;
+use crate::types::conf_state::ConfState;
+use crate::types::ids::{Index, NodeId, Term, Time};
+use crate::types::limit::Limit;
+use crate::types::snapshot::SnapshotMeta;
+use crate::types::snapshot_data::SnapshotData;
 
 use super::conf_history::ConfHistory;
 use super::entries::{SelectedEntries, Selection};
@@ -313,8 +313,8 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::internal_entry::InternalEntry;
-    use crate::raft::types::{LogEntry, Payload};
+    use crate::types::internal_entry::InternalEntry;
+    use crate::types::log_entry::{LogEntry, Payload};
 
     /// The transport drops the repeated append if the first one is only late.
     #[test]

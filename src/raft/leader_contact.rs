@@ -1,6 +1,6 @@
 //! The last contact of a node with a leader.
 
-use crate::ids::{NodeId, Term, Time};
+use crate::types::ids::{NodeId, Term, Time};
 
 /// The last contact of a node while it was not the leader itself.
 #[derive(Clone, Copy, Debug, Default)]

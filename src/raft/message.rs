@@ -5,9 +5,9 @@
 //! `term` is the current term of the sender.
 
 use super::entries::Entries;
-use crate::ids::{Index, Term};
-use crate::snapshot::SnapshotMeta;
-use crate::snapshot_data::SnapshotData;
+use crate::types::ids::{Index, Term};
+use crate::types::snapshot::SnapshotMeta;
+use crate::types::snapshot_data::SnapshotData;
 
 /// A message. If the Raft paper has a name for a message, this name is used.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -1,6 +1,6 @@
 //! Decides how much data a message contains.
 
-use crate::limit::Limit;
+use crate::types::limit::Limit;
 
 /// Size of a long message with entries, commands or snapshot data, in bytes. Its fragments fit into
 /// one system call.

@@ -7,7 +7,7 @@
 //!   tick(now) ──────────┘           └──► ready ───────► the next write, a received snapshot
 //! ```
 //!
-//! The algorithm knows the other nodes only by their node ids. [`protocol`](crate::protocol)
+//! The algorithm knows the other nodes only by their node ids. [`protocol`](crate::cluster)
 //! verifies these nodes, finds their addresses and names, and processes the events.
 //!
 //! The algorithm uses no clock, socket, file, thread, lock or global state, and no map with a
@@ -98,11 +98,9 @@ pub mod message_size;
 pub mod mutations;
 pub mod progress;
 pub mod quorum;
-pub mod role;
 pub mod role_state;
 pub mod snapshot_transfer;
 pub mod trace;
-pub mod types;
 pub mod write_tracker;
 
 mod commit_notifier;
@@ -124,8 +122,8 @@ mod view;
 
 use std::collections::VecDeque;
 
-use crate::ids::{Index, NodeId, NodeInstance, Time, WriteNumber};
-use crate::rng::Generators;
+use crate::types::ids::{Index, NodeId, NodeInstance, Time, WriteNumber};
+use crate::types::rng::Generators;
 
 use self::conf_history::ConfHistory;
 use self::election_timer::ElectionTimer;

@@ -1,12 +1,12 @@
 //! Planted bugs. Each method gives a healthy node the effect of a well-known mistake, so that tests
 //! can verify that the checks detect it.
 
-use crate::ids::{Index, NodeId, Term, Time};
+use crate::types::ids::{Index, NodeId, Term, Time};
 
 use super::Raft;
 use super::progress::Progress;
 use super::role_state::RoleState;
-use super::types::{LogEntry, Payload};
+use crate::types::log_entry::{LogEntry, Payload};
 
 impl Raft {
     /// Counts votes that were never granted.

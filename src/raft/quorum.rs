@@ -1,7 +1,7 @@
 //! Majorities and the commit rule.
 
-use crate::conf_state::{ConfState, MAX_VOTERS};
-use crate::ids::{Index, NodeId, Term};
+use crate::types::conf_state::{ConfState, MAX_VOTERS};
+use crate::types::ids::{Index, NodeId, Term};
 
 /// Returns whether `agreed` returns true for a majority of the voters. Nodes that are not voters do
 /// not count.

@@ -1,6 +1,6 @@
 //! Limits the rate at which a leader sends snapshots, so that other programs can use the network.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// Data may be sent this much earlier than the limit allows. Otherwise a high limit would need a
 /// timer for each message. In microseconds.

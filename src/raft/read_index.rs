@@ -18,8 +18,8 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::{Index, NodeInstance, Time};
-use crate::limit::Limit;
+use crate::types::ids::{Index, NodeInstance, Time};
+use crate::types::limit::Limit;
 
 use super::Raft;
 use super::event::{HeartbeatPurpose, RaftEvent, ReadState, Recipient};

@@ -14,8 +14,8 @@
 //! It never acknowledges or commits later entries, whatever the leader's commit index is: these
 //! entries may come from an earlier leader.
 
-use crate::conf_state::{ConfState, MAX_VOTERS};
-use crate::ids::{Index, NodeId, Term, Time};
+use crate::types::conf_state::{ConfState, MAX_VOTERS};
+use crate::types::ids::{Index, NodeId, Term, Time};
 
 use super::Raft;
 use super::event::{HeartbeatPurpose, HeartbeatRound, NewConf, RaftEvent, SuspectedViolation};
@@ -26,7 +26,7 @@ use super::message::{
 use super::progress::Progress;
 use super::quorum;
 use super::step_error::StepError;
-use super::types::{LogEntry, Payload};
+use crate::types::log_entry::{LogEntry, Payload};
 
 impl Raft {
     /// Appends an entry to the log, and returns its index.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::conf_state::ConfState;
-use crate::ids::{Index, NodeId, Term, Time, WriteNumber};
+use crate::types::conf_state::ConfState;
+use crate::types::ids::{Index, NodeId, Term, Time, WriteNumber};
 
 use super::leader::Leader;
 use super::log::Log;

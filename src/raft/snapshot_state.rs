@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::ids::{Index, Term};
-use crate::snapshot::{Snapshot, SnapshotMeta};
+use crate::types::ids::{Index, Term};
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use super::snapshot_transfer::SnapshotReceiver;
 use super::step_error::StepError;

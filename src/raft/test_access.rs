@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::{NodeId, Term, Time};
+use crate::types::ids::{NodeId, Term, Time};
 
 use super::leader::Leader;
 use super::progress::Progress;

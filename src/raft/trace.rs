@@ -1,6 +1,6 @@
 //! Trace events of the algorithm, for the log of the program and for subscribers.
 
-use crate::ids::{Index, NodeId};
+use crate::types::ids::{Index, NodeId};
 
 /// Which events are traced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

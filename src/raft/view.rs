@@ -1,17 +1,17 @@
 //! All functions that read the state of [`Raft`] from outside of the algorithm.
 
-use crate::conf_state::ConfState;
-use crate::ids::{Index, NodeId, NodeInstance, Term, Time};
+use crate::types::conf_state::ConfState;
+use crate::types::ids::{Index, NodeId, NodeInstance, Term, Time};
 
 use super::conf_history::ConfHistory;
 use super::environment::Environment;
 use super::leader::Leader;
 use super::log::Log;
-use super::role::Role;
 use super::role_state::RoleState;
 use super::snapshot_state::SnapshotState;
 use super::write_tracker::WriteTracker;
 use super::{HardState, Raft};
+use crate::types::role::Role;
 
 /// The state of the timeouts of a node.
 #[derive(Clone, Copy, Debug)]

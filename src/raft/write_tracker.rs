@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::{Index, Time, WriteNumber};
+use crate::types::ids::{Index, Time, WriteNumber};
 
 /// A write request. It replaces the log from `from` on with the current entries. If `hard` is set,
 /// it also writes term, vote and cluster, and the whole write is atomic. If `install` is set, a

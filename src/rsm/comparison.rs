@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::{Index, NodeId, Term};
-use crate::membership::MAX_MEMBERS;
-use crate::operation::DigestReport;
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::membership::MAX_MEMBERS;
+use crate::types::operation::DigestReport;
 
 /// The reports about the states after one log entry.
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::encoding::DecodeError;
+use crate::types::encoding::DecodeError;
 
 /// The reason why a snapshot cannot be decoded.
 #[derive(Debug)]

@@ -1,6 +1,6 @@
 //! The limits of sessions, request ids and cached replies.
 
-use crate::limit::Limit;
+use crate::types::limit::Limit;
 
 /// Number of sequence numbers that a client may use at the same time in one session, counted from
 /// the floor of the session. Part of the format.

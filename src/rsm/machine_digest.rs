@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use twox_hash::XxHash64;
 
-use crate::state_machine::StateView;
+use crate::api::state_machine::StateView;
 
 /// A digest, or the means to compute it while further entries are applied.
 pub(crate) enum MachineDigest {

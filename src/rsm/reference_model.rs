@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use super::tests::{TestEntry, TextMachine, instance, rsm_with, step};
 use super::value_cache::VALUE_COST_BYTES;
 use super::{ReplyLimits, SessionOutcome};
-use crate::client::RawReply;
-use crate::encoding::output::Output;
-use crate::ids::{Index, NodeInstance};
+use crate::api::client::RawReply;
+use crate::types::encoding::output::Output;
+use crate::types::ids::{Index, NodeInstance};
 
 #[derive(Clone)]
 struct ModelReply {

@@ -14,10 +14,10 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use crate::encoding::DecodeError;
-use crate::encoding::reader::{Reader, put_bytes, put_varint};
-use crate::ids::Index;
-use crate::operation::MAX_ID_BYTES;
+use crate::types::encoding::DecodeError;
+use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
+use crate::types::ids::Index;
+use crate::types::operation::MAX_ID_BYTES;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::value_cache::ValueCache;
@@ -218,7 +218,7 @@ fn position(number: u32, first: u64) -> usize {
 mod tests {
     use super::super::ValueRef;
     use super::*;
-    use crate::ids::Term;
+    use crate::types::ids::Term;
 
     fn reply(index: u64) -> CachedReply {
         CachedReply { index: index.try_into().unwrap(), term: Term(1), value: ValueRef::NULL }

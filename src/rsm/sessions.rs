@@ -16,8 +16,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::encoding::reader::{Reader, put_varint};
-use crate::ids::{BootId, Index, NodeId, NodeInstance};
+use crate::types::encoding::reader::{Reader, put_varint};
+use crate::types::ids::{BootId, Index, NodeId, NodeInstance};
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::value_cache::ValueCache;

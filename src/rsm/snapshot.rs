@@ -50,17 +50,17 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use log::Level;
 
-use crate::callback_guard::Callback;
-use crate::encoding::reader::{Reader, put_bytes, put_varint};
-use crate::encoding::state::at_feature_level;
-use crate::encoding::{DecodeError, content};
-use crate::entry::Entry;
-use crate::error::BoxError;
-use crate::ids::{Index, Term};
-use crate::membership::versions::FEATURE_LEVEL;
-use crate::operation::MAX_ID_BYTES;
-use crate::program_log::{self, Fields};
-use crate::state_machine::StateView;
+use crate::api::callback_guard::Callback;
+use crate::api::entry::Entry;
+use crate::api::error::BoxError;
+use crate::api::program_log::{self, Fields};
+use crate::api::state_machine::StateView;
+use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
+use crate::types::encoding::state::at_feature_level;
+use crate::types::encoding::{DecodeError, content};
+use crate::types::ids::{Index, Term};
+use crate::types::membership::versions::FEATURE_LEVEL;
+use crate::types::operation::MAX_ID_BYTES;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::machine_digest::MachineDigest;

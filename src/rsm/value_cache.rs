@@ -12,10 +12,10 @@ use bytes::Bytes;
 use serde_json::Value;
 use smallvec::SmallVec;
 
-use crate::encoding::DecodeError;
-use crate::encoding::content::{BYTES_MARK, Content};
-use crate::encoding::output::Output;
-use crate::encoding::reader::{Reader, put_bytes, put_varint};
+use crate::types::encoding::DecodeError;
+use crate::types::encoding::content::{BYTES_MARK, Content};
+use crate::types::encoding::output::Output;
+use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 

@@ -1,15 +1,15 @@
 //! Converts the config into the settings of the engine.
 
-use crate::config::{Config, NodeSettings};
+use crate::api::config::{Config, NodeSettings};
+use crate::api::error::Error;
+use crate::cluster::ClusterConfig;
+use crate::cluster::backlog::BacklogLimit;
+use crate::cluster::peers::PeerConfig;
 use crate::engine::{EngineConfig, FIRST_APPEND_BYTES, Persistence, SNAPSHOT_PART_BYTES};
-use crate::error::Error;
-use crate::keyring::Keyring;
-use crate::membership::peers::PeerConfig;
-use crate::membership::versions::SupportedVersions;
-use crate::protocol::ProtocolConfig;
-use crate::protocol::backlog::BacklogLimit;
 use crate::raft::RaftConfig;
 use crate::transport::path::DatagramLimits;
+use crate::types::keyring::Keyring;
+use crate::types::membership::versions::SupportedVersions;
 
 /// Creates the settings of the engine for node `name`. `may_fragment` and `receive_buffer_bytes`
 /// describe its socket.
@@ -29,7 +29,7 @@ pub(crate) fn engine_config(
     let own = peer_config(settings.node(name)?);
     let others = settings.nodes.iter().filter(|node| node.name != name).map(peer_config).collect();
     Ok(EngineConfig {
-        protocol: ProtocolConfig {
+        protocol: ClusterConfig {
             own,
             others,
             lost_log: None,

@@ -22,23 +22,23 @@ use std::net::SocketAddr;
 
 use log::Level;
 
-use crate::callback_guard::CallbackInProgress;
-use crate::config::Config;
+use crate::api::callback_guard::CallbackInProgress;
+use crate::api::config::Config;
+use crate::api::event::Event;
+use crate::api::program_log::{self, Fields};
+use crate::api::status::Role;
+use crate::cluster::Cluster;
+use crate::cluster::trace::{TraceEvent, TraceLevel, TraceRecord};
 use crate::engine::{DatagramCounters, Engine};
-use crate::event::Event;
-use crate::ids::{Index, Time};
-use crate::keyring::Keyring;
-use crate::liveness::LivenessChange;
-use crate::mailbox::{DelayedWork, Mailbox, Responder};
-use crate::membership::Member;
-use crate::membership::address::NodeAddress;
-use crate::program_log::{self, Fields};
-use crate::protocol::Protocol;
-use crate::protocol::trace::{TraceEvent, TraceLevel, TraceRecord};
-use crate::status::Role;
+use crate::runtime::mailbox::{DelayedWork, Mailbox, Responder};
+use crate::runtime::udp::{BoundSocket, SendError};
 use crate::transport::DecodeError;
 use crate::transport::crypto;
-use crate::transport::udp::{BoundSocket, SendError};
+use crate::types::ids::{Index, Time};
+use crate::types::keyring::Keyring;
+use crate::types::liveness::LivenessChange;
+use crate::types::membership::Member;
+use crate::types::membership::address::NodeAddress;
 
 /// Minimum interval between reports of dropped datagrams, in microseconds.
 const COUNTS_INTERVAL_US: u64 = 10_000_000;
@@ -386,8 +386,8 @@ impl<'a> EventLogger<'a> {
             }
         }
         let protocol = engine.protocol();
-        self.on_role(protocol.role(), protocol.term().0);
-        self.on_members(protocol, protocol.commit_index());
+        self.on_role(protocol.raft().role(), protocol.raft().term().0);
+        self.on_members(protocol, protocol.raft().commit_index());
         // The node does not repeat a snapshot that is no longer needed, for example because the
         // leader has sent a newer one.
         if !engine.has_pending_snapshot() {
@@ -397,9 +397,10 @@ impl<'a> EventLogger<'a> {
 
     /// Reports the membership at this index if it is new. Does nothing while the node does not know
     /// whether the latest membership in its log is committed: the one before may be years old.
-    fn on_members(&mut self, protocol: &Protocol, index: Index) {
-        let is_up_to_date =
-            protocol.members_agreed().is_some_and(|(agreed, _)| agreed <= protocol.commit_index());
+    fn on_members(&mut self, protocol: &Cluster, index: Index) {
+        let is_up_to_date = protocol
+            .members_agreed()
+            .is_some_and(|(agreed, _)| agreed <= protocol.raft().commit_index());
         let committed = protocol.memberships().at(index).filter(|_| is_up_to_date);
         let Some((index, members)) = committed.filter(|(index, _)| *index > self.members_index)
         else {
@@ -444,7 +445,7 @@ impl<'a> EventLogger<'a> {
         &mut self,
         engine: &Engine<Responder>,
         record: &TraceRecord,
-        leader: Option<crate::ids::NodeId>,
+        leader: Option<crate::types::ids::NodeId>,
     ) {
         let leader = leader.map(|leader| engine.protocol().name_of(leader));
         let term = record.term.0;
@@ -544,11 +545,11 @@ fn write_line(node: &str, level: Level, text: &str, index: Option<u64>, term: u6
 mod tests {
     use super::*;
     use crate::engine::Applier;
-    use crate::ids::{BootId, NodeId, NodeInstance, Term};
     use crate::raft::PersistedState;
-    use crate::rng::Seed;
     use crate::rsm::ReplicatedState;
     use crate::runtime::{WAKER, engine_config};
+    use crate::types::ids::{BootId, NodeId, NodeInstance, Term};
+    use crate::types::rng::Seed;
 
     /// For example, each step of a key rotation can go wrong.
     #[test]

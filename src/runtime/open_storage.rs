@@ -5,17 +5,17 @@ use std::path::Path;
 
 use log::Level;
 
-use crate::config::{Config, ValidatedConfig};
-use crate::detach;
-use crate::error::Error;
-use crate::ids::NodeId;
-use crate::membership::Membership;
-use crate::membership::message::LogSummary;
-use crate::program_log::{self, Fields};
-use crate::protocol::stored_members;
-use crate::protocol::summarize_lost_log;
+use crate::api::config::{Config, ValidatedConfig};
+use crate::api::error::Error;
+use crate::api::program_log::{self, Fields};
+use crate::cluster::stored_members;
+use crate::cluster::summarize_lost_log;
+use crate::cluster::wire::membership::LogSummary;
 use crate::raft::PersistedState;
+use crate::storage::detach;
 use crate::storage::{self, OsFiles, StorageError, Wal};
+use crate::types::ids::NodeId;
+use crate::types::membership::Membership;
 
 use super::os_random::random_nonzero;
 

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use crate::error::Error;
-use crate::rng::Seed;
+use crate::api::error::Error;
+use crate::types::rng::Seed;
 
 /// Returns a random number other than 0.
 pub(crate) fn random_nonzero() -> Result<u64, Error> {

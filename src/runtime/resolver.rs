@@ -8,9 +8,9 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Weak};
 use std::thread;
 
-use crate::mailbox::{Mailbox, NodeInput, RunInput};
-use crate::membership::address::NodeAddress;
-use crate::transport::udp::AddressFamilies;
+use crate::runtime::mailbox::{Mailbox, NodeInput, RunInput};
+use crate::runtime::udp::AddressFamilies;
+use crate::types::membership::address::NodeAddress;
 
 /// Maximum number of lookups at the same time. Further lookups wait.
 const MAX_LOOKUPS: usize = 32;

@@ -6,20 +6,20 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use mio::{Interest, Registry, Token};
 
-use crate::callback_guard;
-use crate::config::Config;
-use crate::detach;
-use crate::error::Error;
-use crate::ids::Index;
-use crate::keyring::Keyring;
-use crate::membership::Membership;
-use crate::membership::message::LogSummary;
-use crate::protocol::stored_members;
+use crate::api::callback_guard;
+use crate::api::config::Config;
+use crate::api::error::Error;
+use crate::api::state_machine::sealed::Internal;
+use crate::api::state_machine::{CommandCheck, StateMachine};
+use crate::cluster::stored_members;
+use crate::cluster::wire::membership::LogSummary;
 use crate::raft::PersistedState;
-use crate::state_machine::sealed::Internal;
-use crate::state_machine::{CommandCheck, StateMachine};
+use crate::runtime::udp::{self, BoundSocket};
+use crate::storage::detach;
 use crate::storage::{self, OsFiles, Wal};
-use crate::transport::udp::{self, BoundSocket};
+use crate::types::ids::Index;
+use crate::types::keyring::Keyring;
+use crate::types::membership::Membership;
 
 use super::open_storage;
 
@@ -33,7 +33,7 @@ pub(crate) struct NodeResources {
     /// The log on disk and the state that was recovered from it. `None` without `data_dir`.
     pub(super) disk: Option<(Wal<OsFiles>, PersistedState)>,
     pub(super) secrets: Option<Keyring>,
-    /// See `ProtocolConfig::lost_log`.
+    /// See `ClusterConfig::lost_log`.
     pub(super) lost_log: Option<LogSummary>,
 }
 
@@ -128,10 +128,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::ids::{ClusterId, NodeId, Term};
-    use crate::internal_entry::InternalEntry;
-    use crate::membership::{Member, MemberRole};
-    use crate::raft::types::{LogEntry, Payload};
+    use crate::types::ids::{ClusterId, NodeId, Term};
+    use crate::types::internal_entry::InternalEntry;
+    use crate::types::log_entry::{LogEntry, Payload};
+    use crate::types::membership::{Member, MemberRole};
 
     #[test]
     fn the_socket_has_buffers_of_the_configured_size() {

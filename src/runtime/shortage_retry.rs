@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::config::Config;
-use crate::error::Error;
-use crate::mailbox::{DelayedWork, Mailbox, NodeInput};
+use crate::api::config::Config;
+use crate::api::error::Error;
+use crate::runtime::mailbox::{DelayedWork, Mailbox, NodeInput};
 use crate::storage::{self, StorageError};
 
 use super::logging::EventLogger;
@@ -68,7 +68,7 @@ mod tests {
     use mio::{Poll, Waker};
 
     use super::*;
-    use crate::error::RequestError;
+    use crate::api::error::RequestError;
     use crate::runtime::WAKER;
 
     /// The node may have to wait for hours until there is space.

@@ -1,7 +1,7 @@
 //! Finds callbacks that run for a long time, and thereby delay all replies of their node.
 
-use crate::callback_guard::{Callback, CallbackInProgress};
-use crate::ids::Time;
+use crate::api::callback_guard::{Callback, CallbackInProgress};
+use crate::types::ids::Time;
 
 /// A callback that runs longer than this is reported, in microseconds.
 const SLOW_CALLBACK_US: u64 = 1_000_000;

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use crate::ids::{Index, Time};
+use crate::types::ids::{Index, Time};
 
 /// The limit during a write to a fast disk, as a multiple of `busy_poll_us`.
 const WRITE_FACTOR: u64 = 5;

@@ -2,11 +2,11 @@
 
 use log::Level;
 
-use crate::config::Config;
+use crate::api::config::Config;
+use crate::api::event::Event;
+use crate::api::program_log::{self, Fields};
 use crate::engine::{ComparisonResult, StateFaults};
-use crate::event::Event;
-use crate::ids::Index;
-use crate::program_log::{self, Fields};
+use crate::types::ids::Index;
 
 const RESET: &str =
     "restart this node with an empty directory, without the state machine's own storage";

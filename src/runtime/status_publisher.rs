@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::Moment;
-use crate::config::Config;
+use crate::api::config::Config;
+use crate::api::recorder::DatagramLabel;
+use crate::api::status::{Liveness, MemberStatus, Role};
+use crate::cluster::Cluster;
 use crate::engine::{DatagramCounters, Engine};
-use crate::ids::{Index, NodeId, Time};
-use crate::mailbox::{LastContact, Mailbox, PublishedMember, PublishedStatus, Responder};
-use crate::protocol::Protocol;
-use crate::recorder::DatagramLabel;
-use crate::status::{Liveness, MemberStatus, Role};
+use crate::runtime::clock::Moment;
+use crate::runtime::mailbox::{LastContact, Mailbox, PublishedMember, PublishedStatus, Responder};
+use crate::types::ids::{Index, NodeId, Time};
 
 use super::state_warnings::StateWarnings;
 
@@ -45,13 +45,13 @@ struct MembersVersion {
 }
 
 impl MembersVersion {
-    fn of(protocol: &Protocol) -> MembersVersion {
+    fn of(protocol: &Cluster) -> MembersVersion {
         let index = protocol.members_agreed().map(|(index, _)| index);
         MembersVersion {
             index,
-            is_committed: index.is_some_and(|index| index <= protocol.commit_index()),
+            is_committed: index.is_some_and(|index| index <= protocol.raft().commit_index()),
             liveness_changes: protocol.liveness_version(),
-            is_removed: protocol.role() == Role::Removed,
+            is_removed: protocol.raft().role() == Role::Removed,
         }
     }
 }
@@ -80,12 +80,13 @@ impl<'a> StatusPublisher<'a> {
         let freshness = engine.state_freshness(now);
         self.state_warnings.report(engine.state_faults(), engine.last_comparison());
         let protocol = engine.protocol();
-        let role = protocol.role();
+        let role = protocol.raft().role();
         let moment = |time: Time| self.started_at.plus(Duration::from_micros(time.0));
         let mut published = self.mailbox.published.lock();
         published.publish_entry(engine.newest());
         published.quorum_at = protocol.quorum_at(now).filter(|time| time.0 > 0).map(moment);
-        let (commit_index, last_index) = (protocol.commit_index().0, protocol.log().last_index().0);
+        let (commit_index, last_index) =
+            (protocol.raft().commit_index().0, protocol.raft().log().last_index().0);
         if !engine.waits_for_commit() {
             published.commit_stalled_at = None;
         } else if commit_index > published.commit_index || published.commit_stalled_at.is_none() {
@@ -102,16 +103,16 @@ impl<'a> StatusPublisher<'a> {
         published.unapplied_commits = freshness.unapplied_commits;
         published.machine_busy_at = engine.machine_busy_at().map(moment);
         published.last_index = last_index;
-        published.election_at = protocol.timers().campaigns_at.map(moment);
+        published.election_at = protocol.raft().timers().campaigns_at.map(moment);
         // Programs use new commands when this version has risen, so it must be committed.
-        if let Some((_, members)) = protocol.memberships().at(protocol.commit_index()) {
+        if let Some((_, members)) = protocol.memberships().at(protocol.raft().commit_index()) {
             published.program_version = published.program_version.max(members.versions.program);
         }
-        let is_new_term = published.term != protocol.term().0;
+        let is_new_term = published.term != protocol.raft().term().0;
         let force = force || published.role != role || is_new_term;
         let members_version = Some(MembersVersion::of(protocol));
         let members_changed = self.members_version != members_version;
-        let vote = protocol.hard_state().voted_for;
+        let vote = protocol.raft().hard_state().voted_for;
         let force = force || members_changed || published.vote != vote;
         let is_due = self.last_update.is_none_or(|last| now.since(last) >= CONTACTS_INTERVAL_US);
         if !force && !is_due {
@@ -119,8 +120,8 @@ impl<'a> StatusPublisher<'a> {
         }
         self.last_update = Some(now);
         published.role = role;
-        published.term = protocol.term().0;
-        published.node_id = protocol.me().node_id.0;
+        published.term = protocol.raft().term().0;
+        published.node_id = protocol.raft().me().node_id.0;
         published.heartbeat = Duration::from_micros(protocol.expected_heartbeat_us());
         // The members are copied only if they have changed, because each copy allocates their
         // names.
@@ -129,7 +130,7 @@ impl<'a> StatusPublisher<'a> {
             self.members_version = members_version;
         }
         published.fencing_token = protocol.fencing_token().map(|index| index.0);
-        let leader = protocol.leader().and_then(|leader| protocol.known_name(leader));
+        let leader = protocol.raft().leader().and_then(|leader| protocol.known_name(leader));
         if published.leader.as_deref() != leader || is_new_term {
             published.leader = leader.map(str::to_string);
             if leader.is_some() {
@@ -166,9 +167,9 @@ impl<'a> StatusPublisher<'a> {
 
 /// Publishes the committed members. A removed node leaves itself out, because its log may end
 /// before the entry that removed it.
-fn publish_members(protocol: &Protocol, published: &mut PublishedStatus) {
+fn publish_members(protocol: &Cluster, published: &mut PublishedStatus) {
     published.members.clear();
-    let removed = (protocol.role() == Role::Removed).then_some(protocol.me().node_id);
+    let removed = (protocol.raft().role() == Role::Removed).then_some(protocol.raft().me().node_id);
     for member in protocol.members_agreed().into_iter().flat_map(|(_, members)| &members.members) {
         if removed.is_some() && member.node_id == removed {
             continue;
@@ -200,12 +201,12 @@ fn publish_members(protocol: &Protocol, published: &mut PublishedStatus) {
 /// Publishes when this node last heard from each member, and which members it suspects. A leader
 /// also publishes the lag and the round trip time of each member.
 fn publish_contacts(
-    protocol: &Protocol,
+    protocol: &Cluster,
     published: &mut PublishedStatus,
     now: Time,
     moment: impl Fn(Time) -> Moment,
 ) {
-    let (own_id, suspicions) = (protocol.me().node_id, protocol.suspicions(now));
+    let (own_id, suspicions) = (protocol.raft().me().node_id, protocol.suspicions(now));
     for member in &mut published.members {
         let Some(node_id) = member.status.node_id.map(NodeId) else { continue };
         member.last_contact = match protocol.heard_at(node_id) {
@@ -215,8 +216,9 @@ fn publish_contacts(
         };
         member.suspicion =
             suspicions(node_id).map(|period| moment(period.start)..moment(period.end));
-        let progress = protocol.leader_state().and_then(|leader| leader.progress().get(&node_id));
-        let last_index = protocol.log().last_index().0;
+        let progress =
+            protocol.raft().leader_state().and_then(|leader| leader.progress().get(&node_id));
+        let last_index = protocol.raft().log().last_index().0;
         // After an election, the log of a follower is unknown until it answers.
         let known_progress = progress.filter(|progress| progress.needed_after().is_some());
         member.status.lag_entries =

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::mailbox::Mailbox;
+use crate::runtime::mailbox::Mailbox;
 use crate::{Entry, Fatal, Replicated};
 
 /// A state machine whose only command is `null`.

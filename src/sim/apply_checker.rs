@@ -14,16 +14,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::checker::{Property, PropertyResult, broken, ensure};
-use crate::encoding::output::Output;
-use crate::entry::Entry;
-use crate::error::BoxError;
-use crate::ids::{Index, NodeInstance, Term};
-use crate::operation::Operation;
-use crate::raft::types::{LogEntry, Payload};
-use crate::state_machine::sealed::Internal;
-use crate::state_machine::{StateMachine, StateView, Undecodable};
-use crate::status;
+use crate::api::entry::Entry;
+use crate::api::error::BoxError;
+use crate::api::state_machine::sealed::Internal;
+use crate::api::state_machine::{StateMachine, StateView, Undecodable};
+use crate::api::status;
+use crate::sim::checker::{Property, PropertyResult, broken, ensure};
+use crate::types::encoding::output::Output;
+use crate::types::ids::{Index, NodeInstance, Term};
+use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::operation::Operation;
 
 use super::scenario::SimMachineFactory;
 use super::trace::shortened;

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::checker::{Property, PropertyResult, PropertyViolation, broken, ensure};
-use crate::client::{Reply, Request, RequestKind};
-use crate::entry::Entry;
-use crate::error::RequestError;
-use crate::ids::Term;
-use crate::internal_entry::InternalEntry;
-use crate::operation::Operation;
-use crate::raft::types::{LogEntry, Payload};
+use crate::api::client::{Reply, Request, RequestKind};
+use crate::api::entry::Entry;
+use crate::api::error::RequestError;
+use crate::sim::checker::{Property, PropertyResult, PropertyViolation, broken, ensure};
+use crate::types::ids::Term;
+use crate::types::internal_entry::InternalEntry;
+use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::operation::Operation;
 
 use super::SimRng;
 use super::apply_checker::APPLIED_ONCE;

@@ -1,6 +1,6 @@
 //! The clock of a simulated node. It can run fast or slow and jump forward, but never goes back.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// The rate of a clock that runs at the same speed as the virtual time.
 pub(super) const TRUE_RATE: u64 = 1_000_000;

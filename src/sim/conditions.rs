@@ -2,9 +2,9 @@
 
 use std::any::Any;
 
-use crate::checker::{Property, PropertyResult, ensure};
-use crate::client::StateReader;
-use crate::state_machine::StateMachine;
+use crate::api::client::StateReader;
+use crate::api::state_machine::StateMachine;
+use crate::sim::checker::{Property, PropertyResult, ensure};
 
 use super::apply_checker::RecordingStateMachine;
 use super::node::RunningNode;
@@ -40,7 +40,7 @@ pub(super) fn check_pending(
     // A node answers nothing while it waits for a snapshot, or for the entries that its state
     // machine had applied before the start.
     let applied = node.engine.applied();
-    if applied < node.engine.protocol().log().base_index()
+    if applied < node.engine.protocol().raft().log().base_index()
         || applied.0 < thread.rsm.machine_applied_index()
     {
         return Ok(());

@@ -1,10 +1,10 @@
 //! Checks the failure detector after the faults have ended. All nodes must agree that running
 //! members are up, with their current boot id, and that stopped members are down.
 
-use crate::checker::{Property, broken};
-use crate::liveness::MAX_RELAPSES;
-use crate::membership::{Member, MemberRole};
-use crate::protocol::Protocol;
+use crate::cluster::Cluster;
+use crate::sim::checker::{Property, broken};
+use crate::types::liveness::MAX_RELAPSES;
+use crate::types::membership::{Member, MemberRole};
 
 use super::world::members;
 use super::world::{FAILURE_TIMEOUT_US, SimWorld, StepResult};
@@ -53,7 +53,7 @@ pub(super) fn check_detectors(world: &mut SimWorld) -> StepResult {
     Ok(())
 }
 
-fn leader(world: &SimWorld) -> Option<&Protocol> {
+fn leader(world: &SimWorld) -> Option<&Cluster> {
     world.leader().and_then(|leader| world.protocol(leader))
 }
 
@@ -75,11 +75,11 @@ fn all_agree(world: &SimWorld) -> bool {
     let mut nodes = (0..world.nodes.len())
         .filter(|node_index| members::is_member(world, *node_index))
         .filter_map(|node_index| world.protocol(node_index));
-    let is_correct = |protocol: &Protocol, member: &Member| {
+    let is_correct = |protocol: &Cluster, member: &Member| {
         let node_index = world.nodes.iter().position(|node| node.name == member.name);
         let instance = node_index
             .and_then(|node_index| world.protocol(node_index))
-            .map(|protocol| protocol.me());
+            .map(|protocol| protocol.raft().me());
         let liveness = protocol.liveness().get(&member.name);
         match instance {
             Some(instance) => liveness.is_some_and(|known| known.up && known.instance == instance),
@@ -90,13 +90,13 @@ fn all_agree(world: &SimWorld) -> bool {
 }
 
 fn describe(world: &SimWorld) -> String {
-    let describe_node = |protocol: &Protocol| {
+    let describe_node = |protocol: &Cluster| {
         let members = protocol.liveness().iter().map(|(name, known)| {
             let state = if known.up { "up" } else { "down" };
             format!("{name} {state} boot_id={:x} index={}", known.instance.boot_id.0, known.index)
         });
         let members: Vec<String> = members.collect();
-        format!("boot_id={:x}; its members: {}", protocol.me().boot_id.0, members.join(", "))
+        format!("boot_id={:x}; its members: {}", protocol.raft().me().boot_id.0, members.join(", "))
     };
     let lines = (0..world.nodes.len()).filter_map(|node_index| {
         Some(format!(

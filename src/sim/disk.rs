@@ -5,16 +5,16 @@
 
 use std::io;
 
-use crate::checker::{DiskImage, Property, PropertyResult, broken, ensure};
-use crate::encoding::snapshot::SnapshotSink;
+use crate::cluster::StoredPart;
 use crate::engine::{PendingSnapshot, SnapshotFailure};
-use crate::ids::{Index, NodeId, Term};
-use crate::protocol::StoredPart;
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
-use crate::snapshot::{Snapshot, SnapshotMeta};
-use crate::storage::sim_fs::{FileOperation, SimFiles};
+use crate::sim::checker::{DiskImage, Property, PropertyResult, broken, ensure};
+use crate::sim::sim_fs::{FileOperation, SimFiles};
 use crate::storage::{ReadFiles, SnapshotStore, StorageError, Wal};
+use crate::types::encoding::snapshot::SnapshotSink;
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use super::rng::SimRng;
 
@@ -79,7 +79,7 @@ impl SimDisk {
         name: &str,
         node_id: NodeId,
         durable: &mut DiskImage,
-    ) -> Result<Result<PersistedState, String>, crate::checker::PropertyViolation> {
+    ) -> Result<Result<PersistedState, String>, crate::sim::checker::PropertyViolation> {
         assert!(self.open.is_none(), "{name} is already running");
         let opened = Wal::open_sized(self.files.clone(), name, node_id, SEGMENT_BYTES);
         let (mut wal, recovered) = match opened {

@@ -13,17 +13,17 @@
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::client::{RawReply, Reply, Request};
+use crate::api::client::{RawReply, Reply, Request};
+use crate::api::error::RequestError;
+use crate::cluster::Cluster;
+use crate::cluster::peers::PeerConfig;
+use crate::cluster::trace::TraceRecord;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput};
-use crate::error::RequestError;
-use crate::ids::{NodeInstance, Time};
-use crate::membership::address::NodeAddress;
-use crate::membership::peers::PeerConfig;
-use crate::protocol::Protocol;
-use crate::protocol::trace::TraceRecord;
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
-use crate::transport::udp::MAX_GROUP_BYTES;
+use crate::transport::datagram_batch::MAX_GROUP_BYTES;
+use crate::types::ids::{NodeInstance, Time};
+use crate::types::membership::address::NodeAddress;
 
 use super::harness::{Environment, Harness, SECOND};
 use super::network::Arrival;
@@ -98,7 +98,7 @@ impl<N: Network> Environment for Engines<N> {
     type Event = (usize, Vec<u8>);
     type Error = Infallible;
 
-    fn protocol(engine: &Engine<u64>) -> Option<&Protocol> {
+    fn protocol(engine: &Engine<u64>) -> Option<&Cluster> {
         Some(engine.protocol())
     }
 
@@ -203,7 +203,7 @@ impl<N: Network> EngineCluster<N> {
         Time(self.now)
     }
 
-    pub(crate) fn protocol(&self, node: usize) -> &Protocol {
+    pub(crate) fn protocol(&self, node: usize) -> &Cluster {
         self.nodes[node].protocol()
     }
 
@@ -238,7 +238,8 @@ impl<N: Network> EngineCluster<N> {
             let mut leaders = cluster.running_leaders().filter(|(node, _)| Some(*node) != old);
             leaders
                 .find(|(_, protocol)| {
-                    protocol.log().term_at(protocol.commit_index()) == Some(protocol.term())
+                    protocol.raft().log().term_at(protocol.raft().commit_index())
+                        == Some(protocol.raft().term())
                 })
                 .map(|(node, _)| node)
         };

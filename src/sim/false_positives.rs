@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use crate::internal_entry::InternalEntry;
-use crate::raft::types::Payload;
+use crate::types::internal_entry::InternalEntry;
+use crate::types::log_entry::Payload;
 
 use super::faults::Faults;
 use super::harness::SECOND;

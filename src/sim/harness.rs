@@ -12,7 +12,7 @@
 //!
 //! | environment | node | used by |
 //! |---|---|---|
-//! | `protocol::tests::world` | `Protocol`; messages are not encoded | tests of the protocol |
+//! | `protocol::tests::world` | `Cluster`; messages are not encoded | tests of the protocol |
 //! | `sim::engine_cluster` | `Engine` in memory | tests of the engine, fuzzer, WAN benchmark |
 //! | `sim::world` | `Engine` with storage, clock and apply thread | simulator |
 
@@ -20,10 +20,10 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::{Deref, DerefMut};
 
-use crate::checker::{ClusterHistory, DiskImage, PropertyResult};
-use crate::ids::{BootId, NodeId};
-use crate::protocol::Protocol;
-use crate::rng::{Seed, seed_from};
+use crate::cluster::Cluster;
+use crate::sim::checker::{ClusterHistory, DiskImage, PropertyResult};
+use crate::types::ids::{BootId, NodeId};
+use crate::types::rng::{Seed, seed_from};
 
 use super::rng::SimRng;
 
@@ -39,7 +39,7 @@ pub(crate) trait Environment: Sized {
     type Error;
 
     /// Returns the protocol of a node, or `None` if the node is not running.
-    fn protocol(node: &Self::Node) -> Option<&Protocol>;
+    fn protocol(node: &Self::Node) -> Option<&Cluster>;
 
     /// Returns the virtual time of the next step of a node, or `None` if the node is not running.
     fn next_step_at(node: &Self::Node, now: u64) -> Option<u64>;
@@ -92,14 +92,14 @@ impl<E: Environment> Harness<E> {
     }
 
     /// Returns the running leaders with their indexes.
-    pub(crate) fn running_leaders(&self) -> impl Iterator<Item = (usize, &Protocol)> {
+    pub(crate) fn running_leaders(&self) -> impl Iterator<Item = (usize, &Cluster)> {
         let nodes = self.nodes.iter().map(E::protocol).enumerate();
-        nodes.filter_map(|(node, protocol)| Some((node, protocol.filter(|it| it.leads())?)))
+        nodes.filter_map(|(node, protocol)| Some((node, protocol.filter(|it| it.raft().leads())?)))
     }
 
     /// Returns the running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<usize> {
-        self.running_leaders().max_by_key(|(_, leader)| leader.term()).map(|(node, _)| node)
+        self.running_leaders().max_by_key(|(_, leader)| leader.raft().term()).map(|(node, _)| node)
     }
 
     /// Checks the safety properties after a step of a node. If the node has no disk, its memory
@@ -107,7 +107,7 @@ impl<E: Environment> Harness<E> {
     pub(crate) fn check_state(&mut self, node: usize, has_disk: bool) -> PropertyResult {
         let Some(protocol) = E::protocol(&self.nodes[node]) else { return Ok(()) };
         if !has_disk {
-            self.disk_images.entry(protocol.me().node_id).or_default().mirror(protocol);
+            self.disk_images.entry(protocol.raft().me().node_id).or_default().mirror(protocol);
         }
         let others = self.nodes.iter().filter_map(E::protocol);
         self.history.check(protocol, &self.disk_images, others)

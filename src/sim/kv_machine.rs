@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::entry::Entry;
-use crate::error::BoxError;
-use crate::state_machine::StateMachine;
+use crate::api::entry::Entry;
+use crate::api::error::BoxError;
+use crate::api::state_machine::StateMachine;
 
 #[derive(Debug, Default)]
 pub(super) struct KvMachine {

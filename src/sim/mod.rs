@@ -103,14 +103,19 @@
 
 mod apply_checker;
 pub(crate) mod bottleneck;
+pub(crate) mod checker;
 mod clients;
 mod clock;
 mod conditions;
+mod deprecated;
 mod detector_checks;
 mod disk;
 pub(crate) mod engine_cluster;
 mod false_positives;
 mod faults;
+#[cfg(any(test, fuzzing))]
+#[doc(hidden)]
+pub mod fuzz;
 pub(crate) mod harness;
 mod kv_machine;
 pub mod linearizability;
@@ -120,6 +125,7 @@ mod node;
 mod report;
 mod rng;
 mod scenario;
+pub(crate) mod sim_fs;
 #[cfg(test)]
 mod tests;
 mod trace;
@@ -133,12 +139,12 @@ use std::time::Duration;
 use serde_core::Serialize;
 use serde_json::Value;
 
-use crate::callback_guard;
-use crate::checker::{Property, PropertyViolation};
-use crate::client::Request;
-use crate::protocol::backlog::BacklogLimit;
+use crate::api::callback_guard;
+use crate::api::client::Request;
+use crate::api::state_machine::sealed::IntoStateMachine;
+use crate::cluster::backlog::BacklogLimit;
 use crate::rsm::SESSION_SPAN;
-use crate::state_machine::sealed::IntoStateMachine;
+use crate::sim::checker::{Property, PropertyViolation};
 
 pub use self::false_positives::{FalsePositiveReport, FalsePositiveRun, OneWay};
 pub use self::faults::Faults;
@@ -146,7 +152,7 @@ pub use self::report::{Report, Violation};
 pub use self::rng::SimRng;
 pub use self::wan::{WanReport, WanRun};
 #[allow(deprecated)]
-pub use crate::deprecated::simulator::{
+pub use crate::sim::deprecated::{
     Chance, Crossed, NODES_LIMIT, VOTERS_LIMIT, Vigil, Watched, WideArea, linear,
 };
 

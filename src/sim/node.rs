@@ -8,15 +8,15 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::checker::{Property, PropertyResult, ensure};
-use crate::client::Request;
+use crate::api::client::Request;
+use crate::cluster::StoredPart;
 use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure, perform};
-use crate::ids::{NodeId, Time, WriteNumber};
-use crate::membership::address::NodeAddress;
-use crate::protocol::StoredPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::ReplicatedState;
-use crate::snapshot::{Snapshot, SnapshotMeta};
+use crate::sim::checker::{Property, PropertyResult, ensure};
+use crate::types::ids::{NodeId, Time, WriteNumber};
+use crate::types::membership::address::NodeAddress;
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use super::apply_checker::{MachineErrors, MachineStorage};
 use super::clock::Clock;

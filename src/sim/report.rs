@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::checker::PropertyViolation;
+use crate::sim::checker::PropertyViolation;
 
 /// Statistics of a run in which all properties held. See [`sim`](crate::sim) for an example.
 #[derive(Clone, Debug, PartialEq, Eq)]

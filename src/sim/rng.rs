@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::rng::Rng;
+use crate::types::rng::Rng;
 
 /// A random number generator that produces the same numbers from the same seed on every machine.
 ///

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::client::Request;
-use crate::keyring::Keyring;
-use crate::membership::peers::PeerConfig;
-use crate::protocol::backlog::BacklogLimit;
-use crate::state_machine::StateMachine;
+use crate::api::client::Request;
+use crate::api::state_machine::StateMachine;
+use crate::cluster::backlog::BacklogLimit;
+use crate::cluster::peers::PeerConfig;
+use crate::types::keyring::Keyring;
 
 use super::SimRng;
 

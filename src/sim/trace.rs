@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::protocol::trace::TraceLevel;
+use crate::cluster::trace::TraceLevel;
 
 /// Receives the lines of the trace.
 pub(super) type TraceSink = Box<dyn FnMut(&str)>;

@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::client::Request;
+use crate::api::client::Request;
 use crate::engine::EngineConfig;
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 use super::SimRng;
 use super::bottleneck::Bottleneck;
@@ -115,7 +115,7 @@ impl WanRun {
         };
         let mut cluster = WanCluster::new(NODES, self.seed, network);
         let leader = cluster.wait_for_leader(None);
-        let first_term = cluster.protocol(leader).term();
+        let first_term = cluster.protocol(leader).raft().term();
         cluster.network.loss_permille = self.loss_permille;
         let mut pending: Vec<u64> =
             (0..self.outstanding).map(|_| self.send_command(&mut cluster, leader)).collect();
@@ -133,7 +133,7 @@ impl WanRun {
             failed: (ended.len() - latencies.len()) as u64,
             latencies,
             datagrams: cluster.network.datagrams,
-            elections: cluster.protocol(leader).term().0 - first_term.0,
+            elections: cluster.protocol(leader).raft().term().0 - first_term.0,
         }
     }
 

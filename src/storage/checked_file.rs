@@ -11,7 +11,7 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::snapshot_data::{ReadAt, SnapshotData};
+use crate::types::snapshot_data::{ReadAt, SnapshotData};
 
 /// Number of bytes that one checksum covers. The checksums of 1 GB need 250 KB of memory.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -109,8 +109,8 @@ impl ReadAt for CheckedFile {
 #[cfg(test)]
 mod tests {
     use super::super::fs::{FileSystem, ReadFiles};
-    use super::super::sim_fs::SimFiles;
     use super::*;
+    use crate::sim::sim_fs::SimFiles;
 
     const START: u64 = 64;
     const CHUNK: u64 = CHUNK_BYTES as u64;

@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use crate::error::Error;
+use crate::api::error::Error;
 
 /// The log cannot be opened or written. After any error but a `Shortage`, the node must stop,
 /// because the contents of the disk are unknown until the log is opened again.

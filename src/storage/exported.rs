@@ -15,9 +15,9 @@
 //!
 //! `<id>` is the node id of the export, so that the copy never replaces another log.
 
-use crate::ids::NodeId;
-use crate::protocol::stored_members;
+use crate::cluster::stored_members;
 use crate::raft::PersistedState;
+use crate::types::ids::NodeId;
 
 use super::error::{IoContext, StorageError};
 use super::file_names::{self, NODE_FILE};
@@ -145,8 +145,8 @@ mod tests {
     use std::io;
 
     use super::super::Wal;
-    use super::super::sim_fs::SimFiles;
     use super::*;
+    use crate::sim::sim_fs::SimFiles;
 
     /// Otherwise, the file `node` of an earlier copy could be combined with an intact export.
     #[test]

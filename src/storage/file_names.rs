@@ -1,6 +1,6 @@
 //! The names of the files in the directory of a node.
 
-use crate::ids::{Index, Term};
+use crate::types::ids::{Index, Term};
 
 /// The file that is locked while a node uses the directory.
 pub(super) const LOCK_FILE: &str = "lock";

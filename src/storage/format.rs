@@ -59,12 +59,12 @@
 
 use std::fmt;
 
-use crate::encoding::DecodeError;
-use crate::encoding::entry::{put_name, take_name};
-use crate::encoding::reader::Reader;
-use crate::ids::{ClusterId, Index, NodeId, Term};
 use crate::raft::HardState;
-use crate::snapshot::{MAX_SNAPSHOT_BYTES, SnapshotMeta};
+use crate::types::encoding::DecodeError;
+use crate::types::encoding::entry::{put_name, take_name};
+use crate::types::encoding::reader::Reader;
+use crate::types::ids::{ClusterId, Index, NodeId, Term};
+use crate::types::snapshot::{MAX_SNAPSHOT_BYTES, SnapshotMeta};
 
 /// The version that is written, and the only one that can be read.
 const FORMAT_VERSION: u32 = 6;

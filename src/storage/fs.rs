@@ -5,7 +5,7 @@
 
 use std::io;
 
-use crate::snapshot_data::ReadAt;
+use crate::types::snapshot_data::ReadAt;
 
 use super::error::{IoContext, StorageError};
 

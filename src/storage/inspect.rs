@@ -8,14 +8,14 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::encoding::content::Content;
-use crate::ids::{Index, NodeId, Term};
-use crate::internal_entry::InternalEntry;
-use crate::liveness::LivenessEntry;
-use crate::membership::{MemberRole, Membership};
-use crate::operation::Operation;
 use crate::raft::HardState;
-use crate::raft::types::{LogEntry, Payload};
+use crate::types::encoding::content::Content;
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::internal_entry::InternalEntry;
+use crate::types::liveness::LivenessEntry;
+use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::membership::{MemberRole, Membership};
+use crate::types::operation::Operation;
 
 use super::error::StorageError;
 use super::exported::{self, ExportStage};
@@ -157,7 +157,7 @@ fn hard_text(hard: &HardState) -> String {
 }
 
 fn members_text(members: &Membership) -> String {
-    let member_text = |member: &crate::membership::Member| {
+    let member_text = |member: &crate::types::membership::Member| {
         let kind = match member.role {
             MemberRole::Voter => "voter",
             MemberRole::PromotingLearner => "learner, joining",

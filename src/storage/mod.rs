@@ -107,12 +107,13 @@
 mod active_segment;
 mod checked_file;
 mod counting_fs;
+pub(crate) mod detach;
 mod error;
 mod exported;
 mod file_error;
 mod file_names;
 mod format;
-mod fs;
+pub(crate) mod fs;
 mod inspect;
 mod node_file;
 mod obsolete;
@@ -123,8 +124,6 @@ mod record;
 mod recovery;
 mod replay;
 mod segment;
-#[cfg(any(test, feature = "sim"))]
-pub(crate) mod sim_fs;
 mod snapshot_file;
 mod snapshots;
 mod term_index;

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::snapshot_data::ReadAt;
+use crate::types::snapshot_data::ReadAt;
 
 /// Removed files of at least this length are closed in another thread, in bytes.
 const LARGE_BYTES: u64 = 8 << 20;

@@ -6,8 +6,8 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::retry_interrupted;
-use crate::snapshot_data::ReadAt;
+use crate::api::error::retry_interrupted;
+use crate::types::snapshot_data::ReadAt;
 
 use super::error::{IoContext, StorageError};
 use super::file_names::{self, FileKind, LOCK_FILE, NODE_FILE};
@@ -397,7 +397,8 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("kontiki-{}-readers", std::process::id()));
         let files = OsFiles::new(&dir).unwrap();
         let is_locked = |name: &str| File::open(dir.join(name)).unwrap().try_lock().is_err();
-        let snapshot = file_names::snapshot(crate::ids::Index(1), crate::ids::Term(1));
+        let snapshot =
+            file_names::snapshot(crate::types::ids::Index(1), crate::types::ids::Term(1));
         for (name, is_snapshot) in [(snapshot, true), (file_names::segment(1), false)] {
             let _own = files.create(&name, 0).unwrap();
             let _reader = ReadOnlyDir(dir.clone()).open(&name).unwrap();

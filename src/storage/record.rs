@@ -11,14 +11,14 @@
 //!              n count, entries to append (`encoding::entry`)
 //! ```
 
-use crate::encoding::DecodeError;
-use crate::encoding::entry::{put_entries, take_entries, take_term};
-use crate::encoding::reader::{Reader, put_varint};
-use crate::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
-use crate::ids::{Index, Term};
-use crate::raft::types::LogEntry;
 use crate::raft::{HardState, WriteBatch};
-use crate::snapshot::SnapshotMeta;
+use crate::types::encoding::DecodeError;
+use crate::types::encoding::entry::{put_entries, take_entries, take_term};
+use crate::types::encoding::reader::{Reader, put_varint};
+use crate::types::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
+use crate::types::ids::{Index, Term};
+use crate::types::log_entry::LogEntry;
+use crate::types::snapshot::SnapshotMeta;
 
 use super::format::{decode_hard_state, encode_cluster, encode_vote};
 

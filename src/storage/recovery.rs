@@ -5,10 +5,10 @@ use std::io;
 use std::thread;
 use std::time::Duration;
 
-use crate::ids::Index;
 use crate::raft::PersistedState;
-use crate::snapshot::SnapshotMeta;
-use crate::snapshot_data::ReadAt;
+use crate::types::ids::Index;
+use crate::types::snapshot::SnapshotMeta;
+use crate::types::snapshot_data::ReadAt;
 
 use super::error::{IoContext, StorageError};
 use super::file_error::{damaged, head_error};

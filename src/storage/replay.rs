@@ -1,10 +1,10 @@
 //! Applies the records of the WAL in order. Checks each of them against the state before it.
 
-use crate::internal_entry::InternalEntry;
 use crate::raft::HardState;
 use crate::raft::log::Log;
-use crate::raft::types::Payload;
-use crate::snapshot::SnapshotMeta;
+use crate::types::internal_entry::InternalEntry;
+use crate::types::log_entry::Payload;
+use crate::types::snapshot::SnapshotMeta;
 
 use super::format::Checkpoint;
 use super::record::{EntriesChange, WalRecord};

@@ -6,11 +6,11 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::encoding::DecodeError;
-use crate::encoding::snapshot::{self, SnapshotSink};
-use crate::ids::NodeId;
-use crate::snapshot::{Snapshot, SnapshotMeta};
-use crate::snapshot_data::{ReadAt, SnapshotData};
+use crate::types::encoding::DecodeError;
+use crate::types::encoding::snapshot::{self, SnapshotSink};
+use crate::types::ids::NodeId;
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
+use crate::types::snapshot_data::{ReadAt, SnapshotData};
 
 use super::checked_file::Checksums;
 use super::format::{Origin, SNAPSHOT_HEAD_BYTES, SnapshotHead};

@@ -11,14 +11,14 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::encoding::snapshot::SnapshotSink;
-use crate::encoding::{self, DecodeError};
-use crate::ids::{Index, NodeId, Term};
-use crate::protocol::StoredPart;
+use crate::cluster::StoredPart;
 use crate::raft::log::Log;
 use crate::raft::snapshot_transfer::SnapshotPart;
-use crate::snapshot::{Snapshot, SnapshotMeta};
-use crate::snapshot_data::SnapshotData;
+use crate::types::encoding::snapshot::SnapshotSink;
+use crate::types::encoding::{self, DecodeError};
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
+use crate::types::snapshot_data::SnapshotData;
 
 use super::checked_file::Checksums;
 use super::error::{IoContext, StorageError};

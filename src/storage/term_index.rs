@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-use crate::ids::{Index, Term};
 use crate::raft::log::Log;
+use crate::types::ids::{Index, Term};
 
 /// The terms of the log, stored as runs of equal terms.
 #[derive(Clone, Debug)]

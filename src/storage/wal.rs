@@ -2,9 +2,9 @@
 
 use std::io;
 
-use crate::ids::{Index, NodeId, Term};
 use crate::raft::{HardState, PersistedState, WriteBatch};
-use crate::snapshot::Snapshot;
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::snapshot::Snapshot;
 
 use super::active_segment::{ActiveSegment, rewrite_unsynced};
 use super::counting_fs::{CountingFiles, SyncCounter};

@@ -16,7 +16,7 @@
 //! losses. Otherwise, commands would wait while the window grows, for example after each change of
 //! the leader.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// Number of bytes per round trip that may bypass the window.
 const MAX_BYTES: usize = 128 * 1024;

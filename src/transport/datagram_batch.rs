@@ -2,7 +2,10 @@
 
 use std::net::SocketAddr;
 
-use crate::ids::Time;
+use crate::types::ids::Time;
+
+/// Maximum length of the datagrams that are sent together, in bytes.
+pub const MAX_GROUP_BYTES: usize = 65_000;
 
 /// Maximum size of all buffers that are kept, in bytes.
 const MAX_BYTES_KEPT: usize = 4 << 20;

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use crate::ids::{NodeInstance, Time};
-use crate::protocol::message::Envelope;
+use crate::cluster::wire::message::Envelope;
+use crate::types::ids::{NodeInstance, Time};
 
 use super::crypto::DatagramSealer;
 use super::datagram_batch::{BatchBuffers, BufferPool, DatagramBatch};

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 
-use crate::ids::Time;
 use crate::raft::message_size::MAX_FAST_APPEND_BYTES;
+use crate::types::ids::Time;
 
 /// The initial capacity of each buffer, in bytes. Only appends on fast paths need more.
 const INITIAL_CAPACITY: usize = 64 * 1024;

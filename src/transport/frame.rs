@@ -37,11 +37,11 @@
 
 use crc32fast::Hasher;
 
-use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 
 use super::DecodeError;
 use super::message_bytes::MessageSlice;
-use crate::encoding::reader::{Reader, put_varint, varint_len};
+use crate::types::encoding::reader::{Reader, put_varint, varint_len};
 
 /// The first bytes of each datagram.
 const MAGIC: [u8; 4] = *b"KTKI";

@@ -16,7 +16,7 @@
 //! - Random losses of any rate fail a round with at most a quarter of the probability that its
 //!   group is answered. So at most one in ten million checks has a wrong result.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// Number of the first probe. The probes of `path` never reach it.
 const FIRST_NUMBER: u64 = 1 << 62;
@@ -133,7 +133,7 @@ impl GroupCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rng::Rng;
+    use crate::types::rng::Rng;
 
     fn poll(check: &mut GroupCheck, second: u64) -> Option<Round> {
         check.on_loss();

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::raft::entries::Entries;
-use crate::raft::types::{LogEntry, Payload};
+use crate::types::log_entry::{LogEntry, Payload};
 
 /// The bytes of a message.
 #[derive(Clone, Debug, Default)]
@@ -186,7 +186,7 @@ impl MessageSlice<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Term;
+    use crate::types::ids::Term;
 
     #[test]
     fn every_range_has_the_right_bytes() {

@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::encoding::entry::{put_entries, put_entry_head};
-use crate::ids::{Index, Term, Time};
-use crate::limit::Limit;
-use crate::protocol::message::Message;
+use crate::cluster::wire::message::Message;
 use crate::raft::message::{AppendEntries, RaftMessage};
+use crate::types::encoding::entry::{put_entries, put_entry_head};
+use crate::types::ids::{Index, Term, Time};
+use crate::types::limit::Limit;
 
-use super::codec;
 use super::entry_buffers::EntryBuffers;
 use super::message_bytes::{MessageBody, MessageBytes, value_of};
+use crate::cluster::wire::codec;
 
 /// Minimum length of a value that a message shares with the log. Shorter ones are copied.
 const MIN_SHARED_BYTES: usize = 512;
@@ -171,8 +171,8 @@ fn is_shared(value: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::internal_entry::InternalEntry;
-    use crate::raft::types::{LogEntry, Payload};
+    use crate::types::internal_entry::InternalEntry;
+    use crate::types::log_entry::{LogEntry, Payload};
 
     fn append(seq: u64, prev_log_index: u64) -> Message {
         let client = |length| Payload::Client(vec![prev_log_index as u8; length].into());

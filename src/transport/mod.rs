@@ -41,8 +41,7 @@
 
 mod bypass;
 mod catch_up;
-pub mod codec;
-mod congestion;
+pub mod congestion;
 pub mod crypto;
 pub mod datagram_batch;
 mod datagram_writer;
@@ -56,10 +55,10 @@ mod message_encoder;
 pub mod path;
 pub mod reorder;
 mod round_trip;
-pub mod udp;
 
-use crate::membership::versions::PROTOCOL_VERSION;
-use crate::protocol::message::Message;
+use crate::cluster::wire::codec;
+use crate::cluster::wire::message::Message;
+use crate::types::membership::versions::PROTOCOL_VERSION;
 
 use self::fragment::parity::{self, Parity, Restored};
 use self::fragment::{Fragment, FragmentAck};
@@ -68,7 +67,7 @@ use self::path::ProbeAnswer;
 pub use self::congestion::Priority;
 pub use self::fragment::MAX_LONG_BYTES;
 pub use self::link::{PartError, PathEvent, Transport};
-pub use crate::encoding::DecodeError;
+pub use crate::types::encoding::DecodeError;
 
 /// One part of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,10 +116,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::fuzzing::message_of;
-    use crate::membership::message::Hello;
+    use crate::cluster::wire::membership::Hello;
     use crate::raft::message::{RaftMessage, ReadIndex};
-    use crate::rng::Rng;
+    use crate::sim::fuzz::message_of;
+    use crate::types::rng::Rng;
 
     proptest! {
         #[test]

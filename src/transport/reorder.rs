@@ -12,12 +12,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::{Index, Term};
-use crate::limit::Limit;
-use crate::protocol::message::{Envelope, Message};
+use crate::cluster::wire::message::{Envelope, Message};
 use crate::raft::message::AppendEntries;
 use crate::raft::progress::MAX_WINDOW;
-use crate::raft::types::LogEntry;
+use crate::types::ids::{Index, Term};
+use crate::types::limit::Limit;
+use crate::types::log_entry::LogEntry;
 
 /// Maximum number of buffered bytes and appends. Except for very long entries, a leader does not
 /// have more of them in flight to one node (`raft::progress`, `raft::inflights`).
@@ -84,9 +84,9 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::ids::ClusterId;
     use crate::raft::message::RaftMessage;
-    use crate::raft::types::Payload;
+    use crate::types::ids::ClusterId;
+    use crate::types::log_entry::Payload;
 
     const TERM: Term = Term(3);
 

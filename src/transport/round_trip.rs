@@ -7,8 +7,8 @@
 //! If the peer was suspended, all its answers are suddenly very slow. They are ignored. If the
 //! answer to a later transmission is very slow, too, the path has changed, and this answer counts.
 
-use crate::ids::Time;
-use crate::rtt::RttEstimate;
+use crate::types::ids::Time;
+use crate::types::rtt::RttEstimate;
 
 /// Timeout before the first measurement.
 const TIMEOUT_FIRST_US: u64 = 50_000;

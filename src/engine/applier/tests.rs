@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex};
 use serde_json::Value;
 
 use super::*;
-use crate::encoding::command_buf::CommandBuf;
-use crate::error::BoxError;
-use crate::ids::{BootId, ClusterId, NodeId, NodeInstance};
-use crate::membership::Member;
-use crate::operation;
-use crate::state_machine::StateMachine;
-use crate::status::{Liveness, MemberRole};
+use crate::api::error::BoxError;
+use crate::api::state_machine::StateMachine;
+use crate::api::status::{Liveness, MemberRole};
+use crate::types::encoding::command_buf::CommandBuf;
+use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::types::membership::Member;
+use crate::types::operation;
 
 /// A state machine that records the entries and the liveness changes that it receives.
 struct Recorder {

@@ -14,16 +14,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::client::{RawReply, RequestResult};
-use crate::encoding::output::Output;
-use crate::ids::{BootId, Index, Time};
-use crate::membership::Member;
-use crate::operation::{self, DigestReport};
-use crate::protocol::Protocol;
-use crate::protocol::message::Propose;
+use crate::api::client::{RawReply, RequestResult};
+use crate::cluster::Cluster;
+use crate::cluster::wire::message::Propose;
 use crate::raft::log::Log;
-use crate::raft::types::Payload;
 use crate::rsm::{Comparison, Verdict};
+use crate::types::encoding::output::Output;
+use crate::types::ids::{BootId, Index, Time};
+use crate::types::log_entry::Payload;
+use crate::types::membership::Member;
+use crate::types::operation::{self, DigestReport};
 
 use super::{Deadline, Delivery, deadline_error, has_feature_level_2, timeout_error};
 
@@ -133,9 +133,9 @@ impl<T> Comparisons<T> {
 
     /// Prepares the report for the `Compare` entry at `index`. Returns whether to hash the state
     /// there, and to call `on_digest` afterwards. Otherwise, this node reports that it is unchecked.
-    pub(in crate::engine) fn begin_report(&mut self, protocol: &Protocol, index: Index) -> bool {
+    pub(in crate::engine) fn begin_report(&mut self, protocol: &Cluster, index: Index) -> bool {
         let Some((_, members)) = protocol.memberships().at(index) else { return false };
-        let node_id = protocol.me().node_id;
+        let node_id = protocol.raft().me().node_id;
         let report = DigestReport {
             index,
             node_id,
@@ -187,7 +187,7 @@ impl<T> Comparisons<T> {
     /// time is over.
     pub(super) fn end_due(
         &mut self,
-        protocol: &Protocol,
+        protocol: &Cluster,
         results: &mut Vec<(T, RequestResult)>,
         now: Time,
     ) {
@@ -212,7 +212,7 @@ impl<T> Comparisons<T> {
         for waiter in self.waiters.extract_if(.., has_ended) {
             let answer = match waiter.answer_in(current) {
                 Some(comparison) => Ok(reply(comparison, members)),
-                None if protocol.leader().is_some() && !has_feature_level_2(protocol) => {
+                None if protocol.raft().leader().is_some() && !has_feature_level_2(protocol) => {
                     let why = "comparisons need feature level 2; upgrade the library on all \
                                members, and remove the key max_feature_level";
                     Err(timeout_error("answered", waiter.deadline, why))
@@ -230,7 +230,7 @@ impl<T> Comparisons<T> {
     }
 
     /// Proposes the entries that are due.
-    pub(super) fn send(&mut self, protocol: &mut Protocol, now: Time) {
+    pub(super) fn send(&mut self, protocol: &mut Cluster, now: Time) {
         let retry_interval_us = self.retry_interval_us;
         let mut next_at = self.ends_at();
         let mut wake_at = |at: Option<Time>| next_at = next_at.into_iter().chain(at).min();
@@ -241,7 +241,7 @@ impl<T> Comparisons<T> {
             wake_at(delivery.due_at());
         }
         let has_request = self.waiters.iter().any(|waiter| waiter.index.is_none());
-        let interval_us = self.interval_us.filter(|_| protocol.leads());
+        let interval_us = self.interval_us.filter(|_| protocol.raft().leads());
         if !self.is_running
             && (has_request || interval_us.is_some())
             && has_feature_level_2(protocol)
@@ -289,7 +289,7 @@ impl<T> Waiter<T> {
 
 /// Proposes an entry if an attempt is due.
 fn propose(
-    protocol: &mut Protocol,
+    protocol: &mut Cluster,
     delivery: &mut Delivery,
     entry: impl FnOnce() -> Bytes,
     retry_interval_us: u64,

@@ -10,17 +10,17 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::client::{RawReply, RequestResult};
-use crate::encoding::output::Output;
-use crate::error::RequestError;
-use crate::ids::{Index, Term, Time};
-use crate::membership::address::NodeAddress;
-use crate::membership::message::{
+use crate::api::client::{RawReply, RequestResult};
+use crate::api::error::RequestError;
+use crate::cluster::Cluster;
+use crate::cluster::members::permits::MAX_CHANGES_PER_NODE;
+use crate::cluster::wire::membership::{
     ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
-use crate::membership::permits::MAX_CHANGES_PER_NODE;
-use crate::membership::{MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership};
-use crate::protocol::Protocol;
+use crate::types::encoding::output::Output;
+use crate::types::ids::{Index, Term, Time};
+use crate::types::membership::address::NodeAddress;
+use crate::types::membership::{MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership};
 
 use super::{Deadline, Delivery, PendingRequest};
 
@@ -91,14 +91,15 @@ impl<T> ConfChanges<T> {
     /// Removes and returns the changes that can be answered, and those whose deadlines have passed.
     pub(super) fn take_finished(
         &mut self,
-        protocol: &Protocol,
+        protocol: &Cluster,
         now: Time,
     ) -> impl Iterator<Item = PendingRequest<T, PendingConfChange>> {
         let is_finished = move |change: &mut PendingRequest<T, PendingConfChange>| {
             let is_decided = match &change.content.outcome {
                 // A removed node does not receive further commits.
                 Some(Ok((index, _, members))) => {
-                    *index <= protocol.commit_index() || !members.is_member(protocol.me().node_id)
+                    *index <= protocol.raft().commit_index()
+                        || !members.is_member(protocol.raft().me().node_id)
                 }
                 Some(Err(_)) => true,
                 None => false,
@@ -109,7 +110,7 @@ impl<T> ConfChanges<T> {
     }
 
     /// Sends the changes that are due.
-    pub(super) fn send(&mut self, protocol: &mut Protocol, now: Time) {
+    pub(super) fn send(&mut self, protocol: &mut Cluster, now: Time) {
         let undecided = self.pending.iter_mut().filter(|change| change.content.outcome.is_none());
         for change in undecided.take(MAX_CHANGES_PER_NODE) {
             let PendingConfChange { message, delivery, .. } = &mut change.content;

@@ -1,15 +1,15 @@
 //! The answer to a membership change whose messages are lost or duplicated.
 
 use super::*;
-use crate::membership::message::{ConfChangeError, Permit};
+use crate::cluster::wire::membership::{ConfChangeError, Permit};
 
 /// Lets a follower send a change, and passes the `replies` to it. After each reply, the follower
 /// sends the change again if the flag is set. Returns the result when the node stops.
 fn result_after(replies: Vec<(Option<Permit>, ConfChangeOutcome, bool)>) -> RequestResult {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 29);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 29);
     let now = cluster.now();
     let protocol = cluster.protocol_mut((leader + 1) % 3);
-    let mut requests = PendingRequests::new(protocol.me(), SECOND, 50 * MILLISECOND);
+    let mut requests = PendingRequests::new(protocol.raft().me(), SECOND, 50 * MILLISECOND);
     requests.add(7, Request::remove_member("node0"), now);
     requests.send(protocol, None, ProposalQueue::EMPTY, now);
     for (permit, outcome, sends) in replies {

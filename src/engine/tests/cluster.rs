@@ -4,24 +4,24 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use crate::client::Request;
+use crate::api::client::Request;
+use crate::cluster::Cluster;
+use crate::cluster::peers::PeerConfig;
+use crate::cluster::trace::{TraceEvent, TraceRecord};
 use crate::engine::EngineConfig;
-use crate::ids::{Index, Time};
-use crate::keyring::Keyring;
-use crate::membership::peers::PeerConfig;
-use crate::operation::Operation;
-use crate::protocol::Protocol;
-use crate::protocol::trace::{TraceEvent, TraceRecord};
-use crate::raft::types::{LogEntry, Payload};
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::SECOND;
 use crate::sim::network::{Arrival, SimNetwork};
 use crate::sim::{Faults, SimRng};
+use crate::types::ids::{Index, Time};
+use crate::types::keyring::Keyring;
+use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::operation::Operation;
 
 /// Latency of a datagram without faults, in microseconds.
 pub(super) const TRIP: u64 = 100;
 
-pub(super) type Cluster = EngineCluster<FaultyNetwork>;
+pub(super) type TestCluster = EngineCluster<FaultyNetwork>;
 
 /// A network that loses, duplicates, delays and corrupts datagrams.
 pub(super) struct FaultyNetwork {
@@ -119,15 +119,15 @@ impl FaultyNetwork {
     }
 }
 
-impl Cluster {
+impl TestCluster {
     /// Creates a cluster on one host, or on several hosts if `is_remote` is true.
-    pub(super) fn start(size: usize, is_remote: bool, seed: u64) -> Cluster {
-        Cluster::new(size, seed, FaultyNetwork::new(size, is_remote, seed))
+    pub(super) fn start(size: usize, is_remote: bool, seed: u64) -> TestCluster {
+        TestCluster::new(size, seed, FaultyNetwork::new(size, is_remote, seed))
     }
 
     /// Like `start`, but waits for a leader, and returns it, too.
-    pub(super) fn with_leader(size: usize, is_remote: bool, seed: u64) -> (Cluster, usize) {
-        let mut cluster = Cluster::start(size, is_remote, seed);
+    pub(super) fn with_leader(size: usize, is_remote: bool, seed: u64) -> (TestCluster, usize) {
+        let mut cluster = TestCluster::start(size, is_remote, seed);
         let leader = cluster.wait_for_leader(None);
         (cluster, leader)
     }
@@ -157,7 +157,7 @@ impl Cluster {
         self.result(ticket).is_some()
     }
 
-    pub(super) fn protocol_mut(&mut self, node: usize) -> &mut Protocol {
+    pub(super) fn protocol_mut(&mut self, node: usize) -> &mut Cluster {
         &mut self.nodes[node].protocol
     }
 
@@ -193,7 +193,7 @@ impl Cluster {
     pub(super) fn committed(&self, node: usize) -> Vec<String> {
         let engine = &self.nodes[node];
         let (mut seen, mut ids) = (BTreeSet::new(), BTreeSet::new());
-        let log = engine.protocol.log().from(Index(1));
+        let log = engine.protocol.raft().log().from(Index(1));
         let mut values = Vec::new();
         for (_, entry) in log.take_while(|(index, _)| *index <= engine.applied()) {
             let Payload::Client(operation) = &entry.payload else { continue };
@@ -206,7 +206,7 @@ impl Cluster {
     }
 
     pub(super) fn value_at(&self, node: usize, index: u64) -> Option<String> {
-        value_of(self.protocol(node).log().entry(Index(index))?)
+        value_of(self.protocol(node).raft().log().entry(Index(index))?)
     }
 
     /// Processes the next event.

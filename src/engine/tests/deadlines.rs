@@ -7,19 +7,19 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::super::*;
-use super::cluster::{Cluster, TRIP};
-use crate::client::{RawReply, Request, RequestKind, StateQuery, StateReader};
-use crate::ids::NodeInstance;
-use crate::protocol::ready::ReadState;
+use super::cluster::{TRIP, TestCluster};
+use crate::api::client::{RawReply, Request, RequestKind, StateQuery, StateReader};
+use crate::api::state_machine::StateMachine;
+use crate::cluster::ready::ReadState;
 use crate::sim::harness::{MILLISECOND, SECOND};
-use crate::state_machine::StateMachine;
 use crate::transport::fragment::{ProposalQueue, QueueRoom};
+use crate::types::ids::NodeInstance;
 
 const BUSY_MACHINE: TimeoutCauses = TimeoutCauses { is_machine_busy: true, is_stopping: false };
 
 #[test]
 fn requests_without_a_majority_end_at_their_deadline() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 9);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 9);
     cluster.command(leader, json!("session"));
     cluster.wait_for_answers(SECOND);
     cluster.isolate_leader();
@@ -43,10 +43,10 @@ fn requests_without_a_majority_end_at_their_deadline() {
 /// if it is 2 s, the state includes everything that was committed at least 2 s ago.
 #[test]
 fn local_queries_report_how_old_the_state_may_be() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 13);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 13);
     let first = cluster.command(leader, json!("first"));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(first));
-    let local = |cluster: &mut Cluster, node| {
+    let local = |cluster: &mut TestCluster, node| {
         let ticket = cluster.request(node, Request::local(&()));
         let reply = cluster.answer(ticket).expect("an immediate answer");
         (reply.value, reply.age)
@@ -74,7 +74,7 @@ fn local_queries_report_how_old_the_state_may_be() {
 /// The deadlines of requests are independent of the order in which they were sent.
 #[test]
 fn requests_end_at_their_own_deadlines() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 11);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 11);
     cluster.isolate_leader();
     cluster.run_for(2 * SECOND);
     let within = |seconds| Request::from(json!(seconds)).within(Duration::from_secs(seconds));
@@ -109,7 +109,7 @@ fn requests_end_at_their_own_deadlines() {
 
 #[test]
 fn requests_end_at_their_deadlines_while_the_leader_hands_over() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 11);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 11);
     cluster.run_for(SECOND);
     cluster.isolate_leader();
     let now = cluster.now();
@@ -137,10 +137,10 @@ fn requests_end_at_their_deadlines_while_the_leader_hands_over() {
 /// A removed node does not call `send` any more. It would never sleep again if the time remained.
 #[test]
 fn only_pending_commands_have_a_time_for_the_next_attempt() {
-    let (mut cluster, leader) = Cluster::with_leader(1, false, 11);
+    let (mut cluster, leader) = TestCluster::with_leader(1, false, 11);
     let now = cluster.now();
     let protocol = cluster.protocol_mut(leader);
-    let mut requests = PendingRequests::new(protocol.me(), 10 * SECOND, 60 * MILLISECOND);
+    let mut requests = PendingRequests::new(protocol.raft().me(), 10 * SECOND, 60 * MILLISECOND);
     requests.add(1, json!("pending").into(), now);
     requests.send(protocol, None, ProposalQueue::EMPTY, now);
     assert_eq!(requests.next_attempt_at(), now.plus(60 * MILLISECOND));
@@ -186,7 +186,7 @@ fn with_conditions(count: u64, now: Time) -> (PendingRequests<u64>, Vec<Arc<()>>
 
 #[test]
 fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
-    let mut cluster = Cluster::start(1, false, 1);
+    let mut cluster = TestCluster::start(1, false, 1);
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _conditions) = with_conditions(1, now);
@@ -222,10 +222,10 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
 
 #[test]
 fn a_query_ends_at_its_deadline_in_each_stage() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 1);
     let now = cluster.now();
     let protocol = cluster.protocol_mut(leader);
-    let mut requests = PendingRequests::new(protocol.me(), SECOND, 60 * MILLISECOND);
+    let mut requests = PendingRequests::new(protocol.raft().me(), SECOND, 60 * MILLISECOND);
     for ticket in [0, 1] {
         requests.add(ticket, Request::query(&()), now.plus(ticket));
         requests.send(protocol, None, ProposalQueue::EMPTY, now);
@@ -271,7 +271,7 @@ fn postponed_queries_get_their_own_replies_and_the_nearly_expired_ones_come_last
 /// Otherwise, clients that disconnect use up all requests of an idle node.
 #[test]
 fn abandoned_conditions_end_although_the_state_does_not_change() {
-    let mut cluster = Cluster::start(1, false, 1);
+    let mut cluster = TestCluster::start(1, false, 1);
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, mut conditions) = with_conditions(3, now);
@@ -287,7 +287,7 @@ fn abandoned_conditions_end_although_the_state_does_not_change() {
 
 #[test]
 fn an_abandoned_condition_leaves_no_deadline_behind() {
-    let mut cluster = Cluster::start(1, false, 1);
+    let mut cluster = TestCluster::start(1, false, 1);
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _) = with_conditions(1, now);
@@ -298,7 +298,7 @@ fn an_abandoned_condition_leaves_no_deadline_behind() {
 /// This test takes minutes if each expired condition needs time for all others.
 #[test]
 fn many_conditions_end_at_their_own_deadlines() {
-    let mut cluster = Cluster::start(1, false, 1);
+    let mut cluster = TestCluster::start(1, false, 1);
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _conditions) = with_conditions(30_000, now);
@@ -320,7 +320,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
     use crate::rsm::SessionOutcome;
 
     let own = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
-    let mut cluster = Cluster::start(1, false, 1);
+    let mut cluster = TestCluster::start(1, false, 1);
     cluster.run_for(SECOND);
     let protocol = cluster.protocol_mut(0);
     let mut requests = PendingRequests::new(own, 10 * SECOND, 60 * MILLISECOND);
@@ -335,15 +335,15 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
     assert_eq!(results, [(1, Err(RequestError::Unknown))]);
 
     requests.on_outcome(SessionOutcome::Opened { session: Index(9) });
-    let before = protocol.log().last_index();
+    let before = protocol.raft().log().last_index();
     requests.send(protocol, Some(0), ProposalQueue::EMPTY, now);
     let entry =
-        protocol.log().entry(before.next()).expect("the command is sent in the new session");
-    let crate::raft::types::Payload::Client(operation) = &entry.payload else {
+        protocol.raft().log().entry(before.next()).expect("the command is sent in the new session");
+    let crate::types::log_entry::Payload::Client(operation) = &entry.payload else {
         panic!("{entry:?}")
     };
     assert_eq!(
-        crate::operation::session_and_seq(operation),
+        crate::types::operation::session_and_seq(operation),
         Some((Index(9), 3)),
         "sequence numbers must not be reused"
     );
@@ -354,12 +354,12 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
 }
 
 /// Lets the leader append so many new sessions that all earlier ones expire.
-fn expire_sessions(cluster: &mut Cluster, leader: usize) {
+fn expire_sessions(cluster: &mut TestCluster, leader: usize) {
     for number in 1..=crate::rsm::ReplyLimits::default().max_sessions as u64 {
         let instance = NodeInstance { node_id: NodeId(number), boot_id: BootId(number) };
         cluster
             .protocol_mut(leader)
-            .propose(crate::operation::open(instance))
+            .propose(crate::types::operation::open(instance))
             .expect("it has room");
     }
     cluster.flush(leader);
@@ -367,14 +367,14 @@ fn expire_sessions(cluster: &mut Cluster, leader: usize) {
 
 #[test]
 fn commands_that_arrive_after_their_session_has_expired_are_sent_in_a_new_session() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 1);
     let follower = (leader + 1) % 3;
     cluster.command(follower, json!("opens the session"));
     cluster.wait_for_answers(SECOND);
     let in_time = cluster.command(follower, json!("in time"));
     cluster.run_for(TRIP + 1);
     expire_sessions(&mut cluster, leader);
-    let expired_at = cluster.protocol(leader).log().last_index().0;
+    let expired_at = cluster.protocol(leader).raft().log().last_index().0;
     let late = cluster.command(follower, json!("late"));
     let with_id = cluster.request(follower, Request::from("with an id").id("a"));
     cluster.wait_for_answers(SECOND);
@@ -393,7 +393,7 @@ fn commands_that_arrive_after_their_session_has_expired_are_sent_in_a_new_sessio
 /// The command was applied, but the snapshot contains neither its session nor its reply.
 #[test]
 fn a_command_is_not_sent_again_if_its_session_has_expired_in_a_snapshot() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 1);
     let follower = (leader + 1) % 3;
     cluster.command(follower, json!("opens the session"));
     cluster.wait_for_answers(SECOND);
@@ -418,11 +418,11 @@ fn a_command_is_not_sent_again_if_its_session_has_expired_in_a_snapshot() {
 /// The command is encoded, but waits for room in the queue to the leader.
 #[test]
 fn an_expired_session_refuses_a_command_that_never_left_the_node() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 1);
     cluster.run_for(SECOND);
     let now = cluster.now();
     let protocol = cluster.protocol_mut((leader + 1) % 3);
-    let mut requests = PendingRequests::new(protocol.me(), 10 * SECOND, 60 * MILLISECOND);
+    let mut requests = PendingRequests::new(protocol.raft().me(), 10 * SECOND, 60 * MILLISECOND);
     requests.add(1, json!("not sent").into(), now);
     requests.on_outcome(crate::rsm::SessionOutcome::Opened { session: Index(4) });
     let room = QueueRoom { messages: 1, bytes: 0 };
@@ -443,7 +443,7 @@ fn an_expired_session_refuses_a_command_that_never_left_the_node() {
 /// Found by a review: each command that timed out left a slot behind.
 #[test]
 fn commands_that_time_out_behind_one_with_a_long_timeout_are_freed() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 9);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 9);
     cluster.command(leader, json!("opens the session"));
     cluster.wait_for_answers(SECOND);
     cluster.isolate(leader);
@@ -472,7 +472,7 @@ fn commands_that_time_out_behind_one_with_a_long_timeout_are_freed() {
 /// Found by a review: these queries kept the event loop so busy that another leader was elected.
 #[test]
 fn queries_for_a_long_value_are_answered_in_several_flushes() {
-    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
     cluster.command(leader, json!("x".repeat(300_000)));
     cluster.wait_for_answers(SECOND);
     for query in [Request::query(&()), Request::local(&())] {
@@ -491,7 +491,7 @@ fn queries_for_a_long_value_are_answered_in_several_flushes() {
 /// The long value is not the newest one yet when the job starts.
 #[test]
 fn a_long_value_limits_the_queries_of_the_job_that_applies_it() {
-    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
     cluster.command(leader, json!("short"));
     cluster.wait_for_answers(SECOND);
     (0..20).for_each(|_| _ = cluster.add_request(leader, Request::local(&())));
@@ -503,7 +503,7 @@ fn a_long_value_limits_the_queries_of_the_job_that_applies_it() {
 /// Found by a review: the state machine is busy, so the condition has never been checked.
 #[test]
 fn a_new_condition_ends_if_it_is_abandoned() {
-    let mut cluster = Cluster::start(1, false, 1);
+    let mut cluster = TestCluster::start(1, false, 1);
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _) = with_conditions(0, now);
@@ -519,7 +519,7 @@ fn a_new_condition_ends_if_it_is_abandoned() {
 /// stuck.
 #[test]
 fn a_node_that_is_far_behind_does_not_wait_for_a_commit() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 1);
     let behind = (leader + 1) % 3;
     cluster.run_for(SECOND);
     cluster.isolate(behind);
@@ -532,7 +532,7 @@ fn a_node_that_is_far_behind_does_not_wait_for_a_commit() {
     cluster.run_until(5 * SECOND, |cluster| !cluster.nodes[behind].waits_for_commit());
     let protocol = cluster.protocol(behind);
     assert!(
-        protocol.commit_index() < protocol.log().last_index(),
+        protocol.raft().commit_index() < protocol.raft().log().last_index(),
         "the node has already caught up"
     );
 }

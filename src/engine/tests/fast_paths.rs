@@ -1,8 +1,7 @@
 //! Appends grow if many commands are pending, and the path is fast and loses no datagrams.
 
-use super::cluster::Cluster;
-use crate::client::Request;
-use crate::ids::Time;
+use super::cluster::TestCluster;
+use crate::api::client::Request;
 use crate::raft::message_size::LONG_MESSAGE_BYTES;
 use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};
@@ -10,6 +9,7 @@ use crate::sim::harness::SECOND;
 use crate::sim::network::{Arrival, SimNetwork};
 use crate::sim::{Faults, SimRng};
 use crate::transport::{fragment, frame};
+use crate::types::ids::Time;
 
 const VALUE_BYTES: usize = 8_000;
 /// Number of commands that fill the send window of a short path.
@@ -104,12 +104,12 @@ fn appends_shrink_while_datagrams_are_lost() {
 #[test]
 fn long_appends_survive_faults_and_a_leader_change() {
     for (seed, value_bytes) in [(1, 400), (2, VALUE_BYTES)] {
-        let (mut cluster, leader) = Cluster::with_leader(3, true, seed);
+        let (mut cluster, leader) = TestCluster::with_leader(3, true, seed);
         let count = MANY * VALUE_BYTES / value_bytes;
         let values = Vec::from_iter((0..3 * count).map(|n| format!("{n:0value_bytes$}").into()));
         cluster.request_together(leader, values[..2 * count].iter().cloned());
         cluster.wait_for_answers(SECOND);
-        let windows = &cluster.protocol_mut(leader).environment_mut().send_windows;
+        let windows = &cluster.protocol_mut(leader).raft_mut().environment_mut().send_windows;
         assert!(windows.iter().all(|(_, window)| window.is_fast), "{windows:?}");
 
         cluster.faults(2);

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::cluster::Cluster;
-use crate::client::Request;
+use super::cluster::TestCluster;
+use crate::api::client::Request;
+use crate::api::error::RequestError;
 use crate::engine::requests::PendingRequests;
-use crate::error::RequestError;
-use crate::ids::Index;
 use crate::rsm::SessionOutcome;
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::transport::fragment::{ProposalQueue, QueueRoom};
+use crate::types::ids::Index;
 
 /// Returns a cluster, its leader, and a follower whose session is open. If `is_remote` is true,
 /// the nodes are on different hosts.
-fn with_forwarding_follower(is_remote: bool) -> (Cluster, usize, usize) {
-    let (mut cluster, leader) = Cluster::with_leader(3, is_remote, 12);
+fn with_forwarding_follower(is_remote: bool) -> (TestCluster, usize, usize) {
+    let (mut cluster, leader) = TestCluster::with_leader(3, is_remote, 12);
     let follower = (leader + 1) % 3;
     cluster.command(follower, json!("first"));
     cluster.wait_for_answers(SECOND);
@@ -29,13 +29,13 @@ fn with_forwarding_follower(is_remote: bool) -> (Cluster, usize, usize) {
 #[test]
 fn a_node_forwards_a_limited_number_of_commands_at_once() {
     let (mut cluster, leader, follower) = with_forwarding_follower(false);
-    let before = cluster.protocol_mut(leader).log().last_index().0;
+    let before = cluster.protocol_mut(leader).raft().log().last_index().0;
     (0..3).for_each(|node| cluster.network.links.cut(leader, node));
     cluster.request_together(follower, (0..20_000).map(|number| json!(number)));
     // A command that times out before it was sent makes no room for another one.
     let unsent = cluster.request(follower, Request::from(0).within(Duration::from_millis(5)));
     cluster.run_for(20 * MILLISECOND);
-    assert_eq!(cluster.protocol_mut(leader).log().last_index().0 - before, 16_384);
+    assert_eq!(cluster.protocol_mut(leader).raft().log().last_index().0 - before, 16_384);
     cluster.heal();
     cluster.wait_for_answers(SECOND);
     assert!((0..unsent).all(|ticket| cluster.answer(ticket).is_ok()));
@@ -44,19 +44,19 @@ fn a_node_forwards_a_limited_number_of_commands_at_once() {
 /// Found by a review: the limit did not apply to commands that the node had appended itself.
 #[test]
 fn a_former_leader_forwards_a_limited_number_of_commands_at_once() {
-    let (mut cluster, old) = Cluster::with_leader(3, false, 12);
+    let (mut cluster, old) = TestCluster::with_leader(3, false, 12);
     cluster.command(old, json!("first"));
     cluster.run_for(SECOND);
     cluster.isolate(old);
     cluster.request_together(old, (0..20_000).map(|number| json!(number)));
     let new = cluster.wait_for_leader(Some(old));
-    let before = cluster.protocol(new).log().last_index();
-    assert!(cluster.protocol(old).log().last_index().0 > 20_000);
+    let before = cluster.protocol(new).raft().log().last_index();
+    assert!(cluster.protocol(old).raft().log().last_index().0 > 20_000);
     cluster.heal();
-    cluster.run_until(SECOND, |cluster| cluster.protocol(new).log().last_index() > before);
+    cluster.run_until(SECOND, |cluster| cluster.protocol(new).raft().log().last_index() > before);
     (0..3).for_each(|node| cluster.network.links.cut(new, node));
     cluster.run_for(20 * MILLISECOND);
-    assert_eq!(cluster.protocol(new).log().last_index().0 - before.0, 16_384);
+    assert_eq!(cluster.protocol(new).raft().log().last_index().0 - before.0, 16_384);
     cluster.heal();
     cluster.wait_for_answers(SECOND);
     assert!((0..=20_000).all(|ticket| cluster.answer(ticket).is_ok()));
@@ -82,7 +82,7 @@ fn only_the_commands_that_fit_into_the_queue_are_sent() {
     let (mut cluster, _, follower) = with_forwarding_follower(true);
     let now = cluster.now();
     let protocol = cluster.protocol_mut(follower);
-    let mut requests = PendingRequests::new(protocol.me(), SECOND, 60 * MILLISECOND);
+    let mut requests = PendingRequests::new(protocol.raft().me(), SECOND, 60 * MILLISECOND);
     requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
     (0..5).for_each(|ticket| requests.add(ticket, Request::bytes([0; 25_000]), now));
     let room = QueueRoom { messages: 10, bytes: 80_000 };
@@ -95,8 +95,8 @@ fn only_the_commands_that_fit_into_the_queue_are_sent() {
 }
 
 /// Sends commands that the leader drops. Returns the ticket of the first one.
-fn drop_commands(cluster: &mut Cluster, leader: usize, follower: usize, count: usize) -> u64 {
-    let pause = |cluster: &mut Cluster, pauses| {
+fn drop_commands(cluster: &mut TestCluster, leader: usize, follower: usize, count: usize) -> u64 {
+    let pause = |cluster: &mut TestCluster, pauses| {
         cluster.protocol_mut(leader).pause_proposals(pauses);
     };
     pause(cluster, true);
@@ -124,7 +124,7 @@ fn a_busy_new_leader_appends_its_forwarded_commands_before_new_ones() {
     cluster.protocol_mut(follower).set_pace(1);
     let dropped = drop_commands(&mut cluster, leader, follower, 3);
     cluster.request(leader, Request::transfer_leadership(format!("node{follower}")));
-    cluster.run_until(SECOND, |cluster| cluster.protocol(follower).leads());
+    cluster.run_until(SECOND, |cluster| cluster.protocol(follower).raft().leads());
     cluster.request_together(follower, (0..100).map(|number| json!(number)));
     cluster.answer_within(SECOND, dropped + 2).expect("an answer");
     assert!(cluster.open_requests() > 90, "{} are left", cluster.open_requests());
@@ -203,8 +203,8 @@ fn commands_are_not_repeated_while_they_are_in_transit() {
 }
 
 /// Returns a cluster with this round trip time, its leader, and a follower whose session is open.
-fn with_distant_follower(round_trip_ms: u64) -> (Cluster, usize, usize) {
-    let (mut cluster, leader) = Cluster::with_leader(3, true, 12);
+fn with_distant_follower(round_trip_ms: u64) -> (TestCluster, usize, usize) {
+    let (mut cluster, leader) = TestCluster::with_leader(3, true, 12);
     let delay_us = round_trip_ms * MILLISECOND / 2;
     cluster.network.faults.set_delay(delay_us, delay_us);
     cluster.run_for(SECOND);

@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use super::cluster::Cluster;
-use crate::client::Request;
-use crate::ids::Index;
-use crate::protocol::ready::ReadState;
+use super::cluster::TestCluster;
+use crate::api::client::Request;
+use crate::cluster::ready::ReadState;
 use crate::sim::harness::{MILLISECOND, SECOND};
+use crate::types::ids::Index;
 
 fn command() -> Request {
     Request::bytes([b'x'; 64])
@@ -17,8 +17,8 @@ fn query() -> Request {
 }
 
 /// Returns a cluster on several hosts, and a follower that has measured its round trips.
-fn with_follower(seed: u64) -> (Cluster, usize) {
-    let (mut cluster, leader) = Cluster::with_leader(3, true, seed);
+fn with_follower(seed: u64) -> (TestCluster, usize) {
+    let (mut cluster, leader) = TestCluster::with_leader(3, true, seed);
     let follower = (leader + 1) % 3;
     for request in [command, query].repeat(20) {
         let ticket = cluster.request(follower, request());
@@ -68,7 +68,7 @@ fn the_read_index_of_a_later_query_is_valid_for_earlier_ones() {
 
 #[test]
 fn a_read_index_is_not_valid_for_later_queries() {
-    let (mut cluster, leader) = Cluster::with_leader(3, true, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(3, true, 1);
     cluster.run_for(SECOND);
     let follower = (leader + 1) % 3;
     cluster.isolate(follower);

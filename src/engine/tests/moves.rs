@@ -5,15 +5,15 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use serde_json::json;
 
 use super::cluster::FaultyNetwork;
-use crate::client::Request;
+use crate::api::client::Request;
 use crate::engine::EngineConfig;
-use crate::ids::{Index, Time};
-use crate::keyring::Keyring;
-use crate::membership::address::NodeAddress;
 use crate::sim::SimRng;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::Arrival;
+use crate::types::ids::{Index, Time};
+use crate::types::keyring::Keyring;
+use crate::types::membership::address::NodeAddress;
 
 /// A network in which each node has the IPv4 and the IPv6 address of its current host.
 struct MovingNetwork {
@@ -81,9 +81,9 @@ impl Network for MovingNetwork {
     }
 }
 
-type Cluster = EngineCluster<MovingNetwork>;
+type TestCluster = EngineCluster<MovingNetwork>;
 
-impl Cluster {
+impl TestCluster {
     /// Runs for this time, and passes the results of lookups to the nodes.
     fn run_with_lookups(&mut self, micros: u64) {
         for _ in 0..micros.div_ceil(20 * MILLISECOND) {
@@ -101,16 +101,16 @@ impl Cluster {
     /// Returns whether a node uses a current address of another one.
     fn reaches(&self, from: usize, to: usize) -> bool {
         let mut peers = self.protocol(from).peers().iter();
-        let peer = peers.find(|peer| peer.verified == Some(self.protocol(to).me()));
+        let peer = peers.find(|peer| peer.verified == Some(self.protocol(to).raft().me()));
         peer.and_then(|peer| peer.address).is_some_and(|at| self.network.has_address(to, at))
     }
 
     /// Checks that a node catches up soon while it and the leader reach each other.
     fn check_catch_up(&mut self, node: usize) {
         let is_connected = |other: &usize| self.reaches(node, *other) && self.reaches(*other, node);
-        let commit_index = self.protocol(node).commit_index();
+        let commit_index = self.protocol(node).raft().commit_index();
         let open = self.network.goals[node].filter(|(index, _)| commit_index < *index);
-        let next = |leader| (self.protocol(leader).commit_index(), self.now + 3 * SECOND);
+        let next = |leader| (self.protocol(leader).raft().commit_index(), self.now + 3 * SECOND);
         let goal = self.leader().filter(is_connected).map(|leader| open.unwrap_or(next(leader)));
         assert!(goal.is_none_or(|(_, due_at)| self.now < due_at), "node{node} misses {goal:?}");
         self.network.goals[node] = goal;
@@ -127,7 +127,7 @@ impl Cluster {
 }
 
 /// Starts three voters. Depending on the seed, they have a secret and a learner.
-fn start(seed: u64) -> Cluster {
+fn start(seed: u64) -> TestCluster {
     let size = 3 + (seed / 2 % 2) as usize;
     let mut links = FaultyNetwork::new(size, true, seed);
     links.faults.set_delay(MILLISECOND, 3 * MILLISECOND);
@@ -147,13 +147,13 @@ fn start(seed: u64) -> Cluster {
         is_faulty_until,
         goals: vec![None; size],
     };
-    let mut cluster = Cluster::new(size, seed, network);
+    let mut cluster = TestCluster::new(size, seed, network);
     cluster.run_with_lookups(2 * SECOND);
     cluster
 }
 
 /// Moves random nodes while long commands are in transit.
-fn move_nodes(cluster: &mut Cluster, rng: &mut SimRng) {
+fn move_nodes(cluster: &mut TestCluster, rng: &mut SimRng) {
     let last_node = cluster.nodes.len() as u64 - 1;
     let random_node = |rng: &mut SimRng| rng.between(0, last_node) as usize;
     for _ in 0..rng.between(1, 8) {

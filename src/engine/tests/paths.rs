@@ -3,12 +3,12 @@
 
 use serde_json::json;
 
-use super::cluster::{Cluster, FaultyNetwork};
-use crate::client::Request;
+use super::cluster::{FaultyNetwork, TestCluster};
+use crate::api::client::Request;
 use crate::sim::harness::{MILLISECOND, SECOND};
 
-fn on_a_path_of(trip: u64) -> (Cluster, usize) {
-    let mut cluster = Cluster::start(3, true, 3);
+fn on_a_path_of(trip: u64) -> (TestCluster, usize) {
+    let mut cluster = TestCluster::start(3, true, 3);
     cluster.network.faults.set_delay(trip, trip);
     let leader = cluster.wait_for_leader(None);
     let other = (leader + 1) % 3;
@@ -22,17 +22,17 @@ fn on_a_path_of(trip: u64) -> (Cluster, usize) {
 
 /// Starts a cluster whose paths have a latency of 25 ms and the datagram limit of Ethernet. Returns
 /// the leader too.
-fn between_hosts() -> (Cluster, usize) {
+fn between_hosts() -> (TestCluster, usize) {
     let mut network = FaultyNetwork::new(3, true, 1);
     network.faults.set_delay(25 * MILLISECOND, 25 * MILLISECOND);
     network.max_delivered_bytes = 1_472;
-    let mut cluster = Cluster::new(3, 1, network);
+    let mut cluster = TestCluster::new(3, 1, network);
     let leader = cluster.wait_for_leader(None);
     (cluster, leader)
 }
 
 /// Returns the longest time between a command and its answer, in microseconds.
-fn longest_latency(cluster: &Cluster, commands: &[u64]) -> u64 {
+fn longest_latency(cluster: &TestCluster, commands: &[u64]) -> u64 {
     let latencies = commands.iter().map(|ticket| cluster.latency(*ticket));
     latencies.max().expect("at least one command")
 }
@@ -42,7 +42,7 @@ fn longest_latency(cluster: &Cluster, commands: &[u64]) -> u64 {
 fn a_large_cluster_bootstraps_between_hosts() {
     let mut network = FaultyNetwork::new(3, true, 1);
     network.absent_learners = 250;
-    Cluster::new(3, 1, network).wait_for_leader(None);
+    TestCluster::new(3, 1, network).wait_for_leader(None);
 }
 
 /// Each command needs two datagrams. More commands are in transit than the transport can queue as
@@ -51,7 +51,7 @@ fn a_large_cluster_bootstraps_between_hosts() {
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn many_commands_of_two_datagrams_are_committed_in_time() {
     let (mut cluster, leader) = between_hosts();
-    let send = |cluster: &mut Cluster| {
+    let send = |cluster: &mut TestCluster| {
         cluster.run_for(MILLISECOND);
         cluster.command(leader, json!("x".repeat(2_000)))
     };
@@ -69,7 +69,7 @@ fn many_commands_of_two_datagrams_are_committed_in_time() {
 fn the_age_of_the_state_is_known_although_the_log_is_compacted_often() {
     let mut network = FaultyNetwork::new(3, false, 1);
     network.snapshot_every = 1;
-    let mut cluster = Cluster::new(3, 1, network);
+    let mut cluster = TestCluster::new(3, 1, network);
     let leader = cluster.wait_for_leader(None);
     for _ in 0..500 {
         cluster.command(leader, json!("x"));
@@ -85,7 +85,7 @@ fn the_age_of_the_state_is_known_although_the_log_is_compacted_often() {
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_long_command_does_not_delay_short_ones_behind_it() {
     let (mut cluster, leader) = between_hosts();
-    let send = |cluster: &mut Cluster, number: usize| {
+    let send = |cluster: &mut TestCluster, number: usize| {
         cluster.run_for(MILLISECOND / 2);
         cluster.command(leader, json!("x".repeat(if number == 1_000 { 2_000 } else { 500 })))
     };
@@ -101,7 +101,7 @@ fn a_long_command_does_not_delay_short_ones_behind_it() {
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn many_short_appends_recover_quickly_from_a_loss() {
     let (mut cluster, leader) = between_hosts();
-    let send = |cluster: &mut Cluster, number: usize| {
+    let send = |cluster: &mut TestCluster, number: usize| {
         cluster.run_for(MILLISECOND / 5);
         if number == 2_000 {
             cluster.events.clear();
@@ -121,7 +121,7 @@ fn many_long_commands_of_a_follower_are_committed_in_time() {
     let cases = [(1_000, 2_000), (12, 4_000_000)];
     let affordable = if cfg!(debug_assertions) { 1 } else { cases.len() };
     for &(count, length) in &cases[..affordable] {
-        let mut cluster = Cluster::start(3, true, 1);
+        let mut cluster = TestCluster::start(3, true, 1);
         let follower = (cluster.wait_for_leader(None) + 1) % 3;
         cluster.command(follower, json!("first"));
         cluster.wait_for_answers(SECOND);
@@ -142,7 +142,7 @@ fn reads_are_answered_on_paths_slower_than_the_retry_interval() {
             let answer = cluster.answer_within(5 * trip * MILLISECOND, read);
             assert!(answer.is_ok(), "trip of {trip} ms, node {node}");
         }
-        assert!(cluster.protocol_mut(leader).leads());
+        assert!(cluster.protocol_mut(leader).raft().leads());
     }
 }
 
@@ -159,7 +159,7 @@ fn many_reads_do_not_depose_the_leader() {
             cluster.request(leader, Request::query(&()));
             cluster.run_for(every);
             assert!(
-                cluster.protocol_mut(leader).leads(),
+                cluster.protocol_mut(leader).raft().leads(),
                 "a read every {every} us, trip of {trip} us"
             );
         }
@@ -171,7 +171,7 @@ fn many_reads_do_not_depose_the_leader() {
 /// log.
 #[test]
 fn a_lost_first_append_does_not_cause_a_transfer_of_the_whole_log() {
-    let (mut cluster, old) = Cluster::with_leader(3, false, 5);
+    let (mut cluster, old) = TestCluster::with_leader(3, false, 5);
     let value = |number: i32| json!({ "number": number, "padding": "x".repeat(100) });
     for _ in 0..20 {
         cluster.request_together(old, (0..500).map(value));
@@ -180,7 +180,7 @@ fn a_lost_first_append_does_not_cause_a_transfer_of_the_whole_log() {
     cluster.wait_for_answers(SECOND);
     cluster.run_for(SECOND);
     cluster.isolate_leader();
-    while (0..3).all(|node| node == old || !cluster.protocol_mut(node).leads()) {
+    while (0..3).all(|node| node == old || !cluster.protocol_mut(node).raft().leads()) {
         cluster.run_one();
     }
     let before = cluster.network.bytes();
@@ -233,7 +233,7 @@ fn a_long_command_is_not_sent_again_while_in_transit() {
 /// for a majority.
 #[test]
 fn a_command_in_the_log_is_not_sent_again() {
-    let (mut cluster, leader) = Cluster::with_leader(5, false, 6);
+    let (mut cluster, leader) = TestCluster::with_leader(5, false, 6);
     let other = (leader + 1) % 5;
     cluster.command(other, json!("session"));
     cluster.wait_for_answers(SECOND);
@@ -243,7 +243,7 @@ fn a_command_in_the_log_is_not_sent_again() {
     let before = cluster.network.sent_bytes_by_node[other];
     cluster.command(other, json!("x".repeat(20_000)));
     cluster.run_for(220 * MILLISECOND);
-    assert!(cluster.protocol_mut(leader).leads() && cluster.open_requests() == 1);
+    assert!(cluster.protocol_mut(leader).raft().leads() && cluster.open_requests() == 1);
     let sent = cluster.network.sent_bytes_by_node[other] - before;
     assert!((20_000..30_000).contains(&sent), "{sent} bytes for a command of 20,000");
 }
@@ -257,13 +257,13 @@ fn repeated_commands_do_not_fill_the_log_on_slow_paths() {
     for jitter in [0, 10] {
         let (mut cluster, leader) = on_a_path_of(trip * MILLISECOND);
         cluster.network.faults.set_delay(trip * MILLISECOND, (trip + jitter) * MILLISECOND);
-        let before = cluster.protocol_mut(leader).log().last_index().0;
+        let before = cluster.protocol_mut(leader).raft().log().last_index().0;
         for number in 0..1_000 {
             cluster.command((leader + 1) % 3, json!(number));
             cluster.run_for(5 * MILLISECOND);
         }
         cluster.wait_for_answers(SECOND);
-        let entries = cluster.protocol_mut(leader).log().last_index().0 - before;
+        let entries = cluster.protocol_mut(leader).raft().log().last_index().0 - before;
         // With jitter, some repetitions arrive just after the commit.
         assert!(entries < 1_100, "jitter of {jitter} ms: {entries} entries for 1,000 commands");
     }
@@ -274,7 +274,7 @@ fn repeated_commands_do_not_fill_the_log_on_slow_paths() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_lost_command_delays_no_more_than_the_session_window() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 5);
     let other = (leader + 1) % 3;
     cluster.command(other, json!("session"));
     cluster.wait_for_answers(SECOND);
@@ -289,7 +289,7 @@ fn a_lost_command_delays_no_more_than_the_session_window() {
     }
     cluster.wait_for_answers(3 * SECOND);
     assert!((0..total as u64 + 2).all(|ticket| cluster.answer(ticket).is_ok()));
-    let last = cluster.protocol_mut(leader).log().last_index().0;
+    let last = cluster.protocol_mut(leader).raft().log().last_index().0;
     assert!(last < total as u64 + 1000, "{last} entries for {total} commands");
 }
 
@@ -301,7 +301,7 @@ fn a_lost_command_delays_no_more_than_the_session_window() {
 fn reordered_long_entries_are_sent_again_immediately() {
     let mut worst = 0;
     for seed in 0..4 {
-        let (mut cluster, leader) = Cluster::with_leader(3, true, seed);
+        let (mut cluster, leader) = TestCluster::with_leader(3, true, seed);
         cluster.command(leader, json!("first"));
         cluster.wait_for_answers(SECOND);
         cluster.faults(20);
@@ -323,7 +323,7 @@ fn reordered_long_entries_are_sent_again_immediately() {
 #[test]
 fn the_retry_interval_is_reset_for_a_new_leader() {
     for seed in 0..5 {
-        let (mut cluster, old) = Cluster::with_leader(3, false, seed);
+        let (mut cluster, old) = TestCluster::with_leader(3, false, seed);
         cluster.command(old, json!("session"));
         cluster.wait_for_answers(SECOND);
         let other = (old + 1) % 3;
@@ -333,7 +333,7 @@ fn the_retry_interval_is_reset_for_a_new_leader() {
         let asked = [cluster.command(other, json!(1)), cluster.request(other, Request::query(&()))];
         cluster.run_for(5 * SECOND);
         cluster.heal();
-        cluster.run_until(SECOND, |cluster| cluster.protocol(other).leader().is_some());
+        cluster.run_until(SECOND, |cluster| cluster.protocol(other).raft().leader().is_some());
         cluster.events.clear();
         let from = cluster.now();
         cluster.run_until(2 * SECOND, |cluster| asked.iter().all(|one| cluster.is_answered(*one)));
@@ -347,16 +347,16 @@ fn the_retry_interval_is_reset_for_a_new_leader() {
 #[test]
 fn requests_are_sent_once_when_there_is_a_leader_again() {
     for seed in 0..5 {
-        let (mut cluster, leader) = Cluster::with_leader(3, false, seed);
+        let (mut cluster, leader) = TestCluster::with_leader(3, false, seed);
         let other = (leader + 1) % 3;
         cluster.command(other, json!("session"));
         cluster.wait_for_answers(SECOND);
         cluster.isolate(other);
         cluster.run_for(2 * SECOND);
-        assert_eq!(cluster.protocol_mut(other).leader(), None);
+        assert_eq!(cluster.protocol_mut(other).raft().leader(), None);
         cluster.command(other, json!("x".repeat(20_000)));
         cluster.heal();
-        cluster.run_until(SECOND, |cluster| cluster.protocol(other).leader().is_some());
+        cluster.run_until(SECOND, |cluster| cluster.protocol(other).raft().leader().is_some());
         let before = cluster.network.sent_bytes_by_node[other];
         cluster.wait_for_answers(SECOND);
         let sent = cluster.network.sent_bytes_by_node[other] - before;

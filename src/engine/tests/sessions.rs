@@ -8,25 +8,31 @@ use parking_lot::Mutex;
 
 use super::cluster::{FaultyNetwork, TRIP};
 use super::*;
-use crate::operation::Operation;
-use crate::raft::types::Payload;
 use crate::rsm::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
+use crate::types::log_entry::Payload;
+use crate::types::operation::Operation;
 
 /// The indexes at which the nodes have applied each value.
 type AppliedAt = Arc<Mutex<BTreeMap<u64, BTreeSet<u64>>>>;
 
 /// Starts three nodes with these limits and a short log.
-fn with_limits(limits: &ReplyLimits, seed: u64) -> (Cluster, AppliedAt) {
+fn with_limits(limits: &ReplyLimits, seed: u64) -> (TestCluster, AppliedAt) {
     let mut network = FaultyNetwork::new(3, false, seed);
     (network.snapshot_every, network.tail_entries) = (20, 5);
-    let (mut cluster, applied_at) = (Cluster::new(3, seed, network), AppliedAt::default());
+    let (mut cluster, applied_at) = (TestCluster::new(3, seed, network), AppliedAt::default());
     for engine in &mut cluster.nodes {
         let applied_at = Arc::clone(&applied_at);
         let hook = Arc::new(move |_: &str, entry: &Entry| {
             let value = serde_json::from_slice(entry.bytes()).expect("a number");
             applied_at.lock().entry(value).or_default().insert(entry.index);
         });
-        let rsm = ReplicatedState::with_limits("a", engine.protocol.me(), None, vec![hook], limits);
+        let rsm = ReplicatedState::with_limits(
+            "a",
+            engine.protocol.raft().me(),
+            None,
+            vec![hook],
+            limits,
+        );
         engine.applier = Applier::here(rsm);
     }
     (cluster, applied_at)
@@ -88,26 +94,31 @@ fn each_answer_matches_the_effect_of_its_command() {
 }
 
 /// Returns a table of requests whose session has the id 4.
-fn with_session(protocol: &Protocol) -> PendingRequests<u64> {
-    let mut requests = PendingRequests::new(protocol.me(), 10 * SECOND, 60 * MILLISECOND);
+fn with_session(protocol: &Cluster) -> PendingRequests<u64> {
+    let mut requests = PendingRequests::new(protocol.raft().me(), 10 * SECOND, 60 * MILLISECOND);
     requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
     requests
 }
 
 #[test]
 fn an_idle_session_is_renewed_before_it_expires() {
-    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
     let now = cluster.now();
     let protocol = cluster.protocol_mut(leader);
     let mut requests = with_session(protocol);
     let mut renewals = |age, millis: u64| {
-        let next_index = protocol.log().last_index().next();
+        let next_index = protocol.raft().log().last_index().next();
         requests.send(protocol, Some(age), ProposalQueue::EMPTY, now.plus(millis * MILLISECOND));
         let is_renewal = |payload: &Payload| {
             matches!(payload, Payload::Client(bytes)
                 if matches!(Operation::decode(bytes), Some(Operation::Renew { .. })))
         };
-        protocol.log().from(next_index).filter(|(_, entry)| is_renewal(&entry.payload)).count()
+        protocol
+            .raft()
+            .log()
+            .from(next_index)
+            .filter(|(_, entry)| is_renewal(&entry.payload))
+            .count()
     };
     let old = SESSION_SPAN * 3 / 4;
     assert_eq!(renewals(SESSION_SPAN / 4, 0), 0);
@@ -120,7 +131,7 @@ fn an_idle_session_is_renewed_before_it_expires() {
 /// Otherwise, the session would have to store too many replies.
 #[test]
 fn a_command_waits_until_its_number_is_in_the_window() {
-    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
     let now = cluster.now();
     let protocol = cluster.protocol_mut(leader);
     let mut requests = with_session(protocol);
@@ -133,17 +144,17 @@ fn a_command_waits_until_its_number_is_in_the_window() {
         now,
     );
     for now in [now.plus(1_000), now.plus(2_000)] {
-        let next_index = protocol.log().last_index().next();
+        let next_index = protocol.raft().log().last_index().next();
         requests.end_due(protocol, TimeoutCauses::default(), now);
         requests.send(protocol, Some(0), ProposalQueue::EMPTY, now);
-        assert_eq!(protocol.log().last_index(), next_index);
+        assert_eq!(protocol.raft().log().last_index(), next_index);
     }
 }
 
 /// The removal of a node ends its commands, but they may still be applied.
 #[test]
 fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
-    let (mut cluster, leader) = Cluster::with_leader(1, false, 1);
+    let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
     let now = cluster.now();
     let protocol = cluster.protocol_mut(leader);
     let mut requests = with_session(protocol);
@@ -152,7 +163,7 @@ fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
     requests.end_all(&RequestError::Stopped);
     assert_eq!(requests.next_timeout_at(), Time(u64::MAX));
     requests.add(1, Request::from("new"), now);
-    let reply = crate::client::RawReply::new(5, 1, None);
+    let reply = crate::api::client::RawReply::new(5, 1, None);
     let unwanted =
         requests.on_outcome(SessionOutcome::Replied { session: Index(4), seq: 1, reply });
     assert!(unwanted.is_some());
@@ -209,7 +220,7 @@ fn a_delayed_repetition_is_not_applied_after_its_id_was_forgotten() {
             with_limits(&ReplyLimits { max_ids: 5, ..Default::default() }, 1);
         let leader = cluster.wait_for_leader(None);
         let follower = (leader + 1) % 3;
-        let commit = |cluster: &mut Cluster, node, request| {
+        let commit = |cluster: &mut TestCluster, node, request| {
             let ticket = cluster.request(node, request);
             cluster.answer_within(1_000_000, ticket).expect("the leader has a majority");
         };

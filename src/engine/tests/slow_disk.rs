@@ -5,19 +5,20 @@ use std::io;
 use bytes::Bytes;
 
 use super::*;
-use crate::protocol::InputError;
+use crate::cluster::InputError;
 use crate::raft::StepError;
-use crate::snapshot::SnapshotMeta;
+use crate::types::snapshot::SnapshotMeta;
 
 const MIB: u64 = 1 << 20;
 
 /// Passes the first 40 MiB of a snapshot at `index` to a follower. Returns the size of each part
 /// that the follower wants to store, and the id of the snapshot.
-fn send_snapshot(cluster: &mut Cluster, leader: usize, index: u64) -> (Vec<u64>, SnapshotMeta) {
+fn send_snapshot(cluster: &mut TestCluster, leader: usize, index: u64) -> (Vec<u64>, SnapshotMeta) {
     let (follower, now) = ((leader + 1) % 3, cluster.now());
     let protocol = cluster.protocol(leader);
-    let (term, from, to) = (protocol.term(), protocol.me(), cluster.protocol(follower).me());
-    let cluster_id = protocol.hard_state().cluster.expect("the cluster was bootstrapped");
+    let (term, from, to) =
+        (protocol.raft().term(), protocol.raft().me(), cluster.protocol(follower).raft().me());
+    let cluster_id = protocol.raft().hard_state().cluster.expect("the cluster was bootstrapped");
     let id = SnapshotMeta { index: Index(index), term, length: 50 * MIB, checksum: 0 };
     let data = Bytes::from(vec![7; MIB as usize]);
     let engine = &mut cluster.nodes[follower];
@@ -40,7 +41,7 @@ fn send_snapshot(cluster: &mut Cluster, leader: usize, index: u64) -> (Vec<u64>,
 /// The parts of a replaced snapshot stay in the queue of the disk, so they still count.
 #[test]
 fn newer_snapshots_do_not_fill_the_memory_while_the_disk_hangs() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 5);
     cluster.run_for(SECOND);
     let parts = (100..105).flat_map(|index| send_snapshot(&mut cluster, leader, index).0);
     let queued = parts.sum::<u64>() / MIB;
@@ -49,7 +50,7 @@ fn newer_snapshots_do_not_fill_the_memory_while_the_disk_hangs() {
 
 #[test]
 fn failed_parts_of_a_replaced_snapshot_make_room_for_the_next_one() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 5);
     cluster.run_for(SECOND);
     let (parts, old) = send_snapshot(&mut cluster, leader, 100);
     assert!(send_snapshot(&mut cluster, leader, 101).0.is_empty());

@@ -1,13 +1,13 @@
 //! Much data crosses a slow path with a long queue. Replies then take seconds, but nothing is lost,
 //! so little should be sent twice.
 
-use crate::client::Request;
+use crate::api::client::Request;
 use crate::engine::EngineConfig;
-use crate::ids::Time;
 use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::Arrival;
+use crate::types::ids::Time;
 
 use super::slow_voter::FixedSize;
 
@@ -100,11 +100,11 @@ fn the_chunks_of_a_snapshot_are_sent_once() {
     cluster.run_for(4 * SECOND);
     cluster.request(leader, Request::bytes([0]));
     cluster.run_for(4 * SECOND);
-    let base = cluster.protocol(leader).log().base_index();
-    assert!(base > cluster.protocol(follower).log().last_index(), "no snapshot is needed");
+    let base = cluster.protocol(leader).raft().log().base_index();
+    assert!(base > cluster.protocol(follower).raft().log().last_index(), "no snapshot is needed");
 
     cluster.network.is_cut = false;
-    cluster.run_until(60 * SECOND, |it| it.protocol(follower).log().last_index() >= base);
+    cluster.run_until(60 * SECOND, |it| it.protocol(follower).raft().log().last_index() >= base);
     let percent = 100 * cluster.network.sent_bytes[TO_FOLLOWER] / STATE_BYTES;
     assert!(percent <= 135, "the leader has sent {percent} % of the snapshot");
 }
@@ -151,7 +151,7 @@ fn timeouts_as_long_as_the_queue_keep_the_leader_on_a_shared_link() {
     };
     let path = SlowPath { is_shared: true, set_timeouts, ..SlowPath::new(250_000, 2) };
     let (mut cluster, leader, follower) = path.start(0);
-    let term = cluster.protocol(leader).term();
+    let term = cluster.protocol(leader).raft().term();
     let liveness = cluster.protocol(leader).liveness().clone();
     assert_eq!(liveness.iter().filter(|(_, member)| member.up).count(), 3);
     let end = cluster.now + 60 * SECOND;
@@ -163,7 +163,7 @@ fn timeouts_as_long_as_the_queue_keep_the_leader_on_a_shared_link() {
         cluster.run_for(100 * MILLISECOND);
     }
     assert_eq!(cluster.protocol(leader).liveness(), &liveness);
-    assert_eq!(cluster.protocol(leader).term(), term);
+    assert_eq!(cluster.protocol(leader).raft().term(), term);
     // Each command crosses the link three times, so at most 10,000 fit into this minute.
     let answered = cluster.sent_requests() as usize - cluster.open_requests();
     assert!(answered >= 6_000, "{answered} commands were answered");

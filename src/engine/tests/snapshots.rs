@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use super::*;
-use crate::error::BoxError;
-use crate::protocol::StoredPart;
-use crate::snapshot::{Snapshot, SnapshotMeta};
+use crate::api::error::BoxError;
+use crate::cluster::StoredPart;
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 #[test]
 fn the_pause_after_a_storage_failure_doubles_up_to_a_limit() {
@@ -28,10 +28,10 @@ fn the_pause_after_a_storage_failure_doubles_up_to_a_limit() {
 /// The disk reports the last part of a transfer that was resumed after a restart.
 #[test]
 fn a_stored_snapshot_is_discarded_unless_it_is_installed_or_incomplete() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 5);
     cluster.run_for(SECOND);
     let (protocol, now) = (cluster.protocol(leader), cluster.now());
-    let (committed, term) = (protocol.commit_index(), protocol.term());
+    let (committed, term) = (protocol.raft().commit_index(), protocol.raft().term());
     let (members_index, members) = protocol.memberships().at(committed).expect("members");
     let [known, forged, new] = [(committed, term), (Index(99), term.next()), (Index(99), term)]
         .map(|at| snapshot::make(at, (members_index, members), protocol.liveness(), b"state"));
@@ -51,18 +51,19 @@ fn a_stored_snapshot_is_discarded_unless_it_is_installed_or_incomplete() {
         engine.flush(&mut output, now);
         assert_eq!(output.discard, is_discarded.then_some(id));
     }
-    assert_eq!(engine.protocol.snapshots().latest(), Some(&new));
+    assert_eq!(engine.protocol.raft().snapshots().latest(), Some(&new));
 }
 
 /// Found by a review: a late error ended the next attempt. A late success installed a file that the
 /// next attempt was replacing.
 #[test]
 fn late_results_of_a_failed_transfer_do_not_affect_the_next_attempt() {
-    let (mut cluster, leader) = Cluster::with_leader(3, false, 5);
+    let (mut cluster, leader) = TestCluster::with_leader(3, false, 5);
     cluster.run_for(SECOND);
     let (protocol, now) = (cluster.protocol(leader), cluster.now());
-    let members = protocol.memberships().at(protocol.commit_index()).expect("members");
-    let sent = snapshot::make((Index(99), protocol.term()), members, protocol.liveness(), b"state");
+    let members = protocol.memberships().at(protocol.raft().commit_index()).expect("members");
+    let sent =
+        snapshot::make((Index(99), protocol.raft().term()), members, protocol.liveness(), b"state");
     let complete = || Ok(StoredPart::Complete(Box::new(sent.clone())));
     let no_space = || Err(std::io::ErrorKind::StorageFull.into());
     let engine = &mut cluster.nodes[(leader + 1) % 3];
@@ -79,7 +80,7 @@ fn late_results_of_a_failed_transfer_do_not_affect_the_next_attempt() {
         engine.protocol.is_receiving(sent.id)
     });
     assert_eq!(is_receiving, [true, true, false]);
-    assert_eq!(engine.protocol.snapshots().latest(), Some(&sent));
+    assert_eq!(engine.protocol.raft().snapshots().latest(), Some(&sent));
 }
 
 /// Otherwise, a node that gets no more requests would keep a long log, and apply all of it again
@@ -109,7 +110,7 @@ fn a_snapshot_that_is_due_starts_when_the_previous_one_is_saved() {
     assert_eq!(second, None, "the first snapshot is not saved yet");
 
     engine.saved(now);
-    assert_eq!(Some(engine.protocol.snapshots().latest_index()), first);
+    assert_eq!(Some(engine.protocol.raft().snapshots().latest_index()), first);
     let (second, _) = run_until(&mut engine, 100);
     assert_eq!(second, Some(engine.applied()));
 }
@@ -165,7 +166,7 @@ impl crate::StateMachine for AheadMachine {
 
 /// Returns a single node with more than 100 entries and no snapshot. One is due every 40 entries.
 fn with_a_snapshot_due() -> Engine<u64> {
-    let (mut cluster, _) = Cluster::with_leader(1, false, 5);
+    let (mut cluster, _) = TestCluster::with_leader(1, false, 5);
     cluster.request_together(0, (0..100).map(|number| json!(number)));
     cluster.wait_for_answers(SECOND);
     let mut engine = cluster.nodes.remove(0);
@@ -177,8 +178,12 @@ fn with_a_snapshot_due() -> Engine<u64> {
 #[test]
 fn no_snapshot_is_requested_while_the_state_machine_is_ahead() {
     let mut engine = with_a_snapshot_due();
-    let rsm =
-        ReplicatedState::new("a", engine.protocol.me(), Some(Box::new(AheadMachine)), Vec::new());
+    let rsm = ReplicatedState::new(
+        "a",
+        engine.protocol.raft().me(),
+        Some(Box::new(AheadMachine)),
+        Vec::new(),
+    );
     engine.applier = Applier::elsewhere(&rsm);
     let is_requested = [59, 60].map(|it| engine.request_snapshot(Index(it), Time(0)).is_some());
     assert_eq!(is_requested, [false, true]);
@@ -200,15 +205,19 @@ fn a_snapshot_that_was_not_stored_is_still_due_after_a_failed_one_for_a_member()
 /// A deadline in the past would keep the thread of the node busy.
 #[test]
 fn a_snapshot_sets_no_deadline_while_the_state_machine_is_ahead() {
-    let (mut cluster, _) = Cluster::with_leader(1, false, 5);
+    let (mut cluster, _) = TestCluster::with_leader(1, false, 5);
     cluster.run_for(3 * SECOND);
     let mut engine = cluster.nodes.remove(0);
     engine.snapshotter.on_requested(engine.applied(), Time(0));
     engine.snapshot_written(Err(SnapshotFailure::Storage("no space".to_string())));
     engine.drive_compaction(&mut EngineOutput::default(), Time(0));
     assert_eq!(engine.deadline(), Time(2 * SECOND));
-    let rsm =
-        ReplicatedState::new("a", engine.protocol.me(), Some(Box::new(AheadMachine)), Vec::new());
+    let rsm = ReplicatedState::new(
+        "a",
+        engine.protocol.raft().me(),
+        Some(Box::new(AheadMachine)),
+        Vec::new(),
+    );
     engine.applier = Applier::elsewhere(&rsm);
     assert!(engine.deadline() >= Time(3 * SECOND));
 }
@@ -238,8 +247,12 @@ fn only_a_complete_snapshot_resets_the_pause_before_the_next_one_for_a_member() 
 #[test]
 fn entries_that_the_state_machine_has_already_applied_do_not_count_for_its_speed() {
     let mut engine = with_a_snapshot_due();
-    let mut rsm =
-        ReplicatedState::new("a", engine.protocol.me(), Some(Box::new(AheadMachine)), Vec::new());
+    let mut rsm = ReplicatedState::new(
+        "a",
+        engine.protocol.raft().me(),
+        Some(Box::new(AheadMachine)),
+        Vec::new(),
+    );
     (engine.applier, engine.applying_index) = (Applier::elsewhere(&rsm), Index(0));
     engine.snapshotter = Snapshotter::new(1_000, None, NodeId(8), None);
     let (room, mut output) = (engine.pace.room(), EngineOutput::default());

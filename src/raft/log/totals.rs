@@ -9,8 +9,8 @@
 use std::collections::VecDeque;
 use std::ops::{Add, Sub};
 
-use crate::ids::Index;
-use crate::raft::types::LogEntry;
+use crate::types::ids::Index;
+use crate::types::log_entry::LogEntry;
 
 /// A sum is stored for each index that is a multiple of this number.
 const STRIDE: u64 = 32;

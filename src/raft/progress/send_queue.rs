@@ -4,7 +4,7 @@
 //! parts itself. Heartbeats overtake this queue. If the leader also repeated a queued message, the
 //! copies would lengthen the queue, and cause further copies.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// The leader's view of the transport's queue for one follower.
 #[derive(Clone, Copy, Debug, Default)]

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use crate::ids::{Index, Time};
 use crate::raft::snapshot_transfer::{ChunkLimits, SnapshotSender};
-use crate::snapshot::SnapshotMeta;
+use crate::types::ids::{Index, Time};
+use crate::types::snapshot::SnapshotMeta;
 
 use super::{MAX_TIMEOUTS, Progress, ProgressState};
 

@@ -2,9 +2,9 @@
 
 use super::super::snapshot_state::SnapshotState;
 use super::*;
-use crate::ids::{ClusterId, Index};
-use crate::membership::Membership;
-use crate::rng::Rng;
+use crate::types::ids::{ClusterId, Index};
+use crate::types::membership::Membership;
+use crate::types::rng::Rng;
 
 fn snapshot(length: usize) -> Snapshot {
     let data: Vec<u8> = (0..length).map(|at| (at * 7 + at / 256) as u8).collect();

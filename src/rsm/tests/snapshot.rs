@@ -15,12 +15,12 @@ use super::{
     TestEntry, TextMachine, expired, expired_earlier, instance, newest, open, opened, plain,
     replied, step, with_floor, with_id,
 };
-use crate::callback_guard;
-use crate::client::RawReply;
-use crate::entry::Entry;
-use crate::error::BoxError;
-use crate::ids::{Index, NodeInstance, Term};
-use crate::state_machine::StateMachine;
+use crate::api::callback_guard;
+use crate::api::client::RawReply;
+use crate::api::entry::Entry;
+use crate::api::error::BoxError;
+use crate::api::state_machine::StateMachine;
+use crate::types::ids::{Index, NodeInstance, Term};
 
 /// A state machine whose state depends on all its entries and on their order.
 #[derive(Default)]

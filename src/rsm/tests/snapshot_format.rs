@@ -3,9 +3,9 @@
 use super::super::ReplyLimits;
 use super::snapshot::{refusal, snapshot, with_hash_machine};
 use super::{TestEntry, command, instance, open, plain, step, with_floor, with_id};
-use crate::encoding::reader::put_varint;
-use crate::ids::{Index, NodeId, Term};
-use crate::operation::{self, DigestReport};
+use crate::types::encoding::reader::put_varint;
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::operation::{self, DigestReport};
 
 /// Encoded index, term and value of a reply. The index is 0 if the slot is free.
 type ReplyFields = (u64, u64, u64);

@@ -1,13 +1,13 @@
 //! Tests of the reports of a job, and of the thread that performs it.
 
 use super::*;
-use crate::client::StateQuery;
-use crate::config::Config;
-use crate::encoding::command_buf::CommandBuf;
-use crate::ids::{BootId, Index, NodeId, NodeInstance, Term};
-use crate::operation;
-use crate::raft::types::LogEntry;
+use crate::api::client::StateQuery;
+use crate::api::config::Config;
 use crate::runtime::tests::{NoState, mailbox};
+use crate::types::encoding::command_buf::CommandBuf;
+use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Term};
+use crate::types::log_entry::LogEntry;
+use crate::types::operation;
 
 const OWN: NodeInstance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
 const INLINE_LIMIT: Duration = Duration::from_millis(200);

@@ -5,15 +5,15 @@ use std::sync::atomic::Ordering;
 use mio::Poll;
 
 use super::*;
-use crate::encoding::snapshot;
-use crate::ids::{ClusterId, NodeId, Term};
-use crate::membership::Membership;
 use crate::raft::HardState;
-use crate::raft::types::{LogEntry, Payload};
 use crate::runtime::WAKER;
+use crate::sim::sim_fs::{FileOperation, SimFiles};
 use crate::storage::inspect;
-use crate::storage::sim_fs::{FileOperation, SimFiles};
 use crate::storage::tests::directories::TempDir;
+use crate::types::encoding::snapshot;
+use crate::types::ids::{ClusterId, NodeId, Term};
+use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::membership::Membership;
 
 fn mailbox() -> (Poll, Arc<Mailbox>) {
     mailbox_with_directory(None)

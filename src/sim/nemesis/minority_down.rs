@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use crate::checker::{Property, broken};
-use crate::client::Request;
+use crate::api::client::Request;
+use crate::sim::checker::{Property, broken};
 
 use super::super::harness::{MILLISECOND as MS, SECOND};
 use super::super::world::{SimWorld, StepResult, members};

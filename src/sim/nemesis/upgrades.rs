@@ -1,6 +1,6 @@
 //! Restarts nodes with newer and older versions of the program. `world::versions` has the checks.
 
-use crate::checker::ensure;
+use crate::sim::checker::ensure;
 
 use super::super::harness::{MILLISECOND as MS, SECOND};
 use super::super::world::{SimWorld, StepResult};

@@ -8,20 +8,21 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::super::world::SimWorld;
-use crate::encoding::command_buf::CommandBuf;
+use crate::api::entry::Entry;
+use crate::api::error::BoxError;
+use crate::api::replicated::{Fatal, Replicated};
+use crate::api::state_machine::StateMachine;
+use crate::api::status::Liveness;
+use crate::cluster::Cluster;
+use crate::cluster::wire::codec;
+use crate::cluster::wire::message::Message;
 use crate::engine::{EngineConfig, EngineOutput};
-use crate::entry::Entry;
-use crate::error::BoxError;
-use crate::ids::Index;
-use crate::operation::{self, Operation};
-use crate::protocol::Protocol;
-use crate::protocol::message::Message;
-use crate::raft::types::Payload;
-use crate::replicated::{Fatal, Replicated};
-use crate::state_machine::StateMachine;
-use crate::status::Liveness;
 use crate::transport::datagram_batch::DatagramBatch;
-use crate::transport::{DatagramPart, codec, decode_part, frame};
+use crate::transport::{DatagramPart, decode_part, frame};
+use crate::types::encoding::command_buf::CommandBuf;
+use crate::types::ids::Index;
+use crate::types::log_entry::Payload;
+use crate::types::operation::{self, Operation};
 
 /// A function that changes the output of a step.
 type OutputChange = Box<dyn FnMut(&mut EngineOutput<u64>)>;
@@ -29,7 +30,7 @@ type OutputChange = Box<dyn FnMut(&mut EngineOutput<u64>)>;
 /// A bug in the steps of all nodes.
 pub(in super::super) enum SimBug {
     /// Changes the protocol after a step. The index is the highest commit index of all nodes.
-    Protocol(fn(&mut Protocol, Index)),
+    Cluster(fn(&mut Cluster, Index)),
     /// Changes the output of a step.
     Output(OutputChange),
     /// Changes a message that arrives, or drops it by returning `None`.
@@ -50,7 +51,7 @@ impl SimWorld {
     ) {
         let committed = self.history.committed();
         match (&mut self.env.bug, &mut self.nodes[node_index].running) {
-            (Some(SimBug::Protocol(change)), Some(running)) => {
+            (Some(SimBug::Cluster(change)), Some(running)) => {
                 change(running.engine.protocol_mut(), committed);
             }
             (Some(SimBug::Output(change)), Some(_)) => change(output),

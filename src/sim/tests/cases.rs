@@ -13,17 +13,17 @@ use super::super::*;
 use super::bugs::{
     BuggyStateMachine, MemberCounter, SimBug, change_sent_messages, no_deduplication, output_bug,
 };
-use crate::checker::{self, Property, durability, log_safety, read_safety};
-use crate::client::{RawReply, StateQuery};
-use crate::encoding::output::Output;
+use crate::api::client::{RawReply, StateQuery};
+use crate::api::error::RequestError;
+use crate::cluster::detector::FailureDetector;
+use crate::cluster::wire::message::Message;
 use crate::engine::EngineOutput;
-use crate::error::RequestError;
-use crate::ids::{Index, Term, Time};
-use crate::internal_entry::InternalEntry;
-use crate::liveness::detector::FailureDetector;
-use crate::protocol::message::Message;
 use crate::raft::message::{AppendOutcome, PreVote, RaftMessage, RequestVote};
-use crate::raft::types::Payload;
+use crate::sim::checker::{self, Property, durability, log_safety, read_safety};
+use crate::types::encoding::output::Output;
+use crate::types::ids::{Index, Term, Time};
+use crate::types::internal_entry::InternalEntry;
+use crate::types::log_entry::Payload;
 
 /// A bug, the scenario in which it has an effect, and the property that must detect it.
 struct Case {
@@ -171,59 +171,59 @@ fn with_cells_and_elections(simulation: Simulation) -> Simulation {
 fn raft_cases() -> Vec<Case> {
     vec![
         case(&checker::ELECTION_SAFETY, with_overlapping_elections, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_counts_missing_votes())
+            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_counts_missing_votes())
         }),
         case(&log_safety::LEADER_APPEND_ONLY, on_slow_disks, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_removes_leader_entry())
+            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_removes_leader_entry())
         }),
         case(&log_safety::LOG_MATCHING, on_slow_disks, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_replaces_leader_entry())
+            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_replaces_leader_entry())
         }),
         case(&log_safety::STATE_MACHINE_SAFETY, with_elections, || {
-            SimBug::Protocol(|protocol, committed| {
-                protocol.bug_commits_unverified_entries(committed)
+            SimBug::Cluster(|protocol, committed| {
+                protocol.raft_mut().bug_commits_unverified_entries(committed)
             })
         }),
         case(&log_safety::COMMIT_RULE, with_elections, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_counts_copies_of_earlier_terms())
+            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_counts_copies_of_earlier_terms())
         }),
         case(&checker::liveness::ONE_VIEW, unchanged, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_forgets_liveness())
+            SimBug::Cluster(|protocol, _| protocol.bug_forgets_liveness())
         }),
         case(&detector_checks::COMPLETE, unchanged, || {
-            SimBug::Protocol(|protocol, _| {
+            SimBug::Cluster(|protocol, _| {
                 protocol.bug_in_detector(FailureDetector::bug_forgets_confirming_rounds)
             })
         }),
         case(&detector_checks::ACCURATE, with_crashes, || {
-            SimBug::Protocol(|protocol, _| {
+            SimBug::Cluster(|protocol, _| {
                 protocol.bug_in_detector(FailureDetector::bug_forgets_steady_members)
             })
         }),
         case(&checker::NEVER_BACK, with_elections, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_decreases_term())
+            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_decreases_term())
         }),
         case(&checker::APPLY_DURABLE, on_slow_disks, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_applies_before_it_is_durable())
+            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_applies_before_it_is_durable())
         }),
         case(&checker::PROGRESS, unchanged, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_replicates_to_non_member(Time(1)))
+            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_replicates_to_non_member(Time(1)))
         }),
         case(&checker::ONE_CHANGE, unchanged, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_replaces_voter_in_one_change())
+            SimBug::Cluster(|protocol, _| protocol.bug_replaces_voter_in_one_change())
         }),
         case(&checker::REQUESTS_ONCE, unchanged, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_repeats_a_request())
+            SimBug::Cluster(|protocol, _| protocol.bug_repeats_a_request())
         }),
         case(&checker::NO_FAILURE, unchanged, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_reports_false_violation())
+            SimBug::Cluster(|protocol, _| protocol.bug_reports_false_violation())
         }),
         case(&checker::BOUNDED, on_slow_disks, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_keeps_all_awaiting_messages())
+            SimBug::Cluster(|protocol, _| protocol.bug_keeps_all_awaiting_messages())
         }),
         // A deposed leader continues to answer reads.
         case(&clients::REAL_TIME_ORDER, with_cells_and_elections, || {
-            SimBug::Protocol(|protocol, _| protocol.bug_confirms_reads_alone())
+            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_confirms_reads_alone())
         }),
         // Replies to local queries claim that the state is up to date, if they have an age.
         case(&clients::AGE_IS_A_LIMIT, with_local_queries, || {

@@ -18,14 +18,14 @@ use super::super::disk::SimDisk;
 use super::super::node::SimNode;
 use super::super::world::StepResult;
 use super::super::*;
-use crate::checker::DiskImage;
-use crate::client::Request;
-use crate::detach::detach;
-use crate::ids::{Index, NodeId, WriteNumber};
-use crate::operation::Operation;
+use crate::api::client::Request;
 use crate::raft::log::Log;
-use crate::raft::types::{LogEntry, Payload};
 use crate::raft::{PersistedState, WriteBatch};
+use crate::sim::checker::DiskImage;
+use crate::storage::detach::detach;
+use crate::types::ids::{Index, NodeId, WriteNumber};
+use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::operation::Operation;
 
 const VOTERS: usize = 5;
 

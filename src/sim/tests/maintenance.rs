@@ -21,11 +21,11 @@ use super::super::harness::{MILLISECOND as MS, SECOND};
 use super::super::world::StepResult;
 use super::super::*;
 use super::seeds::{run_on_all_cores, seeds};
-use crate::checker::ensure;
+use crate::api::error::RequestError;
 use crate::engine::EngineConfig;
-use crate::error::RequestError;
-use crate::internal_entry::InternalEntry;
-use crate::raft::types::Payload;
+use crate::sim::checker::ensure;
+use crate::types::internal_entry::InternalEntry;
+use crate::types::log_entry::Payload;
 
 const MAINTENANCE_SUCCEEDS: Property = Property {
     name: "Maintenance Succeeds",
@@ -139,12 +139,12 @@ fn wait_for_all_members(world: &mut SimWorld) -> StepResult {
     let committed = world.history.committed();
     wait_for(world, "all members", |world| {
         let Some(leader) = world.leader().and_then(|it| world.protocol(it)) else { return false };
-        let index = leader.confs().current_index().max(committed);
+        let index = leader.raft().confs().current_index().max(committed);
         (0..world.nodes.len()).all(|node| {
             world.running(node).is_some_and(|running| {
                 let protocol = running.engine.protocol();
-                protocol.leader() == Some(leader.me().node_id)
-                    && protocol.is_voter() == (node < world.scenario.voters)
+                protocol.raft().leader() == Some(leader.raft().me().node_id)
+                    && protocol.raft().is_voter() == (node < world.scenario.voters)
                     && running.engine.applied() >= index
             })
         })
@@ -231,7 +231,7 @@ fn check_task(world: &mut SimWorld, task: Task, voter: usize, timeouts: Timeouts
     for (entry, _) in &world.history.committed_entries()[committed..] {
         if let Payload::Internal(InternalEntry::Liveness(change)) = &entry.payload {
             let mut running = (0..world.nodes.len()).filter_map(|node| world.protocol(node));
-            let is_wrong = !change.up && running.any(|it| it.me() == change.instance);
+            let is_wrong = !change.up && running.any(|it| it.raft().me() == change.instance);
             check(world, !is_wrong, || format!("a running member is marked down: {change:?}"))?;
         }
     }

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::super::*;
 use super::bugs::MemberCounter;
-use crate::ids::Index;
-use crate::protocol::Protocol;
+use crate::cluster::Cluster;
+use crate::types::ids::Index;
 use crate::{Entry, Fatal, Replicated};
 
 /// Returns the seeds that the environment variables `FIRST` and `SEEDS` select.
@@ -205,7 +205,7 @@ fn interrupt_snapshot(seed: u64) -> Result<(u64, u64), Box<Violation>> {
     (scenario.constant_bytes, scenario.snapshot_bytes_per_second) = (150_000, Some(100_000));
     let mut world = SimWorld::new(scenario, Faults::NONE, Trace::new(None));
     world.start_all()?;
-    let is_compacted = |protocol: &Protocol| protocol.log().base_index() > Index(0);
+    let is_compacted = |protocol: &Cluster| protocol.raft().log().base_index() > Index(0);
     let has_compacted_leader = |world: &SimWorld| {
         world.leader().and_then(|leader| world.protocol(leader)).is_some_and(is_compacted)
     };

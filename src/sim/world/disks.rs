@@ -1,11 +1,11 @@
 //! The disk events of the simulated cluster: completed writes, saved snapshots, failures and
 //! recovery.
 
-use crate::checker::DiskImage;
-use crate::error::RequestError;
-use crate::ids::Index;
+use crate::api::error::RequestError;
 use crate::raft::{PersistedState, WriteBatch};
+use crate::sim::checker::DiskImage;
 use crate::storage::StorageError;
+use crate::types::ids::Index;
 
 use super::super::disk::SimDisk;
 use super::super::node::{NodeEvent, RunningNode};

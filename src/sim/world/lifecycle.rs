@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use crate::api::error::RequestError;
+use crate::api::state_machine::StateMachine;
+use crate::cluster::ClusterConfig;
+use crate::cluster::backlog::BacklogLimit;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, Persistence};
-use crate::error::RequestError;
-use crate::ids::NodeInstance;
-use crate::protocol::ProtocolConfig;
-use crate::protocol::backlog::BacklogLimit;
 use crate::raft::{PersistedState, RaftConfig};
 use crate::rsm::{ReplicatedState, ReplyLimits};
-use crate::state_machine::StateMachine;
+use crate::types::ids::NodeInstance;
 
 use super::super::apply_checker::{MachineErrors, RecordingStateMachine};
 use super::super::clock::Clock;
@@ -108,7 +108,7 @@ impl SimWorld {
             ..self.scenario.unapplied
         };
         EngineConfig {
-            protocol: ProtocolConfig {
+            protocol: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
                 tail_entries: self.scenario.snapshot_every / 2,

@@ -4,14 +4,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::checker::DiskImage;
-use crate::client::Request;
-use crate::ids::{Index, NodeId, Term};
-use crate::internal_entry::InternalEntry;
-use crate::membership::{Member, MemberRole, Membership};
-use crate::protocol::Protocol;
-use crate::raft::types::{LogEntry, Payload};
-use crate::status::Role;
+use crate::api::client::Request;
+use crate::api::status::Role;
+use crate::cluster::Cluster;
+use crate::sim::checker::DiskImage;
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::internal_entry::InternalEntry;
+use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::membership::{Member, MemberRole, Membership};
 
 use super::SimWorld;
 
@@ -40,7 +40,7 @@ fn logged_memberships(world: &SimWorld) -> Vec<Membership> {
         let uncommitted = indexes.zip(payloads).filter(|(index, _)| *index > end);
         memberships.extend(uncommitted.filter_map(|(_, payload)| membership_in(payload)).cloned());
         if let Some(running) = &node.running {
-            let log = running.engine.protocol().log().from(end.next());
+            let log = running.engine.protocol().raft().log().from(end.next());
             memberships.extend(log.filter_map(|(_, entry)| membership_in(&entry.payload)).cloned());
         }
     }
@@ -270,13 +270,13 @@ pub(in crate::sim) enum ClusterState {
 }
 
 pub(in crate::sim) fn cluster_state(world: &SimWorld) -> ClusterState {
-    let nodes: Vec<&Protocol> =
+    let nodes: Vec<&Cluster> =
         (0..world.nodes.len()).filter_map(|node_index| world.protocol(node_index)).collect();
     if nodes.len() + world.down.len() < world.nodes.len() {
         return ClusterState::Recovering;
     }
-    let leaders: Vec<&&Protocol> =
-        nodes.iter().filter(|protocol| protocol.role() == Role::Leader).collect();
+    let leaders: Vec<&&Cluster> =
+        nodes.iter().filter(|protocol| protocol.raft().role() == Role::Leader).collect();
     match leaders[..] {
         [leader] if are_members_settled(world, leader, |_| true) => {
             match are_others_passive(world, leader) {
@@ -301,29 +301,29 @@ pub(in crate::sim) fn awaits_only_new_members(world: &SimWorld, earlier: &Member
 /// stay down.
 fn are_members_settled(
     world: &SimWorld,
-    leader: &Protocol,
+    leader: &Cluster,
     is_selected: impl Fn(&str) -> bool,
 ) -> bool {
     let Some(members) = leader.members() else { return false };
-    let last = leader.log().last_index();
-    leader.commit_index() == last
+    let last = leader.raft().log().last_index();
+    leader.raft().commit_index() == last
         && (0..world.nodes.len()).filter(|it| !world.down.contains(it)).all(|node_index| {
             let Some(running) = world.running(node_index) else { return false };
             let protocol = running.engine.protocol();
             let member = members.named(&world.nodes[node_index].name);
             let Some(member) = member.filter(|it| is_selected(&it.name)) else { return true };
             member.role != MemberRole::PromotingLearner
-                && members.is_member(protocol.me().node_id)
-                && protocol.leader() == Some(leader.me().node_id)
-                && protocol.commit_index() == last
-                && protocol.log().last_index() == last
-                && protocol.applicable() == last
+                && members.is_member(protocol.raft().me().node_id)
+                && protocol.raft().leader() == Some(leader.raft().me().node_id)
+                && protocol.raft().commit_index() == last
+                && protocol.raft().log().last_index() == last
+                && protocol.raft().applicable() == last
                 && running.engine.applied() == last
         })
 }
 
 /// Returns whether all running nodes that are not in the membership of this leader are passive.
-fn are_others_passive(world: &SimWorld, leader: &Protocol) -> bool {
+fn are_others_passive(world: &SimWorld, leader: &Cluster) -> bool {
     let is_member = |name| leader.members().is_some_and(|members| members.named(name).is_some());
     let others = (0..world.nodes.len()).filter(|it| !is_member(&world.nodes[*it].name));
     others.filter_map(|node_index| world.protocol(node_index)).all(is_passive)
@@ -331,19 +331,19 @@ fn are_others_passive(world: &SimWorld, leader: &Protocol) -> bool {
 
 /// Returns the index of the leader's latest membership, if there is a leader.
 pub(in crate::sim) fn leader_members_index(world: &SimWorld) -> Option<Index> {
-    Some(world.protocol(world.leader()?)?.confs().current_index())
+    Some(world.protocol(world.leader()?)?.raft().confs().current_index())
 }
 
 /// Returns whether a node can neither lead nor campaign. This is required of nodes that are not
 /// members: they wait to be added, were notified of their removal, or are learners.
-fn is_passive(protocol: &Protocol) -> bool {
-    matches!(protocol.role(), Role::Uninitialized | Role::Removed | Role::Learner)
+fn is_passive(protocol: &Cluster) -> bool {
+    matches!(protocol.raft().role(), Role::Uninitialized | Role::Removed | Role::Learner)
 }
 
 /// Returns whether the cluster has stopped correctly because the voters have lost too many logs.
-fn is_stopped(world: &SimWorld, nodes: &[&Protocol]) -> bool {
+fn is_stopped(world: &SimWorld, nodes: &[&Cluster]) -> bool {
     let clusters: BTreeSet<_> =
-        nodes.iter().filter_map(|protocol| protocol.hard_state().cluster).collect();
+        nodes.iter().filter_map(|protocol| protocol.raft().hard_state().cluster).collect();
     let mut memberships = logged_memberships(world);
     if memberships.is_empty() {
         // A node can join and vote without the bootstrap record, and the others can then lose it.
@@ -357,9 +357,9 @@ fn is_stopped(world: &SimWorld, nodes: &[&Protocol]) -> bool {
     // If there are voters with a log, at least one must report that the majority is lost. Learners
     // need not report it. The report of a removed node does not count, because its membership is
     // outdated.
-    let is_voter = |protocol: &&&Protocol| {
-        let me = protocol.me().node_id;
-        protocol.may_campaign() && memberships.iter().any(|members| members.is_voter(me))
+    let is_voter = |protocol: &&&Cluster| {
+        let me = protocol.raft().me().node_id;
+        protocol.raft().may_campaign() && memberships.iter().any(|members| members.is_voter(me))
     };
     let mut voters = nodes.iter().filter(is_voter).peekable();
     let is_reported =
@@ -368,7 +368,7 @@ fn is_stopped(world: &SimWorld, nodes: &[&Protocol]) -> bool {
     let now =
         |node_index: usize| world.running(node_index).map(|running| running.clock.shows(world.now));
     let reports_wait = |node_index: usize| {
-        nodes[node_index].role() != Role::Uninitialized
+        nodes[node_index].raft().role() != Role::Uninitialized
             || now(node_index).is_some_and(|now| nodes[node_index].bootstrap_wait(now).is_some())
     };
     majority_is_lost && clusters.len() == 1 && is_reported && (0..nodes.len()).all(reports_wait)

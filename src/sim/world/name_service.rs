@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::membership::address::NodeAddress;
-use crate::membership::peers::PeerConfig;
+use crate::cluster::peers::PeerConfig;
+use crate::types::membership::address::NodeAddress;
 
 use super::super::faults::Faults;
 use super::super::harness::{MILLISECOND as MS, SECOND};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::client::{RawReply, Request, RequestResult};
-use crate::status::Role;
+use crate::api::client::{RawReply, Request, RequestResult};
+use crate::api::status::Role;
 
 use super::super::clients::OpenRequest;
 use super::super::clock::TRUE_RATE;
@@ -31,7 +31,7 @@ impl SimWorld {
         }
         // Most requests go to nodes that can answer.
         let can_answer = |node_index: &usize| {
-            let role = self.protocol(*node_index).map(|protocol| protocol.role());
+            let role = self.protocol(*node_index).map(|protocol| protocol.raft().role());
             !matches!(role, Some(Role::Uninitialized | Role::Removed))
         };
         let answering: Vec<usize> = running.iter().copied().filter(can_answer).collect();

@@ -1,10 +1,10 @@
 //! A step of a node. Executes the output of the engine like the event loop of a real node, and
 //! checks all properties.
 
+use crate::api::program_log::Fields;
+use crate::cluster::trace::TraceEvent;
+use crate::cluster::wire::message::{Envelope, Message};
 use crate::engine::{EngineOutput, read_chunk};
-use crate::program_log::Fields;
-use crate::protocol::message::{Envelope, Message};
-use crate::protocol::trace::TraceEvent;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::{DatagramBatch, datagrams};
 use crate::transport::{DatagramPart, decode_part, frame};
@@ -201,7 +201,7 @@ impl SimWorld {
     fn trace_engine_events(&mut self, node_index: usize, output: &mut EngineOutput<u64>) {
         let node = &self.nodes[node_index];
         if let Some(running) = node.running.as_ref().filter(|_| self.trace.is_enabled()) {
-            let me = Some(running.engine.protocol().me().node_id);
+            let me = Some(running.engine.protocol().raft().me().node_id);
             for record in &output.trace {
                 // The leader has already traced its own election.
                 if matches!(&record.event, TraceEvent::Leader(leader) if *leader == me) {

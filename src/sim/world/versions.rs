@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::checker::{Property, PropertyResult, ensure};
-use crate::ids::{Index, NodeId, Term};
-use crate::protocol::{Failure, Protocol};
+use crate::cluster::{Cluster, Failure};
+use crate::sim::checker::{Property, PropertyResult, ensure};
+use crate::types::ids::{Index, NodeId, Term};
 
 use super::super::harness::SECOND;
 use super::super::node::RunningNode;
@@ -81,7 +81,7 @@ impl SimWorld {
         let Some(running) = &self.nodes[node_index].running else { return Ok(()) };
         let (engine, protocol) = (&running.engine, running.engine.protocol());
         let own = versions.started[node_index];
-        versions.ran_at.insert((protocol.me().node_id, own), self.now);
+        versions.ran_at.insert((protocol.raft().me().node_id, own), self.now);
         if let Some(entry) = engine.newest() {
             let (actual, expected) = (entry.program_version(), versions.at(Index(entry.index)));
             ensure(&ENTRY_VERSION, actual == expected, || {
@@ -89,7 +89,7 @@ impl SimWorld {
             })?;
         }
         let (applied, known) =
-            (versions.at(engine.applied()), versions.at(protocol.commit_index()));
+            (versions.at(engine.applied()), versions.at(protocol.raft().commit_index()));
         let (agreed, has_failed) = (versions.agreed(), is_too_old(protocol));
         let is_correct = applied <= own && if has_failed { own < agreed } else { known <= own };
         ensure(&OLD_PROGRAMS_STOP, is_correct, || {
@@ -121,7 +121,7 @@ impl SimWorld {
         }
         let is_bootstrap = self.versions.committed.first().is_none_or(|first| *first == version);
         let uptime_us = running.clock.shows(self.now).0;
-        let wait_us = RISE_AFTER_TIMEOUTS * protocol.config.election_timeout_us.1;
+        let wait_us = RISE_AFTER_TIMEOUTS * protocol.raft().config.election_timeout_us.1;
         ensure(&AGREED_VERSION, is_bootstrap || uptime_us >= wait_us, || {
             format!("appended version {version} only {uptime_us} µs after its start")
         })
@@ -130,14 +130,15 @@ impl SimWorld {
 
 /// Returns the latest membership entry if this node has appended it as the current leader, and it
 /// raises the version.
-fn own_rise(protocol: &Protocol) -> Option<(Index, Term)> {
-    let (index, latest) = protocol.memberships().at(protocol.log().last_index())?;
-    let is_own = protocol.leads() && protocol.log().term_at(index) == Some(protocol.term());
+fn own_rise(protocol: &Cluster) -> Option<(Index, Term)> {
+    let (index, latest) = protocol.memberships().at(protocol.raft().log().last_index())?;
+    let is_own = protocol.raft().leads()
+        && protocol.raft().log().term_at(index) == Some(protocol.raft().term());
     let (_, previous) = is_own.then(|| protocol.memberships().at(index.previous()))??;
-    (latest.versions.program > previous.versions.program).then_some((index, protocol.term()))
+    (latest.versions.program > previous.versions.program).then_some((index, protocol.raft().term()))
 }
 
 /// Returns whether the node has failed because it does not support the version of the cluster.
-pub(super) fn is_too_old(protocol: &Protocol) -> bool {
+pub(super) fn is_too_old(protocol: &Cluster) -> bool {
     matches!(protocol.failure(), Some(Failure::UnsupportedVersions { .. }))
 }

@@ -4,8 +4,8 @@
 
 use super::super::format::FRAME_ALIGNMENT;
 use super::super::segment::written_len;
-use super::super::sim_fs::FileOperation;
 use super::*;
+use crate::sim::sim_fs::FileOperation;
 
 /// The states that may be recovered after a crash.
 #[derive(Default)]

@@ -9,9 +9,9 @@ use super::super::file_names::{self, NODE_FILE};
 use super::super::format::{Origin, SNAPSHOT_HEAD_BYTES, SnapshotHead};
 use super::super::fs::write_new;
 use super::super::os_fs::OsFiles;
-use super::super::sim_fs::FileOperation;
 use super::*;
-use crate::snapshot::SnapshotMeta;
+use crate::sim::sim_fs::FileOperation;
+use crate::types::snapshot::SnapshotMeta;
 
 /// Returns a directory with several segments, a snapshot at entry 20 of term 1, and entries up to
 /// 40.

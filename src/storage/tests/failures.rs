@@ -3,9 +3,9 @@
 use std::io::ErrorKind;
 
 use super::super::format::Origin;
-use super::super::sim_fs::FileOperation;
 use super::crashes::{PossibleStates, check_recovery, run};
 use super::*;
+use crate::sim::sim_fs::FileOperation;
 
 /// Checks that every call returns the first error.
 fn assert_stays_failed(wal: &mut Wal<SimFiles>, first: &StorageError) {

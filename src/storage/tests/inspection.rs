@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::snapshot_data::ReadAt;
+use crate::types::snapshot_data::ReadAt;
 
 use super::super::inspect::{describe_files, inspect};
 use super::super::os_fs::OsFiles;
 use super::super::segment::written_len;
-use super::super::sim_fs::SimFile;
 use super::directories::TempDir;
 use super::*;
+use crate::sim::sim_fs::SimFile;
 
 /// Returns the description of the files. Checks that it predicts correctly whether a start would
 /// succeed.

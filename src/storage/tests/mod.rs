@@ -16,25 +16,25 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::checker::DiskImage;
-use crate::encoding;
-use crate::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term, WriteNumber};
-use crate::internal_entry::InternalEntry;
-use crate::liveness::LivenessEntry;
-use crate::membership::{Member, MemberRole, Membership};
-use crate::raft::types::{LogEntry, Payload};
 use crate::raft::{HardState, PersistedState, WriteBatch};
-use crate::rng::Rng;
-use crate::snapshot::Snapshot;
+use crate::sim::checker::DiskImage;
+use crate::types::encoding;
+use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term, WriteNumber};
+use crate::types::internal_entry::InternalEntry;
+use crate::types::liveness::LivenessEntry;
+use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::membership::{Member, MemberRole, Membership};
+use crate::types::rng::Rng;
+use crate::types::snapshot::Snapshot;
 
 use super::error::IoContext;
 use super::format::{BLOCK_BYTES, FRAMES_AT, SNAPSHOT_HEAD_BYTES};
 use super::fs::{FileSystem, ReadFiles};
 use super::node_file;
 use super::recovery;
-use super::sim_fs::SimFiles;
 use super::wal::Recovered;
 use super::{SnapshotWriter, StorageError, Wal};
+use crate::sim::sim_fs::SimFiles;
 
 /// The name of the node.
 const NAME: &str = "node0";

@@ -3,8 +3,8 @@
 
 use super::super::obsolete::read_renamed;
 use super::super::rename_obsolete_log;
-use super::super::sim_fs::SimFile;
 use super::*;
+use crate::sim::sim_fs::SimFile;
 
 /// Creates a log that contains the members of the cluster.
 fn log_with_members() -> SimFiles {
@@ -47,7 +47,7 @@ fn obsolete_log_is_ignored_only_if_it_is_damaged() {
     rename_obsolete_log(&files).expect("the disk works");
     let read = || read_renamed(files.clone());
     let lost = read().expect("a readable log").expect("an obsolete log");
-    assert!(crate::protocol::summarize_lost_log(&lost).is_some());
+    assert!(crate::cluster::summarize_lost_log(&lost).is_some());
     let error = read_renamed(WithoutDescriptors(files.clone())).expect_err("no file can be opened");
     assert!(error.to_string().contains("cannot read disk/obsolete-node: "), "{error}");
 

@@ -8,7 +8,7 @@ use super::super::inspect::describe_files;
 use super::super::obsolete::read_renamed;
 use super::super::rename_obsolete_log;
 use super::*;
-use crate::protocol::StoredPart;
+use crate::cluster::StoredPart;
 use crate::raft::snapshot_transfer::SnapshotPart;
 
 /// The text of all errors that the simulated disk injects.

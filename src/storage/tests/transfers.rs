@@ -2,12 +2,12 @@
 
 use super::super::file_names;
 use super::super::format::FRAMES_AT;
-use super::super::sim_fs::FileOperation;
 use super::*;
-use crate::encoding::snapshot::SnapshotSink;
-use crate::protocol::StoredPart;
+use crate::cluster::StoredPart;
 use crate::raft::snapshot_transfer::SnapshotPart;
-use crate::snapshot::SnapshotMeta;
+use crate::sim::sim_fs::FileOperation;
+use crate::types::encoding::snapshot::SnapshotSink;
+use crate::types::snapshot::SnapshotMeta;
 
 const AT: (Index, Term) = (Index(50), Term(2));
 

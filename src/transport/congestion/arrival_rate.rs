@@ -1,6 +1,6 @@
 //! Estimates the rate of a path from its acknowledgements.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// Minimum time of a measurement of the arrival rate in microseconds.
 pub(super) const MIN_MEASUREMENT_US: u64 = 1_000;

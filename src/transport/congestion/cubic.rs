@@ -1,6 +1,6 @@
 //! Grows the congestion window between two losses (RFC 9438, sections 4.2 to 4.5).
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 use super::{BETA, BURST_INTERVAL_US};
 

@@ -16,7 +16,7 @@
 //! only grows or only shrinks causes no dip. A queue that keeps filling and emptying does, even if
 //! this sender's own bursts fill it.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// An interval contains at least this many round trips.
 const MIN_INTERVAL_SAMPLES: u64 = 8;

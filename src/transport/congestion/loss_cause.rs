@@ -16,7 +16,7 @@
 //! since the previous one. Some random losses also occur at a peak, so a *score* combines the
 //! results of several losses.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 use super::MIN_QUEUE_US;
 use super::min_window::PathState;

@@ -1,6 +1,6 @@
 //! Detects losses that are too frequent to be random.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// Losses are frequent if two samples in a row have a higher loss rate than this, as in BBRv2. One
 /// sample is not enough: if several acknowledgements are lost, many datagrams seem to be lost.

@@ -22,7 +22,7 @@
 //! losses count as congestion until five measurements have confirmed the route (`long_term_us`).
 //! Only long messages are measured, so this takes at least two minutes.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// Length of a period in microseconds. With the 10 seconds of BBR, the pauses cost about 1 % of the
 /// throughput at round trips of 100 ms.

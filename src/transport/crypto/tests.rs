@@ -1,9 +1,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::ids::{BootId, ClusterId, NodeId};
-use crate::membership::versions::PROTOCOL_VERSION;
 use crate::transport::frame::{FrameWriter, Header};
+use crate::types::ids::{BootId, ClusterId, NodeId};
+use crate::types::membership::versions::PROTOCOL_VERSION;
 
 use super::*;
 

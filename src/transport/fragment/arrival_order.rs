@@ -4,7 +4,7 @@
 //! section 6). On a path that has recently kept the order of all fragments, three later ones are
 //! enough, without any waiting time (RFC 8985, section 6.2).
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 use super::super::round_trip::RoundTrip;
 use super::queued_message::SentFragment;

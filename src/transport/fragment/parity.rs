@@ -16,8 +16,8 @@
 
 use std::ops::Range;
 
-use crate::encoding::DecodeError;
-use crate::encoding::reader::{Reader, put_varint};
+use crate::types::encoding::DecodeError;
+use crate::types::encoding::reader::{Reader, put_varint};
 
 /// Kind byte of a parity.
 pub const KIND_PARITY: u8 = 0x44;

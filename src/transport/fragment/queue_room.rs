@@ -1,7 +1,7 @@
 //! The limits of the queue of long messages to a peer.
 
-use crate::ids::Time;
-use crate::limit::Limit;
+use crate::types::ids::Time;
+use crate::types::limit::Limit;
 
 use super::MAX_LONG_BYTES;
 

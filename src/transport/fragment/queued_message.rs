@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-use crate::encoding::reader::varint_len;
-use crate::ids::Time;
+use crate::types::encoding::reader::varint_len;
+use crate::types::ids::Time;
 
 use super::super::message_bytes::{MessageBytes, MessageSlice};
 use super::parity::{self, GROUP_FRAGMENTS, Parity, put_parity};

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::ids::Time;
-use crate::limit::Limit;
+use crate::types::ids::Time;
+use crate::types::limit::Limit;
 
 use super::parity::{self, Parity, Restored};
 use super::{DecodeError, Fragment, FragmentAck, MAX_AHEAD, put_ack};

@@ -1,6 +1,6 @@
 //! Detects that a peer is reachable again, from the intervals between its messages.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// The time without a message from a peer.
 #[derive(Debug, Default)]

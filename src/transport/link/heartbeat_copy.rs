@@ -7,9 +7,9 @@
 //! The copy follows the next acknowledgement of a fragment. This time differs for each member, and
 //! the copy enters the queue before the fragments that this acknowledgement allows.
 
-use crate::ids::Time;
-use crate::protocol::message::Message;
+use crate::cluster::wire::message::Message;
 use crate::raft::message::{Heartbeat, RaftMessage};
+use crate::types::ids::Time;
 
 use super::{Header, codec};
 

@@ -1,6 +1,6 @@
 //! Identifies long messages, so that a link does not queue one that is already in transit.
 
-use crate::protocol::message::{FetchChunkReply, Message};
+use crate::cluster::wire::message::{FetchChunkReply, Message};
 use crate::raft::message::{InstallSnapshot, RaftMessage};
 
 use super::Header;

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::rng::Rng;
+use crate::types::rng::Rng;
 
 const MS: u64 = 1_000;
 const SECOND: u64 = 1_000_000;

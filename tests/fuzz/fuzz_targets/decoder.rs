@@ -2,4 +2,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|input: &[u8]| kontiki::fuzzing::decoder(input));
+fuzz_target!(|input: &[u8]| kontiki::sim::fuzz::decoder(input));

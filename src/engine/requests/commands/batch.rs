@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::limit::Limit;
 use crate::raft::message_size::LONG_MESSAGE_BYTES;
+use crate::types::limit::Limit;
 
 /// Maximum number of commands in a message.
 const MAX_BATCH_LEN: Limit<usize> = Limit::new(4096, 1..=4);

@@ -3,7 +3,7 @@
 //! Only the oldest pending commands may be forwarded, whether they were sent before or not. So the
 //! limit also applies to the commands that a former leader had appended to its own log.
 
-use crate::limit::Limit;
+use crate::types::limit::Limit;
 
 /// Maximum number of pending commands in the window. With more of them, the replies to heartbeats
 /// wait too long in the leader's socket buffer, and the leader steps down.

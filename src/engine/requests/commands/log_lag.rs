@@ -3,7 +3,7 @@
 //! Heartbeats contain the leader's commit index. If the log ends before this index, entries are in
 //! transit, and may contain the command.
 
-use crate::ids::{Index, Time};
+use crate::types::ids::{Index, Time};
 
 /// Tracks how far the log is behind the commit index of the leader, as a time.
 #[derive(Debug, Default)]

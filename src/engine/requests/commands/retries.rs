@@ -9,8 +9,8 @@
 //!   waits for these entries, unless a repetition is cheap.
 
 use crate::engine::requests::{Delivery, RequestState};
-use crate::ids::{Index, Time};
 use crate::transport::fragment::ProposalQueue;
+use crate::types::ids::{Index, Time};
 
 use super::{CommandBody, CommandProgress, Commands, PendingCommand};
 
@@ -95,7 +95,7 @@ mod tests {
 
     use super::*;
     use crate::engine::requests::{Deadline, PendingRequest};
-    use crate::ids::{BootId, NodeId, NodeInstance};
+    use crate::types::ids::{BootId, NodeId, NodeInstance};
 
     /// Returns commands of this length that are due at these times. The next check is at 1,000 µs.
     fn sent_commands(bytes: usize, retry_times: [u64; 2]) -> Commands<()> {

@@ -4,7 +4,7 @@
 //! arriving. So a check waits for the messages that were arriving when the timer expired. It does
 //! not wait for later ones, because some message may always be arriving.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 /// A periodic timer whose expiry can be held back.
 #[derive(Debug)]

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::client::{StateQuery, StateReader};
-use crate::ids::{Index, Time};
+use crate::api::client::{StateQuery, StateReader};
+use crate::types::ids::{Index, Time};
 
 use super::ApplyingQuery;
 

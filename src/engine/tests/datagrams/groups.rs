@@ -2,18 +2,18 @@
 
 use serde_json::json;
 
-use crate::client::Request;
+use crate::api::client::Request;
+use crate::cluster::trace::TraceRecord;
 use crate::engine::EngineConfig;
 use crate::engine::tests::cluster::FaultyNetwork;
-use crate::ids::Time;
-use crate::protocol::trace::TraceRecord;
 use crate::sim::SimRng;
 use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::Arrival;
+use crate::types::ids::Time;
 
-type Cluster = EngineCluster<PacketNetwork>;
+type TestCluster = EngineCluster<PacketNetwork>;
 
 /// An Ethernet whose faults hit whole packets.
 struct PacketNetwork {
@@ -52,7 +52,7 @@ impl Network for PacketNetwork {
 }
 
 /// Starts a cluster without faults. Returns its leader, too.
-fn start() -> (Cluster, usize) {
+fn start() -> (TestCluster, usize) {
     let mut datagrams = FaultyNetwork::new(3, true, 1);
     datagrams.max_delivered_bytes = 1_472;
     let network = PacketNetwork {
@@ -63,31 +63,31 @@ fn start() -> (Cluster, usize) {
         rng: SimRng::new(1),
         long_groups: 0,
     };
-    let mut cluster = Cluster::new(3, 1, network);
+    let mut cluster = TestCluster::new(3, 1, network);
     let leader = cluster.wait_for_leader(None);
     (cluster, leader)
 }
 
-fn request(cluster: &mut Cluster, node: usize, bytes: usize) -> u64 {
+fn request(cluster: &mut TestCluster, node: usize, bytes: usize) -> u64 {
     cluster.request(node, Request::from(json!("x".repeat(bytes))))
 }
 
 #[track_caller]
-fn commit(cluster: &mut Cluster, node: usize, bytes: usize, within: u64) {
+fn commit(cluster: &mut TestCluster, node: usize, bytes: usize, within: u64) {
     let ticket = request(cluster, node, bytes);
     let answer = cluster.answer_within(within, ticket);
     assert!(answer.is_ok(), "{answer:?}");
 }
 
 /// Requests values of 20 KB for this number of seconds. They need not be committed.
-fn send_values(cluster: &mut Cluster, node: usize, seconds: u64) {
+fn send_values(cluster: &mut TestCluster, node: usize, seconds: u64) {
     for _ in 0..4 * seconds {
         request(cluster, node, 20_000);
         cluster.run_for(SECOND / 4);
     }
 }
 
-fn warnings(cluster: &Cluster) -> Vec<&String> {
+fn warnings(cluster: &TestCluster) -> Vec<&String> {
     let all = cluster.network.datagrams.warnings.iter();
     all.filter(|text| text.contains("segmentation_offload")).collect()
 }

@@ -1,10 +1,10 @@
 //! Tests of the progress of a follower that receives a snapshot.
 
 use super::*;
-use crate::ids::ClusterId;
-use crate::membership::Membership;
 use crate::raft::snapshot_transfer::ChunkLimits;
-use crate::snapshot::{Snapshot, SnapshotMeta};
+use crate::types::ids::ClusterId;
+use crate::types::membership::Membership;
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 const LIMITS: ChunkLimits = ChunkLimits { datagram_bytes: 1_000, probe_bytes: usize::MAX };
 

@@ -1,5 +1,5 @@
 use super::*;
-use crate::rng::Rng;
+use crate::types::rng::Rng;
 
 const SYNC: Duration = Duration::from_millis(2);
 /// Time between a reply and the next command of a client.

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::RaftNode;
-use crate::membership::message::LogSummary;
-use crate::protocol::summarize_lost_log;
+use crate::cluster::summarize_lost_log;
+use crate::cluster::wire::membership::LogSummary;
 use crate::runtime::shortage_retry::ShortageRetry;
 use crate::runtime::tests::NoState;
 use crate::runtime::{NodeThread, StoppedNode, restart_with_empty_log};
@@ -93,8 +93,9 @@ fn a_write_that_fails_during_a_stop_is_logged() {
     let (config, poll, mailbox) = single_node();
     let event_loop = start(&config, &poll, &mailbox);
     mailbox.enqueue(NodeInput::OfRun(1, RunInput::DiskFailed("disk full".to_string())));
-    let events =
-        crate::program_log::tests::logged_by(|| drop(event_loop.shut_down(StopReason::Stopped)));
+    let events = crate::api::program_log::tests::logged_by(|| {
+        drop(event_loop.shut_down(StopReason::Stopped))
+    });
     let warnings = events.iter().filter(|event| event["level"] == "WARN");
     let warnings: Vec<&str> = warnings.map(|event| event["message"].as_str()).collect();
     assert_eq!(warnings, ["the last writes are not on disk: disk full"]);

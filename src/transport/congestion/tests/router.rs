@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use super::algorithms::{Algorithm, Arrival, Bbr, Cubic};
 use super::*;
-use crate::rng::Rng;
-use crate::rtt::RttEstimate;
+use crate::types::rng::Rng;
+use crate::types::rtt::RttEstimate;
 
 /// The time in which the router sends one datagram. This is a rate of 100 Mbit/s.
 const DATAGRAM_US: u64 = 80;

@@ -6,7 +6,7 @@
 //! repeated, and its acknowledgement shows which others are missing. If several such probes remain
 //! unanswered, all fragments count as lost.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 use super::{FragmentSender, MAX_PROBES, SentFragment, Transmission};
 

@@ -1,6 +1,6 @@
 //! The functions of `FragmentSender` that only tests and fuzzers use.
 
-use crate::ids::Time;
+use crate::types::ids::Time;
 
 use super::{FragmentSender, MAX_QUEUE, QueuedMessage};
 

@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::super::*;
 use super::{SECOND_US, TIMEOUT_US};
-use crate::ids::Time;
 use crate::sim::network::SimNetwork;
 use crate::sim::{Faults, SimRng};
+use crate::types::ids::Time;
 
 /// Returns the faults of a network with these rates in percent, and this range of delays in
 /// microseconds.

@@ -1,13 +1,13 @@
 //! Tests how a link reacts to the parts that a peer sends, and which long messages it repeats.
 
 use super::*;
-use crate::protocol::message::{FetchChunkReply, Propose};
+use crate::cluster::wire::message::{FetchChunkReply, Propose};
 use crate::raft::message::InstallSnapshot;
-use crate::snapshot::SnapshotMeta;
 use crate::transport::fragment::parity::{Parity, put_parity};
 use crate::transport::fragment::{self, Fragment, FragmentAck};
 use crate::transport::frame::{FrameWriter, Integrity};
 use crate::transport::path;
+use crate::types::snapshot::SnapshotMeta;
 
 fn node_2() -> SocketAddr {
     address("10.0.0.2:1")

@@ -1,0 +1,264 @@
+//! Waits for the answer to a request: by blocking, by polling, or as a future.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use oneshot::AsyncReceiver;
+use parking_lot::Mutex;
+
+use crate::api::callback_guard::{self, Process};
+use crate::api::error::RequestError;
+use crate::api::spin_wait::SpinWait;
+
+use super::reply::{RawReply, Reply, RequestResult};
+
+/// Maximum time for which a thread checks for its answer before it sleeps. Commits on a single
+/// machine usually take less. Commits that need a network or a disk usually take more.
+const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
+
+/// A pending request. You can block on it, poll it or await it. If you drop it, the request
+/// continues.
+///
+/// `Pending` is a `Future` and works with every async runtime. It stores the answer, so all methods
+/// return the same result when they are called again. Every request ends after the config's
+/// `request_timeout_ms` at the latest, or after the time set with [`Request::within`]. If its node
+/// is stopped or dropped, it ends with [`RequestError::Unknown`] if it may have taken effect, and
+/// otherwise with [`RequestError::Stopped`].
+///
+/// [`Request::within`]: crate::Request::within
+///
+/// ```
+/// use kontiki::{Config, RaftNode};
+/// use serde_json::json;
+/// use std::time::Duration;
+///
+/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
+/// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+/// # node.start()?;
+/// // Block until the answer arrives.
+/// let reply = node.client_request(json!(1))?.wait()?;
+/// println!("committed at {} in term {}", reply.index, reply.term);
+///
+/// // Check repeatedly, and do other work in between.
+/// let mut pending = node.client_request(json!(2))?;
+/// while pending.try_reply()?.is_none() {
+///     std::thread::yield_now();
+/// }
+///
+/// // Block for a limited time.
+/// let mut pending = node.client_request(json!(3))?;
+/// match pending.wait_timeout(Duration::from_secs(5))? {
+///     Some(reply) => println!("committed at {}", reply.index),
+///     None => println!("still pending"),
+/// }
+///
+/// // Await the answer, with any runtime.
+/// async fn commit(node: &RaftNode) -> Result<u64, kontiki::RequestError> {
+///     Ok(node.client_request(json!(4))?.await?.index)
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[must_use = "the request may have failed"]
+pub struct Pending {
+    state: PendingState,
+    /// The process that receives the answer.
+    process: Process,
+}
+
+enum PendingState {
+    /// The mutex is necessary only because `AsyncReceiver` is not `Sync`. It is never locked,
+    /// because all methods have exclusive access.
+    Waiting(Mutex<AsyncReceiver<RequestResult>>),
+    Answered(RequestResult),
+}
+
+impl Pending {
+    /// Creates a pending request whose answer arrives through `receiver`, in `process`. If the
+    /// sender is dropped, the result is `Unknown`.
+    pub(crate) fn new(receiver: AsyncReceiver<RequestResult>, process: Process) -> Pending {
+        Pending { state: PendingState::Waiting(Mutex::new(receiver)), process }
+    }
+
+    /// Blocks until the answer arrives. See [`Pending`] for an example.
+    ///
+    /// In a callback of a node (`apply`, `query`, `on_commit`), this method never blocks, because
+    /// the answer could not arrive. It returns the answer if there is one, and otherwise
+    /// [`RequestError::InCallback`]. The request itself continues.
+    ///
+    /// # Errors
+    ///
+    /// If the request was refused or has failed. Its outcome can also be unknown. Each variant of
+    /// [`RequestError`] describes how to react.
+    pub fn wait(self) -> Result<Reply, RequestError> {
+        self.wait_raw().map(RawReply::decode)
+    }
+
+    /// Like `wait`, but does not decode the reply.
+    pub(crate) fn wait_raw(mut self) -> RequestResult {
+        self.block(None)?;
+        match self.state {
+            PendingState::Answered(answer) => answer,
+            PendingState::Waiting(_) => unreachable!("`block` returned without an answer"),
+        }
+    }
+
+    /// Blocks until the answer arrives or the time limit has passed. Returns `None` if there is no
+    /// answer yet. The request then continues, and you can wait for it again.
+    ///
+    /// In a callback of a node, this method never blocks, like [`wait`](Pending::wait).
+    ///
+    /// # Errors
+    ///
+    /// Like [`wait`](Pending::wait). The end of the time limit is no error.
+    pub fn wait_timeout(&mut self, limit: Duration) -> Result<Option<Reply>, RequestError> {
+        if limit.is_zero() {
+            return self.try_reply();
+        }
+        // If the deadline is not representable, wait without a limit.
+        self.block(Instant::now().checked_add(limit))?;
+        self.answer().transpose()
+    }
+
+    /// Returns the answer, or `None` if there is none yet. Never blocks.
+    ///
+    /// # Errors
+    ///
+    /// Like [`wait`](Pending::wait).
+    pub fn try_reply(&mut self) -> Result<Option<Reply>, RequestError> {
+        if !self.has_answer() {
+            self.check_process()?;
+        }
+        self.answer().transpose()
+    }
+
+    /// Like `poll`, but neither decodes nor copies the reply, and therefore returns it only once.
+    pub(crate) fn poll_raw(&mut self, context: &mut Context<'_>) -> Poll<RequestResult> {
+        if !self.poll_answer(context) {
+            self.check_process()?;
+        }
+        match &mut self.state {
+            PendingState::Answered(answer) => {
+                Poll::Ready(std::mem::replace(answer, Err(RequestError::Unknown)))
+            }
+            PendingState::Waiting(_) => Poll::Pending,
+        }
+    }
+
+    /// Returns an error in a forked process, which never receives an answer. Needs a system call,
+    /// so it is only called while there is no answer.
+    fn check_process(&self) -> Result<(), RequestError> {
+        if self.process.is_current() { Ok(()) } else { Err(RequestError::Forked) }
+    }
+
+    fn answer(&self) -> Option<Result<Reply, RequestError>> {
+        match &self.state {
+            PendingState::Answered(answer) => Some(answer.clone().map(RawReply::decode)),
+            PendingState::Waiting(_) => None,
+        }
+    }
+
+    /// Returns whether there is an answer. Does not replace the waker of a task that awaits it.
+    fn has_answer(&mut self) -> bool {
+        let PendingState::Waiting(receiver) = &mut self.state else {
+            return true;
+        };
+        let receiver = receiver.get_mut();
+        let is_complete = receiver.has_message() || receiver.is_closed();
+        is_complete && self.poll_answer(&mut Context::from_waker(Waker::noop()))
+    }
+
+    /// Returns whether there is an answer. If not, the context's waker is woken when the answer
+    /// arrives.
+    fn poll_answer(&mut self, context: &mut Context<'_>) -> bool {
+        let PendingState::Waiting(receiver) = &mut self.state else {
+            return true;
+        };
+        match Pin::new(receiver.get_mut()).poll(context) {
+            Poll::Ready(answer) => {
+                self.state = PendingState::Answered(answer.unwrap_or(Err(RequestError::Unknown)));
+                true
+            }
+            Poll::Pending => false,
+        }
+    }
+
+    /// Blocks until there is an answer or the deadline has passed.
+    fn block(&mut self, deadline: Option<Instant>) -> Result<(), RequestError> {
+        if self.has_answer() {
+            return Ok(());
+        }
+        if callback_guard::inside_node() {
+            callback_guard::warn_about_wait();
+            return Err(RequestError::InCallback);
+        }
+        let mut spin = SpinWait::start(MAX_SPIN_TIME);
+        while spin.spin(deadline) {
+            if self.has_answer() {
+                return Ok(());
+            }
+        }
+        self.check_process()?;
+        let waker = thread_waker();
+        let mut context = Context::from_waker(&waker);
+        while !self.poll_answer(&mut context) {
+            let Some(deadline) = deadline else {
+                thread::park();
+                continue;
+            };
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if time_left.is_zero() {
+                break;
+            }
+            thread::park_timeout(time_left);
+        }
+        spin.finish();
+        Ok(())
+    }
+}
+
+/// Can be polled again after it was ready, and then returns the same answer.
+impl Future for Pending {
+    type Output = Result<Reply, RequestError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        if !self.poll_answer(context) {
+            self.check_process()?;
+        }
+        self.answer().map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+impl fmt::Debug for Pending {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pending").field("answer", &self.answer()).finish()
+    }
+}
+
+/// Unparks a waiting thread.
+struct ThreadWaker(Thread);
+
+impl Wake for ThreadWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+thread_local! {
+    /// Created for the first wait of a thread, and reused afterwards. A late wake-up for an earlier
+    /// wait only causes one more check for an answer.
+    static THIS_THREAD: Waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
+}
+
+/// Returns this thread's waker. If the thread is ending, creates a new one.
+pub(super) fn thread_waker() -> Waker {
+    let new_waker = || Waker::from(Arc::new(ThreadWaker(thread::current())));
+    THIS_THREAD.try_with(Waker::clone).unwrap_or_else(|_| new_waker())
+}

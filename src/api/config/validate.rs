@@ -1,0 +1,336 @@
+//! Validates the keys of a config and converts them to `ValidatedConfig`. Returns the first error,
+//! with the key, its value and advice.
+//!
+//! `derive(Deserialize)` with `deny_unknown_fields` would be shorter, but has these disadvantages:
+//!
+//! - Its errors print the invalid value, which may be a secret.
+//! - Its errors state neither the valid range nor a similar key.
+//! - It accepts a node that is listed twice.
+//! - It needs a procedural macro, which slows down the first build.
+
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+use super::nodes::{check_directories, check_nodes, name_problem};
+use super::settings::{MAX_VALUE_BYTES, SecretSource, ValidatedConfig};
+use super::values::{RawConfig, check_key, integer, one_of, show, type_error};
+use crate::api::error::Error;
+use crate::transport::frame::LOOPBACK_DATAGRAM;
+use crate::transport::path::LEAST_BYTES;
+use crate::types::encoding::entry::MAX_NAME_BYTES;
+use crate::types::keyring::{self, Keyring};
+
+/// The keys of a config.
+const KEYS: [&str; 24] = [
+    "nodes",
+    "cluster",
+    "program_version",
+    "max_feature_level",
+    "data_dir",
+    "secret_file",
+    "secret",
+    "heartbeat_ms",
+    "election_timeout_ms",
+    "failure_timeout_ms",
+    "request_timeout_ms",
+    "tick_ms",
+    "compare_every_ms",
+    "accept_skipped_until",
+    "snapshot_every",
+    "snapshot_every_bytes",
+    "snapshot_bytes_per_second",
+    "max_value_bytes",
+    "datagram_bytes",
+    "segmentation_offload",
+    "socket_buffer_bytes",
+    "busy_poll_us",
+    "inline_apply_ms",
+    "bootstrap",
+];
+
+/// The deprecated name of the key `bootstrap`. Error messages do not offer it.
+const FORMER_BOOTSTRAP_KEY: &str = "founding";
+
+const HEARTBEAT_MS: RangeInclusive<u64> = 1..=60_000;
+const MAX_ELECTION_TIMEOUT_MS: u64 = 600_000;
+const FAILURE_TIMEOUT_MS: RangeInclusive<u64> = 20..=600_000;
+const REQUEST_TIMEOUT_MS: RangeInclusive<u64> = 1..=3_600_000;
+const TICK_MS: RangeInclusive<u64> = 10..=3_600_000;
+const COMPARE_EVERY_MS: RangeInclusive<u64> = 100..=2_592_000_000;
+const SNAPSHOT_EVERY: RangeInclusive<u64> = 1..=1_000_000_000;
+const SNAPSHOT_EVERY_BYTES: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
+const SNAPSHOT_BYTES_PER_SECOND: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
+/// A buffer must have room for several datagrams of maximum length.
+const SOCKET_BUFFER_BYTES: RangeInclusive<u64> = 200_000..=1_000_000_000;
+const BUSY_POLL_US: RangeInclusive<u64> = 0..=1_000;
+const PROGRAM_VERSION: RangeInclusive<u64> = 0..=u32::MAX as u64;
+const FEATURE_LEVEL: RangeInclusive<u64> = 1..=u32::MAX as u64;
+const DATAGRAM_BYTES: RangeInclusive<u64> = LEAST_BYTES as u64..=LOOPBACK_DATAGRAM as u64;
+const VALUE_BYTES: RangeInclusive<u64> = 1..=MAX_VALUE_BYTES as u64;
+
+/// Validates a config with the key `nodes`. Relative paths stay relative.
+pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
+    for key in keys.keys().filter(|key| *key != FORMER_BOOTSTRAP_KEY) {
+        check_key(key, "", &KEYS)?;
+    }
+    let nodes = match keys.get("nodes") {
+        Some(Value::Object(nodes)) => check_nodes(nodes, "nodes.")?,
+        Some(other) => return Err(type_error("nodes", other, "write a map of names to nodes")),
+        None => {
+            let remedy = "write a map of names to nodes";
+            return Err(Error::config("nodes", "is missing", remedy));
+        }
+    };
+    let cluster_name = cluster_name(keys)?;
+    let data_dir = data_dir(keys)?;
+    let secret = secret(keys)?;
+    if data_dir.is_some() {
+        check_directories(&nodes)?;
+    }
+    let heartbeat_ms = integer(keys, "heartbeat_ms", 30, HEARTBEAT_MS)?;
+    let (shortest_ms, longest_ms) = election_timeout(keys, heartbeat_ms)?;
+    let failure_timeout_ms = failure_timeout(keys, heartbeat_ms)?;
+    let request_timeout_ms = integer(keys, "request_timeout_ms", 10_000, REQUEST_TIMEOUT_MS)?;
+    let snapshot_every = integer(keys, "snapshot_every", 10_000, SNAPSHOT_EVERY)?;
+    let value_bytes = integer(keys, "max_value_bytes", 1 << 20, VALUE_BYTES)?;
+    let buffer_bytes = integer(keys, "socket_buffer_bytes", 4 << 20, SOCKET_BUFFER_BYTES)?;
+    let busy_poll_us = integer(keys, "busy_poll_us", 100, BUSY_POLL_US)?;
+    // The election timeout may be as short as two heartbeat intervals.
+    let inline_apply_ms = integer(keys, "inline_apply_ms", 0, 0..=heartbeat_ms / 2)?;
+    let optional = |key, range| match keys.contains_key(key) {
+        true => integer(keys, key, 0, range).map(Some),
+        false => Ok(None),
+    };
+    let tick_ms = optional("tick_ms", TICK_MS)?;
+    let compare_every_ms = optional("compare_every_ms", COMPARE_EVERY_MS)?;
+    let accept_skipped_until = integer(keys, "accept_skipped_until", 0, 0..=u64::MAX)?;
+    let snapshot_every_bytes = optional("snapshot_every_bytes", SNAPSHOT_EVERY_BYTES)?;
+    let snapshot_bytes_per_second =
+        optional("snapshot_bytes_per_second", SNAPSHOT_BYTES_PER_SECOND)?;
+    let program_version =
+        optional("program_version", PROGRAM_VERSION)?.map(|version| version as u32);
+    let max_feature_level = optional("max_feature_level", FEATURE_LEVEL)?.map(|level| level as u32);
+    let datagram_bytes = optional("datagram_bytes", DATAGRAM_BYTES)?.map(|bytes| bytes as usize);
+    let bootstrap = bootstrap(keys)?;
+    let segmentation_offload = match keys.get("segmentation_offload") {
+        None => true,
+        Some(Value::Bool(is_allowed)) => *is_allowed,
+        Some(other) => {
+            return Err(type_error("segmentation_offload", other, "write true or false"));
+        }
+    };
+    Ok(ValidatedConfig {
+        nodes,
+        cluster_name,
+        program_version,
+        max_feature_level,
+        data_dir,
+        secret,
+        heartbeat_us: heartbeat_ms * 1000,
+        election_timeout_us: (shortest_ms * 1000, longest_ms * 1000),
+        failure_timeout_us: failure_timeout_ms * 1000,
+        request_timeout_us: request_timeout_ms * 1000,
+        snapshot_every,
+        snapshot_every_bytes,
+        tick_us: tick_ms.map(|interval_ms| interval_ms * 1000),
+        compare_every_us: compare_every_ms.map(|interval_ms| interval_ms * 1000),
+        accept_skipped_until,
+        snapshot_bytes_per_second,
+        socket_buffer_bytes: buffer_bytes as usize,
+        busy_poll_us,
+        inline_apply_us: inline_apply_ms * 1000,
+        max_value_bytes: value_bytes as usize,
+        datagram_bytes,
+        segmentation_offload,
+        bootstrap_by_majority: bootstrap == "majority",
+        may_bootstrap: bootstrap != "never",
+    })
+}
+
+/// Returns the key that cannot be combined with this one, because both set the same thing.
+pub(super) fn alternative_key(key: &str) -> Option<&'static str> {
+    match key {
+        "secret" => Some("secret_file"),
+        "secret_file" => Some("secret"),
+        "bootstrap" => Some(FORMER_BOOTSTRAP_KEY),
+        FORMER_BOOTSTRAP_KEY => Some("bootstrap"),
+        _ => None,
+    }
+}
+
+/// Returns whether the config is a map of names to nodes, as in raft-lite, and not an object with
+/// the key `nodes`. A node can also have the name `nodes`.
+pub(super) fn is_flat(keys: &RawConfig) -> bool {
+    match keys.get("nodes") {
+        Some(Value::Object(nodes)) => {
+            let is_field = |key| nodes.get(key).is_some_and(|field| !field.is_object());
+            is_field("ip") || is_field("host") || is_field("port")
+        }
+        Some(_) => false,
+        None => keys.values().any(Value::is_object),
+    }
+}
+
+/// Validates a map of names to nodes.
+pub(super) fn check_flat(keys: &RawConfig) -> Result<(), Error> {
+    for (key, value) in keys {
+        if (KEYS.contains(&key.as_str()) || key == FORMER_BOOTSTRAP_KEY) && !value.is_object() {
+            return Err(Error::config(
+                key,
+                format!("{} is listed among the nodes", show(value)),
+                "move the nodes into a map of their own, next to this key: {\"nodes\": {..}}",
+            ));
+        }
+    }
+    check_nodes(keys, "").map(drop)
+}
+
+/// Creates the error for a config that is not an object.
+pub(super) fn not_an_object(what: &str, value: &Value) -> Error {
+    let remedy = "write an object of keys, such as \
+                  {\"nodes\": {\"node0\": {\"ip\": \"127.0.0.1\", \"port\": 5565}}}";
+    type_error(what, value, remedy)
+}
+
+fn bootstrap(keys: &RawConfig) -> Result<&'static str, Error> {
+    let has_former_key = keys.contains_key(FORMER_BOOTSTRAP_KEY);
+    if has_former_key && keys.contains_key("bootstrap") {
+        let remedy = "remove this key, which is the former name of bootstrap";
+        let problem = "cannot be combined with bootstrap";
+        return Err(Error::config(FORMER_BOOTSTRAP_KEY, problem, remedy));
+    }
+    let key = if has_former_key { FORMER_BOOTSTRAP_KEY } else { "bootstrap" };
+    one_of(keys.get(key), key, ["all", "majority", "never"])
+}
+
+fn cluster_name(keys: &RawConfig) -> Result<Option<String>, Error> {
+    let key = "cluster";
+    let remedy = format!("write a name of 1 to {MAX_NAME_BYTES} bytes, such as \"orders\"");
+    match keys.get(key) {
+        None => Ok(None),
+        Some(Value::String(name)) => match name_problem(name) {
+            None => Ok(Some(name.clone())),
+            Some(problem) => Err(Error::config(key, problem, remedy)),
+        },
+        Some(other) => Err(type_error(key, other, &remedy)),
+    }
+}
+
+fn data_dir(keys: &RawConfig) -> Result<Option<PathBuf>, Error> {
+    let remedy = "write the path of a directory, such as \"data\", or remove the key to keep logs \
+                  in memory only";
+    path_in(keys, "data_dir", remedy)
+}
+
+/// Returns the source of the secret. Errors never contain the secret itself.
+fn secret(keys: &RawConfig) -> Result<Option<SecretSource>, Error> {
+    let remedy = "write the path of a file that contains the secret, such as \"cluster.key\", or \
+                  remove the key if you trust the network";
+    let file = path_in(keys, "secret_file", remedy)?;
+    // Secrets in place of the path would appear in log messages.
+    let is_secret = |line: &str| Keyring::parse([line.trim()]).is_ok();
+    let text = file.as_ref().and_then(|path| path.to_str());
+    if text.is_some_and(|text| text.lines().any(is_secret)) {
+        let problem = "is a secret, and not the path of a file";
+        return Err(Error::config("secret_file", problem, "write the secret into a file"));
+    }
+    let Some(value) = keys.get("secret") else { return Ok(file.map(SecretSource::File)) };
+    let error = |problem: String, remedy| Err(Error::config("secret", problem, remedy));
+    if file.is_some() {
+        let problem = "cannot be combined with secret_file".to_string();
+        return error(problem, "remove one of the two keys");
+    }
+    let texts: Option<Vec<&str>> = match value {
+        Value::String(text) => Some(vec![text]),
+        Value::Array(texts) => texts.iter().map(Value::as_str).collect(),
+        _ => None,
+    };
+    let Some(texts) = texts else {
+        return error("is not a string or a list of strings".to_string(), keyring::REMEDY);
+    };
+    match Keyring::parse(texts) {
+        Ok(secrets) => Ok(Some(SecretSource::Config(secrets))),
+        Err(problem) => error(problem, keyring::REMEDY),
+    }
+}
+
+/// Returns the path with this key, if there is one.
+fn path_in(keys: &RawConfig, key: &str, remedy: &str) -> Result<Option<PathBuf>, Error> {
+    let text = match keys.get(key) {
+        None => return Ok(None),
+        Some(Value::String(text)) => text,
+        Some(other) => return Err(type_error(key, other, remedy)),
+    };
+    if text.is_empty() {
+        return Err(Error::config(key, "\"\" is not a path", remedy));
+    }
+    if text.contains('\0') {
+        let problem = format!("{} contains a zero byte", show(&keys[key]));
+        return Err(Error::config(key, problem, remedy));
+    }
+    let path = PathBuf::from(text);
+    if path.starts_with("~") {
+        let problem = format!("{} does not refer to the home directory", show(&keys[key]));
+        return Err(Error::config(key, problem, "write the full path instead of ~"));
+    }
+    Ok(Some(path))
+}
+
+fn election_timeout(keys: &RawConfig, heartbeat_ms: u64) -> Result<(u64, u64), Error> {
+    let key = "election_timeout_ms";
+    let remedy = "write the minimum and the maximum in milliseconds, such as [150, 300]";
+    let (shortest, longest) = match keys.get(key) {
+        None => (150, 300),
+        Some(Value::Array(pair)) if pair.len() == 2 => match (pair[0].as_u64(), pair[1].as_u64()) {
+            (Some(shortest), Some(longest)) => (shortest, longest),
+            _ => return Err(type_error(key, &keys[key], remedy)),
+        },
+        Some(other) => return Err(type_error(key, other, remedy)),
+    };
+    let problem = match () {
+        _ if longest < shortest => "has a maximum below its minimum".to_string(),
+        _ if longest > MAX_ELECTION_TIMEOUT_MS => {
+            format!("exceeds {MAX_ELECTION_TIMEOUT_MS} ms")
+        }
+        _ if shortest < 2 * heartbeat_ms => {
+            format!("has a minimum below two heartbeat intervals (heartbeat_ms is {heartbeat_ms})")
+        }
+        _ if longest - shortest < heartbeat_ms => format!(
+            "is too narrow, so nodes would start elections at the same time (heartbeat_ms is \
+             {heartbeat_ms})"
+        ),
+        _ => return Ok((shortest, longest)),
+    };
+    Err(Error::config(
+        key,
+        format!("[{shortest}, {longest}] {problem}"),
+        format!(
+            "write [minimum, maximum], with a minimum of at least 2 * heartbeat_ms ({}), and a \
+             maximum that is at least heartbeat_ms greater and at most {}, for example [{}, {}]",
+            2 * heartbeat_ms,
+            MAX_ELECTION_TIMEOUT_MS,
+            5 * heartbeat_ms,
+            10 * heartbeat_ms
+        ),
+    ))
+}
+
+/// Returns the failure timeout. Its minimum of four heartbeat intervals allows for two missed
+/// heartbeats and a probe of the member.
+fn failure_timeout(keys: &RawConfig, heartbeat_ms: u64) -> Result<u64, Error> {
+    let key = "failure_timeout_ms";
+    let default = (6 * heartbeat_ms).max(200);
+    let timeout = integer(keys, key, default, FAILURE_TIMEOUT_MS)?;
+    if timeout >= 4 * heartbeat_ms {
+        return Ok(timeout);
+    }
+    Err(Error::config(
+        key,
+        format!(
+            "{timeout} is shorter than four heartbeat intervals (heartbeat_ms is {heartbeat_ms})"
+        ),
+        format!("write at least {}, or reduce heartbeat_ms", 4 * heartbeat_ms),
+    ))
+}

@@ -1,0 +1,476 @@
+//! Typed state machines: the trait `Replicated`, and how its commands, replies and state are
+//! converted to bytes.
+//!
+//! Every `Replicated` type is a `StateMachine`. The rest of the library uses only `StateMachine`,
+//! except for `typed_client`.
+
+use std::fmt;
+use std::io::Read;
+use std::time::Duration;
+
+use log::Level;
+use serde_core::Serialize;
+use serde_core::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::api::client::Request;
+use crate::api::entry::Entry;
+use crate::api::error::BoxError;
+use crate::api::program_log::{self, Fields};
+use crate::api::state_machine::sealed::Internal;
+use crate::api::state_machine::{CommandCheck, StateMachine, StateView, Undecodable};
+use crate::api::status::Liveness;
+use crate::types::encoding::content::excerpt;
+use crate::types::encoding::output::Output;
+use crate::types::encoding::shape::{Ordered, inspect};
+use crate::types::encoding::state;
+
+/// A state machine with its own types for commands and replies.
+///
+/// This is the simplest way to replicate your data. Pass it to
+/// [`Config::state_machine`](crate::Config::state_machine), and use it through a
+/// [`Client`](crate::Client). The rules of [`StateMachine`] apply: `apply` must be deterministic,
+/// and a panic stops every node.
+///
+/// ```
+/// use kontiki::{Client, Config, Entry, Fatal, RaftNode, Replicated};
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Default, Serialize, Deserialize)]
+/// struct Counter(i64);
+///
+/// impl Replicated for Counter {
+///     type Command = i64;
+///     type Reply = i64;
+///     fn apply(&mut self, amount: i64, _: &Entry) -> Result<i64, Fatal> {
+///         self.0 = self.0.saturating_add(amount);
+///         Ok(self.0)
+///     }
+/// }
+///
+/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
+/// let config = Config::new([("node0", free)])?.state_machine(|_name| Counter::default());
+/// let node = RaftNode::new(config, "node0")?;
+/// node.start()?;
+/// let counter = Client::<Counter>::new(&node);
+/// assert_eq!(counter.command(40).wait()?, 40);
+/// assert_eq!(counter.command(2).wait()?, 42);
+/// assert_eq!(counter.query(|counter| counter.0).wait()?, 42);
+/// # Ok::<(), kontiki::BoxError>(())
+/// ```
+///
+/// # New versions of your program
+///
+/// A node refuses a request whose command it cannot decode. If it cannot decode a command that
+/// another node has accepted, it stops and keeps its log. So only send new kinds of commands when
+/// all nodes run the new version, and keep the old kinds. See
+/// [`guide::state_machines`](crate::guide::state_machines#new-versions-of-your-program).
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a replicated type",
+    note = "implement `kontiki::Replicated` for `{Self}`"
+)]
+pub trait Replicated: Restorable + Send + 'static {
+    /// The commands that clients send. Usually an enum.
+    type Command: Codec;
+    /// The result of a command. Use a `Result` if commands can be invalid.
+    type Reply: Codec;
+
+    /// Applies the next committed command, and returns the reply for its client. The entry contains
+    /// the index of the command in the log, which increases from command to command.
+    ///
+    /// # Errors
+    ///
+    /// An error stops this node. The reported reason contains the error and the index of the entry.
+    /// Only return an error if the node cannot continue, for example because its database has
+    /// failed. All nodes apply the same commands, so an error that depends on the command stops the
+    /// whole cluster. For an invalid command, return a reply that describes the problem.
+    fn apply(&mut self, command: Self::Command, entry: &Entry) -> Result<Self::Reply, Fatal>;
+
+    /// Called when a member goes up or down. See [`StateMachine::on_liveness_change`].
+    fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
+        let _ = (member, liveness);
+    }
+
+    /// Called at regular intervals, if the config contains `tick_ms`. See
+    /// [`StateMachine::on_tick`].
+    fn on_tick(&mut self, time: Duration, index: u64) {
+        let _ = (time, index);
+    }
+
+    /// Returns the index of the last applied entry, for a state on disk. See
+    /// [`StateMachine::applied`].
+    fn applied(&self) -> u64 {
+        0
+    }
+
+    /// Makes the current state durable, for a state on disk. Returns `true` if it did. See
+    /// [`StateMachine::persist`].
+    ///
+    /// # Errors
+    ///
+    /// After an error, the log is kept, and the node tries again later.
+    fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
+        let _ = index;
+        Ok(false)
+    }
+
+    /// Returns a hash of the state. See [`StateMachine::digest`].
+    ///
+    /// By default, returns `None`. The node then hashes a state with `Serialize` itself, and ignores
+    /// the order in maps and hash sets. Implement this function for other collections whose order
+    /// can differ, or to leave out parts of the state.
+    fn digest(&self) -> Option<u64> {
+        None
+    }
+}
+
+/// An error that stops a node. See [`Replicated::apply`].
+///
+/// There is no automatic conversion from other errors, so that `?` does not stop a node by mistake:
+///
+/// ```
+/// use kontiki::Fatal;
+///
+/// fn store(value: &str) -> Result<(), Fatal> {
+///     std::fs::write("/dev/null", value).map_err(Fatal::new)
+/// }
+/// # assert!(store("a").is_ok());
+/// ```
+pub struct Fatal(BoxError);
+
+impl Fatal {
+    /// Creates an error from any other error, or from a text.
+    pub fn new(reason: impl Into<BoxError>) -> Fatal {
+        Fatal(reason.into())
+    }
+}
+
+impl fmt::Debug for Fatal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Display for Fatal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:#}", self.0)
+    }
+}
+
+/// A command or a reply that can be converted to bytes.
+///
+/// All types that implement `Serialize` and `Deserialize` are converted to JSON. JSON is readable
+/// in log messages, and tolerates new fields. Values that JSON would change are errors: NaN,
+/// infinite numbers, `Some(None)`, `Some(())` and `Some(Value::Null)`. [`Request`] describes the
+/// other limits. In a reply, the keys of a map can change their order, so use a list of pairs if it
+/// matters. For another format, implement this trait for a type without these two traits:
+///
+/// ```
+/// use kontiki::{BoxError, Codec};
+///
+/// /// A picture, which would be four times as long in JSON.
+/// struct Picture(Vec<u8>);
+///
+/// impl Codec for Picture {
+///     fn encode(&self) -> Result<Vec<u8>, BoxError> {
+///         Ok(self.0.clone())
+///     }
+///     fn decode(bytes: &[u8]) -> Result<Picture, BoxError> {
+///         Ok(Picture(bytes.to_vec()))
+///     }
+/// }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be a command or a reply, because it cannot be converted to bytes",
+    note = "add `#[derive(serde::Serialize, serde::Deserialize)]` to `{Self}`"
+)]
+pub trait Codec: Sized {
+    /// Converts the value to bytes.
+    ///
+    /// # Errors
+    ///
+    /// After an error, a command is not sent. For a reply, the client receives the error, but the
+    /// command is committed.
+    fn encode(&self) -> Result<Vec<u8>, BoxError>;
+
+    /// Converts the bytes back. They can come from another version of the program.
+    ///
+    /// # Errors
+    ///
+    /// The node that receives a request decodes its command first, and refuses it after an error.
+    /// A node that cannot decode an accepted command stops. If a reply cannot be decoded, the
+    /// client receives an error, but the command is committed.
+    fn decode(bytes: &[u8]) -> Result<Self, BoxError>;
+
+    #[doc(hidden)]
+    fn to_request(&self, _: Internal) -> Request {
+        match self.encode() {
+            Ok(bytes) => Request::bytes(bytes),
+            Err(error) => Request::invalid(format!("the command cannot be encoded: {error:#}")),
+        }
+    }
+
+    #[doc(hidden)]
+    fn to_output(&self, _: Internal) -> Result<Output, BoxError> {
+        Ok(Output::Bytes(self.encode()?.into()))
+    }
+
+    #[doc(hidden)]
+    fn from_output(output: &Output, _: Internal) -> Result<Self, BoxError> {
+        match output {
+            Output::Bytes(bytes) => Self::decode(bytes),
+            _ => Err("the reply was stored as JSON, but its type now has its own `Codec`".into()),
+        }
+    }
+}
+
+/// Converts the value to JSON.
+impl<T: Serialize + DeserializeOwned> Codec for T {
+    fn encode(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(serde_json::to_vec(self)?)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<T, BoxError> {
+        Ok(serde_json::from_slice(bytes)?)
+    }
+
+    fn to_request(&self, _: Internal) -> Request {
+        Request::exact_command(self)
+    }
+
+    fn to_output(&self, _: Internal) -> Result<Output, BoxError> {
+        Ok(Output::from_reply(self)?)
+    }
+
+    fn from_output(output: &Output, _: Internal) -> Result<T, BoxError> {
+        Ok(output.parse()?)
+    }
+}
+
+/// A state that can be saved and restored.
+///
+/// All types that implement `Serialize` and `Deserialize` are saved as JSON, or as MessagePack if
+/// JSON cannot represent them: maps with tuples or structs as keys, NaN, or more than 127 levels of
+/// arrays and objects. MessagePack needs [feature level 2](crate::guide::operations#upgrades).
+/// Implement this trait yourself if the state is stored elsewhere, or if you need another format.
+/// Your type must then not implement both of them.
+///
+/// # States that cannot be saved
+///
+/// The node reads each snapshot back, so for a moment the memory contains the state, the snapshot
+/// and the copy. If the copy differs from the state, the node keeps its log, logs a warning, and
+/// reports [`Health::SnapshotFailed`](crate::Health::SnapshotFailed). The causes are:
+///
+/// - `Some(None)`, `Some(())` and `Some(Value::Null)`, which become `None`. Use an enum of your own.
+/// - Nesting of more than 512 levels. Each collection, struct, variant and `Some` is one level. If
+///   commands can deepen the state, limit this in `apply`: Rust also drops values recursively.
+/// - A `Deserialize` that returns another value, as for ambiguous untagged enums. Mark a cache with
+///   `#[serde(skip)]` instead of `skip_deserializing`.
+///
+/// # Shared state
+///
+/// When a state with `Deserialize` is restored, a new value replaces it. An `Arc` in it is then
+/// no longer shared with the rest of the program, and fields with `#[serde(skip)]` have their
+/// default values. To keep them, implement this trait yourself. See
+/// [`guide::state_machines`](crate::guide::state_machines#reading-the-state-elsewhere) for an
+/// example.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be replicated, because its state cannot be saved",
+    note = "add `#[derive(serde::Serialize, serde::Deserialize)]` to `{Self}`"
+)]
+pub trait Restorable {
+    /// Saves the whole state. See [`StateMachine::snapshot`].
+    ///
+    /// # Errors
+    ///
+    /// After an error, the log is kept, and the node tries again later.
+    fn save_snapshot(&self) -> Result<Vec<u8>, BoxError>;
+
+    /// Returns a view of the state that is saved while further commands are applied. By default, it
+    /// contains the result of `save_snapshot`. See [`StateMachine::state_view`].
+    ///
+    /// # Errors
+    ///
+    /// See `save_snapshot`.
+    fn state_view(&self) -> Result<StateView, BoxError> {
+        let snapshot = self.save_snapshot()?;
+        Ok(Box::new(move |out| Ok(out.write_all(&snapshot)?)))
+    }
+
+    /// Replaces the whole state by a saved one. See [`StateMachine::restore`].
+    ///
+    /// # Errors
+    ///
+    /// After an error, the node stops and logs the reason.
+    fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError>;
+
+    /// Like `load_snapshot`, but reads the snapshot as a stream. By default, reads it into memory
+    /// and calls `load_snapshot`. Implement this function if the snapshot is too large to be in
+    /// memory together with the state.
+    ///
+    /// # Errors
+    ///
+    /// See `load_snapshot`.
+    fn load_snapshot_from(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
+        let mut bytes = Vec::new();
+        snapshot.read_to_end(&mut bytes)?;
+        self.load_snapshot(&bytes)
+    }
+
+    /// Returns `Null` for a snapshot that is not JSON.
+    #[doc(hidden)]
+    fn saved_json(&self, _: Internal) -> Result<Value, BoxError> {
+        Ok(serde_json::from_slice(&self.save_snapshot()?).unwrap_or_default())
+    }
+
+    #[doc(hidden)]
+    fn saved_digest(&self, _: Internal) -> Option<u64> {
+        None
+    }
+}
+
+/// Saves the state, and verifies that the snapshot restores the same state.
+impl<T: Serialize + DeserializeOwned> Restorable for T {
+    fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        state::save(self)?.verify()
+    }
+
+    fn state_view(&self) -> Result<StateView, BoxError> {
+        let saved = state::save(self)?;
+        // The view reads the state back while further commands are applied.
+        Ok(Box::new(move |out| Ok(out.write_all(&saved.verify()?)?)))
+    }
+
+    fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        *self = state::load(snapshot)?;
+        Ok(())
+    }
+
+    fn saved_json(&self, _: Internal) -> Result<Value, BoxError> {
+        state::to_value(self)
+    }
+
+    fn saved_digest(&self, _: Internal) -> Option<u64> {
+        inspect(self, Ordered::Lists).ok().map(|shape| shape.digest)
+    }
+}
+
+/// Untyped clients can use typed state machines, too: commands and replies are JSON, and every
+/// query returns the whole state as JSON. If a reply cannot be encoded, they receive
+/// `{"error": reason}`.
+impl<M: Replicated> StateMachine for M {
+    fn apply(&mut self, entry: &Entry) -> Value {
+        match self.apply_entry(entry, Internal(())) {
+            Ok(output) => output.into_value(),
+            // Another state machine wraps this one, so the node does not learn of the error.
+            Err(error) if error.is::<Undecodable>() => {
+                program_log::write(
+                    Level::Warn,
+                    program_log::node_of(&std::thread::current()),
+                    format_args!("skipped an entry: {error}: {}", entry.content().excerpt()),
+                    Fields { index: Some(entry.index), ..Fields::default() },
+                );
+                json!({ "error": error.to_string() })
+            }
+            Err(error) => panic!("{error:#}"),
+        }
+    }
+
+    fn command_check(&self, _: Internal) -> Option<CommandCheck> {
+        Some(|bytes| Ok(decode_command::<M>(bytes).map(drop)?))
+    }
+
+    fn apply_entry(&mut self, entry: &Entry, token: Internal) -> Result<Output, BoxError> {
+        let command = decode_command::<M>(entry.bytes())?;
+        let reply = Replicated::apply(self, command, entry).map_err(|Fatal(error)| error)?;
+        let output = reply.to_output(token);
+        Ok(output.unwrap_or_else(|error| {
+            Output::Error(format!("the reply cannot be encoded: {error:#}"))
+        }))
+    }
+
+    fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
+        Replicated::on_liveness_change(self, member, liveness);
+    }
+
+    fn on_tick(&mut self, time: Duration, index: u64) {
+        Replicated::on_tick(self, time, index);
+    }
+
+    fn query(&self, query: &Value) -> Value {
+        let state = self.try_query(query, Internal(()));
+        state.unwrap_or_else(|error| json!({ "error": error.to_string() }))
+    }
+
+    fn try_query(&self, _: &Value, token: Internal) -> Result<Value, BoxError> {
+        let state = self.saved_json(token);
+        Ok(state.map_err(|error| format!("the state cannot be returned as JSON: {error:#}"))?)
+    }
+
+    fn digest(&self) -> Option<u64> {
+        Replicated::digest(self).or_else(|| self.saved_digest(Internal(())))
+    }
+
+    /// Uses the view, because it also verifies that the state can be restored.
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        let mut snapshot = Vec::new();
+        Restorable::state_view(self)?(&mut snapshot)?;
+        Ok(snapshot)
+    }
+
+    fn state_view(&self) -> Result<StateView, BoxError> {
+        Restorable::state_view(self)
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.load_snapshot(snapshot)
+    }
+
+    fn restore_from(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
+        self.load_snapshot_from(snapshot)
+    }
+
+    fn applied(&self) -> u64 {
+        Replicated::applied(self)
+    }
+
+    fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
+        Replicated::persist(self, index)
+    }
+}
+
+fn decode_command<M: Replicated>(bytes: &[u8]) -> Result<M::Command, Undecodable> {
+    // The error may quote any part of the command.
+    M::Command::decode(bytes).map_err(|error| Undecodable(excerpt(&format!("{error:#}"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Switch;
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    enum Command {
+        Toggle,
+    }
+
+    impl Replicated for Switch {
+        type Command = Command;
+        type Reply = ();
+        fn apply(&mut self, _: Command, _: &Entry) -> Result<(), Fatal> {
+            Ok(())
+        }
+    }
+
+    /// The error of `serde` quotes the unknown variant. It is logged, and cached as the reply.
+    #[test]
+    fn the_error_for_an_invalid_command_is_one_short_line() {
+        let entry = Entry::new(1, 1, &format!("a\n\x1b{}", "ä".repeat(10_000))).unwrap();
+        let reply = StateMachine::apply(&mut Switch, &entry);
+        let error = reply["error"].as_str().expect("an error");
+        assert!(error.chars().count() < 250, "{} bytes", error.len());
+        assert!(error.contains(r"a\n\u{1b}ää") && error.ends_with("ä..."), "{error}");
+    }
+}

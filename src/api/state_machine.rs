@@ -1,0 +1,446 @@
+//! The trait `StateMachine`, which users implement.
+
+use std::any::{Any, TypeId, type_name};
+use std::fmt;
+use std::io::{self, Read};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::api::entry::Entry;
+use crate::api::error::BoxError;
+use crate::api::status::Liveness;
+use crate::types::encoding::output::Output;
+
+/// Writes the state of a state machine at one point in time. See [`StateMachine::state_view`].
+pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> + Send>;
+
+/// Returns an error if a typed state machine cannot decode this command.
+pub(crate) type CommandCheck = fn(&[u8]) -> Result<(), BoxError>;
+
+/// The error of `StateMachine::apply_entry` for a command that cannot be decoded. The state has not
+/// changed.
+#[derive(Debug)]
+pub(crate) struct Undecodable(pub(crate) String);
+
+impl fmt::Display for Undecodable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "invalid command: {}", self.0)
+    }
+}
+
+impl std::error::Error for Undecodable {}
+
+/// The state of a program, which is the same on all nodes, because all nodes apply the same
+/// committed entries in the same order.
+///
+/// This trait works with entries and JSON values. [`Replicated`](crate::Replicated) is simpler: it
+/// uses your own types, and saves the state for you.
+///
+/// Pass a function that creates the state machine to
+/// [`Config::state_machine`](crate::Config::state_machine). Each node creates its own instance. The
+/// node applies entries and answers queries in a separate thread, one after the other. A slow
+/// function delays the replies and the [`stop`](crate::RaftNode::stop) of this node, but not its
+/// heartbeats. The config key [`inline_apply_ms`](crate::guide::performance#state-machines) gives up
+/// this protection for faster commits. The following sections describe a node without this key.
+///
+/// # Determinism
+///
+/// The result of `apply` must depend only on the state and the entry. Do not use clocks, random
+/// numbers, environment variables, the iteration order of a `HashMap` or the results of I/O. Let
+/// the client determine such values and put them into the command. If the state of two nodes
+/// differs, they return different results from then on.
+/// [`Request::compare_states`](crate::Request::compare_states) detects this.
+///
+/// # Panics
+///
+/// If a function panics, the node stops. The program continues, unless it is compiled with
+/// `panic = "abort"`. The next call to the node returns an error with the name of the function, the
+/// index of the entry and, for `apply`, the beginning of its value. All nodes apply the same entry,
+/// and apply it again after each restart. Therefore an `apply` that panics stops the whole cluster,
+/// until you deploy a version of the program that accepts this entry. For an invalid command,
+/// return a value that describes the error instead.
+///
+/// # Slow state machines
+///
+/// A slow state machine does not let the memory or disk usage grow without limit. The leader
+/// accepts about as many commands as its state machine applies in two seconds, but at least 64, and
+/// 1,000 before it has measured the speed. All other commands wait. If they time out, the leader
+/// refuses its own ones, but those that another node has sent to it end with
+/// [`Unknown`](crate::RequestError::Unknown). A follower that is far behind stops accepting entries
+/// for some time, and may receive a snapshot instead. If a state machine is behind, or a function
+/// other than `snapshot` and `restore` takes longer than one second, the node logs a warning.
+///
+/// Snapshots are the exception: the log grows until the next one is complete. If this takes more
+/// than 30 seconds, the node logs a warning.
+///
+/// Queries and commands take turns: after 200 ms of queries, the node applies the waiting entries
+/// for up to about half a second. Then it continues with the queries that have not timed out.
+///
+/// If a function of the leader has not returned for three seconds and this blocks new commands or
+/// ticks, another voter takes over, unless its own state machine hangs, too. This takes longer if
+/// `heartbeat_ms` exceeds 500. A leader does not hand over while it creates a snapshot for a
+/// follower. After a transfer of the leadership, it leads for at least 30 seconds, unless its state
+/// machine was already stalled.
+///
+/// # Waiting for requests
+///
+/// In these functions, [`Pending::wait`](crate::Pending::wait) returns an error instead of
+/// blocking, and `stop` does not wait.
+///
+/// # Example
+///
+/// ```
+/// use kontiki::{BoxError, Entry, StateMachine};
+/// use serde_json::{Value, json};
+///
+/// /// Adds up the numbers that it is given.
+/// #[derive(Default)]
+/// struct Sum(i64);
+///
+/// impl StateMachine for Sum {
+///     fn apply(&mut self, entry: &Entry) -> Value {
+///         let Ok(number) = entry.parse::<i64>() else { return json!({"error": "not a number"}) };
+///         self.0 = self.0.wrapping_add(number);
+///         json!(self.0)
+///     }
+///     fn query(&self, _: &Value) -> Value {
+///         json!(self.0)
+///     }
+///     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+///         Ok(self.0.to_le_bytes().to_vec())
+///     }
+///     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+///         self.0 = i64::from_le_bytes(snapshot.try_into()?);
+///         Ok(())
+///     }
+/// }
+///
+/// let mut sum = Sum::default();
+/// assert_eq!(sum.apply(&Entry::new(1, 1, &40)?), json!(40));
+/// assert_eq!(sum.apply(&Entry::new(2, 1, &2)?), json!(42));
+/// # Ok::<(), serde_json::Error>(())
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a state machine",
+    note = "implement `kontiki::Replicated` for `{Self}`, or `kontiki::StateMachine` if you need \
+            full control"
+)]
+pub trait StateMachine: Any + Send {
+    /// Applies the next committed entry. Returns the result for the client that sent it
+    /// ([`Reply::value`](crate::Reply::value)).
+    ///
+    /// Called once for each client entry, in the order of the log. The indexes have gaps, because
+    /// the log also contains internal entries. After a restart, the new state machine first
+    /// receives the newest snapshot, if there is one, and then the entries after it. With
+    /// `data_dir`, an entry is durable on this node before this function is called. The new state
+    /// and the result must both be deterministic.
+    fn apply(&mut self, entry: &Entry) -> Value;
+
+    /// Calls `apply`. Typed state machines can return bytes, or an error that stops the node.
+    #[doc(hidden)]
+    fn apply_entry(&mut self, entry: &Entry, _: sealed::Internal) -> Result<Output, BoxError> {
+        Ok(Output::Json(self.apply(entry)))
+    }
+
+    /// Returns the check for new commands, if the commands have a type.
+    #[doc(hidden)]
+    fn command_check(&self, _: sealed::Internal) -> Option<CommandCheck> {
+        None
+    }
+
+    /// Calls `query`. Typed state machines can return an error.
+    #[doc(hidden)]
+    fn try_query(&self, query: &Value, _: sealed::Internal) -> Result<Value, BoxError> {
+        Ok(self.query(query))
+    }
+
+    /// Returns the type of this state machine and its name.
+    #[doc(hidden)]
+    fn machine_type(&self, _: sealed::Internal) -> (TypeId, &'static str) {
+        (TypeId::of::<Self>(), type_name::<Self>())
+    }
+
+    /// Called when a member goes up or down
+    /// ([`MemberStatus::liveness`](crate::MemberStatus::liveness)). Does nothing by default.
+    ///
+    /// Every node calls this function at the same position in the log, between the same entries.
+    /// You can therefore react to failures in the replicated state, for example by assigning the
+    /// jobs of a failed worker to another one. Like [`apply`](StateMachine::apply), this function
+    /// must be deterministic. Changes that a snapshot covers are not reported again, so the
+    /// snapshot must contain their effects.
+    ///
+    /// A log entry can contain several changes. They are reported one after the other, with the
+    /// same index. A state machine with its own persistent storage
+    /// ([`applied`](StateMachine::applied)) must therefore not store this index as applied before
+    /// it is called for a greater one. After a restart, changes after the last applied index are
+    /// reported again.
+    ///
+    /// ```
+    /// # use kontiki::{BoxError, Entry, StateMachine, Liveness};
+    /// # use serde_json::{Value, json};
+    /// # use std::collections::BTreeMap;
+    /// /// The worker of each job.
+    /// #[derive(Default)]
+    /// struct Jobs(BTreeMap<u64, String>);
+    ///
+    /// impl StateMachine for Jobs {
+    ///     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
+    ///         if !liveness.up {
+    ///             self.0.retain(|_, worker| worker != member); // Others can take these jobs.
+    ///         }
+    ///     }
+    ///     // apply, query, snapshot, restore
+    /// #   fn apply(&mut self, _: &Entry) -> Value {
+    /// #       Value::Null
+    /// #   }
+    /// #   fn query(&self, _: &Value) -> Value {
+    /// #       Value::Null
+    /// #   }
+    /// #   fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+    /// #       Ok(Vec::new())
+    /// #   }
+    /// #   fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+    /// #       Ok(())
+    /// #   }
+    /// }
+    ///
+    /// let mut jobs = Jobs([(5, "worker1".to_string())].into());
+    /// jobs.on_liveness_change("worker1", Liveness::new(false, 34));
+    /// assert!(jobs.0.is_empty());
+    /// ```
+    fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
+        #[allow(deprecated)]
+        self.verdict(member, liveness);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `on_liveness_change`")]
+    fn verdict(&mut self, member: &str, liveness: Liveness) {
+        let _ = (member, liveness);
+    }
+
+    /// Called at regular intervals with the *cluster time*, if the config contains `tick_ms`. Does
+    /// nothing by default. Use it to let data expire, or to start work after some time.
+    ///
+    /// All voters need `tick_ms`. While a node without this key leads, no node receives ticks.
+    ///
+    /// The leader writes the cluster time into the log as an entry of its own, which has this index.
+    /// So all nodes receive the same time at the same position in the log, and this function is
+    /// deterministic if it uses no other clock.
+    ///
+    /// The cluster time starts at zero when the cluster is created, and never decreases. It never
+    /// runs faster than the clocks of the nodes, so something that ends after a minute never ends too
+    /// early. But it may end later: the time without a leader does not count, and with each new
+    /// leader, the time since the last tick is lost. So choose an interval that is much shorter than
+    /// the periods to measure. When a client starts a period, begin it with the next tick, because the
+    /// last one may have been long ago.
+    /// [`guide::state_machines`](crate::guide::state_machines#data-that-expires) contains an example.
+    ///
+    /// The leader skips ticks while it has not applied the previous one. So no node receives a tick
+    /// while another function of the leader runs, such as a slow `snapshot`. If this takes three
+    /// seconds, another voter usually takes over, and this time is lost. The leader does not wait
+    /// for other nodes, so `tick_ms` must be longer than the duration of this function on the
+    /// slowest node. After a restart, ticks that a snapshot covers are not repeated.
+    fn on_tick(&mut self, time: Duration, index: u64) {
+        let _ = (time, index);
+    }
+
+    /// Answers a query without modifying the state.
+    ///
+    /// Called for [`Request::query`](crate::Request::query) after this node has applied everything
+    /// that was committed before the query was sent. Also called for
+    /// [`Request::local`](crate::Request::local), which does not wait for this.
+    fn query(&self, query: &Value) -> Value;
+
+    /// Serializes the whole state for [`restore`](StateMachine::restore), in any format.
+    ///
+    /// Called after at most `snapshot_every` entries, earlier if the entries are long, and later if
+    /// the state is large. When the snapshot is saved, old entries that it covers are deleted from
+    /// the log. Nodes that are far behind receive the snapshot instead of the log. It can have up
+    /// to 64 GiB.
+    ///
+    /// Also called at each start of the node, before the first entry is applied, so that a
+    /// restarted node can return to the initial state
+    /// ([`Config::state_machine`](crate::Config::state_machine)). This call is omitted if
+    /// [`applied`](StateMachine::applied) returns an index greater than 0.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the log is kept, and the node tries again later. Until then, its health is
+    /// [`SnapshotFailed`](crate::Health::SnapshotFailed).
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError>;
+
+    /// Returns a view of the current state, which writes the same bytes as
+    /// [`snapshot`](StateMachine::snapshot). The view runs in a thread of its own, while this state
+    /// machine applies further entries.
+    ///
+    /// By default, the view contains the result of `snapshot`. For a large state, `snapshot` takes
+    /// seconds, and the clients of this node wait. Implement this function if the state can be
+    /// copied quickly, for example because it is shared in an [`Arc`](std::sync::Arc), or with a
+    /// read transaction of a database.
+    ///
+    /// ```
+    /// # use kontiki::{BoxError, Entry, StateMachine, StateView};
+    /// # use serde_json::Value;
+    /// use std::sync::Arc;
+    ///
+    /// /// A list of large texts. A snapshot copies only the pointers.
+    /// struct Texts(Vec<Arc<str>>);
+    ///
+    /// impl StateMachine for Texts {
+    ///     fn state_view(&self) -> Result<StateView, BoxError> {
+    ///         let texts = self.0.clone();
+    ///         Ok(Box::new(move |out| {
+    ///             let texts: Vec<&str> = texts.iter().map(|text| &**text).collect();
+    ///             Ok(serde_json::to_writer(out, &texts)?)
+    ///         }))
+    ///     }
+    ///     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+    ///         let mut bytes = Vec::new();
+    ///         self.state_view()?(&mut bytes)?;
+    ///         Ok(bytes)
+    ///     }
+    ///     // apply, query, restore
+    /// #   fn apply(&mut self, _: &Entry) -> Value {
+    /// #       Value::Null
+    /// #   }
+    /// #   fn query(&self, _: &Value) -> Value {
+    /// #       Value::Null
+    /// #   }
+    /// #   fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+    /// #       Ok(())
+    /// #   }
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// After an error of this function or of the view, the log is kept, and the node tries again
+    /// later. When the node stops, the next write or flush of the view fails.
+    fn state_view(&self) -> Result<StateView, BoxError> {
+        let snapshot = self.snapshot()?;
+        Ok(Box::new(move |out| Ok(out.write_all(&snapshot)?)))
+    }
+
+    /// Returns a hash of the state, for
+    /// [`Request::compare_states`](crate::Request::compare_states). Equal states must have the same
+    /// hash on all nodes.
+    ///
+    /// By default, returns `None`, and the node hashes the bytes of
+    /// [`state_view`](StateMachine::state_view) in another thread. Implement this function if equal
+    /// states can have different bytes, for example because a snapshot lists a `HashMap`.
+    fn digest(&self) -> Option<u64> {
+        None
+    }
+
+    /// Makes the current state durable, for a state machine with its own persistent storage.
+    /// Returns `true` if the state is durable. By default, does nothing and returns `false`.
+    ///
+    /// The node then deletes its log up to `index` without a snapshot of the state. Therefore
+    /// [`applied`](StateMachine::applied) must return at least this index from then on, also after a
+    /// restart. State and index must be saved atomically. If `applied` returns less, the node logs a
+    /// warning, and keeps its log until it has saved a snapshot of the whole state.
+    ///
+    /// Called instead of `snapshot`, normally after `snapshot_every` entries at the latest. The
+    /// node saves the request ids and their replies each time, so the calls are less frequent if
+    /// these are large. The size of the state has no influence. Also called after a snapshot was
+    /// restored, and once after a start if the state machine was ahead of the last snapshot.
+    ///
+    /// The clients of this node wait in the meantime. The node still calls
+    /// [`state_view`](StateMachine::state_view) or [`snapshot`](StateMachine::snapshot) if another
+    /// member needs the whole state, for example a new one. It calls `persist` immediately before, so
+    /// the view can be a read transaction of the database.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the log is kept, and the node tries again later.
+    fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
+        let _ = index;
+        Ok(false)
+    }
+
+    /// Replaces the whole state with a snapshot. The snapshot may have been created by another
+    /// node, or by an earlier version of the program.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the node stops and logs the reason.
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError>;
+
+    /// Replaces the whole state with a snapshot, like [`restore`](StateMachine::restore), which is
+    /// called by default. Implement this function if the snapshot is too large to be in memory
+    /// together with the state.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the node stops and logs the reason. It also stops if reading the snapshot
+    /// has failed, even if this function returns `Ok`.
+    fn restore_from(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
+        let mut bytes = Vec::new();
+        snapshot.read_to_end(&mut bytes)?;
+        self.restore(&bytes)
+    }
+
+    /// Returns the index of the last applied entry, for a state machine with its own persistent
+    /// storage. State machines that start with an empty state return 0, which is the default.
+    ///
+    /// Called when the node starts, and after `persist`. At the start, entries up to this index
+    /// are not applied again, and snapshots
+    /// up to this index are not restored. Therefore the index must be saved atomically with the
+    /// state. The results of skipped entries are not available any more: see
+    /// [`Reply::value_kept`](crate::Reply::value_kept). If the state machine is ahead of the node's
+    /// log, it receives no queries until the log has caught up.
+    ///
+    /// Use `data_dir`, so that the log survives, too. Never keep the state of another cluster, or a
+    /// state that is newer than a restored backup. The state machine would skip entries that it
+    /// has never applied. If the node detects this, it stops, or [`start`](crate::RaftNode::start)
+    /// fails. It cannot detect it if the new log has already reached this index. A follower also
+    /// needs the failure detector for it.
+    ///
+    /// With [`persist`](StateMachine::persist), the node rarely needs a snapshot of the state. The
+    /// example `kv` in the repository keeps its state in a database (redb).
+    fn applied(&self) -> u64 {
+        0
+    }
+}
+
+/// The types that the function passed to `Config::state_machine` can return. Their trait is sealed,
+/// because this module is private.
+pub(crate) mod sealed {
+    use super::{BoxError, StateMachine};
+
+    /// Argument of hidden functions, which only the library can call.
+    #[derive(Clone, Copy)]
+    pub struct Internal(pub(crate) ());
+
+    /// A state machine, a boxed state machine of any type, or a `Result` with one of them, because
+    /// creating it can fail.
+    #[diagnostic::on_unimplemented(
+        message = "`{Self}` is not a state machine",
+        note = "implement `kontiki::Replicated` for `{Self}`, or `kontiki::StateMachine` if you \
+                need full control"
+    )]
+    pub trait IntoStateMachine {
+        /// Returns the state machine or the error.
+        fn into_machine(self) -> Result<Box<dyn StateMachine>, BoxError>;
+    }
+
+    impl<M: StateMachine> IntoStateMachine for M {
+        fn into_machine(self) -> Result<Box<dyn StateMachine>, BoxError> {
+            Ok(Box::new(self))
+        }
+    }
+
+    impl IntoStateMachine for Box<dyn StateMachine> {
+        fn into_machine(self) -> Result<Box<dyn StateMachine>, BoxError> {
+            Ok(self)
+        }
+    }
+
+    impl<M: IntoStateMachine, E: Into<BoxError>> IntoStateMachine for Result<M, E> {
+        fn into_machine(self) -> Result<Box<dyn StateMachine>, BoxError> {
+            self.map_err(E::into)?.into_machine()
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! The status that a node reports: `Status`, with the `MemberStatus` of each member.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::api::entry::Entry;
+use crate::api::recorder::Recorder;
+use crate::types::membership::address::NodeAddress;
+
+pub use crate::types::membership::MemberRole;
+pub use crate::types::role::Role;
+
+/// The status of a node at one point in time.
+///
+/// It contains only what this node knows. Other nodes may know newer entries. Committed entries
+/// never change: every node has, or will have, the same `entry` at this index. Cloning is cheap,
+/// except for the names of the members.
+///
+/// ```
+/// use kontiki::{Config, RaftNode, Role};
+/// use serde_json::json;
+///
+/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
+/// let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+/// node.start()?;
+/// node.client_request(json!("a value"))?.wait()?;
+///
+/// let known = node.check_committed_entry();
+/// assert_eq!(known.entry.as_ref().unwrap().value(), json!("a value"));
+/// assert_eq!((known.role, known.leader.as_deref()), (Role::Leader, Some("node0")));
+/// assert!(known.is_voter() && known.quorum_ago.is_some());
+/// let [member] = &known.members[..] else { panic!("{known}") };
+/// assert!(member.is_up() && member.is_voter());
+/// let token = member.liveness.unwrap().index; // a fencing token
+/// assert_eq!(known.fencing_token, Some(token));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Status {
+    /// Name of the node.
+    pub node: String,
+    /// Current role of the node.
+    pub role: Role,
+    /// Newest term that the node knows, or 0 before the first election.
+    pub term: u64,
+    /// Leader of this term, if the node knows it.
+    pub leader: Option<String>,
+    /// Newest committed entry of a client, or `None` if there is none.
+    pub entry: Option<Entry>,
+    /// Members of the cluster, sorted by name, from the newest committed configuration that the
+    /// node knows. After a start and before the first contact with a majority, from the newest
+    /// configuration in its log, which may not be committed. Empty before the node joins a cluster.
+    /// Never contains the node itself after its removal.
+    pub members: Vec<MemberStatus>,
+    /// A random number that identifies the log of this node. A node that loses its log returns with
+    /// another number.
+    pub node_id: u64,
+    /// Time since the last contact with a majority, directly or through the leader. `None` if there
+    /// was no contact since the node was started. If it keeps growing, the node is disconnected. It
+    /// also grows if the node hears the leader, but the leader does not hear the node.
+    ///
+    /// In normal operation, it is at most a few heartbeat intervals. It includes the time during
+    /// which the process or the machine was suspended, and the time that a message waited to be
+    /// processed. On a follower, it does not include the time that the leader's last heartbeat spent
+    /// in the network.
+    pub quorum_ago: Option<Duration>,
+    /// Index of the log entry that marked this node as up after its current start. `None` if there
+    /// is no such entry yet, or if the node has been marked down since.
+    ///
+    /// Each assignment of work to this node must contain this fencing token, and the node returns
+    /// the token from the assignment with the result. Do not read it when the work is finished: if
+    /// the node was marked down and up again in the meantime, the new token would make an outdated
+    /// result valid ([`guide::failure_detector`](crate::guide::failure_detector)).
+    ///
+    /// It may be updated slightly later than [`on_commit`](crate::Config::on_commit) is called.
+    /// Compared with an index from a log entry, a smaller value therefore proves nothing, but a
+    /// greater one proves that the node was down in between.
+    pub fencing_token: Option<u64>,
+    /// Nodes that this node waits for before it can bootstrap or join its cluster. Empty once it
+    /// belongs to a cluster.
+    pub waiting_for: Vec<String>,
+    /// The candidate that this node voted for in this term, possibly itself. `None` if it has not
+    /// voted.
+    pub voted_for: Option<String>,
+    /// Index of the last log entry that this node knows to be committed, including internal
+    /// entries, or 0.
+    pub commit_index: u64,
+    /// Time during which entries of the log have been waiting, and none was committed. `None` if no
+    /// entry is waiting. In normal operation, it is a few round trips and disk writes.
+    pub commit_stalled_for: Option<Duration>,
+    /// Index of the last log entry that this node has applied to its state, or 0.
+    pub applied_index: u64,
+    /// Maximum age of the state of this node: the state contains everything that was committed
+    /// longer ago than this. On a follower, add the time that a message of the leader needs. `None`
+    /// if the age is not known, for example because the node was just started and does not have the
+    /// whole log yet.
+    ///
+    /// In normal operation, it is a few heartbeat intervals, or longer if `apply` is slow. See also
+    /// [`Reply::age`](crate::Reply::age).
+    pub state_age: Option<Duration>,
+    /// Index of the last log entry of this node. Entries after `commit_index` can still be
+    /// replaced, so this index can decrease.
+    pub last_index: u64,
+    /// Time until the node starts an election, unless it hears from the leader in the meantime.
+    /// `None` for leaders, for nodes that are not running, and for nodes that cannot become the
+    /// leader, such as learners. For a candidate, the time until it tries again.
+    pub election_in: Option<Duration>,
+    /// Lowest program version among the members of the cluster, as far as this node knows
+    /// ([`Config::program_version`](crate::Config::program_version)). After the start of a program,
+    /// this is the version in its last snapshot, or 0, until the node has contact with a majority.
+    pub program_version: u32,
+    /// Number of requests of this node that have not been answered yet.
+    pub pending_requests: usize,
+    /// Number of entries that are known to be committed, but not applied yet.
+    pub(crate) unapplied_commits: u64,
+    /// Time since the state machine last returned a result. `None` if it has no work.
+    pub(crate) machine_busy_for: Option<Duration>,
+    /// The number of the last skipped command, unless the config accepts it.
+    pub(crate) skipped_until: Option<u64>,
+    /// The comparison in which the state differed from that of the majority.
+    pub(crate) diverged_at: Option<u64>,
+    /// Number of members with a different state in the last comparison.
+    pub(crate) different_states: usize,
+    /// Why the state machine could not create the last snapshot.
+    pub(crate) snapshot_failure: Option<String>,
+    /// Names of the nodes that should belong to this cluster, but belong to another one.
+    pub(crate) split_from: Vec<String>,
+    /// Heartbeat interval of the leader, or of this node if that is longer.
+    pub(crate) heartbeat: Duration,
+    /// Name of the cluster in the config, if there is one.
+    pub(crate) cluster_name: Option<String>,
+    /// Why the node has failed, if it has.
+    pub(crate) failure: Option<String>,
+    pub(crate) recorder: Arc<Recorder>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `node_id`")]
+    pub incarnation: u64,
+    #[doc(hidden)]
+    #[deprecated(note = "use `fencing_token`")]
+    pub up_since: Option<u64>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `election_in`")]
+    pub campaigns_in: Option<Duration>,
+}
+
+impl Status {
+    /// Returns whether this node is a voter, according to the committed configuration.
+    ///
+    /// A node that has lost its log cannot vote until this function returns `true`. A node without
+    /// `data_dir` loses its log when its process ends. See also [`has_rejoined`](Status::has_rejoined).
+    pub fn is_voter(&self) -> bool {
+        let own = |member: &&MemberStatus| member.node_id == Some(self.node_id);
+        self.members.iter().find(own).is_some_and(MemberStatus::is_voter)
+    }
+}
+
+/// Writes one line with the name, role, term, leader and newest entry, and the nodes that this node
+/// waits for.
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {} in term {}", self.node, self.role, self.term)?;
+        match &self.leader {
+            Some(leader) => write!(f, ", leader {leader}")?,
+            None => f.write_str(", leader unknown")?,
+        }
+        match &self.entry {
+            Some(entry) => write!(f, ", entry {}: {}", entry.index, entry.content())?,
+            None => f.write_str(", no entries")?,
+        }
+        if !self.waiting_for.is_empty() {
+            write!(f, ", waiting for {}", self.waiting_for.join(", "))?;
+        }
+        Ok(())
+    }
+}
+
+/// A member of the cluster, as reported by one node. See [`Status`] for an example.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberStatus {
+    /// Name in the config.
+    pub name: String,
+    /// UDP address, as in the config or in the request that added the member. If a node has
+    /// returned at another IP address, it is the new one.
+    pub address: NodeAddress,
+    /// Whether the member votes.
+    pub role: MemberRole,
+    /// The number that identifies the member's log ([`Status::node_id`]). `None` if the
+    /// member has never been in contact with the cluster.
+    pub node_id: Option<u64>,
+    /// Whether the member is up or down, as agreed by the cluster. `None` if this was never
+    /// decided, for example because the member has never been in contact with the cluster. Also
+    /// `None` for a moment after this node was started.
+    pub liveness: Option<Liveness>,
+    /// Time since this node last received a message from the member. `None` if it has received
+    /// nothing since it was started, or if the member was replaced by another node of the same
+    /// name. Zero for the node itself.
+    ///
+    /// This is local information, and not agreed by the cluster. The leader communicates with all
+    /// members many times per second. Other nodes communicate with each other only occasionally.
+    pub heard_ago: Option<Duration>,
+    /// Whether this node expected a message from the member and has missed more than two
+    /// heartbeats. This is only possible if this node or the member is the leader.
+    ///
+    /// This is local information. It is available earlier than `liveness`, but it is often wrong. A
+    /// node that has no contact with a majority suspects no other node.
+    pub suspected: bool,
+    /// Number of log entries that the leader has sent or will send, and that the member has not
+    /// confirmed. `None` for the node itself, if this node is not the leader, and until the member
+    /// has answered this leader.
+    pub lag_entries: Option<u64>,
+    /// Smoothed round-trip time between the leader and the member, including its disk. `None` if
+    /// this node is not the leader, or has not measured it yet.
+    pub round_trip: Option<Duration>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_voter()`")]
+    pub voter: bool,
+    #[doc(hidden)]
+    #[deprecated(note = "use `role == MemberRole::PromotingLearner`")]
+    pub joining: bool,
+    #[doc(hidden)]
+    #[deprecated(note = "use `node_id`")]
+    pub incarnation: Option<u64>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `liveness`")]
+    pub verdict: Option<Liveness>,
+}
+
+impl MemberStatus {
+    /// Returns whether the member is a voter. See [`Status`] for an example.
+    pub fn is_voter(&self) -> bool {
+        self.role == MemberRole::Voter
+    }
+
+    /// Returns whether the cluster has agreed that the member is up. See [`Status`] for an
+    /// example.
+    pub fn is_up(&self) -> bool {
+        self.liveness.is_some_and(|liveness| liveness.up)
+    }
+}
+
+/// Whether a member is up or down, as agreed by the cluster. Each change is a log entry, so every
+/// node sees the same changes in the same order.
+///
+/// The leader marks a member as down if it has received nothing from it for `failure_timeout_ms`,
+/// while a majority of the voters still answers. It marks the member as up when it receives
+/// messages regularly again. A member that was stopped, restarted, removed or replaced is also marked
+/// as down. See [`Status`] and [`on_liveness_change`](crate::StateMachine::on_liveness_change) for
+/// examples.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Liveness {
+    /// Whether the member is up.
+    pub up: bool,
+    /// Index of the log entry with this change. Later changes have greater indexes, so you can use
+    /// the index as a fencing token: work that a member started while it was up at this index is
+    /// invalid as soon as there is a newer change for this member.
+    pub index: u64,
+}
+
+impl Liveness {
+    /// Creates a value for tests of a [`StateMachine`](crate::StateMachine). Nothing is committed.
+    ///
+    /// ```
+    /// use kontiki::Liveness;
+    ///
+    /// let liveness = Liveness::new(false, 7);
+    /// assert!(!liveness.up);
+    /// assert_eq!(liveness.index, 7);
+    /// ```
+    pub fn new(up: bool, index: u64) -> Liveness {
+        Liveness { up, index }
+    }
+}
+
+#[cfg(test)]
+impl Status {
+    /// Returns the status of a node that waits for other nodes before it bootstraps.
+    #[allow(deprecated)]
+    pub(crate) fn uninitialized(node: &str, waiting_for: &[&str]) -> Status {
+        Status {
+            node: node.into(),
+            role: Role::Uninitialized,
+            term: 0,
+            leader: None,
+            entry: None,
+            members: Vec::new(),
+            node_id: 1,
+            fencing_token: None,
+            quorum_ago: None,
+            waiting_for: waiting_for.iter().map(|name| name.to_string()).collect(),
+            voted_for: None,
+            commit_index: 0,
+            last_index: 0,
+            election_in: None,
+            commit_stalled_for: None,
+            applied_index: 0,
+            state_age: None,
+            unapplied_commits: 0,
+            machine_busy_for: None,
+            skipped_until: None,
+            diverged_at: None,
+            different_states: 0,
+            snapshot_failure: None,
+            split_from: Vec::new(),
+            heartbeat: Duration::ZERO,
+            cluster_name: None,
+            program_version: 0,
+            pending_requests: 0,
+            failure: None,
+            recorder: Arc::default(),
+            incarnation: 0,
+            up_since: None,
+            campaigns_in: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn status_is_displayed_in_one_line() {
+        let mut status = Status::uninitialized("node1", &["node0", "node2"]);
+        assert_eq!(
+            status.to_string(),
+            "node1: uninitialized in term 0, leader unknown, no entries, waiting for node0, node2"
+        );
+        status.role = Role::Follower;
+        status.term = 4;
+        status.leader = Some("node0".into());
+        status.entry = Some(Entry::new(9, 4, &json!({"val": 1})).unwrap());
+        status.waiting_for.clear();
+        assert_eq!(
+            status.to_string(),
+            "node1: follower in term 4, leader node0, entry 9: {\"val\":1}"
+        );
+    }
+}

@@ -1,0 +1,70 @@
+//! The settings of the protocol.
+
+use crate::cluster::peers::PeerConfig;
+use crate::cluster::wire::membership::LogSummary;
+use crate::raft::RaftConfig;
+use crate::types::membership::versions::SupportedVersions;
+
+use super::backlog::BacklogLimit;
+
+/// The validated configuration of a node.
+#[derive(Clone, Debug)]
+pub struct ClusterConfig {
+    /// This node.
+    pub own: PeerConfig,
+    pub others: Vec<PeerConfig>,
+    /// The log that this node has lost, if it is known. The node waits for the members in this log.
+    /// If they were added later, its config file may name none of them.
+    pub lost_log: Option<LogSummary>,
+    /// The name of the cluster. Nodes whose configs contain different names ignore each other.
+    pub cluster_name: Option<String>,
+    pub versions: SupportedVersions,
+    /// The feature level that the cluster must not exceed while this node leads, if there is a
+    /// limit.
+    pub max_feature_level: Option<u32>,
+    /// Time without contact after which a member is declared down, in microseconds. `None` disables
+    /// the failure detector.
+    pub failure_timeout_us: Option<u64>,
+    /// Whether a majority of the voters may bootstrap the cluster.
+    pub bootstrap_by_majority: bool,
+    /// Whether this node may be a voter at the bootstrap of a cluster.
+    pub may_bootstrap: bool,
+    /// Whether this node has a state machine.
+    pub has_machine: bool,
+    /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
+    /// proposals.
+    pub unapplied: BacklogLimit,
+    /// Number of entries that are kept for followers that are slightly behind, although a snapshot
+    /// covers these entries.
+    pub tail_entries: u64,
+    /// Maximum size of the entries in an append, in bytes, to a node without a limit of its own.
+    pub append_bytes: usize,
+    pub raft: RaftConfig,
+}
+
+#[cfg(any(test, fuzzing, feature = "sim"))]
+impl ClusterConfig {
+    /// Returns the settings of a node with the default config, for tests and simulations.
+    pub fn with_defaults(own: PeerConfig, others: Vec<PeerConfig>) -> ClusterConfig {
+        ClusterConfig {
+            own,
+            others,
+            lost_log: None,
+            cluster_name: None,
+            versions: SupportedVersions::default(),
+            max_feature_level: None,
+            failure_timeout_us: Some(200_000),
+            bootstrap_by_majority: false,
+            may_bootstrap: true,
+            has_machine: false,
+            unapplied: BacklogLimit::DEFAULT,
+            tail_entries: 10_000,
+            append_bytes: 1_000,
+            raft: RaftConfig {
+                heartbeat_us: 30_000,
+                election_timeout_us: (150_000, 300_000),
+                snapshot_bytes_per_second: None,
+            },
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Trace events, for the log of the program and for subscribers.
+
+use std::fmt;
+
+use crate::raft::trace::RaftTrace;
+use crate::types::ids::{ClusterId, Index, NodeId, Term};
+use crate::types::liveness::LivenessChange;
+use crate::types::role::Role;
+
+use super::Cluster;
+
+pub use crate::raft::trace::TraceLevel;
+
+/// A trace event, with the term and role of the node at that time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TraceRecord {
+    pub term: Term,
+    pub role: Role,
+    pub event: TraceEvent,
+}
+
+/// A trace event. Its texts contain names of members instead of node ids where they are known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TraceEvent {
+    /// The role has changed to `TraceRecord::role`, for this reason.
+    Role(String),
+    /// The leader has changed, or is unknown.
+    Leader(Option<NodeId>),
+    /// The membership has changed at this index.
+    Members(Index),
+    /// This node was removed from the cluster at this index.
+    Removed(Index),
+    /// The config file differs from the membership. Contains a description of each difference, and
+    /// how to resolve it.
+    ConfigDrift(Vec<String>),
+    /// These voters have no log, and the other voters are not a majority.
+    QuorumLost(Vec<String>),
+    /// The bootstrap is delayed, because these nodes do not answer. Contains names and addresses.
+    NoFirstStart(Vec<String>),
+    /// There was no leader and no contact with a majority for 10 seconds. Contains the names and
+    /// addresses of the voters that do not answer, if there are any.
+    NoMajority(Vec<String>),
+    /// A member went up or down.
+    Liveness(LivenessChange),
+    /// This node has written a snapshot up to this index.
+    Compacted(Index),
+    /// A snapshot of the leader has replaced the log, up to this index.
+    Installed(Index),
+    /// This node has bootstrapped a cluster.
+    Bootstrapped(ClusterId),
+    /// This node has joined a cluster.
+    Joined(ClusterId),
+    /// This node is uninitialized and waits.
+    Waiting(BootstrapWait),
+    /// An instance of a peer was verified.
+    Verified {
+        peer: String,
+        uninitialized: bool,
+    },
+    /// A peer belongs to another cluster and is ignored.
+    Foreign {
+        peer: String,
+        cluster: ClusterId,
+        /// Whether it is a voter in the config file, so that this node is not ready.
+        is_voter: bool,
+    },
+    /// A problem that a person should know about.
+    Warning(String),
+    Step(String),
+    /// A message that was sent or received.
+    Message(String),
+}
+
+/// The reason why an uninitialized node waits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::enum_variant_names)] // read as a sentence: waiting for voters
+pub enum BootstrapWait {
+    /// These voters have to answer before the cluster can be bootstrapped.
+    ForVoters(Vec<String>),
+    /// All voters are ready. The node with this name bootstraps the cluster.
+    ForBootstrapNode(String),
+    /// A cluster exists, and these nodes belong to it. Its leader will add this node.
+    ForAdmission(Vec<String>),
+    /// The cluster cannot be bootstrapped, because config files name different voters.
+    ForSameVoters {
+        /// The nodes whose files name other voters than the file of this node.
+        names: Vec<String>,
+        /// The voters in the file of this node.
+        voters: Vec<String>,
+    },
+    /// The config of this node, or of these other voters, forbids the bootstrap.
+    ForExistingCluster(Vec<String>),
+    /// These voters have a state machine and this node has none, or the other way round.
+    ForSameMachine(Vec<String>),
+}
+
+impl BootstrapWait {
+    /// Returns the names of the nodes that this node waits for.
+    pub fn names(self) -> Vec<String> {
+        match self {
+            BootstrapWait::ForVoters(names)
+            | BootstrapWait::ForAdmission(names)
+            | BootstrapWait::ForExistingCluster(names)
+            | BootstrapWait::ForSameMachine(names)
+            | BootstrapWait::ForSameVoters { names, .. } => names,
+            BootstrapWait::ForBootstrapNode(name) => vec![name],
+        }
+    }
+}
+
+impl fmt::Display for BootstrapWait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            BootstrapWait::ForVoters(names) => {
+                write!(
+                    f,
+                    "waiting for {} before bootstrapping the cluster (if it already exists, ask it \
+                     to add this node)",
+                    names.join(", ")
+                )
+            }
+            BootstrapWait::ForBootstrapNode(name) => {
+                write!(f, "waiting until {name} bootstraps the cluster")
+            }
+            BootstrapWait::ForAdmission(names) => write!(
+                f,
+                "waiting until the leader adds this node to the cluster of {}",
+                names.join(", ")
+            ),
+            BootstrapWait::ForSameVoters { names, voters } => write!(
+                f,
+                "cannot bootstrap the cluster: the config file of {} names other voters than the \
+                 file of this node ({}). Give all nodes the same voters and restart them",
+                names.join(", "),
+                voters.join(", ")
+            ),
+            BootstrapWait::ForSameMachine(names) => write!(
+                f,
+                "cannot bootstrap the cluster: only some voters have a state machine, and this \
+                 node differs from {}. Start all voters with the same state machine",
+                names.join(", ")
+            ),
+            BootstrapWait::ForExistingCluster(names) => write!(
+                f,
+                "creates no cluster, because bootstrap is \"never\" in the config of {}. If the \
+                 cluster exists, add its members to the config file and restart this node. To \
+                 create a new cluster, remove the key for the first start",
+                if names.is_empty() { "this node".to_string() } else { names.join(", ") }
+            ),
+        }
+    }
+}
+
+impl TraceEvent {
+    /// Returns the index of the log entry that the event is about, if there is one. The text of the
+    /// event does not contain it.
+    pub fn index(&self) -> Option<Index> {
+        match self {
+            TraceEvent::Members(index)
+            | TraceEvent::Removed(index)
+            | TraceEvent::Compacted(index)
+            | TraceEvent::Installed(index)
+            | TraceEvent::Liveness(LivenessChange { index, .. }) => Some(*index),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for TraceEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TraceEvent::Role(why) => write!(f, "{why}"),
+            TraceEvent::Leader(Some(_)) => write!(f, "follows a leader"),
+            TraceEvent::Leader(None) => write!(f, "knows no leader"),
+            TraceEvent::Members(_) => write!(f, "the members changed"),
+            TraceEvent::Removed(_) => {
+                write!(f, "is no longer a member of its cluster: stop it, or add it again")
+            }
+            TraceEvent::ConfigDrift(differences) => write!(
+                f,
+                "the config file differs from the members of the cluster, and does not change them: \
+                 {}",
+                differences.join("; ")
+            ),
+            TraceEvent::QuorumLost(names) => write!(
+                f,
+                "there is no log on {}, and the other voters are not a majority: this cluster \
+                 cannot elect a leader any more, unless an unreachable node knows other members. \
+                 First check whether a volume is not mounted there, or data_dir is wrong. \
+                 This node still has its data: if no node leads, copy it with kontiki::export to \
+                 start a new cluster, or keep the node running if it has no data_dir. If several \
+                 nodes log this, use the newest copy",
+                names.join(", ")
+            ),
+            TraceEvent::NoFirstStart(missing) => write!(
+                f,
+                "the first start of the cluster waits, because there is no answer from {}. Check \
+                 that these nodes run, that their addresses are right, and that no firewall drops \
+                 UDP datagrams between the nodes. If the cluster exists already, ask it to add \
+                 this node",
+                missing.join(", ")
+            ),
+            TraceEvent::NoMajority(missing) if missing.is_empty() => write!(
+                f,
+                "there has been no leader for 10 s, although all voters answer: raise \
+                 election_timeout_ms in the config file of all nodes if round trips or disk writes \
+                 take longer than the election timeout"
+            ),
+            TraceEvent::NoMajority(missing) => write!(
+                f,
+                "there has been no majority for 10 s, because there is no answer from {}. Check \
+                 that these nodes run, that their addresses are right, and that no firewall drops \
+                 UDP datagrams between the nodes",
+                missing.join(", ")
+            ),
+            TraceEvent::Liveness(LivenessChange { name, up, .. }) => {
+                write!(f, "{name} is {}", if *up { "up" } else { "down" })
+            }
+            TraceEvent::Compacted(_) => write!(f, "wrote a snapshot"),
+            TraceEvent::Installed(_) => write!(f, "replaced its log by the leader's snapshot"),
+            TraceEvent::Bootstrapped(cluster) => write!(f, "bootstraps cluster {cluster}"),
+            TraceEvent::Joined(cluster) => write!(f, "joined cluster {cluster}"),
+            TraceEvent::Waiting(waiting) => waiting.fmt(f),
+            TraceEvent::Verified { peer, uninitialized: true } => {
+                write!(f, "{peer} is reachable, and has an empty log")
+            }
+            TraceEvent::Verified { peer, uninitialized: false } => write!(f, "{peer} is reachable"),
+            TraceEvent::Foreign { peer, cluster, is_voter } => write!(
+                f,
+                "{peer} is ignored, because it belongs to another cluster, {cluster}.{} Both \
+                 clusters may accept commands, for example if a backup was restored on several \
+                 nodes. Keep one cluster: start the nodes of the other one with empty directories \
+                 and a config file that names all nodes, and add them with Request::add_member. If \
+                 {peer} is not needed here, stop it, or remove it from the members and the config \
+                 file",
+                if *is_voter { " This node is not ready while both run." } else { "" }
+            ),
+            TraceEvent::Warning(text) | TraceEvent::Step(text) | TraceEvent::Message(text) => {
+                f.write_str(text)
+            }
+        }
+    }
+}
+
+impl Cluster {
+    pub(super) fn trace(&mut self, level: TraceLevel, event: impl FnOnce() -> TraceEvent) {
+        if self.raft.environment().trace_level >= level {
+            let (term, role) = (self.raft.term(), self.raft.role());
+            self.outbox.ready.trace.push(TraceRecord { term, role, event: event() });
+        }
+    }
+
+    pub(super) fn trace_step(&mut self, text: impl FnOnce() -> String) {
+        self.trace(TraceLevel::Steps, || TraceEvent::Step(text()));
+    }
+
+    pub fn warn(&mut self, text: String) {
+        self.trace(TraceLevel::Changes, || TraceEvent::Warning(text));
+    }
+
+    /// Passes on an event that the Raft algorithm has traced in this term and role.
+    pub(super) fn on_raft_trace(&mut self, term: Term, role: Role, trace: RaftTrace) {
+        let event = match trace {
+            RaftTrace::Role(why) => TraceEvent::Role(self.with_names(&why)),
+            RaftTrace::Leader(leader) => TraceEvent::Leader(leader),
+            RaftTrace::Compacted(index) => TraceEvent::Compacted(index),
+            RaftTrace::Installed(index) => TraceEvent::Installed(index),
+            RaftTrace::Step(text) => TraceEvent::Step(self.with_names(&text)),
+        };
+        self.outbox.ready.trace.push(TraceRecord { term, role, event });
+    }
+
+    /// Replaces the node ids in a text by the names of these nodes, as far as they are known.
+    fn with_names(&self, text: &str) -> String {
+        let is_separator = |c: char| !c.is_alphanumeric();
+        let mut named = String::with_capacity(text.len());
+        for piece in text.split_inclusive(is_separator) {
+            let word = piece.trim_end_matches(is_separator);
+            named += NodeId::parse(word).and_then(|id| self.known_name(id)).unwrap_or(word);
+            named += &piece[word.len()..];
+        }
+        named
+    }
+}

@@ -1,0 +1,550 @@
+//! Encodes messages as a kind byte and a body.
+//!
+//! In the table, `n` is a varint (`encoding::reader`). A digit is the length of a field in bytes.
+//! Numbers are little endian. Counters are varints. Random numbers have a fixed length of 8 bytes,
+//! because a varint would take 10.
+//!
+//! ```text
+//!    1  Hello               see `hello`
+//!    2  Bootstrapped        1 first, membership
+//!    3  PreVote             n round, n term, n last_log_index, n last_log_term
+//!    4  PreVoteReply        n round, n term, 1 granted
+//!    5  RequestVote         n term, n last_log_index, n last_log_term,
+//!                           1 leadership_transfer
+//!    6  RequestVoteReply    n term, 1 granted
+//!    7  AppendEntries       n term, n seq, n prev_log_index, n prev_log_term,
+//!                           n leader_commit, n count, then each entry
+//!    8  AppendEntriesReply  n term, n seq, 1 outcome:
+//!                             0  Matched    n index
+//!                             1  Mismatch   n prev_log_index, n hint_index, n hint_term
+//!                             2  Stale
+//!    9  Heartbeat           n term, n seq, n leader_commit, n quorum_age_us, n keep_from
+//!   10  HeartbeatReply      n term, n seq, n matched, n verified, 1 full, 1 stalled
+//!   11  CommitNotice        n term, n leader_commit
+//!   12  ReadIndex           n id
+//!   13  ReadIndexReply      n id, n index
+//!   14  Propose             1 retry, n count, then each operation: n length, bytes
+//!   15  InstallSnapshot     n term, n seq, snapshot, n offset, n length, bytes
+//!   16  InstallSnapshotReply  n term, n seq, snapshot, n received
+//!   17  TimeoutNow          n term
+//!   18  Removed             n index, n commit term
+//!   19  ConfChange          n id, 1 has permit, permit if there is one, 1 kind:
+//!                             0  Add        1 voter, name, address
+//!                             1  Remove     name
+//!                             2  Transfer   name
+//!   20  ConfChangeReply     n id, 1 has permit, permit if there is one, 1 outcome:
+//!                             0  Done       n index, n term, membership
+//!                             1  Refused    1 reason, as its position in `REFUSAL_REASONS`
+//!                             2  Permitted  permit
+//!                             3  Unknown
+//!   21  MembershipHint      n index, membership
+//!   22  LogLost             n term, n index
+//!   23  NewerLog            n last term, n last index, n members index, membership
+//!   24  Stopping
+//!   25  FetchChunk          n term, n seq, 8 follower, snapshot, n offset, n length
+//!   26  FetchChunkReply     8 follower, then as InstallSnapshot
+//!
+//!   snapshot     n index, n term, n length, 4 checksum
+//!   permit       n term, n number, n last index
+//! ```
+//!
+//! `encoding::entry` describes the format of entries and members. An entry of the leader's own term
+//! takes only two bytes more than a short payload: a head and a length.
+//!
+//! The decoder checks only the format, including names and the order of members. Terms and indexes
+//! can have any value, and the protocol checks them. Decoded operations are slices of the message
+//! or of one copy of it, so all operations of a message share one allocation.
+
+mod chunks;
+mod hello;
+
+use bytes::Bytes;
+
+use crate::cluster::wire::membership::{
+    Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
+    ConfChangeRequest, LogSummary, MembershipHint, Permit, RemovedNotice,
+};
+use crate::cluster::wire::message::{FetchChunkReply, LogLost, Message, Propose};
+use crate::raft::message::{
+    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
+    InstallSnapshotReply, PreVote, PreVoteReply, RaftMessage, ReadIndex, ReadIndexReply,
+    RequestVote, RequestVoteReply, TimeoutNow,
+};
+use crate::types::encoding::entry::{
+    MAX_RESERVED_COUNT, put_address, put_entries, put_membership, put_name, take_address,
+    take_entries, take_membership, take_name, take_operation, take_term,
+};
+use crate::types::encoding::reader::{MAX_VARINT_BYTES, Reader, put_bytes, put_varint};
+use crate::types::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
+use crate::types::ids::{Index, NodeId};
+
+use crate::transport::DecodeError;
+
+pub use self::chunks::put_chunk_head;
+
+/// Maximum number of entries or operations in a message. No datagram has room for more. The limit
+/// bounds the memory for a long message of empty entries, which take 1 byte each in the message and
+/// 40 bytes in memory.
+pub const MAX_ENTRIES: usize = 65_536;
+/// Maximum length of an `AppendEntries` message without its entries.
+pub const MAX_APPEND_BYTES: usize = 1 + 6 * MAX_VARINT_BYTES;
+
+pub const KIND_HELLO: u8 = 1;
+const KIND_BOOTSTRAPPED: u8 = 2;
+const KIND_PRE_VOTE: u8 = 3;
+const KIND_PRE_VOTE_REPLY: u8 = 4;
+const KIND_REQUEST_VOTE: u8 = 5;
+const KIND_REQUEST_VOTE_REPLY: u8 = 6;
+const KIND_APPEND_ENTRIES: u8 = 7;
+const KIND_APPEND_ENTRIES_REPLY: u8 = 8;
+const KIND_HEARTBEAT: u8 = 9;
+const KIND_HEARTBEAT_REPLY: u8 = 10;
+const KIND_COMMIT_NOTICE: u8 = 11;
+const KIND_READ_INDEX: u8 = 12;
+const KIND_READ_INDEX_REPLY: u8 = 13;
+const KIND_PROPOSE: u8 = 14;
+const KIND_INSTALL_SNAPSHOT: u8 = 15;
+const KIND_INSTALL_SNAPSHOT_REPLY: u8 = 16;
+const KIND_TIMEOUT_NOW: u8 = 17;
+const KIND_REMOVED: u8 = 18;
+const KIND_CONF_CHANGE: u8 = 19;
+const KIND_CONF_CHANGE_REPLY: u8 = 20;
+const KIND_MEMBERSHIP_HINT: u8 = 21;
+const KIND_LOG_LOST: u8 = 22;
+const KIND_NEWER_LOG: u8 = 23;
+const KIND_STOPPING: u8 = 24;
+const KIND_FETCH_CHUNK: u8 = 25;
+const KIND_FETCH_CHUNK_REPLY: u8 = 26;
+
+const CHANGE_ADD: u8 = 0;
+const CHANGE_REMOVE: u8 = 1;
+const CHANGE_TRANSFER: u8 = 2;
+
+const CHANGE_DONE: u8 = 0;
+const CHANGE_REFUSED: u8 = 1;
+const CHANGE_PERMITTED: u8 = 2;
+const CHANGE_UNKNOWN: u8 = 3;
+
+/// A `ConfChangeOutcome::Refused` is encoded as the position of its reason in this list.
+const REFUSAL_REASONS: [ConfChangeError; 14] = [
+    ConfChangeError::AlreadyMember,
+    ConfChangeError::UnknownName,
+    ConfChangeError::AnotherChange,
+    ConfChangeError::NoVoterLeft,
+    ConfChangeError::NoMajorityLeft,
+    ConfChangeError::Unreachable,
+    ConfChangeError::Foreign,
+    ConfChangeError::TooMany,
+    ConfChangeError::AddressTaken,
+    ConfChangeError::NotAVoter,
+    ConfChangeError::LeadsAlready,
+    ConfChangeError::NotTakenOver,
+    ConfChangeError::OldVersion,
+    ConfChangeError::NoMachine,
+];
+
+const OUTCOME_MATCHED: u8 = 0;
+const OUTCOME_MISMATCH: u8 = 1;
+const OUTCOME_STALE: u8 = 2;
+
+/// Appends the kind byte and the body of a message. Panics if the message violates a limit that the
+/// decoder enforces: a name is too long, there are too many items, or members are not sorted. Also
+/// panics if the data of a snapshot chunk is not in memory.
+pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
+    match message {
+        Message::Raft(message) => put_raft_message(message, out),
+        Message::Propose(propose) => put_propose(propose, out),
+        Message::FetchChunk(request) => chunks::put_request(request, out),
+        Message::FetchChunkReply(m) => chunks::put_chunk(&m.chunk, Some(m.follower), out),
+        Message::LogLost(notice) => {
+            put_numbers(KIND_LOG_LOST, [notice.term.0, notice.index.0], out)
+        }
+        Message::Hello(hello) => {
+            out.push(KIND_HELLO);
+            hello::put_hello(hello, out);
+        }
+        Message::Bootstrapped(record) => {
+            out.extend_from_slice(&[KIND_BOOTSTRAPPED, u8::from(record.first)]);
+            put_membership(&record.members, out);
+        }
+        Message::Removed(notice) => {
+            put_numbers(KIND_REMOVED, [notice.index.0, notice.commit_term.0], out)
+        }
+        Message::Stopping => out.push(KIND_STOPPING),
+        Message::MembershipHint(hint) => {
+            put_numbers(KIND_MEMBERSHIP_HINT, [hint.index.0], out);
+            put_membership(&hint.members, out);
+        }
+        Message::NewerLog(log) => {
+            let numbers = [log.last_term.0, log.last_index.0, log.members_index.0];
+            put_numbers(KIND_NEWER_LOG, numbers, out);
+            put_membership(&log.members, out);
+        }
+        Message::ConfChange(change) => {
+            put_numbers(KIND_CONF_CHANGE, [change.id], out);
+            put_optional_permit(change.permit, out);
+            put_conf_change(&change.change, out);
+        }
+        Message::ConfChangeReply(reply) => {
+            put_numbers(KIND_CONF_CHANGE_REPLY, [reply.id], out);
+            put_optional_permit(reply.permit, out);
+            put_change_outcome(&reply.outcome, out);
+        }
+    }
+}
+
+fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
+    match message {
+        RaftMessage::PreVote(request) => put_numbers(
+            KIND_PRE_VOTE,
+            [request.round, request.term.0, request.last_log_index.0, request.last_log_term.0],
+            out,
+        ),
+        RaftMessage::PreVoteReply(reply) => {
+            put_numbers(KIND_PRE_VOTE_REPLY, [reply.round, reply.term.0], out);
+            out.push(u8::from(reply.granted));
+        }
+        RaftMessage::RequestVote(request) => {
+            let numbers = [request.term.0, request.last_log_index.0, request.last_log_term.0];
+            put_numbers(KIND_REQUEST_VOTE, numbers, out);
+            out.push(u8::from(request.leadership_transfer));
+        }
+        RaftMessage::RequestVoteReply(reply) => {
+            put_numbers(KIND_REQUEST_VOTE_REPLY, [reply.term.0], out);
+            out.push(u8::from(reply.granted));
+        }
+        RaftMessage::AppendEntries(append) => put_append_entries(append, out),
+        RaftMessage::AppendEntriesReply(reply) => put_append_entries_reply(reply, out),
+        RaftMessage::Heartbeat(heartbeat) => {
+            let Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from } = *heartbeat;
+            let numbers = [term.0, seq, leader_commit.0, quorum_age_us, keep_from.0];
+            put_numbers(KIND_HEARTBEAT, numbers, out);
+        }
+        RaftMessage::HeartbeatReply(reply) => {
+            let numbers = [reply.term.0, reply.seq, reply.matched.0, reply.verified.0];
+            put_numbers(KIND_HEARTBEAT_REPLY, numbers, out);
+            out.extend([reply.full, reply.stalled].map(u8::from));
+        }
+        RaftMessage::CommitNotice(commit) => {
+            put_numbers(KIND_COMMIT_NOTICE, [commit.term.0, commit.leader_commit.0], out);
+        }
+        RaftMessage::ReadIndex(request) => put_numbers(KIND_READ_INDEX, [request.id], out),
+        RaftMessage::ReadIndexReply(reply) => {
+            put_numbers(KIND_READ_INDEX_REPLY, [reply.id, reply.index.0], out);
+        }
+        RaftMessage::InstallSnapshot(chunk) => chunks::put_chunk(chunk, None, out),
+        RaftMessage::InstallSnapshotReply(reply) => {
+            put_numbers(KIND_INSTALL_SNAPSHOT_REPLY, [reply.term.0, reply.seq], out);
+            put_snapshot_meta(&reply.id, out);
+            put_varint(out, reply.received);
+        }
+        RaftMessage::TimeoutNow(request) => put_numbers(KIND_TIMEOUT_NOW, [request.term.0], out),
+    }
+}
+
+/// Decodes a message from a buffer that will be reused. Client data is copied, once per message.
+/// Messages without client data, names or members are decoded without an allocation.
+pub fn decode_message(part: &[u8]) -> Result<Message, DecodeError> {
+    decode(Reader::over(part))
+}
+
+/// Decodes a message that was reassembled from fragments. Its client data shares the memory of
+/// `message`.
+pub fn decode_shared(message: &Bytes) -> Result<Message, DecodeError> {
+    decode(Reader::shared(message))
+}
+
+fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
+    let from = &mut cursor;
+    let message = match from.u8()? {
+        KIND_PROPOSE => Message::Propose(take_propose(from)?),
+        KIND_FETCH_CHUNK => Message::FetchChunk(chunks::take_request(from)?),
+        KIND_FETCH_CHUNK_REPLY => Message::FetchChunkReply(FetchChunkReply {
+            follower: NodeId(from.u64()?),
+            chunk: chunks::take_chunk(from)?,
+        }),
+        KIND_LOG_LOST => {
+            Message::LogLost(LogLost { term: take_term(from)?, index: take_index(from)? })
+        }
+        KIND_HELLO => Message::Hello(hello::take_hello(from)?),
+        KIND_BOOTSTRAPPED => Message::Bootstrapped(Bootstrapped {
+            first: from.flag()?,
+            members: take_membership(from)?,
+        }),
+        KIND_MEMBERSHIP_HINT => Message::MembershipHint(MembershipHint {
+            index: take_index(from)?,
+            members: take_membership(from)?,
+        }),
+        KIND_NEWER_LOG => Message::NewerLog(LogSummary {
+            last_term: take_term(from)?,
+            last_index: take_index(from)?,
+            members_index: take_index(from)?,
+            members: take_membership(from)?,
+        }),
+        KIND_REMOVED => Message::Removed(RemovedNotice {
+            index: take_index(from)?,
+            commit_term: take_term(from)?,
+        }),
+        KIND_STOPPING => Message::Stopping,
+        KIND_CONF_CHANGE => Message::ConfChange(ConfChangeRequest {
+            id: from.varint()?,
+            permit: take_optional_permit(from)?,
+            change: take_conf_change(from)?,
+        }),
+        KIND_CONF_CHANGE_REPLY => Message::ConfChangeReply(ConfChangeReply {
+            id: from.varint()?,
+            permit: take_optional_permit(from)?,
+            outcome: take_change_outcome(from)?,
+        }),
+        kind => Message::Raft(take_raft_message(kind, from)?),
+    };
+    cursor.finish()?;
+    Ok(message)
+}
+
+fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, DecodeError> {
+    Ok(match kind {
+        KIND_PRE_VOTE => RaftMessage::PreVote(PreVote {
+            round: from.varint()?,
+            term: take_term(from)?,
+            last_log_index: take_index(from)?,
+            last_log_term: take_term(from)?,
+        }),
+        KIND_PRE_VOTE_REPLY => RaftMessage::PreVoteReply(PreVoteReply {
+            round: from.varint()?,
+            term: take_term(from)?,
+            granted: from.flag()?,
+        }),
+        KIND_REQUEST_VOTE => RaftMessage::RequestVote(RequestVote {
+            term: take_term(from)?,
+            last_log_index: take_index(from)?,
+            last_log_term: take_term(from)?,
+            leadership_transfer: from.flag()?,
+        }),
+        KIND_REQUEST_VOTE_REPLY => RaftMessage::RequestVoteReply(RequestVoteReply {
+            term: take_term(from)?,
+            granted: from.flag()?,
+        }),
+        KIND_APPEND_ENTRIES => RaftMessage::AppendEntries(take_append_entries(from)?),
+        KIND_APPEND_ENTRIES_REPLY => RaftMessage::AppendEntriesReply(AppendEntriesReply {
+            term: take_term(from)?,
+            seq: from.varint()?,
+            outcome: take_outcome(from)?,
+        }),
+        KIND_HEARTBEAT => RaftMessage::Heartbeat(Heartbeat {
+            term: take_term(from)?,
+            seq: from.varint()?,
+            leader_commit: take_index(from)?,
+            quorum_age_us: from.varint()?,
+            keep_from: take_index(from)?,
+        }),
+        KIND_HEARTBEAT_REPLY => RaftMessage::HeartbeatReply(HeartbeatReply {
+            term: take_term(from)?,
+            seq: from.varint()?,
+            matched: take_index(from)?,
+            verified: take_index(from)?,
+            full: from.flag()?,
+            stalled: from.flag()?,
+        }),
+        KIND_COMMIT_NOTICE => RaftMessage::CommitNotice(CommitNotice {
+            term: take_term(from)?,
+            leader_commit: take_index(from)?,
+        }),
+        KIND_READ_INDEX => RaftMessage::ReadIndex(ReadIndex { id: from.varint()? }),
+        KIND_READ_INDEX_REPLY => RaftMessage::ReadIndexReply(ReadIndexReply {
+            id: from.varint()?,
+            index: take_index(from)?,
+        }),
+        KIND_INSTALL_SNAPSHOT => RaftMessage::InstallSnapshot(chunks::take_chunk(from)?),
+        KIND_INSTALL_SNAPSHOT_REPLY => RaftMessage::InstallSnapshotReply(InstallSnapshotReply {
+            term: take_term(from)?,
+            seq: from.varint()?,
+            id: take_snapshot_meta(from)?,
+            received: from.varint()?,
+        }),
+        KIND_TIMEOUT_NOW => RaftMessage::TimeoutNow(TimeoutNow { term: take_term(from)? }),
+        _ => return Err(DecodeError::Kind),
+    })
+}
+
+fn take_index(from: &mut Reader<'_>) -> Result<Index, DecodeError> {
+    from.varint().map(Index)
+}
+
+/// Appends the kind byte and the numbers as varints.
+fn put_numbers<const COUNT: usize>(kind: u8, numbers: [u64; COUNT], out: &mut Vec<u8>) {
+    out.push(kind);
+    for number in numbers {
+        put_varint(out, number);
+    }
+}
+
+fn put_append_entries(append: &AppendEntries, out: &mut Vec<u8>) {
+    put_append_head(append, out);
+    put_entries(&append.entries, append.term, out);
+}
+
+/// Appends the kind byte and all fields of an append before its entries.
+pub fn put_append_head(append: &AppendEntries, out: &mut Vec<u8>) {
+    let count = append.entries.len();
+    assert!(count <= MAX_ENTRIES, "{count} entries in a message, but the limit is {MAX_ENTRIES}");
+    let numbers = [
+        append.term.0,
+        append.seq,
+        append.prev_log_index.0,
+        append.prev_log_term.0,
+        append.leader_commit.0,
+        count as u64,
+    ];
+    put_numbers(KIND_APPEND_ENTRIES, numbers, out);
+}
+
+fn take_append_entries(from: &mut Reader<'_>) -> Result<AppendEntries, DecodeError> {
+    let term = take_term(from)?;
+    Ok(AppendEntries {
+        term,
+        seq: from.varint()?,
+        prev_log_index: take_index(from)?,
+        prev_log_term: take_term(from)?,
+        leader_commit: take_index(from)?,
+        entries: take_entries(from, MAX_ENTRIES, term)?.into(),
+    })
+}
+
+fn put_append_entries_reply(reply: &AppendEntriesReply, out: &mut Vec<u8>) {
+    put_numbers(KIND_APPEND_ENTRIES_REPLY, [reply.term.0, reply.seq], out);
+    match &reply.outcome {
+        AppendOutcome::Matched { index } => put_numbers(OUTCOME_MATCHED, [index.0], out),
+        AppendOutcome::Mismatch { prev_log_index, hint_index, hint_term } => {
+            put_numbers(OUTCOME_MISMATCH, [prev_log_index.0, hint_index.0, hint_term.0], out);
+        }
+        AppendOutcome::Stale => out.push(OUTCOME_STALE),
+    }
+}
+
+fn take_outcome(from: &mut Reader<'_>) -> Result<AppendOutcome, DecodeError> {
+    match from.u8()? {
+        OUTCOME_MATCHED => Ok(AppendOutcome::Matched { index: take_index(from)? }),
+        OUTCOME_MISMATCH => Ok(AppendOutcome::Mismatch {
+            prev_log_index: take_index(from)?,
+            hint_index: take_index(from)?,
+            hint_term: take_term(from)?,
+        }),
+        OUTCOME_STALE => Ok(AppendOutcome::Stale),
+        _ => Err(DecodeError::Malformed),
+    }
+}
+
+fn put_conf_change(conf_change: &ConfChange, out: &mut Vec<u8>) {
+    match conf_change {
+        ConfChange::Add { name, address, voter } => {
+            out.extend_from_slice(&[CHANGE_ADD, u8::from(*voter)]);
+            put_name(name, out);
+            put_address(address, out);
+        }
+        ConfChange::Remove { name } => {
+            out.push(CHANGE_REMOVE);
+            put_name(name, out);
+        }
+        ConfChange::Transfer { to } => {
+            out.push(CHANGE_TRANSFER);
+            put_name(to, out);
+        }
+    }
+}
+
+fn take_conf_change(from: &mut Reader<'_>) -> Result<ConfChange, DecodeError> {
+    Ok(match from.u8()? {
+        CHANGE_ADD => {
+            let voter = from.flag()?;
+            let name = take_name(from)?.to_string();
+            ConfChange::Add { name, address: take_address(from)?, voter }
+        }
+        CHANGE_REMOVE => ConfChange::Remove { name: take_name(from)?.to_string() },
+        CHANGE_TRANSFER => ConfChange::Transfer { to: take_name(from)?.to_string() },
+        _ => return Err(DecodeError::Malformed),
+    })
+}
+
+fn put_optional_permit(permit: Option<Permit>, out: &mut Vec<u8>) {
+    out.push(u8::from(permit.is_some()));
+    if let Some(permit) = permit {
+        put_permit(permit, out);
+    }
+}
+
+fn take_optional_permit(from: &mut Reader<'_>) -> Result<Option<Permit>, DecodeError> {
+    if from.flag()? { take_permit(from).map(Some) } else { Ok(None) }
+}
+
+fn put_permit(permit: Permit, out: &mut Vec<u8>) {
+    let Permit { term, number, last_index } = permit;
+    [term.0, number, last_index.0].into_iter().for_each(|number| put_varint(out, number));
+}
+
+fn take_permit(from: &mut Reader<'_>) -> Result<Permit, DecodeError> {
+    Ok(Permit { term: take_term(from)?, number: from.varint()?, last_index: take_index(from)? })
+}
+
+fn put_change_outcome(outcome: &ConfChangeOutcome, out: &mut Vec<u8>) {
+    match outcome {
+        ConfChangeOutcome::Done { index, term, members } => {
+            put_numbers(CHANGE_DONE, [index.0, term.0], out);
+            put_membership(members, out);
+        }
+        ConfChangeOutcome::Refused(error) => {
+            let position = REFUSAL_REASONS.iter().position(|reason| reason == error);
+            let position = position.expect("the list contains every reason") as u8;
+            out.extend_from_slice(&[CHANGE_REFUSED, position]);
+        }
+        ConfChangeOutcome::Permitted(permit) => {
+            out.push(CHANGE_PERMITTED);
+            put_permit(*permit, out);
+        }
+        ConfChangeOutcome::Unknown => out.push(CHANGE_UNKNOWN),
+    }
+}
+
+fn take_change_outcome(from: &mut Reader<'_>) -> Result<ConfChangeOutcome, DecodeError> {
+    match from.u8()? {
+        CHANGE_DONE => Ok(ConfChangeOutcome::Done {
+            index: take_index(from)?,
+            term: take_term(from)?,
+            members: take_membership(from)?,
+        }),
+        CHANGE_REFUSED => {
+            let error =
+                REFUSAL_REASONS.get(usize::from(from.u8()?)).ok_or(DecodeError::Malformed)?;
+            Ok(ConfChangeOutcome::Refused(*error))
+        }
+        CHANGE_PERMITTED => take_permit(from).map(ConfChangeOutcome::Permitted),
+        CHANGE_UNKNOWN => Ok(ConfChangeOutcome::Unknown),
+        _ => Err(DecodeError::Malformed),
+    }
+}
+
+fn put_propose(propose: &Propose, out: &mut Vec<u8>) {
+    let count = propose.operations.len();
+    assert!(
+        count <= MAX_ENTRIES,
+        "{count} operations in a message, but the limit is {MAX_ENTRIES}"
+    );
+    out.extend_from_slice(&[KIND_PROPOSE, u8::from(propose.retry)]);
+    put_varint(out, count as u64);
+    for operation in &propose.operations {
+        put_bytes(operation, out);
+    }
+}
+
+fn take_propose(from: &mut Reader<'_>) -> Result<Propose, DecodeError> {
+    let retry = from.flag()?;
+    let count = from.count(MAX_ENTRIES)?;
+    let mut operations = Vec::with_capacity(count.min(MAX_RESERVED_COUNT));
+    for _ in 0..count {
+        operations.push(take_operation(from)?);
+    }
+    Ok(Propose { retry, operations })
+}
+
+#[cfg(test)]
+mod tests;

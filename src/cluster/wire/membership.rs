@@ -1,0 +1,192 @@
+//! The messages that verify nodes, bootstrap the cluster and change its members.
+
+use crate::types::ids::{Index, Term};
+
+use crate::cluster::peers::settings::Settings;
+use crate::types::membership::Membership;
+use crate::types::membership::address::NodeAddress;
+use crate::types::membership::versions::SupportedVersions;
+
+/// Verifies the recipient, and proves the identity of the sender. A node instance is verified when
+/// it has returned a value that was generated for it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Hello {
+    /// The sender's name in the config file.
+    pub name: String,
+    /// A random challenge that the recipient has to return; 0 if there is none.
+    pub challenge: u64,
+    /// The challenge that the recipient sent before; 0 if there was none.
+    pub answer: u64,
+    pub is_uninitialized: bool,
+    /// The index of the latest membership that the sender knows to be committed; 0 if there is
+    /// none. An uninitialized node reports what it knows of the recipient's cluster.
+    pub members: Index,
+    /// The fingerprint of the voters in the sender's config file (`peers::fingerprint`).
+    pub voters: u64,
+    /// The last term in which the sender was elected since it started; 0 if there is none.
+    pub led: Term,
+    /// Whether the sender leads, and replaces the recipient because it has lost entries.
+    pub confirms_lost_log: bool,
+    pub versions: SupportedVersions,
+    /// The sender's settings that have to fit those of the receiver.
+    pub settings: Settings,
+    /// The name of the cluster in the sender's config.
+    pub cluster_name: Option<String>,
+}
+
+/// Notifies the recipient that it is no longer a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RemovedNotice {
+    /// The index of a committed entry whose membership does not contain the recipient.
+    pub index: Index,
+    /// The term of the last entry that the sender knows to be committed. No entry of an earlier
+    /// term can add the recipient again.
+    pub commit_term: Term,
+}
+
+/// The bootstrap record, which is the first entry in the log of each member. If the sender has
+/// compacted this entry, the message contains the current membership instead.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Bootstrapped {
+    /// Whether this is the bootstrap record.
+    pub first: bool,
+    /// The first members with their node ids, or the current ones.
+    pub members: Membership,
+}
+
+/// The latest committed membership, for a node that does not have it in its log yet. The recipient
+/// learns with which nodes to communicate, and which versions the cluster uses. Its own log decides
+/// who may vote.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct MembershipHint {
+    /// The index of the entry that contains the membership.
+    pub index: Index,
+    /// The members, without the former ones.
+    pub members: Membership,
+}
+
+/// The end of a log, and its members.
+///
+/// It is sent as a message while there is no leader. If the log is newer than that of the
+/// recipient, the recipient learns with which nodes to communicate, and whether enough voters are
+/// left to elect a leader.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct LogSummary {
+    /// The last entry.
+    pub last_term: Term,
+    pub last_index: Index,
+    /// The index of the entry with the latest membership in this log. It may be uncommitted.
+    pub members_index: Index,
+    /// These members, without the former ones.
+    pub members: Membership,
+}
+
+impl LogSummary {
+    /// Returns whether this log is newer than one with this last entry (Raft §5.4.1).
+    pub fn is_newer_than(&self, (last_term, last_index): (Term, Index)) -> bool {
+        (self.last_term, self.last_index) > (last_term, last_index)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum ConfChange {
+    /// Adds a node, or makes a learner a voter. A future voter votes when it has caught up.
+    Add {
+        name: String,
+        address: NodeAddress,
+        /// Whether it becomes a voter. Otherwise it becomes a learner.
+        voter: bool,
+    },
+    Remove {
+        name: String,
+    },
+    /// Transfers the leadership to another member.
+    Transfer {
+        to: String,
+    },
+}
+
+/// A change that a client requests, forwarded to the leader.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct ConfChangeRequest {
+    /// The number of the request, which is unique for this boot of the sender.
+    pub id: u64,
+    /// The permit to carry out the change. `None` requests one (`permits`).
+    pub permit: Option<Permit>,
+    pub change: ConfChange,
+}
+
+/// The permission of a leader to carry out one request once (`permits`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Permit {
+    /// The term of the leader that issued it.
+    pub term: Term,
+    /// Its number, which is unique for this leader.
+    pub number: u64,
+    /// The last index in the leader's log when the permit was issued. The change has a higher
+    /// index.
+    pub last_index: Index,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct ConfChangeReply {
+    /// The number of the request.
+    pub id: u64,
+    /// The permit in the request.
+    pub permit: Option<Permit>,
+    pub outcome: ConfChangeOutcome,
+}
+
+/// The result of a requested change.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum ConfChangeOutcome {
+    /// The change is committed.
+    Done {
+        /// The index of the current membership.
+        index: Index,
+        /// The term of the leader that replies.
+        term: Term,
+        /// The members, without the former ones.
+        members: Membership,
+    },
+    /// The request was refused, and nothing has changed.
+    Refused(ConfChangeError),
+    /// The request was not carried out. It can be sent again with this permit. If it already had a
+    /// permit, that one is invalid.
+    Permitted(Permit),
+    /// It is unknown whether the request was carried out. Only a leadership transfer may still be
+    /// carried out later.
+    Unknown,
+}
+
+/// The reason why a change was refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ConfChangeError {
+    /// A member already has this name, or the node id of the new node.
+    AlreadyMember,
+    /// No member has this name.
+    UnknownName,
+    AnotherChange,
+    /// No voter would be left.
+    NoVoterLeft,
+    /// The remaining voters that can be reached and are up to date would not be a majority.
+    NoMajorityLeft,
+    /// The new node does not answer at its address.
+    Unreachable,
+    /// The new node belongs to another cluster.
+    Foreign,
+    /// The new node does not support the versions of the cluster.
+    OldVersion,
+    /// The maximum number of voters or members is reached.
+    TooMany,
+    /// Another member has this address.
+    AddressTaken,
+    /// Only a voter can become the leader.
+    NotAVoter,
+    /// The member is already the leader. Only leaders of an earlier release refuse this request.
+    LeadsAlready,
+    /// The member could not be asked in time to take over, and the leader continues.
+    NotTakenOver,
+    /// The leader has a state machine, and the future voter or leader has none.
+    NoMachine,
+}

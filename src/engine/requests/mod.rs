@@ -1,0 +1,345 @@
+//! The requests of local clients that have not been answered yet.
+//!
+//! Local queries are answered by this node alone. All other requests need the leader, and have the
+//! same life cycle:
+//!
+//! ```text
+//!           a leader is known              the leader has accepted it
+//!   Queued ───────────────────► Sent ─────────────────────────────────► Accepted(index)
+//!     ▲                          │                                        │         │
+//!     └──────────────────────────┴────────────────────────────────────────┘         ▼
+//!       new leader, no reply in time, or entry truncated        this node applies `index`: reply
+//! ```
+//!
+//! - A command is accepted when this node finds it in its log (`commands`).
+//! - A query or lookup is accepted when the leader has confirmed a read index (`queries`).
+//! - A configuration change is accepted when the leader has committed it (`conf_changes`).
+//! - A comparison of the states is accepted when this node finds it committed (`comparisons`).
+//!
+//! Each request ends with a reply or an error, at the latest at its deadline. The error is
+//! `Unknown` if the request may have taken effect. After any other error, the request certainly has
+//! no effect.
+
+mod commands;
+mod comparisons;
+mod conf_changes;
+mod queries;
+
+use crate::api::client::{RawReply, Request, RequestKind, RequestResult};
+use crate::api::error::RequestError;
+use crate::cluster::Cluster;
+use crate::cluster::trace::BootstrapWait;
+use crate::rsm::SessionOutcome;
+use crate::transport::fragment::ProposalQueue;
+use crate::types::ids::{Index, NodeInstance, Term, Time};
+
+use self::commands::Commands;
+use self::comparisons::Comparisons;
+use self::conf_changes::ConfChanges;
+use self::queries::{ExpiredQuery, Queries, WaitsFor};
+
+pub(super) use self::commands::IncomingEntries;
+pub(crate) use self::comparisons::ComparisonResult;
+pub(crate) use self::queries::JOB_QUERIES_US;
+
+/// The time at which a request ends without a reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Deadline {
+    at: Time,
+    /// Time between the request and its deadline, in microseconds.
+    timeout_us: u64,
+}
+
+/// A request that has not been answered yet. `R` is its content.
+#[derive(Debug)]
+struct PendingRequest<T, R> {
+    ticket: T,
+    deadline: Deadline,
+    /// Whether the request was sent in a way that may change the state of the cluster.
+    may_have_taken_effect: bool,
+    content: R,
+}
+
+impl<T, R> PendingRequest<T, R> {
+    fn new(ticket: T, deadline: Deadline, content: R) -> PendingRequest<T, R> {
+        PendingRequest { ticket, deadline, may_have_taken_effect: false, content }
+    }
+
+    /// Ends the request with `error`, or with `Unknown` if it may have taken effect.
+    fn fail(self, error: impl FnOnce() -> RequestError) -> (T, RequestResult) {
+        let error = if self.may_have_taken_effect { RequestError::Unknown } else { error() };
+        (self.ticket, Err(error))
+    }
+}
+
+/// The state of a request, or of several requests that share a message to the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RequestState {
+    /// Must be sent to the leader.
+    Queued,
+    /// Was sent to the leader, or could not be sent. The next attempt is at this time.
+    Sent { retry_at: Time },
+    /// The leader has accepted the request. It is answered after this entry.
+    Accepted(Index),
+}
+
+/// The state of a request, with the number of attempts.
+#[derive(Clone, Copy, Debug)]
+struct Delivery {
+    state: RequestState,
+    /// Number of times that the request was sent to the current leader. The retry interval doubles
+    /// each time, up to 16 times its initial length.
+    attempts: u32,
+}
+
+impl Delivery {
+    const NEW: Delivery = Delivery { state: RequestState::Queued, attempts: 0 };
+
+    /// Returns when to send the request. `None` if the leader has accepted it.
+    fn due_at(&self) -> Option<Time> {
+        match self.state {
+            RequestState::Queued => Some(Time(0)),
+            RequestState::Sent { retry_at } => Some(retry_at),
+            RequestState::Accepted(_) => None,
+        }
+    }
+
+    fn is_due(&self, now: Time) -> bool {
+        self.due_at().is_some_and(|at| at <= now)
+    }
+
+    /// Records an attempt to send the request, and schedules the next one. `sent` is false if the
+    /// leader could not be reached.
+    fn on_attempt(&mut self, sent: bool, retry_interval_us: u64, now: Time) {
+        let retry_at = now.plus(retry_interval_us << self.attempts.min(4));
+        self.state = RequestState::Sent { retry_at };
+        self.attempts += u32::from(sent);
+    }
+
+    /// Queues the request again if the previous leader has not accepted it.
+    fn on_leader_change(&mut self) {
+        self.attempts = 0;
+        if matches!(self.state, RequestState::Sent { .. }) {
+            self.state = RequestState::Queued;
+        }
+    }
+}
+
+/// The state of the node, as far as it explains why a request has timed out.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct TimeoutCauses {
+    /// A thread is working for the state machine.
+    pub(super) is_machine_busy: bool,
+    /// The node is about to stop, and sends no more requests.
+    pub(super) is_stopping: bool,
+}
+
+/// All requests that have not been answered yet. `T` identifies a request.
+#[derive(Debug)]
+pub(super) struct PendingRequests<T> {
+    timeout_us: u64,
+    pub(super) commands: Commands<T>,
+    pub(super) queries: Queries<T>,
+    pub(super) conf_changes: ConfChanges<T>,
+    pub(super) comparisons: Comparisons<T>,
+    /// The results of requests that have ended.
+    results: Vec<(T, RequestResult)>,
+}
+
+impl<T> PendingRequests<T> {
+    /// Creates an empty table for the requests of the node instance `own`. A request without a
+    /// timeout of its own ends within `timeout_us`. A request that the leader does not accept is
+    /// sent again after `retry_interval_us`. Queries may be repeated earlier.
+    pub(super) fn new(
+        own: NodeInstance,
+        timeout_us: u64,
+        retry_interval_us: u64,
+    ) -> PendingRequests<T> {
+        PendingRequests {
+            timeout_us,
+            commands: Commands::new(own, timeout_us, retry_interval_us),
+            queries: Queries::new(retry_interval_us),
+            conf_changes: ConfChanges::new(retry_interval_us),
+            comparisons: Comparisons::new(own.boot_id, timeout_us, retry_interval_us),
+            results: Vec::new(),
+        }
+    }
+
+    /// Adds a request. An invalid request ends immediately.
+    pub(super) fn add(&mut self, ticket: T, request: Request, now: Time) {
+        let timeout_us = request.timeout_us.unwrap_or(self.timeout_us);
+        let deadline = Deadline { at: now.plus(timeout_us), timeout_us };
+        match request.kind {
+            RequestKind::Command { buf, id } => self.commands.add(ticket, deadline, buf, id),
+            RequestKind::Read { query, is_local } => {
+                self.queries.add(ticket, deadline, query, is_local);
+            }
+            RequestKind::Change(change) => self.conf_changes.add(ticket, deadline, *change),
+            RequestKind::Compare => self.comparisons.add(ticket, deadline),
+            RequestKind::Invalid { reason } => {
+                self.results.push((ticket, Err(RequestError::Invalid { reason })));
+            }
+        }
+    }
+
+    /// Ends the requests whose deadlines have passed, and the configuration changes that can be
+    /// answered.
+    pub(super) fn end_due(&mut self, protocol: &Cluster, causes: TimeoutCauses, now: Time) {
+        let TimeoutCauses { is_machine_busy, is_stopping } = causes;
+        let late = |missing: &str, deadline| match is_stopping {
+            true => timeout_error(missing, deadline, "this node is stopping"),
+            false => deadline_error(protocol, missing, deadline, now),
+        };
+        while let Some(command) = self.commands.take_expired(now) {
+            let deadline = command.deadline;
+            self.results.push(command.fail(|| late("sent", deadline)));
+        }
+        for ExpiredQuery { ticket, deadline, waits_for } in self.queries.take_expired(now) {
+            let reason = match waits_for {
+                WaitsFor::StateMachine if is_machine_busy => Some("the state machine is busy"),
+                WaitsFor::Condition if protocol.raft().leader().is_some() => {
+                    Some("its condition was not met")
+                }
+                _ => None,
+            };
+            let error = match reason {
+                Some(reason) => timeout_error("answered", deadline, reason),
+                None => late("answered", deadline),
+            };
+            self.results.push((ticket, Err(error)));
+        }
+        for change in self.conf_changes.take_finished(protocol, now) {
+            let deadline = change.deadline;
+            self.results.push(change.end(|| late("carried out", deadline)));
+        }
+        self.comparisons.end_due(protocol, &mut self.results, now);
+    }
+
+    /// Sends all requests that are due. `session_age` is the number of client entries since the
+    /// last one that belongs to this node's session.
+    pub(super) fn send(
+        &mut self,
+        protocol: &mut Cluster,
+        session_age: Option<u64>,
+        queue: ProposalQueue,
+        now: Time,
+    ) {
+        self.queries.send(protocol, now);
+        self.commands.send(protocol, session_age, queue.room, now);
+        self.conf_changes.send(protocol, now);
+        self.comparisons.send(protocol, now);
+    }
+
+    /// Returns when to call `end_due` next.
+    pub(super) fn next_timeout_at(&self) -> Time {
+        self.commands
+            .next_timeout_at()
+            .min(self.queries.next_timeout_at())
+            .min(self.conf_changes.next_timeout_at())
+            .min(self.comparisons.next_timeout_at())
+    }
+
+    /// Returns when to call `send` next.
+    pub(super) fn next_attempt_at(&self) -> Time {
+        let times = [
+            self.commands.next_attempt_at(),
+            self.queries.retry_at(),
+            self.conf_changes.next_attempt_at(),
+            self.comparisons.next_attempt_at(),
+        ];
+        times.into_iter().flatten().fold(Time(u64::MAX), Time::min)
+    }
+
+    /// Queues all requests again that the previous leader has not accepted. `leader_term` is the
+    /// term of the current leader, or `None` if there is none.
+    pub(super) fn on_leader_change(&mut self, leader_term: Option<Term>) {
+        self.commands.on_leader_change(leader_term);
+        self.queries.on_leader_change();
+        self.conf_changes.on_leader_change();
+    }
+
+    /// Processes the outcome of an applied entry that belongs to this node instance. Returns the
+    /// reply if the command has already ended.
+    pub(super) fn on_outcome(&mut self, outcome: SessionOutcome) -> Option<RawReply> {
+        self.commands.on_outcome(outcome, &mut self.results)
+    }
+
+    /// Processes the state machine's reply to a query. Returns it if the query has already ended.
+    pub(super) fn on_query_result(
+        &mut self,
+        number: u64,
+        mut result: RequestResult,
+        now: Time,
+    ) -> Option<RequestResult> {
+        let Some(query) = self.queries.take_applying(number) else { return Some(result) };
+        if let (Some(fresh_at), Ok(reply)) = (query.fresh_at, &mut result) {
+            reply.set_age_us(now.since(fresh_at));
+        }
+        self.results.push((query.ticket, result));
+        None
+    }
+
+    /// Ends all requests because the node has stopped or failed, was removed, or has an obsolete
+    /// log.
+    pub(super) fn end_all(&mut self, error: &RequestError) {
+        let error = || error.clone();
+        self.results.extend(self.conf_changes.take_all().map(|change| change.end(error)));
+        self.results.extend(self.commands.take_all().map(|command| command.fail(error)));
+        let reads = self.queries.take_all().chain(self.comparisons.take_all());
+        self.results.extend(reads.map(|ticket| (ticket, Err(error()))));
+    }
+
+    /// Moves the results of all requests that have ended into `results`.
+    pub(super) fn take_results(&mut self, results: &mut Vec<(T, RequestResult)>) {
+        // Usually, `results` is empty, and a swap avoids copying each result.
+        match results.is_empty() {
+            true => std::mem::swap(results, &mut self.results),
+            false => results.append(&mut self.results),
+        }
+    }
+}
+
+/// Returns whether all members understand the operations of feature level 2. The level never
+/// decreases, so this also holds for all entries that are proposed from now on.
+fn has_feature_level_2(protocol: &Cluster) -> bool {
+    let committed = protocol.memberships().at(protocol.raft().commit_index());
+    committed.is_some_and(|(_, members)| members.versions.features >= 2)
+}
+
+/// Returns the error for a request that has reached its deadline and has had no effect. `missing`
+/// is the participle that completes "timed out and was not ...".
+fn deadline_error(
+    protocol: &Cluster,
+    missing: &str,
+    deadline: Deadline,
+    now: Time,
+) -> RequestError {
+    let why = if let Some(stalled_us) = protocol.disk_stalled_for(now) {
+        format!("this node's disk has not finished a write for {} ms", stalled_us / 1000)
+    } else if let Some(names) = protocol.majority_lost() {
+        let names = names.join(", ");
+        format!("there is no log on {names}, and the other voters are not a majority")
+    } else {
+        match (protocol.bootstrap_wait(now), protocol.raft().leader(), protocol.unapplied_commits())
+        {
+            (Some(BootstrapWait::ForVoters(names)), ..) => format!(
+                "the cluster is not bootstrapped yet, waiting for {} (if it already exists, ask \
+                 one of its members to add this node)",
+                names.join(", ")
+            ),
+            (Some(waiting), ..) => waiting.to_string(),
+            (None, None, _) => "no leader was known".to_string(),
+            (None, Some(_), 0) => "the leader did not answer".to_string(),
+            (None, Some(_), behind) => {
+                format!("the state machine of this node is {behind} entries behind")
+            }
+        }
+    };
+    timeout_error(missing, deadline, &why)
+}
+
+fn timeout_error(missing: &str, deadline: Deadline, why: &str) -> RequestError {
+    let timeout_ms = deadline.timeout_us / 1000;
+    let reason = format!("timed out after {timeout_ms} ms and was not {missing}: {why}");
+    RequestError::Unavailable { reason }
+}

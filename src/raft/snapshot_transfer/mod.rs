@@ -1,0 +1,444 @@
+//! The transfer of a snapshot in chunks (Raft §7).
+//!
+//! ```text
+//!   leader                                      follower
+//!   the first chunk ───────────────────────►    starts, or resumes a snapshot with the same id
+//!   ◄────────────────────── seq, received       `received` bytes are there without a gap
+//!   more chunks, within a window ──────────►    stores them in any order
+//!   ◄────────────────────── seq, received
+//!   lost chunks again ─────────────────────►    has all chunks: decodes, installs and writes it
+//!   ◄──────────────────────────── Matched       acknowledges it like entries
+//! ```
+//!
+//! Chunks and replies may be lost, duplicated or reordered. A chunk counts as lost when the leader
+//! receives a reply to a chunk that was sent clearly later, or no reply at all for too long.
+//!
+//! At the start and after a timeout, the leader sends only one chunk, the *probe*, and waits for
+//! a reply. With a rate limit, probes are short. Otherwise a follower that drops all chunks would
+//! use up the rate that other transfers need.
+//!
+//! The follower buffers chunks that arrive early, up to a limit. It discards an incomplete snapshot
+//! if the leader of the latest term has started to send a newer one, or if the entries that the
+//! snapshot covers are already committed.
+//!
+//! A follower with a disk does not keep a large snapshot in memory: the caller takes the data in
+//! parts (`SnapshotReceiver::take_part`), stores them, and installs the complete snapshot. After a
+//! restart, the transfer continues after the parts that were stored.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::message_size::chunk_message_bytes;
+use crate::types::ids::{NodeId, Term, Time};
+use crate::types::limit::Limit;
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
+use crate::types::snapshot_data::SnapshotData;
+
+/// A chunk is lost when a chunk that was sent this many chunks later has been answered.
+const REORDER_THRESHOLD: u64 = 8;
+/// A follower buffers a chunk only if it starts at most this many bytes after the first gap. This
+/// is also the maximum size of all buffered chunks.
+const MAX_EARLY_BYTES: Limit<u64> = Limit::new(16 * 1024 * 1024, 0..=100_000);
+/// Maximum number of buffered chunks.
+const MAX_EARLY_CHUNKS: Limit<usize> = Limit::new(4096, 0..=2);
+/// If the follower has answered all chunks, but has not installed the snapshot after this time, it
+/// has lost the snapshot. In microseconds.
+const FORGOTTEN_AFTER_US: u64 = 2_000_000;
+/// If the follower answers heartbeats but no chunks for this time, the transfer starts over. In
+/// microseconds.
+const UNANSWERED_AFTER_US: u64 = 5_000_000;
+/// Number of successive attempts without progress after which a partial transfer is given up. In
+/// this time, a stalled disk of the follower usually recovers.
+const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 12;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
+struct SnapshotChunk {
+    seq: u64,
+    /// The number of chunks that had been sent, including this one.
+    number: u64,
+    offset: u64,
+    length: usize,
+    at: Time,
+}
+
+/// Where the leader gets the chunks of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
+pub enum SnapshotSource {
+    /// The leader has the snapshot itself.
+    Own(SnapshotData),
+    /// The caller of the algorithm provides them (`RaftEvent::ChunkNeeded`).
+    Caller,
+    /// The caller cannot provide them yet (`Leader::start_pending_transfer`).
+    Pending,
+}
+
+/// The next chunk that a follower needs.
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkRequest {
+    pub follower: NodeId,
+    /// The number of the message that will contain the chunk.
+    pub seq: u64,
+    pub id: SnapshotMeta,
+    /// The offset and the length of the chunk, in bytes.
+    pub offset: u64,
+    pub length: u64,
+}
+
+/// The limits for the length of a chunk.
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkLimits {
+    /// Number of bytes that fit into a datagram.
+    pub datagram_bytes: usize,
+    /// Maximum length of a probe in bytes, at least 1.
+    pub probe_bytes: usize,
+}
+
+/// The leader's side of a transfer to one follower.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
+pub struct SnapshotSender {
+    id: SnapshotMeta,
+    pub source: SnapshotSource,
+    /// The unanswered chunks, in the order in which they were sent.
+    in_flight: VecDeque<SnapshotChunk>,
+    bytes_in_flight: usize,
+    /// The offset and length of each lost part.
+    lost: BTreeMap<u64, usize>,
+    /// The offset of the first byte that was never sent.
+    next: u64,
+    /// The follower has all bytes below this offset.
+    received: u64,
+    /// The value of `received` in the first reply.
+    first_received: Option<u64>,
+    chunks_sent: u64,
+    /// Whether the follower has answered since the last timeout. Until then, only probes are sent.
+    answered: bool,
+    /// Since when all chunks have been sent and answered. The follower may lack some of them
+    /// nevertheless: it also answers the chunks of a transfer that it had to start over.
+    answered_since: Option<Time>,
+    /// Since when the leader has been waiting for a reply to a chunk. `None` if all chunks are
+    /// answered.
+    waiting_since: Option<Time>,
+    /// How often the transfer may be restarted although this attempt makes no progress. 0 if no
+    /// earlier attempt has made progress.
+    retries_left: u32,
+}
+
+impl SnapshotSender {
+    /// Creates a transfer that starts with the first byte.
+    pub fn new(snapshot: &Snapshot) -> SnapshotSender {
+        assert!(snapshot.is_complete, "another node cannot use the snapshot {:?}", snapshot.id);
+        let length = snapshot.data.length();
+        assert!(length == snapshot.id.length, "{length} bytes are not {:?}", snapshot.id);
+        SnapshotSender::of(snapshot.id, SnapshotSource::Own(snapshot.data.clone()))
+    }
+
+    /// Creates another transfer of the same snapshot. Its first reply shows which part the follower
+    /// has stored. Returns `None` if the follower has received everything, or nothing new in several
+    /// attempts. The snapshot may then be damaged. Also returns `None` if the caller provides
+    /// the chunks, because it may have lost access to them.
+    pub fn restarted(&self) -> Option<SnapshotSender> {
+        if self.received >= self.id.length || !matches!(self.source, SnapshotSource::Own(_)) {
+            return None;
+        }
+        let retries_left = match self.first_received.is_some_and(|first| self.received > first) {
+            true => MAX_ATTEMPTS_WITHOUT_PROGRESS,
+            false => self.retries_left.checked_sub(1)?,
+        };
+        Some(SnapshotSender { retries_left, ..SnapshotSender::of(self.id, self.source.clone()) })
+    }
+
+    /// Creates a transfer from this source. The reply to its first chunk shows which part the
+    /// follower has.
+    pub fn of(id: SnapshotMeta, source: SnapshotSource) -> SnapshotSender {
+        SnapshotSender {
+            id,
+            source,
+            in_flight: VecDeque::new(),
+            bytes_in_flight: 0,
+            lost: BTreeMap::new(),
+            next: 0,
+            received: 0,
+            first_received: None,
+            chunks_sent: 0,
+            answered: false,
+            answered_since: None,
+            waiting_since: None,
+            retries_left: 0,
+        }
+    }
+
+    /// Returns which snapshot is sent.
+    pub fn id(&self) -> SnapshotMeta {
+        self.id
+    }
+
+    /// Returns whether another chunk may be sent, with a window of this number of bytes.
+    pub fn may_send(&self, window: usize) -> bool {
+        let free = match self.answered {
+            true => self.bytes_in_flight < window,
+            false => self.in_flight.is_empty(),
+        };
+        self.is_any_left() && free && !matches!(self.source, SnapshotSource::Pending)
+    }
+
+    /// Returns whether some bytes were never sent, or were lost.
+    fn is_any_left(&self) -> bool {
+        self.next < self.id.length || !self.lost.is_empty()
+    }
+
+    /// Returns the offset and the length of the next chunk.
+    pub fn next_chunk(&self, limits: ChunkLimits) -> (u64, usize) {
+        let (offset, length) = match self.lost.first_key_value() {
+            Some((offset, length)) => (*offset, *length),
+            None => (self.next, usize::try_from(self.id.length - self.next).unwrap_or(usize::MAX)),
+        };
+        let length = length.min(chunk_message_bytes(limits.datagram_bytes.max(1), length));
+        (offset, if self.answered { length } else { length.min(limits.probe_bytes) })
+    }
+
+    /// Records that this chunk was sent as message `seq`.
+    pub fn on_sent(&mut self, seq: u64, offset: u64, length: usize, now: Time) {
+        let end = offset + length as u64;
+        assert!(length > 0 && end <= self.id.length, "a chunk up to {end} of {:?}", self.id);
+        if let Some(lost) = self.lost.remove(&offset) {
+            if lost > length {
+                self.lost.insert(offset + length as u64, lost - length);
+            }
+        } else {
+            assert!(offset == self.next, "a chunk at {offset} instead of {}", self.next);
+            self.next = end;
+        }
+        // `on_reply` finds the chunk by this number.
+        let is_later = self.in_flight.back().is_none_or(|last| seq > last.seq);
+        assert!(is_later, "chunk {seq} after {:?}", self.in_flight.back());
+        self.chunks_sent += 1;
+        self.waiting_since.get_or_insert(now);
+        self.bytes_in_flight += length;
+        let number = self.chunks_sent;
+        self.in_flight.push_back(SnapshotChunk { seq, number, offset, length, at: now });
+    }
+
+    /// Handles the reply to the chunk `seq`: the follower has all bytes below `received`. Returns
+    /// when the chunk was sent if it was in flight.
+    pub fn on_reply(&mut self, seq: u64, received: u64, now: Time) -> Option<Time> {
+        assert!(received <= self.id.length, "a reply with {received} bytes of {:?}", self.id);
+        self.answered = true;
+        self.first_received.get_or_insert(received);
+        self.received = self.received.max(received);
+        // The follower may have received more of the snapshot from a previous leader.
+        self.next = self.next.max(self.received);
+        let answered = self.in_flight.iter().find(|chunk| chunk.seq == seq).copied();
+        let overtaken = answered.map_or(0, |chunk| chunk.number.saturating_sub(REORDER_THRESHOLD));
+        let there = self.received;
+        let mut lost = Vec::new();
+        self.in_flight.retain(|chunk| {
+            let known = chunk.seq == seq || chunk.offset + chunk.length as u64 <= there;
+            if !known && chunk.number <= overtaken {
+                lost.push(*chunk);
+            }
+            !known && chunk.number > overtaken
+        });
+        self.waiting_since = (!self.in_flight.is_empty()).then_some(now);
+        self.lose(lost);
+        self.forget_lost_below(there);
+        let is_missing = self.lost.first_key_value().is_none_or(|(offset, _)| *offset >= there);
+        assert!(is_missing, "bytes below {there} have arrived, but count as lost");
+        let lost_end = self.lost.last_key_value().map_or(0, |(at, length)| at + *length as u64);
+        assert!(lost_end <= self.next, "bytes up to {lost_end} are lost, but were never sent");
+        if self.in_flight.is_empty() && !self.is_any_left() {
+            self.answered_since.get_or_insert(now);
+        }
+        answered.map(|chunk| chunk.at)
+    }
+
+    /// Marks all chunks in flight as lost, after a timeout.
+    pub fn give_up(&mut self) {
+        let lost = std::mem::take(&mut self.in_flight);
+        self.answered = false;
+        self.lose(lost);
+    }
+
+    /// Returns whether the follower has answered all chunks, but has not installed the snapshot in
+    /// time. The caller checks that the snapshot is not installed.
+    pub fn is_forgotten(&self, now: Time) -> bool {
+        self.answered_since.is_some_and(|since| now.since(since) >= FORGOTTEN_AFTER_US)
+    }
+
+    /// Returns since when the follower has answered no chunk, if this is several seconds ago. Lost
+    /// datagrams cannot be the reason if it answers other messages, so it may have discarded the
+    /// chunks that it had.
+    pub fn unheard_since(&self, now: Time) -> Option<Time> {
+        self.waiting_since.filter(|at| now.since(*at) >= UNANSWERED_AFTER_US)
+    }
+
+    /// Returns the oldest chunk in flight: the number of its message, when it was sent, and its
+    /// length.
+    pub fn oldest_in_flight(&self) -> Option<(u64, Time, usize)> {
+        self.in_flight.front().map(|chunk| (chunk.seq, chunk.at, chunk.length))
+    }
+
+    fn lose(&mut self, chunks: impl IntoIterator<Item = SnapshotChunk>) {
+        for chunk in chunks {
+            self.lost.insert(chunk.offset, chunk.length);
+        }
+        self.bytes_in_flight = self.in_flight.iter().map(|chunk| chunk.length).sum();
+    }
+
+    fn forget_lost_below(&mut self, there: u64) {
+        while let Some((&offset, &length)) = self.lost.first_key_value() {
+            let end = offset + length as u64;
+            if offset >= there {
+                break;
+            }
+            self.lost.remove(&offset);
+            if end > there {
+                self.lost.insert(there, (end - there) as usize);
+            }
+        }
+    }
+}
+
+/// Data of a snapshot that a follower has received without a gap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotPart {
+    pub id: SnapshotMeta,
+    /// The offset in the snapshot, where the previous part ended.
+    pub offset: u64,
+    pub data: Vec<u8>,
+}
+
+/// The follower's side of a transfer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
+pub struct SnapshotReceiver {
+    id: SnapshotMeta,
+    /// The term and number of the latest message that contained a chunk of this snapshot.
+    pub last_message: (Term, u64),
+    /// The data up to the first gap, without the parts that were taken.
+    data: Vec<u8>,
+    /// Number of bytes that were taken before `data`.
+    taken: u64,
+    /// Chunks after the first gap, by offset, and their total size in bytes.
+    early: BTreeMap<u64, Bytes>,
+    early_bytes: usize,
+}
+
+impl SnapshotReceiver {
+    /// Creates a transfer without any data.
+    pub fn new(id: SnapshotMeta) -> SnapshotReceiver {
+        SnapshotReceiver::resumed(id, 0)
+    }
+
+    /// Creates a transfer of which this number of bytes is already stored.
+    pub fn resumed(id: SnapshotMeta, stored: u64) -> SnapshotReceiver {
+        assert!(stored <= id.length, "{stored} bytes of {id:?} are stored");
+        SnapshotReceiver {
+            id,
+            last_message: (Term(0), 0),
+            data: Vec::new(),
+            taken: stored,
+            early: BTreeMap::new(),
+            early_bytes: 0,
+        }
+    }
+
+    /// Returns which snapshot is received.
+    pub fn id(&self) -> SnapshotMeta {
+        self.id
+    }
+
+    /// Adds a chunk. Returns false if it is dropped, because it starts too far ahead, or because
+    /// too much data is buffered.
+    pub fn take(&mut self, offset: u64, chunk: Bytes) -> bool {
+        let end = offset + chunk.len() as u64;
+        assert!(end <= self.id.length, "a chunk up to {end} of {:?}", self.id);
+        if offset > self.received() {
+            return self.keep(offset, &chunk);
+        }
+        self.extend(offset, &chunk);
+        let mut received = self.received();
+        while let Some(entry) = self.early.first_entry().filter(|entry| *entry.key() <= received) {
+            let (offset, chunk) = entry.remove_entry();
+            self.early_bytes -= chunk.len();
+            self.extend(offset, &chunk);
+            received = self.received();
+        }
+        assert!(received <= self.id.length, "{received} bytes of {:?}", self.id);
+        let is_balanced = self.early.is_empty() == (self.early_bytes == 0);
+        assert!(is_balanced, "{} bytes in {} early chunks", self.early_bytes, self.early.len());
+        true
+    }
+
+    /// Buffers an early chunk. The data is copied, because the buffer that it arrived in may be
+    /// much larger.
+    fn keep(&mut self, offset: u64, chunk: &[u8]) -> bool {
+        let known = self.early.get(&offset).map_or(0, Bytes::len);
+        if chunk.len() <= known {
+            return true;
+        }
+        let bytes = self.early_bytes - known + chunk.len();
+        let is_near = offset <= self.received() + MAX_EARLY_BYTES.get();
+        let has_room = bytes as u64 <= MAX_EARLY_BYTES.get()
+            && (known > 0 || self.early.len() < MAX_EARLY_CHUNKS.get());
+        if is_near && has_room {
+            self.early.insert(offset, Bytes::copy_from_slice(chunk));
+            self.early_bytes = bytes;
+        }
+        is_near && has_room
+    }
+
+    /// Returns the size of all buffered chunks.
+    #[cfg(any(test, feature = "sim"))]
+    pub fn early_bytes(&self) -> usize {
+        self.early_bytes
+    }
+
+    fn extend(&mut self, offset: u64, chunk: &[u8]) {
+        assert!(offset <= self.received(), "a gap from {} to {offset}", self.received());
+        let known = usize::try_from(self.received() - offset).unwrap_or(usize::MAX);
+        if let Some(new) = chunk.get(known..) {
+            self.data.extend_from_slice(new);
+        }
+    }
+
+    /// Returns the number of bytes up to the first gap.
+    pub fn received(&self) -> u64 {
+        self.taken + self.data.len() as u64
+    }
+
+    /// Returns whether all bytes have been received.
+    pub fn is_complete(&self) -> bool {
+        self.received() == self.id.length
+    }
+
+    /// Returns whether all bytes have been received and none was taken.
+    pub fn is_complete_in_memory(&self) -> bool {
+        self.is_complete() && self.taken == 0
+    }
+
+    /// Takes the data up to the first gap, if it has at least `least` bytes or is the last part.
+    /// The caller stores it.
+    pub fn take_part(&mut self, least: usize) -> Option<SnapshotPart> {
+        let is_due = self.data.len() >= least || self.is_complete();
+        if !is_due || self.data.is_empty() {
+            return None;
+        }
+        let (offset, data) = (self.taken, std::mem::take(&mut self.data));
+        self.taken = self.received() + data.len() as u64;
+        assert!(self.taken == offset + data.len() as u64, "the next part is at {}", self.taken);
+        Some(SnapshotPart { id: self.id, offset, data })
+    }
+
+    /// Returns the data of a snapshot that is complete in memory.
+    pub fn into_data(self) -> Bytes {
+        assert!(self.is_complete_in_memory(), "{:?} is not complete in memory", self.id);
+        Bytes::from(self.data)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,607 @@
+//! The data that a `RaftNode` shares with its threads: the queue of inputs, the waker, the limits
+//! for pending requests, and the published status. A request needs no lock: it is counted and
+//! queued, and the node's thread is woken if it sleeps.
+
+use std::io;
+use std::mem;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender};
+use mio::Waker;
+use oneshot::SendError;
+use parking_lot::{Mutex, RwLock};
+
+use crate::api::callback_guard::{Process, drop_without_panic};
+use crate::api::client::{Request, RequestResult};
+use crate::api::entry::Entry;
+use crate::api::error::{Error, RequestError};
+use crate::api::recorder::{Recorder, RequestLabel};
+use crate::api::state_machine::CommandCheck;
+use crate::api::status::{MemberStatus, Role};
+use crate::cluster::StoredPart;
+use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure, StateFaults};
+use crate::raft::PersistedState;
+use crate::runtime::clock::Moment;
+use crate::types::ids::{NodeId, Time, WriteNumber};
+use crate::types::membership::address::NodeAddress;
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
+
+/// Maximum number of pending requests of a node.
+pub(crate) const MAX_PENDING_REQUESTS: usize = 65_536;
+/// Maximum total size of the pending requests of a node, in bytes.
+pub(crate) const MAX_PENDING_BYTES: usize = 256 * 1024 * 1024;
+
+/// An input of the node's thread. Datagrams arrive separately.
+pub(crate) enum NodeInput {
+    /// Start the event loop, and report whether this has succeeded.
+    Start(Sender<Result<(), Error>>),
+    /// End the run with this number. Ignored if that run has already ended.
+    Stop(u64),
+    /// A request of the program.
+    Request(Responder, Request),
+    /// The thread of the state machine has completed a job or a part of it.
+    Done(Box<ApplyResult>),
+    /// The snapshot of the last job was written, or writing it has failed.
+    SnapshotWritten(Box<Result<Snapshot, SnapshotFailure>>),
+    /// The state of the last job was hashed for a comparison, or hashing it has failed.
+    Hashed(Result<u64, String>),
+    /// The thread of the state machine has panicked. Contains the name of the callback and the
+    /// message.
+    MachinePanicked(String),
+    /// A result that belongs to the run with this number. Ignored if that run has already ended.
+    OfRun(u64, RunInput),
+}
+
+/// A result of the disk threads or of the resolution of a host name.
+pub(crate) enum RunInput {
+    /// This write and all earlier ones are durable.
+    Written(WriteNumber),
+    /// The requested snapshot is durable.
+    Saved,
+    /// A part of this snapshot was stored, or storing it has failed.
+    PartStored(SnapshotMeta, io::Result<StoredPart>),
+    /// The snapshot data of a message was read from disk, or reading it has failed.
+    ChunkRead(Box<ChunkResult>),
+    /// A host name was resolved to these addresses, or its lookup has failed.
+    Resolved(NodeAddress, io::Result<Vec<SocketAddr>>),
+    /// A shortage delays this work. Contains the reason, or `None` if the shortage is over.
+    Shortage(DelayedWork, Option<String>),
+    /// Another program has deleted this file, which a restart needs.
+    FileMissing(String),
+    /// The disk has failed. Contains the reason.
+    DiskFailed(String),
+}
+
+/// Work of the disk that waits because the system lacks space, memory or file descriptors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DelayedWork {
+    Log,
+    /// A snapshot of this node.
+    Snapshot,
+    /// A snapshot of the leader.
+    Transfer,
+}
+
+/// The state of a node, as its callers see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u64)]
+pub(crate) enum RunState {
+    NotStarted = 0,
+    Running = 1,
+    Stopped = 2,
+    Failed = 3,
+    /// A callback has requested the stop, which is in progress.
+    Stopping = 4,
+}
+
+/// Counts the pending requests in the upper bits, and their total size in the lower bits. A single
+/// atomic operation updates both.
+#[derive(Debug, Default)]
+pub(crate) struct RequestLimiter(AtomicU64);
+
+/// Number of bits for the size. The limits can be exceeded for a moment, by requests that are about
+/// to be refused.
+const BYTES_BITS: u32 = 40;
+
+impl RequestLimiter {
+    /// Returns the number of requests and their total size.
+    fn decode(pending: u64) -> (usize, usize) {
+        let bytes = pending & ((1 << BYTES_BITS) - 1);
+        ((pending >> BYTES_BITS) as usize, bytes as usize)
+    }
+
+    /// Returns the amount that a request of this size adds to the counter.
+    fn weight(bytes: u32) -> u64 {
+        (1 << BYTES_BITS) + u64::from(bytes)
+    }
+
+    /// Returns the number of pending requests.
+    pub(crate) fn requests(&self) -> usize {
+        RequestLimiter::decode(self.0.load(Ordering::SeqCst)).0
+    }
+}
+
+/// Sends the answer to one request. The request counts as pending until the responder is dropped,
+/// which happens before the answer is sent.
+#[derive(Debug)]
+pub(crate) struct Responder {
+    sender: Option<oneshot::Sender<RequestResult>>,
+    /// The kind of the request, for the metrics.
+    pub(crate) label: Option<RequestLabel>,
+    /// When the node's thread received the request.
+    pub(crate) received_at: Time,
+    bytes: u32,
+    limiter: Arc<RequestLimiter>,
+}
+
+impl Responder {
+    /// Creates the responder of a request of this size, unless a limit is exceeded.
+    #[inline]
+    pub(crate) fn acquire(
+        limiter: &Arc<RequestLimiter>,
+        bytes: usize,
+        sender: oneshot::Sender<RequestResult>,
+    ) -> Result<Responder, RequestError> {
+        let size = u32::try_from(bytes).or(Err(RequestError::Busy { limit: MAX_PENDING_BYTES }))?;
+        // `Mailbox::reject_queued` depends on the sequentially consistent order.
+        let pending = limiter.0.fetch_add(RequestLimiter::weight(size), Ordering::SeqCst);
+        let (requests, pending_bytes) = RequestLimiter::decode(pending);
+        let responder = Responder {
+            sender: Some(sender),
+            label: None,
+            received_at: Time(0),
+            bytes: size,
+            limiter: Arc::clone(limiter),
+        };
+        if requests >= MAX_PENDING_REQUESTS {
+            return Err(RequestError::Busy { limit: MAX_PENDING_REQUESTS });
+        }
+        if pending_bytes + bytes > MAX_PENDING_BYTES {
+            return Err(RequestError::Busy { limit: MAX_PENDING_BYTES });
+        }
+        Ok(responder)
+    }
+
+    /// Returns whether the client has dropped its `Pending`.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
+    }
+
+    /// Sends the answer, or returns it if the `Pending` was dropped. May call a waker of the user.
+    #[inline]
+    pub(crate) fn answer(mut self, answer: RequestResult) -> Result<(), RequestResult> {
+        let Some(sender) = self.sender.take() else { return Ok(()) };
+        // A client at the limit may send its next request as soon as it has the answer.
+        drop(self);
+        // The waker is code of the user. Its panics must not stop the node.
+        let sent = catch_unwind(AssertUnwindSafe(|| sender.send(answer)));
+        sent.unwrap_or(Ok(())).map_err(SendError::into_inner)
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        drop_without_panic(self.sender.take());
+        self.limiter.0.fetch_sub(RequestLimiter::weight(self.bytes), Ordering::SeqCst);
+    }
+}
+
+/// The published status of a node, which `check_committed_entry` returns.
+#[derive(Debug)]
+pub(crate) struct PublishedStatus {
+    pub(crate) role: Role,
+    pub(crate) term: u64,
+    pub(crate) leader: Option<String>,
+    pub(crate) entry: Option<Entry>,
+    pub(crate) members: Vec<PublishedMember>,
+    pub(crate) node_id: u64,
+    pub(crate) fencing_token: Option<u64>,
+    pub(crate) quorum_at: Option<Moment>,
+    /// Expected interval between the heartbeats of the leader.
+    pub(crate) heartbeat: Duration,
+    pub(crate) waiting_for: Vec<String>,
+    pub(crate) split_from: Vec<String>,
+    pub(crate) faults: StateFaults,
+    pub(crate) different_states: usize,
+    pub(crate) snapshot_failure: Option<String>,
+    /// The node id that this node voted for.
+    pub(crate) vote: Option<NodeId>,
+    /// The name of the node in `vote`.
+    pub(crate) voted_for: Option<String>,
+    pub(crate) commit_index: u64,
+    /// Since when entries have been waiting without any new commit. `None` if no entry is waiting.
+    pub(crate) commit_stalled_at: Option<Moment>,
+    pub(crate) applied_index: u64,
+    /// Since when the thread of the state machine has been working without a result.
+    pub(crate) machine_busy_at: Option<Moment>,
+    /// The state contains everything that was committed before this time.
+    pub(crate) state_fresh_at: Option<Moment>,
+    /// Number of entries that are known to be committed, but not applied yet.
+    pub(crate) unapplied_commits: u64,
+    pub(crate) last_index: u64,
+    pub(crate) election_at: Option<Moment>,
+    /// The lowest program version among the members.
+    pub(crate) program_version: u32,
+}
+
+/// The published status of a member. `heard_ago` and `suspected` are set when it is read.
+#[derive(Debug)]
+pub(crate) struct PublishedMember {
+    pub(crate) status: MemberStatus,
+    pub(crate) last_contact: LastContact,
+    /// The period in which the member is suspected, unless the status changes before.
+    pub(crate) suspicion: Option<Range<Moment>>,
+}
+
+/// Time of the last message from a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LastContact {
+    Never,
+    At(Moment),
+    /// The member is this node.
+    Own,
+}
+
+impl PublishedStatus {
+    /// Publishes this entry if it is newer than the published one. A restarted node applies its log
+    /// again, and must not publish older entries.
+    pub(crate) fn publish_entry(&mut self, entry: Option<&Entry>) {
+        let published_index = self.entry.as_ref().map(|entry| entry.index);
+        if entry.map(|entry| entry.index) > published_index {
+            self.entry = entry.cloned();
+        }
+    }
+
+    /// Publishes the saved state of a node that is about to start. Its event loop publishes the
+    /// rest.
+    pub(crate) fn reset_to(&mut self, saved: &PersistedState) {
+        // Otherwise, the published entry belongs to an earlier log.
+        let keeps_log = saved.hard.cluster.is_some() && saved.node_id.0 == self.node_id;
+        *self = PublishedStatus {
+            role: saved.role(),
+            term: saved.hard.term.0,
+            node_id: saved.node_id.0,
+            last_index: saved.log.last_index().0,
+            entry: self.entry.take().filter(|_| keeps_log),
+            commit_index: if keeps_log { self.commit_index } else { 0 },
+            members: mem::take(&mut self.members),
+            program_version: if keeps_log { self.program_version } else { 0 },
+            ..PublishedStatus::empty()
+        };
+        for member in &mut self.members {
+            (member.suspicion, member.last_contact) = (None, LastContact::Never);
+            (member.status.lag_entries, member.status.round_trip) = (None, None);
+        }
+    }
+
+    pub(crate) fn empty() -> PublishedStatus {
+        PublishedStatus {
+            role: Role::Stopped,
+            term: 0,
+            leader: None,
+            entry: None,
+            members: Vec::new(),
+            node_id: 0,
+            fencing_token: None,
+            quorum_at: None,
+            heartbeat: Duration::ZERO,
+            waiting_for: Vec::new(),
+            split_from: Vec::new(),
+            faults: StateFaults::default(),
+            different_states: 0,
+            snapshot_failure: None,
+            vote: None,
+            voted_for: None,
+            commit_index: 0,
+            commit_stalled_at: None,
+            applied_index: 0,
+            machine_busy_at: None,
+            state_fresh_at: None,
+            unapplied_commits: 0,
+            last_index: 0,
+            election_at: None,
+            program_version: 0,
+        }
+    }
+}
+
+/// The data that a `RaftNode` shares with its threads.
+pub(crate) struct Mailbox {
+    pub(crate) name: String,
+    queue: Sender<NodeInput>,
+    inputs: Receiver<NodeInput>,
+    waker: Waker,
+    /// The process that contains the threads of the node.
+    pub(crate) process: Process,
+    /// Whether the node's thread sleeps or is about to sleep, so that new inputs must wake it.
+    asleep: AtomicBool,
+    /// The number of the run, and in the lowest three bits its `RunState`.
+    run_and_state: AtomicU64,
+    pub(crate) limiter: Arc<RequestLimiter>,
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) published: Mutex<PublishedStatus>,
+    /// The check of the current state machine for new commands.
+    pub(crate) command_check: RwLock<Option<CommandCheck>>,
+    failure: Mutex<Option<String>>,
+    /// Why the running node has no event loop at the moment.
+    unavailable: Mutex<Option<String>>,
+    /// Whether `unavailable` is set. Requests read this flag, so that they need no lock.
+    is_unavailable: AtomicBool,
+}
+
+/// The failures that other threads have reported after the end of the event loop, with their
+/// reasons.
+#[derive(Debug, Default)]
+pub(crate) struct LateFailures {
+    pub(crate) disk: Option<String>,
+    pub(crate) machine: Option<String>,
+}
+
+impl Mailbox {
+    /// Creates the mailbox of a node that stores its files in this directory.
+    pub(crate) fn new(name: &str, waker: Waker, directory: Option<PathBuf>) -> Mailbox {
+        let (queue, inputs) = crossbeam_channel::unbounded();
+        Mailbox {
+            name: name.to_string(),
+            queue,
+            inputs,
+            waker,
+            process: Process::current(),
+            asleep: AtomicBool::new(false),
+            run_and_state: AtomicU64::new(encode_state(1, RunState::NotStarted)),
+            limiter: Arc::default(),
+            recorder: Arc::new(Recorder::new(directory)),
+            published: Mutex::new(PublishedStatus::empty()),
+            command_check: RwLock::new(None),
+            failure: Mutex::new(None),
+            unavailable: Mutex::new(None),
+            is_unavailable: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn run_state(&self) -> RunState {
+        match self.run_and_state.load(Ordering::SeqCst) & 7 {
+            0 => RunState::NotStarted,
+            1 => RunState::Running,
+            2 => RunState::Stopped,
+            3 => RunState::Failed,
+            _ => RunState::Stopping,
+        }
+    }
+
+    /// Starts the event loop of this run. Requests are accepted only after `Start` was queued. The
+    /// returned channel receives the result. It is closed instead if the node's thread panics.
+    pub(crate) fn start(&self, run: u64) -> Receiver<Result<(), Error>> {
+        let (reporter, result) = crossbeam_channel::bounded(1);
+        *self.failure.lock() = None;
+        self.set_unavailable(None);
+        self.enqueue(NodeInput::Start(reporter));
+        self.mark_running(run);
+        result
+    }
+
+    /// Records that the run has started, unless it has already changed its state again. Called by
+    /// `start`, after which requests are accepted, and by the node's thread, whose callbacks may
+    /// stop the node while `start` is still returning.
+    pub(crate) fn mark_running(&self, run: u64) {
+        // All later states of this run, and all states of later runs, are greater numbers.
+        self.run_and_state.fetch_max(encode_state(run, RunState::Running), Ordering::SeqCst);
+    }
+
+    /// Asks the current run to end, without waiting for it.
+    pub(crate) fn request_stop(&self) {
+        let old_state = self.run_and_state.load(Ordering::SeqCst);
+        let run = old_state >> 3;
+        let stopping = encode_state(run, RunState::Stopping);
+        if old_state == encode_state(run, RunState::Running)
+            && self
+                .run_and_state
+                .compare_exchange(old_state, stopping, Ordering::SeqCst, Ordering::SeqCst)
+                .is_ok()
+        {
+            self.enqueue(NodeInput::Stop(run));
+        }
+    }
+
+    /// Records that the run has ended. If it has failed, its state remains `Failed`.
+    pub(crate) fn mark_stopped(&self, run: u64) {
+        if self.run_and_state.load(Ordering::SeqCst) != encode_state(run, RunState::Failed) {
+            self.run_and_state.store(encode_state(run, RunState::Stopped), Ordering::SeqCst);
+        }
+    }
+
+    /// Records that the node has failed. The first reason is kept.
+    pub(crate) fn mark_failed(&self, run: u64, reason: String) {
+        self.failure.lock().get_or_insert(reason);
+        self.run_and_state.store(encode_state(run, RunState::Failed), Ordering::SeqCst);
+    }
+
+    /// Sets the reason why the running node refuses requests, or lets it accept them again. Without
+    /// an event loop, nothing would end a request at its deadline.
+    pub(crate) fn set_unavailable(&self, reason: Option<String>) {
+        let mut unavailable = self.unavailable.lock();
+        self.is_unavailable.store(reason.is_some(), Ordering::SeqCst);
+        *unavailable = reason;
+    }
+
+    /// Returns the error for new requests, or `None` if the node accepts them.
+    pub(crate) fn request_error(&self) -> Option<RequestError> {
+        match self.run_state() {
+            RunState::Running if !self.is_unavailable.load(Ordering::SeqCst) => None,
+            RunState::Running => {
+                self.unavailable.lock().clone().map(|reason| RequestError::Unavailable { reason })
+            }
+            RunState::NotStarted => Some(RequestError::NotStarted),
+            RunState::Stopped | RunState::Stopping => Some(RequestError::Stopped),
+            RunState::Failed => Some(RequestError::Failed { reason: self.failure_reason() }),
+        }
+    }
+
+    pub(crate) fn failure_reason(&self) -> String {
+        self.failure.lock().clone().unwrap_or_else(|| "the node failed".to_string())
+    }
+
+    /// Returns whether the node's thread sleeps. After a `fork`, the value in the new process never
+    /// changes.
+    pub(crate) fn is_asleep(&self) -> bool {
+        self.asleep.load(Ordering::SeqCst)
+    }
+
+    /// Queues an input and wakes the node's thread if it sleeps.
+    pub(crate) fn enqueue(&self, input: NodeInput) {
+        // The queue is never closed, because the receiver is in the same struct.
+        let _ = self.queue.send(input);
+        // Reading the flag is much cheaper than swapping it. The queue is sequentially consistent,
+        // so either this thread sees the flag, or `may_sleep` sees the input.
+        if self.is_asleep() && self.asleep.swap(false, Ordering::SeqCst) {
+            // If this fails, the node's thread wakes up at its next deadline.
+            let _ = self.waker.wake();
+        }
+    }
+
+    /// Returns the receiving side of the queue, for the node's thread.
+    pub(crate) fn inputs(&self) -> &Receiver<NodeInput> {
+        &self.inputs
+    }
+
+    /// Called by the node's thread before it sleeps. Returns `false` if there are inputs.
+    pub(crate) fn may_sleep(&self) -> bool {
+        self.asleep.store(true, Ordering::SeqCst);
+        self.inputs.is_empty()
+    }
+
+    /// Called by the node's thread when it wakes up.
+    pub(crate) fn on_wake(&self) {
+        self.asleep.store(false, Ordering::SeqCst);
+    }
+
+    /// Empties the queue while the node refuses requests. Queued requests end with the same error
+    /// as new ones. Only a `Stop` remains, because the run may continue with an empty log.
+    ///
+    /// Afterwards, no request is left in the queue: callers first count their request as pending,
+    /// then check the state of the node, and then queue the request. If a request is not yet
+    /// counted here, its caller will see that the node refuses it. If it is counted, this function
+    /// waits until it is queued or refused, which takes only a moment.
+    pub(crate) fn reject_queued(&self) -> LateFailures {
+        let error = self.request_error().unwrap_or(RequestError::Stopped);
+        let (mut failures, mut stopped_run) = (LateFailures::default(), None);
+        loop {
+            let is_last_pass = self.limiter.requests() == 0;
+            while let Ok(input) = self.inputs.try_recv() {
+                match input {
+                    NodeInput::Request(responder, request) => {
+                        self.recorder.record_failed_request(request.label());
+                        let _ = responder.answer(Err(error.clone()));
+                    }
+                    NodeInput::Stop(run) => stopped_run = stopped_run.max(Some(run)),
+                    NodeInput::MachinePanicked(reason) => failures.machine = Some(reason),
+                    NodeInput::Done(result) if result.failure.is_some() => {
+                        failures.machine = result.failure;
+                    }
+                    NodeInput::OfRun(_, RunInput::DiskFailed(reason)) => {
+                        failures.disk = Some(reason)
+                    }
+                    _ => {}
+                }
+            }
+            if is_last_pass {
+                break;
+            }
+            std::thread::yield_now();
+        }
+        if let Some(run) = stopped_run {
+            self.enqueue(NodeInput::Stop(run));
+        }
+        failures
+    }
+}
+
+fn encode_state(run: u64, state: RunState) -> u64 {
+    run << 3 | state as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Wake};
+
+    use super::*;
+
+    fn acquire(limiter: &Arc<RequestLimiter>, bytes: usize) -> Result<Responder, usize> {
+        let (sender, _) = oneshot::async_channel();
+        Responder::acquire(limiter, bytes, sender).map_err(|error| match error {
+            RequestError::Busy { limit } => limit,
+            other => panic!("{other}"),
+        })
+    }
+
+    /// The node's thread can be faster than the call of `start` that has woken it.
+    #[test]
+    fn callback_can_stop_the_node_while_start_is_returning() {
+        let poll = mio::Poll::new().expect("a poll");
+        let waker = Waker::new(poll.registry(), mio::Token(0)).expect("a waker");
+        let mailbox = Mailbox::new("node0", waker, None);
+        mailbox.mark_running(1); // in the node's thread
+        mailbox.request_stop(); // in a callback
+        mailbox.start(1); // returns
+        assert_eq!(mailbox.run_state(), RunState::Stopping);
+        mailbox.mark_stopped(1);
+        mailbox.start(2);
+        assert_eq!(mailbox.run_state(), RunState::Running);
+    }
+
+    /// The compiler moves larger values with a call of `memmove`. A `Value` counts as 32 bytes,
+    /// although a feature of `serde_json` can make it larger.
+    #[test]
+    fn requests_and_results_are_cheap_to_move() {
+        assert!(size_of::<NodeInput>() <= 128, "{}", size_of::<NodeInput>());
+        let result_bytes = size_of::<(Responder, RequestResult)>() - size_of::<serde_json::Value>();
+        assert!(result_bytes + 32 <= 128, "{result_bytes}");
+    }
+
+    /// Records the number of pending requests at the moment when the client is woken.
+    struct Client(Arc<RequestLimiter>, Mutex<Option<usize>>);
+
+    impl Wake for Client {
+        fn wake(self: Arc<Self>) {
+            *self.1.lock() = Some(self.0.requests());
+        }
+    }
+
+    /// Found by a review: a client at the limit got `Busy` for the request that followed an answer.
+    #[test]
+    fn a_request_is_not_pending_any_more_when_its_answer_arrives() {
+        let client = Arc::new(Client(Arc::default(), Mutex::default()));
+        let (sender, mut receiver) = oneshot::async_channel();
+        let responder = Responder::acquire(&client.0, 0, sender).expect("there is room");
+        let waker = Arc::clone(&client).into();
+        assert!(Pin::new(&mut receiver).poll(&mut Context::from_waker(&waker)).is_pending());
+        assert_eq!(responder.answer(Err(RequestError::Stopped)), Ok(()));
+        assert_eq!(*client.1.lock(), Some(0));
+    }
+
+    #[test]
+    fn pending_requests_are_limited_by_number_and_size() {
+        let limiter = Arc::<RequestLimiter>::default();
+        let half = acquire(&limiter, MAX_PENDING_BYTES / 2).expect("half of the limit");
+        let other = acquire(&limiter, MAX_PENDING_BYTES / 2).expect("exactly the limit");
+        assert_eq!(acquire(&limiter, 1).err(), Some(MAX_PENDING_BYTES));
+        let none = acquire(&limiter, 0).expect("a request without bytes");
+        drop((half, none));
+        let again = acquire(&limiter, MAX_PENDING_BYTES / 2).expect("space after a drop");
+        drop((other, again));
+
+        let many: Vec<Responder> = (0..MAX_PENDING_REQUESTS)
+            .map(|_| acquire(&limiter, 1000).expect("a free slot"))
+            .collect();
+        assert_eq!(acquire(&limiter, 0).err(), Some(MAX_PENDING_REQUESTS));
+        drop(many);
+        assert_eq!(limiter.0.load(Ordering::SeqCst), 0);
+    }
+}

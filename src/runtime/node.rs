@@ -1,0 +1,594 @@
+//! The public type `RaftNode` and its five functions.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use log::Level;
+use mio::{Poll, Waker};
+use parking_lot::Mutex;
+
+use crate::api::callback_guard;
+use crate::api::client::{Pending, Request, RequestKind, StateQuery};
+use crate::api::config::Config;
+use crate::api::error::{Error, RequestError};
+use crate::api::program_log::{self, Fields};
+use crate::api::state_machine::StateMachine;
+use crate::api::status::{MemberStatus, Role, Status};
+use crate::raft::PersistedState;
+use crate::runtime::clock::Moment;
+use crate::runtime::mailbox::{
+    LastContact, Mailbox, NodeInput, PublishedMember, PublishedStatus, Responder, RunState,
+};
+use crate::runtime::{self, NodeThread, StoppedNode};
+use crate::types::encoding::command_buf::CommandBuf;
+use crate::types::encoding::content::without_mark;
+use crate::types::ids::NodeId;
+
+/// A node of a cluster. It runs in its own threads.
+///
+/// [`new`](RaftNode::new) creates the node, [`start`](RaftNode::start) lets it join its cluster,
+/// and [`stop`](RaftNode::stop) shuts it down. Only these three functions and dropping the last
+/// clone block. All functions can be called from any thread, also concurrently.
+///
+/// A clone refers to the same node. The node stops when the last clone is dropped, so a callback or
+/// state machine of the node must not contain one.
+///
+/// This cluster has one node, which is a majority on its own. The [crate documentation](crate) has
+/// an example with three nodes.
+///
+/// ```
+/// use kontiki::{Config, RaftNode, Role};
+/// use serde_json::json;
+///
+/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
+/// let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+/// assert_eq!(node.check_committed_entry().role, Role::Stopped);
+///
+/// node.start()?;
+/// let reply = node.client_request(json!({"val": 1}))?.wait()?;
+/// println!("committed at {} in term {}", reply.index, reply.term);
+///
+/// node.stop();
+/// node.start()?; // The log and the state are unchanged.
+/// assert_eq!(node.check_committed_entry().entry.unwrap().index, reply.index);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Fork
+///
+/// If your program calls `fork` without `exec`, for example to become a daemon, create the node
+/// after the fork. Otherwise the new process has a copy of the `RaftNode`, but not its threads. In
+/// the new process, `start` returns an error, and so does `client_request` or its [`Pending`].
+/// `check_committed_entry` returns [`Role::Stopped`], and `stop` does nothing. The node continues
+/// in the original process. Its port and directory remain in use until both processes have ended.
+#[derive(Clone)]
+pub struct RaftNode {
+    inner: Arc<SharedNode>,
+}
+
+/// The data that all clones of a `RaftNode` share.
+struct SharedNode {
+    mailbox: Arc<Mailbox>,
+    config: Config,
+    name: String,
+    lifecycle: Mutex<Lifecycle>,
+}
+
+/// The current thread of the node.
+struct Lifecycle {
+    /// The number of the current or last run. Runs are counted from 1.
+    run: u64,
+    thread: ThreadState,
+}
+
+enum ThreadState {
+    /// The thread waits for `start`, runs, or has ended on its own.
+    Running(JoinHandle<Option<StoppedNode>>),
+    /// The thread was joined. The next `start` spawns a new one.
+    Stopped(Box<StoppedNode>),
+    /// The thread ended without returning its state. This indicates a bug in the library.
+    Lost,
+}
+
+impl RaftNode {
+    /// Creates the node `name` of a config. The config can be a path, a `serde_json::Value`, a
+    /// [`Config`] or a reference to one.
+    ///
+    /// This function does almost everything that can fail when a node starts: it validates the
+    /// config, binds the UDP socket, locks the node's directory and recovers the log (with
+    /// `data_dir`), creates the state machine, and spawns the node's thread. It blocks until this is
+    /// done. The node does not communicate before it is [started](RaftNode::start), which spawns the
+    /// other threads. Without `data_dir`, its log is empty.
+    ///
+    /// # Errors
+    ///
+    /// After an error, nothing is left running, and the node has lost no data.
+    /// [`guide::troubleshooting`](crate::guide::troubleshooting) describes what to do about each
+    /// error.
+    ///
+    /// - [`Error::Config`]: The config is invalid, or does not contain the name.
+    /// - [`Error::Io`]: The address cannot be bound, the directory cannot be locked (for example
+    ///   because another process uses it), the disk is full, or no thread can be created.
+    /// - [`Error::Storage`]: The log is damaged, or belongs to another node or cluster.
+    ///   [`inspect`](crate::inspect) shows details.
+    /// - [`Error::Machine`]: The state machine cannot be created.
+    ///
+    /// ```
+    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
+    /// use kontiki::RaftNode;
+    /// use serde_json::json;
+    ///
+    /// let keys = json!({"nodes": {"node0": {"ip": "127.0.0.1", "port": free.port()}}});
+    /// let node = RaftNode::new(&keys, "node0")?;
+    /// # drop(node);
+    /// let error = RaftNode::new(&keys, "node1").unwrap_err();
+    /// assert!(error.to_string().contains("node1"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn new<C>(config: C, name: &str) -> Result<RaftNode, Error>
+    where
+        C: TryInto<Config>,
+        Error: From<C::Error>,
+    {
+        let config: Config = config.try_into()?;
+        config.check_names(name)?;
+        let poll = Poll::new().map_err(io_error("create the node's poll"))?;
+        let waker = Waker::new(poll.registry(), runtime::WAKER)
+            .map_err(io_error("create the node's waker"))?;
+        let directory = config.settings().data_dir.as_ref().map(|dir| dir.join(name));
+        let mailbox = Arc::new(Mailbox::new(name, waker, directory));
+        let saved = PersistedState::empty(NodeId(runtime::random_nonzero()?));
+        let stopped_node =
+            Box::new(StoppedNode { poll, saved, contradiction: None, lost_log: None });
+        let (thread, error) = spawn(&mailbox, &config, stopped_node, 1);
+        if let Some(error) = error {
+            return Err(error);
+        }
+        let lifecycle = Mutex::new(Lifecycle { run: 1, thread });
+        let inner = SharedNode { mailbox, config, name: name.to_string(), lifecycle };
+        Ok(RaftNode { inner: Arc::new(inner) })
+    }
+
+    /// Starts the node, which then joins its cluster. Blocks until the threads of the node are
+    /// running. Does nothing if the node is already running. To avoid a deadlock, do not hold a lock
+    /// that the logger of the program needs.
+    ///
+    /// After [`stop`](RaftNode::stop) or a failure, this function binds the socket and locks the
+    /// directory again, and blocks until this is done. The node then continues with its log, term
+    /// and vote, as after a crash. There is one exception: after a panic in the library itself, the
+    /// memory of a node may be inconsistent. Without `data_dir`, it then starts with an empty log
+    /// like a new process: it joins the cluster of the other nodes in its config as a new member.
+    ///
+    /// See [`RaftNode`] for an example.
+    ///
+    /// # Errors
+    ///
+    /// After an error, the node is stopped and keeps its state. In addition to the errors of
+    /// [`new`](RaftNode::new), there are these:
+    ///
+    /// - [`Error::Storage`], or [`Error::Failed`] without `data_dir`: The node stopped because a
+    ///   leader contradicted one of its committed entries. It cannot start with the same log again.
+    ///   The error contains instructions.
+    /// - [`Error::Machine`]: The state machine has applied more entries than the log contains, and
+    ///   the cluster has no other member.
+    /// - [`Error::Failed`]: This function was called in a callback of a node (`apply`, `on_commit`,
+    ///   a waker) while this node was not running, or the process was [forked](RaftNode#fork) after
+    ///   the node was created.
+    pub fn start(&self) -> Result<(), Error> {
+        if !self.inner.mailbox.process.is_current() {
+            return Err(Error::Failed { reason: RequestError::Forked.to_string() });
+        }
+        if callback_guard::inside_node() {
+            return match self.inner.mailbox.run_state() {
+                RunState::Running => Ok(()),
+                _ => Err(Error::Failed {
+                    reason: "a node cannot be started in a callback of a node".to_string(),
+                }),
+            };
+        }
+        let mut lifecycle = self.inner.lifecycle.lock();
+        let is_waiting_for_start = match &lifecycle.thread {
+            ThreadState::Running(thread) => match self.inner.mailbox.run_state() {
+                RunState::Running => return Ok(()),
+                RunState::NotStarted => !thread.is_finished(),
+                RunState::Stopping | RunState::Stopped | RunState::Failed => false,
+            },
+            ThreadState::Stopped(_) | ThreadState::Lost => false,
+        };
+        if !is_waiting_for_start {
+            let stopped_node = self.inner.join(&mut lifecycle)?;
+            lifecycle.run += 1;
+            let (thread, error) =
+                spawn(&self.inner.mailbox, &self.inner.config, stopped_node, lifecycle.run);
+            lifecycle.thread = thread;
+            if let Some(error) = error {
+                return Err(error);
+            }
+        }
+        let result = self.inner.mailbox.start(lifecycle.run).recv();
+        if let Ok(Ok(())) = result {
+            return Ok(());
+        }
+        // Wait until the socket and the directory are released.
+        let stopped_node = self.inner.join(&mut lifecycle)?;
+        lifecycle.thread = ThreadState::Stopped(stopped_node);
+        // After a panic, there is no result.
+        result
+            .unwrap_or_else(|_| Err(Error::Failed { reason: self.inner.mailbox.failure_reason() }))
+    }
+
+    /// Stops the node. It remains a member of the cluster.
+    ///
+    /// A leader first transfers its leadership to the most up-to-date voter that answers, so that
+    /// the cluster does not have to wait for an election. This takes some milliseconds. It is
+    /// limited to two heartbeat intervals, and to one second.
+    ///
+    /// Pending requests end with [`RequestError::Unknown`] if they may have been committed, and
+    /// otherwise with [`RequestError::Stopped`]. This function blocks until the node's threads have
+    /// ended and the socket and the directory are released. Another `RaftNode` can then use them
+    /// immediately.
+    /// It waits for the current call of `apply` or `restore` and for pending writes, so it blocks
+    /// for as long as the disk hangs. If this call panics, the node counts as failed. Does nothing
+    /// if the node is stopped.
+    ///
+    /// In a callback of a node (`apply`, `on_commit`, a waker), this function does not block, and
+    /// a running node stops soon afterwards. A node that was never started then keeps its socket
+    /// and its directory. To avoid a deadlock, do not hold a lock that a callback of this node
+    /// needs.
+    ///
+    /// See [`RaftNode`] for an example, and [`guide::shutdown`](crate::guide::shutdown) for a clean
+    /// shutdown.
+    pub fn stop(&self) {
+        self.inner.stop();
+    }
+
+    /// Sends a request to the cluster. Never blocks.
+    ///
+    /// Any value that implements [`Serialize`](serde_core::Serialize) is a command to commit. See
+    /// [`Request`] for the other kinds of requests. The node forwards the request to the leader,
+    /// and sends it again after a packet loss or a change of the leader. The command is committed
+    /// at most once. You can block on the returned [`Pending`], poll it, await it or drop it. If
+    /// you drop it, the request continues, but a query that has not started yet is discarded.
+    ///
+    /// # Order
+    ///
+    /// Requests that are pending at the same time can be applied in any order. If the order
+    /// matters, wait for the first reply before you send the second request, or combine both into
+    /// one command. A query reflects everything that was committed before it was sent, but not
+    /// necessarily the commands that are still pending.
+    ///
+    /// ```
+    /// # use kontiki::{Config, RaftNode, RequestError};
+    /// # use serde_json::json;
+    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
+    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # node.start()?;
+    /// // Many at once, in any order.
+    /// let requests: Result<Vec<_>, _> = (0..100).map(|n| node.client_request(json!(n))).collect();
+    /// for pending in requests? {
+    ///     pending.wait()?;
+    /// }
+    /// // One after the other.
+    /// let first = node.client_request(json!("first"))?.wait()?;
+    /// let second = node.client_request(json!("second"))?.wait()?;
+    /// assert!(first.index < second.index);
+    /// // Both in the same log entry.
+    /// node.client_request(json!(["first", "second"]))?.wait()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// After an error of this function, nothing was sent.
+    ///
+    /// - [`RequestError::NotStarted`], [`Stopped`](RequestError::Stopped) or
+    ///   [`Failed`](RequestError::Failed): The node is not running.
+    /// - [`RequestError::Unavailable`]: The node is replacing its obsolete log with an empty one.
+    /// - [`RequestError::Invalid`]: The request is invalid, for example a command that the typed
+    ///   state machine cannot decode.
+    /// - [`RequestError::TooLarge`]: The request is larger than `max_value_bytes`.
+    /// - [`RequestError::Busy`]: 65,536 requests, or requests with a total of 256 MiB, are pending
+    ///   at this node.
+    /// - [`RequestError::Forked`]: The process was [forked](RaftNode#fork) after the node was
+    ///   created.
+    pub fn client_request(&self, request: impl Into<Request>) -> Result<Pending, RequestError> {
+        let request = request.into();
+        let label = request.label();
+        let recorder = &self.inner.mailbox.recorder;
+        self.enqueue_request(request).inspect_err(|_| recorder.record_failed_request(label))
+    }
+
+    fn enqueue_request(&self, mut request: Request) -> Result<Pending, RequestError> {
+        if let Some(error) = self.inner.mailbox.request_error() {
+            return Err(error);
+        }
+        // Waking the node's thread takes a system call anyway, so one more does not matter. If the
+        // thread was awake at the time of the fork, the `Pending` detects the fork.
+        if self.inner.mailbox.is_asleep() && !self.inner.mailbox.process.is_current() {
+            return Err(RequestError::Forked);
+        }
+        let bytes = match &request.kind {
+            RequestKind::Command { buf, .. } => buf.size_bytes(),
+            RequestKind::Read { query: StateQuery::Json(json), .. } => json.len(),
+            // Functions have no size. Ids, names and addresses have limits of their own.
+            RequestKind::Read { .. } | RequestKind::Change(_) | RequestKind::Compare => 0,
+            RequestKind::Invalid { reason } => {
+                return Err(RequestError::Invalid { reason: reason.clone() });
+            }
+        };
+        let limit = self.inner.config.settings().max_value_bytes;
+        if bytes > limit {
+            return Err(RequestError::TooLarge { bytes, limit });
+        }
+        if let RequestKind::Command { buf, .. } = &mut request.kind {
+            self.check_command(buf)?;
+        }
+        let (sender, receiver) = oneshot::async_channel();
+        let responder = Responder::acquire(&self.inner.mailbox.limiter, bytes, sender)?;
+        // Check again: the request is counted now, so a run that ends waits for it.
+        if let Some(error) = self.inner.mailbox.request_error() {
+            return Err(error);
+        }
+        self.inner.mailbox.enqueue(NodeInput::Request(responder, request));
+        Ok(Pending::new(receiver, self.inner.mailbox.process))
+    }
+
+    /// Decodes a command for a typed state machine. Other nodes stop if they cannot decode a checked
+    /// command, so garbage must not reach the log.
+    fn check_command(&self, buf: &mut CommandBuf) -> Result<(), RequestError> {
+        let Some(check) = *self.inner.mailbox.command_check.read() else { return Ok(()) };
+        let reason = match catch_unwind(AssertUnwindSafe(|| check(without_mark(buf.value())))) {
+            Ok(Ok(())) => {
+                buf.set_checked();
+                return Ok(());
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(panic) => {
+                format!("decoding the command panicked: {}", callback_guard::panic_message(&*panic))
+            }
+        };
+        self.inner.mailbox.recorder.record_codec_failures(1);
+        Err(RequestError::Invalid { reason })
+    }
+
+    /// Returns the status of this node: its role, the leader, the newest committed entry and the
+    /// members. Never blocks and does not contact other nodes, so the status may be outdated. For a
+    /// linearizable read, use [`Request::query`]. See [`Status`] for an example.
+    pub fn check_committed_entry(&self) -> Status {
+        if !self.inner.mailbox.process.is_current() {
+            // The published status may be locked by a thread that does not exist in this process.
+            return self.status(RunState::Stopped, &PublishedStatus::empty());
+        }
+        let run_state = self.inner.mailbox.run_state();
+        self.status(run_state, &self.inner.mailbox.published.lock())
+    }
+
+    /// Converts the published status.
+    #[allow(deprecated)]
+    fn status(&self, run_state: RunState, published: &PublishedStatus) -> Status {
+        // Read the clock last. If the process is suspended before this line, all ages include the
+        // pause.
+        let now = Moment::now();
+        let time_since = |at: Moment| now.since(at);
+        let is_running = run_state == RunState::Running;
+        let member = |member: &PublishedMember| MemberStatus {
+            heard_ago: match member.last_contact {
+                LastContact::Never => None,
+                LastContact::At(at) => Some(time_since(at)),
+                LastContact::Own => Some(Duration::ZERO),
+            },
+            suspected: is_running
+                && member.suspicion.as_ref().is_some_and(|period| period.contains(&now)),
+            lag_entries: member.status.lag_entries.filter(|_| is_running),
+            round_trip: member.status.round_trip.filter(|_| is_running),
+            ..member.status.clone()
+        };
+        Status {
+            node: self.inner.name.clone(),
+            role: if is_running { published.role } else { Role::Stopped },
+            term: published.term,
+            leader: published.leader.clone().filter(|_| is_running),
+            entry: published.entry.clone(),
+            members: published.members.iter().map(member).collect(),
+            node_id: published.node_id,
+            fencing_token: published.fencing_token.filter(|_| is_running),
+            quorum_ago: published.quorum_at.map(time_since),
+            skipped_until: Some(published.faults.skipped_until)
+                .filter(|until| *until > self.inner.config.settings().accept_skipped_until),
+            diverged_at: published.faults.diverged_at.map(|index| index.0),
+            different_states: published.different_states,
+            snapshot_failure: published.snapshot_failure.clone(),
+            split_from: published.split_from.clone(),
+            waiting_for: if is_running { published.waiting_for.clone() } else { Vec::new() },
+            voted_for: published.voted_for.clone(),
+            commit_index: published.commit_index,
+            commit_stalled_for: published.commit_stalled_at.filter(|_| is_running).map(time_since),
+            applied_index: published.applied_index,
+            state_age: published.state_fresh_at.map(time_since),
+            unapplied_commits: published.unapplied_commits,
+            machine_busy_for: published.machine_busy_at.map(time_since),
+            heartbeat: published.heartbeat,
+            cluster_name: self.inner.config.settings().cluster_name.clone(),
+            last_index: published.last_index,
+            election_in: published.election_at.filter(|_| is_running).map(|at| at.since(now)),
+            program_version: published.program_version,
+            pending_requests: self.inner.mailbox.limiter.requests(),
+            failure: (run_state == RunState::Failed).then(|| self.inner.mailbox.failure_reason()),
+            recorder: Arc::clone(&self.inner.mailbox.recorder),
+            incarnation: 0,
+            up_since: None,
+            campaigns_in: None,
+        }
+        .with_deprecated_fields()
+    }
+
+    /// Returns an error if the state machine of this node is not an `M`.
+    pub(crate) fn check_state_machine<M: StateMachine>(&self) -> Result<(), RequestError> {
+        self.inner.config.check_state_machine::<M>(&self.inner.name)
+    }
+}
+
+impl SharedNode {
+    /// Stops the node, unless this process was forked.
+    fn stop(&self) {
+        if !self.mailbox.process.is_current() {
+            return;
+        }
+        if callback_guard::inside_node() {
+            return self.mailbox.request_stop();
+        }
+        let mut lifecycle = self.lifecycle.lock();
+        if let Ok(stopped_node) = self.join(&mut lifecycle) {
+            lifecycle.thread = ThreadState::Stopped(stopped_node);
+        }
+    }
+
+    /// Stops the thread if it runs, and returns its state.
+    fn join(&self, lifecycle: &mut Lifecycle) -> Result<Box<StoppedNode>, Error> {
+        let lost_error =
+            || Error::Failed { reason: format!("the thread of {} was lost", self.name) };
+        match std::mem::replace(&mut lifecycle.thread, ThreadState::Lost) {
+            ThreadState::Stopped(stopped_node) => Ok(stopped_node),
+            ThreadState::Running(thread) => {
+                self.mailbox.enqueue(NodeInput::Stop(lifecycle.run));
+                thread.join().ok().flatten().map(Box::new).ok_or_else(lost_error)
+            }
+            ThreadState::Lost => Err(lost_error()),
+        }
+    }
+}
+
+/// Spawns a node's thread, which does nothing until it receives `NodeInput::Start`. After an error,
+/// the returned thread is `Stopped` and keeps the saved state.
+fn spawn(
+    mailbox: &Arc<Mailbox>,
+    config: &Config,
+    stopped_node: Box<StoppedNode>,
+    run: u64,
+) -> (ThreadState, Option<Error>) {
+    // `start` holds the lock of the lifecycle, so a logger that calls `stop` must not wait for it.
+    let _guard = callback_guard::enter();
+    if let Some(contradiction) = &stopped_node.contradiction {
+        let reason = format!(
+            "{contradiction}; drop this RaftNode and create a new one: it joins as a new member \
+             and receives the log from the other nodes"
+        );
+        return (ThreadState::Stopped(stopped_node), Some(Error::Failed { reason }));
+    }
+    config.release_port(&mailbox.name);
+    let registry = stopped_node.poll.registry();
+    let prepared = config
+        .secrets()
+        .and_then(|secrets| runtime::open_resources(config, &mailbox.name, secrets, registry));
+    let prepared = match prepared {
+        Ok(prepared) => prepared,
+        Err(error) => return (ThreadState::Stopped(stopped_node), Some(error)),
+    };
+    let saved = prepared.recovered().unwrap_or(&stopped_node.saved);
+    if saved.hard.cluster.is_none() && stopped_node.saved.hard.cluster.is_some() {
+        program_log::write(
+            Level::Warn,
+            &mailbox.name,
+            format_args!(
+                "the node's directory was emptied while the node was stopped; starting with an \
+                 empty log"
+            ),
+            Fields::default(),
+        );
+    }
+    *mailbox.command_check.write() = prepared.command_check();
+    mailbox.recorder.measure_disk();
+    mailbox.published.lock().reset_to(saved);
+    // If the thread cannot be spawned, its closure is dropped. The slot keeps the state in this
+    // case.
+    let stopped_slot = Arc::new(Mutex::new(Some(stopped_node)));
+    let thread_slot = Arc::clone(&stopped_slot);
+    let (mailbox, config) = (Arc::clone(mailbox), config.clone());
+    let name = mailbox.name.clone();
+    let thread_main = move || {
+        let stopped_node = *thread_slot.lock().take()?;
+        Some(NodeThread { mailbox, config, resources: prepared, stopped_node, run }.run())
+    };
+    let result = std::thread::Builder::new().name(name.clone()).spawn(thread_main);
+    match (result, stopped_slot) {
+        (Ok(thread), _) => (ThreadState::Running(thread), None),
+        (Err(source), stopped_slot) => {
+            let thread = stopped_slot.lock().take().map_or(ThreadState::Lost, ThreadState::Stopped);
+            (thread, Some(Error::Io { doing: format!("spawn the thread of {name}"), source }))
+        }
+    }
+}
+
+fn io_error(doing: &str) -> impl FnOnce(std::io::Error) -> Error + '_ {
+    move |source| Error::Io { doing: doing.to_string(), source }
+}
+
+impl Drop for SharedNode {
+    fn drop(&mut self) {
+        if !self.mailbox.process.is_current() {
+            // The thread does not exist in this process, so it cannot be detached.
+            std::mem::forget(std::mem::replace(
+                &mut self.lifecycle.get_mut().thread,
+                ThreadState::Lost,
+            ));
+            return;
+        }
+        self.stop();
+        // In a callback, `stop` does not end a thread that was never started. Nothing can start it
+        // any more, so end it here.
+        if let ThreadState::Running(_) = self.lifecycle.get_mut().thread {
+            self.mailbox.enqueue(NodeInput::Stop(self.lifecycle.get_mut().run));
+        }
+    }
+}
+
+impl fmt::Debug for RaftNode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RaftNode")
+            .field("name", &self.inner.name)
+            .field("run_state", &self.inner.mailbox.run_state())
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::runtime::mailbox::RunInput;
+    use crate::types::ids::WriteNumber;
+
+    /// A delayed notification of an earlier run's disk must be ignored: write numbers start again
+    /// in each run, so the notification would acknowledge data that is not yet durable.
+    #[test]
+    fn notifications_from_the_disk_of_an_earlier_run_are_ignored() {
+        let dir = std::env::temp_dir().join(format!("kontiki-{}-runs", std::process::id()));
+        let _ = std::fs::remove_dir_all(&dir);
+        let free = UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
+        let config = Config::new([("node0", free.expect("a free port"))]).expect("valid nodes");
+        let config = config.with(json!({ "data_dir": dir })).expect("a valid data_dir");
+        let node = RaftNode::new(config, "node0").expect("a new node");
+        let commit = |value: u64| {
+            let pending = node.client_request(json!(value)).expect("a running node");
+            assert!(pending.wait().is_ok(), "value {value}");
+        };
+        node.start().expect("the first start");
+        commit(1);
+        node.stop();
+        node.start().expect("the second start");
+        commit(2);
+        let earlier_run = node.inner.lifecycle.lock().run - 1;
+        let notify = |input| node.inner.mailbox.enqueue(NodeInput::OfRun(earlier_run, input));
+        notify(RunInput::Written(WriteNumber(u64::MAX)));
+        notify(RunInput::DiskFailed("an error in an earlier run".to_string()));
+        commit(3);
+        drop(node);
+        let _ = std::fs::remove_dir_all(&dir);
+    }
+}

@@ -1,0 +1,239 @@
+//! Safety properties of logs and commits, as stated in the Raft paper.
+
+use std::collections::BTreeMap;
+
+use super::{ClusterHistory, DiskImage, ELECTION_SAFETY, Property, PropertyResult, broken, ensure};
+use crate::api::status::Role;
+use crate::cluster::Cluster;
+use crate::raft::log::Log;
+use crate::raft::role_state::RoleState;
+#[cfg(test)]
+use crate::types::ids::ClusterId;
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::log_entry::LogEntry;
+use crate::types::membership::Membership;
+
+/// A leader never overwrites or deletes entries in its log.
+pub const LEADER_APPEND_ONLY: Property =
+    Property { name: "Leader Append-Only", source: "Raft Figure 3, §5.3" };
+
+/// Entries with the same index and term are equal, and so are all entries before them.
+pub const LOG_MATCHING: Property =
+    Property { name: "Log Matching", source: "Raft Figure 3, §5.3" };
+
+/// Committed entries are in the logs of the leaders of all later terms.
+pub const LEADER_COMPLETENESS: Property =
+    Property { name: "Leader Completeness", source: "Raft Figure 3, §5.4" };
+
+/// Two nodes never commit different entries at the same index.
+pub const STATE_MACHINE_SAFETY: Property =
+    Property { name: "State Machine Safety", source: "Raft Figure 3, §5.4.3" };
+
+/// A leader commits the log up to the last entry of its own term that a majority of the voters has
+/// acknowledged as durable.
+pub const COMMIT_RULE: Property =
+    Property { name: "Commit Rule", source: "Raft §5.3, §5.4.2, Figure 8" };
+
+impl ClusterHistory {
+    /// Checks Leader Append-Only and Log Matching. Compares the whole log if `thorough`, otherwise
+    /// only the entries after the unchanged prefix.
+    pub(super) fn check_log(&mut self, protocol: &Cluster, thorough: bool) -> PropertyResult {
+        let before = self.mirrors.get(&protocol.raft().me());
+        let was: &[Term] = before.map_or(&[], |mirror| &mirror.terms);
+        let same = same_prefix(was, protocol.raft().log(), thorough);
+        if let Some(before) = before.filter(|mirror| mirror.role == Role::Leader) {
+            let leads = protocol.raft().role() == Role::Leader
+                && protocol.raft().term() == before.hard.term;
+            ensure(&LEADER_APPEND_ONLY, !leads || same == was.len(), || {
+                format!("a leader changed its entry {}", same + 1)
+            })?;
+        }
+        let Some(cluster) = protocol.raft().hard_state().cluster else { return Ok(()) };
+        let from = if thorough { 0 } else { same as u64 };
+        for (index, entry) in protocol.raft().log().from(Index(from + 1)) {
+            let prev_term = protocol.raft().log().term_at(index.previous()).unwrap_or_default();
+            let key = (cluster, index, entry.term);
+            let Some((prev, payload)) = self.entries.get(&key) else {
+                self.entries.insert(key, (prev_term, entry.payload.clone()));
+                continue;
+            };
+            ensure(&LOG_MATCHING, *prev == prev_term && *payload == entry.payload, || {
+                format!(
+                    "two entries {index} of term {}: {payload:?} after {prev}, {:?} after {prev_term}",
+                    entry.term, entry.payload
+                )
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Checks State Machine Safety, Leader Completeness, and that a majority of the voters has all
+    /// committed entries on disk. Also checks that at most one cluster has committed entries after
+    /// its bootstrap entry.
+    pub(super) fn check_commits<'a>(
+        &mut self,
+        protocol: &Cluster,
+        disks: &BTreeMap<NodeId, DiskImage>,
+        others: impl Iterator<Item = &'a Cluster>,
+    ) -> PropertyResult {
+        let Some(cluster) = protocol.raft().hard_state().cluster else { return Ok(()) };
+        let before = self.mirrors.get(&protocol.raft().me());
+        let was = before.map_or(Index(0), |mirror| mirror.commit_index);
+        let commit_index = protocol.raft().commit_index();
+        // A node that was the leader at its last check may have committed entries and then stepped
+        // down.
+        let led = before.filter(|mirror| mirror.role == Role::Leader);
+        let leads = protocol.raft().role() == Role::Leader;
+        let term = led.filter(|_| !leads).map_or(protocol.raft().term(), |mirror| mirror.hard.term);
+        let committed = self.committed.entry(cluster).or_default();
+        let known = committed.len();
+        let new =
+            protocol.raft().log().from(was.next()).take_while(|(index, _)| *index <= commit_index);
+        for (index, entry) in new {
+            match committed.get(index.0 as usize - 1) {
+                Some((first, _)) => ensure(&STATE_MACHINE_SAFETY, first == entry, || {
+                    format!("{first:?} and {entry:?} are committed at {index}")
+                })?,
+                None => committed.push((entry.clone(), term)),
+            }
+        }
+        if committed.len() > known {
+            ensure(&COMMIT_RULE, leads || led.is_some(), || {
+                format!("a follower commits {commit_index} before any leader")
+            })?;
+            check_majority_on_disk(protocol, term, commit_index, disks)?;
+            for other in others.filter(|other| other.raft().hard_state().cluster == Some(cluster)) {
+                check_completeness(other, committed, known)?;
+            }
+        }
+        if before.is_none_or(|mirror| mirror.role != Role::Leader) {
+            check_completeness(protocol, committed, 0)?;
+        }
+        let beyond = self.committed.values().filter(|committed| committed.len() > 1).count();
+        ensure(&ELECTION_SAFETY, beyond <= 1, || "two clusters have committed entries".to_string())
+    }
+
+    /// Returns the committed entries of the cluster that has committed the most entries. The first
+    /// one has index 1.
+    pub fn committed_entries(&self) -> &[(LogEntry, Term)] {
+        self.committed.values().max_by_key(|committed| committed.len()).map_or(&[], |log| log)
+    }
+
+    /// Returns the committed entries of a cluster. The first one has index 1.
+    #[cfg(test)]
+    pub fn committed_in(&self, cluster: ClusterId) -> &[(LogEntry, Term)] {
+        self.committed.get(&cluster).map_or(&[], |log| log)
+    }
+}
+
+/// Compares the leader's commit index with a naive count: the highest entry of the leader's term
+/// that a majority of the voters has. Pitfall: optimized-commit-rule.
+pub(super) fn check_commit_rule(protocol: &Cluster) -> PropertyResult {
+    let (naive, commit_index) = (count_commit_index(protocol), protocol.raft().commit_index());
+    ensure(&COMMIT_RULE, naive == commit_index, || {
+        format!("the naive count gives {naive}, the commit index is {commit_index}")
+    })
+}
+
+/// Returns the commit index that follows from counting the copies of each entry: the highest entry
+/// of the leader's term that a majority of the voters has. If there is no such entry after the
+/// current commit index, or if the node is not the leader, returns the current commit index.
+pub fn count_commit_index(protocol: &Cluster) -> Index {
+    let (RoleState::Leader(leader), Some(members)) = (&protocol.raft().role, protocol.members())
+    else {
+        return protocol.raft().commit_index();
+    };
+    let has_entry = |voter: NodeId, index: Index| match leader.progress().get(&voter) {
+        _ if voter == protocol.raft().me().node_id => protocol.raft().writes.durable() >= index,
+        Some(progress) => progress.match_index() >= index,
+        None => false,
+    };
+    let mut index = protocol.raft().log().last_index();
+    while index > protocol.raft().commit_index() {
+        let is_of_this_term = protocol.raft().log().term_at(index) == Some(protocol.raft().term());
+        if is_of_this_term && is_majority(members, |voter| has_entry(voter, index)) {
+            return index;
+        }
+        index = index.previous();
+    }
+    protocol.raft().commit_index()
+}
+
+/// Returns the length of the log's prefix that has not changed. `was` contains the terms of all
+/// entries at the last check.
+pub(super) fn same_prefix(was: &[Term], log: &Log, thorough: bool) -> usize {
+    let base = log.base_index().0 as usize;
+    // The log was replaced by a snapshot.
+    if was.len() < base || base > 0 && was[base - 1] != log.base_term() {
+        return 0;
+    }
+    if thorough {
+        let equal = was[base..].iter().zip(log.from(Index(1)));
+        return base + equal.take_while(|(term, (_, entry))| **term == entry.term).count();
+    }
+    let mut same = was.len().min(log.last_index().0 as usize);
+    while same > base && log.term_at(Index(same as u64)) != Some(was[same - 1]) {
+        same -= 1;
+    }
+    same
+}
+
+fn check_completeness(
+    protocol: &Cluster,
+    committed: &[(LogEntry, Term)],
+    from: usize,
+) -> PropertyResult {
+    if protocol.raft().role() != Role::Leader {
+        return Ok(());
+    }
+    for (position, (entry, term)) in committed.iter().enumerate().skip(from) {
+        let index = Index(position as u64 + 1);
+        let is_compacted = index <= protocol.raft().log().base_index();
+        let is_complete = is_compacted
+            || *term >= protocol.raft().term()
+            || protocol.raft().log().entry(index) == Some(entry);
+        ensure(&LEADER_COMPLETENESS, is_complete, || {
+            format!(
+                "the leader of term {} lacks {index}, committed in term {term}",
+                protocol.raft().term()
+            )
+        })?;
+    }
+    Ok(())
+}
+
+fn check_majority_on_disk(
+    protocol: &Cluster,
+    term: Term,
+    index: Index,
+    disks: &BTreeMap<NodeId, DiskImage>,
+) -> PropertyResult {
+    let Some(members) = protocol.members() else {
+        return broken(&COMMIT_RULE, "commits without a configuration".to_string());
+    };
+    let entry_term = protocol.raft().log().term_at(index);
+    ensure(&COMMIT_RULE, entry_term == Some(term), || {
+        format!("commits {index}, which has term {entry_term:?}, in term {term}")
+    })?;
+    let has = |voter: NodeId| {
+        disks.get(&voter).is_some_and(|disk| {
+            disk.hard.cluster == protocol.raft().hard_state().cluster
+                && entry_term.is_some_and(|term| disk.has(index, term))
+        })
+    };
+    // In the same step, the leader may have appended a new configuration after the commit. The
+    // commit then needed a majority of the previous configuration.
+    let before = protocol.memberships().before_current();
+    let before = before.filter(|_| protocol.raft().confs().current_index() > index);
+    let is_previous_majority = || before.is_some_and(|members| is_majority(members, has));
+    ensure(&COMMIT_RULE, is_majority(members, has) || is_previous_majority(), || {
+        format!("{index} is not on a majority's disks")
+    })
+}
+
+/// Returns whether a majority of the voters agrees. This does not use the `ConfState` of the
+/// algorithm, so that the checks also detect a wrong one.
+fn is_majority(members: &Membership, agrees: impl Fn(NodeId) -> bool) -> bool {
+    members.voters().filter(|voter| voter.node_id.is_some_and(&agrees)).count()
+        >= members.majority()
+}

@@ -1,0 +1,11 @@
+//! Tests that need several files or the inside of the crate, by topic.
+//!
+//! May use: all folders.
+
+mod engine;
+mod protocol;
+mod rsm;
+mod runtime;
+mod sim;
+mod storage;
+mod transport;

@@ -1,0 +1,55 @@
+//! The entries of the log that the protocol writes itself.
+//!
+//! The Raft algorithm reads only their `conf_state`, and replicates them like the commands of a
+//! client. So a new kind needs no change in `raft`.
+
+use crate::types::conf_state::ConfState;
+use crate::types::liveness::LivenessEntry;
+use crate::types::membership::Membership;
+
+/// An entry that the protocol itself writes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum InternalEntry {
+    /// No content: the first entry of a leader's term (Raft §8).
+    Empty,
+    /// The members of the cluster from this entry on (Raft §6, thesis §4.1).
+    Members(Box<Membership>),
+    /// A member went up or down (`liveness`). If the failure detector is enabled, a leader starts
+    /// its term with such an entry for itself.
+    Liveness(LivenessEntry),
+    /// The cluster time in microseconds (`engine::ticks`).
+    Tick(u64),
+}
+
+impl InternalEntry {
+    /// Returns the membership that this entry contains.
+    pub fn members(&self) -> Option<&Membership> {
+        match self {
+            InternalEntry::Members(members) => Some(members),
+            _ => None,
+        }
+    }
+
+    /// Returns the configuration that starts with this entry.
+    pub fn conf_state(&self) -> Option<ConfState> {
+        self.members().map(Membership::conf_state)
+    }
+
+    /// Returns the approximate memory that the entry needs on a node, in bytes.
+    #[cold]
+    pub fn memory_bytes(&self) -> usize {
+        // The factor leaves room for the `ConfState`, and for the overhead of many small allocations.
+        self.members().map_or(self.size_bytes(), |members| 2 * members.memory_bytes())
+    }
+
+    /// Returns the approximate size of the entry in a datagram, in bytes.
+    #[inline]
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            InternalEntry::Empty => 8,
+            InternalEntry::Members(members) => 32 + members.members.len() * 64,
+            InternalEntry::Liveness(_) => 32,
+            InternalEntry::Tick(_) => 16,
+        }
+    }
+}

@@ -1,0 +1,498 @@
+//! The encoding of client operations, which are the contents of client entries in the log.
+//!
+//! The protocol does not decode these bytes. They are the same in messages, in the log and on disk.
+//!
+//! ```text
+//! open     1 | node id, 8 bytes | boot id, 8 bytes
+//! command  2 | session | seq | seq - floor | value, to the end
+//!          3 | session | seq | seq - floor | length of id | id | value, to the end
+//! renew    4 | session | floor
+//! ```
+//!
+//! From feature level 2 on:
+//!
+//! ```text
+//! command  5 | like 2, but checked
+//!          6 | session | seq | seq - floor | since | length of id | id | value, to the end
+//!          7 | like 6, but checked
+//! compare  8 | boot id, 8 bytes | number, 8 bytes
+//! digest   9 | index | node id | program version | voters | is voter | digest, 0 or 8 bytes
+//! ```
+//!
+//! The first byte is the kind. Numbers of 8 bytes are little endian, and all others are varints
+//! (`encoding::reader`). A command contains the difference between its sequence number and its
+//! floor, so a floor above the sequence number cannot be encoded. A request id has 1 to 256 bytes
+//! of UTF-8. A value is JSON text or any bytes (`encoding::content`). The node that receives the
+//! request checks that the text is valid JSON, and the other nodes do not repeat this.
+//!
+//! Each operation has exactly one encoding. `decode` returns `None` for all other bytes and never
+//! panics. All nodes have the same bytes in their logs, so they all get the same result.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::types::encoding::command_buf::CommandBuf;
+use crate::types::encoding::content;
+use crate::types::encoding::reader::{MAX_VARINT_BYTES, each_varint_byte, put_varint, take_varint};
+use crate::types::ids::{BootId, Index, NodeId, NodeInstance};
+
+/// Maximum length of a request id in bytes. The minimum is 1.
+pub(crate) const MAX_ID_BYTES: usize = 256;
+
+const OPEN: u8 = 1;
+const COMMAND: u8 = 2;
+const COMMAND_WITH_ID: u8 = 3;
+const RENEW: u8 = 4;
+const CHECKED: u8 = 5;
+const DATED: u8 = 6;
+const CHECKED_AND_DATED: u8 = 7;
+const COMPARE: u8 = 8;
+const DIGEST: u8 = 9;
+
+/// Maximum length of the kind and five varints.
+const MAX_HEAD_BYTES: usize = 1 + 5 * MAX_VARINT_BYTES;
+
+/// A decoded client entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Operation<'a> {
+    /// Opens a session for a node instance. The index of the entry is the id of the session.
+    Open(NodeInstance),
+    /// Commits a value, once.
+    Command(Command<'a>),
+    /// Prevents a session from expiring, and raises its floor.
+    Renew {
+        /// The session.
+        session: Index,
+        /// All requests of the session with a lower sequence number have ended.
+        floor: u64,
+    },
+    /// Asks all nodes for the digests of their states after this entry.
+    Compare,
+    /// The answer of one node.
+    Digest(DigestReport),
+}
+
+/// The digest of the state of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DigestReport {
+    /// The `Compare` entry.
+    pub index: Index,
+    pub node_id: NodeId,
+    /// The version of the node's own program.
+    pub program_version: u32,
+    /// The number of voters at `index`, and whether the node is one of them.
+    pub voters: u8,
+    pub is_voter: bool,
+    /// `None` if the node could not hash its state.
+    pub digest: Option<u64>,
+}
+
+/// A value to commit, once in its session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Command<'a> {
+    /// The session.
+    pub session: Index,
+    /// The sequence number in the session.
+    pub seq: u64,
+    /// All requests of the session with a lower sequence number have ended. At most `seq`.
+    pub floor: u64,
+    /// The request id, if the client has set one.
+    pub id: Option<&'a str>,
+    /// An index that was committed while the request was pending. A command that arrives too long
+    /// after it is refused, because its id may have been forgotten meanwhile.
+    pub since: Option<Index>,
+    /// Whether the node that received the request could decode the value.
+    pub is_checked: bool,
+    /// Position of the request id in the encoded operation; empty without one.
+    pub id_range: Range<usize>,
+    /// Position of the value in the encoded operation.
+    pub value_range: Range<usize>,
+}
+
+impl Operation<'_> {
+    /// Decodes an operation. Returns `None` if the bytes are invalid.
+    #[inline(always)]
+    pub fn decode(bytes: &[u8]) -> Option<Operation<'_>> {
+        let (&kind, mut rest) = bytes.split_first()?;
+        match kind {
+            OPEN => decode_open(rest).map(Operation::Open),
+            _ if is_command(kind) => decode_command(bytes).map(Operation::Command),
+            COMPARE => decode_compare(bytes).map(|_| Operation::Compare),
+            DIGEST => decode_digest(rest).map(Operation::Digest),
+            RENEW => {
+                let session = Index(take_varint(&mut rest).ok()?);
+                let floor = take_varint(&mut rest).ok()?;
+                let exact = rest.is_empty();
+                exact.then_some(Operation::Renew { session, floor })
+            }
+            _ => None,
+        }
+    }
+}
+
+#[inline(always)]
+fn is_command(kind: u8) -> bool {
+    matches!(kind, COMMAND | COMMAND_WITH_ID | CHECKED | DATED | CHECKED_AND_DATED)
+}
+
+/// Returns the session and the sequence number of a command, or `None` for other operations.
+/// Decodes only the head, so the result can be `Some` for invalid bytes.
+pub(crate) fn session_and_seq(bytes: &[u8]) -> Option<(Index, u64)> {
+    let (&kind, mut rest) = bytes.split_first()?;
+    if !is_command(kind) {
+        return None;
+    }
+    let session = Index(take_varint(&mut rest).ok()?);
+    Some((session, take_varint(&mut rest).ok()?))
+}
+
+/// Encodes the operation that opens a session for this node instance.
+pub(crate) fn open(NodeInstance { node_id, boot_id }: NodeInstance) -> Bytes {
+    assert!(node_id.0 != 0 && boot_id.0 != 0, "node id {node_id} or boot id {} is zero", boot_id.0);
+    let mut bytes = Vec::with_capacity(17);
+    bytes.push(OPEN);
+    bytes.extend_from_slice(&node_id.0.to_le_bytes());
+    bytes.extend_from_slice(&boot_id.0.to_le_bytes());
+    Bytes::from(bytes)
+}
+
+/// Encodes the operation that renews a session and raises its floor.
+pub(crate) fn renew(session: Index, floor: u64) -> Bytes {
+    let head = OperationHeader::new(RENEW, &[session.0, floor]);
+    Bytes::copy_from_slice(head.bytes())
+}
+
+/// Encodes the operation that starts a comparison. Its sender recognizes it by these numbers.
+pub(crate) fn compare(boot_id: BootId, number: u64) -> Bytes {
+    [&[COMPARE][..], &boot_id.0.to_le_bytes(), &number.to_le_bytes()].concat().into()
+}
+
+/// Returns the arguments of `compare`. For other operations, it usually reads only the length.
+#[inline]
+pub(crate) fn decode_compare(bytes: &[u8]) -> Option<(BootId, u64)> {
+    let [COMPARE, numbers @ ..] = <&[u8; 17]>::try_from(bytes).ok()? else { return None };
+    let (boot_id, number) = numbers.split_first_chunk::<8>()?;
+    Some((BootId(u64::from_le_bytes(*boot_id)), u64::from_le_bytes(number.try_into().ok()?)))
+}
+
+pub(crate) fn digest(report: &DigestReport) -> Bytes {
+    let DigestReport { index, node_id, program_version, voters, is_voter, digest } = *report;
+    let numbers = [index.0, node_id.0, program_version.into(), voters.into(), is_voter.into()];
+    let mut bytes = OperationHeader::new(DIGEST, &numbers).bytes().to_vec();
+    bytes.extend(digest.into_iter().flat_map(u64::to_le_bytes));
+    Bytes::from(bytes)
+}
+
+/// Encodes a command for feature level 1.
+#[cfg(any(test, fuzzing))]
+pub(crate) fn command(
+    buf: CommandBuf,
+    id: Option<&str>,
+    session: Index,
+    seq: u64,
+    floor: u64,
+) -> Bytes {
+    command_since(buf, id, session, seq, floor, None)
+}
+
+/// Encodes a command. `since` is a committed index, or `None` below feature level 2. Without a
+/// request id, the value is usually not copied.
+#[inline]
+pub(crate) fn command_since(
+    buf: CommandBuf,
+    id: Option<&str>,
+    session: Index,
+    seq: u64,
+    floor: u64,
+    since: Option<Index>,
+) -> Bytes {
+    assert!(!buf.value().is_empty(), "a command has no value");
+    assert!(floor <= seq, "floor {floor} is above the sequence number {seq}");
+    let (kind, count) = match (id, since) {
+        (None, Some(_)) if buf.is_checked() => (CHECKED, 3),
+        (None, _) => (COMMAND, 3),
+        (Some(_), None) => (COMMAND_WITH_ID, 3),
+        (Some(_), Some(_)) if buf.is_checked() => (CHECKED_AND_DATED, 4),
+        (Some(_), Some(_)) => (DATED, 4),
+    };
+    let numbers = [session.0, seq, seq - floor, since.unwrap_or_default().0];
+    let head = OperationHeader::new(kind, &numbers[..count]);
+    let Some(id) = id else { return buf.with_head(head.bytes()) };
+    assert!((1..=MAX_ID_BYTES).contains(&id.len()), "the request id has {} bytes", id.len());
+    let mut bytes = Vec::with_capacity(head.len + 2 + id.len() + buf.value().len());
+    bytes.extend_from_slice(head.bytes());
+    put_varint(&mut bytes, id.len() as u64);
+    bytes.extend_from_slice(id.as_bytes());
+    bytes.extend_from_slice(buf.value());
+    Bytes::from(bytes)
+}
+
+/// The fields of an operation before its id and its value.
+struct OperationHeader {
+    buffer: [u8; MAX_HEAD_BYTES],
+    len: usize,
+}
+
+impl OperationHeader {
+    /// Encodes the kind and up to five numbers.
+    #[inline]
+    fn new(kind: u8, numbers: &[u64]) -> OperationHeader {
+        let mut head = OperationHeader { buffer: [0; MAX_HEAD_BYTES], len: 0 };
+        head.push(kind);
+        for number in numbers {
+            each_varint_byte(*number, |byte| head.push(byte));
+        }
+        head
+    }
+
+    fn push(&mut self, byte: u8) {
+        self.buffer[self.len] = byte;
+        self.len += 1;
+    }
+
+    fn bytes(&self) -> &[u8] {
+        &self.buffer[..self.len]
+    }
+}
+
+fn decode_open(rest: &[u8]) -> Option<NodeInstance> {
+    let (node_id, boot_id) = rest.split_first_chunk::<8>()?;
+    let node_id = NodeId(u64::from_le_bytes(*node_id));
+    let boot_id = BootId(u64::from_le_bytes(boot_id.try_into().ok()?));
+    (node_id.0 != 0 && boot_id.0 != 0).then_some(NodeInstance { node_id, boot_id })
+}
+
+#[cold]
+fn decode_digest(mut rest: &[u8]) -> Option<DigestReport> {
+    let mut number = || take_varint(&mut rest).ok();
+    let (index, node_id) = (Index(number()?), NodeId(number()?));
+    let (program_version, voters) = (number()?.try_into().ok()?, number()?.try_into().ok()?);
+    let is_voter = number().filter(|flag| *flag <= 1)? == 1;
+    let digest = match rest {
+        [] => None,
+        bytes => Some(u64::from_le_bytes(bytes.try_into().ok()?)),
+    };
+    Some(DigestReport { index, node_id, program_version, voters, is_voter, digest })
+}
+
+#[inline(always)]
+fn decode_command(bytes: &[u8]) -> Option<Command<'_>> {
+    let (&kind, mut rest) = bytes.split_first()?;
+    let session = Index(take_varint(&mut rest).ok()?);
+    let seq = take_varint(&mut rest).ok()?;
+    let floor = seq.checked_sub(take_varint(&mut rest).ok()?)?;
+    let mut id = None;
+    let mut id_range = 0..0;
+    let since = match kind {
+        DATED | CHECKED_AND_DATED => Some(Index(take_varint(&mut rest).ok()?)),
+        _ => None,
+    };
+    if kind == COMMAND_WITH_ID || since.is_some() {
+        let length = usize::try_from(take_varint(&mut rest).ok()?).ok()?;
+        if !(1..=MAX_ID_BYTES).contains(&length) {
+            return None;
+        }
+        let start = bytes.len() - rest.len();
+        let (found, value) = rest.split_at_checked(length)?;
+        id = Some(std::str::from_utf8(found).ok()?);
+        id_range = start..start + length;
+        rest = value;
+    }
+    if !content::is_valid(rest) {
+        return None;
+    }
+    let value_range = bytes.len() - rest.len()..bytes.len();
+    let is_checked = matches!(kind, CHECKED | CHECKED_AND_DATED);
+    Some(Command { session, seq, floor, id, since, is_checked, id_range, value_range })
+}
+
+impl Command<'_> {
+    /// Returns a copy of the value. `bytes` is the encoded operation.
+    pub fn to_buf(&self, bytes: &[u8]) -> CommandBuf {
+        let mut buf = CommandBuf::new(&bytes[self.value_range.clone()]);
+        if self.is_checked {
+            buf.set_checked();
+        }
+        buf
+    }
+}
+
+/// Panics if the bytes are a valid operation that has another encoding.
+#[cfg(any(test, fuzzing))]
+pub(crate) fn check_unique_encoding(bytes: &[u8]) {
+    let session_and_seq = session_and_seq(bytes);
+    let again = match Operation::decode(bytes) {
+        None => return,
+        Some(Operation::Open(instance)) => open(instance),
+        Some(Operation::Renew { session, floor }) => renew(session, floor),
+        Some(Operation::Command(found)) => {
+            assert_eq!(session_and_seq, Some((found.session, found.seq)));
+            let (buf, since) = (found.to_buf(bytes), found.is_checked.then_some(Index(0)));
+            assert_eq!(found.id.map(str::as_bytes).unwrap_or_default(), &bytes[found.id_range]);
+            let since = found.since.or(since);
+            command_since(buf, found.id, found.session, found.seq, found.floor, since)
+        }
+        Some(Operation::Compare) => {
+            let (boot_id, number) = decode_compare(bytes).expect("it is a comparison");
+            compare(boot_id, number)
+        }
+        Some(Operation::Digest(report)) => digest(&report),
+    };
+    assert_eq!(&again[..], bytes, "an operation has two encodings");
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn buf(json: &str) -> CommandBuf {
+        CommandBuf::new(json.as_bytes())
+    }
+
+    fn decoded(bytes: &[u8]) -> Command<'_> {
+        match Operation::decode(bytes) {
+            Some(Operation::Command(command)) => command,
+            other => panic!("not a command: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn operations_have_the_documented_format() {
+        let instance = NodeInstance { node_id: NodeId(0x0102), boot_id: BootId(3) };
+        assert_eq!(open(instance)[..], [1, 2, 1, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(command(buf("7"), None, Index(300), 9, 4)[..], [2, 0xac, 0x02, 9, 5, b'7']);
+        assert_eq!(
+            command(buf("7"), Some("ab"), Index(1), 0, 0)[..],
+            [3, 1, 0, 0, 2, b'a', b'b', b'7']
+        );
+        assert_eq!(renew(Index(5), 128)[..], [4, 5, 0x80, 1]);
+    }
+
+    #[test]
+    fn operations_of_feature_level_2_have_the_documented_format() {
+        let mut checked = buf("7");
+        checked.set_checked();
+        let encode =
+            |buf: &CommandBuf, id, since| command_since(buf.clone(), id, Index(1), 2, 2, since);
+        let report = DigestReport {
+            index: Index(4),
+            node_id: NodeId(5),
+            program_version: 6,
+            voters: 3,
+            is_voter: true,
+            digest: Some(0x0102),
+        };
+        let cases: [(Bytes, &[u8]); 7] = [
+            (encode(&checked, None, None), &[2, 1, 2, 0, b'7']),
+            (encode(&checked, None, Some(Index(9))), &[5, 1, 2, 0, b'7']),
+            (encode(&buf("7"), Some("a"), Some(Index(9))), &[6, 1, 2, 0, 9, 1, b'a', b'7']),
+            (encode(&checked, Some("a"), Some(Index(9))), &[7, 1, 2, 0, 9, 1, b'a', b'7']),
+            (compare(BootId(1), 2), &[8, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]),
+            (digest(&report), &[9, 4, 5, 6, 3, 1, 2, 1, 0, 0, 0, 0, 0, 0]),
+            (digest(&DigestReport { digest: None, ..report }), &[9, 4, 5, 6, 3, 1]),
+        ];
+        for (bytes, expected) in cases {
+            assert_eq!(bytes, expected);
+            assert!(Operation::decode(&bytes).is_some(), "{bytes:?}");
+            check_unique_encoding(&bytes);
+        }
+    }
+
+    #[test]
+    fn invalid_encodings_are_rejected() {
+        let cases: [(&str, &[u8]); 17] = [
+            ("no bytes", &[]),
+            ("kind 0", &[0]),
+            ("an unknown kind", &[10, 1, 1]),
+            ("a truncated open", &[1, 1, 0, 0, 0, 0, 0, 0, 0, 1]),
+            (
+                "an open with trailing bytes",
+                &[1, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0],
+            ),
+            ("an open without a node id", &[1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]),
+            ("an open without a boot id", &[1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
+            ("a command without a value", &[2, 1, 1, 0]),
+            ("a floor below 0", &[2, 1, 1, 2, b'7']),
+            ("a value that is not UTF-8", &[2, 1, 1, 0, 0xff]),
+            ("an empty id", &[3, 1, 1, 0, 0, b'7']),
+            ("an id that is not UTF-8", &[3, 1, 1, 0, 1, 0xff, b'7']),
+            ("an id beyond the end", &[3, 1, 1, 0, 9, b'a', b'7']),
+            ("a renewal with trailing bytes", &[4, 1, 1, 0]),
+            ("a number that is not in its shortest form", &[4, 0x81, 0, 1]),
+            (
+                "a number of 65 bits",
+                &[4, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2, 1],
+            ),
+            ("a number that does not end", &[4, 0xff, 0xff]),
+        ];
+        for (what, bytes) in cases {
+            assert_eq!(Operation::decode(bytes), None, "{what}");
+        }
+        let long = "x".repeat(MAX_ID_BYTES);
+        let bytes = command(buf("7"), Some(&long), Index(1), 1, 1);
+        assert_eq!(decoded(&bytes).id, Some(&long[..]));
+        let mut longer = vec![3, 1, 1, 0, 0x81, 0x02];
+        longer.extend_from_slice(&[b'x'; 258]);
+        assert_eq!(Operation::decode(&longer), None, "an id of 257 bytes");
+    }
+
+    #[test]
+    #[should_panic(expected = "floor 2 is above")]
+    fn encoding_a_floor_above_the_sequence_number_panics() {
+        command(buf("7"), None, Index(1), 1, 2);
+    }
+
+    /// Generates numbers whose varints have all possible lengths.
+    fn number() -> impl Strategy<Value = u64> {
+        (any::<u64>(), 0..64u32).prop_map(|(number, shift)| number >> shift)
+    }
+
+    proptest! {
+        #[test]
+        fn commands_survive_a_round_trip(
+            session in number(), seq in number(), distance in number(),
+            id in proptest::option::of("\\PC{1,64}"), json in "\\PC{1,80}", is_json: bool,
+        ) {
+            let floor = seq.saturating_sub(distance);
+            let buf = if is_json { buf(&json) } else { CommandBuf::of_bytes(json.as_bytes()) };
+            let value = buf.value().to_vec();
+            let bytes = command(buf, id.as_deref(), Index(session), seq, floor);
+            let found = decoded(&bytes);
+            prop_assert_eq!((found.session, found.seq, found.floor), (Index(session), seq, floor));
+            prop_assert_eq!(found.id, id.as_deref());
+            prop_assert_eq!(&bytes[found.id_range], id.as_deref().unwrap_or_default().as_bytes());
+            prop_assert_eq!(&bytes[found.value_range], &value);
+            prop_assert_eq!(session_and_seq(&bytes), Some((Index(session), seq)));
+        }
+
+        #[test]
+        fn open_and_renew_round_trip(a in 1..=u64::MAX, b in 1..=u64::MAX, c in number(), d in number()) {
+            let instance = NodeInstance { node_id: NodeId(a), boot_id: BootId(b) };
+            let (opening, session) = (open(instance), Index(c));
+            prop_assert_eq!(Operation::decode(&opening), Some(Operation::Open(instance)));
+            prop_assert_eq!(session_and_seq(&opening), None);
+            let renewal = renew(session, d);
+            prop_assert_eq!(Operation::decode(&renewal), Some(Operation::Renew { session, floor: d }));
+            prop_assert_eq!(session_and_seq(&renewal), None);
+        }
+
+        /// No input causes a panic, and each decoded operation has one encoding.
+        #[test]
+        fn each_operation_has_one_encoding(
+            kind in 0..11u8, tail in proptest::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..40),
+        ) {
+            let mut bytes = vec![kind];
+            bytes.extend(tail);
+            check_unique_encoding(&bytes);
+        }
+
+        #[test]
+        fn truncated_operations_do_not_panic(json in "\\PC{1,9}", cut in 0..60usize) {
+            let bytes = command(buf(&json), Some("order-17"), Index(1 << 40), 1 << 20, 9);
+            let _ = Operation::decode(&bytes[..cut.min(bytes.len())]);
+        }
+    }
+}
