@@ -72,7 +72,7 @@ impl Cluster {
             self.start_search(node_id, partial, now);
             let sender = SnapshotSender::of(partial.id, SnapshotSource::Pending);
             self.raft.send_snapshot(node_id, sender, now);
-        } else if let Some(sender) = self.sendable_snapshot().map(SnapshotSender::new) {
+        } else if let Some(sender) = self.raft.snapshots().sendable().map(SnapshotSender::new) {
             self.raft.send_snapshot(node_id, sender, now);
         } else if let Some(duties) = &mut self.duties {
             duties.needs_complete_snapshot = true;
@@ -82,7 +82,7 @@ impl Cluster {
     /// Returns whether to send the rest of another leader's snapshot. The log must contain its last
     /// entry, and the rest must be shorter than this leader's snapshot.
     fn should_continue(&self, PartialSnapshot { id, received }: PartialSnapshot) -> bool {
-        let own = self.sendable_snapshot().map(|own| own.id);
+        let own = self.raft.snapshots().sendable().map(|own| own.id);
         let is_own_better = own.is_some_and(|own| own == id || own.length <= id.length - received);
         !is_own_better && self.raft.log().term_at(id.index) == Some(id.term)
     }

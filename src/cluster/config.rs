@@ -34,9 +34,6 @@ pub struct ClusterConfig {
     /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
     /// proposals.
     pub unapplied: BacklogLimit,
-    /// Number of entries that are kept for followers that are slightly behind, although a snapshot
-    /// covers these entries.
-    pub tail_entries: u64,
     /// Maximum size of the entries in an append, in bytes, to a node without a limit of its own.
     pub append_bytes: usize,
     pub raft: RaftConfig,
@@ -58,9 +55,9 @@ impl ClusterConfig {
             may_bootstrap: true,
             has_machine: false,
             unapplied: BacklogLimit::DEFAULT,
-            tail_entries: 10_000,
             append_bytes: 1_000,
             raft: RaftConfig {
+                tail_entries: 10_000,
                 heartbeat_us: 30_000,
                 election_timeout_us: (150_000, 300_000),
                 snapshot_bytes_per_second: None,

@@ -45,14 +45,12 @@ pub struct Dispute {
     ends_at: Time,
 }
 
-/// The reported safety violation that a node verifies, and its own answer to challenges.
+/// The reported safety violation that a node verifies.
 #[derive(Clone, Debug, Default)]
 pub struct Disputes {
     open: Option<Dispute>,
     /// Whether a warning about forged messages was logged.
     is_forgery_reported: bool,
-    /// The last term in which this node was elected since it started; 0 if there is none.
-    pub elected_in: Term,
 }
 
 impl Disputes {
@@ -147,7 +145,7 @@ impl Cluster {
                  denies: somebody forges messages; give the cluster a secret"
             ));
         }
-        if self.follows(from, term) {
+        if self.raft.follows(from, term) {
             self.raft.step_down("the messages of its leader were forged", now);
         }
     }

@@ -32,6 +32,7 @@ impl Cluster {
     /// because more messages may be waiting.
     pub fn caught_up(&mut self, at: Time) {
         self.peers.caught_up(at);
+        self.raft.environment_mut().caught_up_at = self.peers.caught_up_at();
     }
 
     /// Records the IP addresses of a host name that `Ready::lookups` contained. An empty list means

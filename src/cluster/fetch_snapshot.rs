@@ -41,7 +41,6 @@ use crate::types::snapshot::SnapshotMeta;
 use crate::types::snapshot_data::SnapshotData;
 
 use super::Cluster;
-use super::check_quorum::QuorumCheck;
 use super::partial_snapshot::PartialSnapshot;
 use super::wire::message::{FetchChunk, FetchChunkReply, Message};
 
@@ -101,21 +100,21 @@ impl Cluster {
     /// Returns whether this node has a large snapshot, or fetches one for a follower.
     pub(super) fn has_large_snapshot(&self) -> bool {
         let fetches = self.duties.as_ref().is_some_and(|duties| !duties.fetch_sources.is_empty());
-        self.snapshot_status.last_complete.is_large() || self.in_transit.is_some() || fetches
+        self.raft.snapshots().last_complete.is_large() || self.in_transit.is_some() || fetches
     }
 
     /// Marks a snapshot file as in transit after a start. This node may have been sending it, and a
     /// new leader may need the rest.
     pub(super) fn keep_recovered_snapshot(&mut self, now: Time) {
         if self.raft.snapshots().latest().is_some_and(|latest| latest.data.in_memory().is_none()) {
-            self.mark_in_transit(self.snapshot_status.last_complete, now);
+            self.mark_in_transit(self.raft.snapshots().last_complete, now);
         }
     }
 
     /// Returns the data of this snapshot if this node can send it, and records that it is in
     /// transit.
     pub(super) fn mark_in_transit(&mut self, id: SnapshotMeta, now: Time) -> Option<SnapshotData> {
-        let latest = self.sendable_snapshot().map(|latest| (latest.id, &latest.data));
+        let latest = self.raft.snapshots().sendable().map(|latest| (latest.id, &latest.data));
         let in_transit = self.in_transit.as_ref().map(|sent| (sent.id, &sent.data));
         let (_, data) = latest.into_iter().chain(in_transit).find(|(known, _)| *known == id)?;
         let data = data.clone();
@@ -141,7 +140,7 @@ impl Cluster {
         if length == 0 || !is_valid_chunk(id, offset, length) {
             return Err(StepError::Malformed);
         }
-        if self.follows(from, term) {
+        if self.raft.follows(from, term) {
             let data = self.mark_in_transit(id, now).map(|data| data.slice(offset, length));
             let data = data.unwrap_or_else(|| Bytes::new().into());
             let chunk = InstallSnapshot { term, seq, id, offset, data };
@@ -214,12 +213,12 @@ impl Cluster {
         };
         let candidates: Vec<NodeId> =
             leader.progress().keys().copied().filter(is_candidate).collect();
-        let max_us = match self.can_commit(now) {
+        let max_us = match self.raft.can_commit(now) {
             true => MAX_SEARCH_US,
             false => MAX_URGENT_SEARCH_US,
         };
         // This is enough time for the reply of a member that is running.
-        let reply_us = self.quorum_check().map_or(0, QuorumCheck::contact_timeout_us);
+        let reply_us = self.raft.contact_timeout_us();
         let has_expired =
             now.since(search.started_at) >= search.resend_us.max(reply_us).min(max_us);
         if candidates.is_empty() || has_expired {

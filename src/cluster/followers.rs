@@ -6,6 +6,7 @@ use crate::types::ids::{Index, NodeId, Term, Time};
 
 use super::Cluster;
 use super::partial_snapshot::PartialSnapshotReports;
+use crate::raft::message::HeartbeatReply;
 
 /// The data about one follower. It is created when it is first needed.
 #[derive(Clone, Debug, Default)]
@@ -24,6 +25,15 @@ pub(super) struct FollowerRecord {
 }
 
 impl Cluster {
+    /// Records whether the state machine of a follower works. Late replies are ignored.
+    pub(super) fn record_machine_state(&mut self, from: NodeId, reply: &HeartbeatReply) {
+        if let Some((leader, follower)) = self.follower_mut(from, reply.term)
+            && reply.seq >= leader.acked_seq(from)
+        {
+            follower.has_working_machine = !reply.stalled;
+        }
+    }
+
     /// Returns the record of a follower, if this node leads.
     pub(super) fn follower(&self, node_id: NodeId) -> Option<&FollowerRecord> {
         self.raft.leader_state()?.progress().get(&node_id)?;

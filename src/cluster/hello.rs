@@ -76,7 +76,9 @@ impl Cluster {
                 (peer, true)
             }
             HelloOutcome::Known(peer) => {
-                self.contact_soon(from.node_id, now);
+                if let Some(leader) = self.raft.leader_state_mut() {
+                    leader.contact_soon(from.node_id, now);
+                }
                 (peer, false)
             }
             HelloOutcome::Claims(peer) => (peer, false),
@@ -185,7 +187,7 @@ impl Cluster {
             is_uninitialized: self.raft.hard_state().cluster.is_none(),
             members: self.members_index_for(to.node_id),
             voters: self.voters_in_file,
-            led: self.disputes.elected_in,
+            led: self.raft.elected_in(),
             confirms_lost_log: self.replaces_lost_log(to.node_id, now),
             versions: self.config.versions,
             settings: self.settings(),
@@ -265,7 +267,7 @@ impl Cluster {
     /// Returns the properties of this node that determine which peers it challenges.
     pub(super) fn challenge_policy(&self) -> ChallengePolicy {
         let me = self.raft.me().node_id;
-        let (quorum_at, resumed_at) = (self.last_quorum_at, self.stalls.resumed_at);
+        let (quorum_at, resumed_at) = (self.raft.timers().last_quorum_at, self.stalls.resumed_at);
         let timed_out_at = quorum_at.map(|at| at.plus(self.config.raft.election_timeout_us.1));
         ChallengePolicy {
             uninitialized: self.raft.hard_state().cluster.is_none(),

@@ -9,12 +9,9 @@ use crate::types::ids::{Index, NodeId, Time};
 use crate::types::membership::versions::ClusterVersions;
 
 use super::Cluster;
-use super::check_quorum::QuorumCheck;
 use super::fetch_snapshot::FetchSources;
 use super::followers::FollowerRecord;
 use super::handover::Handovers;
-use super::heartbeat_filter::HeartbeatFilter;
-use super::log_retention::SlowVoters;
 use super::proposals::DuplicateFilter;
 
 /// The decisions of a leader about its members and its log.
@@ -26,10 +23,7 @@ pub(super) struct LeaderDuties {
     pub(super) autopilot: Autopilot,
     pub(super) detector: FailureDetector,
     pub(super) followers: BTreeMap<NodeId, FollowerRecord>,
-    pub(super) quorum_check: QuorumCheck,
-    pub(super) heartbeat_filter: HeartbeatFilter,
     pub(super) handovers: Handovers,
-    pub(super) slow_voters: SlowVoters,
     pub(super) fetch_sources: FetchSources,
     /// Whether a follower needed a snapshot in the last flush, and none could be sent.
     pub(super) needs_complete_snapshot: bool,
@@ -50,23 +44,16 @@ impl Cluster {
         &mut self,
         previous_leader: Option<(NodeId, Time)>,
         is_transfer: bool,
-        requested_at: Time,
         now: Time,
     ) {
         assert!(self.duties.is_none(), "elected again without stepping down");
-        let elected_in = self.disputes.elected_in;
-        assert!(elected_in < self.raft.term(), "elected again after term {elected_in}");
-        self.disputes.elected_in = self.raft.term();
         let detector = self.new_detector(previous_leader, now);
         self.duties = Some(LeaderDuties {
             conf_changes: LeaderConfChanges::default(),
             autopilot: Autopilot::default(),
             detector,
             followers: BTreeMap::new(),
-            quorum_check: QuorumCheck::new(&self.config.raft, requested_at, now),
-            heartbeat_filter: HeartbeatFilter::default(),
             handovers: self.new_handovers(is_transfer, now),
-            slow_voters: SlowVoters::default(),
             fetch_sources: FetchSources::new(),
             needs_complete_snapshot: false,
             duplicate_filter: DuplicateFilter::default(),
@@ -84,9 +71,8 @@ impl Cluster {
 
     /// Drops the requests for changes when the leader steps down. The nodes that sent them repeat
     /// them to the next leader.
-    pub(super) fn on_stepped_down(&mut self, quorum_at: Option<Time>) {
+    pub(super) fn on_stepped_down(&mut self) {
         assert!(self.duties.is_some(), "steps down without having led");
-        self.last_quorum_at = quorum_at;
         let duties = self.duties.take();
         let pending = duties.and_then(|mut duties| duties.conf_changes.pending.take());
         if let Some(name) = pending.as_ref().and_then(|pending| pending.added_name()) {

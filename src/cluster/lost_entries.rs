@@ -21,7 +21,6 @@ use crate::raft::StepError;
 use crate::raft::message::{AppendEntries, AppendEntriesReply, AppendOutcome, HeartbeatReply};
 use crate::types::ids::{Index, NodeId, Time};
 
-use super::check_quorum::QuorumCheck;
 use super::followers::{AcknowledgedEntries, Loss};
 use super::{Cluster, Failure, ObsoleteLog};
 
@@ -35,7 +34,7 @@ impl Cluster {
         m: LogLost,
         now: Time,
     ) -> Result<(), StepError> {
-        if !self.follows(from, m.term) {
+        if !self.raft.follows(from, m.term) {
             return Ok(());
         }
         let reason = ObsoleteLog::EntriesLost { leader: self.name_of(from), index: m.index };
@@ -105,7 +104,7 @@ impl Cluster {
         let has_answers = self.is_stored_by_majority(Index(0), loss, now);
         let timeouts = if has_answers { SLOW_DISK_TIMEOUTS } else { 1 };
         // A round trip can take longer than the election timeout.
-        let timeout_us = self.quorum_check().map_or(0, QuorumCheck::contact_timeout_us);
+        let timeout_us = self.raft.contact_timeout_us();
         loss.detected_at.plus(timeouts * timeout_us)
     }
 

@@ -29,7 +29,7 @@ impl Cluster {
     /// all entries that the state machine has applied are committed.
     pub(super) fn recover_commit_index(&mut self) {
         let is_unsendable =
-            self.raft.snapshots().latest().is_some() && self.sendable_snapshot().is_none();
+            self.raft.snapshots().latest().is_some() && self.raft.snapshots().sendable().is_none();
         let applied = self.machine_index;
         // The state machine cannot have applied an entry of this term before the node started.
         if is_unsendable && self.raft.leader_state().is_some_and(|it| applied < it.term_start()) {

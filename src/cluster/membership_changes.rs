@@ -67,7 +67,7 @@ impl Cluster {
             }
             Some(FollowerLog {
                 match_index: progress.match_index(),
-                is_in_contact: duties.quorum_check.is_in_contact(leader, node_id, now),
+                is_in_contact: leader.is_in_contact(node_id, now),
             })
         };
         let max_round_us = self.config.raft.election_timeout_us.1;
@@ -121,14 +121,12 @@ impl Cluster {
             self.outbox.ready.trace.push(TraceRecord { term, role, event });
         }
         let Some(duties) = &mut self.duties else { return };
-        duties.heartbeat_filter.retain_members(|node_id| members.is_member(node_id));
         duties.followers.retain(|node_id, _| members.is_member(*node_id));
         for node_id in duties.detector.set_members(&members, self.raft.me().node_id, now) {
-            duties.quorum_check.restart(now);
             // The node may have replied before it became a member.
             let heard_at = self.peers.by_node_id(node_id).and_then(|peer| peer.heard_at);
             if let Some(leader) = self.raft.leader_state_mut() {
-                leader.set_first_contact(node_id, heard_at.unwrap_or_default());
+                leader.on_member_added(node_id, heard_at.unwrap_or_default(), now);
             }
         }
     }
@@ -298,19 +296,19 @@ impl Cluster {
             },
             stored_index: &|node_id| {
                 let follower = leader.progress().get(&node_id)?;
-                self.is_in_contact(node_id, now).then(|| follower.match_index())
+                self.raft.is_in_contact(node_id, now).then(|| follower.match_index())
             },
             earliest_transfer_at: &|node_id| self.earliest_transfer_at(node_id, now),
             round_trip_us: &|node_id| {
                 let follower = leader.progress().get(&node_id)?;
                 // The estimate may be too low, because it is measured only with entries.
-                let delay_us = duties.quorum_check.reply_delay_us(node_id, follower);
+                let delay_us = leader.quorum_check().reply_delay_us(node_id, follower);
                 follower.round_trip_us().max(Some(delay_us))
             },
             lacks_machine: &|node_id| self.machines().is_missing_on(node_id),
             heartbeat_us: self.config.raft.heartbeat_us,
             election_timeout_us: self.config.raft.election_timeout_us.0,
-            contact_timeout_us: duties.quorum_check.contact_timeout_us(),
+            contact_timeout_us: leader.quorum_check().contact_timeout_us(),
         };
         duties.conf_changes.next_step(&view, &self.peers, now)
     }
@@ -331,7 +329,7 @@ impl Cluster {
                 return self.raft.writes().durable() >= index;
             }
             let is_reachable =
-                self.peers.by_node_id(voter).is_some() && self.is_in_contact(voter, now);
+                self.peers.by_node_id(voter).is_some() && self.raft.is_in_contact(voter, now);
             is_reachable && leader.has_confirmed(voter, index, since)
         })
     }

@@ -62,25 +62,18 @@ pub mod trace;
 pub mod wire;
 
 mod bootstrap;
-mod check_quorum;
 mod choose_snapshot;
 mod config;
 mod disputes;
-mod election_backoff;
 mod environment;
 mod failure;
 mod failure_detection;
 mod fetch_snapshot;
 mod followers;
 mod handover;
-mod heartbeat_filter;
-mod heartbeats;
 mod hello;
 mod input_error;
-mod invariants;
-mod latest_snapshot;
 mod leader_duties;
-mod log_retention;
 mod log_summary;
 mod lost_entries;
 mod machine_index;
@@ -110,7 +103,7 @@ use crate::cluster::wire::message::{Envelope, Message};
 use crate::raft::event::RaftEvent;
 use crate::raft::message::RaftMessage;
 use crate::raft::write_tracker::WriteRequest;
-use crate::raft::{PersistedState, Raft, RaftReady, StepError, WriteBatch};
+use crate::raft::{PersistedState, Raft, RaftReady, StateBefore, StepError, WriteBatch};
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::types::liveness::LivenessTracker;
 use crate::types::membership::Membership;
@@ -118,10 +111,7 @@ use crate::types::rng::{Generators, Seed};
 
 use self::backlog::Backlog;
 use self::disputes::Disputes;
-use self::election_backoff::ElectionBackoff;
 use self::fetch_snapshot::SnapshotInTransit;
-use self::invariants::StateBefore;
-use self::latest_snapshot::SnapshotStatus;
 use self::leader_duties::LeaderDuties;
 use self::memberships::Memberships;
 use self::ready::Ready;
@@ -164,13 +154,7 @@ pub struct Cluster {
     liveness: LivenessTracker,
     /// `None` if this node is not the leader.
     duties: Option<LeaderDuties>,
-    /// When this node last had contact with a majority. Not updated while it is the leader.
-    last_quorum_at: Option<Time>,
-    election_backoff: ElectionBackoff,
     backlog: Backlog,
-    /// The leader keeps the entries after this index. A new leader starts with the previous value.
-    leader_keeps_after: Option<Index>,
-    snapshot_status: SnapshotStatus,
     in_transit: Option<SnapshotInTransit>,
     /// Size of the received snapshot parts that wait for the disk, in bytes. A part stays in memory
     /// even if its transfer has ended, so this includes parts of earlier snapshots.
@@ -233,10 +217,6 @@ impl Cluster {
             peers,
             liveness: LivenessTracker::default(),
             duties: None,
-            last_quorum_at: None,
-            election_backoff: ElectionBackoff::default(),
-            leader_keeps_after: None,
-            snapshot_status: SnapshotStatus::default(),
             in_transit: None,
             unstored_bytes: 0,
             machine_index: Index(0),
@@ -254,9 +234,7 @@ impl Cluster {
             // No node has the id 0, so the log of each verified peer replaces this one.
             protocol.peers.set_newer_log(NodeId(0), lost);
         }
-        protocol.on_new_snapshot();
         protocol.keep_recovered_snapshot(now);
-        protocol.trim_recovered_log(now);
         protocol.update_peers();
         protocol.restore_liveness();
         protocol.check_committed_versions();
@@ -415,25 +393,19 @@ impl Cluster {
             }
             RaftEvent::ReadConfirmed(read) => self.outbox.ready.reads.push(read),
             RaftEvent::Trace { term, role, trace } => self.on_raft_trace(term, role, trace),
-            RaftEvent::PreVoteStarted { round } => {
-                self.election_backoff.on_pre_vote(round, now);
+            RaftEvent::PreVoteStarted => {
                 // The voters must know the cluster before they vote. Then a majority of them can
                 // continue even if this node loses its log afterwards.
                 self.send_bootstrap_record_to_all();
             }
-            RaftEvent::PreVoteWon => self.report_slow_replies(now),
-            RaftEvent::ElectionStarted => self.count_election(now),
-            RaftEvent::LeaderFound => self.end_election_backoff(),
-            RaftEvent::BecameLeader { previous_leader, is_transfer, requested_at } => {
-                self.end_election_backoff();
-                self.on_became_leader(previous_leader, is_transfer, requested_at, now);
+            RaftEvent::SlowReplies { reply_time_us } => self.report_slow_replies(reply_time_us),
+            RaftEvent::BecameLeader { previous_leader, is_transfer } => {
+                self.on_became_leader(previous_leader, is_transfer, now);
             }
-            RaftEvent::SteppedDown { quorum_at } => self.on_stepped_down(quorum_at),
-            RaftEvent::Heartbeats(round) => self.send_heartbeat_round(round, now),
+            RaftEvent::SteppedDown => self.on_stepped_down(),
             RaftEvent::HeartbeatsSent => {
                 self.search_sources(now);
                 self.renew_slow_transfers(now);
-                self.check_slow_voters(now);
                 self.hand_over_if_stalled(now);
                 self.notify_removed();
                 self.replace_lost_logs(now);
@@ -441,7 +413,6 @@ impl Cluster {
                 self.raise_versions(now);
                 self.report_silent_members(now);
             }
-            RaftEvent::HeartbeatReceived(heartbeat) => self.on_heartbeat(&heartbeat, now),
             RaftEvent::LeaderTicked => {
                 if let Some(duties) = &mut self.duties {
                     duties.is_tick_due = true;
@@ -472,7 +443,6 @@ impl Cluster {
             RaftEvent::SnapshotNeeded(follower) => self.on_snapshot_needed(follower, now),
             RaftEvent::ChunkNeeded(chunk) => self.fetch_chunk(chunk),
             RaftEvent::SnapshotInstalled => {
-                self.on_new_snapshot();
                 self.restore_liveness();
                 self.check_committed_versions();
                 self.trace_removal();
@@ -504,9 +474,6 @@ impl Cluster {
         let before = StateBefore::of(&self.raft);
         self.update_stalls(now);
         self.report_disk_stall(now);
-        if self.raft.leader_state().is_some_and(|leader| now >= leader.heartbeat_at()) {
-            self.check_quorum(now);
-        }
         self.raft.tick(now);
         self.process_events(now);
         self.tick_peers(now);

@@ -1,4 +1,4 @@
-//! Planted bugs, as in `raft::mutations`.
+//! Planted bugs, as in `raft::testing`.
 
 use crate::cluster::detector::FailureDetector;
 use crate::types::ids::NodeId;

@@ -25,12 +25,10 @@ impl Cluster {
         match message {
             RaftMessage::PreVote(ref request) => {
                 self.explain_refusal(from.node_id, request);
-                self.contact_soon(from.node_id, now);
+                if let Some(leader) = self.raft.leader_state_mut() {
+                    leader.contact_soon(from.node_id, now);
+                }
                 self.raft.step(from, message, now)?;
-            }
-            RaftMessage::PreVoteReply(reply) => {
-                self.raft.step(from, RaftMessage::PreVoteReply(reply.clone()), now)?;
-                self.check_pre_vote_reply(from.node_id, &reply, now);
             }
             RaftMessage::RequestVote(mut request) => {
                 // A former member may have been the target of a transfer before its removal.
@@ -76,6 +74,9 @@ impl Cluster {
     ) {
         match &mut message {
             RaftMessage::HeartbeatReply(m) => m.stalled = self.is_machine_stalled(now),
+            RaftMessage::Heartbeat(m) if self.has_large_snapshot() => {
+                m.keep_from = self.raft.log().base_index().next();
+            }
             RaftMessage::AppendEntries(m) => self.record_append(to.node_id(), m),
             RaftMessage::AppendEntriesReply(m) => {
                 if let Some(report) = self.partial_snapshot_report(m) {

@@ -24,25 +24,25 @@ pub enum StoredPart {
 }
 
 impl Cluster {
+    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
+    /// it.
+    pub fn needs_complete_snapshot(&self) -> bool {
+        let is_requested = self.duties.as_ref().is_some_and(|it| it.needs_complete_snapshot);
+        is_requested || self.raft.snapshots().is_unreadable()
+    }
+
     /// Uses a snapshot that this node has written to compact the log.
     pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
-        // This also applies to a snapshot that is discarded.
-        let index = snapshot.id.index;
-        assert!(
-            index <= self.raft.applicable(),
-            "a snapshot at {index} contains unapplied entries"
-        );
         // Events can refer to entries that the snapshot covers.
         self.process_events(now);
-        let is_new = self.is_better_snapshot(&snapshot);
-        if is_new {
-            self.raft.add_snapshot(snapshot);
-            self.on_new_snapshot();
-        }
+        self.raft.add_snapshot(snapshot, now);
         self.process_events(now);
-        if is_new {
-            self.trim_log(now);
-        }
+    }
+
+    /// Returns whether commits wait for a voter that would catch up much sooner with a new
+    /// snapshot.
+    pub fn wants_early_snapshot(&self) -> bool {
+        self.raft.wants_early_snapshot()
     }
 
     /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).
@@ -100,7 +100,7 @@ impl Cluster {
     /// this node needs a new snapshot from now on.
     pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
         self.in_transit.take_if(|sent| sent.id == id);
-        let needs_snapshot = self.mark_unreadable(id);
+        let needs_snapshot = self.raft.snapshots_mut().mark_unreadable(id);
         if let Some(leader) = self.raft.leader_state_mut() {
             leader.abort_all_transfers(id);
         }

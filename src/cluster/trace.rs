@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use crate::raft::trace::RaftTrace;
+use crate::raft::event::RaftTrace;
 use crate::types::ids::{ClusterId, Index, NodeId, Term};
 use crate::types::liveness::LivenessChange;
 use crate::types::role::Role;
 
 use super::Cluster;
 
-pub use crate::raft::trace::TraceLevel;
+pub use crate::raft::event::TraceLevel;
 
 /// A trace event, with the term and role of the node at that time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -261,24 +261,13 @@ impl Cluster {
     /// Passes on an event that the Raft algorithm has traced in this term and role.
     pub(super) fn on_raft_trace(&mut self, term: Term, role: Role, trace: RaftTrace) {
         let event = match trace {
-            RaftTrace::Role(why) => TraceEvent::Role(self.with_names(&why)),
+            RaftTrace::Role(why) => TraceEvent::Role(why.with_name(|node| self.name_of(node))),
             RaftTrace::Leader(leader) => TraceEvent::Leader(leader),
             RaftTrace::Compacted(index) => TraceEvent::Compacted(index),
             RaftTrace::Installed(index) => TraceEvent::Installed(index),
-            RaftTrace::Step(text) => TraceEvent::Step(self.with_names(&text)),
+            RaftTrace::Step(text) => TraceEvent::Step(text.with_name(|node| self.name_of(node))),
+            RaftTrace::Warning(text) => TraceEvent::Warning(text.to_string()),
         };
         self.outbox.ready.trace.push(TraceRecord { term, role, event });
-    }
-
-    /// Replaces the node ids in a text by the names of these nodes, as far as they are known.
-    fn with_names(&self, text: &str) -> String {
-        let is_separator = |c: char| !c.is_alphanumeric();
-        let mut named = String::with_capacity(text.len());
-        for piece in text.split_inclusive(is_separator) {
-            let word = piece.trim_end_matches(is_separator);
-            named += NodeId::parse(word).and_then(|id| self.known_name(id)).unwrap_or(word);
-            named += &piece[word.len()..];
-        }
-        named
     }
 }

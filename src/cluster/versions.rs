@@ -52,7 +52,9 @@ impl Cluster {
         let is_due =
             now.since(since) >= RAISE_AFTER_TIMEOUTS * self.config.raft.election_timeout_us.1;
         // A member that has just been stopped may return with the old program.
-        if is_due && self.is_in_contact_with_all(now) {
+        let mut followers =
+            self.raft.leader_state().into_iter().flat_map(|it| it.progress().keys());
+        if is_due && followers.all(|member| self.raft.is_in_contact(*member, now)) {
             let next = Membership { versions, ..members.clone() };
             self.trace_step(|| {
                 let ClusterVersions { features, program } = versions;

@@ -4,7 +4,7 @@
 use ::core::net::SocketAddr;
 
 use crate::cluster::peers::Peer;
-use crate::types::ids::{Index, NodeId, Term, Time};
+use crate::types::ids::{Index, NodeId, Time};
 use crate::types::membership::Membership;
 
 use super::Cluster;
@@ -59,22 +59,14 @@ impl Cluster {
         self.peers.by_node_id(self.raft.leader()?)?.address
     }
 
-    /// Returns whether `term` is the current one, and this node follows `leader` in it.
-    pub(super) fn follows(&self, leader: NodeId, term: Term) -> bool {
-        self.raft.term() == term && self.raft.leader() == Some(leader)
-    }
-
     /// Returns when this node last had contact with a majority, directly or through its leader.
     pub fn quorum_at(&self, now: Time) -> Option<Time> {
-        match self.raft.leader_state() {
-            Some(leader) => self.raft.conf().map(|conf| leader.quorum_at(conf, now)),
-            None => self.last_quorum_at,
-        }
+        self.raft.quorum_at(now)
     }
 
     #[cfg(test)]
     pub fn set_quorum_at(&mut self, at: Time) {
-        self.last_quorum_at = Some(at);
+        self.raft.last_quorum_at = Some(at);
     }
 
     /// Returns when this node last heard from a peer. Returns `None` if the node id of the peer is

@@ -77,10 +77,9 @@ impl ReportedProblems {
 
 impl Cluster {
     /// Warns once if the replies of a majority took longer than the longest election timeout.
-    pub(super) fn report_slow_replies(&mut self, now: Time) {
-        let reply_time_us = self.election_backoff.reply_time_us(now);
+    pub(super) fn report_slow_replies(&mut self, reply_time_us: u64) {
         let (shortest_us, longest_us) = self.config.raft.election_timeout_us;
-        if reply_time_us <= longest_us || self.reported.slow_replies {
+        if self.reported.slow_replies {
             return;
         }
         self.reported.slow_replies = true;

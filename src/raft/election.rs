@@ -5,7 +5,7 @@
 //!      ▲                        │                         │                      │
 //!      │   hears a leader or a newer term                 │                      │
 //!      └────────────────────────┴─────────────────────────┘                      │
-//!      ▲   hears a newer term, or the caller lets it step down                   │
+//!      ▲   hears a newer term, loses its majority, or hands over                 │
 //!      └─────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
@@ -26,7 +26,7 @@
 //!   election timeout once more when it is durable.
 //! - When the timeout of a candidate expires, it starts another pre-vote, but late votes for its
 //!   current term still count.
-//! - The caller can set longer timeouts (`Environment::leaderless_timeout_us`).
+//! - The timeouts grow while no leader is elected (`election_backoff`).
 //!
 //! # Elections without a vote
 //!
@@ -43,16 +43,17 @@
 use crate::types::ids::{NodeId, Term, Time};
 
 use super::Raft;
+use super::StepError;
+use super::check_quorum::QuorumCheck;
 use super::environment::Elections;
 use super::event::{RaftEvent, SuspectedViolation};
+use super::event::{RaftTrace, TraceLevel, TraceText};
 use super::leader::Leader;
 use super::message::{
     PreVote, PreVoteReply, RaftMessage, RequestVote, RequestVoteReply, TimeoutNow,
 };
 use super::rate_limit::RateLimit;
 use super::role_state::{Candidate, PreCandidate, RoleState};
-use super::step_error::StepError;
-use super::trace::{RaftTrace, TraceLevel};
 use crate::types::log_entry::Payload;
 
 impl Raft {
@@ -121,8 +122,9 @@ impl Raft {
         // `info`.
         let is_first = self.election_timer.pre_vote_attempts == 1;
         let level = if is_first { TraceLevel::Changes } else { TraceLevel::Steps };
-        self.trace(level, || RaftTrace::Role("starts a pre-vote".to_string()));
-        self.emit(RaftEvent::PreVoteStarted { round });
+        self.trace(level, || RaftTrace::Role("starts a pre-vote".into()));
+        self.election_timer.backoff.on_pre_vote(round, now);
+        self.emit(RaftEvent::PreVoteStarted);
         self.request_votes();
         self.count_pre_votes(now);
     }
@@ -171,7 +173,10 @@ impl Raft {
         let is_up_to_date = self.log.is_up_to_date(m.last_log_term, m.last_log_index);
         self.election_timer.refused_older_log |= !has_recent_leader && !is_up_to_date;
         let granted = m.term > self.hard_state.term && !has_recent_leader && is_up_to_date;
-        self.trace_step(|| format!("{} a pre-vote to {from} for term {}", verb(granted), m.term));
+        self.trace_step(|| {
+            let start = format!("{} a pre-vote to ", verb(granted));
+            TraceText::about(start, from, format!(" for term {}", m.term))
+        });
         if granted {
             // If this node is a candidate too, stop repeating its requests, so that the two nodes do
             // not compete for the remaining voters.
@@ -195,6 +200,9 @@ impl Raft {
         let RoleState::PreCandidate(pre_candidate) = &mut self.role else { return };
         // A late reply to an earlier round of pre-votes must not start an election.
         if m.round != pre_candidate.round {
+            if m.granted && is_voter && self.election_timer.backoff.on_reply(m.round, now) {
+                self.reset_election_timer(now);
+            }
             return;
         }
         self.election_timer.on_answered(from);
@@ -207,7 +215,10 @@ impl Raft {
     fn count_pre_votes(&mut self, now: Time) {
         let RoleState::PreCandidate(pre_candidate) = &self.role else { return };
         if self.conf().is_some_and(|conf| pre_candidate.would_win(conf)) {
-            self.emit(RaftEvent::PreVoteWon);
+            let reply_time_us = self.election_timer.backoff.reply_time_us(now);
+            if reply_time_us > self.config.election_timeout_us.1 {
+                self.emit(RaftEvent::SlowReplies { reply_time_us });
+            }
             self.become_candidate(false, now);
         }
     }
@@ -220,7 +231,7 @@ impl Raft {
             && self.may_campaign()
             && self.environment.elections != Elections::Forbidden
         {
-            self.trace_step(|| format!("takes over the leadership from {from}"));
+            self.trace_step(|| TraceText::about("takes over the leadership from ", from, ""));
             self.become_candidate(true, now);
         }
     }
@@ -233,7 +244,6 @@ impl Raft {
         if self.hard_state.term == Term(u64::MAX) {
             return self.emit(RaftEvent::TermsExhausted);
         }
-        self.emit(RaftEvent::ElectionStarted);
         self.hard_state.term = self.hard_state.term.next();
         self.hard_state.voted_for = Some(self.me.node_id);
         self.writes.hard_changed();
@@ -241,8 +251,11 @@ impl Raft {
         self.role = RoleState::Candidate(Candidate::new(own_vote, leadership_transfer, now));
         self.reset_election_timer(now);
         assert!(self.is_writing_vote(), "the own vote is not written");
-        self.trace(TraceLevel::Changes, || RaftTrace::Role("requests votes".to_string()));
+        self.trace(TraceLevel::Changes, || RaftTrace::Role("requests votes".into()));
         self.request_votes();
+        if self.election_timer.backoff.on_election(self.config.election_timeout_us) {
+            self.reset_election_timer(now);
+        }
     }
 
     pub(super) fn on_request_vote(&mut self, from: NodeId, m: RequestVote, now: Time) {
@@ -271,7 +284,10 @@ impl Raft {
                 self.become_follower(m.term, None, now, "voted for another candidate");
             }
         }
-        self.trace_step(|| format!("{} its vote to {from} in term {}", verb(granted), m.term));
+        self.trace_step(|| {
+            let start = format!("{} its vote to ", verb(granted));
+            TraceText::about(start, from, format!(" in term {}", m.term))
+        });
         let reply = RequestVoteReply { term: self.hard_state.term, granted };
         self.send(from, RaftMessage::RequestVoteReply(reply));
     }
@@ -321,6 +337,7 @@ impl Raft {
         let term_start = self.log.last_index().next();
         let mut leader = Leader::new(me, term_start, now);
         let is_transfer = self.role.candidacy().is_some_and(|it| it.leadership_transfer);
+        leader.quorum_check = QuorumCheck::new(&self.config, requested_at, now);
         leader.snapshot_rate = RateLimit::new(self.config.snapshot_bytes_per_second);
         if let Some(conf) = self.confs.current() {
             // The votes were sent after this time. They may have waited in the socket buffer since.
@@ -328,8 +345,10 @@ impl Raft {
         }
         self.role = RoleState::Leader(Box::new(leader));
         self.election_timer.on_leader_known();
-        self.emit(RaftEvent::BecameLeader { previous_leader, is_transfer, requested_at });
-        self.trace(TraceLevel::Changes, || RaftTrace::Role("was elected".to_string()));
+        assert!(self.elected_in < term, "elected again after term {}", self.elected_in);
+        self.elected_in = term;
+        self.emit(RaftEvent::BecameLeader { previous_leader, is_transfer });
+        self.trace(TraceLevel::Changes, || RaftTrace::Role("was elected".into()));
         self.trace(TraceLevel::Changes, || RaftTrace::Leader(Some(me)));
         // An entry of its own term commits all previous entries (Raft §8).
         self.append_own(Payload::Internal(self.environment.first_entry.clone()));
@@ -343,7 +362,7 @@ impl Raft {
         term: Term,
         leader: Option<NodeId>,
         now: Time,
-        why: &str,
+        why: impl Into<TraceText>,
     ) {
         assert!(term >= self.hard_state.term, "term {term} after {}", self.hard_state.term);
         let (previous_leader, is_new_term) = (self.leader(), term > self.hard_state.term);
@@ -352,8 +371,8 @@ impl Raft {
         let has_two = !is_new_term && previous_leader.zip(leader).is_some_and(|(a, b)| a != b);
         assert!(!has_two, "follows {leader:?} after {previous_leader:?} in term {term}");
         if let Some(leader) = self.role.as_leader() {
-            let quorum_at = self.conf().map(|conf| leader.quorum_at(conf, now));
-            self.emit(RaftEvent::SteppedDown { quorum_at });
+            self.last_quorum_at = self.conf().map(|conf| leader.quorum_at(conf, now));
+            self.emit(RaftEvent::SteppedDown);
         }
         if is_new_term {
             self.hard_state.term = term;
@@ -365,10 +384,20 @@ impl Raft {
         }
         self.role = RoleState::follower(leader);
         if !was_follower {
-            self.trace(TraceLevel::Changes, || RaftTrace::Role(why.to_string()));
+            self.trace(TraceLevel::Changes, || RaftTrace::Role(why.into()));
         }
         if previous_leader != leader || leader.is_some() && is_new_term {
             self.trace(TraceLevel::Changes, || RaftTrace::Leader(leader));
+        }
+    }
+
+    /// Lets a leader step down before its next heartbeats if it has lost contact with the majority.
+    pub(super) fn check_quorum(&mut self, now: Time) {
+        if let Some((leader, conf)) = self.role.as_leader_mut().zip(self.confs.current())
+            && now >= leader.heartbeat_at
+            && !leader.has_quorum(conf, self.config.heartbeat_us, now)
+        {
+            self.step_down("cannot reach a majority", now);
         }
     }
 
@@ -376,7 +405,7 @@ impl Raft {
     pub(super) fn abandon_candidacy(&mut self, why: &str) {
         if matches!(self.role, RoleState::PreCandidate(_) | RoleState::Candidate(_)) {
             self.role = RoleState::follower(None);
-            self.trace(TraceLevel::Changes, || RaftTrace::Role(why.to_string()));
+            self.trace(TraceLevel::Changes, || RaftTrace::Role(why.into()));
         }
     }
 
@@ -384,7 +413,7 @@ impl Raft {
     /// because a follower ignores all replies.
     pub(super) fn step_down_if_newer(&mut self, from: NodeId, term: Term, now: Time) {
         if term > self.hard_state.term {
-            self.become_follower(term, None, now, &format!("{from} has a newer term"));
+            self.become_follower(term, None, now, TraceText::about("", from, " has a newer term"));
         }
     }
 
@@ -415,9 +444,8 @@ impl Raft {
             }
             None if !is_new => return Err(StepError::Outdated),
             None => {
-                let why = format!("{from} is the leader");
-                self.become_follower(term, Some(from), now, &why);
-                self.emit(RaftEvent::LeaderFound);
+                let why = TraceText::about("", from, " is the leader");
+                self.become_follower(term, Some(from), now, why);
             }
         }
         let follows = self.hard_state.term == term && self.role.is_follower();

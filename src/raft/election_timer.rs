@@ -2,8 +2,10 @@
 //!
 //! Each timeout is random, so that one node usually starts before the others.
 
-use crate::types::ids::{NodeId, Time};
+use crate::types::ids::{NodeId, Term, Time};
 use crate::types::rng::Rng;
+
+use super::election_backoff::ElectionBackoff;
 
 /// The election timeout of one node, and its attempts since it last knew a leader.
 #[derive(Clone, Debug, Default)]
@@ -20,6 +22,7 @@ pub struct ElectionTimer {
     pub refused_older_log: bool,
     /// Whether this node has postponed its first election, to let another voter lead.
     has_postponed: bool,
+    pub(super) backoff: ElectionBackoff,
 }
 
 impl ElectionTimer {
@@ -28,9 +31,9 @@ impl ElectionTimer {
         ElectionTimer { deadline: now, ..ElectionTimer::default() }
     }
 
-    /// Sets a new random deadline. `timeout_us` is the shortest and the longest timeout.
+    /// Sets a new random deadline. `timeout_us` is the configured range, which `backoff` extends.
     pub fn reset(&mut self, timeout_us: (u64, u64), rng: &mut Rng, now: Time) {
-        let (shortest, longest) = timeout_us;
+        let (shortest, longest) = self.backoff.timeout_us(timeout_us);
         self.deadline = now.plus(rng.between(shortest, longest));
     }
 
@@ -50,6 +53,26 @@ impl ElectionTimer {
         self.pre_vote_attempts = 0;
         self.refused_older_log = false;
         self.has_postponed = false;
+        self.backoff = ElectionBackoff::default();
+    }
+}
+
+/// The last contact of a node while it was not the leader itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LeaderContact {
+    /// The leader, until this node becomes the leader itself.
+    pub leader: Option<NodeId>,
+    /// When the node last heard from it. `None` if the node was suspended since.
+    pub heard_at: Option<Time>,
+    /// The term and number of its newest message.
+    pub newest: (Term, u64),
+}
+
+impl LeaderContact {
+    /// Returns whether the message `seq` from the leader of `term` is newer than all previous ones
+    /// from the same leader.
+    pub fn is_new(&self, leader: NodeId, term: Term, seq: u64) -> bool {
+        self.leader != Some(leader) || (term, seq) > self.newest
     }
 }
 

@@ -30,14 +30,6 @@ impl Entries {
             Entries::Shared(entries) => entries.to_vec(),
         }
     }
-
-    /// Returns the entries for a change. Copies them first if they are shared.
-    #[cfg(test)]
-    pub fn to_mut(&mut self) -> &mut Vec<LogEntry> {
-        *self = std::mem::take(self).into_vec().into();
-        let Entries::Owned(entries) = self else { unreachable!("they were just copied") };
-        entries
-    }
 }
 
 impl Deref for Entries {
@@ -57,7 +49,6 @@ impl From<Vec<LogEntry>> for Entries {
     }
 }
 
-#[cfg(any(test, fuzzing))]
 impl FromIterator<LogEntry> for Entries {
     fn from_iter<I: IntoIterator<Item = LogEntry>>(entries: I) -> Entries {
         Entries::Owned(Vec::from_iter(entries))

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use crate::types::ids::{NodeId, Time};
 use crate::types::internal_entry::InternalEntry;
 
+use super::event::TraceLevel;
 use super::message_size::{AppendLimits, LONG_APPEND_BYTES, fast_append_bytes};
 use super::progress::MIN_WINDOW;
-use super::trace::TraceLevel;
 
 /// Values that the layers above keep up to date. The algorithm only reads them, and a change has no
 /// effect before the next input.
@@ -24,9 +24,8 @@ pub struct Environment {
     /// Whether this node rejects new entries while it has committed ones to apply.
     pub is_log_full: bool,
     pub elections: Elections,
-    /// The shortest and longest election timeout while no leader is known, in microseconds. `None`
-    /// selects the configured ones.
-    pub leaderless_timeout_us: Option<(u64, u64)>,
+    /// The messages that are processed now arrived after this time.
+    pub caught_up_at: Time,
     /// Whether this node was removed from the cluster, although its log may not show this.
     pub is_removed: bool,
     /// The content of the first entry of a term, if this node is elected.
@@ -65,14 +64,14 @@ pub enum Elections {
 
 impl Environment {
     /// Creates the environment of a node that cannot reach other nodes yet.
-    pub(super) fn new() -> Environment {
+    pub(super) fn new(now: Time) -> Environment {
         Environment {
             append_bytes: BTreeMap::new(),
             send_windows: Vec::new(),
             accepts_chunks: true,
             is_log_full: false,
             elections: Elections::Allowed,
-            leaderless_timeout_us: None,
+            caught_up_at: now,
             is_removed: false,
             first_entry: InternalEntry::Empty,
             trace_level: TraceLevel::default(),
@@ -107,7 +106,7 @@ mod tests {
 
     #[test]
     fn the_window_and_the_maximum_size_limit_an_append_on_a_fast_path() {
-        let (mut environment, member) = (Environment::new(), NodeId(1));
+        let (mut environment, member) = (Environment::new(Time(0)), NodeId(1));
         environment.append_bytes.insert(member, 1_200);
         let sizes = [256 << 10, 512 << 10, 8 << 20].map(|bytes| {
             environment.send_windows =

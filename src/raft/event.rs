@@ -1,14 +1,13 @@
 //! The output of the Raft algorithm, in the order in which it was created.
 //!
-//! The protocol processes all events after each step. It sends the messages, and lets the other
-//! modules react to the changes.
+//! The caller processes all events after each step. It sends the messages, and reacts to the
+//! changes.
 
 use crate::types::ids::{Index, NodeId, NodeInstance, Term, Time, WriteNumber};
-
-use super::message::{Heartbeat, RaftMessage};
-use super::snapshot_transfer::ChunkRequest;
-use super::trace::RaftTrace;
 use crate::types::role::Role;
+
+use super::message::RaftMessage;
+use super::snapshot_transfer::ChunkRequest;
 
 #[derive(Clone, Debug)]
 pub enum RaftEvent {
@@ -19,38 +18,25 @@ pub enum RaftEvent {
         /// The write that contains the term and the vote that the message depends on.
         write: WriteNumber,
     },
-    /// Send these heartbeats.
-    Heartbeats(HeartbeatRound),
     /// A read of this node can be served when its index is applied.
     ReadConfirmed(ReadState),
     /// An event for the log of the program, with the term and role of this node at that time.
     Trace { term: Term, role: Role, trace: RaftTrace },
     /// This node is about to request pre-votes.
-    PreVoteStarted { round: u64 },
-    /// A majority has granted its pre-votes.
-    PreVoteWon,
-    /// This node has become a candidate in a new term.
-    ElectionStarted,
-    /// This node has started to follow a leader.
-    LeaderFound,
+    PreVoteStarted,
+    /// A majority took longer than the longest election timeout to grant its pre-votes.
+    SlowReplies { reply_time_us: u64 },
     /// This node was elected.
     BecameLeader {
         /// The previous leader, and when this node last heard from it.
         previous_leader: Option<(NodeId, Time)>,
         /// Whether the previous leader has asked this node to start the election.
         is_transfer: bool,
-        /// When this node requested the votes.
-        requested_at: Time,
     },
     /// This node is not the leader any more.
-    SteppedDown {
-        /// When it last had contact with a majority.
-        quorum_at: Option<Time>,
-    },
+    SteppedDown,
     /// This leader has sent its regular heartbeats.
     HeartbeatsSent,
-    /// This follower has accepted a new heartbeat.
-    HeartbeatReceived(Heartbeat),
     /// This leader has handled its timeouts.
     LeaderTicked,
     /// A follower has answered an append or a heartbeat of this leader.
@@ -83,29 +69,6 @@ pub enum RaftEvent {
     },
     /// The term cannot be increased any more.
     TermsExhausted,
-}
-
-/// The same heartbeat for several members. Safety does not require that all of them get it.
-#[derive(Clone, Debug)]
-pub struct HeartbeatRound {
-    pub recipients: Vec<NodeId>,
-    pub heartbeat: Heartbeat,
-    pub purpose: HeartbeatPurpose,
-    /// The write that must be complete before the heartbeat is sent.
-    pub write: WriteNumber,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub enum HeartbeatPurpose {
-    /// The heartbeat interval has passed (Raft §5.2).
-    Regular,
-    /// New reads need a confirmation (thesis §6.4).
-    Reads {
-        /// Number of earlier rounds for reads that still wait for a majority.
-        unconfirmed: usize,
-    },
-    /// The caller has used `Raft::send_heartbeats`.
-    Requested,
 }
 
 /// A confirmed read of this node.
@@ -151,4 +114,64 @@ pub enum SuspectedViolation {
     TwoLeaders { term: Term, one: NodeId, other: NodeId },
     /// The log of a leader contradicts a committed entry of this node (Raft §5.4).
     CommittedContradicted { leader: NodeId, index: Index },
+}
+
+/// Which events are traced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TraceLevel {
+    /// Only warnings and important changes, for example of the role, the leader or the members.
+    #[default]
+    Changes,
+    /// Also votes, appends and commits.
+    Steps,
+    /// Also each message.
+    Messages,
+}
+
+/// A trace event of the algorithm.
+#[derive(Clone, Debug)]
+pub enum RaftTrace {
+    /// The role has changed, for this reason.
+    Role(TraceText),
+    /// The leader has changed, or is unknown.
+    Leader(Option<NodeId>),
+    /// This node has written a snapshot up to this index.
+    Compacted(Index),
+    /// A snapshot of the leader has replaced the log, up to this index.
+    Installed(Index),
+    /// A problem that a person should know about.
+    Warning(&'static str),
+    Step(TraceText),
+}
+
+/// A text that may name one node. The algorithm knows only its node id.
+#[derive(Clone, Debug)]
+pub struct TraceText {
+    start: String,
+    /// The node, and the text after it.
+    node: Option<(NodeId, String)>,
+}
+
+impl TraceText {
+    pub(super) fn about(
+        start: impl Into<String>,
+        node: NodeId,
+        end: impl Into<String>,
+    ) -> TraceText {
+        TraceText { start: start.into(), node: Some((node, end.into())) }
+    }
+
+    /// Returns the whole text, with the name of the node.
+    pub fn with_name(self, name_of: impl FnOnce(NodeId) -> String) -> String {
+        match self.node {
+            Some((node, end)) => self.start + &name_of(node) + &end,
+            None => self.start,
+        }
+    }
+}
+
+impl<T: Into<String>> From<T> for TraceText {
+    fn from(text: T) -> TraceText {
+        TraceText { start: text.into(), node: None }
+    }
 }

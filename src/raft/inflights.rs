@@ -56,8 +56,8 @@ enum InflightState {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
-struct InflightSlot {
-    sent: InflightAppend,
+pub(super) struct InflightSlot {
+    pub(super) sent: InflightAppend,
     state: InflightState,
 }
 
@@ -65,8 +65,8 @@ struct InflightSlot {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
 pub struct Inflights {
-    slots: VecDeque<InflightSlot>,
-    bytes: usize,
+    pub(super) slots: VecDeque<InflightSlot>,
+    pub(super) bytes: usize,
     /// Number of lost appends. It is usually 0, and then no search for them is necessary.
     lost: usize,
     received: Received,
@@ -74,17 +74,11 @@ pub struct Inflights {
 
 /// The first appends in flight, which the follower has received, but not synced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Received {
+pub(super) struct Received {
     /// Their size, according to the last reply to a heartbeat.
     bytes: usize,
     /// When the follower last reported that an append waits for its disk.
     reported_at: Time,
-}
-
-/// The exploration fills no window and does not model time, so it ignores these values.
-#[cfg(test)]
-impl std::hash::Hash for Received {
-    fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
 }
 
 impl Inflights {
@@ -235,22 +229,5 @@ impl Inflights {
         let is_balanced = !self.slots.is_empty() || (self.bytes, self.lost) == (0, 0);
         assert!(is_balanced, "{} bytes and {} losses without an append", self.bytes, self.lost);
         left_at
-    }
-
-    /// For the state space exploration: replaces the numbers of the appends by those that `number`
-    /// returns.
-    #[cfg(test)]
-    pub fn number(&mut self, number: impl Fn(u64) -> u64) {
-        self.slots.iter_mut().for_each(|one| one.sent.seq = number(one.sent.seq));
-    }
-
-    #[cfg(test)]
-    pub fn sent(&self) -> Vec<InflightAppend> {
-        self.slots.iter().map(|one| one.sent).collect()
-    }
-
-    #[cfg(test)]
-    pub fn bytes(&self) -> usize {
-        self.bytes
     }
 }

@@ -12,13 +12,13 @@ use crate::types::ids::{Index, NodeId, Time};
 use crate::types::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
 
 use super::Raft;
+use super::StepError;
 use super::conf_history::ConfHistory;
 use super::event::RaftEvent;
+use super::event::{RaftTrace, TraceLevel, TraceText};
 use super::log::Log;
 use super::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use super::snapshot_transfer::ChunkRequest;
-use super::step_error::StepError;
-use super::trace::{RaftTrace, TraceLevel};
 use crate::types::log_entry::LogEntry;
 
 /// The highest index at which a snapshot may end.
@@ -49,7 +49,8 @@ impl Raft {
         let ChunkRequest { seq, id, offset, length, .. } = chunk;
         self.trace_step(|| {
             let (end, index) = (offset + length, id.index);
-            format!("sends {member} bytes {offset} to {end} of the snapshot at {index}")
+            let chunk = format!(" bytes {offset} to {end} of the snapshot at {index}");
+            TraceText::about("sends ", member, chunk)
         });
         let chunk = InstallSnapshot { term: self.hard_state.term, seq, id, offset, data };
         self.send(member, RaftMessage::InstallSnapshot(chunk))
@@ -95,7 +96,7 @@ impl Raft {
         // While the disk of this node is stalled, the leader may send several snapshots. Each would
         // stay in memory until it is written.
         if self.log.base_index() > self.writes.durable() {
-            self.trace_step(|| "accepts no snapshot until the last one is written".to_string());
+            self.trace_step(|| "accepts no snapshot until the last one is written");
             return Ok(());
         }
         if !self.environment.accepts_chunks {

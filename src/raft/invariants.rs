@@ -12,9 +12,9 @@
 //!
 //! `check` also asserts that the role of the node fits its configuration, that a leader or candidate
 //! has voted for itself, and that a node with log entries belongs to a cluster. The last line of
-//! the table compares two states, so `protocol::invariants` asserts it.
+//! the table compares two states, so `StateBefore` asserts it.
 //!
-//! `check_incoming` asserts that the protocol has verified a message, and `check_outgoing` that a
+//! `check_incoming` asserts that the caller has verified a message, and `check_outgoing` that a
 //! message of this node agrees with its state. Further assertions are where an invariant could
 //! break: on entry to each role (`election`), when the log changes (`replication`,
 //! `install_snapshot`, `log`, `write_tracker`), and when the progress of a follower changes
@@ -25,9 +25,9 @@
 
 use crate::types::ids::{Index, NodeId, WriteNumber};
 
-use super::Raft;
 use super::message::{AppendEntries, AppendOutcome, PreVote, RaftMessage, RequestVote};
 use super::role_state::RoleState;
+use super::{HardState, Raft};
 
 impl Raft {
     /// Asserts the invariants.
@@ -97,7 +97,7 @@ impl Raft {
         assert!(is_durable || !candidate.granted.contains(&me), "the own vote counts too early");
     }
 
-    /// Asserts that the protocol has checked the sender and the cluster of a message.
+    /// Asserts that the caller has checked the sender and the cluster of a message.
     pub(super) fn check_incoming(&self, from: NodeId, message: &RaftMessage) {
         assert!(from != self.me.node_id, "a message from this node itself: {message:?}");
         assert!(self.hard_state.cluster.is_some(), "an uninitialized node got {message:?}");
@@ -221,5 +221,48 @@ impl Raft {
         assert!(Some(index) <= verified, "acknowledges {index} to {to}, verified is {verified:?}");
         let durable = self.writes.durable();
         assert!(index <= durable, "acknowledges {index}, durable is {durable}");
+    }
+}
+
+/// The state of a node before an input.
+pub struct StateBefore {
+    hard: HardState,
+    commit_index: Index,
+    /// The end of the log, if the node was the leader.
+    led_up_to: Option<Index>,
+}
+
+impl StateBefore {
+    pub fn of(raft: &Raft) -> StateBefore {
+        StateBefore {
+            hard: raft.hard_state().clone(),
+            commit_index: raft.commit_index(),
+            led_up_to: raft.leads().then(|| raft.log().last_index()),
+        }
+    }
+
+    /// Asserts that the input has reverted nothing, and that a new hard state will be written.
+    pub fn check(self, raft: &Raft) {
+        let (old, new) = (&self.hard, raft.hard_state());
+        if old != new {
+            assert!(new.term >= old.term, "the term decreases from {old:?} to {new:?}");
+            let is_same_vote = old.voted_for.is_none() || old.voted_for == new.voted_for;
+            assert!(
+                is_same_vote || new.term > old.term,
+                "the vote changes from {old:?} to {new:?}"
+            );
+            let is_same_cluster = old.cluster.is_none() || old.cluster == new.cluster;
+            assert!(is_same_cluster, "the cluster changes from {old:?} to {new:?}");
+            assert!(
+                !raft.writes().is_completed(raft.writes().hard_gate()),
+                "no write contains {new:?}"
+            );
+        }
+        let (old_commit, commit) = (self.commit_index, raft.commit_index());
+        assert!(commit >= old_commit, "the commit index decreases from {old_commit} to {commit}");
+        if let Some(last) = self.led_up_to.filter(|_| raft.leads()) {
+            assert!(new.term == old.term, "leads in term {} without an election", new.term);
+            assert!(raft.log().last_index() >= last, "the leader has removed entry {last}");
+        }
     }
 }

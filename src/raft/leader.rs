@@ -10,8 +10,11 @@ use crate::types::limit::Limit;
 use crate::types::snapshot::SnapshotMeta;
 use crate::types::snapshot_data::SnapshotData;
 
+use super::StepError;
+use super::check_quorum::QuorumCheck;
 use super::conf_history::ConfHistory;
 use super::entries::{SelectedEntries, Selection};
+use super::heartbeat_filter::{HeartbeatFilter, SILENT_AFTER_US};
 use super::log::Log;
 use super::message::AppendEntries;
 use super::message_size::AppendLimits;
@@ -19,8 +22,8 @@ use super::progress::Progress;
 use super::quorum;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
+use super::slow_voters::SlowVoters;
 use super::snapshot_transfer::{ChunkLimits, ChunkRequest, SnapshotSource};
-use super::step_error::StepError;
 
 /// Number of heartbeat rounds whose start times are kept.
 const MAX_ROUNDS: Limit<usize> = Limit::new(256, 4..=16);
@@ -45,6 +48,9 @@ pub struct Leader {
     pub(super) snapshot_rate: RateLimit,
     /// The entries that were sent in the current flush.
     pub(super) selected: SelectedEntries,
+    pub(super) quorum_check: QuorumCheck,
+    pub(super) heartbeat_filter: HeartbeatFilter,
+    pub(super) slow_voters: SlowVoters,
 }
 
 impl Leader {
@@ -141,6 +147,60 @@ impl Leader {
         })
     }
 
+    /// Returns how long this leader waits for the replies of its followers.
+    pub fn quorum_check(&self) -> &QuorumCheck {
+        &self.quorum_check
+    }
+
+    /// Returns whether this leader may keep its role until the next heartbeat (`check_quorum`).
+    pub(super) fn has_quorum(&mut self, conf: &ConfState, heartbeat_us: u64, now: Time) -> bool {
+        let replied_at = self.quorum_check.majority_replied_at(self.me, &self.progress, conf, now);
+        let quorum_at = self.quorum_at(conf, now);
+        self.quorum_check.check(heartbeat_us, replied_at, quorum_at, now)
+    }
+
+    /// Returns whether a follower has recently answered.
+    pub fn is_in_contact(&self, member: NodeId, now: Time) -> bool {
+        let follower = self.progress.get(&member);
+        follower.is_some_and(|follower| self.quorum_check.is_in_contact(member, follower, now))
+    }
+
+    /// Returns whether a follower has not replied for so long that it gets fewer heartbeats.
+    fn is_silent(&self, member: NodeId, now: Time) -> bool {
+        let limit_us = SILENT_AFTER_US.max(self.quorum_check.max_silence_us());
+        self.progress.get(&member).is_some_and(|it| now.since(it.contact_at) > limit_us)
+    }
+
+    /// Includes the silent learners in the next regular heartbeats if this member is silent. Called
+    /// when the member has sent a message.
+    pub fn contact_soon(&mut self, member: NodeId, now: Time) {
+        if self.is_silent(member, now) {
+            self.heartbeat_filter.contact_silent_learners(now);
+        }
+    }
+
+    /// Returns the followers that get the regular heartbeats now (`heartbeat_filter`).
+    pub(super) fn regular_recipients(&mut self, conf: &ConfState, now: Time) -> Vec<NodeId> {
+        let includes_all = self.heartbeat_filter.begin_regular_round(now);
+        let is_due = |it: &NodeId| includes_all || conf.is_voter(*it) || !self.is_silent(*it, now);
+        self.progress.keys().copied().filter(is_due).collect()
+    }
+
+    /// Returns the voters that get the next message, which is a heartbeat for reads. `unconfirmed`
+    /// is the number of earlier rounds that still wait for a majority.
+    pub(super) fn read_recipients(
+        &mut self,
+        conf: &ConfState,
+        unconfirmed: usize,
+        now: Time,
+    ) -> Vec<NodeId> {
+        let is_due = |voter: &NodeId| *voter != self.me && !self.is_silent(*voter, now);
+        let mut voters = conf.voters.iter().copied().filter(is_due).collect();
+        let acked_seq = |voter| self.progress.get(&voter).map_or(0, |it| it.acked_seq);
+        self.heartbeat_filter.begin_read_round(self.seq + 1, unconfirmed, &mut voters, acked_seq);
+        voters
+    }
+
     /// Returns the number of the last message that a majority has answered.
     pub(super) fn quorum_seq(&self, conf: &ConfState) -> u64 {
         quorum::reached_by_majority(conf, |voter| self.acked_seq(voter)).min(self.seq)
@@ -165,6 +225,7 @@ impl Leader {
     /// log, and `contact_at` the last contact with the new followers.
     pub(super) fn set_members(&mut self, conf: &ConfState, last_index: Index, contact_at: Time) {
         self.progress.retain(|node_id, _| conf.is_member(*node_id));
+        self.heartbeat_filter.retain_members(|node_id| conf.is_member(node_id));
         for node_id in conf.members() {
             if node_id == self.me || self.progress.contains_key(&node_id) {
                 continue;
@@ -176,10 +237,11 @@ impl Leader {
         assert!(self.progress.len() == others, "the followers differ from {conf:?}");
     }
 
-    /// Records when a new member was last heard before it became a member.
-    pub fn set_first_contact(&mut self, member: NodeId, at: Time) {
+    /// Gives a new member time to reply. It was last heard at `heard_at`, before it became a member.
+    pub fn on_member_added(&mut self, member: NodeId, heard_at: Time, now: Time) {
+        self.quorum_check.restart(now);
         if let Some(progress) = self.progress.get_mut(&member) {
-            progress.contact_at = progress.contact_at.max(at);
+            progress.contact_at = progress.contact_at.max(heard_at);
         }
     }
 

@@ -144,8 +144,7 @@ pub enum AppendOutcome {
     Stale,
 }
 
-/// Shows that the leader is alive. Only the caller of the algorithm sets and reads `quorum_age_us`
-/// and `keep_from`.
+/// Shows that the leader is alive. The caller of the algorithm sets `keep_from`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Heartbeat {
     pub term: Term,

@@ -22,9 +22,9 @@ use crate::types::ids::{Index, NodeInstance, Time};
 use crate::types::limit::Limit;
 
 use super::Raft;
-use super::event::{HeartbeatPurpose, RaftEvent, ReadState, Recipient};
+use super::StepError;
+use super::event::{RaftEvent, ReadState, Recipient};
 use super::message::{RaftMessage, ReadIndex, ReadIndexReply};
-use super::step_error::StepError;
 
 /// Maximum number of reads that a leader keeps. It drops further ones, and their nodes ask again.
 const MAX_PENDING_READS: Limit<usize> = Limit::new(4096, 2..=6);
@@ -108,7 +108,7 @@ impl Raft {
     /// Starts one round of heartbeats for all reads that have none yet. Only voters confirm it.
     pub(super) fn flush_reads(&mut self, now: Time) {
         let commit_index = self.commit_index;
-        let Some((leader, conf)) = self.role.as_leader().zip(self.confs.current()) else {
+        let Some((leader, conf)) = self.role.as_leader_mut().zip(self.confs.current()) else {
             return;
         };
         // Before the first commit of its term, the leader may not know the latest committed entry
@@ -117,9 +117,8 @@ impl Raft {
             return;
         }
         let last_seq = leader.seq;
-        let voters = conf.voters.iter().copied().filter(|voter| *voter != leader.me).collect();
-        let purpose = HeartbeatPurpose::Reads { unconfirmed: leader.reads.rounds.len() };
-        let seq = self.begin_heartbeat_round(voters, purpose, now);
+        let voters = leader.read_recipients(conf, leader.reads.rounds.len(), now);
+        let seq = self.send_heartbeats(&voters, now);
         // A reply to an earlier message may be older than the reads.
         assert!(seq > last_seq, "round {seq} started before its reads");
         if let Some(leader) = self.role.as_leader_mut() {

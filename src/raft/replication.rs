@@ -18,14 +18,15 @@ use crate::types::conf_state::{ConfState, MAX_VOTERS};
 use crate::types::ids::{Index, NodeId, Term, Time};
 
 use super::Raft;
-use super::event::{HeartbeatPurpose, HeartbeatRound, NewConf, RaftEvent, SuspectedViolation};
+use super::StepError;
+use super::event::TraceText;
+use super::event::{NewConf, RaftEvent, SuspectedViolation};
 use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     RaftMessage,
 };
 use super::progress::Progress;
 use super::quorum;
-use super::step_error::StepError;
 use crate::types::log_entry::{LogEntry, Payload};
 
 impl Raft {
@@ -90,7 +91,7 @@ impl Raft {
     pub(super) fn append_any_conf(&mut self, payload: Payload) -> Index {
         let index = self.append_own(payload);
         if let Some((leader, conf)) = self.role.as_leader_mut().zip(self.confs.current()) {
-            // The protocol then sets the last contact with the new members (`set_first_contact`).
+            // The caller then sets the last contact with the new members (`on_member_added`).
             leader.set_members(conf, index, Time(0));
         }
         index
@@ -125,35 +126,38 @@ impl Raft {
 
     /// Handles the timeouts of the leader: unanswered messages and heartbeats.
     pub(super) fn tick_leader(&mut self, now: Time) {
-        let Some(leader) = self.role.as_leader_mut() else { return };
+        let Some((leader, conf)) = self.role.as_leader_mut().zip(self.confs.current()) else {
+            return;
+        };
         for progress in leader.progress.values_mut() {
             progress.on_tick(now);
         }
         if now >= leader.heartbeat_at {
-            let followers = leader.progress.keys().copied().collect();
+            let followers = leader.regular_recipients(conf, now);
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
-            self.begin_heartbeat_round(followers, HeartbeatPurpose::Regular, now);
+            self.send_heartbeats(&followers, now);
+            self.check_slow_voters(now);
             self.emit(RaftEvent::HeartbeatsSent);
         }
         self.emit(RaftEvent::LeaderTicked);
     }
 
-    /// Sends a heartbeat to these members. Returns its `seq`, or 0 if this node does not lead.
-    pub(super) fn begin_heartbeat_round(
-        &mut self,
-        recipients: Vec<NodeId>,
-        purpose: HeartbeatPurpose,
-        now: Time,
-    ) -> u64 {
-        let (term, leader_commit) = (self.hard_state.term, self.commit_index);
+    /// Sends a heartbeat to these members. Returns its `seq`, or 0 if this node does not lead. Only
+    /// replies to it or to later messages confirm this round.
+    pub fn send_heartbeats(&mut self, members: &[NodeId], now: Time) -> u64 {
+        let (term, leader_commit, quorum_at) =
+            (self.term(), self.commit_index, self.quorum_at(now));
         let Some(leader) = self.role.as_leader_mut() else { return 0 };
         leader.begin_round(self.config.heartbeat_us / 8, now);
-        let (seq, write) = (leader.next_seq(), self.writes.hard_gate());
-        let heartbeat = Heartbeat { term, seq, leader_commit, ..Heartbeat::default() };
-        for member in &recipients {
-            self.check_outgoing(*member, &RaftMessage::Heartbeat(heartbeat.clone()), write);
+        let seq = leader.next_seq();
+        for &member in members {
+            // A member that the leader does not hear is disconnected, although it hears the leader.
+            let contact_at = quorum_at.min(self.progress_mut(member).map(|it| it.contact_at));
+            let quorum_age_us = contact_at.map_or(u64::MAX, |at| now.since(at));
+            let heartbeat =
+                Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from: Index(0) };
+            self.send(member, RaftMessage::Heartbeat(heartbeat));
         }
-        self.emit(RaftEvent::Heartbeats(HeartbeatRound { recipients, heartbeat, purpose, write }));
         seq
     }
 
@@ -212,9 +216,12 @@ impl Raft {
     fn trace_append(&mut self, member: NodeId, append: &AppendEntries) {
         let (from, count) = (append.prev_log_index.next(), append.entries.len());
         self.trace_step(|| match count {
-            0 => format!("probes the log of {member} at {}", from.previous()),
-            1 => format!("sends {member} entry {from}"),
-            _ => format!("sends {member} entries {from} to {}", from.0 + count as u64 - 1),
+            0 => TraceText::about("probes the log of ", member, format!(" at {}", from.previous())),
+            1 => TraceText::about("sends ", member, format!(" entry {from}")),
+            _ => {
+                let last = from.0 + count as u64 - 1;
+                TraceText::about("sends ", member, format!(" entries {from} to {last}"))
+            }
         });
     }
 
@@ -291,11 +298,11 @@ impl Raft {
         let (hint_index, hint_term) =
             self.log.find_conflict_by_term(m.prev_log_index.previous(), m.prev_log_term);
         self.trace_step(|| {
-            format!(
-                "rejects entries from {from}: entry {} of term {} is missing, the logs may agree up \
-                 to {hint_index}",
+            let reason = format!(
+                ": entry {} of term {} is missing, the logs may agree up to {hint_index}",
                 m.prev_log_index, m.prev_log_term
-            )
+            );
+            TraceText::about("rejects entries from ", from, reason)
         });
         let outcome =
             AppendOutcome::Mismatch { prev_log_index: m.prev_log_index, hint_index, hint_term };
@@ -390,7 +397,9 @@ impl Raft {
         let mut verified = Index(0);
         if self.observe_leader(from, m.term, m.seq, now)? {
             self.follow_commit(m.leader_commit);
-            self.emit(RaftEvent::HeartbeatReceived(m.clone()));
+            let arrived_after = self.environment.caught_up_at;
+            self.last_quorum_at = Some(Time(arrived_after.0.saturating_sub(m.quorum_age_us)));
+            self.keep_entries_from(m.keep_from, now);
             if let Some(follower) = self.role.as_follower() {
                 (seq, verified) = (m.seq, follower.verified);
             }

@@ -1,12 +1,20 @@
 //! The latest snapshot of a node, and the one that it is receiving.
+//!
+//! In the paper, a node can always send its latest snapshot. Here, there are two exceptions:
+//!
+//! - The snapshot is incomplete, because the state machine stores its state itself.
+//! - The file of the snapshot cannot be read.
+//!
+//! The engine replaces an unreadable snapshot, and an incomplete one if a member needs it. The new
+//! snapshot may cover the same entries.
 
 use bytes::Bytes;
 
 use crate::types::ids::{Index, Term};
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
+use super::StepError;
 use super::snapshot_transfer::SnapshotReceiver;
-use super::step_error::StepError;
 
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, Hash))]
@@ -14,6 +22,11 @@ pub struct SnapshotState {
     /// The latest snapshot. It covers the compacted part of the log, and perhaps more. A snapshot
     /// from the leader may still have to be written.
     latest: Option<Snapshot>,
+    /// Whether reading a part of the latest snapshot has failed.
+    is_unreadable: bool,
+    /// The last complete snapshot, which is empty if there was none since the node started. The
+    /// latest one may be newer.
+    pub last_complete: SnapshotMeta,
     /// A partially received snapshot from the leader.
     pub incoming: Option<SnapshotReceiver>,
     /// A complete snapshot from the leader that is not decoded yet.
@@ -23,7 +36,11 @@ pub struct SnapshotState {
 impl SnapshotState {
     /// Creates the state of a node that starts with this snapshot.
     pub fn new(latest: Option<Snapshot>) -> SnapshotState {
-        SnapshotState { latest, ..SnapshotState::default() }
+        let mut state = SnapshotState::default();
+        if let Some(latest) = latest {
+            state.set_latest(latest);
+        }
+        state
     }
 
     pub fn latest(&self) -> Option<&Snapshot> {
@@ -38,7 +55,33 @@ impl SnapshotState {
     pub(super) fn set_latest(&mut self, snapshot: Snapshot) {
         let (index, latest) = (snapshot.id.index, self.latest_index());
         assert!(index >= latest, "a snapshot at {index} replaces one at {latest}");
-        self.latest = Some(snapshot);
+        if snapshot.is_complete {
+            self.last_complete = snapshot.id;
+        }
+        (self.latest, self.is_unreadable) = (Some(snapshot), false);
+    }
+
+    /// Returns the latest snapshot if another node can use it.
+    pub fn sendable(&self) -> Option<&Snapshot> {
+        self.latest().filter(|latest| latest.is_complete && !self.is_unreadable)
+    }
+
+    /// Returns whether reading a part of the latest snapshot has failed.
+    pub fn is_unreadable(&self) -> bool {
+        self.is_unreadable
+    }
+
+    /// Records that reading a part of this snapshot has failed. Returns whether it is the latest
+    /// one, and was readable so far.
+    pub fn mark_unreadable(&mut self, id: SnapshotMeta) -> bool {
+        let is_latest = self.latest().is_some_and(|latest| latest.id == id);
+        is_latest && !std::mem::replace(&mut self.is_unreadable, true)
+    }
+
+    /// Returns whether a new snapshot of this node should replace the latest one.
+    pub fn is_improved_by(&self, snapshot: &Snapshot) -> bool {
+        let is_repair = self.is_unreadable && snapshot.id.index == self.latest_index();
+        is_repair || snapshot.improves_on(self.latest())
     }
 
     /// Takes the latest snapshot out of the state.

@@ -35,7 +35,7 @@ pub struct WriteRequest {
 pub struct WriteTracker {
     issued: WriteNumber,
     completed: WriteNumber,
-    durable: Index,
+    pub(super) durable: Index,
     outstanding: VecDeque<PendingWrite>,
     unwritten_from: Option<Index>,
     /// Size of the entries that were appended since the last write, in bytes.
@@ -90,12 +90,6 @@ impl WriteTracker {
         let first = self.outstanding.front()?.number.0;
         let position = usize::try_from(self.hard_in.0.checked_sub(first)?).ok()?;
         self.outstanding.get(position).map(|write| write.issued_at)
-    }
-
-    /// A planted bug (`mutations`): reports more entries as durable than were written.
-    #[cfg(test)]
-    pub fn bug_reports_entries_as_durable(&mut self, index: Index) {
-        self.durable = self.durable.max(index);
     }
 
     /// Returns whether this write is complete.

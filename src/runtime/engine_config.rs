@@ -44,9 +44,9 @@ pub(crate) fn engine_config(
             may_bootstrap: settings.may_bootstrap,
             has_machine: config.has_state_machine(),
             unapplied: BacklogLimit::DEFAULT,
-            tail_entries: settings.snapshot_every,
             append_bytes: FIRST_APPEND_BYTES,
             raft: RaftConfig {
+                tail_entries: settings.snapshot_every,
                 heartbeat_us: settings.heartbeat_us,
                 election_timeout_us: settings.election_timeout_us,
                 snapshot_bytes_per_second: settings.snapshot_bytes_per_second,

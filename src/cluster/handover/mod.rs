@@ -117,7 +117,7 @@ impl Cluster {
         let leader = self.raft.leader_state()?;
         let voters = self.members()?.voters().filter_map(|member| member.node_id);
         voters
-            .filter(|voter| self.is_in_contact(*voter, now))
+            .filter(|voter| self.raft.is_in_contact(*voter, now))
             .filter_map(|voter| Some((voter, leader.progress().get(&voter)?)))
             .filter(|(voter, progress)| is_suitable(*voter, progress))
             .max_by_key(|(voter, it)| {
@@ -174,7 +174,7 @@ impl Cluster {
             return self.raft.step_down("its disk is stalled", now);
         }
         let mut stall = duties.handovers.stall;
-        let contact_timeout_us = duties.quorum_check.contact_timeout_us();
+        let contact_timeout_us = leader.quorum_check().contact_timeout_us();
         let index = stall.required_index(self.raft.commit_index(), contact_timeout_us, now);
         // The next tick waits until the first entry of the term and the last tick are applied.
         let last_tick = self.duties.as_ref().map_or(Index(0), |duties| duties.last_tick);
@@ -187,7 +187,7 @@ impl Cluster {
         match is_needed.then(|| self.best_voter(works, now)).flatten() {
             Some(successor) => {
                 let progress = &leader.progress()[&successor];
-                let interval_us = duties.quorum_check.member_timeout_us(successor, progress);
+                let interval_us = leader.quorum_check().member_timeout_us(successor, progress);
                 if !stall.is_in_progress() {
                     let problem = if hangs { "is stalled" } else { "has diverged" };
                     self.warn(format!(

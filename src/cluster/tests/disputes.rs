@@ -116,7 +116,7 @@ fn a_forged_contradiction_does_not_stop_a_node() {
 fn a_real_second_leader_stops_a_node() {
     let mut trio = Trio::new();
     let term = trio.term();
-    trio.protocol_mut(trio.named).disputes.elected_in = term;
+    trio.protocol_mut(trio.named).raft_mut().elected_in = term;
     assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed.into()));
     trio.world.run_for(100 * MS);
     let failure = trio.world.protocol(trio.victim).failure().expect("it stops").to_string();
@@ -134,7 +134,7 @@ fn a_lost_challenge_is_repeated_although_a_replaced_instance_sends_hellos() {
     trio.world.restart_with_empty_log(named);
     trio.world.run_for(5_000 * MS);
     let term = trio.term();
-    trio.protocol_mut(named).disputes.elected_in = term;
+    trio.protocol_mut(named).raft_mut().elected_in = term;
     trio.world.network.cut(victim, named);
     assert_eq!(trio.forge(named, heartbeat(term)), Err(StepError::Disputed.into()));
     trio.world.run_for(20 * MS);
@@ -240,7 +240,7 @@ fn a_forged_message_does_not_cancel_an_open_dispute() {
 fn a_real_second_leader_stops_a_node_in_a_later_term() {
     let mut trio = Trio::new();
     let term = trio.term();
-    trio.protocol_mut(trio.named).disputes.elected_in = term;
+    trio.protocol_mut(trio.named).raft_mut().elected_in = term;
     assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed.into()));
     trio.forge(trio.leader, heartbeat(term.next())).expect("a new term");
     trio.world.run_for(100 * MS);
@@ -252,7 +252,7 @@ fn a_real_second_leader_stops_a_node_in_a_later_term() {
 fn a_leader_of_a_later_term_is_not_reported_as_forged() {
     let mut trio = Trio::new();
     let term = trio.term();
-    trio.protocol_mut(trio.named).disputes.elected_in = term.next();
+    trio.protocol_mut(trio.named).raft_mut().elected_in = term.next();
     assert_eq!(trio.forge(trio.named, heartbeat(term)), Err(StepError::Disputed.into()));
     trio.world.run_for(100 * MS);
     assert!(trio.victim_follows_the_leader());

@@ -239,14 +239,14 @@ fn a_distant_voter_can_take_over() {
 #[test]
 fn a_distant_voter_extends_the_limits_only_for_itself_and_while_it_answers() {
     let is_in_contact = |world: &World, leader, other: usize| {
-        world.protocol(leader).is_in_contact(world.nodes[other].node_id, world.clock(leader))
+        world.protocol(leader).raft().is_in_contact(world.nodes[other].node_id, world.clock(leader))
     };
     let (mut world, [leader, _, distant]) = with_a_distant_voter();
     assert!(is_in_contact(&world, leader, distant));
     world.crash(distant);
     world.run_for(SECOND);
     assert!(!is_in_contact(&world, leader, distant));
-    assert!(world.protocol(leader).quorum_check().unwrap().contact_timeout_us() < 400 * MS);
+    assert!(world.protocol(leader).raft().contact_timeout_us() < 400 * MS);
 
     let (mut world, leader) = World::bootstrapped(Plan::voters(5));
     let [distant, too_distant, near] = [1, 2, 3].map(|offset| (leader + offset) % 5);

@@ -366,7 +366,7 @@ fn lying_peers_cause_no_panic() {
         };
         let run = std::panic::AssertUnwindSafe(|| (0..STEPS).for_each(|_| attack.step()));
         assert!(std::panic::catch_unwind(run).is_ok(), "seed {seed}");
-        elected += u64::from(attack.node.disputes.elected_in > world.protocol(0).raft().term());
+        elected += u64::from(attack.node.raft().elected_in > world.protocol(0).raft().term());
     }
     assert!(elected > RUNS / 4, "the node was elected in only {elected} runs");
 }

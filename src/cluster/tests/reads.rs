@@ -232,7 +232,7 @@ fn a_leader_forgets_the_read_rounds_of_a_removed_voter() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
     let follower = (leader + 1) % 3;
     let is_remembered = |world: &World| {
-        let filter = &world.protocol(leader).duties.as_ref().unwrap().heartbeat_filter;
+        let filter = world.leader_state(leader).test_heartbeat_filter();
         format!("{filter:?}").contains(&format!("{:?}", world.nodes[follower].node_id))
     };
     world.read(leader).unwrap();

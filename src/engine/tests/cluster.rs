@@ -61,7 +61,7 @@ impl Network for FaultyNetwork {
     fn configure(&self, config: &mut EngineConfig) {
         config.protocol.failure_timeout_us = None;
         config.snapshot_every = self.snapshot_every;
-        config.protocol.tail_entries = self.tail_entries;
+        config.protocol.raft.tail_entries = self.tail_entries;
         config.protocol.others.extend((0..self.absent_learners).map(|number| PeerConfig {
             name: format!("a-learner-that-was-never-started-{number}"),
             address: SocketAddr::from((Ipv4Addr::new(10, 0, 1, number as u8), 7000)).into(),

@@ -432,7 +432,7 @@ fn start_alone(saved: PersistedState, persistence: Persistence, tail_entries: u6
     let own = PeerConfig { name: "node0".to_string(), address, voter: true };
     let mut config = EngineConfig::in_memory(own, Vec::new());
     (config.snapshot_every, config.persistence) = (40, persistence);
-    config.protocol.tail_entries = tail_entries;
+    config.protocol.raft.tail_entries = tail_entries;
     let instance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
     let applier = Applier::here(ReplicatedState::new("node0", instance, None, Vec::new()));
     Engine::new(config, saved, instance.boot_id, seed_from(1), applier, Time(1))

@@ -53,7 +53,7 @@ impl Network for MovingNetwork {
     fn configure(&self, config: &mut EngineConfig) {
         self.links.configure(config);
         // A node that has missed a few entries needs a snapshot.
-        config.protocol.tail_entries = 1;
+        config.protocol.raft.tail_entries = 1;
         for node in config.protocol.others.iter_mut().chain([&mut config.protocol.own]) {
             node.address = host_name(&node.name);
             node.voter = node.name.as_str() < "node3";

@@ -64,7 +64,7 @@ impl Network for SlowPath {
         config.request_timeout_us = 100 * SECOND;
         (self.set_timeouts)(config);
         if self.compacts {
-            (config.snapshot_every_bytes, config.protocol.tail_entries) = (Some(1), 0);
+            (config.snapshot_every_bytes, config.protocol.raft.tail_entries) = (Some(1), 0);
         }
     }
 

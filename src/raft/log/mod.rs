@@ -306,16 +306,6 @@ impl Log {
     }
 }
 
-/// Ignores compacted entries, freed or not.
-#[cfg(test)]
-impl std::hash::Hash for Log {
-    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        let Log { base_index, base_term, entries, unfreed: gone, sums: _, last_step_at: _ } = self;
-        (base_index, base_term, entries.len() - gone).hash(state);
-        entries.range(gone..).for_each(|entry| entry.hash(state));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::collection::vec;

@@ -129,7 +129,7 @@ pub fn check_bounds(protocol: &Cluster) -> PropertyResult {
         format!("{held} messages wait for a write")
     })?;
     if let Some(incoming) = &protocol.raft().snapshots.incoming {
-        let (early, id) = (incoming.early_bytes(), incoming.id());
+        let (early, id) = (incoming.early_bytes, incoming.id());
         ensure(&BOUNDED, early <= EARLY_BYTES, || format!("{early} bytes of {id:?} are buffered"))?;
         ensure(&BOUNDED, id.index > protocol.raft().commit_index(), || {
             format!("{id:?} is already committed")

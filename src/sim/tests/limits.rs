@@ -51,7 +51,7 @@ fn unusual_config(mut config: EngineConfig, seed: u64, boot_id: u64) -> EngineCo
     if rng.permille(200) {
         config.snapshot_every = 1;
     }
-    config.protocol.tail_entries = config.snapshot_every;
+    config.protocol.raft.tail_entries = config.snapshot_every;
     config.snapshot_every_bytes = *rng.pick(&[None, Some(100_000)]);
     config.tick_us = *rng.pick(&[None, config.tick_us, Some(10_000)]);
     config.receive_buffer_bytes = *rng.pick(&[200_000, 4 << 20]);

@@ -111,8 +111,8 @@ impl SimWorld {
             protocol: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
-                tail_entries: self.scenario.snapshot_every / 2,
                 raft: RaftConfig {
+                    tail_entries: self.scenario.snapshot_every / 2,
                     snapshot_bytes_per_second: self.scenario.snapshot_bytes_per_second,
                     ..defaults.protocol.raft
                 },

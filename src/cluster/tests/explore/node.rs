@@ -13,7 +13,8 @@ use crate::cluster::tests::plan::{CLUSTER, MS, initial_disk, name, neighbor};
 use crate::cluster::wire::membership::Hello;
 use crate::cluster::wire::message::{Envelope, Message};
 use crate::cluster::{Cluster, ClusterConfig, LeaderDuties};
-use crate::raft::leader_contact::LeaderContact;
+use crate::raft::RaftConfig;
+use crate::raft::election_timer::LeaderContact;
 use crate::raft::message::RaftMessage;
 use crate::raft::role_state::{Candidate, Follower, PreCandidate, RoleState};
 use crate::raft::write_tracker::WriteTracker;
@@ -438,12 +439,8 @@ fn hash_protocol(protocol: &Cluster, hasher: &mut DefaultHasher) {
         last_members: _,
         liveness: _,
         duties,
-        last_quorum_at: _,
         backlog: _,
-        election_backoff: _,
-        snapshot_status,
         in_transit,
-        leader_keeps_after,
         unstored_bytes: _,
         machine_index: _,
         recovered_index: _,
@@ -469,6 +466,9 @@ fn hash_protocol(protocol: &Cluster, hasher: &mut DefaultHasher) {
         role,
         election_timer,
         leader_contact,
+        last_quorum_at: _,
+        elected_in: _,
+        leader_keeps_after,
         environment: _,
         random: _,
         events,
@@ -476,7 +476,7 @@ fn hash_protocol(protocol: &Cluster, hasher: &mut DefaultHasher) {
     assert!(events.is_empty(), "some events were not processed");
     (me, hard_state, log, commit_index, writes, confs).hash(hasher);
     assert!(in_transit.is_none(), "the model has no large snapshots");
-    (leader_keeps_after, snapshot_status).hash(hasher);
+    leader_keeps_after.hash(hasher);
     (snapshots, removal.notice, failure, election_timer.refused_older_log).hash(hasher);
     let LeaderContact { leader, heard_at, newest } = leader_contact;
     heard_at.is_some().hash(hasher);
@@ -493,10 +493,7 @@ fn hash_protocol(protocol: &Cluster, hasher: &mut DefaultHasher) {
         autopilot,
         detector: _,
         followers,
-        quorum_check: _,
-        heartbeat_filter: _,
         handovers: _,
-        slow_voters: _,
         fetch_sources: _,
         needs_complete_snapshot: _,
         duplicate_filter: _,
@@ -547,7 +544,7 @@ fn started(instance: NodeInstance, disk: &DiskImage, bounds: &Bounds) -> Cluster
     let config = ClusterConfig {
         failure_timeout_us: None,
         bootstrap_by_majority: bounds.bug == Bug::BootstrapsByMajority,
-        tail_entries: 0,
+        raft: RaftConfig { tail_entries: 0, ..defaults.raft },
         append_bytes: bounds.append_bytes,
         ..defaults
     };

@@ -261,7 +261,7 @@ fn advance_leader(protocol: &mut Cluster, input: Input) {
     match input {
         Input::Heartbeat => {
             leader.test_set_heartbeat_at(NOW);
-            protocol.check_quorum(NOW);
+            protocol.raft_mut().test_check_quorum(NOW);
             protocol.raft_mut().test_tick_leader(NOW);
         }
         Input::GiveUp => {
@@ -271,8 +271,8 @@ fn advance_leader(protocol: &mut Cluster, input: Input) {
         }
         _ => {
             leader.test_progress_mut().values_mut().for_each(|it| it.contact_at = Time(0));
-            protocol.duties.as_mut().expect("a leader").quorum_check.restart(Time(0));
-            protocol.check_quorum(NOW);
+            leader.test_restart_silence(Time(0));
+            protocol.raft_mut().test_check_quorum(NOW);
         }
     }
 }

@@ -229,10 +229,10 @@ fn voters_that_receive_a_snapshot_do_not_count_for_a_commit() {
     let (mut leader, now) = (world.protocol(SECOND).clone(), world.clock(SECOND));
     let followers = leader.raft_mut().leader_state_mut().expect("a leader").test_progress_mut();
     followers.remove(&world.nodes[FIRST].node_id);
-    assert!(leader.can_commit(now));
+    assert!(leader.raft().can_commit(now));
     let followers = leader.raft_mut().leader_state_mut().expect("a leader").test_progress_mut();
     followers.insert(world.nodes[3].node_id, world.progress(SECOND, RECEIVER).clone());
-    assert!(!leader.can_commit(now));
+    assert!(!leader.raft().can_commit(now));
 }
 
 /// The next snapshot of the source does not end the transfer.
@@ -488,7 +488,7 @@ fn voters_keep_entries_for_a_large_transfer_although_the_latest_snapshot_is_smal
         if leader == SECOND {
             change_leader(&mut world);
         }
-        world.step(leader, |it, _| it.snapshot_status.last_complete = SnapshotMeta::default());
+        world.step(leader, |it, _| it.raft_mut().snapshots.last_complete = SnapshotMeta::default());
         assert!(world.protocol(leader).has_large_snapshot(), "node {leader}");
     }
 }

@@ -107,13 +107,22 @@ fn only_a_better_snapshot_replaces_the_latest_one() {
     let older = with_id(SnapshotMeta { index: Index(8), ..latest.id });
     let other = with_id(SnapshotMeta { checksum: !latest.id.checksum, ..latest.id });
     let incomplete = Snapshot { is_complete: false, ..other };
-    assert!(!node.is_better_snapshot(&latest) && !node.is_better_snapshot(&incomplete));
-    assert!(node.sendable_snapshot().is_some());
+    assert!(
+        !node.raft().snapshots().is_improved_by(&latest)
+            && !node.raft().snapshots().is_improved_by(&incomplete)
+    );
+    assert!(node.raft().snapshots().sendable().is_some());
     assert!(!node.on_unreadable_snapshot(older.id) && node.on_unreadable_snapshot(latest.id));
-    assert!(node.sendable_snapshot().is_none(), "it is unreadable");
-    assert!(node.is_better_snapshot(&latest) && !node.is_better_snapshot(&older));
+    assert!(node.raft().snapshots().sendable().is_none(), "it is unreadable");
+    assert!(
+        node.raft().snapshots().is_improved_by(&latest)
+            && !node.raft().snapshots().is_improved_by(&older)
+    );
     node.compact(incomplete, world.clock(0));
-    assert_eq!((node.sendable_snapshot(), node.snapshot_status.last_complete), (None, latest.id));
+    assert_eq!(
+        (node.raft().snapshots().sendable(), node.raft().snapshots().last_complete),
+        (None, latest.id)
+    );
 }
 
 #[test]
@@ -124,7 +133,10 @@ fn a_received_snapshot_replaces_an_unreadable_one() {
     assert_eq!(world.step(2, |protocol, _| protocol.on_unreadable_snapshot(id)), Some(true));
     world.network.restore_all_links();
     world.run_until(2_000 * MS, "the snapshot", World::is_settled);
-    assert_eq!(world.protocol(2).sendable_snapshot().map(|it| it.id.index), Some(Index(9)));
+    assert_eq!(
+        world.protocol(2).raft().snapshots().sendable().map(|it| it.id.index),
+        Some(Index(9))
+    );
 }
 
 /// Found by a review: a state machine that is ahead of the commit index cannot create a snapshot.

@@ -16,24 +16,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::raft::leader::Leader;
 use crate::types::ids::{NodeId, Time};
 use crate::types::limit::Limit;
 
-use super::check_quorum::QuorumCheck;
-
 /// Time without a reply after which a member is silent, unless the limit of check-quorum is longer.
-const SILENT_AFTER_US: u64 = 5_000_000;
+pub(super) const SILENT_AFTER_US: u64 = 5_000_000;
 /// The interval between the heartbeats to silent learners.
 const SILENT_HEARTBEAT_US: u64 = 1_000_000;
 /// A voter is far behind if it has not answered any of the last `RECENT_ROUNDS` confirmed rounds.
 const RECENT_ROUNDS: Limit<usize> = Limit::new(32, 1..=3);
-
-/// Returns whether a follower has not replied for a long time.
-pub(super) fn is_silent(leader: &Leader, member: NodeId, check: &QuorumCheck, now: Time) -> bool {
-    let limit_us = SILENT_AFTER_US.max(check.max_silence_us());
-    leader.progress().get(&member).is_some_and(|it| now.since(it.contact_at) > limit_us)
-}
 
 /// The recent heartbeats of a leader.
 #[derive(Clone, Debug, Default)]

@@ -15,12 +15,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::raft::leader::Leader;
-use crate::raft::progress::Progress;
-use crate::raft::{Raft, RaftConfig, quorum};
+use crate::types::conf_state::ConfState;
 use crate::types::ids::{NodeId, Time};
 
-use super::Cluster;
+use super::progress::Progress;
+use super::{RaftConfig, quorum};
 
 /// Maximum time that a slow election adds to `max_silence_us`, as a multiple of the longest
 /// election timeout.
@@ -54,8 +53,8 @@ impl ReplyArrivals {
 }
 
 /// Tracks how long a leader waits for the replies of its followers.
-#[derive(Clone, Debug)]
-pub(super) struct QuorumCheck {
+#[derive(Clone, Debug, Default)]
+pub struct QuorumCheck {
     /// The silence of the majority counts from this time at the earliest: the election, or the last
     /// addition of a member.
     silence_counts_from: Time,
@@ -101,7 +100,7 @@ impl QuorumCheck {
     }
 
     /// Returns the time within which each voter that is in contact answers, in microseconds.
-    pub(super) fn contact_timeout_us(&self) -> u64 {
+    pub fn contact_timeout_us(&self) -> u64 {
         self.timeout_with_delay_us(self.max_voter_delay_us)
     }
 
@@ -110,54 +109,72 @@ impl QuorumCheck {
     }
 
     /// Returns how long the last replies of a follower took at least, in microseconds.
-    pub(super) fn reply_delay_us(&self, member: NodeId, follower: &Progress) -> u64 {
+    pub fn reply_delay_us(&self, member: NodeId, follower: &Progress) -> u64 {
         let Some(replies) = self.member_replies.get(&member) else { return 0 };
         replies.arrived_after.since(follower.contact_at)
     }
 
     /// Returns the time within which this follower answers if it is in contact, in microseconds.
-    pub(super) fn member_timeout_us(&self, member: NodeId, follower: &Progress) -> u64 {
+    pub fn member_timeout_us(&self, member: NodeId, follower: &Progress) -> u64 {
         self.timeout_with_delay_us(self.reply_delay_us(member, follower))
     }
 
     /// Returns whether a follower has recently answered the leader.
-    pub(super) fn is_in_contact(&self, leader: &Leader, member: NodeId, now: Time) -> bool {
-        let Some(follower) = leader.progress().get(&member) else { return false };
+    pub(super) fn is_in_contact(&self, member: NodeId, follower: &Progress, now: Time) -> bool {
         now.since(follower.contact_at) <= self.member_timeout_us(member, follower)
     }
 
     /// Records which followers have replied since the previous call.
-    fn measure_members(&mut self, raft: &Raft, now: Time) {
-        let Some((leader, conf)) = raft.leader_state().zip(raft.conf()) else { return };
-        self.member_replies.retain(|member, _| leader.progress().contains_key(member));
+    fn measure_members(
+        &mut self,
+        followers: &BTreeMap<NodeId, Progress>,
+        conf: &ConfState,
+        now: Time,
+    ) {
+        self.member_replies.retain(|member, _| followers.contains_key(member));
         self.max_voter_delay_us = 0;
-        for (&member, follower) in leader.progress() {
+        for (&member, follower) in followers {
             // No reply can have arrived before the election, or before the member was added.
             let new = ReplyArrivals { checked_at: self.silence_counts_from, ..Default::default() };
             self.member_replies.entry(member).or_insert(new).check(follower.acked_seq, now);
             let delay_us = self.reply_delay_us(member, follower);
             if delay_us > self.max_voter_delay_us
                 && conf.is_voter(member)
-                && self.is_in_contact(leader, member, now)
+                && self.is_in_contact(member, follower, now)
             {
                 self.max_voter_delay_us = delay_us;
             }
         }
     }
 
-    /// Returns when a majority last replied. Only voters that are in contact count.
-    fn majority_replied_at(&self, raft: &Raft, now: Time) -> Time {
-        let Some((leader, conf)) = raft.leader_state().zip(raft.conf()) else { return Time(0) };
-        quorum::reached_by_majority(conf, |voter| match self.member_replies.get(&voter) {
-            _ if voter == raft.me().node_id => now,
-            Some(replies) if self.is_in_contact(leader, voter, now) => replies.arrived_after,
-            _ => Time(0),
+    /// Measures the replies, and returns when a majority last replied. Only voters that are in
+    /// contact count.
+    pub(super) fn majority_replied_at(
+        &mut self,
+        me: NodeId,
+        followers: &BTreeMap<NodeId, Progress>,
+        conf: &ConfState,
+        now: Time,
+    ) -> Time {
+        self.measure_members(followers, conf, now);
+        quorum::reached_by_majority(conf, |voter| {
+            match self.member_replies.get(&voter).zip(followers.get(&voter)) {
+                _ if voter == me => now,
+                Some((replies, it)) if self.is_in_contact(voter, it, now) => replies.arrived_after,
+                _ => Time(0),
+            }
         })
     }
 
     /// Updates the limits, and returns whether the leader may keep its role until the next
     /// heartbeat. A majority has replied since `replied_at`, and answered the round at `quorum_at`.
-    fn check(&mut self, heartbeat_us: u64, replied_at: Time, quorum_at: Time, now: Time) -> bool {
+    pub(super) fn check(
+        &mut self,
+        heartbeat_us: u64,
+        replied_at: Time,
+        quorum_at: Time,
+        now: Time,
+    ) -> bool {
         let silent_since = quorum_at.max(self.silence_counts_from);
         let gets_replies = now.since(replied_at) + heartbeat_us <= self.timeout_us
             && now.since(silent_since) < MAX_LATE_REPLY_US;
@@ -171,54 +188,6 @@ impl QuorumCheck {
             self.max_silence_us -= excess_us.div_ceil(SILENCE_DECAY);
         }
         true
-    }
-}
-
-impl Cluster {
-    /// Steps down if this leader has lost contact with the majority. Called before the regular
-    /// heartbeats are sent.
-    pub(super) fn check_quorum(&mut self, now: Time) {
-        let Some((leader, conf)) = self.raft.leader_state().zip(self.raft.conf()) else { return };
-        let Some(duties) = &mut self.duties else { return };
-        let limits = &mut duties.quorum_check;
-        limits.measure_members(&self.raft, now);
-        let replied_at = limits.majority_replied_at(&self.raft, now);
-        let quorum_at = leader.quorum_at(conf, now);
-        if !limits.check(self.config.raft.heartbeat_us, replied_at, quorum_at, now) {
-            self.raft.step_down("cannot reach a majority", now);
-        }
-    }
-
-    /// Returns the limits, if this node is the leader.
-    pub(super) fn quorum_check(&self) -> Option<&QuorumCheck> {
-        self.duties.as_ref().filter(|_| self.raft.leads()).map(|duties| &duties.quorum_check)
-    }
-
-    /// Returns whether this node is the leader, and the member has recently answered it.
-    pub(super) fn is_in_contact(&self, member: NodeId, now: Time) -> bool {
-        let leading = self.raft.leader_state().zip(self.quorum_check());
-        leading.is_some_and(|(leader, check)| check.is_in_contact(leader, member, now))
-    }
-
-    /// Returns whether this node is the leader, and all other members have recently answered it.
-    /// Members that have never been started do not count.
-    pub(super) fn is_in_contact_with_all(&self, now: Time) -> bool {
-        let Some((leader, check)) = self.raft.leader_state().zip(self.quorum_check()) else {
-            return false;
-        };
-        leader.progress().keys().all(|member| check.is_in_contact(leader, *member, now))
-    }
-
-    /// Returns whether this leader is in contact with a majority that can acknowledge new entries.
-    pub(super) fn can_commit(&self, now: Time) -> bool {
-        let Some((leader, conf)) = self.raft.leader_state().zip(self.raft.conf()) else {
-            return false;
-        };
-        let is_ready = |it: &Progress| !it.is_receiving_snapshot() && !it.is_paused();
-        quorum::is_majority(conf, |voter| {
-            let is_ready = leader.progress().get(&voter).is_some_and(is_ready);
-            voter == self.raft.me().node_id || is_ready && self.is_in_contact(voter, now)
-        })
     }
 }
 

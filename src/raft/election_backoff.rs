@@ -11,11 +11,7 @@
 
 use std::collections::VecDeque;
 
-use crate::raft::message::PreVoteReply;
-use crate::types::ids::{NodeId, Time};
-use crate::types::role::Role;
-
-use super::Cluster;
+use crate::types::ids::Time;
 
 /// Number of failed elections after which each further one doubles the longest election timeout,
 /// and the maximum number of doublings.
@@ -28,7 +24,7 @@ const MAX_RECORDED_PRE_VOTES: usize = 32;
 
 /// The attempts of a node since it last knew a leader.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ElectionBackoff {
+pub struct ElectionBackoff {
     /// Number of elections that this node has started.
     election_attempts: u64,
     /// The last pre-votes: the round, and when it started.
@@ -40,7 +36,7 @@ pub(super) struct ElectionBackoff {
 
 impl ElectionBackoff {
     /// Returns the shortest and the longest timeout for this configured range, in microseconds.
-    fn timeout_us(&self, (shortest, longest): (u64, u64)) -> (u64, u64) {
+    pub(super) fn timeout_us(&self, (shortest, longest): (u64, u64)) -> (u64, u64) {
         let failed = self
             .election_attempts
             .saturating_sub(FREE_ELECTION_ATTEMPTS)
@@ -49,6 +45,13 @@ impl ElectionBackoff {
             .find(|late| shortest << late >= 2 * self.late_reply_us)
             .unwrap_or(MAX_LATE_REPLY_DOUBLINGS);
         (shortest << late, longest << failed.max(u64::from(late)))
+    }
+
+    /// Counts an election of this node. Returns whether this configured range becomes longer.
+    pub(super) fn on_election(&mut self, configured_us: (u64, u64)) -> bool {
+        let before = self.timeout_us(configured_us);
+        self.election_attempts += 1;
+        self.timeout_us(configured_us) != before
     }
 
     pub(super) fn on_pre_vote(&mut self, round: u64, now: Time) {
@@ -60,7 +63,7 @@ impl ElectionBackoff {
 
     /// Records a reply to a pre-vote. Returns whether it is late: another pre-vote has started
     /// since. Ignores a `round` that is not recorded any more.
-    fn on_reply(&mut self, round: u64, now: Time) -> bool {
+    pub(super) fn on_reply(&mut self, round: u64, now: Time) -> bool {
         let position = self.pre_votes.iter().position(|(known, _)| *known == round);
         let Some(position) = position.filter(|position| position + 1 < self.pre_votes.len()) else {
             return false;
@@ -76,41 +79,6 @@ impl ElectionBackoff {
     pub(super) fn reply_time_us(&self, now: Time) -> u64 {
         let started_at = self.pre_votes.back().map_or(now, |(_, at)| *at);
         now.since(started_at).min(self.late_reply_us)
-    }
-}
-
-impl Cluster {
-    /// Counts an election of this node. Restarts the election timer if the timeouts become longer.
-    pub(super) fn count_election(&mut self, now: Time) {
-        let before = self.backoff_timeout_us();
-        self.election_backoff.election_attempts += 1;
-        if self.backoff_timeout_us() != before {
-            self.restart_with_backoff(now);
-        }
-    }
-
-    /// Restarts the timeout of a pre-candidate if a voter has granted an earlier pre-vote.
-    pub(super) fn check_pre_vote_reply(&mut self, from: NodeId, reply: &PreVoteReply, now: Time) {
-        let is_voter = self.members().is_some_and(|members| members.is_voter(from));
-        let is_relevant = reply.granted && is_voter && self.raft.role() == Role::PreCandidate;
-        if is_relevant && self.election_backoff.on_reply(reply.round, now) {
-            self.restart_with_backoff(now);
-        }
-    }
-
-    /// Restores the configured timeouts, because a leader is known.
-    pub(super) fn end_election_backoff(&mut self) {
-        self.election_backoff = ElectionBackoff::default();
-        self.raft.environment_mut().leaderless_timeout_us = None;
-    }
-
-    fn restart_with_backoff(&mut self, now: Time) {
-        self.raft.environment_mut().leaderless_timeout_us = Some(self.backoff_timeout_us());
-        self.raft.reset_election_timer(now);
-    }
-
-    fn backoff_timeout_us(&self) -> (u64, u64) {
-        self.election_backoff.timeout_us(self.config.raft.election_timeout_us)
     }
 }
 
