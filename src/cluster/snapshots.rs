@@ -12,16 +12,7 @@ use super::{Cluster, InputError};
 /// A follower accepts no further chunks while it has to store more than this number of bytes.
 const MAX_UNSTORED_BYTES: Limit<usize> = Limit::new(32 * 1024 * 1024, 0..=2_000);
 
-/// The result of storing a `SnapshotPart`.
-#[derive(Debug)]
-pub enum StoredPart {
-    /// The part is stored, and more will follow.
-    Incomplete,
-    /// All bytes are stored, and the snapshot can be installed.
-    Complete(Box<Snapshot>),
-    /// All bytes were received, but they are not a valid snapshot. Contains the reason.
-    Invalid(&'static str),
-}
+pub use crate::types::snapshot::StoredPart;
 
 impl Cluster {
     /// Uses a snapshot that this node has written to compact the log.

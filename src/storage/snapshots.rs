@@ -11,12 +11,12 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::cluster::StoredPart;
 use crate::raft::log::Log;
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::types::encoding::snapshot::SnapshotSink;
 use crate::types::encoding::{self, DecodeError};
 use crate::types::ids::{Index, NodeId, Term};
+use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 use crate::types::snapshot_data::SnapshotData;
 

@@ -43,6 +43,8 @@ use super::DecodeError;
 use super::message_bytes::MessageSlice;
 use crate::types::encoding::reader::{Reader, put_varint, varint_len};
 
+pub use crate::types::network::LOOPBACK_DATAGRAM;
+
 /// The first bytes of each datagram.
 const MAGIC: [u8; 4] = *b"KTKI";
 /// Length of the header that all frames have. A checksum or the fields of a seal follow.
@@ -62,8 +64,6 @@ const MAX_RESERVED_BYTES: usize = 1_500;
 
 /// Maximum number of parts in a frame.
 pub const MAX_PARTS: usize = 4_096;
-/// Length of the longest datagram that is sent. Usually only loopback supports it.
-pub const LOOPBACK_DATAGRAM: usize = 60_000;
 
 /// Returns the length of the longest part that fits into an otherwise empty frame of `capacity`
 /// bytes, sealed or not.

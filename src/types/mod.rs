@@ -12,6 +12,7 @@ pub mod limit;
 pub mod liveness;
 pub mod log_entry;
 pub mod membership;
+pub mod network;
 pub mod operation;
 pub mod rng;
 pub mod role;

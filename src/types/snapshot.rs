@@ -66,3 +66,14 @@ impl Snapshot {
         })
     }
 }
+
+/// The result of storing a `SnapshotPart`.
+#[derive(Debug)]
+pub enum StoredPart {
+    /// The part is stored, and more will follow.
+    Incomplete,
+    /// All bytes are stored, and the snapshot can be installed.
+    Complete(Box<Snapshot>),
+    /// All bytes were received, but they are not a valid snapshot. Contains the reason.
+    Invalid(&'static str),
+}

@@ -23,10 +23,10 @@ use crate::api::config;
 use crate::api::error::RequestError;
 use crate::api::recorder::RequestLabel;
 use crate::api::state_machine::StateMachine;
-use crate::cluster::wire::membership::ConfChange;
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::encoding::content::Content;
 use crate::types::encoding::json::{encode, encode_exactly};
+use crate::types::membership::ConfChange;
 use crate::types::membership::address::NodeAddress;
 use crate::types::operation::MAX_ID_BYTES;
 

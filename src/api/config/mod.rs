@@ -15,6 +15,7 @@
 mod debug;
 mod nodes;
 mod parse;
+mod secret_file;
 mod settings;
 mod sources;
 mod state_machine_factory;
@@ -529,7 +530,7 @@ impl Config {
         match &self.inner.settings.secret {
             None => Ok(None),
             Some(SecretSource::Config(secrets)) => Ok(Some(secrets.clone())),
-            Some(SecretSource::File(path)) => Keyring::load(path).map(Some),
+            Some(SecretSource::File(path)) => secret_file::load(path).map(Some),
         }
     }
 

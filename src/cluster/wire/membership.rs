@@ -4,7 +4,6 @@ use crate::types::ids::{Index, Term};
 
 use crate::cluster::peers::settings::Settings;
 use crate::types::membership::Membership;
-use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::SupportedVersions;
 
 /// Verifies the recipient, and proves the identity of the sender. A node instance is verified when
@@ -88,23 +87,7 @@ impl LogSummary {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum ConfChange {
-    /// Adds a node, or makes a learner a voter. A future voter votes when it has caught up.
-    Add {
-        name: String,
-        address: NodeAddress,
-        /// Whether it becomes a voter. Otherwise it becomes a learner.
-        voter: bool,
-    },
-    Remove {
-        name: String,
-    },
-    /// Transfers the leadership to another member.
-    Transfer {
-        to: String,
-    },
-}
+pub use crate::types::membership::ConfChange;
 
 /// A change that a client requests, forwarded to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -25,6 +25,7 @@ use rustix::event::{self, PollFd, PollFlags, Timespec};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::transport::datagram_batch::{DatagramBatch, MAX_GROUP_BYTES};
+pub use crate::types::network::AddressFamilies;
 
 /// Maximum length of a datagram, and of several datagrams that are received together, in bytes.
 pub const MAX_DATAGRAM_BYTES: usize = 65_536;
@@ -55,47 +56,6 @@ pub struct DatagramSocket {
     /// system refuses a group. But the cause can be temporary, or concern only one route.
     max_group_len: usize,
     received: Vec<u8>,
-}
-
-/// The kinds of addresses that a socket can send to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AddressFamilies {
-    /// Only IPv4.
-    V4,
-    /// Only IPv6.
-    V6,
-    /// Both. IPv4 addresses are mapped to IPv6 (RFC 4291 §2.5.5.2).
-    Both,
-}
-
-impl AddressFamilies {
-    /// Returns the kinds of addresses that a socket with this local address can send to.
-    pub fn of(local: SocketAddr) -> AddressFamilies {
-        match local {
-            SocketAddr::V4(_) => AddressFamilies::V4,
-            SocketAddr::V6(v6) if v6.ip().is_unspecified() => AddressFamilies::Both,
-            SocketAddr::V6(_) => AddressFamilies::V6,
-        }
-    }
-
-    /// Returns whether the socket can send to this address.
-    pub fn include(self, address: SocketAddr) -> bool {
-        match self {
-            AddressFamilies::V4 => address.is_ipv4(),
-            AddressFamilies::V6 => address.is_ipv6(),
-            AddressFamilies::Both => true,
-        }
-    }
-
-    /// Returns the address in the form that the system expects.
-    fn mapped(self, address: SocketAddr) -> SocketAddr {
-        match address {
-            SocketAddr::V4(v4) if self == AddressFamilies::Both => {
-                (v4.ip().to_ipv6_mapped(), v4.port()).into()
-            }
-            _ => address,
-        }
-    }
 }
 
 /// A bound socket.

@@ -8,8 +8,8 @@ use super::super::inspect::describe_files;
 use super::super::obsolete::read_renamed;
 use super::super::rename_obsolete_log;
 use super::*;
-use crate::cluster::StoredPart;
 use crate::raft::snapshot_transfer::SnapshotPart;
+use crate::types::snapshot::StoredPart;
 
 /// The text of all errors that the simulated disk injects.
 const CAUSE: &str = "simulated error";

@@ -3,11 +3,11 @@
 use super::super::file_names;
 use super::super::format::FRAMES_AT;
 use super::*;
-use crate::cluster::StoredPart;
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::sim::sim_fs::FileOperation;
 use crate::types::encoding::snapshot::SnapshotSink;
 use crate::types::snapshot::SnapshotMeta;
+use crate::types::snapshot::StoredPart;
 
 const AT: (Index, Term) = (Index(50), Term(2));
 

@@ -36,14 +36,13 @@ use super::round_trip::RoundTrip;
 use crate::types::encoding::reader::{Reader, put_varint, take_varint};
 use crate::types::ids::Time;
 
+pub use crate::types::network::LEAST_BYTES;
+
 /// The kind byte of a probe.
 pub const KIND_PROBE: u8 = 0x42;
 /// The kind byte of the answer to a probe.
 pub const KIND_PROBE_ANSWER: u8 = 0x43;
 
-/// Datagrams up to this length are assumed to arrive on all paths. They fit into the smallest
-/// packet that every IPv4 host accepts (576 bytes).
-pub const LEAST_BYTES: usize = 512;
 /// Initial size on a path to another host, as in QUIC.
 pub const BASE_BYTES: usize = 1_200;
 /// The possible sizes. 1,400 bytes leave room for tunnels in a packet of 1,500 bytes, 1,452 bytes

@@ -10,10 +10,11 @@ use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::api::error::BoxError;
-
 use super::json;
 use super::shape::{NON_FINITE, Ordered, Shape, inspect};
+
+/// The same type as the public `BoxError`.
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The first byte of a state in MessagePack. JSON never contains this byte.
 const MESSAGE_PACK_MARK: u8 = 0xc1;

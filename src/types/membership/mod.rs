@@ -88,6 +88,25 @@ pub struct Membership {
     pub history: ConfChangeHistory,
 }
 
+/// A change of the members or of the leader that a client requests.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum ConfChange {
+    /// Adds a node, or makes a learner a voter. A future voter votes when it has caught up.
+    Add {
+        name: String,
+        address: NodeAddress,
+        /// Whether it becomes a voter. Otherwise it becomes a learner.
+        voter: bool,
+    },
+    Remove {
+        name: String,
+    },
+    /// Transfers the leadership to another member.
+    Transfer {
+        to: String,
+    },
+}
+
 /// A request that changed the membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RecordedConfChange {

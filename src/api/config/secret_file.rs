@@ -1,0 +1,97 @@
+//! Reads the file that the key `secret_file` names, and checks its permissions.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use crate::api::error::{Error, retry_interrupted};
+use crate::types::keyring::{Keyring, REMEDY};
+
+/// Maximum size of a secret file. A larger file is certainly something else.
+const MAX_FILE_BYTES: u64 = 4_096;
+
+/// Reads a secret file, which contains one secret per line. Empty lines and lines that start
+/// with `#` are ignored. Returns an error if too many users can access the file.
+pub(super) fn load(path: &Path) -> Result<Keyring, Error> {
+    let io = |source| Error::Io {
+        doing: format!("read the secret in {:?}", path.display().to_string()),
+        source,
+    };
+    let config_error = |problem: String, remedy: &str| {
+        Error::config("secret_file", format!("{}: {problem}", path.display()), remedy)
+    };
+    // Check this before opening the path, because opening a pipe blocks until there is a
+    // writer.
+    if !retry_interrupted(|| std::fs::metadata(path)).map_err(io)?.is_file() {
+        return Err(config_error("not a file".to_string(), REMEDY));
+    }
+    let file = File::open(path).map_err(io)?;
+    // Check the open file, because the path may refer to another file by now.
+    check_permissions(&retry_interrupted(|| file.metadata()).map_err(io)?)
+        .map_err(|(what, how)| config_error(what, &how))?;
+    let mut bytes = Vec::new();
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(io)?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(config_error(format!("larger than {MAX_FILE_BYTES} bytes"), REMEDY));
+    }
+    let text =
+        str::from_utf8(&bytes).map_err(|_| config_error("not a text file".to_string(), REMEDY))?;
+    // Some editors insert a byte order mark.
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let lines = text.lines().map(str::trim);
+    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    Keyring::parse(lines).map_err(|problem| config_error(problem, REMEDY))
+}
+
+/// Returns an error if too many users can access a secret file: the problem and how to solve it.
+#[cfg(unix)]
+fn check_permissions(metadata: &std::fs::Metadata) -> Result<(), (String, String)> {
+    use std::os::unix::fs::MetadataExt;
+
+    check_mode(metadata.mode() & 0o7777, metadata.uid())
+}
+
+#[cfg(not(unix))]
+fn check_permissions(_metadata: &std::fs::Metadata) -> Result<(), (String, String)> {
+    Ok(())
+}
+
+/// Allows access only by the owner. If the file belongs to root, its group may also read it. This
+/// is the rule of PostgreSQL for its keys. Kubernetes and certificate stores give a service access
+/// to a secret through the group.
+#[cfg(unix)]
+fn check_mode(mode: u32, owner: u32) -> Result<(), (String, String)> {
+    const ROOT: u32 = 0;
+    let (allowed, at_most) = if owner == ROOT { (0o740, "0640") } else { (0o700, "0600") };
+    if mode & 0o777 & !allowed == 0 {
+        return Ok(());
+    }
+    let problem = format!(
+        "too many users may read or write it (mode {mode:04o}; at most {at_most} for its owner)"
+    );
+    Err((problem, "allow only its owner to access it: chmod 600".to_string()))
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    /// Pitfall secret-file-mode: Kubernetes mounts secrets with mode 0440, owned by root.
+    #[test]
+    fn only_files_of_root_may_be_readable_by_a_group() {
+        const ROOT: u32 = 0;
+        const USER: u32 = 1000;
+        for mode in [0o600, 0o400, 0o700] {
+            assert_eq!(check_mode(mode, USER), Ok(()), "{mode:o}");
+            assert_eq!(check_mode(mode, ROOT), Ok(()), "{mode:o}");
+        }
+        for mode in [0o440, 0o640] {
+            assert_eq!(check_mode(mode, ROOT), Ok(()), "{mode:o}");
+            assert!(check_mode(mode, USER).is_err(), "{mode:o}");
+        }
+        for mode in [0o604, 0o444, 0o644, 0o620, 0o660, 0o650, 0o666, 0o601] {
+            assert!(check_mode(mode, USER).is_err(), "{mode:o}");
+            assert!(check_mode(mode, ROOT).is_err(), "{mode:o}");
+        }
+    }
+}
