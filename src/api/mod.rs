@@ -1,6 +1,17 @@
 //! The public types and traits, and the config. `lib.rs` exports them.
 //!
 //! May use: `types`.
+//!
+//! - `config` reads and validates the settings of a cluster.
+//! - `client` contains requests and their replies, and `error` all errors.
+//! - `state_machine` and `replicated` contain the traits that a program implements, and `entry` the
+//!   entries that it applies.
+//! - `status`, `health`, `event` and `metrics` describe a node. `recorder` counts for `metrics`.
+//! - `program_log` passes messages to the logger of the program.
+//! - `callback_guard` detects a callback that waits for its own node.
+//! - `spin_wait` and `yielding` let a thread poll before it sleeps. The benchmarks include both
+//!   files, so they must not import from `crate`.
+//! - `deprecated` contains the former names of public items.
 
 pub mod callback_guard;
 pub mod client;
@@ -17,4 +28,6 @@ pub mod replicated;
 pub mod spin_wait;
 pub mod state_machine;
 pub mod status;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod testing;
 pub mod yielding;

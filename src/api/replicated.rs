@@ -2,7 +2,7 @@
 //! converted to bytes.
 //!
 //! Every `Replicated` type is a `StateMachine`. The rest of the library uses only `StateMachine`,
-//! except for `typed_client`.
+//! except for `runtime::typed_client`.
 
 use std::fmt;
 use std::io::Read;

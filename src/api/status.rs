@@ -276,49 +276,6 @@ impl Liveness {
 }
 
 #[cfg(test)]
-impl Status {
-    /// Returns the status of a node that waits for other nodes before it bootstraps.
-    #[allow(deprecated)]
-    pub(crate) fn uninitialized(node: &str, waiting_for: &[&str]) -> Status {
-        Status {
-            node: node.into(),
-            role: Role::Uninitialized,
-            term: 0,
-            leader: None,
-            entry: None,
-            members: Vec::new(),
-            node_id: 1,
-            fencing_token: None,
-            quorum_ago: None,
-            waiting_for: waiting_for.iter().map(|name| name.to_string()).collect(),
-            voted_for: None,
-            commit_index: 0,
-            last_index: 0,
-            election_in: None,
-            commit_stalled_for: None,
-            applied_index: 0,
-            state_age: None,
-            unapplied_commits: 0,
-            machine_busy_for: None,
-            skipped_until: None,
-            diverged_at: None,
-            different_states: 0,
-            snapshot_failure: None,
-            split_from: Vec::new(),
-            heartbeat: Duration::ZERO,
-            cluster_name: None,
-            program_version: 0,
-            pending_requests: 0,
-            failure: None,
-            recorder: Arc::default(),
-            incarnation: 0,
-            up_since: None,
-            campaigns_in: None,
-        }
-    }
-}
-
-#[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;

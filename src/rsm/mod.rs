@@ -1,5 +1,7 @@
 //! The replicated state of one node: the result of applying the client entries of the log.
 //!
+//! May use: `types`, `api`.
+//!
 //! ```text
 //!                                ┌── sessions: applied sequence numbers
 //!  committed entry ─► operation ─┼── ids: applied request ids
@@ -46,21 +48,27 @@
 //!   If the session has expired since, the outcome of its open requests remains unknown.
 //! - The commit hooks are not called for these entries.
 //! - Values that the other node did not keep are missing here as well.
+//!
+//! # Modules
+//!
+//! - `sessions` and `request_ids` detect duplicates, and `value_cache` keeps the values of their
+//!   replies. `limits` contains the limits of all three.
+//! - `snapshot` encodes and decodes the `AgreedState`. Its error is in `corrupt_snapshot`.
+//! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
 
 mod comparison;
 mod corrupt_snapshot;
 mod limits;
 mod machine_digest;
-#[cfg(test)]
-mod reference_model;
 mod request_ids;
 mod sessions;
 mod snapshot;
 #[cfg(test)]
-mod tests;
-mod value_cache;
+pub(crate) mod testing;
+pub(crate) mod value_cache;
 
 use std::collections::VecDeque;
+use std::io;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,17 +84,19 @@ use crate::api::entry::Entry;
 use crate::api::error::{BoxError, RequestError};
 use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::sealed::Internal;
-use crate::api::state_machine::{StateMachine, Undecodable};
+use crate::api::state_machine::{StateMachine, StateView, Undecodable};
 use crate::api::status::Liveness;
 use crate::types::encoding::output::Output;
+use crate::types::encoding::state::at_feature_level;
 use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::limit::Limit;
 use crate::types::liveness::LivenessChange;
+use crate::types::membership::versions::FEATURE_LEVEL;
 use crate::types::operation::{Command, DigestReport, Operation};
 
-use request_ids::{HashedId, RequestIds};
-use sessions::{SeqCheck, Sessions};
-use value_cache::{ValueCache, ValueRef};
+use self::request_ids::{HashedId, RequestIds};
+use self::sessions::{SeqCheck, Sessions};
+use self::value_cache::{ValueCache, ValueRef};
 
 pub(crate) use comparison::{Comparison, Verdict};
 pub(crate) use limits::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW};
@@ -177,6 +187,11 @@ pub(crate) struct ReplicatedState {
 
 /// Number of own sessions to remember.
 const MAX_OWN_SESSIONS: Limit<usize> = Limit::new(64, 1..=2);
+
+const SNAPSHOT_WITHOUT_MACHINE: &str = "the snapshot comes from a node without a state \
+     machine, but this node has one: all nodes must use the same state machine";
+const NODE_WITHOUT_MACHINE: &str = "the snapshot comes from a node with a state machine, \
+     but this node has none: all nodes must use the same state machine";
 
 /// The part that is the same on all nodes at the same index. Only the faults and the values of
 /// replies can differ. Values are missing on a node whose state machine had already applied the
@@ -504,29 +519,6 @@ impl ReplicatedState {
         self.own_sessions.front().and_then(|session| self.session_age(*session))
     }
 
-    /// Returns the complete replicated state as text, to compare nodes.
-    #[cfg(test)]
-    pub fn digest(&self) -> String {
-        let AgreedState {
-            applied,
-            term,
-            program_version,
-            time_us,
-            client_entries,
-            faults,
-            newest,
-            sessions,
-            ids,
-            values,
-        } = &self.state;
-        format!(
-            "{applied} {term} {program_version} {time_us} {client_entries} {faults:?} {newest:?}\n{}\n{}\n{}",
-            sessions.digest(),
-            ids.digest(),
-            values.digest()
-        )
-    }
-
     /// Opens a session. If this node instance already has a live session, renews and reports that
     /// one: the node may not know that its first `Open` was committed.
     fn open(&mut self, instance: NodeInstance, outcomes: &mut Vec<SessionOutcome>) {
@@ -701,4 +693,161 @@ impl ReplicatedState {
             self.commit_hooks.iter().for_each(|hook| hook(&self.node_name, entry));
         }
     }
+
+    /// Appends a snapshot of the current state to `out`, without that of the state machine.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.reserve(snapshot::size_bytes(&self.state));
+        snapshot::put_state(&self.state, out);
+        out.push(u8::from(self.state_machine.is_some()));
+    }
+
+    /// Returns a view of the current state of the state machine, if there is one. It can be written
+    /// while further entries are applied.
+    ///
+    /// Fails if the state machine returns an error, or if it has its own persistent storage and is
+    /// still ahead of the replicated state after a restart. A node that restored such a snapshot
+    /// would apply the additional entries twice.
+    pub fn state_view(&self, feature_level: u32) -> Result<Option<StateView>, BoxError> {
+        let Some(machine) = &self.state_machine else { return Ok(None) };
+        self.check_machine_index()?;
+        let _call = self.callback_monitor.enter(Callback::Snapshot, self.state.applied.0);
+        let view = at_feature_level(feature_level, || machine.state_view())?;
+        Ok(Some(Box::new(move |out| at_feature_level(feature_level, || view(out)))))
+    }
+
+    /// Returns the digest of the state machine, or the view to hash. Returns `None` if there is no
+    /// state machine, or if it is ahead of the replicated state.
+    pub fn machine_digest(&mut self) -> Result<Option<MachineDigest>, BoxError> {
+        let machine = self.state_machine.as_ref().filter(|_| self.check_machine_index().is_ok());
+        let Some(machine) = machine else { return Ok(None) };
+        let call = self.callback_monitor.enter(Callback::Digest, self.state.applied.0);
+        if let Some(digest) = machine.digest() {
+            return Ok(Some(MachineDigest::Ready(digest)));
+        }
+        drop(call);
+        // The view may be a read transaction that sees only the stored state.
+        self.persist()?;
+        Ok(self.state_view(FEATURE_LEVEL)?.map(MachineDigest::OfView))
+    }
+
+    /// Records that a snapshot of the current state has started, or was restored.
+    pub fn on_snapshot(&mut self) {
+        self.unsaved_skip = None;
+        self.last_snapshot = (self.state.applied, self.state.faults);
+    }
+
+    /// Lets the state machine store its state itself. Returns whether it did. Fails for the same
+    /// reasons as `state_view`.
+    pub fn persist(&mut self) -> Result<bool, BoxError> {
+        self.check_machine_index()?;
+        let Some(machine) = &mut self.state_machine else { return Ok(false) };
+        let applied = self.state.applied.0;
+        let _call = self.callback_monitor.enter(Callback::Persist, applied);
+        if !machine.persist(applied)? {
+            return Ok(false);
+        }
+        // Without the index, the stored state cannot replace the log.
+        let stored = machine.applied();
+        if stored < applied && !std::mem::replace(&mut self.has_warned_of_persist, true) {
+            program_log::write(
+                Level::Warn,
+                &self.node_name,
+                format_args!(
+                    "`persist({applied})` has succeeded, but `applied` returns {stored}; store the \
+                     index with the state. Until then, the log is only replaced by snapshots of \
+                     the whole state"
+                ),
+                Fields::default(),
+            );
+        }
+        Ok(stored >= applied)
+    }
+
+    /// Returns an error if the state machine is ahead of the replicated state.
+    fn check_machine_index(&self) -> Result<(), BoxError> {
+        let (machine_index, applied) = (self.machine_applied_index, self.state.applied);
+        if machine_index <= applied.0 {
+            return Ok(());
+        }
+        let reason = format!(
+            "the state machine has applied entry {machine_index}, but this node only entry \
+             {applied}"
+        );
+        Err(reason.into())
+    }
+
+    /// Replaces the state with a snapshot, which must not be older. It may cover entries that this
+    /// node has not applied. Adds the outcomes of this node's own requests to `outcomes`, including
+    /// outcomes that were already reported.
+    ///
+    /// `state` may contain any bytes: a state that no log can produce is refused. The state machine
+    /// is not restored if it has already applied all entries that the snapshot covers.
+    /// `machine_state` is `None` if the state machine has stored its state itself. The commit hooks
+    /// are not called for the entries that were not applied.
+    ///
+    /// The replicated state does not change on an error. If the error comes from the state machine,
+    /// its state is unknown and the node must stop.
+    pub fn restore(
+        &mut self,
+        state: &[u8],
+        machine_state: Option<&mut dyn io::Read>,
+        outcomes: &mut Vec<SessionOutcome>,
+    ) -> Result<(), BoxError> {
+        let (state, has_machine) = snapshot::decode(state, &self.limits)?;
+        let AgreedState { applied, term, .. } = self.state;
+        let is_current = (state.applied, state.term) == (applied, term);
+        if !is_current && (state.applied <= applied || state.term < term) {
+            let (index, snapshot_term) = (state.applied, state.term);
+            let current = format!("this node has applied entry {applied} of term {term}");
+            return Err(format!(
+                "the snapshot ends with entry {index} of term {snapshot_term}, but {current}"
+            )
+            .into());
+        }
+        match (&mut self.state_machine, has_machine) {
+            (None, false) => {}
+            (Some(machine), true) => {
+                if self.machine_applied_index < state.applied.0 {
+                    let Some(machine_state) = machine_state else {
+                        return Err(lost_machine_state(self.machine_applied_index).into());
+                    };
+                    let _call = self.callback_monitor.enter(Callback::Restore, state.applied.0);
+                    machine.restore_from(machine_state)?;
+                }
+            }
+            (Some(_), false) => return Err(SNAPSHOT_WITHOUT_MACHINE.into()),
+            (None, true) => return Err(NODE_WITHOUT_MACHINE.into()),
+        }
+        self.state = state;
+        self.comparison = None;
+        self.on_snapshot();
+        self.report_own_outcomes(outcomes);
+        Ok(())
+    }
+
+    /// Reports the outcomes of this node's own requests in a restored state. Expired sessions come
+    /// first, because a node instance opens a session only after its previous one has expired.
+    fn report_own_outcomes(&mut self, outcomes: &mut Vec<SessionOutcome>) {
+        for &session in self.own_sessions.iter().rev() {
+            if self.state.sessions.last_used(session).is_none() {
+                outcomes.push(SessionOutcome::Expired { session, has_all_replies: false });
+            }
+        }
+        let Some(session) = self.state.sessions.find_by_instance(self.own_instance) else {
+            return;
+        };
+        self.report_opened(session, outcomes);
+        for (seq, cached) in self.state.sessions.replies(session) {
+            let reply = self.state.reply(cached);
+            outcomes.push(SessionOutcome::Replied { session, seq, reply });
+        }
+    }
+}
+
+fn lost_machine_state(applied: u64) -> String {
+    format!(
+        "the state machine has stored its state itself, but now has only the entries up to \
+         {applied}. Restore its storage. If other members have the whole state, you can instead \
+         move the directory of this node away: it then returns as a new member"
+    )
 }

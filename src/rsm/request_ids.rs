@@ -20,6 +20,7 @@ use crate::types::ids::Index;
 use crate::types::operation::MAX_ID_BYTES;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
+use super::snapshot::{put_reply, take_reply};
 use super::value_cache::ValueCache;
 use super::{AgreedState, CachedReply};
 
@@ -27,24 +28,24 @@ use super::{AgreedState, CachedReply};
 pub(super) struct RequestIds {
     max_ids: usize,
     /// In log order.
-    remembered: VecDeque<RememberedId>,
+    pub(super) remembered: VecDeque<RememberedId>,
     /// The number of the first id in `remembered`. All ids are numbered consecutively in log order.
-    first: u64,
+    pub(super) first: u64,
     /// The lowest 32 bits of the number of each id. The table contains nothing else, so that more of
     /// it fits into the caches of the processor. Never iterated, because its order differs between
     /// nodes.
-    numbers: HashTable<u32>,
+    pub(super) numbers: HashTable<u32>,
     /// Has a random key, so that clients cannot choose ids that collide.
     hasher: RandomState,
     /// The total length of the ids. Summing it for each snapshot would read the whole queue.
-    id_bytes: usize,
+    pub(super) id_bytes: usize,
 }
 
-struct RememberedId {
+pub(super) struct RememberedId {
     /// A UUID needs no allocation.
-    id: SmallVec<[u8; 36]>,
+    pub(super) id: SmallVec<[u8; 36]>,
     hash: u64,
-    reply: CachedReply,
+    pub(super) reply: CachedReply,
 }
 
 /// A request id with its hash, which is valid only for the `RequestIds` that has computed it.
@@ -156,7 +157,7 @@ impl RequestIds {
         put_varint(out, self.remembered.len() as u64);
         for remembered in &self.remembered {
             put_bytes(&remembered.id, out);
-            remembered.reply.encode(out);
+            put_reply(remembered.reply, out);
         }
     }
 
@@ -183,7 +184,7 @@ impl RequestIds {
         let mut previous = 0;
         for _ in 0..count {
             let id = reader.text()?;
-            let reply = state.take_reply(reader)?.ok_or(DecodeError::Malformed)?;
+            let reply = take_reply(state, reader)?.ok_or(DecodeError::Malformed)?;
             let index = reply.index.get();
             let is_valid = (1..=MAX_ID_BYTES).contains(&id.len()) && previous < index;
             ensure(is_valid, || format!("id {id:?} at entry {index} after entry {previous}"))?;
@@ -193,19 +194,6 @@ impl RequestIds {
             previous = index;
         }
         Ok(ids)
-    }
-
-    #[cfg(test)]
-    pub fn len(&self) -> usize {
-        assert_eq!(self.remembered.len(), self.numbers.len());
-        self.remembered.len()
-    }
-
-    #[cfg(test)]
-    pub fn digest(&self) -> String {
-        let ids =
-            Vec::from_iter(self.remembered.iter().map(|it| (str::from_utf8(&it.id), it.reply)));
-        format!("{} {ids:?} {}", self.first, self.id_bytes)
     }
 }
 

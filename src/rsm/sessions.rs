@@ -20,15 +20,16 @@ use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance};
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
+use super::snapshot::{put_reply, take_reply};
 use super::value_cache::ValueCache;
 use super::{AgreedState, CachedReply, ReplyLimits};
 
 /// The live sessions.
 pub(super) struct Sessions {
     /// Ordered by id, which is the order in which they were opened.
-    live: Vec<Session>,
+    pub(super) live: Vec<Session>,
     /// Total length of all ring buffers.
-    reply_slots: usize,
+    pub(super) reply_slots: usize,
     /// The number of the first client entry at which a session can expire.
     next_expiry_check: u64,
     span: u64,
@@ -38,7 +39,7 @@ pub(super) struct Sessions {
 }
 
 #[derive(Debug)]
-struct Session {
+pub(super) struct Session {
     /// The index of the entry that opened the session.
     id: Index,
     /// The node instance that opened the session.
@@ -48,7 +49,7 @@ struct Session {
     /// All requests with lower sequence numbers have ended. Never decreases.
     floor: u64,
     /// The replies from the floor on. `None` if the command was not applied yet.
-    replies: VecDeque<Option<CachedReply>>,
+    pub(super) replies: VecDeque<Option<CachedReply>>,
 }
 
 /// The position of a live session. Valid until a session is opened or expires.
@@ -276,23 +277,6 @@ impl Sessions {
     fn find(&self, id: Index) -> Option<usize> {
         self.live.binary_search_by_key(&id, |session| session.id).ok()
     }
-
-    #[cfg(test)]
-    pub fn reply_slots(&self) -> usize {
-        let counted: usize = self.live.iter().map(|session| session.replies.len()).sum();
-        assert_eq!(counted, self.reply_slots);
-        self.reply_slots
-    }
-
-    #[cfg(test)]
-    pub fn capacity(&self) -> usize {
-        self.live.iter().map(|session| session.replies.capacity()).sum()
-    }
-
-    #[cfg(test)]
-    pub fn digest(&self) -> String {
-        format!("{:?}", self.live)
-    }
 }
 
 impl Session {
@@ -334,7 +318,7 @@ impl Session {
         put_varint(out, self.replies.len() as u64);
         for reply in &self.replies {
             match reply {
-                Some(reply) => reply.encode(out),
+                Some(reply) => put_reply(*reply, out),
                 None => out.push(0),
             }
         }
@@ -364,7 +348,7 @@ impl Session {
         })?;
         let mut replies = VecDeque::new();
         for _ in 0..reply_slots {
-            replies.push_back(state.take_reply(reader)?);
+            replies.push_back(take_reply(state, reader)?);
         }
         // The last slot of a ring buffer is always occupied.
         ensure(replies.back().is_none_or(Option::is_some), || {

@@ -20,7 +20,7 @@ use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 
 /// Overhead that is charged for each value in addition to its size, in bytes.
-pub(super) const VALUE_COST_BYTES: usize = 32;
+pub(crate) const VALUE_COST_BYTES: usize = 32;
 
 /// Maximum capacity of `ValueCache::scratch` in bytes.
 const MAX_SCRATCH_BYTES: usize = 4096;
@@ -70,14 +70,14 @@ const BLOCK_VALUES: usize = 64;
 pub(super) struct ValueCache {
     /// The number of the oldest value, or `next` if there is none, so that equal states have equal
     /// encodings.
-    first: u64,
+    pub(super) first: u64,
     /// The number of the next value.
-    next: u64,
-    blocks: VecDeque<ValueBlock>,
+    pub(super) next: u64,
+    pub(super) blocks: VecDeque<ValueBlock>,
     /// The number of the first slot in `blocks`.
     base: u64,
     /// The cost of all values.
-    bytes: usize,
+    pub(super) bytes: usize,
     max_bytes: usize,
     /// A buffer for the next value, whose length is not known in advance.
     scratch: Vec<u8>,
@@ -85,19 +85,19 @@ pub(super) struct ValueCache {
 
 /// The slots of `BLOCK_VALUES` consecutive numbers.
 #[derive(Default)]
-struct ValueBlock {
+pub(super) struct ValueBlock {
     /// Empty before the first value, and again after the last value of a full block was removed.
-    slots: Vec<CachedValue>,
+    pub(super) slots: Vec<CachedValue>,
     /// The number of slots with a value.
     values: usize,
 }
 
 #[derive(Default)]
-struct CachedValue {
+pub(super) struct CachedValue {
     /// The encoded value. Empty if the slot has no value. Most replies are short, and need no
     /// allocation.
-    encoded: SmallVec<[u8; 16]>,
-    holders: u32,
+    pub(super) encoded: SmallVec<[u8; 16]>,
+    pub(super) holders: u32,
 }
 
 impl CachedValue {
@@ -288,18 +288,6 @@ impl ValueCache {
         Ok(())
     }
 
-    #[cfg(test)]
-    /// Returns the total cost of all values in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    #[cfg(test)]
-    /// Returns the number of slots for which memory is allocated.
-    pub fn capacity(&self) -> usize {
-        self.blocks.iter().map(|block| block.slots.capacity()).sum()
-    }
-
     /// Returns the number of slots from the oldest value on, including empty ones.
     fn slots(&self) -> usize {
         (self.next - self.first) as usize
@@ -318,7 +306,7 @@ impl ValueCache {
         Some((position / BLOCK_VALUES, position % BLOCK_VALUES))
     }
 
-    fn get(&self, number: u64) -> Option<&CachedValue> {
+    pub(super) fn get(&self, number: u64) -> Option<&CachedValue> {
         let (block, slot) = self.position(number)?;
         let cached = self.blocks.get(block)?.slots.get(slot)?;
         (!cached.encoded.is_empty()).then_some(cached)
@@ -371,14 +359,6 @@ impl ValueCache {
             self.blocks.pop_front();
             self.base += BLOCK_VALUES as u64;
         }
-    }
-
-    #[cfg(test)]
-    pub fn digest(&self) -> String {
-        let cached = (self.first..self.next).map(|number| self.get(number));
-        let cached: Vec<_> =
-            cached.map(|cached| cached.map(|cached| (&cached.encoded, cached.holders))).collect();
-        format!("{} {cached:?} {}", self.first, self.bytes)
     }
 }
 

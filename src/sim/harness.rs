@@ -23,7 +23,8 @@ use std::ops::{Deref, DerefMut};
 use crate::cluster::Cluster;
 use crate::sim::checker::{ClusterHistory, DiskImage, PropertyResult};
 use crate::types::ids::{BootId, NodeId};
-use crate::types::rng::{Seed, seed_from};
+use crate::types::rng::Seed;
+use crate::types::testing::seed_from;
 
 use super::rng::SimRng;
 

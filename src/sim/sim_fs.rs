@@ -10,9 +10,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::types::snapshot_data::ReadAt;
-
 use crate::storage::fs::{FileSystem, ReadFiles};
+use crate::types::snapshot_data::ReadAt;
 
 /// Size of a sector in bytes. A crash can tear a write between sectors.
 const SECTOR_BYTES: u64 = 512;

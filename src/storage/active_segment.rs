@@ -5,15 +5,14 @@ use std::io;
 use crate::types::snapshot_data::ReadAt;
 
 use super::error::{IoContext, StorageError};
-use super::file_names;
 use super::format::{
     Checkpoint, FRAME_HEAD_BYTES, FRAMES_AT, Manifest, Salt, SegmentEnd, SegmentHead, encode_mark,
     frames_end, initial_chain, mark_positions,
 };
 use super::fs::{FileSystem, write_new};
-use super::node_file;
 use super::recovery::LastSegment;
 use super::segment::FrameBatch;
+use super::{file_names, node_file};
 
 /// New blocks are written in units of this size, in bytes, padded with zeros.
 ///

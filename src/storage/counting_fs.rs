@@ -1,5 +1,5 @@
 //! Counts the syncs of the log. One write can need many of them, so the count shows that a slow
-//! disk still works (`protocol::stalls`).
+//! disk still works (`cluster::stalls`).
 
 use std::io;
 use std::sync::Arc;

@@ -109,7 +109,7 @@ fn advice(source: &io::Error) -> &'static str {
 }
 
 /// Adds a description of the operation to an I/O error.
-pub(super) trait IoContext<T> {
+pub(crate) trait IoContext<T> {
     fn doing(self, doing: impl FnOnce() -> String) -> Result<T, StorageError>;
 
     /// Like `doing`, but returns `StorageError::Shortage` after a shortage, so that the caller can

@@ -65,7 +65,7 @@ pub(super) fn stage<F: ReadFiles>(files: &F) -> Result<Option<ExportStage>, Stor
 }
 
 /// Fails if the directory contains files of both an export and its copy, or if this is unknown.
-pub(super) fn check_not_replacing<F: ReadFiles>(files: &F) -> Result<(), StorageError> {
+pub(crate) fn check_not_replacing<F: ReadFiles>(files: &F) -> Result<(), StorageError> {
     let Some(ExportStage::Copied(_)) = stage(files)? else { return Ok(()) };
     Err(StorageError::Unusable {
         file: files.describe(""),

@@ -3,9 +3,9 @@
 use crate::types::ids::{Index, Term};
 
 /// The file that is locked while a node uses the directory.
-pub(super) const LOCK_FILE: &str = "lock";
+pub(crate) const LOCK_FILE: &str = "lock";
 /// The file with the name of the node and the range of its segments.
-pub(super) const NODE_FILE: &str = "node";
+pub(crate) const NODE_FILE: &str = "node";
 /// The name of the file `node` after it was renamed because of a contradiction (see `node_file`).
 pub(super) const CONTRADICTED_NODE_FILE: &str = "node.contradicted";
 /// Suffix of a file that is being written. It is renamed when it is complete.
@@ -28,11 +28,11 @@ pub(super) enum FileKind {
     Temporary,
 }
 
-pub(super) fn segment(number: u64) -> String {
+pub(crate) fn segment(number: u64) -> String {
     format!("log-{number}")
 }
 
-pub(super) fn snapshot(index: Index, term: Term) -> String {
+pub(crate) fn snapshot(index: Index, term: Term) -> String {
     format!("snapshot-{index}-{term}")
 }
 
@@ -42,7 +42,7 @@ pub(super) fn temporary(name: &str) -> String {
 }
 
 /// Returns the temporary name of a snapshot from the leader.
-pub(super) fn temporary_received(name: &str) -> String {
+pub(crate) fn temporary_received(name: &str) -> String {
     format!("{name}{TEMPORARY_RECEIVED}")
 }
 

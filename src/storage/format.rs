@@ -76,21 +76,21 @@ const VERSION_END: usize = 12;
 pub(super) const NODE_BYTES: usize = 256;
 pub(super) const SEGMENT_HEAD_BYTES: usize = 128;
 /// The unit in which disks lose data. The header and each mark have their own block.
-pub(super) const BLOCK_BYTES: u64 = 4096;
+pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// Position of the first frame in a segment.
-pub(super) const FRAMES_AT: u64 = 2 * BLOCK_BYTES;
+pub(crate) const FRAMES_AT: u64 = 2 * BLOCK_BYTES;
 pub(super) const MARK_BYTES: usize = 16;
-pub(super) const SNAPSHOT_HEAD_BYTES: usize = 64;
+pub(crate) const SNAPSHOT_HEAD_BYTES: usize = 64;
 pub(super) const FRAME_HEAD_BYTES: usize = 32;
 /// Frames start at multiples of this number.
-pub(super) const FRAME_ALIGNMENT: usize = 8;
+pub(crate) const FRAME_ALIGNMENT: usize = 8;
 
 const RECORD_MAGIC: &[u8; 4] = b"KREC";
 const MARK_MAGIC: &[u8; 4] = b"KMRK";
 
 /// The reason why a header cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FormatError {
+pub(crate) enum FormatError {
     /// It has another format version.
     Version(u32),
     /// It is damaged.
@@ -169,25 +169,25 @@ impl fmt::Display for Contradiction {
 
 /// The contents of the file `node`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Manifest {
-    pub(super) node_id: NodeId,
-    pub(super) name: String,
+pub(crate) struct Manifest {
+    pub(crate) node_id: NodeId,
+    pub(crate) name: String,
     /// The number of the first segment that is needed.
-    pub(super) first_segment: u64,
+    pub(crate) first_segment: u64,
     /// The number of the newest segment, which is written to. 0 while the directory is being
     /// created.
-    pub(super) newest_segment: u64,
+    pub(crate) newest_segment: u64,
     /// The newest segment is durable at least up to this position. Greater than `FRAMES_AT` only if
     /// a record was synced.
-    pub(super) synced: u64,
+    pub(crate) synced: u64,
     /// Set if the node must not start with this directory again.
-    pub(super) contradiction: Option<Contradiction>,
+    pub(crate) contradiction: Option<Contradiction>,
     /// Whether the log is an export that no node has used yet.
-    pub(super) is_export: bool,
+    pub(crate) is_export: bool,
 }
 
 impl Manifest {
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut head = start_head(NODE_MAGIC);
         head.extend_from_slice(&u32::from(self.is_export).to_le_bytes());
         put_u64s(&mut head, [self.node_id.0, self.first_segment, self.newest_segment, self.synced]);
@@ -200,7 +200,7 @@ impl Manifest {
         finish_head(head, NODE_BYTES)
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Manifest, FormatError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Manifest, FormatError> {
         let mut reader = check_head(bytes, NODE_MAGIC, NODE_BYTES)?;
         if bytes.len() != NODE_BYTES {
             return Err(FormatError::Damaged("it is too long"));
@@ -242,10 +242,10 @@ pub(super) struct SegmentEnd {
 
 /// The state of the node when a segment was created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Checkpoint {
-    pub(super) hard: HardState,
-    pub(super) last_index: Index,
-    pub(super) last_term: Term,
+pub(crate) struct Checkpoint {
+    pub(crate) hard: HardState,
+    pub(crate) last_index: Index,
+    pub(crate) last_term: Term,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -327,10 +327,10 @@ pub(super) fn extend_chain(chain: u32, head: &[u8; FRAME_HEAD_BYTES]) -> u32 {
 
 /// The salt that makes the checksums of each segment different.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Salt([u8; 16]);
+pub(crate) struct Salt([u8; 16]);
 
 impl Salt {
-    pub(super) fn new(node_id: NodeId, number: u64) -> Salt {
+    pub(crate) fn new(node_id: NodeId, number: u64) -> Salt {
         let mut salt = [0; 16];
         salt[..8].copy_from_slice(&node_id.0.to_le_bytes());
         salt[8..].copy_from_slice(&number.to_le_bytes());
@@ -358,7 +358,7 @@ pub(super) fn frames_end(len: u64) -> u64 {
 }
 
 /// Returns the positions of the two marks in a segment of this length.
-pub(super) fn mark_positions(len: u64) -> [u64; 2] {
+pub(crate) fn mark_positions(len: u64) -> [u64; 2] {
     [BLOCK_BYTES, frames_end(len)]
 }
 
@@ -374,7 +374,7 @@ pub(super) fn encode_mark(salt: &Salt, position: u64, synced: u64) -> [u8; MARK_
 
 /// Decodes the mark at this position and returns the end of the durable part. Returns `None` if the
 /// mark is not valid.
-pub(super) fn decode_mark(segment: &[u8], salt: &Salt, position: u64) -> Option<u64> {
+pub(crate) fn decode_mark(segment: &[u8], salt: &Salt, position: u64) -> Option<u64> {
     let mark = segment.get(usize::try_from(position).ok()?..)?.first_chunk::<MARK_BYTES>()?;
     let checksum = salt.checksum(position, &mark[..12]).to_le_bytes();
     let is_valid = mark[..4] == *MARK_MAGIC && mark[12..] == checksum;
@@ -428,7 +428,7 @@ impl FrameHead {
 
 /// The origin of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(crate) enum Origin {
     /// Created by this node from entries of its log.
     Taken,
     /// Received from a leader.
@@ -438,14 +438,14 @@ pub(super) enum Origin {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SnapshotHead {
-    pub(super) node_id: NodeId,
-    pub(super) origin: Origin,
-    pub(super) id: SnapshotMeta,
+pub(crate) struct SnapshotHead {
+    pub(crate) node_id: NodeId,
+    pub(crate) origin: Origin,
+    pub(crate) id: SnapshotMeta,
 }
 
 impl SnapshotHead {
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let SnapshotMeta { index, term, length, checksum } = self.id;
         let mut head = start_head(SNAPSHOT_MAGIC);
         let origin: u32 = match self.origin {
@@ -459,7 +459,7 @@ impl SnapshotHead {
         finish_head(head, SNAPSHOT_HEAD_BYTES)
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<SnapshotHead, FormatError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<SnapshotHead, FormatError> {
         let mut reader = check_head(bytes, SNAPSHOT_MAGIC, SNAPSHOT_HEAD_BYTES)?;
         let origin = match reader.u32()? {
             1 => Origin::Taken,

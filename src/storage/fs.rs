@@ -1,7 +1,7 @@
 //! The interface between the storage and the file system.
 //!
 //! It is implemented by real files (`os_fs`) and by a simulated disk that loses unsynced data
-//! (`sim_fs`).
+//! (`sim::sim_fs`).
 
 use std::io;
 
@@ -64,7 +64,7 @@ pub(super) fn read_whole<F: ReadFiles>(files: &F, name: &str) -> Result<Vec<u8>,
 
 /// Creates a file of `len` bytes that starts with `bytes`, and syncs it. After an error, the call
 /// can be repeated.
-pub(super) fn write_new<F: FileSystem>(
+pub(crate) fn write_new<F: FileSystem>(
     files: &F,
     name: &str,
     len: u64,

@@ -25,14 +25,12 @@ use super::format::{
     frames_end, mark_positions,
 };
 use super::fs::{ReadFiles, read_whole};
-use super::node_file;
-use super::obsolete;
 use super::os_fs::ReadOnlyDir;
 use super::record::{EntriesChange, take_record};
 use super::recovery::{self, Listing, RecoveredDir, list};
 use super::segment::{FrameIter, LogFrame, heads_from, written_len};
 use super::snapshot_file::read_head;
-use super::snapshots;
+use super::{node_file, obsolete, snapshots};
 
 /// Describes the files in the directory of a node (`<data_dir>/<name>/`) as text: each file, each
 /// record with its position, indexes, terms and votes, each snapshot, and any damage with its
@@ -57,7 +55,7 @@ pub fn inspect(dir: impl AsRef<Path>, out: &mut impl io::Write) -> io::Result<bo
     describe_files(&ReadOnlyDir(dir.to_path_buf()), out)
 }
 
-pub(super) fn describe_files<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -> io::Result<bool> {
+pub(crate) fn describe_files<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -> io::Result<bool> {
     let listing = match list(files) {
         Ok(listing) => listing,
         Err(StorageError::Io { source, .. }) => return Err(source),

@@ -1,5 +1,7 @@
 //! Stores the log, the hard state and the snapshots of a node on disk.
 //!
+//! May use: `types`, `api`, `raft`.
+//!
 //! The worst possible failure here is a log that silently lost entries: the node would vote and
 //! acknowledge as if it had never had them. Recovery therefore returns exactly what was
 //! acknowledged, possibly with some records that were being written, or an error that names the
@@ -55,7 +57,7 @@
 //! One limit remains. A mark is not written after every batch, and it is durable only after the
 //! next sync (with the next batch, or after one second without work), because a separate sync would
 //! double the cost of a write. If the last blocks of the log are damaged, records since the last
-//! mark can be lost without an error. `tests::blocks` verifies this limit.
+//! mark can be lost without an error. `tests::storage::blocks` verifies this limit.
 //!
 //! # Syncs for a new segment
 //!
@@ -96,40 +98,45 @@
 //!
 //! # Modules
 //!
-//! `wal` writes the WAL and `recovery` reads it. Both use the frames in `segment`, each of which
-//! contains one `record`. `replay` applies the records to a log, and `term_index` keeps the terms
-//! of the log for the writer. `snapshots` reads, saves and chooses snapshots, and `snapshot_file`
-//! writes their files. `inspect` describes all files as text. `node_file` reads and writes the file
-//! `node`. All modules access the files through `fs`, with implementations for the operating system
-//! (`os_fs`) and for a simulated disk (`sim_fs`). `active_segment` writes the newest segment for
-//! `wal`, and `counting_fs` counts its syncs.
+//! - `wal` writes the WAL, and `active_segment` its newest segment. `term_index` keeps the terms of
+//!   the log for the writer.
+//! - `recovery` reads the WAL, and `replay` applies its records to a log.
+//! - `format`, `segment` and `record` define headers, frames, and the record in each frame.
+//! - `node_file` reads and writes the file `node`. `file_names` contains the names of all files.
+//! - `snapshots` reads, saves and chooses snapshots. `snapshot_file` writes their files, and
+//!   `checked_file` detects damage while they are in use.
+//! - `detach` and `exported` create and start an export. `obsolete` renames an obsolete log.
+//! - `inspect` describes all files as text. `error` and `file_error` describe failures.
+//! - `fs` is the interface to the files, with implementations for the operating system (`os_fs`,
+//!   `os_file`) and for a simulated disk (`sim::sim_fs`). `counting_fs` counts the syncs, and
+//!   `prefixed_fs` adds a prefix to the names.
 
 mod active_segment;
 mod checked_file;
 mod counting_fs;
 pub(crate) mod detach;
-mod error;
-mod exported;
+pub(crate) mod error;
+pub(crate) mod exported;
 mod file_error;
-mod file_names;
-mod format;
+pub(crate) mod file_names;
+pub(crate) mod format;
 pub(crate) mod fs;
 mod inspect;
-mod node_file;
-mod obsolete;
+pub(crate) mod node_file;
+pub(crate) mod obsolete;
 mod os_file;
-mod os_fs;
+pub(crate) mod os_fs;
 mod prefixed_fs;
-mod record;
-mod recovery;
-mod replay;
-mod segment;
+pub(crate) mod record;
+pub(crate) mod recovery;
+pub(crate) mod replay;
+pub(crate) mod segment;
 mod snapshot_file;
 mod snapshots;
 mod term_index;
-#[cfg(test)]
-pub(crate) mod tests;
-mod wal;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) mod testing;
+pub(crate) mod wal;
 
 use std::path::Path;
 
@@ -140,8 +147,6 @@ pub(crate) use self::error::{StorageError, is_shortage};
 pub(crate) use self::exported::{mark_export, replace_export};
 pub(crate) use self::format::Contradiction;
 pub(crate) use self::fs::FileSystem;
-#[cfg(any(test, feature = "sim"))]
-pub(crate) use self::fs::ReadFiles;
 pub use self::inspect::inspect;
 pub(crate) use self::obsolete::{read_obsolete_log, rename_obsolete_log};
 pub(crate) use self::os_fs::{OsFiles, sync_parent};

@@ -25,7 +25,7 @@ pub(super) fn write<F: FileSystem>(files: &F, manifest: &Manifest) -> Result<(),
 
 /// Renames the file, so that the node does not start again. Used if the contradiction cannot be
 /// written to the file, because a rename needs no disk space and no file descriptor.
-pub(super) fn rename_contradicted<F: FileSystem>(files: &F) -> Result<(), StorageError> {
+pub(crate) fn rename_contradicted<F: FileSystem>(files: &F) -> Result<(), StorageError> {
     let renamed = files.rename(NODE_FILE, CONTRADICTED_NODE_FILE).and_then(|()| files.sync_dir());
     renamed.doing(|| format!("rename {}", files.describe(NODE_FILE)))
 }
@@ -47,7 +47,7 @@ pub(super) fn renamed_error<F: ReadFiles>(files: &F) -> StorageError {
 
 /// Reads the file. If `node_name` is given, this node starts with the directory: the file must be
 /// its own, and must not contain a contradiction.
-pub(super) fn read<F: ReadFiles>(
+pub(crate) fn read<F: ReadFiles>(
     files: &F,
     node_name: Option<&str>,
 ) -> Result<Manifest, StorageError> {

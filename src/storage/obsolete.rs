@@ -15,11 +15,10 @@ use std::path::Path;
 use crate::raft::PersistedState;
 
 use super::error::{IoContext, StorageError};
-use super::file_names;
 use super::fs::{FileSystem, ReadFiles};
 use super::os_fs::ReadOnlyDir;
 use super::prefixed_fs::PrefixedFiles;
-use super::recovery;
+use super::{file_names, recovery};
 
 /// This file exists while files are being renamed. An operator must be unlikely to use this name,
 /// because the next start would set the current log aside.
@@ -59,7 +58,7 @@ pub(crate) fn read_obsolete_log(dir: &Path) -> Result<Option<PersistedState>, St
     read_renamed(ReadOnlyDir(dir.to_path_buf()))
 }
 
-pub(super) fn read_renamed<F: ReadFiles>(files: F) -> Result<Option<PersistedState>, StorageError> {
+pub(crate) fn read_renamed<F: ReadFiles>(files: F) -> Result<Option<PersistedState>, StorageError> {
     let files = PrefixedFiles { files, prefix: PREFIX };
     let listing = recovery::list(&files)?;
     match recovery::read(&files, &listing, None) {

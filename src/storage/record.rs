@@ -28,20 +28,20 @@ const HAS_CHANGE: u8 = 0b100;
 
 /// A decoded record. `install` is applied before `change`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct WalRecord {
+pub(crate) struct WalRecord {
     /// The new hard state.
-    pub(super) hard: Option<HardState>,
+    pub(crate) hard: Option<HardState>,
     /// The snapshot that replaces the log.
-    pub(super) install: Option<SnapshotMeta>,
-    pub(super) change: Option<EntriesChange>,
+    pub(crate) install: Option<SnapshotMeta>,
+    pub(crate) change: Option<EntriesChange>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct EntriesChange {
+pub(crate) struct EntriesChange {
     /// The log is truncated after this entry.
-    pub(super) prev_index: Index,
-    pub(super) prev_term: Term,
-    pub(super) entries: Vec<LogEntry>,
+    pub(crate) prev_index: Index,
+    pub(crate) prev_term: Term,
+    pub(crate) entries: Vec<LogEntry>,
 }
 
 /// Encodes a record. `prev` is the index and the term of the entry after which the record changes

@@ -1,9 +1,8 @@
 //! Reads the files of a node and reconstructs its state. Changes nothing: the caller removes the
 //! remains of a crash.
 
-use std::io;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use crate::raft::PersistedState;
 use crate::types::ids::Index;
@@ -30,19 +29,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The files in a directory, by kind.
 #[derive(Default, PartialEq, Eq)]
-pub(super) struct Listing {
+pub(crate) struct Listing {
     pub(super) has_node: bool,
     /// Whether the file `node` was renamed because of a contradiction.
     pub(super) is_contradicted: bool,
     /// In ascending order.
-    pub(super) segments: Vec<u64>,
+    pub(crate) segments: Vec<u64>,
     /// Ordered by index and term.
-    pub(super) snapshots: Vec<String>,
-    pub(super) temporary_files: Vec<String>,
+    pub(crate) snapshots: Vec<String>,
+    pub(crate) temporary_files: Vec<String>,
 }
 
 /// Lists the files. Ignores files that do not belong to the storage.
-pub(super) fn list<F: ReadFiles>(files: &F) -> Result<Listing, StorageError> {
+pub(crate) fn list<F: ReadFiles>(files: &F) -> Result<Listing, StorageError> {
     let mut listing = Listing::default();
     let mut snapshots = Vec::new();
     let listed = files.list().retryable(|| format!("list the directory {}", files.describe("")));
@@ -96,9 +95,9 @@ pub(super) struct LastSegment {
 }
 
 /// The contents of a directory.
-pub(super) struct RecoveredDir {
+pub(crate) struct RecoveredDir {
     pub(super) manifest: Manifest,
-    pub(super) saved: PersistedState,
+    pub(crate) saved: PersistedState,
     /// All segments in order. Empty while the directory is being created.
     pub(super) segments: Vec<SegmentInfo>,
     pub(super) last_segment: Option<LastSegment>,
@@ -109,7 +108,7 @@ pub(super) struct RecoveredDir {
 
 /// Reads a directory whose node may be running. The node may be creating or removing files at the
 /// same time. So an error counts only if the files have stayed the same during two attempts.
-pub(super) fn read_running<F: ReadFiles>(files: &F) -> Result<Option<RecoveredDir>, StorageError> {
+pub(crate) fn read_running<F: ReadFiles>(files: &F) -> Result<Option<RecoveredDir>, StorageError> {
     let mut previous = None;
     let mut attempts = 0;
     loop {
@@ -139,7 +138,7 @@ fn as_temporary(error: StorageError) -> StorageError {
 
 /// Reads the directory. Returns `None` if it contains no log yet. If `node_name` is given, this node
 /// starts with the directory: the log must be its own, and no leader may have contradicted it.
-pub(super) fn read<F: ReadFiles>(
+pub(crate) fn read<F: ReadFiles>(
     files: &F,
     listing: &Listing,
     node_name: Option<&str>,

@@ -11,7 +11,7 @@ use super::record::{EntriesChange, WalRecord};
 
 /// The hard state and the log after some record of the WAL.
 #[derive(Debug)]
-pub(super) struct ReplayedState {
+pub(crate) struct ReplayedState {
     pub(super) hard: HardState,
     pub(super) log: Log,
     /// The last snapshot that replaced the log.
@@ -20,7 +20,7 @@ pub(super) struct ReplayedState {
 
 impl ReplayedState {
     /// Starts with the state in the header of a segment.
-    pub(super) fn new(checkpoint: &Checkpoint) -> ReplayedState {
+    pub(crate) fn new(checkpoint: &Checkpoint) -> ReplayedState {
         let Checkpoint { hard, last_index, last_term } = checkpoint;
         let log = Log::with_base(*last_index, *last_term);
         ReplayedState { hard: hard.clone(), log, installed: None }
@@ -33,7 +33,7 @@ impl ReplayedState {
     }
 
     /// Applies one record. Returns a description of the problem if the record is impossible.
-    pub(super) fn apply(&mut self, record: WalRecord) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, record: WalRecord) -> Result<(), String> {
         if let Some(hard) = record.hard {
             if hard.term < self.hard.term {
                 return Err(format!("the term decreases from {} to {}", self.hard.term, hard.term));

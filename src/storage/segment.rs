@@ -137,7 +137,7 @@ impl<'a> FrameIter<'a> {
 
 /// Returns the length without the zeros at the end. A new segment has many megabytes of them, so
 /// this function compares whole blocks.
-pub(super) fn written_len(bytes: &[u8]) -> usize {
+pub(crate) fn written_len(bytes: &[u8]) -> usize {
     const ZEROS: [u8; 4096] = [0; 4096];
     let blocks = bytes.rchunks(ZEROS.len());
     let unused = blocks.take_while(|block| **block == ZEROS[..block.len()]).map(<[u8]>::len);

@@ -16,8 +16,7 @@ use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::types::encoding::snapshot::SnapshotSink;
 use crate::types::encoding::{self, DecodeError};
 use crate::types::ids::{Index, NodeId, Term};
-use crate::types::snapshot::StoredPart;
-use crate::types::snapshot::{Snapshot, SnapshotMeta};
+use crate::types::snapshot::{Snapshot, SnapshotMeta, StoredPart};
 use crate::types::snapshot_data::SnapshotData;
 
 use super::checked_file::Checksums;
@@ -38,7 +37,7 @@ pub(crate) struct SnapshotWriter<F: FileSystem> {
 
 impl<F: FileSystem> SnapshotWriter<F> {
     /// `block_bytes` is the size of the blocks in which snapshots are written.
-    pub(super) fn new(files: F, node_id: NodeId, block_bytes: usize) -> SnapshotWriter<F> {
+    pub(crate) fn new(files: F, node_id: NodeId, block_bytes: usize) -> SnapshotWriter<F> {
         SnapshotWriter { files, node_id, block_bytes }
     }
 
@@ -96,7 +95,7 @@ impl<F: FileSystem> SnapshotWriter<F> {
     }
 
     /// Saves a snapshot and returns when it is durable. It may already be in its temporary file.
-    pub(super) fn save_as(&self, origin: Origin, snapshot: &Snapshot) -> Result<(), StorageError> {
+    pub(crate) fn save_as(&self, origin: Origin, snapshot: &Snapshot) -> Result<(), StorageError> {
         let SnapshotMeta { index, term, length, .. } = snapshot.id;
         assert_eq!(snapshot.data.length(), length, "the length of the snapshot is wrong");
         let (files, name) = (&self.files, file_names::snapshot(index, term));
@@ -139,7 +138,7 @@ impl<F: FileSystem> SnapshotWriter<F> {
 
 /// Stores the snapshots of this node, and those that leaders send. Receives one at a time.
 pub(crate) struct SnapshotStore<F: FileSystem> {
-    writer: SnapshotWriter<F>,
+    pub(super) writer: SnapshotWriter<F>,
     incoming: Option<IncomingSnapshot<F>>,
 }
 
@@ -150,11 +149,6 @@ impl<F: FileSystem> SnapshotStore<F> {
         incoming: Option<IncomingSnapshot<F>>,
     ) -> SnapshotStore<F> {
         SnapshotStore { writer, incoming }
-    }
-
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn writer(&self) -> &SnapshotWriter<F> {
-        &self.writer
     }
 
     /// Saves a snapshot of this node (see `SnapshotWriter::save`). Then removes the file of a

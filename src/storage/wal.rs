@@ -14,14 +14,13 @@ use super::format::{
     Checkpoint, Contradiction, FRAMES_AT, Manifest, Origin, SegmentEnd, frames_end, segment_len,
 };
 use super::fs::{FileSystem, ReadFiles, free_space_after};
-use super::node_file;
-use super::obsolete;
 use super::record::put_record;
 use super::recovery::{self, OrphanFile, RecoveredDir, SegmentInfo};
 use super::segment::FrameBatch;
 use super::snapshot_file::IncomingSnapshot;
 use super::snapshots::{SnapshotStore, SnapshotWriter};
 use super::term_index::TermIndex;
+use super::{node_file, obsolete};
 
 /// Length of a segment, unless one batch of records needs more. Disk space is freed in whole
 /// segments.
@@ -76,18 +75,7 @@ impl<F: FileSystem> Wal<F> {
         Wal::open_with(files, node_name, new_node_id, SEGMENT_BYTES, check)
     }
 
-    /// Like `open`, with another segment length and without a check.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn open_sized(
-        files: F,
-        node_name: &str,
-        new_node_id: NodeId,
-        segment_bytes: u64,
-    ) -> Result<(Wal<F>, Recovered), StorageError> {
-        Wal::open_with(files, node_name, new_node_id, segment_bytes, |_| Ok(()))
-    }
-
-    fn open_with(
+    pub(super) fn open_with(
         files: F,
         node_name: &str,
         new_node_id: NodeId,

@@ -24,7 +24,7 @@ pub struct DatagramBatch {
     pub has_silent_receiver: bool,
     /// Whether the system may send several of the datagrams as one packet.
     pub(super) allows_groups: bool,
-    buffers: BatchBuffers,
+    pub(super) buffers: BatchBuffers,
 }
 
 /// The contents of a batch.
@@ -42,34 +42,9 @@ impl DatagramBatch {
         DatagramBatch { to, has_silent_receiver: false, allows_groups: true, buffers }
     }
 
-    /// Creates a batch with copies of these datagrams.
-    #[cfg(test)]
-    pub fn of<D: AsRef<[u8]>>(
-        to: SocketAddr,
-        datagrams: impl IntoIterator<Item = D>,
-    ) -> DatagramBatch {
-        let mut buffers = BatchBuffers::default();
-        for datagram in datagrams {
-            buffers.bytes.extend_from_slice(datagram.as_ref());
-            buffers.ends.push(buffers.bytes.len());
-        }
-        DatagramBatch::new(to, buffers)
-    }
-
     /// Returns the number of datagrams.
     pub fn len(&self) -> usize {
         self.buffers.ends.len()
-    }
-
-    /// Returns the datagrams.
-    #[cfg(any(test, fuzzing, feature = "sim"))]
-    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        let mut start = 0;
-        self.buffers.ends.iter().map(move |end| {
-            let datagram = &self.buffers.bytes[start..*end];
-            start = *end;
-            datagram
-        })
     }
 
     /// Divides the datagrams into groups that the system can send in one call: all datagrams of a
@@ -98,12 +73,6 @@ impl DatagramBatch {
             Some((&bytes[first..end], length))
         })
     }
-}
-
-/// Returns all datagrams with their destinations.
-#[cfg(any(test, fuzzing, feature = "sim"))]
-pub fn datagrams(batches: &[DatagramBatch]) -> impl Iterator<Item = (SocketAddr, &[u8])> {
-    batches.iter().flat_map(|batch| batch.iter().map(|datagram| (batch.to, datagram)))
 }
 
 /// Buffers of sent datagrams, for reuse. A new buffer would be copied while it grows, and each new

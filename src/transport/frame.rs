@@ -37,13 +37,16 @@
 
 use crc32fast::Hasher;
 
+use crate::types::encoding::reader::{Reader, put_varint, varint_len};
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 
 use super::DecodeError;
 use super::message_bytes::MessageSlice;
-use crate::types::encoding::reader::{Reader, put_varint, varint_len};
 
 pub use crate::types::network::LOOPBACK_DATAGRAM;
+
+#[cfg(any(test, fuzzing))]
+pub use super::testing::{open, write_checksum};
 
 /// The first bytes of each datagram.
 const MAGIC: [u8; 4] = *b"KTKI";
@@ -127,13 +130,13 @@ pub struct Header {
 /// Writes frames into a buffer, one after another.
 #[derive(Debug, Default)]
 pub struct FrameWriter {
-    buffer: Vec<u8>,
+    pub(super) buffer: Vec<u8>,
     /// End of the completed frames in the buffer, where the current one starts.
-    start: usize,
+    pub(super) start: usize,
     /// Maximum length of the current frame.
     capacity: usize,
-    parts: usize,
-    integrity: Integrity,
+    pub(super) parts: usize,
+    pub(super) integrity: Integrity,
 }
 
 impl FrameWriter {
@@ -210,12 +213,6 @@ impl FrameWriter {
         self.len() + self.integrity.trailer_bytes()
     }
 
-    /// Returns whether the frame has no parts yet.
-    #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
-        self.parts == 0
-    }
-
     /// Completes the frame, and returns its end in the buffer. `protect` adds the checksum or the
     /// seal to the frame that starts at the given position. Panics if the frame has no parts.
     pub fn complete(&mut self, protect: impl FnOnce(&mut Vec<u8>, usize)) -> usize {
@@ -239,16 +236,6 @@ impl FrameWriter {
         self.buffer.truncate(self.start);
         self.start = 0;
         std::mem::replace(&mut self.buffer, next)
-    }
-
-    /// Adds the checksum and returns the frame.
-    #[cfg(any(test, fuzzing))]
-    pub fn finish(&mut self) -> &[u8] {
-        assert!(self.parts > 0, "the frame has no parts");
-        assert_eq!(self.integrity, Integrity::Checksum, "a sealed frame has no checksum");
-        let frame = &mut self.buffer[self.start..];
-        write_checksum(frame);
-        frame
     }
 }
 
@@ -292,18 +279,6 @@ impl Checksummer {
         hasher.update(&datagram[HEADER_BYTES..]);
         hasher.finalize()
     }
-}
-
-/// Writes the checksum into a single datagram.
-#[cfg(any(test, fuzzing))]
-pub fn write_checksum(datagram: &mut [u8]) {
-    Checksummer::default().write(datagram);
-}
-
-/// Opens a single datagram with a checksum.
-#[cfg(any(test, fuzzing))]
-pub fn open(datagram: &[u8]) -> Result<DatagramFrame<'_>, DecodeError> {
-    Checksummer::default().open(datagram)
 }
 
 /// An opened datagram with a valid checksum or seal. The lengths of its parts are valid, but their

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::cluster::wire::codec;
 use crate::cluster::wire::message::Message;
 use crate::raft::message::{AppendEntries, RaftMessage};
 use crate::types::encoding::entry::{put_entries, put_entry_head};
@@ -17,7 +18,6 @@ use crate::types::limit::Limit;
 
 use super::entry_buffers::EntryBuffers;
 use super::message_bytes::{MessageBody, MessageBytes, value_of};
-use crate::cluster::wire::codec;
 
 /// Minimum length of a value that a message shares with the log. Shorter ones are copied.
 const MIN_SHARED_BYTES: usize = 512;

@@ -1,5 +1,7 @@
 //! Converts messages into datagrams, and datagrams into messages.
 //!
+//! May use: `types`, `raft`, `cluster`.
+//!
 //! ```text
 //!   message ─► codec ─┬─ fits into a datagram ──┬─► datagram_writer ─► crypto ─► datagram
 //!                     └─ too long ─► fragment ──┘
@@ -11,7 +13,7 @@
 //! ```
 //!
 //! - `link` contains the `Transport`, with one link to each other node.
-//! - `codec` encodes a message as a kind byte and a body.
+//! - `cluster::wire::codec` encodes a message as a kind byte and a body.
 //! - `message_encoder` encodes messages with much client data, which they share with the log
 //!   (`message_bytes`). `entry_buffers` reuses the memory for short entries.
 //! - `frame` defines the format of a datagram: several parts under one header.
@@ -25,11 +27,11 @@
 //! - `path` measures how long the datagrams on a path may be.
 //! - `grouping` finds out whether a path drops datagrams that the system sends together.
 //! - `reorder` buffers appends that arrive before their predecessors.
-//! - `udp` sends and receives datagrams. A failed send counts as a lost datagram.
 //!
 //! The transport does not call the protocol. It returns received messages and events, which the
-//! engine passes to the protocol. Apart from `udp`, nothing here performs I/O, reads the clock or
-//! uses random numbers. The time is an argument, and output is returned as bytes.
+//! engine passes to the protocol. Nothing here performs I/O, reads the clock or uses random
+//! numbers. The time is an argument, and output is returned as bytes, which `runtime::udp` sends. A
+//! failed send counts as a lost datagram.
 //!
 //! Received bytes are not trusted. If a datagram cannot be opened or decoded, the result is a
 //! `DecodeError`: it is counted, and no reply is sent. No input makes a decoder panic, or allocate
@@ -55,6 +57,8 @@ mod message_encoder;
 pub mod path;
 pub mod reorder;
 mod round_trip;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) mod testing;
 
 use crate::cluster::wire::codec;
 use crate::cluster::wire::message::Message;

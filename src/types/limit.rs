@@ -2,7 +2,7 @@
 //!
 //! A simulated cluster has little data, so it never fills a queue of thousands of elements. The
 //! code for a full queue would then never run during a fault. Some simulations therefore lower a
-//! random half of these limits, or all of them (`sim/tests/limits.rs`). FoundationDB tests in a
+//! random half of these limits, or all of them (`tests::sim::limits`). FoundationDB tests in a
 //! similar way. Outside of the unit tests, a limit is a constant.
 
 use std::ops::RangeInclusive;
@@ -36,47 +36,11 @@ impl<T: Copy + TryFrom<u64> + TryInto<u64>> Limit<T> {
     #[inline(always)]
     pub fn get(&self) -> T {
         #[cfg(test)]
-        if let Some(value) = lowering::select(self.usual.try_into().unwrap_or(0), &self.lowered) {
+        if let Some(value) =
+            super::testing::lowering::select(self.usual.try_into().unwrap_or(0), &self.lowered)
+        {
             return T::try_from(value).unwrap_or(self.usual);
         }
         self.usual
-    }
-}
-
-#[cfg(test)]
-pub mod lowering {
-    use std::cell::Cell;
-    use std::ops::RangeInclusive;
-
-    use crate::types::rng::Rng;
-
-    thread_local! {
-        static SEED: Cell<Option<u64>> = const { Cell::new(None) };
-        static LOWERS_ALL: Cell<bool> = const { Cell::new(false) };
-    }
-
-    /// Lowers about half of all limits on this thread while `run` executes. The seed selects the
-    /// limits and their values.
-    pub fn with_lowered_limits<R>(seed: u64, run: impl FnOnce() -> R) -> R {
-        SEED.set(Some(seed));
-        let result = run();
-        SEED.set(None);
-        result
-    }
-
-    /// Like `with_lowered_limits`, but lowers all limits.
-    pub fn with_all_limits_lowered<R>(seed: u64, run: impl FnOnce() -> R) -> R {
-        LOWERS_ALL.set(true);
-        let result = with_lowered_limits(seed, run);
-        LOWERS_ALL.set(false);
-        result
-    }
-
-    /// Returns a value in `range` if the limit with these arguments is lowered. The result is the
-    /// same during the whole run.
-    pub(super) fn select(usual: u64, range: &RangeInclusive<u64>) -> Option<u64> {
-        let (low, high) = (*range.start(), *range.end());
-        let mut rng = Rng::new(Rng::new(SEED.get()?).next() ^ (usual << 32) ^ (low << 24) ^ high);
-        (rng.next().is_multiple_of(2) || LOWERS_ALL.get()).then(|| rng.between(low, high))
     }
 }

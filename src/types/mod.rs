@@ -2,6 +2,14 @@
 //! their frozen encodings.
 //!
 //! May use: nothing.
+//!
+//! - `ids` and `role`: terms, indexes, times, the identity of a node, and its role.
+//! - `log_entry`, `internal_entry` and `operation`: log entries and their contents.
+//! - `membership`, `conf_state` and `liveness`: the members, their node ids, and which are up.
+//! - `snapshot` and `snapshot_data`: snapshots and their bytes.
+//! - `encoding`: the formats that datagrams, the log on disk and snapshots have in common.
+//! - `keyring` and `network`: secrets, lengths of datagrams, and address families.
+//! - `limit`, `rng` and `rtt`: limits that tests can lower, random numbers, and round trip times.
 
 pub mod conf_state;
 pub mod encoding;
@@ -19,3 +27,5 @@ pub mod role;
 pub mod rtt;
 pub mod snapshot;
 pub mod snapshot_data;
+#[cfg(any(test, fuzzing, feature = "sim"))]
+pub(crate) mod testing;

@@ -37,6 +37,9 @@ use crate::types::encoding::content;
 use crate::types::encoding::reader::{MAX_VARINT_BYTES, each_varint_byte, put_varint, take_varint};
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance};
 
+#[cfg(any(test, fuzzing))]
+pub(crate) use crate::types::testing::{check_unique_encoding, command};
+
 /// Maximum length of a request id in bytes. The minimum is 1.
 pub(crate) const MAX_ID_BYTES: usize = 256;
 
@@ -184,18 +187,6 @@ pub(crate) fn digest(report: &DigestReport) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// Encodes a command for feature level 1.
-#[cfg(any(test, fuzzing))]
-pub(crate) fn command(
-    buf: CommandBuf,
-    id: Option<&str>,
-    session: Index,
-    seq: u64,
-    floor: u64,
-) -> Bytes {
-    command_since(buf, id, session, seq, floor, None)
-}
-
 /// Encodes a command. `since` is a committed index, or `None` below feature level 2. Without a
 /// request id, the value is usually not copied.
 #[inline]
@@ -316,30 +307,6 @@ impl Command<'_> {
         }
         buf
     }
-}
-
-/// Panics if the bytes are a valid operation that has another encoding.
-#[cfg(any(test, fuzzing))]
-pub(crate) fn check_unique_encoding(bytes: &[u8]) {
-    let session_and_seq = session_and_seq(bytes);
-    let again = match Operation::decode(bytes) {
-        None => return,
-        Some(Operation::Open(instance)) => open(instance),
-        Some(Operation::Renew { session, floor }) => renew(session, floor),
-        Some(Operation::Command(found)) => {
-            assert_eq!(session_and_seq, Some((found.session, found.seq)));
-            let (buf, since) = (found.to_buf(bytes), found.is_checked.then_some(Index(0)));
-            assert_eq!(found.id.map(str::as_bytes).unwrap_or_default(), &bytes[found.id_range]);
-            let since = found.since.or(since);
-            command_since(buf, found.id, found.session, found.seq, found.floor, since)
-        }
-        Some(Operation::Compare) => {
-            let (boot_id, number) = decode_compare(bytes).expect("it is a comparison");
-            compare(boot_id, number)
-        }
-        Some(Operation::Digest(report)) => digest(&report),
-    };
-    assert_eq!(&again[..], bytes, "an operation has two encodings");
 }
 
 #[cfg(test)]

@@ -14,14 +14,6 @@ use ring::digest::{Context, SHA256};
 /// The seed of a node's generators. Anyone who knows it can predict the node's challenges.
 pub type Seed = [u8; 32];
 
-/// Creates a seed for tests and simulations.
-#[cfg(any(test, fuzzing, feature = "sim"))]
-pub fn seed_from(number: u64) -> Seed {
-    let mut seed = Seed::default();
-    seed[..8].copy_from_slice(&number.to_le_bytes());
-    seed
-}
-
 /// The generators of one node.
 #[derive(Clone, Debug)]
 pub struct Generators {
@@ -97,17 +89,6 @@ impl Rng {
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
-    }
-
-    /// Returns the next number that is not 0, for fields where 0 means "none".
-    #[cfg(any(test, fuzzing, feature = "sim"))]
-    pub fn next_nonzero(&mut self) -> u64 {
-        loop {
-            let number = self.next();
-            if number != 0 {
-                return number;
-            }
-        }
     }
 
     /// Returns a number in `low..=high`.

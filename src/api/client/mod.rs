@@ -7,8 +7,6 @@
 
 mod pending;
 mod reply;
-#[cfg(test)]
-mod tests;
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,8 +17,6 @@ use serde_core::de::DeserializeOwned;
 use smallvec::SmallVec;
 
 use crate::api::config;
-#[cfg(doc)]
-use crate::api::error::RequestError;
 use crate::api::recorder::RequestLabel;
 use crate::api::state_machine::StateMachine;
 use crate::types::encoding::command_buf::CommandBuf;
@@ -29,6 +25,9 @@ use crate::types::encoding::json::{encode, encode_exactly};
 use crate::types::membership::ConfChange;
 use crate::types::membership::address::NodeAddress;
 use crate::types::operation::MAX_ID_BYTES;
+
+#[cfg(doc)]
+use crate::api::error::RequestError;
 
 pub use self::pending::Pending;
 pub use self::reply::Reply;
@@ -540,4 +539,161 @@ fn check_name(name: &str) -> Result<(), String> {
 /// Checks an address with the rules of the config file.
 fn check_address(address: &NodeAddress) -> Result<(), String> {
     config::address_problem(address).map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use serde_json::{Value, json};
+
+    use crate::types::encoding::json::MAX_DEPTH;
+
+    use super::*;
+
+    fn deep(levels: usize) -> String {
+        "[".repeat(levels) + &"]".repeat(levels)
+    }
+
+    fn deep_value(levels: usize) -> Value {
+        (0..levels).fold(Value::Null, |inner, _| json!([inner]))
+    }
+
+    #[track_caller]
+    fn json_of(request: Request) -> String {
+        match request.kind {
+            RequestKind::Command { buf, .. } => String::from_utf8(buf.value().to_vec()).unwrap(),
+            RequestKind::Read { query: StateQuery::Json(json), .. } => {
+                String::from_utf8(json.to_vec()).unwrap()
+            }
+            RequestKind::Read { query, .. } => panic!("{query:?}"),
+            RequestKind::Change(conf_change) => panic!("{conf_change:?}"),
+            RequestKind::Compare => panic!("a comparison"),
+            RequestKind::Invalid { reason } => panic!("{reason}"),
+        }
+    }
+
+    #[track_caller]
+    fn reason_of(request: Request) -> String {
+        match request.kind {
+            RequestKind::Invalid { reason } => reason,
+            _ => panic!("the request is valid"),
+        }
+    }
+
+    #[test]
+    fn commands_and_queries_are_json() {
+        assert_eq!(json_of(Request::from(json!({"val": 1}))), r#"{"val":1}"#);
+        assert_eq!(json_of(Request::from(&json!("x"))), r#""x""#);
+        assert_eq!(json_of(Request::command("text")), r#""text""#);
+        assert_eq!(json_of(Request::query(&("of", 1))), r#"["of",1]"#);
+        assert_eq!(json_of(Request::command(&BTreeMap::from([(1, 2)]))), r#"{"1":2}"#);
+    }
+
+    #[test]
+    fn any_serializable_value_is_a_command() {
+        #[derive(Clone, Copy, serde::Serialize)]
+        enum Counter {
+            Add(i64),
+            Reset,
+        }
+        assert_eq!(json_of(Counter::Add(1).into()), r#"{"Add":1}"#);
+        assert_eq!(json_of((&Counter::Reset).into()), r#""Reset""#);
+        assert_eq!(json_of("text".into()), r#""text""#);
+        assert_eq!(json_of(Request::from(Counter::Add(2)).id("a")), r#"{"Add":2}"#);
+    }
+
+    #[test]
+    fn numbers_must_be_finite() {
+        for request in [Request::command(&f64::NAN), Request::query(&[Some(f32::INFINITY)])] {
+            assert!(
+                matches!(request.kind, RequestKind::Invalid { reason } if reason.contains("NaN"))
+            );
+        }
+        assert_eq!(json_of(Request::command(&u128::MAX)), u128::MAX.to_string());
+    }
+
+    #[test]
+    fn values_that_cannot_be_encoded_are_invalid() {
+        // A state machine could use this string as the key of an object, which `serde_json` could then
+        // be unable to decode.
+        let reserved = ("set", "$serde_json::private::RawValue");
+        assert!(reason_of(Request::command(&reserved)).contains("reserved"));
+        json_of(Request::command("the key \"$serde_json::private::RawValue\""));
+        let keys = BTreeMap::from([((1, 2), 3)]);
+        assert!(reason_of(Request::command(&keys)).contains("cannot be encoded as JSON"));
+        let keys = BTreeMap::from([(vec![1], 3)]);
+        assert!(reason_of(Request::query(&keys)).contains("cannot be encoded as JSON"));
+    }
+
+    #[test]
+    fn the_maximum_depth_is_that_of_the_parser() {
+        assert!(serde_json::from_str::<Value>(&deep(MAX_DEPTH)).is_ok());
+        assert!(serde_json::from_str::<Value>(&deep(MAX_DEPTH + 1)).is_err());
+        json_of(Request::from(deep_value(MAX_DEPTH)));
+        json_of(Request::command(&deep_value(MAX_DEPTH)));
+        for levels in [MAX_DEPTH + 1, 200] {
+            assert!(reason_of(Request::from(deep_value(levels))).contains("nested too deeply"));
+        }
+    }
+
+    #[test]
+    fn a_failing_serializer_makes_the_request_invalid() {
+        struct Failing;
+        impl Serialize for Failing {
+            fn serialize<S: serde::Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
+                Err(serde::ser::Error::custom("the file is locked"))
+            }
+        }
+        assert!(reason_of(Request::command(&Failing)).contains("the file is locked"));
+        assert!(reason_of(Request::command(&Failing).id("a")).contains("the file is locked"));
+    }
+
+    #[test]
+    fn only_commands_accept_ids_and_ids_have_1_to_256_bytes() {
+        let id_of = |request: Request| match request.kind {
+            RequestKind::Command { id, .. } => id.map(String::from),
+            _ => panic!("not a command"),
+        };
+        let longest = "ä".repeat(128);
+        assert_eq!(id_of(Request::from(json!(1))), None);
+        assert_eq!(id_of(Request::from(json!(1)).id(&longest)), Some(longest.clone()));
+        assert_eq!(id_of(Request::from(json!(1)).id("a").id("b")), Some("b".to_string()));
+        assert!(reason_of(Request::from(json!(1)).id("")).contains("empty"));
+        assert!(reason_of(Request::from(json!(1)).id(longest.clone() + "a")).contains("257"));
+        assert!(reason_of(Request::query(&1).id("a")).contains("query"));
+        assert!(reason_of(Request::lookup("a").id("a")).contains("lookup"));
+        assert!(reason_of(Request::lookup("")).contains("empty"));
+        assert!(reason_of(Request::lookup(longest + "a")).contains("257"));
+    }
+
+    #[test]
+    fn an_address_without_a_port_is_reported_as_it_was_written() {
+        for address in ["127.0.0.1", "node3.example", "node3.example:70000", "fd00::5", "[::1]"] {
+            let reason = reason_of(Request::add_member("x", address));
+            assert!(reason.starts_with(&format!("the port of {address} is missing")), "{reason}");
+        }
+    }
+
+    #[test]
+    fn debug_shows_the_request() {
+        let shown = |request: Request| format!("{request:?}");
+        assert_eq!(shown(Request::from(json!([1]))), "Request::command([1])");
+        assert_eq!(shown(Request::bytes(b"a\0").id("b")), r#"Request::bytes(b"a\x00").id("b")"#);
+        assert_eq!(shown(Request::query(&1)), "Request::query(1)");
+        assert_eq!(shown(Request::local(&1)), "Request::local(1)");
+        assert_eq!(shown(Request::lookup("a")), "Request::lookup(\"a\")");
+        assert!(shown(Request::lookup("")).starts_with("Request::invalid("));
+    }
+
+    /// Otherwise, the address would differ from the same one in a config.
+    #[test]
+    fn the_address_of_a_new_member_is_normalized() {
+        let mapped = NodeAddress::Ip("[::ffff:10.0.0.4]:1".parse().unwrap());
+        let upper_case = NodeAddress::Host("Node3.example".to_string(), 1);
+        for (address, expected) in [(mapped, "10.0.0.4:1"), (upper_case, "node3.example:1")] {
+            let requests = [address, expected.into()].map(|it| Request::add_member("a", it));
+            assert_eq!(format!("{:?}", requests[0]), format!("{:?}", requests[1]));
+        }
+    }
 }

@@ -258,7 +258,181 @@ thread_local! {
 }
 
 /// Returns this thread's waker. If the thread is ending, creates a new one.
-pub(super) fn thread_waker() -> Waker {
+fn thread_waker() -> Waker {
     let new_waker = || Waker::from(Arc::new(ThreadWaker(thread::current())));
     THIS_THREAD.try_with(Waker::clone).unwrap_or_else(|_| new_waker())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use serde_json::json;
+
+    use crate::types::encoding::output::Output;
+
+    use super::*;
+
+    fn reply(index: u64) -> Reply {
+        raw_reply(index).decode()
+    }
+
+    fn raw_reply(index: u64) -> RawReply {
+        RawReply::new(index, 1, Some(Output::Json(json!({"ok": index}))))
+    }
+
+    fn pending() -> (oneshot::Sender<RequestResult>, Pending) {
+        let (sender, receiver) = oneshot::async_channel();
+        (sender, Pending::new(receiver, Process::current()))
+    }
+
+    fn block_on<F: Future + Unpin>(mut future: F) -> F::Output {
+        let waker = thread_waker();
+        loop {
+            match Pin::new(&mut future).poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(output) => return output,
+                Poll::Pending => thread::park(),
+            }
+        }
+    }
+
+    /// A waker that counts its calls.
+    #[derive(Default)]
+    struct Wakes(AtomicUsize);
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    #[test]
+    fn pending_implements_the_usual_traits() {
+        fn check<T: Send + Sync + Unpin + fmt::Debug + 'static>(_: &T) {}
+        let (sender, mut pending) = pending();
+        check(&pending);
+        assert_eq!(format!("{pending:?}"), "Pending { answer: None }");
+        sender.send(Err(RequestError::Stopped)).unwrap();
+        assert_eq!(pending.try_reply(), Err(RequestError::Stopped));
+        assert_eq!(
+            format!("{pending:?}"),
+            "Pending { answer: Some(Err(the node was stopped, and the request was not committed)) }"
+        );
+    }
+
+    #[test]
+    fn all_methods_return_the_same_answer_again() {
+        let (sender, mut pending) = pending();
+        assert_eq!(pending.try_reply(), Ok(None));
+        assert_eq!(pending.wait_timeout(Duration::ZERO), Ok(None));
+        assert_eq!(pending.wait_timeout(Duration::from_millis(1)), Ok(None));
+        sender.send(Ok(raw_reply(4))).unwrap();
+        assert_eq!(block_on(&mut pending), Ok(reply(4)));
+        assert_eq!(block_on(&mut pending), Ok(reply(4)), "polled again after the answer was ready");
+        assert_eq!(pending.try_reply(), Ok(Some(reply(4))));
+        assert_eq!(pending.wait_timeout(Duration::ZERO), Ok(Some(reply(4))));
+        assert_eq!(pending.wait_timeout(Duration::MAX), Ok(Some(reply(4))));
+        assert_eq!(pending.wait(), Ok(reply(4)));
+    }
+
+    #[test]
+    fn the_outcome_is_unknown_if_the_sender_is_dropped() {
+        let (sender, mut pending) = pending();
+        assert_eq!(pending.try_reply(), Ok(None));
+        drop(sender);
+        assert_eq!(pending.try_reply(), Err(RequestError::Unknown));
+        assert_eq!(block_on(&mut pending), Err(RequestError::Unknown));
+        assert_eq!(pending.wait_timeout(Duration::MAX), Err(RequestError::Unknown));
+        assert_eq!(pending.wait(), Err(RequestError::Unknown));
+    }
+
+    #[test]
+    fn a_dropped_pending_does_not_affect_the_sender() {
+        let (sender, mut dropped) = pending();
+        let wakes = Arc::new(Wakes::default());
+        let waker = Waker::from(wakes.clone());
+        assert!(Pin::new(&mut dropped).poll(&mut Context::from_waker(&waker)).is_pending());
+        drop(dropped);
+        assert!(sender.send(Ok(raw_reply(1))).is_err());
+        assert_eq!(wakes.0.load(Ordering::SeqCst), 0);
+        drop(pending());
+    }
+
+    #[test]
+    fn try_reply_does_not_replace_the_waker_of_a_task() {
+        let (sender, mut pending) = pending();
+        let wakes = Arc::new(Wakes::default());
+        let waker = Waker::from(wakes.clone());
+        let mut context = Context::from_waker(&waker);
+        assert!(Pin::new(&mut pending).poll(&mut context).is_pending());
+        assert!(Pin::new(&mut pending).poll(&mut context).is_pending());
+        assert_eq!(pending.try_reply(), Ok(None));
+        sender.send(Ok(raw_reply(1))).unwrap();
+        assert_eq!(wakes.0.load(Ordering::SeqCst), 1);
+        assert_eq!(pending.wait(), Ok(reply(1)));
+    }
+
+    #[test]
+    fn waiting_threads_are_woken() {
+        let threads: Vec<_> = (0..64)
+            .map(|n| {
+                let (sender, mut pending) = pending();
+                let waiting = thread::spawn(move || match n % 4 {
+                    0 => pending.wait(),
+                    1 => block_on(pending),
+                    2 => pending.wait_timeout(Duration::MAX).map(|reply| reply.expect("no limit")),
+                    _ => loop {
+                        match pending.wait_timeout(Duration::from_micros(70)) {
+                            Ok(Some(reply)) => break Ok(reply),
+                            Ok(None) => (),
+                            Err(error) => break Err(error),
+                        }
+                    },
+                });
+                (n, sender, waiting)
+            })
+            .collect();
+        let (answered, unanswered): (Vec<_>, Vec<_>) =
+            threads.into_iter().partition(|(n, ..)| n % 8 < 6);
+        // Most threads are parked by now, but the test does not depend on it.
+        thread::sleep(Duration::from_millis(2));
+        for (n, sender, waiting) in answered {
+            sender.send(Ok(raw_reply(n))).unwrap();
+            assert_eq!(waiting.join().unwrap(), Ok(reply(n)));
+        }
+        for (_, sender, waiting) in unanswered {
+            drop(sender);
+            assert_eq!(waiting.join().unwrap(), Err(RequestError::Unknown));
+        }
+    }
+
+    #[test]
+    fn a_thread_reuses_its_waker() {
+        let (requests, node) = crossbeam_channel::unbounded::<oneshot::Sender<RequestResult>>();
+        let node = thread::spawn(move || {
+            for (n, sender) in node.iter().enumerate() {
+                let _ = sender.send(Ok(raw_reply(n as u64)));
+            }
+        });
+        for n in 0..2000 {
+            let (sender, pending) = pending();
+            requests.send(sender).unwrap();
+            assert_eq!(pending.wait(), Ok(reply(n)));
+        }
+        assert!(thread_waker().will_wake(&thread_waker()));
+        drop(requests);
+        node.join().unwrap();
+    }
+
+    #[test]
+    fn waiting_in_a_callback_does_not_block() {
+        let (sender, mut first) = pending();
+        let _guard = callback_guard::enter();
+        assert_eq!(first.wait_timeout(Duration::MAX), Err(RequestError::InCallback));
+        assert_eq!(first.try_reply(), Ok(None), "the request continues");
+        sender.send(Ok(raw_reply(1))).unwrap();
+        assert_eq!(first.wait(), Ok(reply(1)), "an existing answer is returned");
+        let (_sender, second) = pending();
+        assert_eq!(second.wait(), Err(RequestError::InCallback));
+    }
 }

@@ -124,15 +124,6 @@ impl RawReply {
     }
 }
 
-/// Compares replies as clients see them, so `Output::Text` can equal `Output::Json`.
-#[cfg(test)]
-impl PartialEq for RawReply {
-    fn eq(&self, other: &RawReply) -> bool {
-        let is_error = |reply: &RawReply| matches!(reply.output, Some(Output::Error(_)));
-        is_error(self) == is_error(other) && self.clone().decode() == other.clone().decode()
-    }
-}
-
 /// The result of a request inside of the node.
 pub(crate) type RequestResult = Result<RawReply, RequestError>;
 
@@ -142,6 +133,14 @@ mod tests {
 
     use super::*;
 
+    fn raw_reply(index: u64) -> RawReply {
+        RawReply::new(index, 1, Some(Output::Json(json!({"ok": index}))))
+    }
+
+    fn reply(index: u64) -> Reply {
+        raw_reply(index).decode()
+    }
+
     #[test]
     fn an_empty_tuple_variant_can_be_parsed() {
         #[derive(Debug, PartialEq, serde::Deserialize)]
@@ -150,5 +149,23 @@ mod tests {
         }
         let reply = RawReply::new(1, 1, Some(Output::Json(json!({"Done": []})))).decode();
         assert_eq!(reply.parse::<Answer>().unwrap(), Answer::Done());
+    }
+
+    #[test]
+    fn replies_are_parsed_like_entries() {
+        let reply = Reply { value: json!([7, "a"]), ..reply(1) };
+        assert_eq!(reply.parse::<(u64, &str)>().unwrap(), (7, "a"));
+        assert!(reply.parse::<String>().is_err());
+    }
+
+    /// `value` is `Null` in both cases, which must not be taken for `None`.
+    #[test]
+    fn a_reply_without_a_json_value_is_not_parsed_as_null() {
+        let text = Output::Bytes(u128::MAX.to_string().into());
+        assert_eq!(
+            RawReply::new(1, 1, Some(text)).decode().parse::<Option<u128>>().unwrap(),
+            Some(u128::MAX)
+        );
+        assert!(RawReply::new(1, 1, None).decode().parse::<Option<u8>>().is_err());
     }
 }

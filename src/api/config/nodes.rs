@@ -5,15 +5,16 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
 
-use super::settings::NodeSettings;
-use super::values::{
-    RawConfig, check_key, did_you_mean, join_names, one_of, path, quoted, show, type_error,
-};
 use crate::api::error::Error;
 use crate::types::encoding::entry::{MAX_HOST_BYTES, MAX_NAME_BYTES};
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::{MAX_MEMBERS, MAX_VOTERS};
 use crate::types::network::AddressFamilies;
+
+use super::settings::NodeSettings;
+use super::values::{
+    RawConfig, check_key, did_you_mean, join_names, one_of, path, quoted, show, type_error,
+};
 
 const NODE_KEYS: [&str; 4] = ["ip", "host", "port", "role"];
 const NODE_REMEDY: &str = "write a node such as {\"ip\": \"127.0.0.1\", \"port\": 5565}";

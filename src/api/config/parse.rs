@@ -12,9 +12,10 @@ use std::path::Path;
 use serde_core::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value, json};
 
-use super::values;
 use crate::api::error::Error;
 use crate::types::membership::address::NodeAddress;
+
+use super::values;
 
 /// Maximum size of a config file. A larger file is certainly not a config file.
 const MAX_FILE_BYTES: u64 = 1 << 20;

@@ -13,14 +13,14 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::nodes::{check_directories, check_nodes, name_problem};
-use super::settings::{MAX_VALUE_BYTES, SecretSource, ValidatedConfig};
-use super::values::{RawConfig, check_key, integer, one_of, show, type_error};
 use crate::api::error::Error;
 use crate::types::encoding::entry::MAX_NAME_BYTES;
 use crate::types::keyring::{self, Keyring};
-use crate::types::network::LEAST_BYTES;
-use crate::types::network::LOOPBACK_DATAGRAM;
+use crate::types::network::{LEAST_BYTES, LOOPBACK_DATAGRAM};
+
+use super::nodes::{check_directories, check_nodes, name_problem};
+use super::settings::{MAX_VALUE_BYTES, SecretSource, ValidatedConfig};
+use super::values::{RawConfig, check_key, integer, one_of, show, type_error};
 
 /// The keys of a config.
 const KEYS: [&str; 24] = [

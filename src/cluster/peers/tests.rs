@@ -3,7 +3,8 @@
 use super::*;
 use crate::types::ids::BootId;
 use crate::types::membership::RemovedMember;
-use crate::types::rng::{SecureRng, seed_from};
+use crate::types::rng::SecureRng;
+use crate::types::testing::seed_from;
 
 /// Returns a table whose only peer is b, and an open challenge for b.
 fn challenged() -> (PeerTable, u64) {

@@ -33,7 +33,7 @@ use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
 use crate::rsm::ReplicatedState;
 use crate::types::encoding::snapshot;
 use crate::types::ids::{Index, NodeInstance};
-use crate::types::rng::seed_from;
+use crate::types::testing::seed_from;
 
 use self::cluster::TestCluster;
 use crate::sim::engine_cluster::Network;
@@ -254,8 +254,8 @@ fn a_query_at_a_deposed_leader_waits_for_the_new_leader() {
 /// The size that the protocol assumes for an entry must not be less than its encoded length.
 #[test]
 fn entry_sizes_are_not_underestimated() {
-    use crate::types::encoding::entry::entry_len;
     use crate::types::log_entry::{LogEntry, Payload};
+    use crate::types::testing::entry_len;
 
     for length in [0, 1, 100, 127, 128, 1_200, 16_383, 16_384, 50_000, 1 << 21] {
         let payload = Payload::Client(vec![7; length].into());

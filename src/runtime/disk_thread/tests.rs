@@ -9,7 +9,7 @@ use crate::raft::HardState;
 use crate::runtime::WAKER;
 use crate::sim::sim_fs::{FileOperation, SimFiles};
 use crate::storage::inspect;
-use crate::storage::tests::directories::TempDir;
+use crate::storage::testing::TempDir;
 use crate::types::encoding::snapshot;
 use crate::types::ids::{ClusterId, NodeId, Term};
 use crate::types::log_entry::{LogEntry, Payload};
@@ -40,7 +40,7 @@ fn write_request(records: Vec<WriteBatch>) -> DiskRequest {
 }
 
 fn used_bytes(files: &SimFiles) -> u64 {
-    let names = crate::storage::ReadFiles::list(files).expect("no error");
+    let names = crate::storage::fs::ReadFiles::list(files).expect("no error");
     names.iter().map(|name| files.content(name).expect("a file").len() as u64).sum()
 }
 

@@ -10,7 +10,7 @@ use super::super::*;
 use super::seeds::{run_on_all_cores, seeds};
 use crate::engine::EngineConfig;
 use crate::transport::path::DatagramLimits;
-use crate::types::limit::lowering::{with_all_limits_lowered, with_lowered_limits};
+use crate::types::testing::lowering::{with_all_limits_lowered, with_lowered_limits};
 use crate::{Entry, Fatal, Replicated};
 
 /// Returns a simulation with or without frequent membership changes. The lowest bit of the seed

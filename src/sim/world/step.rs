@@ -6,7 +6,8 @@ use crate::cluster::trace::TraceEvent;
 use crate::cluster::wire::message::{Envelope, Message};
 use crate::engine::{EngineOutput, read_chunk};
 use crate::transport::crypto::DatagramSealer;
-use crate::transport::datagram_batch::{DatagramBatch, datagrams};
+use crate::transport::datagram_batch::DatagramBatch;
+use crate::transport::testing::datagrams;
 use crate::transport::{DatagramPart, decode_part, frame};
 
 use super::super::conditions;

@@ -1,1 +1,3 @@
-//! Tests of `transport`.
+//! Tests of the transport that need several of its files.
+
+mod fragment;

@@ -5,7 +5,7 @@ use crate::types::ids::Time;
 /// Minimum time of a measurement of the arrival rate in microseconds.
 pub(super) const MIN_MEASUREMENT_US: u64 = 1_000;
 /// The rate of a path is the highest arrival rate within this number of measurements.
-pub(super) const RATE_MEASUREMENTS: usize = 8;
+pub(in crate::transport) const RATE_MEASUREMENTS: usize = 8;
 
 /// The arrival rate in one round trip.
 #[derive(Clone, Copy, Debug)]
@@ -17,10 +17,10 @@ pub(super) struct Measurement {
 
 /// Measures how many bytes arrive per microsecond.
 #[derive(Debug, Default)]
-pub(super) struct ArrivalRate {
+pub(in crate::transport) struct ArrivalRate {
     /// The moving average after each of the last measurements, newest first. A measurement takes a
     /// round trip.
-    averages: [f64; RATE_MEASUREMENTS],
+    pub(in crate::transport) averages: [f64; RATE_MEASUREMENTS],
     /// The moving average of all measurements, whether or not the window was full.
     throughput: f64,
     /// When the current measurement started.
@@ -33,12 +33,6 @@ pub(super) struct ArrivalRate {
 }
 
 impl ArrivalRate {
-    /// Replaces the result of `bytes_per_us`.
-    #[cfg(test)]
-    pub(super) fn set_bytes_per_us(&mut self, rate: f64) {
-        self.averages = [rate; RATE_MEASUREMENTS];
-    }
-
     /// Returns the highest recent average, as in BBR. A lower one may only show that a host has
     /// stalled. If the window followed it, the next measurements would be lower, too.
     pub(super) fn bytes_per_us(&self) -> f64 {

@@ -37,8 +37,8 @@ pub enum Priority {
 
 /// Tracks how much of its windows a path may use.
 #[derive(Debug)]
-pub(super) struct WindowShare {
-    pub(super) priority: Priority,
+pub(in crate::transport) struct WindowShare {
+    pub(in crate::transport) priority: Priority,
     usable: f64,
 }
 

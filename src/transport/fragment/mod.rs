@@ -35,22 +35,21 @@
 
 mod arrival_order;
 pub mod parity;
-mod queue_room;
-mod queued_message;
-mod receiver;
+pub(crate) mod queue_room;
+pub(crate) mod queued_message;
+pub(crate) mod receiver;
 mod sender;
 mod silence;
-#[cfg(test)]
-mod tests;
 
 pub use queue_room::{ProposalQueue, QueueRoom};
 pub use queued_message::QueuedKind;
 pub use receiver::FragmentReceiver;
 pub use sender::FragmentSender;
 
-use super::DecodeError;
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::limit::Limit;
+
+use super::DecodeError;
 
 /// Kind byte of a fragment. Messages have smaller kind bytes.
 pub const KIND_FRAGMENT: u8 = 0x40;
@@ -66,9 +65,9 @@ pub const MAX_LONG_BYTES: usize = 2 * ((16 << 20) + 4096);
 pub const MIN_FRAGMENT_BYTES: usize = 256;
 /// Maximum length of the bitmap in an acknowledgement. It covers 2.8 MB of a message on a path with
 /// an MTU of 1,500 bytes.
-const MAX_BITMAP_BYTES: usize = 256;
+pub(crate) const MAX_BITMAP_BYTES: usize = 256;
 /// Number of fragments after the first missing one that are sent and stored.
-const MAX_AHEAD: Limit<u64> = Limit::new(8 * MAX_BITMAP_BYTES as u64, 4..=40);
+pub(crate) const MAX_AHEAD: Limit<u64> = Limit::new(8 * MAX_BITMAP_BYTES as u64, 4..=40);
 
 /// A decoded fragment. Its index and length are consistent with the length of the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

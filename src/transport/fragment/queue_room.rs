@@ -7,7 +7,7 @@ use super::MAX_LONG_BYTES;
 
 /// Maximum number of queued messages, including those in flight. While the send window is open,
 /// there is room for a whole window of appends, even if they have half of the usual length.
-pub(super) const MAX_QUEUE: Limit<usize> = Limit::new(512, 2..=8);
+pub(crate) const MAX_QUEUE: Limit<usize> = Limit::new(512, 2..=8);
 
 /// The room in the queue of long messages to a peer.
 #[derive(Clone, Copy, Debug)]

@@ -33,7 +33,7 @@ enum FragmentState {
 
 /// A fragment that was sent at least once.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SentFragment {
+pub(in crate::transport) struct SentFragment {
     state: FragmentState,
     /// When it was first sent.
     pub(super) first_sent_at: Time,
@@ -70,7 +70,7 @@ impl SentFragment {
 
 /// Identifies a transmission of a fragment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Transmission {
+pub(crate) struct Transmission {
     pub(super) message: u64,
     index: u64,
     pub(super) order: u64,
@@ -88,21 +88,21 @@ pub enum QueuedKind {
 
 /// A message that is queued or in flight.
 #[derive(Debug)]
-pub(super) struct QueuedMessage {
-    pub(super) id: u64,
+pub(crate) struct QueuedMessage {
+    pub(in crate::transport) id: u64,
     /// Identifies the message for the user of `FragmentSender`.
     pub(super) tag: u64,
     pub(super) kind: QueuedKind,
     pub(super) queued_at: Time,
     bytes: MessageBytes,
     /// Maximum length of the parts that contain its fragments.
-    pub(super) part_bytes: usize,
+    pub(in crate::transport) part_bytes: usize,
     fragment_bytes: usize,
-    count: u64,
+    pub(in crate::transport) count: u64,
     /// Number of fragments before the first one that has not arrived.
-    prefix: u64,
+    pub(in crate::transport) prefix: u64,
     /// The sent fragments from `prefix` on, without gaps.
-    sent: VecDeque<SentFragment>,
+    pub(in crate::transport) sent: VecDeque<SentFragment>,
     /// Number of fragments in `sent` that are in flight.
     in_flight: u64,
     /// Number of fragments in `sent` that are lost.
@@ -128,7 +128,7 @@ pub(super) struct QueuedMessage {
 
 impl QueuedMessage {
     /// Splits a message into fragments. Each one fits into a part of `part_bytes` bytes.
-    pub(super) fn new(id: u64, tag: u64, bytes: MessageBytes, part_bytes: usize) -> QueuedMessage {
+    pub(crate) fn new(id: u64, tag: u64, bytes: MessageBytes, part_bytes: usize) -> QueuedMessage {
         let total = bytes.len() as u64;
         // A fragment is at least half as long as a part, so this is an upper limit.
         let count_most = total.div_ceil(part_bytes as u64 / 2);
@@ -167,7 +167,7 @@ impl QueuedMessage {
     }
 
     /// Returns the length of the message in bytes.
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::transport) fn len(&self) -> usize {
         self.bytes.len()
     }
 
@@ -178,7 +178,7 @@ impl QueuedMessage {
     }
 
     /// Returns the number of bytes that the fragments in flight take in the congestion window.
-    pub(super) fn bytes_in_flight(&self) -> usize {
+    pub(in crate::transport) fn bytes_in_flight(&self) -> usize {
         self.in_flight as usize * self.window_bytes()
     }
 
@@ -200,7 +200,7 @@ impl QueuedMessage {
 
     /// Returns the next fragment to send, as its position after the prefix.
     #[inline]
-    pub(super) fn next_due(&self) -> Option<usize> {
+    pub(crate) fn next_due(&self) -> Option<usize> {
         match self.lost {
             0 => self.has_new().then_some(self.sent.len()),
             _ => self.sent.iter().position(|fragment| fragment.state == FragmentState::Lost),
@@ -209,7 +209,7 @@ impl QueuedMessage {
 
     /// Records the transmission of the fragment at position `at` after the prefix.
     #[inline]
-    pub(super) fn on_sent(&mut self, at: usize, now: Time, order: u64) -> Transmission {
+    pub(crate) fn on_sent(&mut self, at: usize, now: Time, order: u64) -> Transmission {
         match self.sent.get_mut(at) {
             Some(lost) => {
                 (lost.state, lost.sent_at, lost.order) = (FragmentState::Sent, now, order);
@@ -232,7 +232,7 @@ impl QueuedMessage {
     }
 
     /// Marks the fragment of a transmission as lost. It must be in flight.
-    pub(super) fn on_lost(&mut self, transmission: Transmission, is_overtaken: bool) {
+    pub(crate) fn on_lost(&mut self, transmission: Transmission, is_overtaken: bool) {
         let fragment = &mut self.sent[(transmission.index - self.prefix) as usize];
         fragment.state = FragmentState::Lost;
         if is_overtaken {
@@ -285,7 +285,7 @@ impl QueuedMessage {
 
     /// Returns the next group that needs a parity, if all fragments were sent. Skips the groups
     /// before the first missing fragment.
-    pub(super) fn next_parity(&self) -> Option<u64> {
+    pub(crate) fn next_parity(&self) -> Option<u64> {
         let group = self.parity_end.max(self.prefix / GROUP_FRAGMENTS);
         let is_sent = self.prefix + self.sent.len() as u64 == self.count;
         let is_left = group * GROUP_FRAGMENTS < self.count;
@@ -307,7 +307,7 @@ impl QueuedMessage {
 
     /// Records that the receiver has restored a fragment. Returns `false` if its loss has
     /// already been counted, or if it is not among the sent fragments.
-    pub(super) fn on_restored(&mut self, index: u64) -> bool {
+    pub(crate) fn on_restored(&mut self, index: u64) -> bool {
         let at = index.checked_sub(self.prefix).and_then(|at| usize::try_from(at).ok());
         let Some(fragment) = at.and_then(|at| self.sent.get_mut(at)) else { return false };
         let was_restored = std::mem::replace(&mut fragment.is_restored, true);
@@ -372,13 +372,5 @@ impl QueuedMessage {
             self.progress_at = Some(now);
         }
         has_progress
-    }
-
-    /// Checks all limits that must hold for any input from a peer.
-    #[cfg(any(test, fuzzing))]
-    pub(super) fn check_bounds(&self) {
-        let sent = self.sent.len() as u64;
-        assert!(sent <= MAX_AHEAD.get(), "{sent} fragments of message {} are ahead", self.id);
-        assert!(self.prefix + sent <= self.count, "too many fragments of message {}", self.id);
     }
 }

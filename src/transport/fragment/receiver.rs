@@ -19,32 +19,32 @@ use super::{DecodeError, Fragment, FragmentAck, MAX_AHEAD, put_ack};
 
 /// Maximum number of incomplete messages. It is greater than the number that a sender transmits at
 /// the same time, because messages that the sender has given up remain for a while.
-pub(super) const MAX_MESSAGES: usize = 160;
+pub(crate) const MAX_MESSAGES: usize = 160;
 /// Minimum size of the buffer for a message, unless the message is shorter.
-pub(super) const MIN_BUFFER_BYTES: usize = 320 << 10;
+pub(crate) const MIN_BUFFER_BYTES: usize = 320 << 10;
 /// Number of completed messages that are remembered, so that late copies of their fragments are
 /// recognized.
-const MAX_COMPLETED: Limit<usize> = Limit::new(192, 1..=7);
+pub(in crate::transport) const MAX_COMPLETED: Limit<usize> = Limit::new(192, 1..=7);
 /// Maximum number of messages that wait for an acknowledgement. Further messages are acknowledged
 /// when their fragments are sent again.
-pub(super) const MAX_TO_ACKNOWLEDGE: Limit<usize> = Limit::new(192, 1..=9);
+pub(crate) const MAX_TO_ACKNOWLEDGE: Limit<usize> = Limit::new(192, 1..=9);
 /// A message without a new fragment for this time no longer counts as arriving, in microseconds. On
 /// a slow link, the windows of other receivers cause pauses of several hundred milliseconds.
 const MAX_PAUSE_US: u64 = 1_000_000;
 
 /// The received fragments of one message.
 #[derive(Debug)]
-struct Reassembly {
+pub(in crate::transport) struct Reassembly {
     total_bytes: u64,
     fragment_bytes: u64,
     /// The highest `Fragment::order`.
     newest_order: u64,
     /// Number of fragments before the first missing one.
-    prefix_count: u64,
+    pub(in crate::transport) prefix_count: u64,
     /// The data of these fragments.
-    prefix: Vec<u8>,
+    pub(in crate::transport) prefix: Vec<u8>,
     /// Fragments after the first missing one, by index.
-    ahead: BTreeMap<u64, Box<[u8]>>,
+    pub(in crate::transport) ahead: BTreeMap<u64, Box<[u8]>>,
     /// When the first fragment arrived.
     started_at: Time,
     /// When the last new fragment arrived.
@@ -65,12 +65,12 @@ impl Reassembly {
         }
     }
 
-    fn stored_bytes(&self) -> usize {
+    pub(in crate::transport) fn stored_bytes(&self) -> usize {
         self.prefix.len() + self.ahead_bytes()
     }
 
     /// Returns the total length of the fragments after the first missing one.
-    fn ahead_bytes(&self) -> usize {
+    pub(in crate::transport) fn ahead_bytes(&self) -> usize {
         self.ahead.values().map(|bytes| bytes.len()).sum()
     }
 
@@ -135,7 +135,7 @@ impl Reassembly {
 
 /// A completed message.
 #[derive(Debug)]
-struct Completed {
+pub(in crate::transport) struct Completed {
     id: u64,
     fragment_count: u64,
     /// The highest `Fragment::order`.
@@ -145,22 +145,22 @@ struct Completed {
 /// Receives the long messages of one instance of a peer.
 #[derive(Debug)]
 pub struct FragmentReceiver {
-    limit_bytes: usize,
+    pub(in crate::transport) limit_bytes: usize,
     age_us: u64,
     /// Total length of all stored fragments.
-    stored_bytes: usize,
-    messages: BTreeMap<u64, Reassembly>,
+    pub(in crate::transport) stored_bytes: usize,
+    pub(in crate::transport) messages: BTreeMap<u64, Reassembly>,
     /// The most recently completed messages.
-    completed: VecDeque<Completed>,
+    pub(in crate::transport) completed: VecDeque<Completed>,
     /// Messages to acknowledge.
-    to_acknowledge: BTreeSet<u64>,
+    pub(in crate::transport) to_acknowledge: BTreeSet<u64>,
     /// Messages that were acknowledged last. Their acknowledgements are repeated with the next
     /// ones.
     to_repeat: Vec<u64>,
     /// Restored fragments that have not been reported yet.
-    restored: Vec<Restored>,
+    pub(in crate::transport) restored: Vec<Restored>,
     ack_number: u64,
-    evicted: u64,
+    pub(in crate::transport) evicted: u64,
     bitmap: Vec<u8>,
     part: Vec<u8>,
 }
@@ -350,18 +350,6 @@ impl FragmentReceiver {
         Some(oldest.plus(self.age_us))
     }
 
-    /// Returns the total length of all stored fragments.
-    #[cfg(any(test, fuzzing, feature = "sim"))]
-    pub fn stored_bytes(&self) -> usize {
-        self.stored_bytes
-    }
-
-    #[cfg(test)]
-    /// Returns the number of messages that were dropped before they were complete.
-    pub fn evicted(&self) -> u64 {
-        self.evicted
-    }
-
     fn acknowledge(&mut self, id: u64) {
         // Most fragments belong to the newest message, and need no search.
         let is_last = self.to_acknowledge.last() == Some(&id);
@@ -407,51 +395,5 @@ impl FragmentReceiver {
         let (fragment_count, newest_order) = (assembly.prefix_count, assembly.newest_order);
         self.completed.push_back(Completed { id, fragment_count, newest_order });
         Some(assembly.prefix.into())
-    }
-}
-
-#[cfg(any(test, fuzzing))]
-impl FragmentReceiver {
-    /// Returns the allocated memory in bytes.
-    pub(super) fn reserved_bytes(&self) -> usize {
-        let reserved = |assembly: &Reassembly| assembly.prefix.capacity() + assembly.ahead_bytes();
-        self.messages.values().map(reserved).sum()
-    }
-
-    /// Checks all limits that must hold for any input from a peer.
-    pub fn check_bounds(&self) {
-        let stored_bytes: usize = self.messages.values().map(Reassembly::stored_bytes).sum();
-        assert_eq!(stored_bytes, self.stored_bytes, "wrong total of stored bytes");
-        assert!(stored_bytes <= self.limit_bytes, "{stored_bytes} bytes are stored");
-        let reserved_bytes = self.reserved_bytes();
-        assert!(
-            reserved_bytes <= 2 * stored_bytes + self.messages.len() * MIN_BUFFER_BYTES,
-            "{reserved_bytes} bytes allocated for {stored_bytes}"
-        );
-        assert!(self.messages.len() <= MAX_MESSAGES, "{} messages", self.messages.len());
-        assert!(
-            self.restored.len() <= MAX_TO_ACKNOWLEDGE.get(),
-            "{} restored",
-            self.restored.len()
-        );
-        assert!(self.completed.len() <= MAX_COMPLETED.get(), "{} completed", self.completed.len());
-        assert!(
-            self.to_acknowledge.len() <= MAX_TO_ACKNOWLEDGE.get(),
-            "{} to acknowledge",
-            self.to_acknowledge.len()
-        );
-        for assembly in self.messages.values() {
-            let reach = assembly.prefix_count + 1..=assembly.prefix_count + MAX_AHEAD.get();
-            let out_of_reach = assembly.ahead.keys().find(|index| !reach.contains(index));
-            assert_eq!(out_of_reach, None, "fragment outside the bitmap");
-        }
-    }
-}
-
-#[cfg(test)]
-impl FragmentReceiver {
-    /// Returns the number of incomplete messages.
-    pub(super) fn messages(&self) -> usize {
-        self.messages.len()
     }
 }

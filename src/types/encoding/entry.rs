@@ -83,7 +83,7 @@ pub fn put_entries(entries: &[LogEntry], mut term_before: Term, out: &mut Vec<u8
 
 /// Appends an entry. `term_before` is the term of the previous entry. For the first entry of a
 /// message, it is the term of the message.
-fn put_entry(entry: &LogEntry, term_before: Term, out: &mut Vec<u8>) {
+pub(in crate::types) fn put_entry(entry: &LogEntry, term_before: Term, out: &mut Vec<u8>) {
     if let Some(client_data) = put_entry_head(entry, term_before, out) {
         out.extend_from_slice(client_data);
     }
@@ -404,13 +404,4 @@ fn take_member(reader: &mut Reader<'_>) -> Result<Member, DecodeError> {
 /// Decodes a term.
 pub fn take_term(reader: &mut Reader<'_>) -> Result<Term, DecodeError> {
     reader.varint().map(Term)
-}
-
-/// Returns the maximum length of the encoded entry in bytes. It can be shorter if the term is
-/// omitted.
-#[cfg(test)]
-pub fn entry_len(entry: &LogEntry) -> usize {
-    let mut out = Vec::new();
-    put_entry(entry, Term(!entry.term.0), &mut out);
-    out.len()
 }

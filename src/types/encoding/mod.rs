@@ -1,6 +1,9 @@
 //! Encodings that datagrams, the log on disk and snapshots have in common.
 //!
 //! - `content` decodes the values of clients.
+//! - `command_buf` contains the value of a command, with room for its header.
+//! - `json` encodes requests and replies, and `state` the state of a typed state machine. `shape`
+//!   checks their values.
 //! - `output` converts the results of commands and queries.
 //! - `reader` decodes primitive values, and encodes varints.
 //! - `entry` encodes and decodes log entries and memberships.

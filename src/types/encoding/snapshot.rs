@@ -47,6 +47,9 @@ use super::entry::{
 };
 use super::reader::{Reader, put_varint};
 
+#[cfg(test)]
+pub use crate::types::testing::{make, state_bytes};
+
 const VERSION: u8 = 8;
 /// The oldest version that can be read.
 const VERSION_WITHOUT_FINGERPRINT: u8 = 7;
@@ -239,21 +242,6 @@ impl<S: SnapshotSink> io::Write for SnapshotEncoder<S> {
     }
 }
 
-/// Creates a snapshot in memory. `state` is the replicated state after the given entry, without a
-/// state machine.
-#[cfg(test)]
-pub fn make(
-    at: (Index, Term),
-    (members_index, members): (Index, &Membership),
-    liveness: &LivenessTable,
-    state: &[u8],
-) -> Snapshot {
-    let mut draft = SnapshotDraft::new(at, (members_index, members.clone()), liveness.clone());
-    draft.head_mut().extend_from_slice(state);
-    let written = draft.write_to(Vec::new()).and_then(SnapshotEncoder::finish);
-    written.expect("writing to memory does not fail")
-}
-
 /// Decodes a snapshot whose bytes have this checksum. Returns a `DecodeError` if the bytes are
 /// invalid or do not match `id`, and an I/O error if they cannot be read.
 pub fn open(
@@ -339,12 +327,6 @@ pub fn state(snapshot: &Snapshot) -> io::Result<(Bytes, Option<SnapshotReader>)>
     let state = head.slice(head.len() - reader.left()..);
     let rest = || data.slice(machine.start, machine.end - machine.start);
     Ok((state, snapshot.is_complete.then(|| rest().reader())))
-}
-
-/// Returns the replicated state of a snapshot in memory, without a state machine.
-#[cfg(test)]
-pub fn state_bytes(snapshot: &Snapshot) -> Bytes {
-    state(snapshot).expect("reading memory does not fail").0
 }
 
 struct SnapshotHeader {

@@ -41,14 +41,6 @@ impl NodeAddress {
             NodeAddress::Host(_, port) => *port,
         }
     }
-
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn set_port(&mut self, new: u16) {
-        match self {
-            NodeAddress::Ip(address) => address.set_port(new),
-            NodeAddress::Host(_, port) => *port = new,
-        }
-    }
 }
 
 impl fmt::Display for NodeAddress {

@@ -10,17 +10,8 @@
 //! add or remove at most one voter, so any majority before the change overlaps with any majority
 //! after it (thesis §4.1).
 //!
-//! The submodules decide which changes are made, and own what a node knows about the others:
-//!
-//! - `peers` verifies the identity of nodes and finds their addresses.
-//! - `conf_change` carries out the changes that clients request, each of them at most once
-//!   (`permits`).
-//! - `autopilot` makes the changes that the leader decides on its own.
-//! - `settings` compares the settings of the nodes, and `versions` their versions.
-//! - `message` contains the messages for these tasks, and `address` the addresses of nodes.
-//!
-//! They do not send messages and do not write to the log. The caller passes in what they need to
-//! know, and carries out their decisions.
+//! `address` contains the addresses of nodes, and `versions` their versions. `cluster::members`
+//! decides which changes are made, and `cluster::peers` verifies the identity of nodes.
 
 pub mod address;
 pub mod versions;
@@ -119,7 +110,7 @@ pub struct RecordedConfChange {
 }
 
 /// The requests that caused the last changes of the membership. They let every leader find out
-/// whether a request was carried out (`permits`).
+/// whether a request was carried out (`cluster::members::permits`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ConfChangeHistory {
     /// The latest requests, in order of index.

@@ -20,8 +20,9 @@ use crate::raft::role_state::RoleState;
 use crate::sim::checker::durability::{DURABLE_FIRST, acknowledged_by, term_of, vote_in};
 use crate::types::encoding;
 use crate::types::ids::{Index, NodeInstance, Term, Time};
-use crate::types::rng::{SecureRng, seed_from};
+use crate::types::rng::SecureRng;
 use crate::types::snapshot::SnapshotMeta;
+use crate::types::testing::seed_from;
 
 /// Inputs for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

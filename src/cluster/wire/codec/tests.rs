@@ -4,11 +4,12 @@ use proptest::prelude::*;
 use super::*;
 use crate::cluster::wire::membership::Hello;
 use crate::sim::fuzz::message_of;
-use crate::types::encoding::entry::{ENTRY_HAS_TERM, MAX_HOST_BYTES, entry_len, put_member};
+use crate::types::encoding::entry::{ENTRY_HAS_TERM, MAX_HOST_BYTES, put_member};
 use crate::types::encoding::reader::varint_len;
 use crate::types::ids::{NodeId, Term};
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::membership::{MAX_MEMBERS, Member, MemberRole};
+use crate::types::testing::entry_len;
 
 fn encoded(message: &Message) -> Vec<u8> {
     let mut out = Vec::new();

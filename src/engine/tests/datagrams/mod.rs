@@ -11,8 +11,8 @@ use crate::engine::{Engine, EngineOutput};
 use crate::raft::message::{Heartbeat, RaftMessage};
 use crate::sim::engine_cluster::Network;
 use crate::sim::harness::SECOND;
-use crate::transport::datagram_batch::datagrams;
 use crate::transport::frame::{self, FrameWriter, Integrity};
+use crate::transport::testing::datagrams;
 use crate::types::keyring::Keyring;
 
 /// Commits short, medium and long values, at the leader and at a follower.

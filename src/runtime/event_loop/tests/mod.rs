@@ -19,7 +19,7 @@ use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
 use crate::raft::{HardState, Raft};
 use crate::runtime::mailbox::{RequestLimiter, RunState};
 use crate::runtime::resources::open_resources;
-use crate::storage::tests::directories::TempDir;
+use crate::storage::testing::TempDir;
 use crate::types::encoding::output::{LARGE_BUFFER_BYTES, Output};
 use crate::types::encoding::snapshot;
 use crate::types::ids::{ClusterId, Term};
@@ -271,7 +271,7 @@ fn a_host_with_another_ip_version_causes_a_warning() {
         event_loop.resolver.resolve(NodeAddress::Host("::1".to_string(), 1));
         let input = next_run_input(event_loop);
         assert!(event_loop.take_run_input(input, Time(0)).is_ok());
-        let events = crate::api::program_log::tests::logged_by(|| flush(event_loop, Time(0)));
+        let events = crate::api::testing::logged_by(|| flush(event_loop, Time(0)));
         assert!(events.iter().any(|event| event["message"].contains("only IPv6")), "{events:?}");
     });
 }

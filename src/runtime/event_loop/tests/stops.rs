@@ -93,9 +93,7 @@ fn a_write_that_fails_during_a_stop_is_logged() {
     let (config, poll, mailbox) = single_node();
     let event_loop = start(&config, &poll, &mailbox);
     mailbox.enqueue(NodeInput::OfRun(1, RunInput::DiskFailed("disk full".to_string())));
-    let events = crate::api::program_log::tests::logged_by(|| {
-        drop(event_loop.shut_down(StopReason::Stopped))
-    });
+    let events = crate::api::testing::logged_by(|| drop(event_loop.shut_down(StopReason::Stopped)));
     let warnings = events.iter().filter(|event| event["level"] == "WARN");
     let warnings: Vec<&str> = warnings.map(|event| event["message"].as_str()).collect();
     assert_eq!(warnings, ["the last writes are not on disk: disk full"]);

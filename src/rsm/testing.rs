@@ -1,0 +1,134 @@
+//! Functions that only tests use.
+
+use std::collections::VecDeque;
+
+use crate::api::error::BoxError;
+use crate::types::encoding::reader::Reader;
+use crate::types::ids::Index;
+use crate::types::membership::versions::FEATURE_LEVEL;
+
+use super::request_ids::RequestIds;
+use super::sessions::Sessions;
+use super::snapshot::take_state;
+use super::value_cache::ValueCache;
+use super::{AgreedState, ReplicatedState, SessionOutcome};
+
+impl ReplicatedState {
+    /// Returns the complete replicated state as text, to compare nodes.
+    pub fn digest(&self) -> String {
+        let AgreedState {
+            applied,
+            term,
+            program_version,
+            time_us,
+            client_entries,
+            faults,
+            newest,
+            sessions,
+            ids,
+            values,
+        } = &self.state;
+        format!(
+            "{applied} {term} {program_version} {time_us} {client_entries} {faults:?} {newest:?}\n{}\n{}\n{}",
+            sessions.digest(),
+            ids.digest(),
+            values.digest()
+        )
+    }
+
+    /// Returns a snapshot of the current state, followed by that of the state machine.
+    pub fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        let mut bytes = Vec::new();
+        self.encode(&mut bytes);
+        if let Some(view) = self.state_view(FEATURE_LEVEL)? {
+            view(&mut bytes)?;
+        }
+        Ok(bytes)
+    }
+
+    /// Restores the bytes that `snapshot` has returned.
+    pub fn restore_bytes(
+        &mut self,
+        bytes: &[u8],
+        outcomes: &mut Vec<SessionOutcome>,
+    ) -> Result<(), BoxError> {
+        let mut reader = Reader::over(bytes);
+        let state = take_state(&mut reader, &self.limits).is_ok();
+        let has_machine = state && reader.flag() == Ok(true);
+        let machine_bytes = if has_machine { reader.left() } else { 0 };
+        let (state, mut machine_state) = bytes.split_at(bytes.len() - machine_bytes);
+        self.restore(state, Some(&mut machine_state), outcomes)
+    }
+
+    /// Returns the number of slots for replies in all sessions.
+    pub fn reply_slots(&self) -> usize {
+        self.state.sessions.reply_slots()
+    }
+
+    /// Returns the number of slots for replies for which memory is allocated.
+    pub fn reply_capacity(&self) -> usize {
+        self.state.sessions.capacity()
+    }
+
+    /// Returns the number of remembered request ids.
+    pub fn remembered_ids(&self) -> usize {
+        self.state.ids.len()
+    }
+
+    /// Returns the total cost of all cached values in bytes.
+    pub fn cached_bytes(&self) -> usize {
+        self.state.values.bytes()
+    }
+
+    pub fn own_sessions(&self) -> &VecDeque<Index> {
+        &self.own_sessions
+    }
+}
+
+impl RequestIds {
+    pub fn len(&self) -> usize {
+        assert_eq!(self.remembered.len(), self.numbers.len());
+        self.remembered.len()
+    }
+
+    pub fn digest(&self) -> String {
+        let ids =
+            Vec::from_iter(self.remembered.iter().map(|it| (str::from_utf8(&it.id), it.reply)));
+        format!("{} {ids:?} {}", self.first, self.id_bytes)
+    }
+}
+
+impl Sessions {
+    pub fn reply_slots(&self) -> usize {
+        let counted: usize = self.live.iter().map(|session| session.replies.len()).sum();
+        assert_eq!(counted, self.reply_slots);
+        self.reply_slots
+    }
+
+    pub fn capacity(&self) -> usize {
+        self.live.iter().map(|session| session.replies.capacity()).sum()
+    }
+
+    pub fn digest(&self) -> String {
+        format!("{:?}", self.live)
+    }
+}
+
+impl ValueCache {
+    /// Returns the total cost of all values in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the number of slots for which memory is allocated.
+    pub fn capacity(&self) -> usize {
+        self.blocks.iter().map(|block| block.slots.capacity()).sum()
+    }
+
+    pub fn digest(&self) -> String {
+        let cached = (self.first..self.next).map(|number| self.get(number));
+        let cached: Vec<_> =
+            cached.map(|cached| cached.map(|cached| (&cached.encoded, cached.holders))).collect();
+        format!("{} {cached:?} {}", self.first, self.bytes)
+    }
+}

@@ -1,0 +1,393 @@
+//! Tests of the snapshot format, field by field, and of fields with impossible values.
+
+use crate::rsm::ReplyLimits;
+use crate::types::encoding::reader::put_varint;
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::operation::{self, DigestReport};
+
+use super::snapshot::{refusal, snapshot, with_hash_machine};
+use super::{TestEntry, command, instance, open, plain, step, with_floor, with_id};
+
+/// Encoded index, term and value of a reply. The index is 0 if the slot is free.
+type ReplyFields = (u64, u64, u64);
+
+/// Index, term, program version, id and value of the newest command.
+type NewestFields = (u64, u64, u64, Vec<u8>, Vec<u8>);
+
+const FREE: ReplyFields = (0, 0, 0);
+
+#[derive(Clone)]
+struct SessionFields {
+    id: u64,
+    instance: (u64, u64),
+    last_used: u64,
+    floor: u64,
+    reply_slots: Vec<ReplyFields>,
+}
+
+/// The fields of a snapshot.
+#[derive(Clone)]
+struct SnapshotFields {
+    version: u8,
+    applied: u64,
+    term: u64,
+    program_version: u64,
+    time_us: u64,
+    client_entries: u64,
+    skipped_until: u64,
+    /// Only in version 8.
+    diverged_at: u64,
+    newest: Option<NewestFields>,
+    values: (u64, Vec<Vec<u8>>),
+    sessions: Vec<SessionFields>,
+    ids: (u64, Vec<(Vec<u8>, ReplyFields)>),
+    machine: (u8, Vec<u8>),
+}
+
+impl SnapshotFields {
+    fn bytes(&self) -> Vec<u8> {
+        let mut out = vec![self.version];
+        let numbers = |out: &mut Vec<u8>, numbers: &[u64]| {
+            numbers.iter().for_each(|number| put_varint(out, *number));
+        };
+        let text = |out: &mut Vec<u8>, text: &[u8]| {
+            put_varint(out, text.len() as u64);
+            out.extend_from_slice(text);
+        };
+        let reply = |out: &mut Vec<u8>, (index, term, value): ReplyFields| match index {
+            0 => out.push(0),
+            _ => numbers(out, &[index, term, value]),
+        };
+        numbers(&mut out, &[self.applied, self.term, self.program_version, self.time_us]);
+        numbers(&mut out, &[self.client_entries, self.skipped_until]);
+        if self.version == 8 {
+            numbers(&mut out, &[self.diverged_at]);
+        }
+        match &self.newest {
+            Some((index, term, program_version, id, json)) => {
+                numbers(&mut out, &[*index, *term, *program_version]);
+                text(&mut out, id);
+                text(&mut out, json);
+            }
+            None => out.push(0),
+        }
+        numbers(&mut out, &[self.values.0, self.values.1.len() as u64]);
+        for run in self.values.1.chunk_by(|a, b| a.is_empty() == b.is_empty()) {
+            match run[0].is_empty() && self.version >= 7 {
+                true => numbers(&mut out, &[0, run.len() as u64]),
+                false => run.iter().for_each(|json| text(&mut out, json)),
+            }
+        }
+        put_varint(&mut out, self.sessions.len() as u64);
+        for SessionFields { id, instance, last_used, floor, reply_slots } in &self.sessions {
+            put_varint(&mut out, *id);
+            out.extend_from_slice(&instance.0.to_le_bytes());
+            out.extend_from_slice(&instance.1.to_le_bytes());
+            numbers(&mut out, &[*last_used, *floor, reply_slots.len() as u64]);
+            reply_slots.iter().for_each(|slot| reply(&mut out, *slot));
+        }
+        numbers(&mut out, &[self.ids.0, self.ids.1.len() as u64]);
+        for (id, first) in &self.ids.1 {
+            text(&mut out, id);
+            reply(&mut out, *first);
+        }
+        out.push(self.machine.0);
+        out.extend_from_slice(&self.machine.1);
+        out
+    }
+}
+
+fn limits() -> ReplyLimits {
+    ReplyLimits {
+        session_span: 5,
+        max_sessions: 3,
+        window: 16,
+        max_replies: 12,
+        max_ids: 6,
+        max_kept_bytes: 4 * 32,
+    }
+}
+
+/// The snapshot after the log of `the_encoding_matches_the_documented_format`.
+fn fields() -> SnapshotFields {
+    let (first, null) = ((4, 2, 2), (8, 3, 0));
+    let reply_slots = vec![FREE, FREE, first, null];
+    SnapshotFields {
+        version: 7,
+        applied: 9,
+        term: 3,
+        program_version: 5,
+        time_us: 300,
+        client_entries: 8,
+        skipped_until: 0,
+        diverged_at: 0,
+        newest: Some((8, 3, 5, b"b".to_vec(), b"0".to_vec())),
+        values: (1, vec![b"\"xxxxx\"".to_vec(), vec![]]),
+        sessions: vec![
+            SessionFields {
+                id: 1,
+                instance: (1, 1),
+                last_used: 6,
+                floor: 1,
+                reply_slots: vec![first],
+            },
+            SessionFields { id: 2, instance: (1, 2), last_used: 7, floor: 7, reply_slots },
+        ],
+        ids: (0, vec![(b"a".to_vec(), first), (b"b".to_vec(), null)]),
+        machine: (1, (((4 + 5) * 31 + 5 + 3) * 31 + 8u64).to_le_bytes().to_vec()),
+    }
+}
+
+#[test]
+fn the_encoding_matches_the_documented_format() {
+    let mut rsm = with_hash_machine(instance(1), &limits());
+    let in_term_2 = [
+        open(1),
+        open(2),
+        TestEntry::Internal,
+        TestEntry::Command { session: 2, seq: 9, floor: 7, id: Some("a".to_string()), json: 5 },
+        command(1, 0, 3),
+        TestEntry::Renew { session: 1, floor: 1 },
+        with_id(1, 1, "a", 9),
+    ];
+    for entry in &in_term_2 {
+        match entry {
+            TestEntry::Internal => {
+                rsm.skip(Index(3), Term(2));
+                rsm.set_program_version(5);
+                rsm.tick(300);
+            }
+            entry => drop(step(&mut rsm, 2, entry)),
+        }
+    }
+    let null =
+        TestEntry::Command { session: 2, seq: 10, floor: 7, id: Some("b".to_string()), json: 0 };
+    step(&mut rsm, 3, &null);
+    step(&mut rsm, 3, &TestEntry::Undecodable);
+    assert_eq!(snapshot(&rsm), fields().bytes());
+
+    let empty = [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0];
+    assert_eq!(snapshot(&plain()), empty);
+}
+
+#[test]
+fn a_snapshot_of_version_6_can_be_restored() {
+    let mut fields = fields();
+    fields.values.1.push(vec![]);
+    let old = SnapshotFields { version: 6, ..fields.clone() };
+    let mut rsm = with_hash_machine(instance(1), &limits());
+    rsm.restore_bytes(&old.bytes(), &mut Vec::new()).expect("a valid snapshot");
+    assert_eq!(snapshot(&rsm), fields.bytes());
+}
+
+type Change = fn(&mut SnapshotFields);
+
+/// In each case, one part of the snapshot has an extreme value that is still accepted.
+#[test]
+fn states_that_a_log_can_produce_are_accepted() {
+    let cases: [(&str, Change); 11] = [
+        ("unchanged", |_| {}),
+        ("the highest index", |fields| fields.applied = (1 << 62) - 1),
+        ("no internal entries", |fields| fields.applied = 8),
+        ("all values were dropped", |fields| fields.values = (3, vec![])),
+        ("one value for each entry", |fields| fields.values = (9, vec![])),
+        ("values at the size limit", |fields| fields.values.1[0] = vec![b'1'; 96]),
+        ("a value that was not kept", |fields| fields.ids.1[1].1.2 = 1),
+        ("a session last used by the first entry", |fields| {
+            fields.client_entries = 5;
+            (fields.sessions[0].last_used, fields.sessions[1].last_used) = (1, 5);
+        }),
+        ("a session that expires with the next entry", |fields| fields.sessions[0].last_used = 3),
+        ("the highest sequence number", |fields| fields.sessions[0].floor = u64::MAX),
+        ("one id for each entry", |fields| fields.ids.0 = 6),
+    ];
+    for (what, change) in cases {
+        let mut fields = fields();
+        change(&mut fields);
+        let mut rsm = with_hash_machine(instance(5), &limits());
+        let result = rsm.restore_bytes(&fields.bytes(), &mut Vec::new());
+        assert!(result.is_ok(), "{what}: {result:?}");
+        assert_eq!(snapshot(&rsm), fields.bytes(), "{what}");
+        for seq in 1..12 {
+            step(&mut rsm, 3, &with_floor(2, seq + 7, seq));
+        }
+    }
+}
+
+/// Checks the error of each case: description, expected part of the text, change.
+fn check(cases: &[(&str, &str, Change)]) {
+    for (what, expected, change) in cases {
+        let mut fields = fields();
+        change(&mut fields);
+        let text = refusal(&mut with_hash_machine(instance(1), &limits()), &fields.bytes());
+        assert!(text.contains(expected), "{what}: {text}");
+    }
+}
+
+#[test]
+fn the_faults_of_a_state_are_restored_and_saved_again() {
+    let bytes = SnapshotFields { version: 8, skipped_until: 7, diverged_at: 5, ..fields() }.bytes();
+    let mut rsm = with_hash_machine(instance(1), &limits());
+    rsm.restore_bytes(&bytes, &mut Vec::new()).expect("a valid snapshot");
+    assert_eq!((rsm.faults().skipped_until, rsm.faults().diverged_at), (7, Some(Index(5))));
+    assert_eq!(snapshot(&rsm), bytes);
+}
+
+#[test]
+fn a_verdict_needs_a_snapshot_if_the_last_one_covers_its_comparison() {
+    for has_snapshot in [false, true] {
+        let mut rsm = with_hash_machine(instance(1), &limits());
+        let own = instance(1).node_id;
+        rsm.apply(Index(1), Term(1), &operation::compare(instance(1).boot_id, 1), &mut Vec::new());
+        if has_snapshot {
+            rsm.on_snapshot();
+        }
+        for (index, node_id) in (2..).zip([own, NodeId(77), NodeId(78)]) {
+            let digest = Some(u64::from(node_id == own));
+            let report = DigestReport {
+                index: Index(1),
+                node_id,
+                program_version: 0,
+                voters: 3,
+                is_voter: true,
+                digest,
+            };
+            rsm.apply(Index(index), Term(1), &operation::digest(&report), &mut Vec::new());
+        }
+        assert_eq!(rsm.faults().diverged_at, Some(Index(1)));
+        assert_eq!(rsm.needs_snapshot(), has_snapshot);
+        rsm.on_snapshot();
+        assert!(!rsm.needs_snapshot());
+    }
+}
+
+#[test]
+fn impossible_headers_are_refused() {
+    check(&[
+        ("another version", "version", |fields| fields.version = 1),
+        ("an index above the limit", "client entries", |fields| fields.applied = 1 << 62),
+        ("more client entries than entries", "10 client", |fields| fields.client_entries = 10),
+        ("a skipped command that does not exist", "skipped_until: 9", |fields| {
+            fields.skipped_until = 9
+        }),
+        ("a needless version", "not necessary", |fields| fields.version = 8),
+        ("a comparison after the last entry", "diverged_at", |fields| {
+            (fields.version, fields.diverged_at) = (8, 10);
+        }),
+        ("the newest command after the last entry", "entry 10", |fields| {
+            fields.newest = Some((10, 3, 5, vec![], b"0".to_vec()));
+        }),
+        ("the newest command in a later term", "of term 4", |fields| {
+            fields.newest = Some((8, 4, 5, vec![], b"0".to_vec()));
+        }),
+        ("an id that is too long", "an id of 257 bytes", |fields| {
+            fields.newest = Some((8, 3, 5, vec![b'i'; 257], b"0".to_vec()));
+        }),
+        ("an id that is not UTF-8", "malformed", |fields| {
+            fields.newest = Some((8, 3, 5, vec![0xff], b"0".to_vec()));
+        }),
+        ("no value", "a value of 0 bytes", |fields| {
+            fields.newest = Some((8, 3, 5, vec![], vec![]))
+        }),
+        ("JSON that is not UTF-8", "a value of 1 bytes", |fields| {
+            fields.newest = Some((8, 3, 5, vec![], vec![0xff]));
+        }),
+        ("an invalid flag for the state machine", "malformed", |fields| fields.machine.0 = 2),
+    ]);
+    let empty = |term| [7, 0, term, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0];
+    assert!(plain().restore_bytes(&empty(0), &mut Vec::new()).is_ok());
+    assert!(refusal(&mut plain(), &empty(1)).contains("up to entry 0 of term 1"));
+    let longer = [&empty(0)[..], &[0]].concat();
+    assert!(refusal(&mut plain(), &longer).contains("trailing"));
+}
+
+#[test]
+fn impossible_values_are_refused() {
+    check(&[
+        ("number 0, which means Null", "values from number 0", |fields| fields.values.0 = 0),
+        ("more values than entries", "values from number 8", |fields| fields.values.0 = 8),
+        ("a number far too high", "values from", |fields| fields.values.0 = u64::MAX),
+        ("values without holders", "value 3 has no holder", |fields| fields.values.0 = 3),
+        ("a held value without bytes", "ValueRef(1) does not exist", |fields| {
+            fields.values.1[0].clear()
+        }),
+        ("an empty first value", "first value, number 3", |fields| {
+            fields.values = (3, vec![vec![]])
+        }),
+        ("a value without a holder", "value 2 has no holder", |fields| {
+            fields.values.1[1] = b"7".to_vec();
+        }),
+        ("values above the size limit", "values of 129 bytes", |fields| {
+            fields.values.1[0] = vec![b'1'; 97];
+        }),
+        ("too many values", "too_many", |fields| fields.values.1 = vec![vec![]; 5]),
+        ("a reference to a future value", "ValueRef(3) does not exist", |fields| {
+            fields.ids.1[1].1.2 = 4;
+        }),
+        ("a reference above all values", "does not exist", |fields| fields.ids.1[1].1.2 = u64::MAX),
+    ]);
+}
+
+#[test]
+fn impossible_sessions_are_refused() {
+    check(&[
+        ("opened before the first entry", "session 0", |fields| fields.sessions[0].id = 0),
+        ("out of order", "follows session 2", |fields| fields.sessions.swap(0, 1)),
+        ("duplicate session", "follows session 1", |fields| fields.sessions[1].id = 1),
+        ("opened by a future entry", "session 10", |fields| fields.sessions[1].id = 10),
+        ("without a node id", "session 1", |fields| fields.sessions[0].instance.0 = 0),
+        ("without a boot id", "session 1", |fields| fields.sessions[0].instance.1 = 0),
+        ("two sessions of one node instance", "follows session 1", |fields| {
+            fields.sessions[0].instance.1 = 2
+        }),
+        ("never used", "client entry 0 of 5", |fields| {
+            fields.client_entries = 5;
+            (fields.sessions[0].last_used, fields.sessions[1].last_used) = (0, 5);
+        }),
+        ("used by a future entry", "client entry 9", |fields| fields.sessions[0].last_used = 9),
+        ("expired", "client entry 2", |fields| fields.sessions[0].last_used = 2),
+        ("sequence numbers that overflow", "4 reply slots from", |fields| {
+            fields.sessions[1].floor = u64::MAX - 2
+        }),
+        ("a free last slot", "is free", |fields| fields.sessions[1].reply_slots.push(FREE)),
+        ("a ring buffer that is too long", "too_many", |fields| {
+            fields.sessions[1].reply_slots = vec![(4, 2, 2); 17]
+        }),
+        ("too many", "too_many", |fields| {
+            for id in 3..5 {
+                let instance = (2, id);
+                fields.sessions.push(SessionFields { id, instance, ..fields.sessions[0].clone() });
+            }
+        }),
+        ("too many slots in total", "25 reply slots", |fields| {
+            fields.sessions[0].reply_slots = vec![(4, 2, 2); 12];
+            fields.sessions[1].reply_slots = vec![(4, 2, 2); 13];
+        }),
+        ("a reply to an entry after the newest command", "entry 9", |fields| {
+            fields.sessions[1].reply_slots[3].0 = 9;
+        }),
+        ("a reply of a later term", "of term 4", |fields| fields.sessions[1].reply_slots[3].1 = 4),
+        ("replies without a command", "the newest command is (0, 0)", |fields| {
+            fields.newest = None
+        }),
+    ]);
+}
+
+#[test]
+fn impossible_ids_are_refused() {
+    check(&[
+        ("more ids than entries", "ids from number 7", |fields| fields.ids.0 = 7),
+        ("a number far too high", "ids from", |fields| fields.ids.0 = u64::MAX),
+        ("an empty id", "id \"\"", |fields| fields.ids.1[0].0.clear()),
+        ("a long id", "id \"iii", |fields| fields.ids.1[0].0 = vec![b'i'; 257]),
+        ("an id that is not UTF-8", "malformed", |fields| fields.ids.1[0].0 = vec![0xff]),
+        ("duplicate id", "duplicate id \"a\"", |fields| fields.ids.1[1].0 = b"a".to_vec()),
+        ("two ids at one index", "id \"b\"", |fields| {
+            fields.ids.1[1] = (b"b".to_vec(), (4, 2, 2));
+        }),
+        ("without a reply", "malformed", |fields| fields.ids.1[1].1 = FREE),
+        ("too many", "too_many", |fields| {
+            fields.ids.1 = (1..8).map(|at| (vec![b'a' + at as u8], (at, 2, 0))).collect();
+        }),
+    ]);
+}
