@@ -1,19 +1,23 @@
 //! The settings of an engine.
 
+use crate::api::config::{Config, NodeSettings};
+use crate::api::error::Error;
 use crate::cluster::ClusterConfig;
-#[cfg(any(test, fuzzing, feature = "sim"))]
+use crate::cluster::backlog::BacklogLimit;
 use crate::cluster::peers::PeerConfig;
+use crate::raft::RaftConfig;
 use crate::transport::path::DatagramLimits;
 use crate::types::keyring::Keyring;
+use crate::types::membership::versions::SupportedVersions;
 
 /// Maximum length of the entries in an append before the path to the peer is known, in bytes.
-pub(crate) const FIRST_APPEND_BYTES: usize = 1_000;
+const FIRST_APPEND_BYTES: usize = 1_000;
 /// Size of the parts in which a received snapshot is stored, in bytes.
-pub(crate) const SNAPSHOT_PART_BYTES: usize = 1 << 20;
+pub(super) const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 
 /// The settings of an engine.
 pub(crate) struct EngineConfig {
-    pub(crate) protocol: ClusterConfig,
+    pub(crate) cluster: ClusterConfig,
     pub(crate) request_timeout_us: u64,
     /// Number of entries between two snapshots.
     pub(crate) snapshot_every: u64,
@@ -37,24 +41,68 @@ pub(crate) struct EngineConfig {
     pub(crate) receive_buffer_bytes: usize,
 }
 
-#[cfg(any(test, fuzzing, feature = "sim"))]
 impl EngineConfig {
-    /// Returns the default settings of a node that keeps its log in memory and uses no secret.
-    pub(crate) fn in_memory(own: PeerConfig, others: Vec<PeerConfig>) -> EngineConfig {
-        EngineConfig {
-            protocol: ClusterConfig::with_defaults(own, others),
-            request_timeout_us: 10_000_000,
-            snapshot_every: 10_000,
-            snapshot_every_bytes: None,
-            tick_us: None,
-            compare_every_us: None,
-            accept_skipped_until: 0,
+    /// Creates the settings of the engine for node `name`. `may_fragment` and `receive_buffer_bytes`
+    /// describe its socket.
+    pub(crate) fn for_node(
+        config: &Config,
+        name: &str,
+        secrets: Option<Keyring>,
+        may_fragment: bool,
+        receive_buffer_bytes: usize,
+    ) -> Result<EngineConfig, Error> {
+        let settings = config.settings();
+        let peer_config = |node: &NodeSettings| PeerConfig {
+            name: node.name.clone(),
+            address: node.address.clone(),
+            voter: node.voter,
+        };
+        let own = peer_config(settings.node(name)?);
+        let others =
+            settings.nodes.iter().filter(|node| node.name != name).map(peer_config).collect();
+        Ok(EngineConfig {
+            cluster: ClusterConfig {
+                own,
+                others,
+                lost_log: None,
+                cluster_name: settings.cluster_name.clone(),
+                versions: SupportedVersions {
+                    program: config.effective_program_version(),
+                    ..SupportedVersions::default()
+                },
+                max_feature_level: settings.max_feature_level,
+                failure_timeout_us: Some(settings.failure_timeout_us),
+                bootstrap_by_majority: settings.bootstrap_by_majority,
+                may_bootstrap: settings.may_bootstrap,
+                has_machine: config.has_state_machine(),
+                unapplied: BacklogLimit::DEFAULT,
+                tail_entries: settings.snapshot_every,
+                append_bytes: FIRST_APPEND_BYTES,
+                raft: RaftConfig {
+                    heartbeat_us: settings.heartbeat_us,
+                    election_timeout_us: settings.election_timeout_us,
+                    snapshot_bytes_per_second: settings.snapshot_bytes_per_second,
+                },
+            },
+            request_timeout_us: settings.request_timeout_us,
+            snapshot_every: settings.snapshot_every,
+            snapshot_every_bytes: settings.snapshot_every_bytes,
+            tick_us: settings.tick_us,
+            accept_skipped_until: settings.accept_skipped_until,
+            compare_every_us: settings.compare_every_us,
             snapshot_part_bytes: SNAPSHOT_PART_BYTES,
-            persistence: Persistence::Memory,
-            secrets: None,
-            datagram_limits: DatagramLimits::WHOLE,
-            receive_buffer_bytes: 4 << 20,
-        }
+            persistence: match settings.data_dir {
+                Some(_) => Persistence::Disk,
+                None => Persistence::Memory,
+            },
+            secrets,
+            datagram_limits: match settings.datagram_bytes {
+                Some(bytes) => DatagramLimits::all(bytes),
+                None if may_fragment => DatagramLimits::SPLIT,
+                None => DatagramLimits::WHOLE,
+            },
+            receive_buffer_bytes,
+        })
     }
 }
 

@@ -12,7 +12,7 @@ pub(crate) struct DatagramCounters {
     pub(crate) received: u64,
     /// Number of datagrams or parts that could not be decoded.
     refused: BTreeMap<DecodeError, u64>,
-    /// Number of messages that the protocol dropped.
+    /// Number of messages that `Cluster` dropped.
     dropped: BTreeMap<InputError, u64>,
 }
 
@@ -22,7 +22,7 @@ impl DatagramCounters {
         *self.refused.entry(error).or_default() += 1;
     }
 
-    /// Counts a message that the protocol dropped.
+    /// Counts a message that `Cluster` dropped.
     pub(crate) fn drop_message(&mut self, error: InputError) {
         *self.dropped.entry(error).or_default() += 1;
     }
@@ -62,7 +62,7 @@ impl DatagramCounters {
         self.refused.values().sum::<u64>() - other_versions - self.other_secret()
     }
 
-    /// Returns the number of messages that the protocol dropped for any other reason than the
+    /// Returns the number of messages that `Cluster` dropped for any other reason than the
     /// protocol version.
     pub(crate) fn ignored(&self) -> u64 {
         self.dropped.values().sum::<u64>() - self.dropped_hellos()
@@ -72,7 +72,7 @@ impl DatagramCounters {
     /// or another secret have arrived after the counts were `before`.
     pub(crate) fn describe_strangers(&self, before: &DatagramCounters) -> String {
         let version = (self.other_version() > before.other_version()).then_some(
-            ". Received datagrams of another protocol version: do all nodes run the same version?",
+            ". Received datagrams of another cluster version: do all nodes run the same version?",
         );
         let secret = (self.other_secret() > before.other_secret()).then_some(
             ". Received datagrams with another secret or none: do all nodes have the same \

@@ -27,13 +27,13 @@ impl<T> Engine<T> {
     pub(super) fn apply(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
         // A node that has failed must not apply further entries. For example, it may not support
         // their program version.
-        let has_failed = self.fatal_error.is_some() || self.protocol.failure().is_some();
+        let has_failed = self.fatal_error.is_some() || self.cluster.failure().is_some();
         if self.applier.is_busy() || has_failed || self.waits_for_snapshot() {
             return false;
         }
-        // Ask the protocol again, because more entries may have been committed since its output was
+        // Ask `Cluster` again, because more entries may have been committed since its output was
         // processed.
-        self.liveness_changes.extend(self.protocol.take_liveness_changes());
+        self.liveness_changes.extend(self.cluster.take_liveness_changes());
         let restore = self.snapshot_to_restore().cloned().map(Box::new);
         if let Some(snapshot) = &restore {
             // Commands covered by the snapshot are answered after the restore. All others were
@@ -50,18 +50,18 @@ impl<T> Engine<T> {
             true => self.pace.job().saturating_add(skipped).min(MAX_JOB_ENTRIES.get()),
             false => MAX_JOB_ENTRIES.get(),
         };
-        let applicable = self.protocol.raft().applicable();
+        let applicable = self.cluster.raft().applicable();
         // A job ends at a comparison, so that the state can be hashed there.
         let comparisons = &mut self.requests.comparisons;
-        let compare_at = comparisons.find_newest(self.protocol.raft().log(), before, applicable);
+        let compare_at = comparisons.find_newest(self.cluster.raft().log(), before, applicable);
         let last = Index(before.0 + max_entries).min(compare_at.unwrap_or(applicable)).max(before);
         let needs_digest =
-            compare_at == Some(last) && comparisons.begin_report(&self.protocol, last);
+            compare_at == Some(last) && comparisons.begin_report(&self.cluster, last);
         // After a restart, the user's state machine may be ahead of the log. Its replies would then
         // contain entries that are not known to be committed. A removed node refuses all requests.
-        let may_answer = !self.is_machine_ahead_of(last) && !self.protocol.raft().is_removed();
+        let may_answer = !self.is_machine_ahead_of(last) && !self.cluster.raft().is_removed();
         let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
-        self.snapshotter.on_applying(self.protocol.raft().log().totals(before, last).memory_bytes);
+        self.snapshotter.on_applying(self.cluster.raft().log().totals(before, last).memory_bytes);
         let snapshot = self.request_snapshot(last, now).map(Box::new);
         if last == before && queries.is_empty() && restore.is_none() && snapshot.is_none() {
             return false;
@@ -77,7 +77,7 @@ impl<T> Engine<T> {
             needs_digest,
             snapshot,
         };
-        match self.applier.run(job, entries(self.protocol.raft().log(), before, last)) {
+        match self.applier.run(job, entries(self.cluster.raft().log(), before, last)) {
             Ok(result) => {
                 self.process_applied(result, now);
                 true
@@ -95,14 +95,14 @@ impl<T> Engine<T> {
         if !self.requests.queries.waits_for_state() {
             return Vec::new();
         }
-        if self.protocol.raft().leads() && self.requests.queries.has_local() {
+        if self.cluster.raft().leads() && self.requests.queries.has_local() {
             self.record_leader_commit(
-                self.protocol.raft().term(),
-                self.protocol.raft().commit_index(),
+                self.cluster.raft().term(),
+                self.cluster.raft().commit_index(),
                 now,
             );
         }
-        let fresh_at = self.freshness.fresh_at(last, self.protocol.raft().log());
+        let fresh_at = self.freshness.fresh_at(last, self.cluster.raft().log());
         self.requests.queries.take_ready(last, fresh_at, self.max_job_queries(last), now)
     }
 
@@ -113,8 +113,8 @@ impl<T> Engine<T> {
         }
         // The newest value may come from a snapshot to restore, this job, or an earlier job.
         let snapshot =
-            self.protocol.raft().snapshots().latest().filter(|it| it.id.index > self.applied());
-        let entries = entries(self.protocol.raft().log(), self.applying_index, last);
+            self.cluster.raft().snapshots().latest().filter(|it| it.id.index > self.applied());
+        let entries = entries(self.cluster.raft().log(), self.applying_index, last);
         let sizes = entries.map(|(_, entry)| entry.size_bytes());
         let snapshot_bytes = snapshot.map(|it| usize::try_from(it.id.length).unwrap_or(usize::MAX));
         let sizes = sizes.chain(snapshot_bytes);
@@ -141,7 +141,7 @@ impl<T> Engine<T> {
             result.state.client_entries.saturating_sub(self.applier.state().client_entries);
         let has_skipped = self.is_machine_ahead_of(self.applied());
         self.pace.report(if has_skipped { 0 } else { entries }, result.duration_us);
-        self.protocol.set_pace(self.pace.room());
+        self.cluster.set_pace(self.pace.room());
         self.process_applied(result, now)
     }
 
@@ -159,7 +159,7 @@ impl<T> Engine<T> {
         self.requests.comparisons.on_applied(applied, &result.state.comparison, now);
         let faults = result.state.faults;
         let has_skipped = faults.skipped_until > self.accept_skipped_until;
-        self.protocol.set_diverged(faults.diverged_at.is_some() || has_skipped);
+        self.cluster.set_diverged(faults.diverged_at.is_some() || has_skipped);
         self.applier.record_applied(result.state);
         match result.digest {
             Some(Ok(Some(digest))) => self.hashed(digest.finish(|| false)),
@@ -167,8 +167,8 @@ impl<T> Engine<T> {
             Some(Err(reason)) => self.hashed(Err(reason)),
             None => {}
         }
-        self.freshness.on_applied(applied, self.protocol.raft().log());
-        self.protocol.applied(applied);
+        self.freshness.on_applied(applied, self.cluster.raft().log());
+        self.cluster.applied(applied);
         if let Some(snapshot) = result.snapshot {
             let written = snapshot.and_then(|pending| pending.write(|_| Ok(Vec::new()), || false));
             self.snapshotter.on_created(written);
@@ -191,7 +191,7 @@ impl<T> Engine<T> {
         self.requests.queries.postpone(result.postponed_queries);
         if result.has_used_query_time {
             let turn_end = Index(self.applying_index.0.saturating_add(self.pace.turn()));
-            self.requests.queries.pause_until(self.protocol.raft().applicable().min(turn_end));
+            self.requests.queries.pause_until(self.cluster.raft().applicable().min(turn_end));
         }
         unwanted
     }
@@ -199,12 +199,12 @@ impl<T> Engine<T> {
     /// Records the digest that a job has started, or why it could not be computed.
     pub(crate) fn hashed(&mut self, digest: Result<u64, String>) {
         if let Err(reason) = &digest {
-            self.protocol.warn(format!("cannot compare its state with other nodes: {reason}"));
+            self.cluster.warn(format!("cannot compare its state with other nodes: {reason}"));
         }
         self.requests.comparisons.on_digest(digest.ok());
     }
 
-    /// Reports to the protocol since when the state machine is busy. Logs a warning when it falls
+    /// Reports to `Cluster` since when the state machine is busy. Logs a warning when it falls
     /// behind, and another one when it has caught up.
     pub(super) fn watch_state_machine(&mut self, now: Time) {
         if !self.applier.is_elsewhere() {
@@ -212,17 +212,17 @@ impl<T> Engine<T> {
         }
         // Another leader would have to start this snapshot again, and would hand over, too.
         let is_exempt =
-            self.protocol.raft().leads() && self.snapshotter.is_creating_for_member(self.applied());
+            self.cluster.raft().leads() && self.snapshotter.is_creating_for_member(self.applied());
         let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
-        self.protocol.set_machine_busy_since(busy_since);
-        let waiting = self.protocol.unapplied_commits();
+        self.cluster.set_machine_busy_since(busy_since);
+        let waiting = self.cluster.unapplied_commits();
         match self.pace.watch(waiting, now) {
-            Some(PaceChange::Behind) => self.protocol.warn(format!(
+            Some(PaceChange::Behind) => self.cluster.warn(format!(
                 "the state machine is behind: {waiting} committed entries have not been applied \
                  yet, which delays new commands"
             )),
             Some(PaceChange::CaughtUp) => {
-                self.protocol.warn("the state machine has caught up".to_string());
+                self.cluster.warn("the state machine has caught up".to_string());
             }
             None => {}
         }

@@ -18,8 +18,6 @@
 //! entries. `paths` adapts the protocol and the transport to each other.
 
 mod applier;
-#[cfg(any(test, feature = "sim"))]
-mod bounds;
 mod compaction;
 mod config;
 mod datagram_counters;
@@ -29,13 +27,16 @@ mod pace;
 mod paths;
 mod receive;
 mod requests;
+mod status;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 mod ticks;
 mod trace_text;
 
 use std::collections::VecDeque;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use crate::api::client::{Request, RequestResult};
 use crate::api::config::MAX_VALUE_BYTES;
@@ -43,7 +44,7 @@ use crate::api::entry::Entry;
 use crate::api::error::RequestError;
 use crate::cluster::Cluster;
 use crate::cluster::ready::{OutboundMessage, Ready};
-use crate::cluster::trace::TraceRecord;
+use crate::cluster::trace::{TraceLevel, TraceRecord};
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::transport::crypto::DatagramSealer;
@@ -51,7 +52,7 @@ use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::fragment::ProposalQueue;
 use crate::transport::reorder::ReorderBuffer;
 use crate::transport::{MAX_LONG_BYTES, Transport};
-use crate::types::ids::{BootId, Index, NodeId, Term, Time};
+use crate::types::ids::{BootId, Index, NodeId, Term, Time, WriteNumber};
 use crate::types::limit::Limit;
 use crate::types::liveness::LivenessChange;
 use crate::types::membership::address::NodeAddress;
@@ -64,16 +65,15 @@ use self::pace::ApplyPace;
 use self::requests::{IncomingEntries, PendingRequests, TimeoutCauses};
 use self::ticks::{LeaderView, Ticks};
 
-#[cfg(any(test, feature = "sim"))]
-pub(crate) use self::applier::PendingSnapshot;
 pub(crate) use self::applier::{
     Applier, ApplyJob, ApplyResult, SnapshotFailure, SnapshotRequest, UnreportedResults, perform,
 };
 pub(crate) use self::compaction::{ChunkResult, read_chunk};
-pub(crate) use self::config::{EngineConfig, FIRST_APPEND_BYTES, Persistence, SNAPSHOT_PART_BYTES};
+pub(crate) use self::config::{EngineConfig, Persistence};
 pub(crate) use self::datagram_counters::DatagramCounters;
 pub(crate) use self::freshness::StateFreshness;
 pub(crate) use self::requests::{ComparisonResult, JOB_QUERIES_US};
+pub(crate) use self::status::{EngineStatus, MembersVersion};
 pub(crate) use crate::rsm::StateFaults;
 
 /// The result of a flush. Callers reuse it for the next one.
@@ -85,7 +85,7 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) results: Vec<(T, RequestResult)>,
     /// Work for the state machine's thread, if there is one.
     pub(crate) job: Option<ApplyJob>,
-    /// Writes for the disk, if there is one, in order. The caller calls `Cluster::written` when
+    /// Writes for the disk, if there is one, in order. The caller calls `Engine::written` when
     /// they are durable.
     pub(crate) writes: Vec<WriteBatch>,
     /// Messages with data of a snapshot on disk. The caller passes them to `read_chunk`, and the
@@ -100,7 +100,7 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) save: Option<Snapshot>,
     /// The disk can delete the log up to this index, because a durable snapshot covers it.
     pub(crate) trim: Option<Index>,
-    /// Host names to resolve. The caller passes the results to `Cluster::resolved`.
+    /// Host names to resolve. The caller passes the results to `Engine::resolved`.
     pub(crate) lookups: Vec<NodeAddress>,
     /// Trace events.
     pub(crate) trace: Vec<TraceRecord>,
@@ -126,7 +126,7 @@ impl<T> Default for EngineOutput<T> {
 
 /// A node.
 pub(crate) struct Engine<T> {
-    protocol: Cluster,
+    cluster: Cluster,
     ready: Ready,
     transport: Transport,
     reorder_buffer: ReorderBuffer,
@@ -183,15 +183,15 @@ impl<T> Engine<T> {
         now: Time,
     ) -> Engine<T> {
         // The transport only checks whether this is a loopback address.
-        let own_address = config.protocol.own.address.socket_addr();
+        let own_address = config.cluster.own.address.socket_addr();
         let own_address = own_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
-        let retry_interval_us = config.protocol.raft.heartbeat_us * 2;
-        let election_timeout_us = config.protocol.raft.election_timeout_us.0;
-        let mut protocol = Cluster::new(config.protocol, state, boot_id, seed, now);
-        protocol.set_machine_index(applier.machine_applied_index());
-        let sealer = DatagramSealer::new(config.secrets.as_ref(), protocol.raft().me());
+        let retry_interval_us = config.cluster.raft.heartbeat_us * 2;
+        let election_timeout_us = config.cluster.raft.election_timeout_us.0;
+        let mut cluster = Cluster::new(config.cluster, state, boot_id, seed, now);
+        cluster.set_machine_index(applier.machine_applied_index());
+        let sealer = DatagramSealer::new(config.secrets.as_ref(), cluster.raft().me());
         let transport = Transport::new(
-            protocol.raft().me(),
+            cluster.raft().me(),
             own_address,
             config.datagram_limits,
             config.receive_buffer_bytes,
@@ -200,21 +200,18 @@ impl<T> Engine<T> {
         );
         let pace = ApplyPace::new();
         if applier.is_elsewhere() {
-            protocol.set_pace(pace.room());
+            cluster.set_pace(pace.room());
         }
-        let mut requests = PendingRequests::new(
-            protocol.raft().me(),
-            config.request_timeout_us,
-            retry_interval_us,
-        );
+        let mut requests =
+            PendingRequests::new(cluster.raft().me(), config.request_timeout_us, retry_interval_us);
         requests.comparisons.set_interval(config.compare_every_us);
         Engine {
             requests,
             snapshotter: Snapshotter::new(
                 config.snapshot_every,
                 config.snapshot_every_bytes,
-                protocol.raft().me().node_id,
-                protocol.raft().snapshots().latest(),
+                cluster.raft().me().node_id,
+                cluster.raft().snapshots().latest(),
             ),
             snapshot_part_bytes: config.snapshot_part_bytes,
             unstored_parts: VecDeque::new(),
@@ -225,7 +222,7 @@ impl<T> Engine<T> {
             ticks: Ticks::new(config.tick_us),
             accept_skipped_until: config.accept_skipped_until,
             fatal_error: None,
-            protocol,
+            cluster,
             ready: Ready::default(),
             transport,
             reorder_buffer: ReorderBuffer::default(),
@@ -245,36 +242,36 @@ impl<T> Engine<T> {
 
     /// Records the commit index of the leader, which may be this node.
     fn record_leader_commit(&mut self, term: Term, index: Index, now: Time) {
-        if let Some(quorum_at) = self.protocol.quorum_at(now).filter(|at| at.0 > 0) {
+        if let Some(quorum_at) = self.cluster.quorum_at(now).filter(|at| at.0 > 0) {
             let commit = LeaderCommit { index, term, quorum_at };
-            self.freshness.record(commit, self.applier.applied(), self.protocol.raft().log());
+            self.freshness.record(commit, self.applier.applied(), self.cluster.raft().log());
         }
     }
 
     /// Returns the highest commit index that this node knows, even if it lacks these entries.
     fn known_commit_index(&self) -> Index {
-        self.protocol.raft().commit_index().max(self.freshness.newest_commit())
+        self.cluster.raft().commit_index().max(self.freshness.newest_commit())
     }
 
     /// Returns whether the log has entries that the cluster has not committed. If this node is far
     /// behind, its own commit index says nothing about the cluster.
     pub(crate) fn waits_for_commit(&self) -> bool {
-        self.known_commit_index() < self.protocol.raft().log().last_index()
+        self.known_commit_index() < self.cluster.raft().log().last_index()
     }
 
     /// Returns how up to date the applied state is.
     pub(crate) fn state_freshness(&mut self, now: Time) -> StateFreshness {
-        if self.protocol.raft().leads() {
+        if self.cluster.raft().leads() {
             self.record_leader_commit(
-                self.protocol.raft().term(),
-                self.protocol.raft().commit_index(),
+                self.cluster.raft().term(),
+                self.cluster.raft().commit_index(),
                 now,
             );
         }
         let applied = self.applier.applied();
         let committed = self.known_commit_index();
         StateFreshness {
-            fresh_at: self.freshness.fresh_at(applied, self.protocol.raft().log()),
+            fresh_at: self.freshness.fresh_at(applied, self.cluster.raft().log()),
             unapplied_commits: committed.0.saturating_sub(applied.0),
         }
     }
@@ -294,9 +291,39 @@ impl<T> Engine<T> {
         self.snapshotter.on_created(snapshot);
     }
 
+    /// Records that a write and all previous ones are durable.
+    pub(crate) fn written(&mut self, number: WriteNumber, now: Time) {
+        self.cluster.written(number, now);
+    }
+
+    /// Records the number of syncs that the log has completed since the start.
+    pub(crate) fn set_log_syncs(&mut self, count: u64, now: Time) {
+        self.cluster.set_log_syncs(count, now);
+    }
+
+    /// Records that all datagrams that arrived before `at` have been processed.
+    pub(crate) fn caught_up(&mut self, at: Time) {
+        self.cluster.caught_up(at);
+    }
+
+    /// Records the addresses of a host name. An empty list means that it cannot be resolved.
+    pub(crate) fn resolved(&mut self, name: &NodeAddress, addresses: Vec<SocketAddr>) {
+        self.cluster.resolved(name, addresses);
+    }
+
+    /// Selects the events for `EngineOutput::trace`.
+    pub(crate) fn set_trace_level(&mut self, level: TraceLevel) {
+        self.cluster.set_trace_level(level);
+    }
+
+    /// Adds a warning to the trace events.
+    pub(crate) fn warn(&mut self, text: String) {
+        self.cluster.warn(text);
+    }
+
     /// Processes expired timers.
     pub(crate) fn tick(&mut self, now: Time) {
-        self.protocol.tick(now);
+        self.cluster.tick(now);
         self.transport.tick(now);
     }
 
@@ -309,14 +336,14 @@ impl<T> Engine<T> {
         // datagrams have been sent.
         let can_apply = !self.applier.is_busy()
             && self.fatal_error.is_none()
-            && self.protocol.failure().is_none()
+            && self.cluster.failure().is_none()
             && !self.waits_for_snapshot();
-        let has_entries = self.applying_index < self.protocol.raft().applicable();
+        let has_entries = self.applying_index < self.cluster.raft().applicable();
         if can_apply && (has_entries || self.requests.queries.has_more_ready()) {
             return Time(0);
         }
-        let snapshot_at = self.snapshotter.due_at(self.protocol.needs_complete_snapshot());
-        let deadline = self.protocol.deadline().min(requests).min(self.transport.deadline());
+        let snapshot_at = self.snapshotter.due_at(self.cluster.needs_complete_snapshot());
+        let deadline = self.cluster.deadline().min(requests).min(self.transport.deadline());
         let can_snapshot = can_apply && !self.is_machine_ahead_of(self.applying_index);
         let others = [snapshot_at.filter(|_| can_snapshot), self.ticks.deadline()];
         others.into_iter().flatten().fold(deadline, Time::min)
@@ -327,14 +354,14 @@ impl<T> Engine<T> {
         self.drive_compaction(output, now);
         self.append_tick(now);
         if self.stops_at.is_some() && !self.has_announced_stop {
-            self.has_announced_stop = self.protocol.announce_stop(now);
+            self.has_announced_stop = self.cluster.announce_stop(now);
         }
         for _ in 0..MAX_FLUSH_ROUNDS.get() {
             // After a leader change, send nothing before the next round. `process_ready` first
             // finds the requests that are already in the log. Otherwise they would be sent twice. A
             // removed node that is added again hears from the leader before it learns of its
             // admission. Until then, it refuses all requests below, and must not send them.
-            if self.leader() == self.known_leader && !self.protocol.raft().is_removed() {
+            if self.leader() == self.known_leader && !self.cluster.raft().is_removed() {
                 self.drive_requests(now);
             }
             let has_new_input = self.process_ready(output, now);
@@ -346,20 +373,20 @@ impl<T> Engine<T> {
             }
         }
         self.watch_state_machine(now);
-        self.reorder_buffer.clear_other_terms(self.protocol.raft().term());
-        let cluster = self.protocol.raft().hard_state().cluster.unwrap_or_default();
-        let peers = self.protocol.peers().iter();
+        self.reorder_buffer.clear_other_terms(self.cluster.raft().term());
+        let cluster = self.cluster.raft().hard_state().cluster.unwrap_or_default();
+        let peers = self.cluster.peers().iter();
         let peers = peers.filter_map(|peer| Some((peer.address?, peer.verified)));
         self.transport.finish(cluster, peers, now, &mut output.datagrams);
         for batch in &mut output.datagrams {
-            batch.has_silent_receiver = self.protocol.is_silent(batch.to, now);
+            batch.has_silent_receiver = self.cluster.is_silent(batch.to, now);
         }
         self.process_path_events();
-        if let Some(reason) = self.protocol.obsolete_log() {
+        if let Some(reason) = self.cluster.obsolete_log() {
             self.requests.end_all(&RequestError::Unavailable { reason: reason.to_string() });
         } else if let Some(reason) = self.failure() {
             self.requests.end_all(&RequestError::Failed { reason });
-        } else if self.protocol.raft().is_removed() {
+        } else if self.cluster.raft().is_removed() {
             let reason = "this node was removed from its cluster".to_string();
             self.requests.end_all(&RequestError::Refused { reason });
         }
@@ -371,16 +398,16 @@ impl<T> Engine<T> {
     fn drive_requests(&mut self, now: Time) {
         let is_stopping = self.stops_at.is_some();
         let causes = TimeoutCauses { is_machine_busy: self.applier.is_busy(), is_stopping };
-        self.requests.end_due(&self.protocol, causes, now);
+        self.requests.end_due(&self.cluster, causes, now);
         if !is_stopping {
             let queue = self.proposal_queue(now);
             self.requests.commands.set_known_commit(self.known_commit_index());
-            self.requests.send(&mut self.protocol, self.applier.state().session_age, queue, now);
+            self.requests.send(&mut self.cluster, self.applier.state().session_age, queue, now);
         }
     }
 
     fn proposal_queue(&self, now: Time) -> ProposalQueue {
-        let leader = self.protocol.leader_address();
+        let leader = self.cluster.leader_address();
         leader.map_or(ProposalQueue::EMPTY, |leader| self.transport.proposal_queue(leader, now))
     }
 
@@ -390,14 +417,14 @@ impl<T> Engine<T> {
         if !self.requests.commands.is_check_due(now) {
             return false;
         }
-        if self.protocol.raft().leader().is_none() {
+        if self.cluster.raft().leader().is_none() {
             self.requests.commands.postpone_check(now);
             return false;
         }
-        let leader = self.protocol.leader_address();
+        let leader = self.cluster.leader_address();
         let incoming = IncomingEntries {
             receiving_since: leader.and_then(|leader| self.transport.receiving_since(leader, now)),
-            last_index: self.protocol.raft().log().last_index(),
+            last_index: self.cluster.raft().log().last_index(),
             leader_commit: self.known_commit_index(),
         };
         let queue = self.proposal_queue(now);
@@ -406,42 +433,42 @@ impl<T> Engine<T> {
 
     /// Appends a tick if this node leads and a tick is due.
     fn append_tick(&mut self, now: Time) {
-        if self.ticks.take_warning(self.protocol.raft().leads(), self.applier.state().time_us) {
+        if self.ticks.take_warning(self.cluster.raft().leads(), self.applier.state().time_us) {
             let text = "the cluster time stops while this node leads, because its config has no \
                         tick_ms; set this key on all voters";
-            self.protocol.warn(text.to_string());
+            self.cluster.warn(text.to_string());
         }
         let leader = || {
-            let leader = self.protocol.raft().leader_state()?;
+            let leader = self.cluster.raft().leader_state()?;
             let has_applied = self.applier.applied() >= leader.term_start();
             has_applied.then(|| LeaderView {
-                term: self.protocol.raft().term(),
+                term: self.cluster.raft().term(),
                 applied_us: self.applier.state().time_us,
-                may_append: !self.protocol.pauses_proposals(),
+                may_append: !self.cluster.pauses_proposals(),
             })
         };
         if let Some(time_us) = self.ticks.next(leader, now) {
-            self.protocol.tick_cluster_time(time_us);
+            self.cluster.tick_cluster_time(time_us);
         }
     }
 
     /// Returns whether there is more work now that entries have been applied.
     fn has_more(&self) -> bool {
         self.requests.commands.has_queued()
-            || self.applying_index < self.protocol.raft().applicable()
+            || self.applying_index < self.cluster.raft().applicable()
     }
 
-    /// Processes the output of the protocol. Returns whether another round is needed. Datagrams are
+    /// Processes the output of `Cluster`. Returns whether another round is needed. Datagrams are
     /// sent before the writes are performed, so that the followers work at the same time. Trace
     /// events have no influence on the behaviour.
     fn process_ready(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
         // `flush_in_memory` may make this node the leader.
-        let was_leader = self.protocol.raft().leads();
+        let was_leader = self.cluster.raft().leads();
         self.update_send_windows(now);
         let appended = match self.persistence {
-            Persistence::Memory => self.protocol.flush_in_memory(now, &mut self.ready),
+            Persistence::Memory => self.cluster.flush_in_memory(now, &mut self.ready),
             Persistence::Disk => {
-                self.protocol.flush(now, &mut self.ready);
+                self.cluster.flush(now, &mut self.ready);
                 self.ready.write.and_then(|write| write.from)
             }
         };
@@ -458,10 +485,10 @@ impl<T> Engine<T> {
             more = true;
         }
         if let Some(from) = appended.filter(|_| !was_leader) {
-            self.requests.commands.on_appended(&self.protocol, from, now);
+            self.requests.commands.on_appended(&self.cluster, from, now);
         }
         if let Some(write) = self.ready.write.take() {
-            output.writes.push(self.protocol.record(&write));
+            output.writes.push(self.cluster.record(&write));
         }
         for reply in self.ready.changes.drain(..) {
             self.requests.conf_changes.on_reply(reply);
@@ -480,11 +507,11 @@ impl<T> Engine<T> {
             more |= self.receive_snapshot(output, now);
         }
         // A received snapshot may be waiting for a flush without a write.
-        more || self.protocol.has_assembled()
+        more || self.cluster.has_assembled()
     }
 
     fn leader(&self) -> (Term, Option<NodeId>) {
-        (self.protocol.raft().term(), self.protocol.raft().leader())
+        (self.cluster.raft().term(), self.cluster.raft().leader())
     }
 
     /// Notifies the pending requests if the leader has changed. Returns whether it has.
@@ -495,15 +522,15 @@ impl<T> Engine<T> {
         }
         self.known_leader = leader;
         self.counts_at_leader_change.clone_from(&self.counts);
-        if self.protocol.raft().leader().is_some() {
-            self.transport.drop_proposals(self.protocol.leader_address());
-            if !self.protocol.raft().leads() {
+        if self.cluster.raft().leader().is_some() {
+            self.transport.drop_proposals(self.cluster.leader_address());
+            if !self.cluster.raft().leads() {
                 // Queued data of an earlier term would delay the messages of the new leader.
                 self.transport.drop_appends_and_chunks();
             }
         }
         self.requests
-            .on_leader_change(self.protocol.raft().leader().map(|_| self.protocol.raft().term()));
+            .on_leader_change(self.cluster.raft().leader().map(|_| self.cluster.raft().term()));
         true
     }
 
@@ -517,24 +544,17 @@ impl<T> Engine<T> {
     /// not sent any more.
     pub(crate) fn resign(&mut self, now: Time) -> bool {
         if self.stops_at.is_none() {
-            let has_leader = self.protocol.leader_address().is_some();
-            self.stops_at = self.protocol.resign(now).or(has_leader.then_some(now));
+            let has_leader = self.cluster.leader_address().is_some();
+            self.stops_at = self.cluster.resign(now).or(has_leader.then_some(now));
         }
-        self.stops_at.is_some()
-    }
-
-    /// Returns whether this node is about to stop.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn is_resigning(&self) -> bool {
         self.stops_at.is_some()
     }
 
     /// Returns whether this node has resigned and can stop now: it has a successor, has waited long
     /// enough for one, or has failed.
     pub(crate) fn may_stop(&self, now: Time) -> bool {
-        let has_successor =
-            self.protocol.raft().leader().is_some() && !self.protocol.raft().leads();
-        let is_ready = has_successor || self.protocol.failure().is_some();
+        let has_successor = self.cluster.raft().leader().is_some() && !self.cluster.raft().leads();
+        let is_ready = has_successor || self.cluster.failure().is_some();
         self.stops_at.is_some_and(|at| is_ready || now >= at)
     }
 
@@ -547,7 +567,7 @@ impl<T> Engine<T> {
     ) -> PersistedState {
         self.requests.end_all(error);
         self.requests.take_results(&mut output.results);
-        self.protocol.into_saved()
+        self.cluster.into_saved()
     }
 
     /// Returns the numbers of received datagrams, rejected datagrams and dropped messages.
@@ -562,18 +582,12 @@ impl<T> Engine<T> {
 
     /// Returns why this node has failed, if it has.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.protocol.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())
+        self.cluster.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())
     }
 
-    /// Returns the protocol.
-    pub(crate) fn protocol(&self) -> &Cluster {
-        &self.protocol
-    }
-
-    /// Returns the protocol, for the inputs that concern no other part of the engine: `written`,
-    /// `set_log_syncs`, `caught_up`, `resolved` and the trace level.
-    pub(crate) fn protocol_mut(&mut self) -> &mut Cluster {
-        &mut self.protocol
+    /// Returns the role, the log positions and the members of this node.
+    pub(crate) fn status(&self) -> EngineStatus<'_> {
+        EngineStatus::of(&self.cluster)
     }
 
     /// Returns the index of the last applied entry.

@@ -12,28 +12,28 @@ use super::Engine;
 impl<T> Engine<T> {
     /// Gives priority to the members that are behind, and passes the send windows to the leader.
     pub(super) fn update_send_windows(&mut self, now: Time) {
-        let Some(leader) = self.protocol.raft().leader_state() else {
+        let Some(leader) = self.cluster.raft().leader_state() else {
             return self.transport.set_priorities(now, |_| Priority::Normal);
         };
-        let commit_index = self.protocol.raft().commit_index();
+        let commit_index = self.cluster.raft().commit_index();
         self.transport.set_priorities(now, |member| {
             let progress = leader.progress().get(&member);
             progress.map_or(Priority::Low, |progress| priority_of(progress, commit_index))
         });
-        self.protocol.set_send_windows(self.transport.send_windows(now));
+        self.cluster.set_send_windows(self.transport.send_windows(now));
     }
 
-    /// Adapts the protocol to changes of the paths to other nodes.
+    /// Adapts `Cluster` to changes of the paths to other nodes.
     pub(super) fn process_path_events(&mut self) {
         for event in self.transport.take_path_events() {
             match event {
                 PathEvent::AppendLimit { address, bytes } => {
-                    self.protocol.set_append_bytes(address, Some(bytes));
+                    self.cluster.set_append_bytes(address, Some(bytes));
                 }
-                PathEvent::Removed(address) => self.protocol.set_append_bytes(address, None),
+                PathEvent::Removed(address) => self.cluster.set_append_bytes(address, None),
                 PathEvent::Reduced { address, from_bytes, to_bytes } => {
                     let name = self.name_at(address);
-                    self.protocol.warn(format!(
+                    self.cluster.warn(format!(
                         "datagrams to {name} ({address}) are limited to {to_bytes} bytes now, \
                          because longer ones are lost; datagrams of up to {from_bytes} bytes \
                          arrived before"
@@ -41,7 +41,7 @@ impl<T> Engine<T> {
                 }
                 PathEvent::GroupsDropped(address) => {
                     let name = self.name_at(address);
-                    self.protocol.warn(format!(
+                    self.cluster.warn(format!(
                         "datagrams to {name} ({address}) are sent one by one now, because the path \
                          drops groups of them. Check the offload settings of the network \
                          interfaces, or set \"segmentation_offload\": false"
@@ -53,7 +53,7 @@ impl<T> Engine<T> {
 
     /// Returns the name of the peer at this address, for a warning.
     pub(crate) fn name_at(&self, address: SocketAddr) -> &str {
-        let peer = self.protocol.peers().iter().find(|peer| peer.address == Some(address));
+        let peer = self.cluster.peers().iter().find(|peer| peer.address == Some(address));
         peer.map_or("a former peer", |peer| &peer.node.name)
     }
 

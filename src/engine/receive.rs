@@ -17,7 +17,7 @@ impl<T> Engine<T> {
     /// modified. Returns the reason if the datagram is refused as a whole.
     pub(crate) fn datagram(&mut self, bytes: &mut [u8], now: Time) -> Option<DecodeError> {
         self.counts.received += 1;
-        let verified = self.protocol.peers().iter().filter_map(|peer| peer.verified);
+        let verified = self.cluster.peers().iter().filter_map(|peer| peer.verified);
         let mut frame = match self.transport.open(bytes, verified) {
             Ok(frame) => frame,
             Err(error) => {
@@ -28,7 +28,7 @@ impl<T> Engine<T> {
         let Header { cluster, from, to, .. } = frame.header;
         while !frame.parts.is_empty() {
             // The previous message may have verified the sender.
-            let sender = self.protocol.find_sender(cluster, from, to);
+            let sender = self.cluster.find_sender(cluster, from, to);
             match self.transport.next_message(&mut frame, sender.address, now) {
                 None => break,
                 Some(Ok(message)) => {
@@ -43,29 +43,29 @@ impl<T> Engine<T> {
         None
     }
 
-    /// Passes a message to the protocol. Buffers an append that arrives before its predecessor.
+    /// Passes a message to `Cluster`. Buffers an append that arrives before its predecessor.
     /// After any other append, also passes the buffered appends that continue it.
     fn receive(&mut self, sender: Sender, envelope: Envelope, now: Time) {
         let is_append = envelope.message.append().is_some();
         let is_early =
-            ReorderBuffer::is_early(&envelope.message, self.protocol.raft().log().last_index());
+            ReorderBuffer::is_early(&envelope.message, self.cluster.raft().log().last_index());
         let early = is_early.then(|| envelope.clone());
         if !self.step(sender, envelope, now) || !is_append {
             return;
         }
         if let Some(envelope) = early {
-            return self.reorder_buffer.insert(envelope, self.protocol.raft().term());
+            return self.reorder_buffer.insert(envelope, self.cluster.raft().term());
         }
         while let Some(next) = self
             .reorder_buffer
-            .next(self.protocol.raft().term(), self.protocol.raft().log().last_index())
+            .next(self.cluster.raft().term(), self.cluster.raft().log().last_index())
         {
-            let sender = self.protocol.find_sender(next.cluster, next.from, next.to);
+            let sender = self.cluster.find_sender(next.cluster, next.from, next.to);
             self.step(sender, next, now);
         }
     }
 
-    /// Passes a message to the protocol. Returns whether it was accepted. Invalid operations are
+    /// Passes a message to `Cluster`. Returns whether it was accepted. Invalid operations are
     /// rejected here, so that they never enter a log.
     fn step(&mut self, sender: Sender, envelope: Envelope, now: Time) -> bool {
         if let Message::Propose(propose) = &envelope.message
@@ -80,12 +80,12 @@ impl<T> Engine<T> {
             }
             _ => None,
         };
-        if let Err(error) = self.protocol.receive_from(sender, envelope, now) {
+        if let Err(error) = self.cluster.receive_from(sender, envelope, now) {
             self.counts.drop_message(error);
             return false;
         }
         if let Some((term, index)) =
-            heartbeat.filter(|(term, _)| *term == self.protocol.raft().term())
+            heartbeat.filter(|(term, _)| *term == self.cluster.raft().term())
         {
             self.record_leader_commit(term, index, now);
         }

@@ -10,12 +10,12 @@ impl<T> Engine<T> {
     pub(crate) fn in_words(&self, event: &TraceEvent) -> String {
         match event {
             TraceEvent::Leader(Some(leader)) => {
-                format!("follows {}", self.protocol.name_of(*leader))
+                format!("follows {}", self.cluster.name_of(*leader))
             }
             TraceEvent::Members(index) => {
                 // If the entry is already compacted, only later members are known.
-                let members = self.protocol.memberships().at(*index).map(|(_, members)| members);
-                let members = members.or(self.protocol.members());
+                let members = self.cluster.memberships().at(*index).map(|(_, members)| members);
+                let members = members.or(self.cluster.members());
                 let members = members.into_iter().flat_map(|members| &members.members);
                 let names: Vec<String> = members
                     .map(|member| match (member.role, member.node_id) {

@@ -27,9 +27,8 @@ use crate::api::config::Config;
 use crate::api::event::Event;
 use crate::api::program_log::{self, Fields};
 use crate::api::status::Role;
-use crate::cluster::Cluster;
 use crate::cluster::trace::{TraceEvent, TraceLevel, TraceRecord};
-use crate::engine::{DatagramCounters, Engine};
+use crate::engine::{DatagramCounters, Engine, EngineStatus};
 use crate::runtime::mailbox::{DelayedWork, Mailbox, Responder};
 use crate::runtime::udp::{BoundSocket, SendError};
 use crate::transport::DecodeError;
@@ -379,15 +378,15 @@ impl<'a> EventLogger<'a> {
                 TraceEvent::Installed(index) => self.on_snapshot(*index, true),
                 TraceEvent::Liveness(change) => {
                     // The member may be new.
-                    self.on_members(engine.protocol(), change.index);
+                    self.on_members(engine.status(), change.index);
                     self.on_liveness_change(change);
                 }
                 _ => {}
             }
         }
-        let protocol = engine.protocol();
-        self.on_role(protocol.raft().role(), protocol.raft().term().0);
-        self.on_members(protocol, protocol.raft().commit_index());
+        let status = engine.status();
+        self.on_role(status.role(), status.term().0);
+        self.on_members(status, status.commit_index());
         // The node does not repeat a snapshot that is no longer needed, for example because the
         // leader has sent a newer one.
         if !engine.has_pending_snapshot() {
@@ -395,13 +394,9 @@ impl<'a> EventLogger<'a> {
         }
     }
 
-    /// Reports the membership at this index if it is new. Does nothing while the node does not know
-    /// whether the latest membership in its log is committed: the one before may be years old.
-    fn on_members(&mut self, protocol: &Cluster, index: Index) {
-        let is_up_to_date = protocol
-            .members_agreed()
-            .is_some_and(|(agreed, _)| agreed <= protocol.raft().commit_index());
-        let committed = protocol.memberships().at(index).filter(|_| is_up_to_date);
+    /// Reports the membership at this index if it is new.
+    fn on_members(&mut self, status: EngineStatus<'_>, index: Index) {
+        let committed = status.membership_at(index);
         let Some((index, members)) = committed.filter(|(index, _)| *index > self.members_index)
         else {
             return;
@@ -447,7 +442,7 @@ impl<'a> EventLogger<'a> {
         record: &TraceRecord,
         leader: Option<crate::types::ids::NodeId>,
     ) {
-        let leader = leader.map(|leader| engine.protocol().name_of(leader));
+        let leader = leader.map(|leader| engine.status().name_of(leader));
         let term = record.term.0;
         if self.leader.as_ref() == Some(&(leader.clone(), term)) {
             return;
@@ -544,10 +539,10 @@ fn write_line(node: &str, level: Level, text: &str, index: Option<u64>, term: u6
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::Applier;
+    use crate::engine::{Applier, EngineConfig};
     use crate::raft::PersistedState;
     use crate::rsm::ReplicatedState;
-    use crate::runtime::{WAKER, engine_config};
+    use crate::runtime::WAKER;
     use crate::types::ids::{BootId, NodeId, NodeInstance, Term};
     use crate::types::rng::Seed;
 
@@ -603,7 +598,7 @@ mod tests {
         reasons_after(work, |mut logger| {
             let own = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
             let applier = Applier::here(ReplicatedState::new("node0", own, None, Vec::new()));
-            let settings = engine_config(logger.config, "node0", None, false, 0);
+            let settings = EngineConfig::for_node(logger.config, "node0", None, false, 0);
             let settings = settings.expect("the config contains this node");
             let saved = PersistedState::empty(own.node_id);
             let engine =

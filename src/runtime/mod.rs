@@ -5,7 +5,6 @@ mod apply_thread;
 mod batching;
 pub(crate) mod clock;
 mod disk_thread;
-mod engine_config;
 mod event_loop;
 pub(crate) mod export;
 mod logging;
@@ -44,8 +43,6 @@ use crate::storage::Contradiction;
 use crate::types::ids::NodeId;
 use crate::types::keyring::Keyring;
 
-#[cfg(any(test, fuzzing))]
-pub(crate) use self::engine_config::engine_config;
 pub(crate) use self::os_random::random_nonzero;
 pub(crate) use self::resources::{NodeResources, open_resources};
 

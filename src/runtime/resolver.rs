@@ -61,7 +61,7 @@ impl Resolver {
                 mailbox.enqueue(NodeInput::OfRun(run, RunInput::Resolved(host, addresses)));
             }
         };
-        // If the thread cannot be spawned, the lookup is dropped. The protocol requests it again.
+        // If the thread cannot be spawned, the lookup is dropped. The engine requests it again.
         if thread::Builder::new().name("resolver".to_string()).spawn(lookup).is_ok() {
             self.pending.push(name);
         }

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use crate::api::config::Config;
 use crate::api::recorder::DatagramLabel;
-use crate::api::status::{Liveness, MemberStatus, Role};
-use crate::cluster::Cluster;
-use crate::engine::{DatagramCounters, Engine};
+use crate::engine::{DatagramCounters, Engine, EngineStatus, MembersVersion};
 use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::{LastContact, Mailbox, PublishedMember, PublishedStatus, Responder};
-use crate::types::ids::{Index, NodeId, Time};
+use crate::types::ids::{NodeId, Time};
 
 use super::state_warnings::StateWarnings;
 
@@ -29,31 +27,6 @@ pub(super) struct StatusPublisher<'a> {
     /// The numbers of received and dropped datagrams that the recorder contains, in the order of
     /// `record_datagrams`.
     recorded: [u64; 5],
-}
-
-/// Identifies the list of members during one run. If it is unchanged, so is the list.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct MembersVersion {
-    /// The index of the entry with the membership.
-    index: Option<Index>,
-    /// Whether this entry is known to be committed. Until then, a leader can replace it.
-    is_committed: bool,
-    /// The number of liveness changes since the start.
-    liveness_changes: u64,
-    /// Whether this node was removed. It then leaves itself out (`publish_members`).
-    is_removed: bool,
-}
-
-impl MembersVersion {
-    fn of(protocol: &Cluster) -> MembersVersion {
-        let index = protocol.members_agreed().map(|(index, _)| index);
-        MembersVersion {
-            index,
-            is_committed: index.is_some_and(|index| index <= protocol.raft().commit_index()),
-            liveness_changes: protocol.liveness_version(),
-            is_removed: protocol.raft().role() == Role::Removed,
-        }
-    }
 }
 
 impl<'a> StatusPublisher<'a> {
@@ -79,14 +52,13 @@ impl<'a> StatusPublisher<'a> {
     pub(super) fn publish(&mut self, engine: &mut Engine<Responder>, force: bool, now: Time) {
         let freshness = engine.state_freshness(now);
         self.state_warnings.report(engine.state_faults(), engine.last_comparison());
-        let protocol = engine.protocol();
-        let role = protocol.raft().role();
+        let status = engine.status();
+        let role = status.role();
         let moment = |time: Time| self.started_at.plus(Duration::from_micros(time.0));
         let mut published = self.mailbox.published.lock();
         published.publish_entry(engine.newest());
-        published.quorum_at = protocol.quorum_at(now).filter(|time| time.0 > 0).map(moment);
-        let (commit_index, last_index) =
-            (protocol.raft().commit_index().0, protocol.raft().log().last_index().0);
+        published.quorum_at = status.quorum_at(now).map(moment);
+        let (commit_index, last_index) = (status.commit_index().0, status.last_index().0);
         if !engine.waits_for_commit() {
             published.commit_stalled_at = None;
         } else if commit_index > published.commit_index || published.commit_stalled_at.is_none() {
@@ -103,16 +75,16 @@ impl<'a> StatusPublisher<'a> {
         published.unapplied_commits = freshness.unapplied_commits;
         published.machine_busy_at = engine.machine_busy_at().map(moment);
         published.last_index = last_index;
-        published.election_at = protocol.raft().timers().campaigns_at.map(moment);
+        published.election_at = status.election_at().map(moment);
         // Programs use new commands when this version has risen, so it must be committed.
-        if let Some((_, members)) = protocol.memberships().at(protocol.raft().commit_index()) {
-            published.program_version = published.program_version.max(members.versions.program);
+        if let Some(version) = status.program_version() {
+            published.program_version = published.program_version.max(version);
         }
-        let is_new_term = published.term != protocol.raft().term().0;
+        let is_new_term = published.term != status.term().0;
         let force = force || published.role != role || is_new_term;
-        let members_version = Some(MembersVersion::of(protocol));
+        let members_version = Some(status.members_version());
         let members_changed = self.members_version != members_version;
-        let vote = protocol.raft().hard_state().voted_for;
+        let vote = status.voted_for();
         let force = force || members_changed || published.vote != vote;
         let is_due = self.last_update.is_none_or(|last| now.since(last) >= CONTACTS_INTERVAL_US);
         if !force && !is_due {
@@ -120,17 +92,22 @@ impl<'a> StatusPublisher<'a> {
         }
         self.last_update = Some(now);
         published.role = role;
-        published.term = protocol.raft().term().0;
-        published.node_id = protocol.raft().me().node_id.0;
-        published.heartbeat = Duration::from_micros(protocol.expected_heartbeat_us());
+        published.term = status.term().0;
+        published.node_id = status.node_id().0;
+        published.heartbeat = status.heartbeat();
         // The members are copied only if they have changed, because each copy allocates their
         // names.
         if members_changed {
-            publish_members(protocol, &mut published);
+            published.members.clear();
+            published.members.extend(status.members().map(|status| PublishedMember {
+                status,
+                last_contact: LastContact::Never,
+                suspicion: None,
+            }));
             self.members_version = members_version;
         }
-        published.fencing_token = protocol.fencing_token().map(|index| index.0);
-        let leader = protocol.raft().leader().and_then(|leader| protocol.known_name(leader));
+        published.fencing_token = status.fencing_token().map(|index| index.0);
+        let leader = status.leader_name();
         if published.leader.as_deref() != leader || is_new_term {
             published.leader = leader.map(str::to_string);
             if leader.is_some() {
@@ -138,14 +115,13 @@ impl<'a> StatusPublisher<'a> {
             }
         }
         published.vote = vote;
-        let voted_for = vote.and_then(|vote| protocol.known_name(vote));
+        let voted_for = vote.and_then(|vote| status.known_name(vote));
         if published.voted_for.as_deref() != voted_for {
             published.voted_for = voted_for.map(str::to_string);
         }
-        published.waiting_for =
-            protocol.bootstrap_wait(now).map_or_else(Vec::new, |wait| wait.names());
-        published.split_from = protocol.split_from(now);
-        publish_contacts(protocol, &mut published, now, moment);
+        published.waiting_for = status.waiting_for(now);
+        published.split_from = status.split_from(now);
+        publish_contacts(status, &mut published, now, moment);
         drop(published);
         self.record_datagrams(engine.counts());
     }
@@ -165,65 +141,26 @@ impl<'a> StatusPublisher<'a> {
     }
 }
 
-/// Publishes the committed members. A removed node leaves itself out, because its log may end
-/// before the entry that removed it.
-fn publish_members(protocol: &Cluster, published: &mut PublishedStatus) {
-    published.members.clear();
-    let removed = (protocol.raft().role() == Role::Removed).then_some(protocol.raft().me().node_id);
-    for member in protocol.members_agreed().into_iter().flat_map(|(_, members)| &members.members) {
-        if removed.is_some() && member.node_id == removed {
-            continue;
-        }
-        #[allow(deprecated)]
-        let status = MemberStatus {
-            name: member.name.clone(),
-            address: member.address.clone(),
-            role: member.role,
-            node_id: member.node_id.map(|node_id| node_id.0),
-            liveness: protocol
-                .liveness()
-                .get(&member.name)
-                .map(|liveness| Liveness { up: liveness.up, index: liveness.index.0 }),
-            heard_ago: None,
-            suspected: false,
-            lag_entries: None,
-            round_trip: None,
-            voter: false,
-            joining: false,
-            incarnation: None,
-            verdict: None,
-        };
-        let last_contact = LastContact::Never;
-        published.members.push(PublishedMember { status, last_contact, suspicion: None });
-    }
-}
-
 /// Publishes when this node last heard from each member, and which members it suspects. A leader
 /// also publishes the lag and the round trip time of each member.
 fn publish_contacts(
-    protocol: &Cluster,
+    status: EngineStatus<'_>,
     published: &mut PublishedStatus,
     now: Time,
     moment: impl Fn(Time) -> Moment,
 ) {
-    let (own_id, suspicions) = (protocol.raft().me().node_id, protocol.suspicions(now));
+    let (own_id, suspicions) = (status.node_id(), status.suspicions(now));
     for member in &mut published.members {
         let Some(node_id) = member.status.node_id.map(NodeId) else { continue };
-        member.last_contact = match protocol.heard_at(node_id) {
+        member.last_contact = match status.heard_at(node_id) {
             _ if node_id == own_id => LastContact::Own,
             Some(time) => LastContact::At(moment(time)),
             None => LastContact::Never,
         };
         member.suspicion =
             suspicions(node_id).map(|period| moment(period.start)..moment(period.end));
-        let progress =
-            protocol.raft().leader_state().and_then(|leader| leader.progress().get(&node_id));
-        let last_index = protocol.raft().log().last_index().0;
-        // After an election, the log of a follower is unknown until it answers.
-        let known_progress = progress.filter(|progress| progress.needed_after().is_some());
-        member.status.lag_entries =
-            known_progress.map(|progress| last_index.saturating_sub(progress.match_index().0));
-        member.status.round_trip =
-            progress.and_then(|progress| progress.round_trip_us()).map(Duration::from_micros);
+        let replication = status.replication(node_id);
+        member.status.lag_entries = replication.lag_entries;
+        member.status.round_trip = replication.round_trip;
     }
 }

@@ -40,7 +40,7 @@ pub(super) fn check_pending(
     // A node answers nothing while it waits for a snapshot, or for the entries that its state
     // machine had applied before the start.
     let applied = node.engine.applied();
-    if applied < node.engine.protocol().raft().log().base_index()
+    if applied < node.engine.cluster().raft().log().base_index()
         || applied.0 < thread.rsm.machine_applied_index()
     {
         return Ok(());

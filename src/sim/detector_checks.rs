@@ -54,13 +54,13 @@ pub(super) fn check_detectors(world: &mut SimWorld) -> StepResult {
 }
 
 fn leader(world: &SimWorld) -> Option<&Cluster> {
-    world.leader().and_then(|leader| world.protocol(leader))
+    world.leader().and_then(|leader| world.cluster(leader))
 }
 
 /// Returns whether the other voters have a majority without this member. A joining member counts as
 /// a voter, because the leader may promote it just after it has stopped.
 fn is_dispensable(world: &SimWorld, node_index: usize) -> bool {
-    let Some(members) = leader(world).and_then(|protocol| protocol.members()) else { return false };
+    let Some(members) = leader(world).and_then(|cluster| cluster.members()) else { return false };
     let voters = members.voters().count();
     members.named(&world.nodes[node_index].name).is_some_and(|member| {
         let left = voters - usize::from(member.is_voter());
@@ -71,38 +71,38 @@ fn is_dispensable(world: &SimWorld, node_index: usize) -> bool {
 
 /// Returns whether every running member agrees on the correct liveness and boot id of all members.
 fn all_agree(world: &SimWorld) -> bool {
-    let Some(members) = leader(world).and_then(|protocol| protocol.members()) else { return false };
+    let Some(members) = leader(world).and_then(|cluster| cluster.members()) else { return false };
     let mut nodes = (0..world.nodes.len())
         .filter(|node_index| members::is_member(world, *node_index))
-        .filter_map(|node_index| world.protocol(node_index));
-    let is_correct = |protocol: &Cluster, member: &Member| {
+        .filter_map(|node_index| world.cluster(node_index));
+    let is_correct = |cluster: &Cluster, member: &Member| {
         let node_index = world.nodes.iter().position(|node| node.name == member.name);
         let instance = node_index
-            .and_then(|node_index| world.protocol(node_index))
-            .map(|protocol| protocol.raft().me());
-        let liveness = protocol.liveness().get(&member.name);
+            .and_then(|node_index| world.cluster(node_index))
+            .map(|cluster| cluster.raft().me());
+        let liveness = cluster.liveness().get(&member.name);
         match instance {
             Some(instance) => liveness.is_some_and(|known| known.up && known.instance == instance),
             None => liveness.is_none_or(|known| !known.up),
         }
     };
-    nodes.all(|protocol| members.members.iter().all(|member| is_correct(protocol, member)))
+    nodes.all(|cluster| members.members.iter().all(|member| is_correct(cluster, member)))
 }
 
 fn describe(world: &SimWorld) -> String {
-    let describe_node = |protocol: &Cluster| {
-        let members = protocol.liveness().iter().map(|(name, known)| {
+    let describe_node = |cluster: &Cluster| {
+        let members = cluster.liveness().iter().map(|(name, known)| {
             let state = if known.up { "up" } else { "down" };
             format!("{name} {state} boot_id={:x} index={}", known.instance.boot_id.0, known.index)
         });
         let members: Vec<String> = members.collect();
-        format!("boot_id={:x}; its members: {}", protocol.raft().me().boot_id.0, members.join(", "))
+        format!("boot_id={:x}; its members: {}", cluster.raft().me().boot_id.0, members.join(", "))
     };
     let lines = (0..world.nodes.len()).filter_map(|node_index| {
         Some(format!(
             "{}: {}",
             world.nodes[node_index].name,
-            describe_node(world.protocol(node_index)?)
+            describe_node(world.cluster(node_index)?)
         ))
     });
     lines.chain([world.describe()]).collect::<Vec<_>>().join("\n")

@@ -6,7 +6,8 @@
 use std::io;
 
 use crate::cluster::StoredPart;
-use crate::engine::{PendingSnapshot, SnapshotFailure};
+use crate::engine::SnapshotFailure;
+use crate::engine::testing::PendingSnapshot;
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::sim::checker::{DiskImage, Property, PropertyResult, broken, ensure};

@@ -21,6 +21,7 @@ use crate::cluster::trace::TraceRecord;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput};
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
+use crate::sim::checker::check_engine_bounds;
 use crate::transport::datagram_batch::MAX_GROUP_BYTES;
 use crate::types::ids::{NodeInstance, Time};
 use crate::types::membership::address::NodeAddress;
@@ -98,8 +99,8 @@ impl<N: Network> Environment for Engines<N> {
     type Event = (usize, Vec<u8>);
     type Error = Infallible;
 
-    fn protocol(engine: &Engine<u64>) -> Option<&Cluster> {
-        Some(engine.protocol())
+    fn cluster(engine: &Engine<u64>) -> Option<&Cluster> {
+        Some(engine.cluster())
     }
 
     fn next_step_at(engine: &Engine<u64>, now: u64) -> Option<u64> {
@@ -113,7 +114,7 @@ impl<N: Network> Environment for Engines<N> {
     }
 
     fn handle(cluster: &mut Harness<Self>, (to, mut bytes): Self::Event) -> Result<(), Infallible> {
-        cluster.nodes[to].protocol_mut().caught_up(Time(cluster.now));
+        cluster.nodes[to].caught_up(Time(cluster.now));
         cluster.nodes[to].datagram(&mut bytes, Time(cluster.now));
         cluster.flush(to);
         Ok(())
@@ -203,8 +204,8 @@ impl<N: Network> EngineCluster<N> {
         Time(self.now)
     }
 
-    pub(crate) fn protocol(&self, node: usize) -> &Cluster {
-        self.nodes[node].protocol()
+    pub(crate) fn node_cluster(&self, node: usize) -> &Cluster {
+        self.nodes[node].cluster()
     }
 
     /// Runs until the condition is true. Panics if this takes longer than `micros`.
@@ -237,9 +238,9 @@ impl<N: Network> EngineCluster<N> {
         let leader = |cluster: &Self| {
             let mut leaders = cluster.running_leaders().filter(|(node, _)| Some(*node) != old);
             leaders
-                .find(|(_, protocol)| {
-                    protocol.raft().log().term_at(protocol.raft().commit_index())
-                        == Some(protocol.raft().term())
+                .find(|(_, node_cluster)| {
+                    node_cluster.raft().log().term_at(node_cluster.raft().commit_index())
+                        == Some(node_cluster.raft().term())
                 })
                 .map(|(node, _)| node)
         };
@@ -268,7 +269,7 @@ impl<N: Network> EngineCluster<N> {
         self.output = output;
         if self.network.is_checked() {
             let result = self.check_state(node, false);
-            if let Err(violation) = result.and_then(|()| self.nodes[node].check_bounds()) {
+            if let Err(violation) = result.and_then(|()| check_engine_bounds(&self.nodes[node])) {
                 panic!("node{node} at {now:?}: {violation}");
             }
         }

@@ -12,7 +12,7 @@
 //!
 //! | environment | node | used by |
 //! |---|---|---|
-//! | `protocol::tests::world` | `Cluster`; messages are not encoded | tests of the protocol |
+//! | `tests::protocol::world` | `Cluster`; messages are not encoded | tests of the protocol |
 //! | `sim::engine_cluster` | `Engine` in memory | tests of the engine, fuzzer, WAN benchmark |
 //! | `sim::world` | `Engine` with storage, clock and apply thread | simulator |
 
@@ -38,8 +38,8 @@ pub(crate) trait Environment: Sized {
     /// Ends a run. `Infallible` if violations cause a panic.
     type Error;
 
-    /// Returns the protocol of a node, or `None` if the node is not running.
-    fn protocol(node: &Self::Node) -> Option<&Cluster>;
+    /// Returns the `Cluster` of a node, or `None` if the node is not running.
+    fn cluster(node: &Self::Node) -> Option<&Cluster>;
 
     /// Returns the virtual time of the next step of a node, or `None` if the node is not running.
     fn next_step_at(node: &Self::Node, now: u64) -> Option<u64>;
@@ -93,8 +93,8 @@ impl<E: Environment> Harness<E> {
 
     /// Returns the running leaders with their indexes.
     pub(crate) fn running_leaders(&self) -> impl Iterator<Item = (usize, &Cluster)> {
-        let nodes = self.nodes.iter().map(E::protocol).enumerate();
-        nodes.filter_map(|(node, protocol)| Some((node, protocol.filter(|it| it.raft().leads())?)))
+        let nodes = self.nodes.iter().map(E::cluster).enumerate();
+        nodes.filter_map(|(node, cluster)| Some((node, cluster.filter(|it| it.raft().leads())?)))
     }
 
     /// Returns the running leader with the highest term.
@@ -105,12 +105,12 @@ impl<E: Environment> Harness<E> {
     /// Checks the safety properties after a step of a node. If the node has no disk, its memory
     /// counts as its disk.
     pub(crate) fn check_state(&mut self, node: usize, has_disk: bool) -> PropertyResult {
-        let Some(protocol) = E::protocol(&self.nodes[node]) else { return Ok(()) };
+        let Some(cluster) = E::cluster(&self.nodes[node]) else { return Ok(()) };
         if !has_disk {
-            self.disk_images.entry(protocol.raft().me().node_id).or_default().mirror(protocol);
+            self.disk_images.entry(cluster.raft().me().node_id).or_default().mirror(cluster);
         }
-        let others = self.nodes.iter().filter_map(E::protocol);
-        self.history.check(protocol, &self.disk_images, others)
+        let others = self.nodes.iter().filter_map(E::cluster);
+        self.history.check(cluster, &self.disk_images, others)
     }
 
     /// Returns the time of the next event or step, and the node if it is a step. At the same time,

@@ -187,18 +187,16 @@ impl RunningNode {
             match input {
                 NodeEvent::Datagram(mut bytes) => _ = self.engine.datagram(&mut bytes, time),
                 NodeEvent::Request(ticket, request) => self.engine.request(ticket, request, time),
-                NodeEvent::Written(number) => self.engine.protocol_mut().written(number, time),
+                NodeEvent::Written(number) => self.engine.written(number, time),
                 NodeEvent::Saved => self.engine.saved(time),
-                NodeEvent::Resolved(name, found) => {
-                    self.engine.protocol_mut().resolved(&name, found)
-                }
+                NodeEvent::Resolved(name, found) => self.engine.resolved(&name, found),
                 NodeEvent::Done(done) => drop(self.engine.done(*done, time)),
                 NodeEvent::ChunkRead(result) => self.engine.chunk_read(*result, time),
                 NodeEvent::PartStored(id, result) => self.engine.part_stored(id, result),
                 NodeEvent::SnapshotWritten(result) => self.engine.snapshot_written(*result),
             }
         }
-        self.engine.protocol_mut().caught_up(time);
+        self.engine.caught_up(time);
         if time >= self.engine.deadline() {
             self.engine.tick(time);
         }
@@ -208,10 +206,10 @@ impl RunningNode {
     /// Checks that the node reports no contact that is more recent than the last datagram it
     /// received.
     pub(super) fn check_contact(&self, now: u64) -> PropertyResult {
-        let protocol = self.engine.protocol();
-        let is_only_voter = protocol.members().is_none_or(|members| members.voters().count() < 2);
-        let quorum_at = protocol.quorum_at(self.clock.shows(now)).filter(|_| !is_only_voter);
-        let peer_contacts = protocol.peers().iter().filter_map(|peer| peer.heard_at);
+        let cluster = self.engine.cluster();
+        let is_only_voter = cluster.members().is_none_or(|members| members.voters().count() < 2);
+        let quorum_at = cluster.quorum_at(self.clock.shows(now)).filter(|_| !is_only_voter);
+        let peer_contacts = cluster.peers().iter().filter_map(|peer| peer.heard_at);
         let last_contact = quorum_at.into_iter().chain(peer_contacts).max().unwrap_or_default();
         ensure(&CONTACT, last_contact <= self.last_arrival, || {
             format!(

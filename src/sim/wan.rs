@@ -115,7 +115,7 @@ impl WanRun {
         };
         let mut cluster = WanCluster::new(NODES, self.seed, network);
         let leader = cluster.wait_for_leader(None);
-        let first_term = cluster.protocol(leader).raft().term();
+        let first_term = cluster.node_cluster(leader).raft().term();
         cluster.network.loss_permille = self.loss_permille;
         let mut pending: Vec<u64> =
             (0..self.outstanding).map(|_| self.send_command(&mut cluster, leader)).collect();
@@ -133,7 +133,7 @@ impl WanRun {
             failed: (ended.len() - latencies.len()) as u64,
             latencies,
             datagrams: cluster.network.datagrams,
-            elections: cluster.protocol(leader).raft().term().0 - first_term.0,
+            elections: cluster.node_cluster(leader).raft().term().0 - first_term.0,
         }
     }
 
@@ -203,9 +203,9 @@ const NODES: usize = 5;
 impl Network for WanNetwork {
     /// Sets timeouts that suit these round trips.
     fn configure(&self, config: &mut EngineConfig) {
-        config.protocol.raft.heartbeat_us = 150 * MILLISECOND;
-        config.protocol.failure_timeout_us = Some(SECOND);
-        config.protocol.raft.election_timeout_us = (SECOND, 2 * SECOND);
+        config.cluster.raft.heartbeat_us = 150 * MILLISECOND;
+        config.cluster.failure_timeout_us = Some(SECOND);
+        config.cluster.raft.election_timeout_us = (SECOND, 2 * SECOND);
     }
 
     /// The checks of these long logs would take most of the time.

@@ -125,7 +125,7 @@ impl Environment for Protocols {
     type Event = Flight;
     type Error = Infallible;
 
-    fn protocol(node: &Node) -> Option<&Cluster> {
+    fn cluster(node: &Node) -> Option<&Cluster> {
         node.protocol.as_ref()
     }
 

@@ -17,7 +17,7 @@
 //! continue the transfer after a restart.
 //!
 //! A leader takes a snapshot early if commits wait for a voter that is far behind
-//! (`protocol/log_retention/slow_voters.rs`).
+//! (`Cluster::wants_early_snapshot`).
 //!
 //! Saving a large state slows down the disk and the clients of the node. Each node therefore uses
 //! its own fraction of all limits, so that the nodes of a cluster rarely do this at the same time.
@@ -310,7 +310,7 @@ impl<T> Engine<T> {
             SnapshotStage::Created(Ok(snapshot)) => {
                 self.snapshotter.record_success(snapshot.id.length, snapshot.is_complete);
                 match self.persistence {
-                    Persistence::Memory => self.protocol.compact(*snapshot, now),
+                    Persistence::Memory => self.cluster.compact(*snapshot, now),
                     Persistence::Disk => {
                         output.save = Some((*snapshot).clone());
                         self.snapshotter.stage = SnapshotStage::Saving(snapshot);
@@ -324,7 +324,7 @@ impl<T> Engine<T> {
                 self.snapshotter.complete_at = now.plus(retry_us);
                 if let SnapshotFailure::Machine(reason) = failure {
                     let seconds = retry_us / 1_000_000;
-                    self.protocol.warn(format!(
+                    self.cluster.warn(format!(
                         "the state machine failed to create the snapshot that another member \
                          needs; the next attempt follows after {seconds} s: {reason}"
                     ));
@@ -339,7 +339,7 @@ impl<T> Engine<T> {
                 self.snapshotter.retry_at = Some(now.plus(retry_us));
                 if let SnapshotFailure::Machine(reason) = failure {
                     let seconds = retry_us / 1_000_000;
-                    self.protocol.warn(format!(
+                    self.cluster.warn(format!(
                         "the state machine failed to create a snapshot, so the log keeps growing; \
                          the next attempt follows after {seconds} s: {reason}"
                     ));
@@ -349,13 +349,13 @@ impl<T> Engine<T> {
             other => self.snapshotter.stage = other,
         }
         if let Some(index) = self.snapshotter.take_slow(now) {
-            self.protocol.warn(format!(
+            self.cluster.warn(format!(
                 "saving the snapshot at {index} takes more than {} s, and the log keeps growing",
                 SLOW_SAVE_US / 1_000_000
             ));
         }
-        let base = self.protocol.raft().log().base_index();
-        let is_durable = base <= self.protocol.raft().applicable();
+        let base = self.cluster.raft().log().base_index();
+        let is_durable = base <= self.cluster.raft().applicable();
         let is_new = self.snapshotter.trimmed.is_none_or(|trimmed| base > trimmed);
         if self.persistence == Persistence::Disk && is_new && is_durable {
             self.snapshotter.trimmed = Some(base);
@@ -366,7 +366,7 @@ impl<T> Engine<T> {
     /// Returns whether this node is creating or saving a snapshot, or will try again after a
     /// failure.
     pub(crate) fn has_pending_snapshot(&self) -> bool {
-        self.snapshotter.is_pending(self.protocol.needs_complete_snapshot())
+        self.snapshotter.is_pending(self.cluster.needs_complete_snapshot())
     }
 
     /// Returns why the state machine has failed to create the last regular snapshot.
@@ -378,7 +378,7 @@ impl<T> Engine<T> {
     pub(crate) fn saved(&mut self, now: Time) {
         let stage = std::mem::replace(&mut self.snapshotter.stage, SnapshotStage::Idle);
         if let SnapshotStage::Saving(snapshot) = stage {
-            self.protocol.compact(*snapshot, now);
+            self.cluster.compact(*snapshot, now);
             // The disk can delete older snapshots now, even if the log still starts at the same
             // index.
             self.snapshotter.trimmed = None;
@@ -393,10 +393,10 @@ impl<T> Engine<T> {
 
     /// Returns the request for a snapshot after `last` has been applied, if one is due.
     pub(super) fn request_snapshot(&mut self, last: Index, now: Time) -> Option<SnapshotRequest> {
-        let is_needed = self.protocol.needs_complete_snapshot();
-        let wants_early = self.protocol.wants_early_snapshot();
+        let is_needed = self.cluster.needs_complete_snapshot();
+        let wants_early = self.cluster.wants_early_snapshot();
         let is_postponed =
-            || self.protocol.is_sending_latest_snapshot() && self.snapshotter.can_postpone();
+            || self.cluster.is_sending_latest_snapshot() && self.snapshotter.can_postpone();
         let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed();
         let starts_early = wants_early && self.snapshotter.can_start_early(last)
             || self.applier.state().needs_snapshot && self.snapshotter.can_start(last);
@@ -409,10 +409,10 @@ impl<T> Engine<T> {
             // Only relevant if the request fails below. `on_requested` resets it.
             self.snapshotter.retry_at = Some(now.plus(RETRY_US));
         }
-        let members = self.protocol.memberships().at(last).map(|(at, it)| (at, it.clone()))?;
-        let term = self.protocol.raft().log().term_at(last)?;
+        let members = self.cluster.memberships().at(last).map(|(at, it)| (at, it.clone()))?;
+        let term = self.cluster.raft().log().term_at(last)?;
         self.snapshotter.on_requested(last, now);
-        let liveness = self.protocol.liveness_at(last);
+        let liveness = self.cluster.liveness_at(last);
         Some(SnapshotRequest { at: (last, term), members, liveness, is_complete })
     }
 
@@ -420,7 +420,7 @@ impl<T> Engine<T> {
     pub(super) fn install(&mut self, id: SnapshotMeta, data: Bytes, now: Time) {
         match snapshot::open_bytes(id, data) {
             Ok(snapshot) => {
-                if let Err(error) = self.protocol.install(snapshot, now) {
+                if let Err(error) = self.cluster.install(snapshot, now) {
                     self.counts.drop_message(error);
                 }
             }
@@ -435,7 +435,7 @@ impl<T> Engine<T> {
     /// logged once.
     fn report_undecodable(&mut self, id: SnapshotMeta, reason: &str) {
         if self.snapshotter.undecodable.replace(id) != Some(id) {
-            self.protocol.warn(format!(
+            self.cluster.warn(format!(
                 "cannot decode the leader's snapshot at {} ({reason}), so this node does not catch \
                  up",
                 id.index
@@ -446,7 +446,7 @@ impl<T> Engine<T> {
     /// Continues a transfer that was interrupted by a restart. The first `stored` bytes of the
     /// snapshot are on the disk.
     pub(crate) fn resume_snapshot(&mut self, id: SnapshotMeta, stored: u64) {
-        self.protocol.resume_receiving(id, stored);
+        self.cluster.resume_receiving(id, stored);
         self.stored_snapshot = Some(id);
     }
 
@@ -454,10 +454,10 @@ impl<T> Engine<T> {
     /// part, in order, even if the snapshot was discarded.
     pub(crate) fn part_stored(&mut self, id: SnapshotMeta, result: io::Result<StoredPart>) {
         let bytes = self.unstored_parts.pop_front().expect("a part waits for the disk");
-        self.protocol.on_part_stored(bytes);
+        self.cluster.on_part_stored(bytes);
         let is_abandoned = self.abandoned_parts > 0;
         self.abandoned_parts = self.abandoned_parts.saturating_sub(1);
-        if is_abandoned || !self.protocol.is_receiving(id) {
+        if is_abandoned || !self.cluster.is_receiving(id) {
             return;
         }
         match result {
@@ -475,7 +475,7 @@ impl<T> Engine<T> {
     /// Stops receiving a snapshot. The leader may send the same one again, so the results of the
     /// parts that still wait for the disk must be ignored.
     fn abandon_transfer(&mut self, id: SnapshotMeta) {
-        self.protocol.stop_receiving(id);
+        self.cluster.stop_receiving(id);
         self.abandoned_parts = self.unstored_parts.len();
     }
 
@@ -486,20 +486,20 @@ impl<T> Engine<T> {
         let was_complete = complete.is_some();
         if let Some(snapshot) = complete {
             let id = snapshot.id;
-            if let Err(error) = self.protocol.install(snapshot, now) {
+            if let Err(error) = self.cluster.install(snapshot, now) {
                 self.counts.drop_message(error);
             }
-            self.protocol.stop_receiving(id);
+            self.cluster.stop_receiving(id);
             // The log thread uses the file of an installed snapshot, so this file must not be
             // discarded.
-            if self.protocol.raft().snapshots().latest().is_some_and(|latest| latest.id == id) {
+            if self.cluster.raft().snapshots().latest().is_some_and(|latest| latest.id == id) {
                 self.stored_snapshot = None;
             }
         }
-        if let Some(id) = self.stored_snapshot.take_if(|id| !self.protocol.is_receiving(*id)) {
+        if let Some(id) = self.stored_snapshot.take_if(|id| !self.cluster.is_receiving(*id)) {
             output.discard = Some(id);
         } else if output.part.is_none() {
-            output.part = self.protocol.take_snapshot_part(self.snapshot_part_bytes);
+            output.part = self.cluster.take_snapshot_part(self.snapshot_part_bytes);
             if let Some(part) = &output.part {
                 self.stored_snapshot = Some(part.id);
                 self.unstored_parts.push_back(part.data.len());
@@ -528,9 +528,9 @@ impl<T> Engine<T> {
         match result {
             Ok(message) => self.transport.send(message, now),
             Err((id, error)) => {
-                if self.protocol.on_unreadable_snapshot(id) {
+                if self.cluster.on_unreadable_snapshot(id) {
                     let seconds = self.snapshotter.on_unreadable(now) / 1_000_000;
-                    self.protocol.warn(format!(
+                    self.cluster.warn(format!(
                         "cannot read the snapshot at {} ({error}), so a new one is created after \
                          {seconds} s; check the disk",
                         id.index
@@ -544,16 +544,16 @@ impl<T> Engine<T> {
     /// it covers entries that have not been applied and are no longer in the log, and after each
     /// restart.
     pub(super) fn snapshot_to_restore(&self) -> Option<&Snapshot> {
-        let is_compacted = self.applying_index < self.protocol.raft().log().base_index()
+        let is_compacted = self.applying_index < self.cluster.raft().log().base_index()
             || self.applying_index == Index(0);
         let covers_more = |snapshot: &&Snapshot| snapshot.id.index > self.applying_index;
-        self.protocol.raft().snapshots().latest().filter(|_| is_compacted).filter(covers_more)
+        self.cluster.raft().snapshots().latest().filter(|_| is_compacted).filter(covers_more)
     }
 
     /// Returns whether the next entries have been replaced by a snapshot that is not durable yet.
     pub(super) fn waits_for_snapshot(&self) -> bool {
         self.snapshot_to_restore()
-            .is_some_and(|snapshot| snapshot.id.index > self.protocol.raft().applicable())
+            .is_some_and(|snapshot| snapshot.id.index > self.cluster.raft().applicable())
     }
 }
 

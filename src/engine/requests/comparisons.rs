@@ -133,13 +133,13 @@ impl<T> Comparisons<T> {
 
     /// Prepares the report for the `Compare` entry at `index`. Returns whether to hash the state
     /// there, and to call `on_digest` afterwards. Otherwise, this node reports that it is unchecked.
-    pub(in crate::engine) fn begin_report(&mut self, protocol: &Cluster, index: Index) -> bool {
-        let Some((_, members)) = protocol.memberships().at(index) else { return false };
-        let node_id = protocol.raft().me().node_id;
+    pub(in crate::engine) fn begin_report(&mut self, cluster: &Cluster, index: Index) -> bool {
+        let Some((_, members)) = cluster.memberships().at(index) else { return false };
+        let node_id = cluster.raft().me().node_id;
         let report = DigestReport {
             index,
             node_id,
-            program_version: protocol.own_program_version(),
+            program_version: cluster.own_program_version(),
             voters: u8::try_from(members.voters().count()).unwrap_or(u8::MAX),
             is_voter: members.is_voter(node_id),
             digest: None,
@@ -187,18 +187,18 @@ impl<T> Comparisons<T> {
     /// time is over.
     pub(super) fn end_due(
         &mut self,
-        protocol: &Cluster,
+        cluster: &Cluster,
         results: &mut Vec<(T, RequestResult)>,
         now: Time,
     ) {
         if !self.is_running && self.waiters.is_empty() {
             return;
         }
-        let members = protocol.members_agreed().map_or(&[][..], |(_, members)| &members.members);
+        let members = cluster.members_agreed().map_or(&[][..], |(_, members)| &members.members);
         let current = self.current.as_deref();
         let is_complete = current.is_some_and(|comparison| {
             members.iter().all(|member| {
-                let is_down = protocol.liveness().get(&member.name).is_some_and(|it| !it.up);
+                let is_down = cluster.liveness().get(&member.name).is_some_and(|it| !it.up);
                 is_down || member.node_id.is_none_or(|node_id| comparison.has_report(node_id))
             })
         });
@@ -212,12 +212,12 @@ impl<T> Comparisons<T> {
         for waiter in self.waiters.extract_if(.., has_ended) {
             let answer = match waiter.answer_in(current) {
                 Some(comparison) => Ok(reply(comparison, members)),
-                None if protocol.raft().leader().is_some() && !has_feature_level_2(protocol) => {
+                None if cluster.raft().leader().is_some() && !has_feature_level_2(cluster) => {
                     let why = "comparisons need feature level 2; upgrade the library on all \
                                members, and remove the key max_feature_level";
                     Err(timeout_error("answered", waiter.deadline, why))
                 }
-                None => Err(deadline_error(protocol, "answered", waiter.deadline, now)),
+                None => Err(deadline_error(cluster, "answered", waiter.deadline, now)),
             };
             results.push((waiter.ticket, answer));
         }
@@ -230,21 +230,21 @@ impl<T> Comparisons<T> {
     }
 
     /// Proposes the entries that are due.
-    pub(super) fn send(&mut self, protocol: &mut Cluster, now: Time) {
+    pub(super) fn send(&mut self, cluster: &mut Cluster, now: Time) {
         let retry_interval_us = self.retry_interval_us;
         let mut next_at = self.ends_at();
         let mut wake_at = |at: Option<Time>| next_at = next_at.into_iter().chain(at).min();
         if let Some((report, delivery)) = &mut self.report
             && self.hashing != Some(report.index)
         {
-            propose(protocol, delivery, || operation::digest(report), retry_interval_us, now);
+            propose(cluster, delivery, || operation::digest(report), retry_interval_us, now);
             wake_at(delivery.due_at());
         }
         let has_request = self.waiters.iter().any(|waiter| waiter.index.is_none());
-        let interval_us = self.interval_us.filter(|_| protocol.raft().leads());
+        let interval_us = self.interval_us.filter(|_| cluster.raft().leads());
         if !self.is_running
             && (has_request || interval_us.is_some())
-            && has_feature_level_2(protocol)
+            && has_feature_level_2(cluster)
         {
             let is_due = interval_us.is_some_and(|us| self.started_at.plus(us) <= now);
             if is_due {
@@ -253,7 +253,7 @@ impl<T> Comparisons<T> {
             }
             if is_due || has_request {
                 let entry = || operation::compare(self.boot_id, self.last_number);
-                propose(protocol, &mut self.start, entry, retry_interval_us, now);
+                propose(cluster, &mut self.start, entry, retry_interval_us, now);
             }
             wake_at(self.start.due_at().filter(|_| has_request));
             wake_at(interval_us.map(|us| self.started_at.plus(us)));
@@ -289,7 +289,7 @@ impl<T> Waiter<T> {
 
 /// Proposes an entry if an attempt is due.
 fn propose(
-    protocol: &mut Cluster,
+    cluster: &mut Cluster,
     delivery: &mut Delivery,
     entry: impl FnOnce() -> Bytes,
     retry_interval_us: u64,
@@ -297,7 +297,7 @@ fn propose(
 ) {
     if delivery.is_due(now) {
         let propose = Propose { retry: delivery.attempts > 0, operations: vec![entry()] };
-        delivery.on_attempt(protocol.propose_all(propose), retry_interval_us, now);
+        delivery.on_attempt(cluster.propose_all(propose), retry_interval_us, now);
     }
 }
 

@@ -91,15 +91,15 @@ impl<T> ConfChanges<T> {
     /// Removes and returns the changes that can be answered, and those whose deadlines have passed.
     pub(super) fn take_finished(
         &mut self,
-        protocol: &Cluster,
+        cluster: &Cluster,
         now: Time,
     ) -> impl Iterator<Item = PendingRequest<T, PendingConfChange>> {
         let is_finished = move |change: &mut PendingRequest<T, PendingConfChange>| {
             let is_decided = match &change.content.outcome {
                 // A removed node does not receive further commits.
                 Some(Ok((index, _, members))) => {
-                    *index <= protocol.raft().commit_index()
-                        || !members.is_member(protocol.raft().me().node_id)
+                    *index <= cluster.raft().commit_index()
+                        || !members.is_member(cluster.raft().me().node_id)
                 }
                 Some(Err(_)) => true,
                 None => false,
@@ -110,12 +110,12 @@ impl<T> ConfChanges<T> {
     }
 
     /// Sends the changes that are due.
-    pub(super) fn send(&mut self, protocol: &mut Cluster, now: Time) {
+    pub(super) fn send(&mut self, cluster: &mut Cluster, now: Time) {
         let undecided = self.pending.iter_mut().filter(|change| change.content.outcome.is_none());
         for change in undecided.take(MAX_CHANGES_PER_NODE) {
             let PendingConfChange { message, delivery, .. } = &mut change.content;
             if delivery.is_due(now) {
-                let sent = protocol.change(message.clone(), now);
+                let sent = cluster.change(message.clone(), now);
                 delivery.on_attempt(sent, self.retry_interval_us, now);
                 change.may_have_taken_effect |= sent && message.permit.is_some();
             }

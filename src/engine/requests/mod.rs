@@ -184,11 +184,11 @@ impl<T> PendingRequests<T> {
 
     /// Ends the requests whose deadlines have passed, and the configuration changes that can be
     /// answered.
-    pub(super) fn end_due(&mut self, protocol: &Cluster, causes: TimeoutCauses, now: Time) {
+    pub(super) fn end_due(&mut self, cluster: &Cluster, causes: TimeoutCauses, now: Time) {
         let TimeoutCauses { is_machine_busy, is_stopping } = causes;
         let late = |missing: &str, deadline| match is_stopping {
             true => timeout_error(missing, deadline, "this node is stopping"),
-            false => deadline_error(protocol, missing, deadline, now),
+            false => deadline_error(cluster, missing, deadline, now),
         };
         while let Some(command) = self.commands.take_expired(now) {
             let deadline = command.deadline;
@@ -197,7 +197,7 @@ impl<T> PendingRequests<T> {
         for ExpiredQuery { ticket, deadline, waits_for } in self.queries.take_expired(now) {
             let reason = match waits_for {
                 WaitsFor::StateMachine if is_machine_busy => Some("the state machine is busy"),
-                WaitsFor::Condition if protocol.raft().leader().is_some() => {
+                WaitsFor::Condition if cluster.raft().leader().is_some() => {
                     Some("its condition was not met")
                 }
                 _ => None,
@@ -208,26 +208,26 @@ impl<T> PendingRequests<T> {
             };
             self.results.push((ticket, Err(error)));
         }
-        for change in self.conf_changes.take_finished(protocol, now) {
+        for change in self.conf_changes.take_finished(cluster, now) {
             let deadline = change.deadline;
             self.results.push(change.end(|| late("carried out", deadline)));
         }
-        self.comparisons.end_due(protocol, &mut self.results, now);
+        self.comparisons.end_due(cluster, &mut self.results, now);
     }
 
     /// Sends all requests that are due. `session_age` is the number of client entries since the
     /// last one that belongs to this node's session.
     pub(super) fn send(
         &mut self,
-        protocol: &mut Cluster,
+        cluster: &mut Cluster,
         session_age: Option<u64>,
         queue: ProposalQueue,
         now: Time,
     ) {
-        self.queries.send(protocol, now);
-        self.commands.send(protocol, session_age, queue.room, now);
-        self.conf_changes.send(protocol, now);
-        self.comparisons.send(protocol, now);
+        self.queries.send(cluster, now);
+        self.commands.send(cluster, session_age, queue.room, now);
+        self.conf_changes.send(cluster, now);
+        self.comparisons.send(cluster, now);
     }
 
     /// Returns when to call `end_due` next.
@@ -301,27 +301,21 @@ impl<T> PendingRequests<T> {
 
 /// Returns whether all members understand the operations of feature level 2. The level never
 /// decreases, so this also holds for all entries that are proposed from now on.
-fn has_feature_level_2(protocol: &Cluster) -> bool {
-    let committed = protocol.memberships().at(protocol.raft().commit_index());
+fn has_feature_level_2(cluster: &Cluster) -> bool {
+    let committed = cluster.memberships().at(cluster.raft().commit_index());
     committed.is_some_and(|(_, members)| members.versions.features >= 2)
 }
 
 /// Returns the error for a request that has reached its deadline and has had no effect. `missing`
 /// is the participle that completes "timed out and was not ...".
-fn deadline_error(
-    protocol: &Cluster,
-    missing: &str,
-    deadline: Deadline,
-    now: Time,
-) -> RequestError {
-    let why = if let Some(stalled_us) = protocol.disk_stalled_for(now) {
+fn deadline_error(cluster: &Cluster, missing: &str, deadline: Deadline, now: Time) -> RequestError {
+    let why = if let Some(stalled_us) = cluster.disk_stalled_for(now) {
         format!("this node's disk has not finished a write for {} ms", stalled_us / 1000)
-    } else if let Some(names) = protocol.majority_lost() {
+    } else if let Some(names) = cluster.majority_lost() {
         let names = names.join(", ");
         format!("there is no log on {names}, and the other voters are not a majority")
     } else {
-        match (protocol.bootstrap_wait(now), protocol.raft().leader(), protocol.unapplied_commits())
-        {
+        match (cluster.bootstrap_wait(now), cluster.raft().leader(), cluster.unapplied_commits()) {
             (Some(BootstrapWait::ForVoters(names)), ..) => format!(
                 "the cluster is not bootstrapped yet, waiting for {} (if it already exists, ask \
                  one of its members to add this node)",

@@ -8,14 +8,14 @@ use crate::cluster::wire::membership::{ConfChangeError, Permit};
 fn result_after(replies: Vec<(Option<Permit>, ConfChangeOutcome, bool)>) -> RequestResult {
     let (mut cluster, leader) = TestCluster::with_leader(3, false, 29);
     let now = cluster.now();
-    let protocol = cluster.protocol_mut((leader + 1) % 3);
-    let mut requests = PendingRequests::new(protocol.raft().me(), SECOND, 50 * MILLISECOND);
+    let node_cluster = cluster.node_cluster_mut((leader + 1) % 3);
+    let mut requests = PendingRequests::new(node_cluster.raft().me(), SECOND, 50 * MILLISECOND);
     requests.add(7, Request::remove_member("node0"), now);
-    requests.send(protocol, None, ProposalQueue::EMPTY, now);
+    requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
     for (permit, outcome, sends) in replies {
         requests.conf_changes.on_reply(ConfChangeReply { id: 1, permit, outcome });
         if sends {
-            requests.send(protocol, None, ProposalQueue::EMPTY, now);
+            requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
         }
     }
     let mut results = Vec::new();

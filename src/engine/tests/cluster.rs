@@ -59,10 +59,10 @@ impl Network for FaultyNetwork {
     }
 
     fn configure(&self, config: &mut EngineConfig) {
-        config.protocol.failure_timeout_us = None;
+        config.cluster.failure_timeout_us = None;
         config.snapshot_every = self.snapshot_every;
-        config.protocol.tail_entries = self.tail_entries;
-        config.protocol.others.extend((0..self.absent_learners).map(|number| PeerConfig {
+        config.cluster.tail_entries = self.tail_entries;
+        config.cluster.others.extend((0..self.absent_learners).map(|number| PeerConfig {
             name: format!("a-learner-that-was-never-started-{number}"),
             address: SocketAddr::from((Ipv4Addr::new(10, 0, 1, number as u8), 7000)).into(),
             voter: false,
@@ -157,8 +157,8 @@ impl TestCluster {
         self.result(ticket).is_some()
     }
 
-    pub(super) fn protocol_mut(&mut self, node: usize) -> &mut Cluster {
-        &mut self.nodes[node].protocol
+    pub(super) fn node_cluster_mut(&mut self, node: usize) -> &mut Cluster {
+        self.nodes[node].cluster_mut()
     }
 
     /// Sets the probability, in percent, that a datagram is lost. Duplicates and delays have the
@@ -193,7 +193,7 @@ impl TestCluster {
     pub(super) fn committed(&self, node: usize) -> Vec<String> {
         let engine = &self.nodes[node];
         let (mut seen, mut ids) = (BTreeSet::new(), BTreeSet::new());
-        let log = engine.protocol.raft().log().from(Index(1));
+        let log = engine.cluster().raft().log().from(Index(1));
         let mut values = Vec::new();
         for (_, entry) in log.take_while(|(index, _)| *index <= engine.applied()) {
             let Payload::Client(operation) = &entry.payload else { continue };
@@ -206,7 +206,7 @@ impl TestCluster {
     }
 
     pub(super) fn value_at(&self, node: usize, index: u64) -> Option<String> {
-        value_of(self.protocol(node).raft().log().entry(Index(index))?)
+        value_of(self.node_cluster(node).raft().log().entry(Index(index))?)
     }
 
     /// Processes the next event.

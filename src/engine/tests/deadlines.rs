@@ -139,10 +139,11 @@ fn requests_end_at_their_deadlines_while_the_leader_hands_over() {
 fn only_pending_commands_have_a_time_for_the_next_attempt() {
     let (mut cluster, leader) = TestCluster::with_leader(1, false, 11);
     let now = cluster.now();
-    let protocol = cluster.protocol_mut(leader);
-    let mut requests = PendingRequests::new(protocol.raft().me(), 10 * SECOND, 60 * MILLISECOND);
+    let node_cluster = cluster.node_cluster_mut(leader);
+    let mut requests =
+        PendingRequests::new(node_cluster.raft().me(), 10 * SECOND, 60 * MILLISECOND);
     requests.add(1, json!("pending").into(), now);
-    requests.send(protocol, None, ProposalQueue::EMPTY, now);
+    requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
     assert_eq!(requests.next_attempt_at(), now.plus(60 * MILLISECOND));
     requests.end_all(&RequestError::Stopped);
     assert_eq!(requests.next_attempt_at(), Time(u64::MAX));
@@ -198,7 +199,7 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
     assert!(matches!(&job[3].1, StateQuery::Json(json) if **json == *b"3"), "{job:?}");
 
     let later = now.plus(2 * SECOND);
-    requests.end_due(cluster.protocol(0), BUSY_MACHINE, later);
+    requests.end_due(cluster.node_cluster(0), BUSY_MACHINE, later);
     assert_eq!(
         requests.next_timeout_at(),
         later.plus(SECOND),
@@ -224,18 +225,18 @@ fn each_reply_of_a_job_reaches_its_query_unless_that_has_expired() {
 fn a_query_ends_at_its_deadline_in_each_stage() {
     let (mut cluster, leader) = TestCluster::with_leader(3, false, 1);
     let now = cluster.now();
-    let protocol = cluster.protocol_mut(leader);
-    let mut requests = PendingRequests::new(protocol.raft().me(), SECOND, 60 * MILLISECOND);
+    let node_cluster = cluster.node_cluster_mut(leader);
+    let mut requests = PendingRequests::new(node_cluster.raft().me(), SECOND, 60 * MILLISECOND);
     for ticket in [0, 1] {
         requests.add(ticket, Request::query(&()), now.plus(ticket));
-        requests.send(protocol, None, ProposalQueue::EMPTY, now);
+        requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
     }
     requests.queries.on_read_state(&ReadState { id: 1, index: Index(1) }, now);
     requests.add(2, Request::local(&()), now.plus(2));
     let busy = "the state machine is busy";
     for (ticket, reason) in [(0, busy), (1, "the leader did not answer"), (2, busy)] {
         assert_eq!(requests.next_timeout_at(), now.plus(SECOND + ticket));
-        requests.end_due(protocol, BUSY_MACHINE, now.plus(SECOND + ticket));
+        requests.end_due(node_cluster, BUSY_MACHINE, now.plus(SECOND + ticket));
         let mut results = Vec::new();
         requests.take_results(&mut results);
         let [(ended, Err(error))] = &results[..] else { panic!("{results:?}") };
@@ -278,7 +279,7 @@ fn abandoned_conditions_end_although_the_state_does_not_change() {
     conditions.truncate(1);
     let soon = now.plus(2 * SECOND);
     assert!(requests.next_timeout_at() < soon);
-    requests.end_due(cluster.protocol(0), TimeoutCauses::default(), soon);
+    requests.end_due(cluster.node_cluster(0), TimeoutCauses::default(), soon);
     requests.end_all(&RequestError::Stopped);
     let mut results = Vec::new();
     requests.take_results(&mut results);
@@ -291,7 +292,7 @@ fn an_abandoned_condition_leaves_no_deadline_behind() {
     cluster.run_for(SECOND);
     let now = cluster.now();
     let (mut requests, _) = with_conditions(1, now);
-    requests.end_due(cluster.protocol(0), TimeoutCauses::default(), now.plus(7200 * SECOND));
+    requests.end_due(cluster.node_cluster(0), TimeoutCauses::default(), now.plus(7200 * SECOND));
     assert_eq!(requests.next_timeout_at(), Time(u64::MAX));
 }
 
@@ -305,7 +306,7 @@ fn many_conditions_end_at_their_own_deadlines() {
     let mut results = Vec::new();
     for ticket in 0..30_000 {
         let deadline = now.plus(3600 * SECOND + ticket);
-        requests.end_due(cluster.protocol(0), TimeoutCauses::default(), deadline);
+        requests.end_due(cluster.node_cluster(0), TimeoutCauses::default(), deadline);
         requests.take_results(&mut results);
         assert_eq!(results.pop().map(|(ticket, _)| ticket), Some(ticket));
         assert!(results.is_empty());
@@ -322,12 +323,12 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
     let own = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
     let mut cluster = TestCluster::start(1, false, 1);
     cluster.run_for(SECOND);
-    let protocol = cluster.protocol_mut(0);
+    let node_cluster = cluster.node_cluster_mut(0);
     let mut requests = PendingRequests::new(own, 10 * SECOND, 60 * MILLISECOND);
     let now = Time(5 * SECOND);
     requests.add(1, json!("sent").into(), now);
     requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
-    requests.send(protocol, Some(0), ProposalQueue::EMPTY, now);
+    requests.send(node_cluster, Some(0), ProposalQueue::EMPTY, now);
     requests.add(2, json!("not sent").into(), now);
     requests.on_outcome(SessionOutcome::Expired { session: Index(4), has_all_replies: false });
     let mut results = Vec::new();
@@ -335,10 +336,13 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
     assert_eq!(results, [(1, Err(RequestError::Unknown))]);
 
     requests.on_outcome(SessionOutcome::Opened { session: Index(9) });
-    let before = protocol.raft().log().last_index();
-    requests.send(protocol, Some(0), ProposalQueue::EMPTY, now);
-    let entry =
-        protocol.raft().log().entry(before.next()).expect("the command is sent in the new session");
+    let before = node_cluster.raft().log().last_index();
+    requests.send(node_cluster, Some(0), ProposalQueue::EMPTY, now);
+    let entry = node_cluster
+        .raft()
+        .log()
+        .entry(before.next())
+        .expect("the command is sent in the new session");
     let crate::types::log_entry::Payload::Client(operation) = &entry.payload else {
         panic!("{entry:?}")
     };
@@ -358,7 +362,7 @@ fn expire_sessions(cluster: &mut TestCluster, leader: usize) {
     for number in 1..=crate::rsm::ReplyLimits::default().max_sessions as u64 {
         let instance = NodeInstance { node_id: NodeId(number), boot_id: BootId(number) };
         cluster
-            .protocol_mut(leader)
+            .node_cluster_mut(leader)
             .propose(crate::types::operation::open(instance))
             .expect("it has room");
     }
@@ -374,7 +378,7 @@ fn commands_that_arrive_after_their_session_has_expired_are_sent_in_a_new_sessio
     let in_time = cluster.command(follower, json!("in time"));
     cluster.run_for(TRIP + 1);
     expire_sessions(&mut cluster, leader);
-    let expired_at = cluster.protocol(leader).raft().log().last_index().0;
+    let expired_at = cluster.node_cluster(leader).raft().log().last_index().0;
     let late = cluster.command(follower, json!("late"));
     let with_id = cluster.request(follower, Request::from("with an id").id("a"));
     cluster.wait_for_answers(SECOND);
@@ -421,16 +425,17 @@ fn an_expired_session_refuses_a_command_that_never_left_the_node() {
     let (mut cluster, leader) = TestCluster::with_leader(3, false, 1);
     cluster.run_for(SECOND);
     let now = cluster.now();
-    let protocol = cluster.protocol_mut((leader + 1) % 3);
-    let mut requests = PendingRequests::new(protocol.raft().me(), 10 * SECOND, 60 * MILLISECOND);
+    let node_cluster = cluster.node_cluster_mut((leader + 1) % 3);
+    let mut requests =
+        PendingRequests::new(node_cluster.raft().me(), 10 * SECOND, 60 * MILLISECOND);
     requests.add(1, json!("not sent").into(), now);
     requests.on_outcome(crate::rsm::SessionOutcome::Opened { session: Index(4) });
     let room = QueueRoom { messages: 1, bytes: 0 };
-    requests.send(protocol, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
+    requests.send(node_cluster, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
     // Without room for a message, this command is not encoded, and moves to the next session.
     requests.add(2, json!("not encoded").into(), now);
     let room = QueueRoom { messages: 0, bytes: 1_000 };
-    requests.send(protocol, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
+    requests.send(node_cluster, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
     requests.on_outcome(crate::rsm::SessionOutcome::Expired {
         session: Index(4),
         has_all_replies: false,
@@ -509,7 +514,7 @@ fn a_new_condition_ends_if_it_is_abandoned() {
     let (mut requests, _) = with_conditions(0, now);
     let abandoned = || Request::wait_until(Arc::new(Never(Weak::new())));
     requests.add(1, abandoned(), now);
-    requests.end_due(cluster.protocol(0), BUSY_MACHINE, now.plus(SECOND));
+    requests.end_due(cluster.node_cluster(0), BUSY_MACHINE, now.plus(SECOND));
     assert!(!requests.queries.waits_for_state());
     requests.add(2, abandoned(), now);
     assert!(requests.queries.take_ready(Index(1), None, usize::MAX, Time(0)).is_empty());
@@ -530,9 +535,9 @@ fn a_node_that_is_far_behind_does_not_wait_for_a_commit() {
     cluster.network.max_delivered_bytes = 400; // heartbeats arrive, but no entries
     cluster.heal();
     cluster.run_until(5 * SECOND, |cluster| !cluster.nodes[behind].waits_for_commit());
-    let protocol = cluster.protocol(behind);
+    let node_cluster = cluster.node_cluster(behind);
     assert!(
-        protocol.raft().commit_index() < protocol.raft().log().last_index(),
+        node_cluster.raft().commit_index() < node_cluster.raft().log().last_index(),
         "the node has already caught up"
     );
 }

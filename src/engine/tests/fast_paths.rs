@@ -109,7 +109,7 @@ fn long_appends_survive_faults_and_a_leader_change() {
         let values = Vec::from_iter((0..3 * count).map(|n| format!("{n:0value_bytes$}").into()));
         cluster.request_together(leader, values[..2 * count].iter().cloned());
         cluster.wait_for_answers(SECOND);
-        let windows = &cluster.protocol_mut(leader).raft_mut().environment_mut().send_windows;
+        let windows = &cluster.node_cluster_mut(leader).raft_mut().environment_mut().send_windows;
         assert!(windows.iter().all(|(_, window)| window.is_fast), "{windows:?}");
 
         cluster.faults(2);

@@ -29,13 +29,13 @@ fn with_forwarding_follower(is_remote: bool) -> (TestCluster, usize, usize) {
 #[test]
 fn a_node_forwards_a_limited_number_of_commands_at_once() {
     let (mut cluster, leader, follower) = with_forwarding_follower(false);
-    let before = cluster.protocol_mut(leader).raft().log().last_index().0;
+    let before = cluster.node_cluster_mut(leader).raft().log().last_index().0;
     (0..3).for_each(|node| cluster.network.links.cut(leader, node));
     cluster.request_together(follower, (0..20_000).map(|number| json!(number)));
     // A command that times out before it was sent makes no room for another one.
     let unsent = cluster.request(follower, Request::from(0).within(Duration::from_millis(5)));
     cluster.run_for(20 * MILLISECOND);
-    assert_eq!(cluster.protocol_mut(leader).raft().log().last_index().0 - before, 16_384);
+    assert_eq!(cluster.node_cluster_mut(leader).raft().log().last_index().0 - before, 16_384);
     cluster.heal();
     cluster.wait_for_answers(SECOND);
     assert!((0..unsent).all(|ticket| cluster.answer(ticket).is_ok()));
@@ -50,13 +50,14 @@ fn a_former_leader_forwards_a_limited_number_of_commands_at_once() {
     cluster.isolate(old);
     cluster.request_together(old, (0..20_000).map(|number| json!(number)));
     let new = cluster.wait_for_leader(Some(old));
-    let before = cluster.protocol(new).raft().log().last_index();
-    assert!(cluster.protocol(old).raft().log().last_index().0 > 20_000);
+    let before = cluster.node_cluster(new).raft().log().last_index();
+    assert!(cluster.node_cluster(old).raft().log().last_index().0 > 20_000);
     cluster.heal();
-    cluster.run_until(SECOND, |cluster| cluster.protocol(new).raft().log().last_index() > before);
+    cluster
+        .run_until(SECOND, |cluster| cluster.node_cluster(new).raft().log().last_index() > before);
     (0..3).for_each(|node| cluster.network.links.cut(new, node));
     cluster.run_for(20 * MILLISECOND);
-    assert_eq!(cluster.protocol(new).raft().log().last_index().0 - before.0, 16_384);
+    assert_eq!(cluster.node_cluster(new).raft().log().last_index().0 - before.0, 16_384);
     cluster.heal();
     cluster.wait_for_answers(SECOND);
     assert!((0..=20_000).all(|ticket| cluster.answer(ticket).is_ok()));
@@ -81,12 +82,12 @@ fn requests_are_sent_to_a_new_leader_immediately() {
 fn only_the_commands_that_fit_into_the_queue_are_sent() {
     let (mut cluster, _, follower) = with_forwarding_follower(true);
     let now = cluster.now();
-    let protocol = cluster.protocol_mut(follower);
-    let mut requests = PendingRequests::new(protocol.raft().me(), SECOND, 60 * MILLISECOND);
+    let node_cluster = cluster.node_cluster_mut(follower);
+    let mut requests = PendingRequests::new(node_cluster.raft().me(), SECOND, 60 * MILLISECOND);
     requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
     (0..5).for_each(|ticket| requests.add(ticket, Request::bytes([0; 25_000]), now));
     let room = QueueRoom { messages: 10, bytes: 80_000 };
-    requests.send(protocol, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
+    requests.send(node_cluster, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
     let mut results = Vec::new();
     requests.end_all(&RequestError::Stopped);
     requests.take_results(&mut results);
@@ -97,7 +98,7 @@ fn only_the_commands_that_fit_into_the_queue_are_sent() {
 /// Sends commands that the leader drops. Returns the ticket of the first one.
 fn drop_commands(cluster: &mut TestCluster, leader: usize, follower: usize, count: usize) -> u64 {
     let pause = |cluster: &mut TestCluster, pauses| {
-        cluster.protocol_mut(leader).pause_proposals(pauses);
+        cluster.node_cluster_mut(leader).pause_proposals(pauses);
     };
     pause(cluster, true);
     let ticket = cluster.sent_requests();
@@ -121,10 +122,10 @@ fn a_dropped_command_does_not_delay_the_commands_behind_it() {
 #[test]
 fn a_busy_new_leader_appends_its_forwarded_commands_before_new_ones() {
     let (mut cluster, leader, follower) = with_forwarding_follower(true);
-    cluster.protocol_mut(follower).set_pace(1);
+    cluster.node_cluster_mut(follower).set_pace(1);
     let dropped = drop_commands(&mut cluster, leader, follower, 3);
     cluster.request(leader, Request::transfer_leadership(format!("node{follower}")));
-    cluster.run_until(SECOND, |cluster| cluster.protocol(follower).raft().leads());
+    cluster.run_until(SECOND, |cluster| cluster.node_cluster(follower).raft().leads());
     cluster.request_together(follower, (0..100).map(|number| json!(number)));
     cluster.answer_within(SECOND, dropped + 2).expect("an answer");
     assert!(cluster.open_requests() > 90, "{} are left", cluster.open_requests());

@@ -161,14 +161,15 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
     cluster.isolate(behind);
     let ticket = cluster.command(leader, json!(1));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(ticket));
-    let (protocol, follower) = (cluster.protocol(leader), cluster.protocol(behind));
-    let (index, term) = (protocol.raft().commit_index(), protocol.raft().term());
-    let (members_index, members) = protocol.memberships().at(index).expect("the members are known");
+    let (node_cluster, follower) = (cluster.node_cluster(leader), cluster.node_cluster(behind));
+    let (index, term) = (node_cluster.raft().commit_index(), node_cluster.raft().term());
+    let (members_index, members) =
+        node_cluster.memberships().at(index).expect("the members are known");
     let made =
-        snapshot::make((index, term), (members_index, members), protocol.liveness(), b"state");
+        snapshot::make((index, term), (members_index, members), node_cluster.liveness(), b"state");
     let (id, data) = (made.id, made.data);
     let (last, from, to) =
-        (follower.raft().log().last_index(), protocol.raft().me(), follower.raft().me());
+        (follower.raft().log().last_index(), node_cluster.raft().me(), follower.raft().me());
     let append = AppendEntries {
         term,
         seq: 1,
@@ -176,7 +177,12 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
         prev_log_term: follower.raft().log().last_term(),
         leader_commit: Index(0),
         entries: vec![
-            protocol.raft().log().entry(last.next()).expect("the follower lacks entries").clone(),
+            node_cluster
+                .raft()
+                .log()
+                .entry(last.next())
+                .expect("the follower lacks entries")
+                .clone(),
         ]
         .into(),
     };
@@ -185,13 +191,14 @@ fn a_snapshot_and_an_append_are_written_after_one_flush() {
         Message::Raft(RaftMessage::AppendEntries(append)),
         Message::Raft(RaftMessage::InstallSnapshot(chunk)),
     ];
-    let cluster_id = protocol.raft().hard_state().cluster.expect("the cluster was bootstrapped");
+    let cluster_id =
+        node_cluster.raft().hard_state().cluster.expect("the cluster was bootstrapped");
     let now = cluster.now();
     let engine = &mut cluster.nodes[behind];
     engine.persistence = Persistence::Disk;
     for message in messages {
         let envelope = Envelope { cluster: cluster_id, from, to, message };
-        engine.protocol.receive(envelope, now).expect("the leader sent it");
+        engine.cluster_mut().receive(envelope, now).expect("the leader sent it");
     }
     let mut output = EngineOutput::default();
     engine.flush(&mut output, now);
@@ -251,7 +258,7 @@ fn a_query_at_a_deposed_leader_waits_for_the_new_leader() {
     assert_eq!(reply.value, json!("new"));
 }
 
-/// The size that the protocol assumes for an entry must not be less than its encoded length.
+/// The size that Raft assumes for an entry must not be less than its encoded length.
 #[test]
 fn entry_sizes_are_not_underestimated() {
     use crate::types::encoding::entry::entry_len;
@@ -276,14 +283,14 @@ fn a_node_that_lost_its_log_votes_again() {
     cluster.wait_for_answers(5 * SECOND);
     let lost = (leader + 1) % 3;
     cluster.restart(lost, false);
-    let new_node_id = cluster.protocol(lost).raft().me().node_id;
+    let new_node_id = cluster.node_cluster(lost).raft().me().node_id;
     let write = cluster.command(lost, json!("from a new instance"));
     let read = cluster.request(lost, Request::query(&()));
     cluster.wait_for_answers(5 * SECOND);
     assert!(cluster.answer(write).is_ok() && cluster.answer(read).is_ok());
-    cluster.run_until(SECOND, |cluster| cluster.protocol(lost).raft().is_voter());
-    assert_eq!(cluster.protocol(lost).raft().role(), crate::api::status::Role::Follower);
-    assert_eq!(cluster.protocol(lost).raft().me().node_id, new_node_id);
+    cluster.run_until(SECOND, |cluster| cluster.node_cluster(lost).raft().is_voter());
+    assert_eq!(cluster.node_cluster(lost).raft().role(), crate::api::status::Role::Follower);
+    assert_eq!(cluster.node_cluster(lost).raft().me().node_id, new_node_id);
     assert_eq!(cluster.committed(lost).len(), 21);
 }
 
@@ -323,7 +330,7 @@ fn with_removed_node(seed: u64) -> (TestCluster, usize, usize) {
     cluster.wait_for_answers(SECOND);
     let remove = cluster.request(other, Request::remove_member(format!("node{removed}")));
     cluster.answer_within(2 * SECOND, remove).expect("the node is removed");
-    cluster.run_until(2 * SECOND, |cluster| cluster.protocol(removed).raft().is_removed());
+    cluster.run_until(2 * SECOND, |cluster| cluster.node_cluster(removed).raft().is_removed());
     (cluster, removed, other)
 }
 
@@ -343,7 +350,7 @@ fn a_removed_node_sends_no_requests_while_it_is_added_again() {
     let address = cluster.network.address(removed);
     let add = cluster.request(other, Request::add_member(format!("node{removed}"), address));
     let mut commands = Vec::new();
-    while cluster.protocol(removed).raft().is_removed() {
+    while cluster.node_cluster(removed).raft().is_removed() {
         cluster.run_one();
         commands.push(cluster.command(removed, json!(commands.len())));
         assert!(commands.len() < 10_000, "the node is not added again");
@@ -379,28 +386,28 @@ fn a_change_is_answered_after_its_local_commit() {
     cluster.run_for(200 * MILLISECOND);
     let (other, removed) = ((leader + 1) % 3, (leader + 2) % 3);
     let now = cluster.now();
-    let protocol = cluster.protocol_mut(other);
-    let mut requests = PendingRequests::new(protocol.raft().me(), SECOND, 50 * MILLISECOND);
-    let results_at = |requests: &mut PendingRequests<u64>, protocol: &mut Cluster, now| {
+    let node_cluster = cluster.node_cluster_mut(other);
+    let mut requests = PendingRequests::new(node_cluster.raft().me(), SECOND, 50 * MILLISECOND);
+    let results_at = |requests: &mut PendingRequests<u64>, node_cluster: &mut Cluster, now| {
         let mut results = Vec::new();
-        requests.end_due(protocol, TimeoutCauses::default(), now);
-        requests.send(protocol, None, ProposalQueue::EMPTY, now);
+        requests.end_due(node_cluster, TimeoutCauses::default(), now);
+        requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
         requests.take_results(&mut results);
         results
     };
     let remove = Request::remove_member(format!("node{removed}"));
     requests.add(7, remove, now);
-    assert_eq!(results_at(&mut requests, protocol, now), []);
-    let members = protocol.members().unwrap().clone();
-    let (index, term) = (protocol.raft().commit_index().next(), protocol.raft().term());
+    assert_eq!(results_at(&mut requests, node_cluster, now), []);
+    let members = node_cluster.members().unwrap().clone();
+    let (index, term) = (node_cluster.raft().commit_index().next(), node_cluster.raft().term());
     let outcome = ConfChangeOutcome::Done { index, term, members };
     requests.conf_changes.on_reply(ConfChangeReply { id: 1, permit: None, outcome });
-    assert_eq!(results_at(&mut requests, protocol, now), [], "not committed at this node yet");
+    assert_eq!(results_at(&mut requests, node_cluster, now), [], "not committed at this node yet");
     let value = cluster.command(leader, json!("one more"));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(value));
     cluster.run_for(50 * MILLISECOND);
     let now = cluster.now();
-    let results = results_at(&mut requests, cluster.protocol_mut(other), now);
+    let results = results_at(&mut requests, cluster.node_cluster_mut(other), now);
     assert!(matches!(&results[..], [(7, Ok(reply))] if reply.index == index.0), "{results:?}");
 }
 
@@ -432,7 +439,7 @@ fn start_alone(saved: PersistedState, persistence: Persistence, tail_entries: u6
     let own = PeerConfig { name: "node0".to_string(), address, voter: true };
     let mut config = EngineConfig::in_memory(own, Vec::new());
     (config.snapshot_every, config.persistence) = (40, persistence);
-    config.protocol.tail_entries = tail_entries;
+    config.cluster.tail_entries = tail_entries;
     let instance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
     let applier = Applier::here(ReplicatedState::new("node0", instance, None, Vec::new()));
     Engine::new(config, saved, instance.boot_id, seed_from(1), applier, Time(1))
@@ -469,11 +476,7 @@ fn a_state_machine_whose_thread_starts_late_is_not_slow() {
             engine.done(ApplyResult { duration_us: 10, ..result }, now);
         }
     }
-    assert!(
-        engine.protocol().unapplied_commits() <= 60,
-        "{}",
-        engine.protocol().unapplied_commits()
-    );
+    assert!(engine.cluster().unapplied_commits() <= 60, "{}", engine.cluster().unapplied_commits());
     assert!(output.results.len() > 900, "{}", output.results.len());
 }
 
@@ -502,15 +505,15 @@ fn a_leader_whose_state_machine_hangs_appends_no_ticks_while_it_hands_over() {
     // The cluster performs no jobs, so the state machine hangs in the first tick.
     let engine = &mut cluster.nodes[leader];
     let state = applier::AppliedState { index: engine.applied(), ..Default::default() };
-    let rsm = ReplicatedState::new("hanging", engine.protocol.raft().me(), None, Vec::new());
+    let rsm = ReplicatedState::new("hanging", engine.cluster().raft().me(), None, Vec::new());
     engine.applier = Applier::elsewhere(&rsm);
     engine.applier.record_applied(state);
     engine.ticks = Ticks::new(Some(MILLISECOND));
-    engine.protocol.set_pace(10);
-    cluster.run_until(4 * SECOND, |cluster| cluster.protocol(leader).pauses_proposals());
-    let last_index = cluster.protocol(leader).raft().log().last_index();
-    cluster.run_until(SECOND, |cluster| !cluster.protocol(leader).raft().leads());
-    assert_eq!(cluster.protocol(leader).raft().log().last_index(), last_index);
+    engine.cluster_mut().set_pace(10);
+    cluster.run_until(4 * SECOND, |cluster| cluster.node_cluster(leader).pauses_proposals());
+    let last_index = cluster.node_cluster(leader).raft().log().last_index();
+    cluster.run_until(SECOND, |cluster| !cluster.node_cluster(leader).raft().leads());
+    assert_eq!(cluster.node_cluster(leader).raft().log().last_index(), last_index);
 }
 
 /// Otherwise, the next leader with a stalled state machine could hand over to this node.
@@ -521,7 +524,7 @@ fn a_snapshot_for_a_member_counts_as_a_stall_when_the_node_no_longer_leads() {
     let mut cluster = TestCluster::new(3, 5, network);
     let leader = cluster.wait_for_leader(None);
     cluster.isolate((leader + 1) % 3);
-    while cluster.protocol(leader).raft().log().entry(Index(1)).is_some() {
+    while cluster.node_cluster(leader).raft().log().entry(Index(1)).is_some() {
         cluster.request_together(leader, (0..100).map(|number| json!(number)));
         cluster.wait_for_answers(SECOND);
     }
@@ -529,16 +532,17 @@ fn a_snapshot_for_a_member_counts_as_a_stall_when_the_node_no_longer_leads() {
     // The cluster performs no jobs, so the state machine hangs in the next snapshot.
     let engine = &mut cluster.nodes[leader];
     let state = applier::AppliedState { index: engine.applied(), ..Default::default() };
-    let rsm = ReplicatedState::new("hanging", engine.protocol.raft().me(), None, Vec::new());
+    let rsm = ReplicatedState::new("hanging", engine.cluster().raft().me(), None, Vec::new());
     engine.applier = Applier::elsewhere(&rsm);
     engine.applier.record_applied(state);
-    let id = engine.protocol.raft().snapshots().latest().expect("the log is compacted").id;
-    engine.protocol.on_unreadable_snapshot(id);
+    let id = engine.cluster().raft().snapshots().latest().expect("the log is compacted").id;
+    engine.cluster_mut().on_unreadable_snapshot(id);
     cluster.heal();
     cluster.run_until(5 * SECOND, |cluster| cluster.nodes[leader].machine_busy_at().is_some());
-    let is_busy = |cluster: &TestCluster| cluster.protocol(leader).machine_busy_since().is_some();
+    let is_busy =
+        |cluster: &TestCluster| cluster.node_cluster(leader).machine_busy_since().is_some();
     assert!(!is_busy(&cluster), "the leader is exempt");
     cluster.isolate(leader);
-    cluster.run_until(5 * SECOND, |cluster| !cluster.protocol(leader).raft().leads());
+    cluster.run_until(5 * SECOND, |cluster| !cluster.node_cluster(leader).raft().leads());
     assert!(is_busy(&cluster));
 }

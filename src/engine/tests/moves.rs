@@ -53,8 +53,8 @@ impl Network for MovingNetwork {
     fn configure(&self, config: &mut EngineConfig) {
         self.links.configure(config);
         // A node that has missed a few entries needs a snapshot.
-        config.protocol.tail_entries = 1;
-        for node in config.protocol.others.iter_mut().chain([&mut config.protocol.own]) {
+        config.cluster.tail_entries = 1;
+        for node in config.cluster.others.iter_mut().chain([&mut config.cluster.own]) {
             node.address = host_name(&node.name);
             node.voter = node.name.as_str() < "node3";
         }
@@ -91,7 +91,7 @@ impl TestCluster {
             let now = self.now;
             let ended = self.network.lookups.extract_if(.., |lookup| lookup.ends_at <= now);
             for Lookup { node, name, found, .. } in ended.collect::<Vec<_>>() {
-                self.nodes[node].protocol.resolved(&name, found);
+                self.nodes[node].resolved(&name, found);
                 self.flush(node);
             }
             (0..self.nodes.len()).for_each(|node| self.check_catch_up(node));
@@ -100,17 +100,18 @@ impl TestCluster {
 
     /// Returns whether a node uses a current address of another one.
     fn reaches(&self, from: usize, to: usize) -> bool {
-        let mut peers = self.protocol(from).peers().iter();
-        let peer = peers.find(|peer| peer.verified == Some(self.protocol(to).raft().me()));
+        let mut peers = self.node_cluster(from).peers().iter();
+        let peer = peers.find(|peer| peer.verified == Some(self.node_cluster(to).raft().me()));
         peer.and_then(|peer| peer.address).is_some_and(|at| self.network.has_address(to, at))
     }
 
     /// Checks that a node catches up soon while it and the leader reach each other.
     fn check_catch_up(&mut self, node: usize) {
         let is_connected = |other: &usize| self.reaches(node, *other) && self.reaches(*other, node);
-        let commit_index = self.protocol(node).raft().commit_index();
+        let commit_index = self.node_cluster(node).raft().commit_index();
         let open = self.network.goals[node].filter(|(index, _)| commit_index < *index);
-        let next = |leader| (self.protocol(leader).raft().commit_index(), self.now + 3 * SECOND);
+        let next =
+            |leader| (self.node_cluster(leader).raft().commit_index(), self.now + 3 * SECOND);
         let goal = self.leader().filter(is_connected).map(|leader| open.unwrap_or(next(leader)));
         assert!(goal.is_none_or(|(_, due_at)| self.now < due_at), "node{node} misses {goal:?}");
         self.network.goals[node] = goal;

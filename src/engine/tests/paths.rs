@@ -142,7 +142,7 @@ fn reads_are_answered_on_paths_slower_than_the_retry_interval() {
             let answer = cluster.answer_within(5 * trip * MILLISECOND, read);
             assert!(answer.is_ok(), "trip of {trip} ms, node {node}");
         }
-        assert!(cluster.protocol_mut(leader).raft().leads());
+        assert!(cluster.node_cluster_mut(leader).raft().leads());
     }
 }
 
@@ -159,7 +159,7 @@ fn many_reads_do_not_depose_the_leader() {
             cluster.request(leader, Request::query(&()));
             cluster.run_for(every);
             assert!(
-                cluster.protocol_mut(leader).raft().leads(),
+                cluster.node_cluster_mut(leader).raft().leads(),
                 "a read every {every} us, trip of {trip} us"
             );
         }
@@ -180,7 +180,7 @@ fn a_lost_first_append_does_not_cause_a_transfer_of_the_whole_log() {
     cluster.wait_for_answers(SECOND);
     cluster.run_for(SECOND);
     cluster.isolate_leader();
-    while (0..3).all(|node| node == old || !cluster.protocol_mut(node).raft().leads()) {
+    while (0..3).all(|node| node == old || !cluster.node_cluster_mut(node).raft().leads()) {
         cluster.run_one();
     }
     let before = cluster.network.bytes();
@@ -243,7 +243,7 @@ fn a_command_in_the_log_is_not_sent_again() {
     let before = cluster.network.sent_bytes_by_node[other];
     cluster.command(other, json!("x".repeat(20_000)));
     cluster.run_for(220 * MILLISECOND);
-    assert!(cluster.protocol_mut(leader).raft().leads() && cluster.open_requests() == 1);
+    assert!(cluster.node_cluster_mut(leader).raft().leads() && cluster.open_requests() == 1);
     let sent = cluster.network.sent_bytes_by_node[other] - before;
     assert!((20_000..30_000).contains(&sent), "{sent} bytes for a command of 20,000");
 }
@@ -257,13 +257,13 @@ fn repeated_commands_do_not_fill_the_log_on_slow_paths() {
     for jitter in [0, 10] {
         let (mut cluster, leader) = on_a_path_of(trip * MILLISECOND);
         cluster.network.faults.set_delay(trip * MILLISECOND, (trip + jitter) * MILLISECOND);
-        let before = cluster.protocol_mut(leader).raft().log().last_index().0;
+        let before = cluster.node_cluster_mut(leader).raft().log().last_index().0;
         for number in 0..1_000 {
             cluster.command((leader + 1) % 3, json!(number));
             cluster.run_for(5 * MILLISECOND);
         }
         cluster.wait_for_answers(SECOND);
-        let entries = cluster.protocol_mut(leader).raft().log().last_index().0 - before;
+        let entries = cluster.node_cluster_mut(leader).raft().log().last_index().0 - before;
         // With jitter, some repetitions arrive just after the commit.
         assert!(entries < 1_100, "jitter of {jitter} ms: {entries} entries for 1,000 commands");
     }
@@ -289,7 +289,7 @@ fn a_lost_command_delays_no_more_than_the_session_window() {
     }
     cluster.wait_for_answers(3 * SECOND);
     assert!((0..total as u64 + 2).all(|ticket| cluster.answer(ticket).is_ok()));
-    let last = cluster.protocol_mut(leader).raft().log().last_index().0;
+    let last = cluster.node_cluster_mut(leader).raft().log().last_index().0;
     assert!(last < total as u64 + 1000, "{last} entries for {total} commands");
 }
 
@@ -333,7 +333,7 @@ fn the_retry_interval_is_reset_for_a_new_leader() {
         let asked = [cluster.command(other, json!(1)), cluster.request(other, Request::query(&()))];
         cluster.run_for(5 * SECOND);
         cluster.heal();
-        cluster.run_until(SECOND, |cluster| cluster.protocol(other).raft().leader().is_some());
+        cluster.run_until(SECOND, |cluster| cluster.node_cluster(other).raft().leader().is_some());
         cluster.events.clear();
         let from = cluster.now();
         cluster.run_until(2 * SECOND, |cluster| asked.iter().all(|one| cluster.is_answered(*one)));
@@ -353,10 +353,10 @@ fn requests_are_sent_once_when_there_is_a_leader_again() {
         cluster.wait_for_answers(SECOND);
         cluster.isolate(other);
         cluster.run_for(2 * SECOND);
-        assert_eq!(cluster.protocol_mut(other).raft().leader(), None);
+        assert_eq!(cluster.node_cluster_mut(other).raft().leader(), None);
         cluster.command(other, json!("x".repeat(20_000)));
         cluster.heal();
-        cluster.run_until(SECOND, |cluster| cluster.protocol(other).raft().leader().is_some());
+        cluster.run_until(SECOND, |cluster| cluster.node_cluster(other).raft().leader().is_some());
         let before = cluster.network.sent_bytes_by_node[other];
         cluster.wait_for_answers(SECOND);
         let sent = cluster.network.sent_bytes_by_node[other] - before;

@@ -28,7 +28,7 @@ fn with_limits(limits: &ReplyLimits, seed: u64) -> (TestCluster, AppliedAt) {
         });
         let rsm = ReplicatedState::with_limits(
             "a",
-            engine.protocol.raft().me(),
+            engine.cluster().raft().me(),
             None,
             vec![hook],
             limits,
@@ -94,8 +94,9 @@ fn each_answer_matches_the_effect_of_its_command() {
 }
 
 /// Returns a table of requests whose session has the id 4.
-fn with_session(protocol: &Cluster) -> PendingRequests<u64> {
-    let mut requests = PendingRequests::new(protocol.raft().me(), 10 * SECOND, 60 * MILLISECOND);
+fn with_session(node_cluster: &Cluster) -> PendingRequests<u64> {
+    let mut requests =
+        PendingRequests::new(node_cluster.raft().me(), 10 * SECOND, 60 * MILLISECOND);
     requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
     requests
 }
@@ -104,16 +105,21 @@ fn with_session(protocol: &Cluster) -> PendingRequests<u64> {
 fn an_idle_session_is_renewed_before_it_expires() {
     let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
     let now = cluster.now();
-    let protocol = cluster.protocol_mut(leader);
-    let mut requests = with_session(protocol);
+    let node_cluster = cluster.node_cluster_mut(leader);
+    let mut requests = with_session(node_cluster);
     let mut renewals = |age, millis: u64| {
-        let next_index = protocol.raft().log().last_index().next();
-        requests.send(protocol, Some(age), ProposalQueue::EMPTY, now.plus(millis * MILLISECOND));
+        let next_index = node_cluster.raft().log().last_index().next();
+        requests.send(
+            node_cluster,
+            Some(age),
+            ProposalQueue::EMPTY,
+            now.plus(millis * MILLISECOND),
+        );
         let is_renewal = |payload: &Payload| {
             matches!(payload, Payload::Client(bytes)
                 if matches!(Operation::decode(bytes), Some(Operation::Renew { .. })))
         };
-        protocol
+        node_cluster
             .raft()
             .log()
             .from(next_index)
@@ -133,8 +139,8 @@ fn an_idle_session_is_renewed_before_it_expires() {
 fn a_command_waits_until_its_number_is_in_the_window() {
     let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
     let now = cluster.now();
-    let protocol = cluster.protocol_mut(leader);
-    let mut requests = with_session(protocol);
+    let node_cluster = cluster.node_cluster_mut(leader);
+    let mut requests = with_session(node_cluster);
     let within = |micros| Request::from(1).within(Duration::from_micros(micros));
     requests.add(0, within(2_000), now);
     (1..SESSION_WINDOW.get()).for_each(|ticket| requests.add(ticket, within(1_000), now));
@@ -144,10 +150,10 @@ fn a_command_waits_until_its_number_is_in_the_window() {
         now,
     );
     for now in [now.plus(1_000), now.plus(2_000)] {
-        let next_index = protocol.raft().log().last_index().next();
-        requests.end_due(protocol, TimeoutCauses::default(), now);
-        requests.send(protocol, Some(0), ProposalQueue::EMPTY, now);
-        assert_eq!(protocol.raft().log().last_index(), next_index);
+        let next_index = node_cluster.raft().log().last_index().next();
+        requests.end_due(node_cluster, TimeoutCauses::default(), now);
+        requests.send(node_cluster, Some(0), ProposalQueue::EMPTY, now);
+        assert_eq!(node_cluster.raft().log().last_index(), next_index);
     }
 }
 
@@ -156,10 +162,10 @@ fn a_command_waits_until_its_number_is_in_the_window() {
 fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
     let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
     let now = cluster.now();
-    let protocol = cluster.protocol_mut(leader);
-    let mut requests = with_session(protocol);
+    let node_cluster = cluster.node_cluster_mut(leader);
+    let mut requests = with_session(node_cluster);
     requests.add(0, Request::from("ended").within(Duration::from_secs(1)), now);
-    requests.send(protocol, Some(0), ProposalQueue::EMPTY, now);
+    requests.send(node_cluster, Some(0), ProposalQueue::EMPTY, now);
     requests.end_all(&RequestError::Stopped);
     assert_eq!(requests.next_timeout_at(), Time(u64::MAX));
     requests.add(1, Request::from("new"), now);

@@ -15,10 +15,14 @@ const MIB: u64 = 1 << 20;
 /// that the follower wants to store, and the id of the snapshot.
 fn send_snapshot(cluster: &mut TestCluster, leader: usize, index: u64) -> (Vec<u64>, SnapshotMeta) {
     let (follower, now) = ((leader + 1) % 3, cluster.now());
-    let protocol = cluster.protocol(leader);
-    let (term, from, to) =
-        (protocol.raft().term(), protocol.raft().me(), cluster.protocol(follower).raft().me());
-    let cluster_id = protocol.raft().hard_state().cluster.expect("the cluster was bootstrapped");
+    let node_cluster = cluster.node_cluster(leader);
+    let (term, from, to) = (
+        node_cluster.raft().term(),
+        node_cluster.raft().me(),
+        cluster.node_cluster(follower).raft().me(),
+    );
+    let cluster_id =
+        node_cluster.raft().hard_state().cluster.expect("the cluster was bootstrapped");
     let id = SnapshotMeta { index: Index(index), term, length: 50 * MIB, checksum: 0 };
     let data = Bytes::from(vec![7; MIB as usize]);
     let engine = &mut cluster.nodes[follower];
@@ -29,7 +33,7 @@ fn send_snapshot(cluster: &mut TestCluster, leader: usize, index: u64) -> (Vec<u
         let chunk = InstallSnapshot { term, seq, id, offset, data: data.clone().into() };
         let message = Message::Raft(RaftMessage::InstallSnapshot(chunk));
         let result =
-            engine.protocol.receive(Envelope { cluster: cluster_id, from, to, message }, now);
+            engine.cluster_mut().receive(Envelope { cluster: cluster_id, from, to, message }, now);
         assert!(matches!(result, Ok(()) | Err(InputError::Step(StepError::Full))), "{result:?}");
         let mut output = EngineOutput::default();
         engine.flush(&mut output, now);

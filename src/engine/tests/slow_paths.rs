@@ -64,7 +64,7 @@ impl Network for SlowPath {
         config.request_timeout_us = 100 * SECOND;
         (self.set_timeouts)(config);
         if self.compacts {
-            (config.snapshot_every_bytes, config.protocol.tail_entries) = (Some(1), 0);
+            (config.snapshot_every_bytes, config.cluster.tail_entries) = (Some(1), 0);
         }
     }
 
@@ -100,11 +100,15 @@ fn the_chunks_of_a_snapshot_are_sent_once() {
     cluster.run_for(4 * SECOND);
     cluster.request(leader, Request::bytes([0]));
     cluster.run_for(4 * SECOND);
-    let base = cluster.protocol(leader).raft().log().base_index();
-    assert!(base > cluster.protocol(follower).raft().log().last_index(), "no snapshot is needed");
+    let base = cluster.node_cluster(leader).raft().log().base_index();
+    assert!(
+        base > cluster.node_cluster(follower).raft().log().last_index(),
+        "no snapshot is needed"
+    );
 
     cluster.network.is_cut = false;
-    cluster.run_until(60 * SECOND, |it| it.protocol(follower).raft().log().last_index() >= base);
+    cluster
+        .run_until(60 * SECOND, |it| it.node_cluster(follower).raft().log().last_index() >= base);
     let percent = 100 * cluster.network.sent_bytes[TO_FOLLOWER] / STATE_BYTES;
     assert!(percent <= 135, "the leader has sent {percent} % of the snapshot");
 }
@@ -146,13 +150,13 @@ fn forwarded_commands_are_sent_once_with_the_default_timeout() {
 fn timeouts_as_long_as_the_queue_keep_the_leader_on_a_shared_link() {
     const PENDING_COMMANDS: usize = 1_024;
     let set_timeouts = |config: &mut EngineConfig| {
-        config.protocol.raft.election_timeout_us = (SECOND, 2 * SECOND);
-        config.protocol.failure_timeout_us = Some(200 * MILLISECOND);
+        config.cluster.raft.election_timeout_us = (SECOND, 2 * SECOND);
+        config.cluster.failure_timeout_us = Some(200 * MILLISECOND);
     };
     let path = SlowPath { is_shared: true, set_timeouts, ..SlowPath::new(250_000, 2) };
     let (mut cluster, leader, follower) = path.start(0);
-    let term = cluster.protocol(leader).raft().term();
-    let liveness = cluster.protocol(leader).liveness().clone();
+    let term = cluster.node_cluster(leader).raft().term();
+    let liveness = cluster.node_cluster(leader).liveness().clone();
     assert_eq!(liveness.iter().filter(|(_, member)| member.up).count(), 3);
     let end = cluster.now + 60 * SECOND;
     while cluster.now < end {
@@ -162,8 +166,8 @@ fn timeouts_as_long_as_the_queue_keep_the_leader_on_a_shared_link() {
         cluster.flush(follower);
         cluster.run_for(100 * MILLISECOND);
     }
-    assert_eq!(cluster.protocol(leader).liveness(), &liveness);
-    assert_eq!(cluster.protocol(leader).raft().term(), term);
+    assert_eq!(cluster.node_cluster(leader).liveness(), &liveness);
+    assert_eq!(cluster.node_cluster(leader).raft().term(), term);
     // Each command crosses the link three times, so at most 10,000 fit into this minute.
     let answered = cluster.sent_requests() as usize - cluster.open_requests();
     assert!(answered >= 6_000, "{answered} commands were answered");

@@ -17,7 +17,7 @@ impl SlowNode {
     /// Starts the node, and commits one command.
     fn start() -> SlowNode {
         let mut engine = start_alone(PersistedState::empty(NodeId(1)), Persistence::Memory, 10_000);
-        let rsm = ReplicatedState::new("node0", engine.protocol.raft().me(), None, Vec::new());
+        let rsm = ReplicatedState::new("node0", engine.cluster().raft().me(), None, Vec::new());
         engine.applier = Applier::elsewhere(&rsm);
         let mut node = SlowNode { engine, rsm, output: EngineOutput::default(), now: Time(1) };
         node.send_commands(1);

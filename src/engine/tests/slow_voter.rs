@@ -56,7 +56,7 @@ impl Network for SlowLink {
     }
 
     fn configure(&self, config: &mut EngineConfig) {
-        config.protocol.raft.snapshot_bytes_per_second = self.snapshot_bytes_per_second;
+        config.cluster.raft.snapshot_bytes_per_second = self.snapshot_bytes_per_second;
     }
 
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
@@ -88,7 +88,7 @@ impl FixedSize {
     pub(super) fn add_to(self, cluster: &mut EngineCluster<impl Network>) {
         for engine in &mut cluster.nodes {
             let (own, machine) =
-                (engine.protocol.raft().me(), Box::new(FixedMachine { size: self, applied: 0 }));
+                (engine.cluster().raft().me(), Box::new(FixedMachine { size: self, applied: 0 }));
             let rsm = ReplicatedState::new("node", own, Some(machine), Vec::new());
             engine.applier = Applier::here(rsm);
         }
@@ -149,7 +149,7 @@ impl Load {
     }
 
     fn log_bytes(&self) -> usize {
-        let log = self.cluster.protocol(self.leader).raft().log();
+        let log = self.cluster.node_cluster(self.leader).raft().log();
         log.from(log.base_index().next()).map(|(_, entry)| entry.size_bytes()).sum()
     }
 
@@ -166,10 +166,10 @@ impl Load {
     fn run(&mut self) -> usize {
         let (slow, mut installed) = ((self.leader + 1) % 3, 0);
         for _ in 0..20 * SECOND / COMMAND_INTERVAL_US {
-            let last_index = self.cluster.protocol(slow).raft().log().last_index();
+            let last_index = self.cluster.node_cluster(slow).raft().log().last_index();
             let ticket = self.write();
             installed +=
-                usize::from(self.cluster.protocol(slow).raft().log().base_index() > last_index);
+                usize::from(self.cluster.node_cluster(slow).raft().log().base_index() > last_index);
             if let Some(earlier) = ticket.checked_sub(64) {
                 self.cluster.answer(earlier).expect("a commit within a second");
             }
@@ -182,7 +182,7 @@ impl Load {
     }
 
     fn snapshot_index(&self) -> Index {
-        self.cluster.protocol(self.leader).raft().snapshots().latest_index()
+        self.cluster.node_cluster(self.leader).raft().snapshots().latest_index()
     }
 
     /// Writes until the leader has taken this number of snapshots, and then `more_mib` more.
@@ -214,7 +214,8 @@ impl Load {
     /// follower has taken a snapshot or compacted its log in the meantime.
     fn compacts_after_failure_of(&mut self, failed: usize, micros: u64) -> bool {
         let bounds = |load: &Load| {
-            let nodes = [load.leader, load.fast_follower()].map(|node| load.cluster.protocol(node));
+            let nodes =
+                [load.leader, load.fast_follower()].map(|node| load.cluster.node_cluster(node));
             nodes.map(|node| {
                 (node.raft().snapshots().latest_index(), node.raft().log().base_index())
             })
@@ -230,10 +231,10 @@ impl Load {
     /// has carried a snapshot and the log.
     fn fail_fast_follower(&mut self) {
         self.cluster.network.failed = Some(self.fast_follower());
-        let last_index = self.cluster.protocol(self.leader).raft().log().last_index();
+        let last_index = self.cluster.node_cluster(self.leader).raft().log().last_index();
         let missing_bytes = (self.state_bytes + self.log_bytes()) as u64;
         let deadline = self.cluster.now + missing_bytes * SECOND / SLOW_BYTES_PER_SECOND * 5 / 4;
-        while self.cluster.protocol(self.leader).raft().commit_index() <= last_index {
+        while self.cluster.node_cluster(self.leader).raft().commit_index() <= last_index {
             assert!(self.cluster.now < deadline, "no new command is committed");
             match self.cluster.open_requests() < 200 {
                 true => _ = self.write(),

@@ -30,11 +30,11 @@ fn the_pause_after_a_storage_failure_doubles_up_to_a_limit() {
 fn a_stored_snapshot_is_discarded_unless_it_is_installed_or_incomplete() {
     let (mut cluster, leader) = TestCluster::with_leader(3, false, 5);
     cluster.run_for(SECOND);
-    let (protocol, now) = (cluster.protocol(leader), cluster.now());
-    let (committed, term) = (protocol.raft().commit_index(), protocol.raft().term());
-    let (members_index, members) = protocol.memberships().at(committed).expect("members");
+    let (node_cluster, now) = (cluster.node_cluster(leader), cluster.now());
+    let (committed, term) = (node_cluster.raft().commit_index(), node_cluster.raft().term());
+    let (members_index, members) = node_cluster.memberships().at(committed).expect("members");
     let [known, forged, new] = [(committed, term), (Index(99), term.next()), (Index(99), term)]
-        .map(|at| snapshot::make(at, (members_index, members), protocol.liveness(), b"state"));
+        .map(|at| snapshot::make(at, (members_index, members), node_cluster.liveness(), b"state"));
     let engine = &mut cluster.nodes[(leader + 1) % 3];
     engine.persistence = Persistence::Disk;
     for (id, reported, result, is_discarded) in [
@@ -51,7 +51,7 @@ fn a_stored_snapshot_is_discarded_unless_it_is_installed_or_incomplete() {
         engine.flush(&mut output, now);
         assert_eq!(output.discard, is_discarded.then_some(id));
     }
-    assert_eq!(engine.protocol.raft().snapshots().latest(), Some(&new));
+    assert_eq!(engine.cluster().raft().snapshots().latest(), Some(&new));
 }
 
 /// Found by a review: a late error ended the next attempt. A late success installed a file that the
@@ -60,10 +60,15 @@ fn a_stored_snapshot_is_discarded_unless_it_is_installed_or_incomplete() {
 fn late_results_of_a_failed_transfer_do_not_affect_the_next_attempt() {
     let (mut cluster, leader) = TestCluster::with_leader(3, false, 5);
     cluster.run_for(SECOND);
-    let (protocol, now) = (cluster.protocol(leader), cluster.now());
-    let members = protocol.memberships().at(protocol.raft().commit_index()).expect("members");
-    let sent =
-        snapshot::make((Index(99), protocol.raft().term()), members, protocol.liveness(), b"state");
+    let (node_cluster, now) = (cluster.node_cluster(leader), cluster.now());
+    let members =
+        node_cluster.memberships().at(node_cluster.raft().commit_index()).expect("members");
+    let sent = snapshot::make(
+        (Index(99), node_cluster.raft().term()),
+        members,
+        node_cluster.liveness(),
+        b"state",
+    );
     let complete = || Ok(StoredPart::Complete(Box::new(sent.clone())));
     let no_space = || Err(std::io::ErrorKind::StorageFull.into());
     let engine = &mut cluster.nodes[(leader + 1) % 3];
@@ -77,10 +82,10 @@ fn late_results_of_a_failed_transfer_do_not_affect_the_next_attempt() {
     let is_receiving = [no_space(), complete(), complete()].map(|result| {
         engine.part_stored(sent.id, result);
         engine.flush(&mut EngineOutput::default(), now);
-        engine.protocol.is_receiving(sent.id)
+        engine.cluster().is_receiving(sent.id)
     });
     assert_eq!(is_receiving, [true, true, false]);
-    assert_eq!(engine.protocol.raft().snapshots().latest(), Some(&sent));
+    assert_eq!(engine.cluster().raft().snapshots().latest(), Some(&sent));
 }
 
 /// Otherwise, a node that gets no more requests would keep a long log, and apply all of it again
@@ -94,7 +99,7 @@ fn a_snapshot_that_is_due_starts_when_the_previous_one_is_saved() {
             now = now.plus(MILLISECOND);
             engine.tick(now);
             engine.flush(&mut output, now);
-            output.writes.drain(..).for_each(|write| engine.protocol.written(write.number, now));
+            output.writes.drain(..).for_each(|write| engine.written(write.number, now));
         }
         assert_eq!(output.results.len(), results);
         (output.save.take().map(|snapshot| snapshot.id.index), now)
@@ -110,7 +115,7 @@ fn a_snapshot_that_is_due_starts_when_the_previous_one_is_saved() {
     assert_eq!(second, None, "the first snapshot is not saved yet");
 
     engine.saved(now);
-    assert_eq!(Some(engine.protocol.raft().snapshots().latest_index()), first);
+    assert_eq!(Some(engine.cluster().raft().snapshots().latest_index()), first);
     let (second, _) = run_until(&mut engine, 100);
     assert_eq!(second, Some(engine.applied()));
 }
@@ -180,7 +185,7 @@ fn no_snapshot_is_requested_while_the_state_machine_is_ahead() {
     let mut engine = with_a_snapshot_due();
     let rsm = ReplicatedState::new(
         "a",
-        engine.protocol.raft().me(),
+        engine.cluster().raft().me(),
         Some(Box::new(AheadMachine)),
         Vec::new(),
     );
@@ -214,7 +219,7 @@ fn a_snapshot_sets_no_deadline_while_the_state_machine_is_ahead() {
     assert_eq!(engine.deadline(), Time(2 * SECOND));
     let rsm = ReplicatedState::new(
         "a",
-        engine.protocol.raft().me(),
+        engine.cluster().raft().me(),
         Some(Box::new(AheadMachine)),
         Vec::new(),
     );
@@ -226,7 +231,7 @@ fn a_snapshot_sets_no_deadline_while_the_state_machine_is_ahead() {
 /// complete one filled the disk every two seconds.
 #[test]
 fn only_a_complete_snapshot_resets_the_pause_before_the_next_one_for_a_member() {
-    let members = with_a_snapshot_due().protocol.members().unwrap().clone();
+    let members = with_a_snapshot_due().cluster().members().unwrap().clone();
     let created =
         snapshot::make((Index(40), Term(1)), (Index(1), &members), &Default::default(), &[]);
     let mut engine = start_alone(PersistedState::empty(NodeId(1)), Persistence::Disk, 10);
@@ -249,7 +254,7 @@ fn entries_that_the_state_machine_has_already_applied_do_not_count_for_its_speed
     let mut engine = with_a_snapshot_due();
     let mut rsm = ReplicatedState::new(
         "a",
-        engine.protocol.raft().me(),
+        engine.cluster().raft().me(),
         Some(Box::new(AheadMachine)),
         Vec::new(),
     );

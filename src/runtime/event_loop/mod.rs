@@ -25,8 +25,7 @@ use crate::api::error::{Error, RequestError};
 use crate::api::recorder::{DatagramLabel, Recorder};
 use crate::api::spin_wait::SpinWait;
 use crate::api::yielding::try_yield;
-use crate::cluster::Failure;
-use crate::engine::{Applier, Engine, EngineOutput, SnapshotFailure};
+use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, SnapshotFailure};
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
 use crate::runtime::clock::Moment;
@@ -39,7 +38,6 @@ use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 use super::apply_thread::{ApplyThread, ThreadEnded};
 use super::batching::BatchGatherer;
 use super::disk_thread::{DiskThread, SnapshotTask};
-use super::engine_config::engine_config;
 use super::logging::{self, EventLogger};
 use super::os_random::{random_nonzero, random_seed};
 use super::resolver::Resolver;
@@ -131,9 +129,14 @@ impl<'a> EventLoop<'a> {
             (Applier::here(rsm), None)
         };
         let BoundSocket { may_fragment, receive_buffer_bytes, .. } = bound_socket;
-        let mut engine_config =
-            engine_config(config, &mailbox.name, secrets, may_fragment, receive_buffer_bytes)?;
-        engine_config.protocol.lost_log = lost_log;
+        let mut engine_config = EngineConfig::for_node(
+            config,
+            &mailbox.name,
+            secrets,
+            may_fragment,
+            receive_buffer_bytes,
+        )?;
+        engine_config.cluster.lost_log = lost_log;
         let mut incoming = None;
         let spawn_disk_thread = |mut wal: Wal<OsFiles>| {
             let snapshot_store = wal.take_snapshot_store();
@@ -183,7 +186,7 @@ impl<'a> EventLoop<'a> {
         let mut events = Events::with_capacity(16);
         let mut gatherer = BatchGatherer::default();
         loop {
-            self.engine.protocol_mut().set_trace_level(self.logger.trace_level());
+            self.engine.set_trace_level(self.logger.trace_level());
             let deadline = self.engine.deadline();
             if let Err(error) = self.wait(poll, &mut events, deadline) {
                 return StopReason::Failed(format!("cannot wait for datagrams: {error}"));
@@ -191,7 +194,7 @@ impl<'a> EventLoop<'a> {
             self.socket_ready |= std::mem::take(&mut self.retry_receive);
             let now = self.now();
             if let Some(disk) = &self.disk {
-                self.engine.protocol_mut().set_log_syncs(disk.log_syncs(), now);
+                self.engine.set_log_syncs(disk.log_syncs(), now);
             }
             self.take_datagrams(now);
             if let Err(reason) = gatherer.gather(|| self.take_inputs(now), try_yield) {
@@ -203,14 +206,14 @@ impl<'a> EventLoop<'a> {
                 self.engine.tick(now);
             }
             self.engine.flush(&mut self.output, now);
-            self.spin_limit.on_iteration(self.engine.protocol().raft().log().last_index(), now);
+            self.spin_limit.on_iteration(self.engine.status().last_index(), now);
             if let Err(reason) = self.process_output(now) {
                 return reason;
             }
             if self.engine.may_stop(now) {
                 return StopReason::Stopped;
             }
-            if let Some(reason) = self.engine.protocol().obsolete_log() {
+            if let Some(reason) = self.engine.status().obsolete_log() {
                 return StopReason::LogObsolete(reason.to_string());
             }
             if let Some(failure) = self.engine.failure() {
@@ -247,7 +250,7 @@ impl<'a> EventLoop<'a> {
         if self.has_work(deadline) {
             return self.sleep(poll, events, deadline);
         }
-        let writing_since = self.engine.protocol().disk_busy_since();
+        let writing_since = self.engine.status().disk_busy_since();
         let waited_us = writing_since.map(|since| self.now().since(since));
         let mut spin = SpinWait::start(self.spin_limit.max_time(waited_us));
         while spin.spin(None) {
@@ -309,7 +312,7 @@ impl<'a> EventLoop<'a> {
                 Ok(true) => {}
                 Ok(false) => {
                     self.socket_ready = false;
-                    self.engine.protocol_mut().caught_up(now);
+                    self.engine.caught_up(now);
                     return;
                 }
                 // The socket reported many errors of earlier sends. There may be more datagrams.
@@ -372,10 +375,10 @@ impl<'a> EventLoop<'a> {
     fn take_run_input(&mut self, input: RunInput, now: Time) -> Result<(), StopReason> {
         match input {
             RunInput::Written(number) => {
-                if let Some(since) = self.engine.protocol().disk_busy_since() {
+                if let Some(since) = self.engine.status().disk_busy_since() {
                     self.spin_limit.on_written(now.since(since));
                 }
-                self.engine.protocol_mut().written(number, now);
+                self.engine.written(number, now);
             }
             RunInput::Saved => {
                 self.logger.log_snapshot_saved(DelayedWork::Snapshot);
@@ -400,9 +403,9 @@ impl<'a> EventLoop<'a> {
                     Vec::new()
                 });
                 if let Some(text) = self.resolver.remove_unreachable(&name, &mut addresses) {
-                    self.engine.protocol_mut().warn(text);
+                    self.engine.warn(text);
                 }
-                self.engine.protocol_mut().resolved(&name, addresses);
+                self.engine.resolved(&name, addresses);
             }
             RunInput::Shortage(work, reason) => self.logger.log_shortage(work, reason),
             RunInput::FileMissing(path) => self.logger.log_missing_file(&path),
@@ -436,9 +439,8 @@ impl<'a> EventLoop<'a> {
             self.resolver.resolve(name);
         }
         if let Some(disk) = &mut self.disk {
-            let protocol = self.engine.protocol();
-            let uncommitted =
-                protocol.raft().log().last_index().0 - protocol.raft().commit_index().0;
+            let status = self.engine.status();
+            let uncommitted = status.last_index().0 - status.commit_index().0;
             disk.write(&mut self.output.writes, uncommitted);
             if let Some(base) = self.output.trim.take() {
                 disk.trim(base);
@@ -480,12 +482,9 @@ impl<'a> EventLoop<'a> {
     ) -> (PersistedState, Option<Contradiction>) {
         // After a restart, the commit index is that of the snapshot. Without this record the leader
         // could then overwrite committed entries.
-        let mut contradiction = match self.engine.protocol().failure() {
-            Some(Failure::CommittedContradicted { leader, index }) => {
-                Some(Contradiction { leader: leader.clone(), index: *index })
-            }
-            _ => None,
-        };
+        let contradiction = self.engine.status().contradiction();
+        let mut contradiction = contradiction
+            .map(|(leader, index)| Contradiction { leader: leader.to_string(), index });
         let has_disk = self.disk.is_some();
         if let Some(disk) = &self.disk
             && let Some(contradiction) = contradiction.take()
@@ -496,7 +495,7 @@ impl<'a> EventLoop<'a> {
             self.disk = None;
         }
         // The node may have failed just before a stop, or before the log became obsolete.
-        let failure = match self.engine.protocol().obsolete_log() {
+        let failure = match self.engine.status().obsolete_log() {
             Some(_) => self.engine.fatal_error().map(str::to_string),
             None => self.engine.failure(),
         };

@@ -78,16 +78,15 @@ impl DiskImage {
         }
     }
 
-    /// Copies the state of `protocol`. For a node without a disk, its memory takes the place of the
+    /// Copies the state of `cluster`. For a node without a disk, its memory takes the place of the
     /// disk.
-    pub fn mirror(&mut self, protocol: &Cluster) {
-        self.record_length(protocol.raft().term());
-        let log = protocol.raft().log();
+    pub fn mirror(&mut self, cluster: &Cluster) {
+        self.record_length(cluster.raft().term());
+        let log = cluster.raft().log();
         let base = (log.base_index(), log.base_term());
-        if self.snapshot.as_ref().map(|s| s.id)
-            != protocol.raft().snapshots().latest().map(|s| s.id)
+        if self.snapshot.as_ref().map(|s| s.id) != cluster.raft().snapshots().latest().map(|s| s.id)
         {
-            self.snapshot = protocol.raft().snapshots().latest().cloned();
+            self.snapshot = cluster.raft().snapshots().latest().cloned();
         }
         if self.base != base {
             match base.0 <= self.last_index() && self.term_at(base.0) == Some(base.1) {
@@ -102,8 +101,8 @@ impl DiskImage {
         }
         self.entries.truncate((same.0 - base.0.0) as usize);
         self.entries.extend(log.from(same.next()).map(|(_, entry)| entry.clone()));
-        if self.hard != *protocol.raft().hard_state() {
-            self.hard = protocol.raft().hard_state().clone();
+        if self.hard != *cluster.raft().hard_state() {
+            self.hard = cluster.raft().hard_state().clone();
         }
     }
 

@@ -19,17 +19,17 @@ pub const VOTE_ONCE: Property =
     Property { name: "One Vote Per Term", source: "Raft §5.2: first come, first served" };
 
 impl ClusterHistory {
-    /// Checks that a message of `protocol` depends only on the content of `disk`, and that it
+    /// Checks that a message of `cluster` depends only on the content of `disk`, and that it
     /// contains no second vote in the same term.
     pub fn check_outgoing(
         &mut self,
-        protocol: &Cluster,
+        cluster: &Cluster,
         disk: &DiskImage,
         envelope: &Envelope,
     ) -> PropertyResult {
-        let cluster = envelope.cluster;
-        ensure(&DURABLE_FIRST, cluster.0 == 0 || disk.hard.cluster == Some(cluster), || {
-            format!("sends cluster id {cluster} before it is durable")
+        let cluster_id = envelope.cluster;
+        ensure(&DURABLE_FIRST, cluster_id.0 == 0 || disk.hard.cluster == Some(cluster_id), || {
+            format!("sends cluster id {cluster_id} before it is durable")
         })?;
         let term = term_of(&envelope.message);
         // The reply to a heartbeat of the current leader may be sent earlier if it acknowledges no
@@ -42,19 +42,19 @@ impl ClusterHistory {
             format!("sends term {term} before it is durable")
         })?;
         if let Some(candidate) = vote_in(envelope) {
-            self.check_vote(protocol, disk, term, candidate)?;
+            self.check_vote(cluster, disk, term, candidate)?;
         }
         self.check_acknowledgement(disk, &envelope.message)
     }
 
     fn check_vote(
         &mut self,
-        protocol: &Cluster,
+        cluster: &Cluster,
         disk: &DiskImage,
         term: Term,
         candidate: NodeId,
     ) -> PropertyResult {
-        let key = (protocol.raft().me().node_id, term);
+        let key = (cluster.raft().me().node_id, term);
         let first = *self.votes.entry(key).or_insert(candidate);
         ensure(&VOTE_ONCE, first == candidate, || {
             format!("votes for {first} and {candidate} in term {term}")

@@ -28,10 +28,10 @@ pub(super) struct Views {
 
 impl ClusterHistory {
     /// Compares the liveness table of a node with the committed log.
-    pub(super) fn check_liveness(&mut self, protocol: &Cluster) -> PropertyResult {
-        let cluster = protocol.raft().hard_state().cluster.unwrap_or_default();
-        let committed = self.committed.get(&cluster).map_or(&[][..], |log| log);
-        let views = self.views.entry(cluster).or_default();
+    pub(super) fn check_liveness(&mut self, cluster: &Cluster) -> PropertyResult {
+        let cluster_id = cluster.raft().hard_state().cluster.unwrap_or_default();
+        let committed = self.committed.get(&cluster_id).map_or(&[][..], |log| log);
+        let views = self.views.entry(cluster_id).or_default();
         for (entry, _) in committed.iter().skip(views.reached.0 as usize) {
             views.reached = views.reached.next();
             if let Payload::Internal(InternalEntry::Members(members)) = &entry.payload {
@@ -50,12 +50,12 @@ impl ClusterHistory {
             next.apply(views.reached, update);
             views.after.insert(views.reached, next);
         }
-        let expected = views.at(protocol.raft().commit_index());
-        ensure(&ONE_VIEW, *protocol.liveness() == expected, || {
+        let expected = views.at(cluster.raft().commit_index());
+        ensure(&ONE_VIEW, *cluster.liveness() == expected, || {
             format!(
                 "at {}: {:?}, but the log results in {expected:?}",
-                protocol.raft().commit_index(),
-                protocol.liveness()
+                cluster.raft().commit_index(),
+                cluster.liveness()
             )
         })
     }

@@ -37,22 +37,22 @@ pub const COMMIT_RULE: Property =
 impl ClusterHistory {
     /// Checks Leader Append-Only and Log Matching. Compares the whole log if `thorough`, otherwise
     /// only the entries after the unchanged prefix.
-    pub(super) fn check_log(&mut self, protocol: &Cluster, thorough: bool) -> PropertyResult {
-        let before = self.mirrors.get(&protocol.raft().me());
+    pub(super) fn check_log(&mut self, cluster: &Cluster, thorough: bool) -> PropertyResult {
+        let before = self.mirrors.get(&cluster.raft().me());
         let was: &[Term] = before.map_or(&[], |mirror| &mirror.terms);
-        let same = same_prefix(was, protocol.raft().log(), thorough);
+        let same = same_prefix(was, cluster.raft().log(), thorough);
         if let Some(before) = before.filter(|mirror| mirror.role == Role::Leader) {
-            let leads = protocol.raft().role() == Role::Leader
-                && protocol.raft().term() == before.hard.term;
+            let leads =
+                cluster.raft().role() == Role::Leader && cluster.raft().term() == before.hard.term;
             ensure(&LEADER_APPEND_ONLY, !leads || same == was.len(), || {
                 format!("a leader changed its entry {}", same + 1)
             })?;
         }
-        let Some(cluster) = protocol.raft().hard_state().cluster else { return Ok(()) };
+        let Some(cluster_id) = cluster.raft().hard_state().cluster else { return Ok(()) };
         let from = if thorough { 0 } else { same as u64 };
-        for (index, entry) in protocol.raft().log().from(Index(from + 1)) {
-            let prev_term = protocol.raft().log().term_at(index.previous()).unwrap_or_default();
-            let key = (cluster, index, entry.term);
+        for (index, entry) in cluster.raft().log().from(Index(from + 1)) {
+            let prev_term = cluster.raft().log().term_at(index.previous()).unwrap_or_default();
+            let key = (cluster_id, index, entry.term);
             let Some((prev, payload)) = self.entries.get(&key) else {
                 self.entries.insert(key, (prev_term, entry.payload.clone()));
                 continue;
@@ -72,23 +72,23 @@ impl ClusterHistory {
     /// its bootstrap entry.
     pub(super) fn check_commits<'a>(
         &mut self,
-        protocol: &Cluster,
+        cluster: &Cluster,
         disks: &BTreeMap<NodeId, DiskImage>,
         others: impl Iterator<Item = &'a Cluster>,
     ) -> PropertyResult {
-        let Some(cluster) = protocol.raft().hard_state().cluster else { return Ok(()) };
-        let before = self.mirrors.get(&protocol.raft().me());
+        let Some(cluster_id) = cluster.raft().hard_state().cluster else { return Ok(()) };
+        let before = self.mirrors.get(&cluster.raft().me());
         let was = before.map_or(Index(0), |mirror| mirror.commit_index);
-        let commit_index = protocol.raft().commit_index();
+        let commit_index = cluster.raft().commit_index();
         // A node that was the leader at its last check may have committed entries and then stepped
         // down.
         let led = before.filter(|mirror| mirror.role == Role::Leader);
-        let leads = protocol.raft().role() == Role::Leader;
-        let term = led.filter(|_| !leads).map_or(protocol.raft().term(), |mirror| mirror.hard.term);
-        let committed = self.committed.entry(cluster).or_default();
+        let leads = cluster.raft().role() == Role::Leader;
+        let term = led.filter(|_| !leads).map_or(cluster.raft().term(), |mirror| mirror.hard.term);
+        let committed = self.committed.entry(cluster_id).or_default();
         let known = committed.len();
         let new =
-            protocol.raft().log().from(was.next()).take_while(|(index, _)| *index <= commit_index);
+            cluster.raft().log().from(was.next()).take_while(|(index, _)| *index <= commit_index);
         for (index, entry) in new {
             match committed.get(index.0 as usize - 1) {
                 Some((first, _)) => ensure(&STATE_MACHINE_SAFETY, first == entry, || {
@@ -101,13 +101,15 @@ impl ClusterHistory {
             ensure(&COMMIT_RULE, leads || led.is_some(), || {
                 format!("a follower commits {commit_index} before any leader")
             })?;
-            check_majority_on_disk(protocol, term, commit_index, disks)?;
-            for other in others.filter(|other| other.raft().hard_state().cluster == Some(cluster)) {
+            check_majority_on_disk(cluster, term, commit_index, disks)?;
+            for other in
+                others.filter(|other| other.raft().hard_state().cluster == Some(cluster_id))
+            {
                 check_completeness(other, committed, known)?;
             }
         }
         if before.is_none_or(|mirror| mirror.role != Role::Leader) {
-            check_completeness(protocol, committed, 0)?;
+            check_completeness(cluster, committed, 0)?;
         }
         let beyond = self.committed.values().filter(|committed| committed.len() > 1).count();
         ensure(&ELECTION_SAFETY, beyond <= 1, || "two clusters have committed entries".to_string())
@@ -121,15 +123,15 @@ impl ClusterHistory {
 
     /// Returns the committed entries of a cluster. The first one has index 1.
     #[cfg(test)]
-    pub fn committed_in(&self, cluster: ClusterId) -> &[(LogEntry, Term)] {
-        self.committed.get(&cluster).map_or(&[], |log| log)
+    pub fn committed_in(&self, cluster_id: ClusterId) -> &[(LogEntry, Term)] {
+        self.committed.get(&cluster_id).map_or(&[], |log| log)
     }
 }
 
 /// Compares the leader's commit index with a naive count: the highest entry of the leader's term
 /// that a majority of the voters has. Pitfall: optimized-commit-rule.
-pub(super) fn check_commit_rule(protocol: &Cluster) -> PropertyResult {
-    let (naive, commit_index) = (count_commit_index(protocol), protocol.raft().commit_index());
+pub(super) fn check_commit_rule(cluster: &Cluster) -> PropertyResult {
+    let (naive, commit_index) = (count_commit_index(cluster), cluster.raft().commit_index());
     ensure(&COMMIT_RULE, naive == commit_index, || {
         format!("the naive count gives {naive}, the commit index is {commit_index}")
     })
@@ -138,25 +140,25 @@ pub(super) fn check_commit_rule(protocol: &Cluster) -> PropertyResult {
 /// Returns the commit index that follows from counting the copies of each entry: the highest entry
 /// of the leader's term that a majority of the voters has. If there is no such entry after the
 /// current commit index, or if the node is not the leader, returns the current commit index.
-pub fn count_commit_index(protocol: &Cluster) -> Index {
-    let (RoleState::Leader(leader), Some(members)) = (&protocol.raft().role, protocol.members())
+pub fn count_commit_index(cluster: &Cluster) -> Index {
+    let (RoleState::Leader(leader), Some(members)) = (&cluster.raft().role, cluster.members())
     else {
-        return protocol.raft().commit_index();
+        return cluster.raft().commit_index();
     };
     let has_entry = |voter: NodeId, index: Index| match leader.progress().get(&voter) {
-        _ if voter == protocol.raft().me().node_id => protocol.raft().writes.durable() >= index,
+        _ if voter == cluster.raft().me().node_id => cluster.raft().writes.durable() >= index,
         Some(progress) => progress.match_index() >= index,
         None => false,
     };
-    let mut index = protocol.raft().log().last_index();
-    while index > protocol.raft().commit_index() {
-        let is_of_this_term = protocol.raft().log().term_at(index) == Some(protocol.raft().term());
+    let mut index = cluster.raft().log().last_index();
+    while index > cluster.raft().commit_index() {
+        let is_of_this_term = cluster.raft().log().term_at(index) == Some(cluster.raft().term());
         if is_of_this_term && is_majority(members, |voter| has_entry(voter, index)) {
             return index;
         }
         index = index.previous();
     }
-    protocol.raft().commit_index()
+    cluster.raft().commit_index()
 }
 
 /// Returns the length of the log's prefix that has not changed. `was` contains the terms of all
@@ -179,23 +181,23 @@ pub(super) fn same_prefix(was: &[Term], log: &Log, thorough: bool) -> usize {
 }
 
 fn check_completeness(
-    protocol: &Cluster,
+    cluster: &Cluster,
     committed: &[(LogEntry, Term)],
     from: usize,
 ) -> PropertyResult {
-    if protocol.raft().role() != Role::Leader {
+    if cluster.raft().role() != Role::Leader {
         return Ok(());
     }
     for (position, (entry, term)) in committed.iter().enumerate().skip(from) {
         let index = Index(position as u64 + 1);
-        let is_compacted = index <= protocol.raft().log().base_index();
+        let is_compacted = index <= cluster.raft().log().base_index();
         let is_complete = is_compacted
-            || *term >= protocol.raft().term()
-            || protocol.raft().log().entry(index) == Some(entry);
+            || *term >= cluster.raft().term()
+            || cluster.raft().log().entry(index) == Some(entry);
         ensure(&LEADER_COMPLETENESS, is_complete, || {
             format!(
                 "the leader of term {} lacks {index}, committed in term {term}",
-                protocol.raft().term()
+                cluster.raft().term()
             )
         })?;
     }
@@ -203,28 +205,28 @@ fn check_completeness(
 }
 
 fn check_majority_on_disk(
-    protocol: &Cluster,
+    cluster: &Cluster,
     term: Term,
     index: Index,
     disks: &BTreeMap<NodeId, DiskImage>,
 ) -> PropertyResult {
-    let Some(members) = protocol.members() else {
+    let Some(members) = cluster.members() else {
         return broken(&COMMIT_RULE, "commits without a configuration".to_string());
     };
-    let entry_term = protocol.raft().log().term_at(index);
+    let entry_term = cluster.raft().log().term_at(index);
     ensure(&COMMIT_RULE, entry_term == Some(term), || {
         format!("commits {index}, which has term {entry_term:?}, in term {term}")
     })?;
     let has = |voter: NodeId| {
         disks.get(&voter).is_some_and(|disk| {
-            disk.hard.cluster == protocol.raft().hard_state().cluster
+            disk.hard.cluster == cluster.raft().hard_state().cluster
                 && entry_term.is_some_and(|term| disk.has(index, term))
         })
     };
     // In the same step, the leader may have appended a new configuration after the commit. The
     // commit then needed a majority of the previous configuration.
-    let before = protocol.memberships().before_current();
-    let before = before.filter(|_| protocol.raft().confs().current_index() > index);
+    let before = cluster.memberships().before_current();
+    let before = before.filter(|_| cluster.raft().confs().current_index() > index);
     let is_previous_majority = || before.is_some_and(|members| is_majority(members, has));
     ensure(&COMMIT_RULE, is_majority(members, has) || is_previous_majority(), || {
         format!("{index} is not on a majority's disks")

@@ -23,8 +23,10 @@ use std::fmt;
 use crate::api::status::Role;
 use crate::cluster::wire::outbox::MAX_AWAITING_WRITE;
 use crate::cluster::{Cluster, Failure};
+use crate::engine::Engine;
 use crate::raft::HardState;
 use crate::raft::role_state::RoleState;
+use crate::transport::MAX_LONG_BYTES;
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::{LogEntry, Payload};
@@ -121,37 +123,49 @@ impl fmt::Display for PropertyViolation {
     }
 }
 
-/// Checks the limits of the queues and buffers of the protocol: messages that wait for a write,
+/// Checks the limits of `check_bounds`, and those of the long messages that are being sent and
+/// received.
+pub fn check_engine_bounds<T>(engine: &Engine<T>) -> PropertyResult {
+    check_bounds(engine.cluster())?;
+    for (received, queued) in engine.transport().stored_bytes() {
+        ensure(&BOUNDED, received <= MAX_LONG_BYTES && queued <= MAX_LONG_BYTES, || {
+            format!("{received} bytes of fragments and {queued} bytes to send are stored")
+        })?;
+    }
+    Ok(())
+}
+
+/// Checks the limits of the queues and buffers of `cluster`: messages that wait for a write,
 /// snapshot data that arrived early, and entries that are not applied.
-pub fn check_bounds(protocol: &Cluster) -> PropertyResult {
-    let held = protocol.awaiting_write_len();
+pub fn check_bounds(cluster: &Cluster) -> PropertyResult {
+    let held = cluster.awaiting_write_len();
     ensure(&BOUNDED, held <= MAX_AWAITING_WRITE.get(), || {
         format!("{held} messages wait for a write")
     })?;
-    if let Some(incoming) = &protocol.raft().snapshots.incoming {
+    if let Some(incoming) = &cluster.raft().snapshots.incoming {
         let (early, id) = (incoming.early_bytes(), incoming.id());
         ensure(&BOUNDED, early <= EARLY_BYTES, || format!("{early} bytes of {id:?} are buffered"))?;
-        ensure(&BOUNDED, id.index > protocol.raft().commit_index(), || {
+        ensure(&BOUNDED, id.index > cluster.raft().commit_index(), || {
             format!("{id:?} is already committed")
         })?;
     }
     // A follower accepts a whole append if it is below twice the limit, even if it then exceeds it.
-    let max_bytes = 2 * protocol.backlog_limit().bytes + ENTRY_BYTES;
-    let bytes = protocol.raft().unapplied_bytes();
+    let max_bytes = 2 * cluster.backlog_limit().bytes + ENTRY_BYTES;
+    let bytes = cluster.raft().unapplied_bytes();
     ensure(&BOUNDED, bytes <= max_bytes, || format!("{bytes} bytes of entries are not applied"))?;
     Ok(())
 }
 
 /// Checks that the current configuration differs from the previous one by at most one voter, and
 /// that its list of recent requests contains no request twice.
-fn check_members(protocol: &Cluster) -> PropertyResult {
-    let (Some(before), Some(now)) = (protocol.memberships().before_current(), protocol.members())
+fn check_members(cluster: &Cluster) -> PropertyResult {
+    let (Some(before), Some(now)) = (cluster.memberships().before_current(), cluster.members())
     else {
         return Ok(());
     };
     let changed = before.voters_changed(now);
     ensure(&ONE_CHANGE, changed <= 1, || {
-        format!("{changed} voters change at {}", protocol.raft().confs().current_index())
+        format!("{changed} voters change at {}", cluster.raft().confs().current_index())
     })?;
     let requests = &now.history.recent;
     let different: BTreeSet<_> =
@@ -229,37 +243,37 @@ impl ClusterHistory {
         ClusterHistory { thorough_every: 128, ..ClusterHistory::default() }
     }
 
-    /// Checks the state of `protocol` after a step. Sent messages, confirmed reads and the limits
-    /// of queues have separate checks. `others` are the running nodes, and may include `protocol`.
+    /// Checks the state of `cluster` after a step. Sent messages, confirmed reads and the limits
+    /// of queues have separate checks. `others` are the running nodes, and may include `cluster`.
     pub fn check<'a>(
         &mut self,
-        protocol: &Cluster,
+        cluster: &Cluster,
         disks: &BTreeMap<NodeId, DiskImage>,
         others: impl Iterator<Item = &'a Cluster>,
     ) -> PropertyResult {
         self.steps += 1;
         let thorough = self.thorough_every <= 1 || self.steps.is_multiple_of(self.thorough_every);
-        let before = self.mirrors.get(&protocol.raft().me()).map(|mirror| mirror.commit_index);
-        self.check_failure(protocol)?;
-        self.check_instance(protocol)?;
-        self.check_election_safety(protocol)?;
-        self.check_log(protocol, thorough)?;
-        self.check_commits(protocol, disks, others)?;
-        self.check_snapshot(protocol)?;
-        self.check_applicable(protocol, disks)?;
-        if thorough || before != Some(protocol.raft().commit_index()) {
-            log_safety::check_commit_rule(protocol)?;
-            self.check_liveness(protocol)?;
+        let before = self.mirrors.get(&cluster.raft().me()).map(|mirror| mirror.commit_index);
+        self.check_failure(cluster)?;
+        self.check_instance(cluster)?;
+        self.check_election_safety(cluster)?;
+        self.check_log(cluster, thorough)?;
+        self.check_commits(cluster, disks, others)?;
+        self.check_snapshot(cluster)?;
+        self.check_applicable(cluster, disks)?;
+        if thorough || before != Some(cluster.raft().commit_index()) {
+            log_safety::check_commit_rule(cluster)?;
+            self.check_liveness(cluster)?;
         }
-        self.check_progress(protocol)?;
-        check_members(protocol)?;
-        self.remember(protocol, thorough);
+        self.check_progress(cluster)?;
+        check_members(cluster)?;
+        self.remember(cluster, thorough);
         Ok(())
     }
 
-    /// Checks that `protocol` has not detected a safety violation.
-    fn check_failure(&self, protocol: &Cluster) -> PropertyResult {
-        match protocol.suspected_failure() {
+    /// Checks that `cluster` has not detected a safety violation.
+    fn check_failure(&self, cluster: &Cluster) -> PropertyResult {
+        match cluster.suspected_failure() {
             // An obsolete log and an unsupported version are not safety violations.
             None | Some(Failure::LogObsolete(_) | Failure::UnsupportedVersions { .. }) => Ok(()),
             Some(failure) => broken(&NO_FAILURE, failure.to_string()),
@@ -268,14 +282,14 @@ impl ClusterHistory {
 
     /// Checks that term and commit index never decrease, that the vote does not change within a
     /// term, and that the cluster id does not change (Raft Figure 2, §5.2).
-    fn check_instance(&self, protocol: &Cluster) -> PropertyResult {
-        let Some(before) = self.mirrors.get(&protocol.raft().me()) else { return Ok(()) };
-        let (was, is) = (&before.hard, protocol.raft().hard_state());
+    fn check_instance(&self, cluster: &Cluster) -> PropertyResult {
+        let Some(before) = self.mirrors.get(&cluster.raft().me()) else { return Ok(()) };
+        let (was, is) = (&before.hard, cluster.raft().hard_state());
         ensure(&NEVER_BACK, is.term >= was.term, || {
             format!("term {} after {}", is.term, was.term)
         })?;
-        ensure(&NEVER_BACK, protocol.raft().commit_index() >= before.commit_index, || {
-            format!("commit index {} after {}", protocol.raft().commit_index(), before.commit_index)
+        ensure(&NEVER_BACK, cluster.raft().commit_index() >= before.commit_index, || {
+            format!("commit index {} after {}", cluster.raft().commit_index(), before.commit_index)
         })?;
         let keeps_vote =
             was.voted_for.is_none() || is.term > was.term || is.voted_for == was.voted_for;
@@ -288,14 +302,14 @@ impl ClusterHistory {
 
     /// Checks that a snapshot covers a committed prefix of the log and contains the members at its
     /// index (Raft §7).
-    fn check_snapshot(&mut self, protocol: &Cluster) -> PropertyResult {
-        let Some(snapshot) = protocol.raft().snapshots().latest() else { return Ok(()) };
-        if self.snapshots.get(&protocol.raft().me()) == Some(&snapshot.id.index) {
+    fn check_snapshot(&mut self, cluster: &Cluster) -> PropertyResult {
+        let Some(snapshot) = cluster.raft().snapshots().latest() else { return Ok(()) };
+        if self.snapshots.get(&cluster.raft().me()) == Some(&snapshot.id.index) {
             return Ok(());
         }
-        self.snapshots.insert(protocol.raft().me(), snapshot.id.index);
-        let cluster = protocol.raft().hard_state().cluster.unwrap_or_default();
-        let committed = self.committed.get(&cluster).map_or(&[][..], |log| log);
+        self.snapshots.insert(cluster.raft().me(), snapshot.id.index);
+        let cluster_id = cluster.raft().hard_state().cluster.unwrap_or_default();
+        let committed = self.committed.get(&cluster_id).map_or(&[][..], |log| log);
         let position = snapshot.id.index.0 as usize - 1;
         let term = committed.get(position).map(|(entry, _)| entry.term);
         ensure(&SNAPSHOT_COMMITTED, term == Some(snapshot.id.term), || {
@@ -317,17 +331,17 @@ impl ClusterHistory {
 
     /// Checks that a term has at most one leader (Raft Figure 3, §5.2), and that at most one
     /// cluster has leaders.
-    fn check_election_safety(&mut self, protocol: &Cluster) -> PropertyResult {
-        if protocol.raft().role() != Role::Leader {
+    fn check_election_safety(&mut self, cluster: &Cluster) -> PropertyResult {
+        if cluster.raft().role() != Role::Leader {
             return Ok(());
         }
-        let Some(cluster) = protocol.raft().hard_state().cluster else {
+        let Some(cluster_id) = cluster.raft().hard_state().cluster else {
             return broken(&ELECTION_SAFETY, "a leader without a cluster".to_string());
         };
-        let me = (protocol.raft().me().node_id, protocol.raft().me().boot_id);
-        let first = *self.leaders.entry((cluster, protocol.raft().term())).or_insert(me);
+        let me = (cluster.raft().me().node_id, cluster.raft().me().boot_id);
+        let first = *self.leaders.entry((cluster_id, cluster.raft().term())).or_insert(me);
         ensure(&ELECTION_SAFETY, first == me, || {
-            format!("{first:?} and {me:?} lead in term {}", protocol.raft().term())
+            format!("{first:?} and {me:?} lead in term {}", cluster.raft().term())
         })?;
         let clusters = [self.leaders.first_key_value(), self.leaders.last_key_value()]
             .map(|l| l.map(|(k, _)| k.0));
@@ -339,27 +353,26 @@ impl ClusterHistory {
     /// Checks that all entries that the state machine may apply are durable on this node.
     fn check_applicable(
         &self,
-        protocol: &Cluster,
+        cluster: &Cluster,
         disks: &BTreeMap<NodeId, DiskImage>,
     ) -> PropertyResult {
-        let index = protocol.raft().applicable();
-        let disk = &disks[&protocol.raft().me().node_id];
+        let index = cluster.raft().applicable();
+        let disk = &disks[&cluster.raft().me().node_id];
         // A snapshot covers the entries before the base. If it is not durable yet, the disk still
         // contains these entries.
-        let is_durable = match protocol.raft().log().term_at(index) {
+        let is_durable = match cluster.raft().log().term_at(index) {
             Some(term) => disk.has(index, term),
-            None => index < protocol.raft().log().base_index() && index <= disk.last_index(),
+            None => index < cluster.raft().log().base_index() && index <= disk.last_index(),
         };
-        ensure(&APPLY_DURABLE, is_durable && index <= protocol.raft().commit_index(), || {
+        ensure(&APPLY_DURABLE, is_durable && index <= cluster.raft().commit_index(), || {
             format!("{index} may be applied, but the disk ends at {}", disk.last_index())
         })
     }
 
     /// Checks that the leader tracks only the other members, and that `next_index` is above
     /// `match_index`.
-    fn check_progress(&self, protocol: &Cluster) -> PropertyResult {
-        let (RoleState::Leader(leader), Some(members)) =
-            (&protocol.raft().role, protocol.members())
+    fn check_progress(&self, cluster: &Cluster) -> PropertyResult {
+        let (RoleState::Leader(leader), Some(members)) = (&cluster.raft().role, cluster.members())
         else {
             return Ok(());
         };
@@ -368,7 +381,7 @@ impl ClusterHistory {
                 format!("{member}: next {} match {}", progress.next_index(), progress.match_index())
             })?;
             let is_other_member =
-                members.is_member(*member) && *member != protocol.raft().me().node_id;
+                members.is_member(*member) && *member != cluster.raft().me().node_id;
             ensure(&PROGRESS, is_other_member, || {
                 format!("{member} is tracked but is not another member")
             })?;
@@ -376,24 +389,24 @@ impl ClusterHistory {
         Ok(())
     }
 
-    fn remember(&mut self, protocol: &Cluster, thorough: bool) {
-        let mirror = self.mirrors.entry(protocol.raft().me()).or_default();
-        let same = log_safety::same_prefix(&mirror.terms, protocol.raft().log(), thorough);
-        let base = protocol.raft().log().base_index().0 as usize;
+    fn remember(&mut self, cluster: &Cluster, thorough: bool) {
+        let mirror = self.mirrors.entry(cluster.raft().me()).or_default();
+        let same = log_safety::same_prefix(&mirror.terms, cluster.raft().log(), thorough);
+        let base = cluster.raft().log().base_index().0 as usize;
         if same < base {
             // A snapshot replaced this part of the log, so all entries in it are committed.
-            let cluster = protocol.raft().hard_state().cluster.unwrap_or_default();
-            let committed = self.committed.get(&cluster).map_or(&[][..], |log| log);
+            let cluster_id = cluster.raft().hard_state().cluster.unwrap_or_default();
+            let committed = self.committed.get(&cluster_id).map_or(&[][..], |log| log);
             mirror.terms.clear();
             mirror.terms.extend(committed.iter().take(base).map(|(entry, _)| entry.term));
         }
         mirror.terms.truncate(same.max(base));
-        let new = protocol.raft().log().from(Index(same.max(base) as u64 + 1));
+        let new = cluster.raft().log().from(Index(same.max(base) as u64 + 1));
         mirror.terms.extend(new.map(|(_, entry)| entry.term));
-        mirror.role = protocol.raft().role();
-        mirror.commit_index = protocol.raft().commit_index();
-        if mirror.hard != *protocol.raft().hard_state() {
-            mirror.hard = protocol.raft().hard_state().clone();
+        mirror.role = cluster.raft().role();
+        mirror.commit_index = cluster.raft().commit_index();
+        if mirror.hard != *cluster.raft().hard_state() {
+            mirror.hard = cluster.raft().hard_state().clone();
         }
     }
 

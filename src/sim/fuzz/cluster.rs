@@ -93,7 +93,7 @@ impl FuzzCluster {
     }
 
     pub(super) fn instance(&self, node: usize) -> NodeInstance {
-        self.protocol(node).raft().me()
+        self.node_cluster(node).raft().me()
     }
 
     /// Sends a command to the node and returns the ticket.
@@ -119,7 +119,8 @@ impl FuzzCluster {
 
     /// Asserts that all acknowledged commands are committed, each at an index of its own.
     pub(super) fn check_replies(&self) {
-        let commit_index = (0..NODES).map(|node| self.protocol(node).raft().commit_index()).max();
+        let commit_index =
+            (0..NODES).map(|node| self.node_cluster(node).raft().commit_index()).max();
         let mut indexes = BTreeSet::new();
         let results = (0..self.sent_requests()).filter_map(|ticket| self.result(ticket));
         for reply in results.flatten() {

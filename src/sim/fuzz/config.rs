@@ -7,10 +7,9 @@ use serde_json::{Value, json};
 
 use crate::api::config::{Config, MAX_VALUE_BYTES, NodeSettings, SecretSource, ValidatedConfig};
 use crate::api::error::Error;
-use crate::engine::{Applier, Engine, EngineOutput};
+use crate::engine::{Applier, Engine, EngineConfig, EngineOutput};
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
-use crate::runtime;
 use crate::types::ids::{BootId, NodeId, NodeInstance, Time};
 use crate::types::membership::address::NodeAddress;
 use crate::types::rng::Seed;
@@ -196,9 +195,9 @@ fn check_rules(settings: &ValidatedConfig) {
 /// Asserts that a node with this config sends its first datagrams to the IP addresses of all nodes
 /// that it has to contact, and to no other address.
 fn check_start(config: &Config, name: &str) {
-    let engine_config = runtime::engine_config(config, name, None, false, 0)
+    let engine_config = EngineConfig::for_node(config, name, None, false, 0)
         .expect("the config contains this node");
-    let is_voter = engine_config.protocol.own.voter;
+    let is_voter = engine_config.cluster.own.voter;
     // A learner contacts the voters first, and other learners only later.
     let others = config.settings().nodes.iter();
     let others = others.filter(|node| node.name != name && (is_voter || node.voter));

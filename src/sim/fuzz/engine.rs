@@ -6,6 +6,8 @@ use crate::api::status::Role;
 use crate::cluster::Failure;
 use crate::cluster::wire::message::{Envelope, Message};
 use crate::raft::HardState;
+use crate::sim::checker::check_engine_bounds;
+use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::transport::fragment::{self, Fragment};
 use crate::transport::frame::{
     self, DatagramFrame, FrameWriter, HEADER_BYTES, Header, LOOPBACK_DATAGRAM,
@@ -18,7 +20,6 @@ use crate::types::membership::versions::PROTOCOL_VERSION;
 use super::Feed;
 use super::cluster::{FuzzCluster, NODES};
 use super::message_gen::{self, Known};
-use crate::sim::harness::{MILLISECOND, SECOND};
 
 /// Maximum number of steps per input. More steps would only make the test slower.
 const MAX_STEPS: usize = 200;
@@ -265,7 +266,7 @@ impl Attack {
     fn header(&self, feed: &mut Feed<'_>, to: usize) -> Header {
         let mut from = self.cluster.instance((to + 1 + feed.below(2)) % NODES);
         let mut to = self.cluster.instance(to);
-        let mut cluster = self.cluster.protocol(0).raft().hard_state().cluster;
+        let mut cluster = self.cluster.node_cluster(0).raft().hard_state().cluster;
         match feed.below(8) {
             0 => from.node_id.0 ^= 1 + u64::from(feed.byte()),
             1 => from.boot_id.0 ^= 1 + u64::from(feed.byte()),
@@ -277,7 +278,7 @@ impl Attack {
     }
 
     fn some_cluster(&self, feed: &mut Feed<'_>) -> ClusterId {
-        let own = self.cluster.protocol(0).raft().hard_state().cluster.unwrap_or_default();
+        let own = self.cluster.node_cluster(0).raft().hard_state().cluster.unwrap_or_default();
         match feed.below(4) {
             0 => ClusterId(0),
             1 => ClusterId(feed.u64()),
@@ -286,28 +287,31 @@ impl Attack {
     }
 
     fn known(&self, node: usize) -> Known {
-        let protocol = self.cluster.protocol(node);
+        let node_cluster = self.cluster.node_cluster(node);
         Known {
             numbers: vec![
-                protocol.raft().term().0,
-                protocol.raft().log().last_index().0,
-                protocol.raft().commit_index().0,
+                node_cluster.raft().term().0,
+                node_cluster.raft().log().last_index().0,
+                node_cluster.raft().commit_index().0,
             ],
-            cluster: protocol.raft().hard_state().cluster.unwrap_or_default(),
-            members: protocol.members().map(|members| members.members.clone()).unwrap_or_default(),
+            cluster: node_cluster.raft().hard_state().cluster.unwrap_or_default(),
+            members: node_cluster
+                .members()
+                .map(|members| members.members.clone())
+                .unwrap_or_default(),
         }
     }
 
     fn state(&self, node: usize) -> ProtectedState {
-        let protocol = self.cluster.protocol(node);
+        let node_cluster = self.cluster.node_cluster(node);
         ProtectedState {
-            hard: protocol.raft().hard_state().clone(),
-            last_index: protocol.raft().log().last_index(),
-            commit_index: protocol.raft().commit_index(),
-            role: protocol.raft().role(),
-            leader: protocol.raft().leader(),
-            members: protocol.members().cloned(),
-            failure: protocol.failure().cloned(),
+            hard: node_cluster.raft().hard_state().clone(),
+            last_index: node_cluster.raft().log().last_index(),
+            commit_index: node_cluster.raft().commit_index(),
+            role: node_cluster.raft().role(),
+            leader: node_cluster.raft().leader(),
+            members: node_cluster.members().cloned(),
+            failure: node_cluster.failure().cloned(),
         }
     }
 
@@ -323,7 +327,7 @@ impl Attack {
         if self.cluster.network.sent.contains(datagram) || is_earlier() {
             return DatagramClass::Replayed;
         }
-        let protocol = self.cluster.protocol(to);
+        let node_cluster = self.cluster.node_cluster(to);
         let Header { version, cluster, from, to } = frame.header;
         // An encrypted datagram with a high counter makes the node reject the next datagrams of the
         // real sender as too old, whatever it contains.
@@ -337,11 +341,11 @@ impl Attack {
         }
         // A part that cannot be decoded contains no message in the name of a member.
         let has_message = frame.parts.clone().any(|part| decode_part(part, version).is_ok());
-        let is_verified = protocol.peers().iter().any(|peer| peer.verified == Some(from));
+        let is_verified = node_cluster.peers().iter().any(|peer| peer.verified == Some(from));
         // A node that has not joined the cluster yet sends the cluster id 0.
-        let is_same_cluster =
-            cluster.0 == 0 || protocol.raft().hard_state().cluster.is_none_or(|own| own == cluster);
-        if is_verified && to == protocol.raft().me() && is_same_cluster && has_message {
+        let is_same_cluster = cluster.0 == 0
+            || node_cluster.raft().hard_state().cluster.is_none_or(|own| own == cluster);
+        if is_verified && to == node_cluster.raft().me() && is_same_cluster && has_message {
             DatagramClass::Forged
         } else {
             DatagramClass::Foreign
@@ -397,7 +401,7 @@ impl Attack {
             );
             assert_eq!(answer_bytes, 0, "a repeated datagram was answered");
         }
-        if let Err(violation) = self.cluster.nodes[to].check_bounds() {
+        if let Err(violation) = check_engine_bounds(&self.cluster.nodes[to]) {
             panic!("{violation}");
         }
         self.last = (to, datagram);
@@ -405,7 +409,7 @@ impl Attack {
 
     /// Returns the debug output of all peers of a node.
     fn shown_peers(&self, node: usize) -> String {
-        format!("{:?}", self.cluster.protocol(node).peers())
+        format!("{:?}", self.cluster.node_cluster(node).peers())
     }
 
     /// Returns whether the datagram contains a `Hello` for this node instance or for any instance.

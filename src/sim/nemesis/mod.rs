@@ -353,7 +353,7 @@ fn check_final_agreement(world: &mut SimWorld, recovery: Range<u64>) -> StepResu
     let members_agree = |world: &SimWorld| {
         matches!(cluster_state(world), ClusterState::Settled | ClusterState::MembersSettled)
     };
-    let earlier_members = world.leader().and_then(|it| world.protocol(it)?.members().cloned());
+    let earlier_members = world.leader().and_then(|it| world.cluster(it)?.members().cloned());
     if !world.run_until_true(agree_by, members_agree)? {
         // A member that was added in this second may need a snapshot.
         let may_wait =

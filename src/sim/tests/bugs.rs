@@ -1,4 +1,4 @@
-//! Bugs that tests inject into the protocol, messages, answers, disks or the state machine.
+//! Bugs that tests inject into `Cluster`, messages, answers, disks or the state machine.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ type OutputChange = Box<dyn FnMut(&mut EngineOutput<u64>)>;
 
 /// A bug in the steps of all nodes.
 pub(in super::super) enum SimBug {
-    /// Changes the protocol after a step. The index is the highest commit index of all nodes.
+    /// Changes the `Cluster` of a node after a step. The index is the highest commit index of all nodes.
     Cluster(fn(&mut Cluster, Index)),
     /// Changes the output of a step.
     Output(OutputChange),
@@ -52,7 +52,7 @@ impl SimWorld {
         let committed = self.history.committed();
         match (&mut self.env.bug, &mut self.nodes[node_index].running) {
             (Some(SimBug::Cluster(change)), Some(running)) => {
-                change(running.engine.protocol_mut(), committed);
+                change(running.engine.cluster_mut(), committed);
             }
             (Some(SimBug::Output(change)), Some(_)) => change(output),
             _ => {}

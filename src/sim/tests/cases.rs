@@ -171,59 +171,59 @@ fn with_cells_and_elections(simulation: Simulation) -> Simulation {
 fn raft_cases() -> Vec<Case> {
     vec![
         case(&checker::ELECTION_SAFETY, with_overlapping_elections, || {
-            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_counts_missing_votes())
+            SimBug::Cluster(|cluster, _| cluster.raft_mut().bug_counts_missing_votes())
         }),
         case(&log_safety::LEADER_APPEND_ONLY, on_slow_disks, || {
-            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_removes_leader_entry())
+            SimBug::Cluster(|cluster, _| cluster.raft_mut().bug_removes_leader_entry())
         }),
         case(&log_safety::LOG_MATCHING, on_slow_disks, || {
-            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_replaces_leader_entry())
+            SimBug::Cluster(|cluster, _| cluster.raft_mut().bug_replaces_leader_entry())
         }),
         case(&log_safety::STATE_MACHINE_SAFETY, with_elections, || {
-            SimBug::Cluster(|protocol, committed| {
-                protocol.raft_mut().bug_commits_unverified_entries(committed)
+            SimBug::Cluster(|cluster, committed| {
+                cluster.raft_mut().bug_commits_unverified_entries(committed)
             })
         }),
         case(&log_safety::COMMIT_RULE, with_elections, || {
-            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_counts_copies_of_earlier_terms())
+            SimBug::Cluster(|cluster, _| cluster.raft_mut().bug_counts_copies_of_earlier_terms())
         }),
         case(&checker::liveness::ONE_VIEW, unchanged, || {
-            SimBug::Cluster(|protocol, _| protocol.bug_forgets_liveness())
+            SimBug::Cluster(|cluster, _| cluster.bug_forgets_liveness())
         }),
         case(&detector_checks::COMPLETE, unchanged, || {
-            SimBug::Cluster(|protocol, _| {
-                protocol.bug_in_detector(FailureDetector::bug_forgets_confirming_rounds)
+            SimBug::Cluster(|cluster, _| {
+                cluster.bug_in_detector(FailureDetector::bug_forgets_confirming_rounds)
             })
         }),
         case(&detector_checks::ACCURATE, with_crashes, || {
-            SimBug::Cluster(|protocol, _| {
-                protocol.bug_in_detector(FailureDetector::bug_forgets_steady_members)
+            SimBug::Cluster(|cluster, _| {
+                cluster.bug_in_detector(FailureDetector::bug_forgets_steady_members)
             })
         }),
         case(&checker::NEVER_BACK, with_elections, || {
-            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_decreases_term())
+            SimBug::Cluster(|cluster, _| cluster.raft_mut().bug_decreases_term())
         }),
         case(&checker::APPLY_DURABLE, on_slow_disks, || {
-            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_applies_before_it_is_durable())
+            SimBug::Cluster(|cluster, _| cluster.raft_mut().bug_applies_before_it_is_durable())
         }),
         case(&checker::PROGRESS, unchanged, || {
-            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_replicates_to_non_member(Time(1)))
+            SimBug::Cluster(|cluster, _| cluster.raft_mut().bug_replicates_to_non_member(Time(1)))
         }),
         case(&checker::ONE_CHANGE, unchanged, || {
-            SimBug::Cluster(|protocol, _| protocol.bug_replaces_voter_in_one_change())
+            SimBug::Cluster(|cluster, _| cluster.bug_replaces_voter_in_one_change())
         }),
         case(&checker::REQUESTS_ONCE, unchanged, || {
-            SimBug::Cluster(|protocol, _| protocol.bug_repeats_a_request())
+            SimBug::Cluster(|cluster, _| cluster.bug_repeats_a_request())
         }),
         case(&checker::NO_FAILURE, unchanged, || {
-            SimBug::Cluster(|protocol, _| protocol.bug_reports_false_violation())
+            SimBug::Cluster(|cluster, _| cluster.bug_reports_false_violation())
         }),
         case(&checker::BOUNDED, on_slow_disks, || {
-            SimBug::Cluster(|protocol, _| protocol.bug_keeps_all_awaiting_messages())
+            SimBug::Cluster(|cluster, _| cluster.bug_keeps_all_awaiting_messages())
         }),
         // A deposed leader continues to answer reads.
         case(&clients::REAL_TIME_ORDER, with_cells_and_elections, || {
-            SimBug::Cluster(|protocol, _| protocol.raft_mut().bug_confirms_reads_alone())
+            SimBug::Cluster(|cluster, _| cluster.raft_mut().bug_confirms_reads_alone())
         }),
         // Replies to local queries claim that the state is up to date, if they have an age.
         case(&clients::AGE_IS_A_LIMIT, with_local_queries, || {
@@ -414,14 +414,14 @@ fn version_cases() -> Vec<Case> {
         // Nodes claim to support the next version.
         case(&versions::AGREED_VERSION, with_upgrades, || {
             SimBug::Config(|mut config, _, _| {
-                config.protocol.versions.program += 1;
+                config.cluster.versions.program += 1;
                 config
             })
         }),
         // After a rollback to version 0, a node continues as if it had version 1.
         case(&versions::OLD_PROGRAMS_STOP, with_upgrades, || {
             SimBug::Config(|mut config, _, _| {
-                config.protocol.versions.program = config.protocol.versions.program.max(1);
+                config.cluster.versions.program = config.cluster.versions.program.max(1);
                 config
             })
         }),

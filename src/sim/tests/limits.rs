@@ -43,15 +43,15 @@ fn unusual_config(mut config: EngineConfig, seed: u64, boot_id: u64) -> EngineCo
     // The timeouts of each node must suit the heartbeats of all others.
     let max_heartbeat_us = *shared.pick(&[6_000, 10_000, 30_000, 50_000]);
     let mut rng = if shared.permille(500) { shared } else { SimRng::new(boot_id) };
-    let raft = &mut config.protocol.raft;
+    let raft = &mut config.cluster.raft;
     raft.heartbeat_us = max_heartbeat_us / *rng.pick(&[1, 1, 2]);
     let min_us = max_heartbeat_us * *rng.pick(&[2, 3, 5]);
     raft.election_timeout_us = (min_us, min_us + max_heartbeat_us * *rng.pick(&[1, 2, 5]));
-    config.protocol.failure_timeout_us = Some(*rng.pick(&[4 * max_heartbeat_us, 200_000]));
+    config.cluster.failure_timeout_us = Some(*rng.pick(&[4 * max_heartbeat_us, 200_000]));
     if rng.permille(200) {
         config.snapshot_every = 1;
     }
-    config.protocol.tail_entries = config.snapshot_every;
+    config.cluster.tail_entries = config.snapshot_every;
     config.snapshot_every_bytes = *rng.pick(&[None, Some(100_000)]);
     config.tick_us = *rng.pick(&[None, config.tick_us, Some(10_000)]);
     config.receive_buffer_bytes = *rng.pick(&[200_000, 4 << 20]);

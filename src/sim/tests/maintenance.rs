@@ -73,7 +73,7 @@ fn max_round_trip_us(seed: u64) -> u64 {
 }
 
 fn with_recommended_timeouts(mut config: EngineConfig, seed: u64, boot_id: u64) -> EngineConfig {
-    let (raft, round_trip_us) = (&mut config.protocol.raft, max_round_trip_us(seed));
+    let (raft, round_trip_us) = (&mut config.cluster.raft, max_round_trip_us(seed));
     raft.heartbeat_us = raft.heartbeat_us.max(round_trip_us);
     let min_us = (10 * round_trip_us).max(5 * raft.heartbeat_us);
     raft.election_timeout_us = (min_us, 2 * min_us);
@@ -81,8 +81,8 @@ fn with_recommended_timeouts(mut config: EngineConfig, seed: u64, boot_id: u64) 
 }
 
 fn with_failure_timeout(mut config: EngineConfig, seed: u64, _boot_id: u64) -> EngineConfig {
-    let timeout_us = (6 * config.protocol.raft.heartbeat_us).max(10 * max_round_trip_us(seed));
-    config.protocol.failure_timeout_us = Some(timeout_us);
+    let timeout_us = (6 * config.cluster.raft.heartbeat_us).max(10 * max_round_trip_us(seed));
+    config.cluster.failure_timeout_us = Some(timeout_us);
     config
 }
 
@@ -138,13 +138,13 @@ fn wait_for(world: &mut SimWorld, what: &str, is_done: impl Fn(&SimWorld) -> boo
 fn wait_for_all_members(world: &mut SimWorld) -> StepResult {
     let committed = world.history.committed();
     wait_for(world, "all members", |world| {
-        let Some(leader) = world.leader().and_then(|it| world.protocol(it)) else { return false };
+        let Some(leader) = world.leader().and_then(|it| world.cluster(it)) else { return false };
         let index = leader.raft().confs().current_index().max(committed);
         (0..world.nodes.len()).all(|node| {
             world.running(node).is_some_and(|running| {
-                let protocol = running.engine.protocol();
-                protocol.raft().leader() == Some(leader.raft().me().node_id)
-                    && protocol.raft().is_voter() == (node < world.scenario.voters)
+                let cluster = running.engine.cluster();
+                cluster.raft().leader() == Some(leader.raft().me().node_id)
+                    && cluster.raft().is_voter() == (node < world.scenario.voters)
                     && running.engine.applied() >= index
             })
         })
@@ -230,7 +230,7 @@ fn check_task(world: &mut SimWorld, task: Task, voter: usize, timeouts: Timeouts
     }
     for (entry, _) in &world.history.committed_entries()[committed..] {
         if let Payload::Internal(InternalEntry::Liveness(change)) = &entry.payload {
-            let mut running = (0..world.nodes.len()).filter_map(|node| world.protocol(node));
+            let mut running = (0..world.nodes.len()).filter_map(|node| world.cluster(node));
             let is_wrong = !change.up && running.any(|it| it.raft().me() == change.instance);
             check(world, !is_wrong, || format!("a running member is marked down: {change:?}"))?;
         }

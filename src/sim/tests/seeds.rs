@@ -205,9 +205,9 @@ fn interrupt_snapshot(seed: u64) -> Result<(u64, u64), Box<Violation>> {
     (scenario.constant_bytes, scenario.snapshot_bytes_per_second) = (150_000, Some(100_000));
     let mut world = SimWorld::new(scenario, Faults::NONE, Trace::new(None));
     world.start_all()?;
-    let is_compacted = |protocol: &Cluster| protocol.raft().log().base_index() > Index(0);
+    let is_compacted = |cluster: &Cluster| cluster.raft().log().base_index() > Index(0);
     let has_compacted_leader = |world: &SimWorld| {
-        world.leader().and_then(|leader| world.protocol(leader)).is_some_and(is_compacted)
+        world.leader().and_then(|leader| world.cluster(leader)).is_some_and(is_compacted)
     };
     assert!(world.run_until_true(20_000_000, has_compacted_leader)?, "seed {seed}: no snapshot");
     world.stop_clients();
@@ -225,7 +225,7 @@ fn interrupt_snapshot(seed: u64) -> Result<(u64, u64), Box<Violation>> {
     assert!(is_receiving, "seed {seed}: no transfer");
     world.crash(node);
     world.start(node)?;
-    let has_snapshot = |world: &SimWorld| world.protocol(node).is_some_and(is_compacted);
+    let has_snapshot = |world: &SimWorld| world.cluster(node).is_some_and(is_compacted);
     let is_complete = world.run_until_true(world.now + 10_000_000, has_snapshot)?;
     assert!(is_complete, "seed {seed}: the snapshot did not arrive:\n{}", world.describe());
     Ok((world.resumed_snapshots, world.torn_snapshots))

@@ -63,7 +63,7 @@ impl SimWorld {
         if let Some((id, stored)) = interrupted_snapshot {
             engine.resume_snapshot(id, stored);
         }
-        engine.protocol_mut().set_trace_level(self.trace.level());
+        engine.set_trace_level(self.trace.level());
         self.nodes[node_index].running =
             Some(RunningNode::new(engine, apply_thread, clock, interrupted_snapshot, self.now));
         self.env.trace.mark([self.now, 1, node_index as u64, last.0]);
@@ -100,7 +100,7 @@ impl SimWorld {
             others.map(|other| self.peer_config(other, node.config_sites[other])).collect();
         let own = self.peer_config(node_index, self.sites[node_index]);
         let mut defaults = EngineConfig::in_memory(own, others);
-        defaults.protocol.versions.program = self.versions.started[node_index];
+        defaults.cluster.versions.program = self.versions.started[node_index];
         let unapplied = BacklogLimit {
             // At the end of the run, every node receives a request at the same time. All of them
             // must be answered quickly.
@@ -108,15 +108,15 @@ impl SimWorld {
             ..self.scenario.unapplied
         };
         EngineConfig {
-            protocol: ClusterConfig {
+            cluster: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
                 tail_entries: self.scenario.snapshot_every / 2,
                 raft: RaftConfig {
                     snapshot_bytes_per_second: self.scenario.snapshot_bytes_per_second,
-                    ..defaults.protocol.raft
+                    ..defaults.cluster.raft
                 },
-                ..defaults.protocol
+                ..defaults.cluster
             },
             request_timeout_us: self.scenario.request_timeout_us,
             snapshot_every: self.scenario.snapshot_every,
@@ -165,7 +165,7 @@ impl SimWorld {
     /// other failure, the node stays as it is, so that the run ends with a violation.
     pub(super) fn stop_if_failed(&mut self, node_index: usize) -> StepResult {
         let Some(running) = self.running(node_index) else { return Ok(()) };
-        let is_too_old = versions::is_too_old(running.engine.protocol());
+        let is_too_old = versions::is_too_old(running.engine.cluster());
         let Some(reason) = running.engine.failure() else { return Ok(()) };
         // A state machine can report an error of the disk in its own words.
         let has_failed_reads = self.disks[&self.nodes[node_index].node_id].has_failed_reads();

@@ -40,7 +40,7 @@ fn logged_memberships(world: &SimWorld) -> Vec<Membership> {
         let uncommitted = indexes.zip(payloads).filter(|(index, _)| *index > end);
         memberships.extend(uncommitted.filter_map(|(_, payload)| membership_in(payload)).cloned());
         if let Some(running) = &node.running {
-            let log = running.engine.protocol().raft().log().from(end.next());
+            let log = running.engine.cluster().raft().log().from(end.next());
             memberships.extend(log.filter_map(|(_, entry)| membership_in(&entry.payload)).cloned());
         }
     }
@@ -271,12 +271,12 @@ pub(in crate::sim) enum ClusterState {
 
 pub(in crate::sim) fn cluster_state(world: &SimWorld) -> ClusterState {
     let nodes: Vec<&Cluster> =
-        (0..world.nodes.len()).filter_map(|node_index| world.protocol(node_index)).collect();
+        (0..world.nodes.len()).filter_map(|node_index| world.cluster(node_index)).collect();
     if nodes.len() + world.down.len() < world.nodes.len() {
         return ClusterState::Recovering;
     }
     let leaders: Vec<&&Cluster> =
-        nodes.iter().filter(|protocol| protocol.raft().role() == Role::Leader).collect();
+        nodes.iter().filter(|cluster| cluster.raft().role() == Role::Leader).collect();
     match leaders[..] {
         [leader] if are_members_settled(world, leader, |_| true) => {
             match are_others_passive(world, leader) {
@@ -291,7 +291,7 @@ pub(in crate::sim) fn cluster_state(world: &SimWorld) -> ClusterState {
 
 /// Returns whether the `earlier` members agree with the leader, but a newer member does not.
 pub(in crate::sim) fn awaits_only_new_members(world: &SimWorld, earlier: &Membership) -> bool {
-    world.leader().and_then(|leader| world.protocol(leader)).is_some_and(|leader| {
+    world.leader().and_then(|leader| world.cluster(leader)).is_some_and(|leader| {
         are_members_settled(world, leader, |name| earlier.named(name).is_some())
             && !are_members_settled(world, leader, |_| true)
     })
@@ -309,15 +309,15 @@ fn are_members_settled(
     leader.raft().commit_index() == last
         && (0..world.nodes.len()).filter(|it| !world.down.contains(it)).all(|node_index| {
             let Some(running) = world.running(node_index) else { return false };
-            let protocol = running.engine.protocol();
+            let cluster = running.engine.cluster();
             let member = members.named(&world.nodes[node_index].name);
             let Some(member) = member.filter(|it| is_selected(&it.name)) else { return true };
             member.role != MemberRole::PromotingLearner
-                && members.is_member(protocol.raft().me().node_id)
-                && protocol.raft().leader() == Some(leader.raft().me().node_id)
-                && protocol.raft().commit_index() == last
-                && protocol.raft().log().last_index() == last
-                && protocol.raft().applicable() == last
+                && members.is_member(cluster.raft().me().node_id)
+                && cluster.raft().leader() == Some(leader.raft().me().node_id)
+                && cluster.raft().commit_index() == last
+                && cluster.raft().log().last_index() == last
+                && cluster.raft().applicable() == last
                 && running.engine.applied() == last
         })
 }
@@ -326,24 +326,24 @@ fn are_members_settled(
 fn are_others_passive(world: &SimWorld, leader: &Cluster) -> bool {
     let is_member = |name| leader.members().is_some_and(|members| members.named(name).is_some());
     let others = (0..world.nodes.len()).filter(|it| !is_member(&world.nodes[*it].name));
-    others.filter_map(|node_index| world.protocol(node_index)).all(is_passive)
+    others.filter_map(|node_index| world.cluster(node_index)).all(is_passive)
 }
 
 /// Returns the index of the leader's latest membership, if there is a leader.
 pub(in crate::sim) fn leader_members_index(world: &SimWorld) -> Option<Index> {
-    Some(world.protocol(world.leader()?)?.raft().confs().current_index())
+    Some(world.cluster(world.leader()?)?.raft().confs().current_index())
 }
 
 /// Returns whether a node can neither lead nor campaign. This is required of nodes that are not
 /// members: they wait to be added, were notified of their removal, or are learners.
-fn is_passive(protocol: &Cluster) -> bool {
-    matches!(protocol.raft().role(), Role::Uninitialized | Role::Removed | Role::Learner)
+fn is_passive(cluster: &Cluster) -> bool {
+    matches!(cluster.raft().role(), Role::Uninitialized | Role::Removed | Role::Learner)
 }
 
 /// Returns whether the cluster has stopped correctly because the voters have lost too many logs.
 fn is_stopped(world: &SimWorld, nodes: &[&Cluster]) -> bool {
     let clusters: BTreeSet<_> =
-        nodes.iter().filter_map(|protocol| protocol.raft().hard_state().cluster).collect();
+        nodes.iter().filter_map(|cluster| cluster.raft().hard_state().cluster).collect();
     let mut memberships = logged_memberships(world);
     if memberships.is_empty() {
         // A node can join and vote without the bootstrap record, and the others can then lose it.
@@ -357,13 +357,13 @@ fn is_stopped(world: &SimWorld, nodes: &[&Cluster]) -> bool {
     // If there are voters with a log, at least one must report that the majority is lost. Learners
     // need not report it. The report of a removed node does not count, because its membership is
     // outdated.
-    let is_voter = |protocol: &&&Cluster| {
-        let me = protocol.raft().me().node_id;
-        protocol.raft().may_campaign() && memberships.iter().any(|members| members.is_voter(me))
+    let is_voter = |cluster: &&&Cluster| {
+        let me = cluster.raft().me().node_id;
+        cluster.raft().may_campaign() && memberships.iter().any(|members| members.is_voter(me))
     };
     let mut voters = nodes.iter().filter(is_voter).peekable();
     let is_reported =
-        voters.peek().is_none() || voters.any(|protocol| protocol.majority_lost().is_some());
+        voters.peek().is_none() || voters.any(|cluster| cluster.majority_lost().is_some());
     // Every uninitialized node must report which nodes it waits for.
     let now =
         |node_index: usize| world.running(node_index).map(|running| running.clock.shows(world.now));
@@ -376,7 +376,7 @@ fn is_stopped(world: &SimWorld, nodes: &[&Cluster]) -> bool {
 
 /// Returns whether a node is a member according to the leader.
 pub(in crate::sim) fn is_member(world: &SimWorld, node_index: usize) -> bool {
-    let leader = world.leader().and_then(|leader| world.protocol(leader));
-    let members = leader.and_then(|protocol| protocol.members());
+    let leader = world.leader().and_then(|leader| world.cluster(leader));
+    let members = leader.and_then(|cluster| cluster.members());
     members.is_some_and(|members| members.named(&world.nodes[node_index].name).is_some())
 }

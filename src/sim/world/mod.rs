@@ -140,8 +140,8 @@ impl Environment for Simulator {
     type Event = WorldEvent;
     type Error = Box<Violation>;
 
-    fn protocol(node: &SimNode) -> Option<&Cluster> {
-        node.running.as_ref().map(|running| running.engine.protocol())
+    fn cluster(node: &SimNode) -> Option<&Cluster> {
+        node.running.as_ref().map(|running| running.engine.cluster())
     }
 
     fn next_step_at(node: &SimNode, _now: u64) -> Option<u64> {
@@ -252,8 +252,8 @@ impl SimWorld {
         self.nodes[node_index].running.as_ref()
     }
 
-    pub(super) fn protocol(&self, node_index: usize) -> Option<&Cluster> {
-        Simulator::protocol(&self.nodes[node_index])
+    pub(super) fn cluster(&self, node_index: usize) -> Option<&Cluster> {
+        Simulator::cluster(&self.nodes[node_index])
     }
 
     pub(super) fn random_node(&mut self) -> usize {
@@ -447,18 +447,18 @@ impl SimWorld {
         let line = |node: &SimNode| match &node.running {
             None => format!("{}: not running", node.name),
             Some(running) => {
-                let protocol = running.engine.protocol();
+                let cluster = running.engine.cluster();
                 format!(
                     "{}: {}, leader={} last_index={} commit_index={} applicable={} \
                      applied_index={} term={}",
                     node.name,
-                    protocol.raft().role(),
-                    protocol.raft().leader().map_or("none".to_string(), |id| protocol.name_of(id)),
-                    protocol.raft().log().last_index(),
-                    protocol.raft().commit_index(),
-                    protocol.raft().applicable(),
+                    cluster.raft().role(),
+                    cluster.raft().leader().map_or("none".to_string(), |id| cluster.name_of(id)),
+                    cluster.raft().log().last_index(),
+                    cluster.raft().commit_index(),
+                    cluster.raft().applicable(),
                     running.engine.applied(),
-                    protocol.raft().term(),
+                    cluster.raft().term(),
                 )
             }
         };

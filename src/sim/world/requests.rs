@@ -31,7 +31,7 @@ impl SimWorld {
         }
         // Most requests go to nodes that can answer.
         let can_answer = |node_index: &usize| {
-            let role = self.protocol(*node_index).map(|protocol| protocol.raft().role());
+            let role = self.cluster(*node_index).map(|cluster| cluster.raft().role());
             !matches!(role, Some(Role::Uninitialized | Role::Removed))
         };
         let answering: Vec<usize> = running.iter().copied().filter(can_answer).collect();

@@ -5,6 +5,7 @@ use crate::api::program_log::Fields;
 use crate::cluster::trace::TraceEvent;
 use crate::cluster::wire::message::{Envelope, Message};
 use crate::engine::{EngineOutput, read_chunk};
+use crate::sim::checker::check_engine_bounds;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::{DatagramBatch, datagrams};
 use crate::transport::{DatagramPart, decode_part, frame};
@@ -43,7 +44,7 @@ impl SimWorld {
         if self.running(node_index).is_some_and(|running| running.engine.may_stop(time)) {
             return self.stop(node_index);
         }
-        if self.protocol(node_index).is_some_and(|protocol| protocol.obsolete_log().is_some()) {
+        if self.cluster(node_index).is_some_and(|cluster| cluster.obsolete_log().is_some()) {
             return self.replace_log(node_index);
         }
         self.restore_old_disk(node_index);
@@ -53,7 +54,7 @@ impl SimWorld {
     pub(super) fn check(&mut self, node_index: usize) -> StepResult {
         let raft_result = self.check_state(node_index, self.scenario.disks);
         let Some(running) = &self.nodes[node_index].running else { return Ok(()) };
-        let bounds_result = running.engine.check_bounds();
+        let bounds_result = check_engine_bounds(&running.engine);
         let contact_result = running.check_contact(self.now);
         let sleep_result = running.check_sleep();
         let comparison_result = running.check_comparison();
@@ -201,7 +202,7 @@ impl SimWorld {
     fn trace_engine_events(&mut self, node_index: usize, output: &mut EngineOutput<u64>) {
         let node = &self.nodes[node_index];
         if let Some(running) = node.running.as_ref().filter(|_| self.trace.is_enabled()) {
-            let me = Some(running.engine.protocol().raft().me().node_id);
+            let me = Some(running.engine.cluster().raft().me().node_id);
             for record in &output.trace {
                 // The leader has already traced its own election.
                 if matches!(&record.event, TraceEvent::Leader(leader) if *leader == me) {
@@ -235,7 +236,7 @@ impl SimWorld {
                 let envelope = Envelope { cluster, from, to, message };
                 let image = &self.disk_images[&node_id];
                 let result =
-                    self.history.check_outgoing(running.engine.protocol(), image, &envelope);
+                    self.history.check_outgoing(running.engine.cluster(), image, &envelope);
                 if let Err(violation) = result {
                     return Err(self.violation(Some(node_index), violation));
                 }

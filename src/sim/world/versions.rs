@@ -79,9 +79,9 @@ impl SimWorld {
             versions.committed.push(new);
         }
         let Some(running) = &self.nodes[node_index].running else { return Ok(()) };
-        let (engine, protocol) = (&running.engine, running.engine.protocol());
+        let (engine, cluster) = (&running.engine, running.engine.cluster());
         let own = versions.started[node_index];
-        versions.ran_at.insert((protocol.raft().me().node_id, own), self.now);
+        versions.ran_at.insert((cluster.raft().me().node_id, own), self.now);
         if let Some(entry) = engine.newest() {
             let (actual, expected) = (entry.program_version(), versions.at(Index(entry.index)));
             ensure(&ENTRY_VERSION, actual == expected, || {
@@ -89,8 +89,8 @@ impl SimWorld {
             })?;
         }
         let (applied, known) =
-            (versions.at(engine.applied()), versions.at(protocol.raft().commit_index()));
-        let (agreed, has_failed) = (versions.agreed(), is_too_old(protocol));
+            (versions.at(engine.applied()), versions.at(cluster.raft().commit_index()));
+        let (agreed, has_failed) = (versions.agreed(), is_too_old(cluster));
         let is_correct = applied <= own && if has_failed { own < agreed } else { known <= own };
         ensure(&OLD_PROGRAMS_STOP, is_correct, || {
             format!(
@@ -98,8 +98,8 @@ impl SimWorld {
                  committed; the cluster has {agreed}; failed: {has_failed}"
             )
         })?;
-        let latest = protocol.members().map_or(0, |members| members.versions.program);
-        let is_new_rise = own_rise(protocol).is_some_and(|rise| versions.rises.insert(rise));
+        let latest = cluster.members().map_or(0, |members| members.versions.program);
+        let is_new_rise = own_rise(cluster).is_some_and(|rise| versions.rises.insert(rise));
         if latest <= versions.appended && !is_new_rise {
             return Ok(());
         }
@@ -109,10 +109,10 @@ impl SimWorld {
 
     /// Checks a membership that this node has just appended, and that raises the version.
     fn check_rise(&self, running: &RunningNode, version: u32) -> PropertyResult {
-        let protocol = running.engine.protocol();
+        let cluster = running.engine.cluster();
         let delays_us = self.network.longest_delay_us + 2 * micros(self.faults.max_pause);
         let since = self.now.saturating_sub(delays_us + MAX_UNNOTICED_US);
-        for member in protocol.members().iter().flat_map(|members| &members.members) {
+        for member in cluster.members().iter().flat_map(|members| &members.members) {
             let Some(node_id) = member.node_id else { continue };
             let mut runs = self.versions.ran_at.range((node_id, version)..=(node_id, u32::MAX));
             ensure(&AGREED_VERSION, runs.any(|(_, at)| *at >= since), || {
@@ -121,7 +121,7 @@ impl SimWorld {
         }
         let is_bootstrap = self.versions.committed.first().is_none_or(|first| *first == version);
         let uptime_us = running.clock.shows(self.now).0;
-        let wait_us = RISE_AFTER_TIMEOUTS * protocol.raft().config.election_timeout_us.1;
+        let wait_us = RISE_AFTER_TIMEOUTS * cluster.raft().config.election_timeout_us.1;
         ensure(&AGREED_VERSION, is_bootstrap || uptime_us >= wait_us, || {
             format!("appended version {version} only {uptime_us} µs after its start")
         })
@@ -130,15 +130,15 @@ impl SimWorld {
 
 /// Returns the latest membership entry if this node has appended it as the current leader, and it
 /// raises the version.
-fn own_rise(protocol: &Cluster) -> Option<(Index, Term)> {
-    let (index, latest) = protocol.memberships().at(protocol.raft().log().last_index())?;
-    let is_own = protocol.raft().leads()
-        && protocol.raft().log().term_at(index) == Some(protocol.raft().term());
-    let (_, previous) = is_own.then(|| protocol.memberships().at(index.previous()))??;
-    (latest.versions.program > previous.versions.program).then_some((index, protocol.raft().term()))
+fn own_rise(cluster: &Cluster) -> Option<(Index, Term)> {
+    let (index, latest) = cluster.memberships().at(cluster.raft().log().last_index())?;
+    let is_own = cluster.raft().leads()
+        && cluster.raft().log().term_at(index) == Some(cluster.raft().term());
+    let (_, previous) = is_own.then(|| cluster.memberships().at(index.previous()))??;
+    (latest.versions.program > previous.versions.program).then_some((index, cluster.raft().term()))
 }
 
 /// Returns whether the node has failed because it does not support the version of the cluster.
-pub(super) fn is_too_old(protocol: &Cluster) -> bool {
-    matches!(protocol.failure(), Some(Failure::UnsupportedVersions { .. }))
+pub(super) fn is_too_old(cluster: &Cluster) -> bool {
+    matches!(cluster.failure(), Some(Failure::UnsupportedVersions { .. }))
 }

@@ -209,9 +209,9 @@ impl<T> Commands<T> {
     }
 
     /// Marks the commands as accepted that are in the entries from the leader, starting at `from`.
-    pub(in crate::engine) fn on_appended(&mut self, protocol: &Cluster, from: Index, now: Time) {
+    pub(in crate::engine) fn on_appended(&mut self, cluster: &Cluster, from: Index, now: Time) {
         let Some(own_session) = self.session.filter(|_| !self.commands.is_empty()) else { return };
-        for (index, entry) in protocol.raft().log().from(from) {
+        for (index, entry) in cluster.raft().log().from(from) {
             if let Payload::Client(bytes) = &entry.payload
                 && let Some((session, seq)) = operation::session_and_seq(bytes)
                 && session == own_session
@@ -325,13 +325,13 @@ impl<T> Commands<T> {
     /// `room` is the free space in the queue to the leader.
     pub(super) fn send(
         &mut self,
-        protocol: &mut Cluster,
+        cluster: &mut Cluster,
         session_age: Option<u64>,
         room: QueueRoom,
         now: Time,
     ) {
         if let Some(session) = self.session {
-            self.renew(protocol, session, session_age, now);
+            self.renew(cluster, session, session_age, now);
         }
         if self.commands.is_empty() {
             assert!(self.own_deadlines.is_empty(), "a deadline belongs to no command");
@@ -340,30 +340,30 @@ impl<T> Commands<T> {
             return;
         }
         match self.session {
-            Some(session) => self.send_queued(protocol, session, room, now),
-            None => self.open(protocol, now),
+            Some(session) => self.send_queued(cluster, session, room, now),
+            None => self.open(cluster, now),
         }
         self.retry_timer.start(self.retry_interval_us, now);
     }
 
-    fn open(&mut self, protocol: &mut Cluster, now: Time) {
+    fn open(&mut self, cluster: &mut Cluster, now: Time) {
         if self.opening.is_due(now) {
             let retry = self.opening.state != RequestState::Queued;
             let operations = vec![operation::open(self.own)];
-            if protocol.propose_all(Propose { retry, operations }) {
+            if cluster.propose_all(Propose { retry, operations }) {
                 self.opening.on_attempt(true, self.retry_interval_us, now);
             }
         }
     }
 
     /// Renews the session if it might expire, or if its floor must be raised.
-    fn renew(&mut self, protocol: &mut Cluster, session: Index, age: Option<u64>, now: Time) {
+    fn renew(&mut self, cluster: &mut Cluster, session: Index, age: Option<u64>, now: Time) {
         let recently = self.renewed_at.is_some_and(|at| now.since(at) < self.retry_interval_us);
         self.must_renew |= age.is_some_and(|age| age > RENEW_AFTER.get());
         if self.must_renew && !recently {
             self.renewed_at = Some(now);
             let operations = vec![operation::renew(session, self.first_seq)];
-            self.must_renew = !protocol.propose_all(Propose { retry: false, operations });
+            self.must_renew = !cluster.propose_all(Propose { retry: false, operations });
         }
     }
 
@@ -371,13 +371,13 @@ impl<T> Commands<T> {
     /// appends new commands to its own log. Other commands are sent in batches.
     fn send_queued(
         &mut self,
-        protocol: &mut Cluster,
+        cluster: &mut Cluster,
         session: Index,
         mut room: QueueRoom,
         now: Time,
     ) {
-        let leads = protocol.raft().leads();
-        let forwards = !leads && protocol.raft().leader().is_some() && room.messages > 0;
+        let leads = cluster.raft().leads();
+        let forwards = !leads && cluster.raft().leader().is_some() && room.messages > 0;
         let floor = self.first_seq;
         // The session accepts a limited number of sequence numbers above its floor.
         let mut end = self.next_seq().min(floor + SESSION_WINDOW.get());
@@ -385,7 +385,7 @@ impl<T> Commands<T> {
             let is_pending = |seq| self.commands[(seq - floor) as usize].is_some();
             end = self.forward_window.extend(floor, end, is_pending);
         }
-        let since = has_feature_level_2(protocol).then_some(self.known_commit);
+        let since = has_feature_level_2(cluster).then_some(self.known_commit);
         let mut batch = ProposalBatch::default();
         let mut seq = self.queued_from;
         while seq < end {
@@ -397,26 +397,26 @@ impl<T> Commands<T> {
                 seq += 1;
                 continue;
             };
-            let has_room = if leads { protocol.has_room() } else { forwards };
+            let has_room = if leads { cluster.has_room() } else { forwards };
             if !has_room {
                 break;
             }
             let retry = command.may_have_taken_effect;
             if leads && !retry && !batch.operations.is_empty() {
                 // The older commands come first. Otherwise, new ones could always take all the room.
-                if !self.send_batch(protocol, &mut batch, &mut room, now) {
+                if !self.send_batch(cluster, &mut batch, &mut room, now) {
                     return;
                 }
                 continue;
             }
             let bytes = command.content.encode(session, seq, floor, since);
             if leads && !retry {
-                let Ok(index) = protocol.propose(bytes) else { break };
+                let Ok(index) = cluster.propose(bytes) else { break };
                 command.may_have_taken_effect = true;
                 self.accept(seq, index);
             } else {
                 if !batch.has_room(&bytes, retry)
-                    && !self.send_batch(protocol, &mut batch, &mut room, now)
+                    && !self.send_batch(cluster, &mut batch, &mut room, now)
                 {
                     return;
                 }
@@ -424,7 +424,7 @@ impl<T> Commands<T> {
             }
             seq += 1;
         }
-        if self.send_batch(protocol, &mut batch, &mut room, now) {
+        if self.send_batch(cluster, &mut batch, &mut room, now) {
             self.queued_from = seq;
         }
     }
@@ -433,7 +433,7 @@ impl<T> Commands<T> {
     /// stay queued.
     fn send_batch(
         &mut self,
-        protocol: &mut Cluster,
+        cluster: &mut Cluster,
         batch: &mut ProposalBatch,
         room: &mut QueueRoom,
         now: Time,
@@ -442,12 +442,12 @@ impl<T> Commands<T> {
         if operations.is_empty() {
             return true;
         }
-        let has_room = protocol.raft().leads() || room.take(size_bytes + MESSAGE_OVERHEAD_BYTES);
-        let next_index = protocol.raft().log().last_index().next();
-        if !has_room || !protocol.propose_all(Propose { retry, operations }) {
+        let has_room = cluster.raft().leads() || room.take(size_bytes + MESSAGE_OVERHEAD_BYTES);
+        let next_index = cluster.raft().log().last_index().next();
+        if !has_room || !cluster.propose_all(Propose { retry, operations }) {
             self.queued_from = commands.first().map_or(self.queued_from, |(seq, _)| *seq);
             // If this node leads, its log may contain a part of the batch.
-            self.on_appended(protocol, next_index, now);
+            self.on_appended(cluster, next_index, now);
             return false;
         }
         let retry_interval_us = self.retry_interval_us;
@@ -459,7 +459,7 @@ impl<T> Commands<T> {
                 command.content.delivery.on_attempt(true, retry_interval_us, arrives_at);
             }
         }
-        self.on_appended(protocol, next_index, now);
+        self.on_appended(cluster, next_index, now);
         true
     }
 

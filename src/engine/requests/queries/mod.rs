@@ -165,14 +165,14 @@ impl<T> Queries<T> {
     }
 
     /// Sends a request for all queued queries, or repeats the last request if this is due.
-    pub(super) fn send(&mut self, protocol: &mut Cluster, now: Time) {
+    pub(super) fn send(&mut self, cluster: &mut Cluster, now: Time) {
         let has_new = !self.queued.is_empty() && self.in_flight.len() < MAX_IN_FLIGHT.get();
         let is_late = self.retry_at().is_some_and(|at| at <= now);
         if !has_new && !is_late {
             return;
         }
         let id = self.last_read_id + 1;
-        let sent = protocol.read(id, now);
+        let sent = cluster.read(id, now);
         if sent {
             self.last_read_id = id;
         }

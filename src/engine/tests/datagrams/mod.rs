@@ -55,7 +55,7 @@ fn values_are_committed_after_a_path_starts_to_drop_long_datagrams() {
         cluster.wait_for_answers(4 * SECOND);
         commit_all_sizes(&mut cluster, leader, 2 * SECOND);
         cluster.run_for(SECOND);
-        assert!(cluster.protocol(leader).raft().leads(), "the leader must not change");
+        assert!(cluster.node_cluster(leader).raft().leads(), "the leader must not change");
         let address = cluster.network.address((leader + 1) % 3).to_string();
         let is_named = |text: &&String| text.contains(&address) && text.contains("1200 bytes");
         let warned = cluster.network.warnings.iter().filter(is_named).count();
@@ -89,7 +89,7 @@ fn long_values_are_committed_with_a_secret() {
             let write = cluster.command(node, json!("x".repeat(220_000)));
             cluster.run_until(SECOND, |cluster| cluster.is_answered(write));
         }
-        assert!(cluster.protocol(leader).raft().leads());
+        assert!(cluster.node_cluster(leader).raft().leads());
     }
 }
 
@@ -97,7 +97,8 @@ fn long_values_are_committed_with_a_secret() {
 fn a_hello_verifies_the_sender_of_the_next_message_in_its_datagram() {
     let (mut cluster, leader) = TestCluster::with_leader(2, true, 1);
     cluster.run_for(SECOND);
-    let (follower, term, now) = (1 - leader, cluster.protocol(leader).raft().term(), cluster.now());
+    let (follower, term, now) =
+        (1 - leader, cluster.node_cluster(leader).raft().term(), cluster.now());
     cluster.restart(follower, true);
     let first_datagram = |engine: &mut Engine<u64>, now| {
         let mut output = EngineOutput::default();
@@ -116,7 +117,7 @@ fn a_hello_verifies_the_sender_of_the_next_message_in_its_datagram() {
     assert!(writer.push(reply.parts.next().expect("a hello")) && writer.push(&encoded));
     cluster.nodes[follower].datagram(&mut writer.finish().to_vec(), now.plus(SECOND / 10));
     assert_eq!(
-        cluster.protocol(follower).raft().leader(),
-        Some(cluster.protocol(leader).raft().me().node_id)
+        cluster.node_cluster(follower).raft().leader(),
+        Some(cluster.node_cluster(leader).raft().me().node_id)
     );
 }

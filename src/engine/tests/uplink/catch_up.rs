@@ -6,9 +6,9 @@ use crate::transport::Priority;
 impl Load {
     /// Returns the number of committed entries that the slowest follower lacks.
     pub(super) fn lag(&self) -> u64 {
-        let ends = self.cluster.nodes.iter().map(|node| node.protocol.raft().log().last_index());
+        let ends = self.cluster.nodes.iter().map(|node| node.cluster().raft().log().last_index());
         let shortest = ends.min().expect("a node");
-        self.cluster.protocol(self.leader).raft().commit_index().0.saturating_sub(shortest.0)
+        self.cluster.node_cluster(self.leader).raft().commit_index().0.saturating_sub(shortest.0)
     }
 }
 
@@ -80,7 +80,7 @@ fn a_follower_with_a_slow_link_does_not_slow_down_the_commits() {
             (0..3).for_each(|node| load.limit_downlink(node, 50));
             load.limit_downlink(load.follower(), megabits);
             load.run(4);
-            load.cluster.protocol(load.leader).raft().commit_index().0
+            load.cluster.node_cluster(load.leader).raft().commit_index().0
         });
         assert!(100 * commits[1] >= 95 * commits[0], "{round_trip_ms} ms: {commits:?}");
     }

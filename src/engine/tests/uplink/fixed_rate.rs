@@ -137,7 +137,7 @@ fn a_former_leader_drops_its_queued_appends() {
     load.wait(100 * MILLISECOND);
     load.cluster.request(load.leader, Request::transfer_leadership(format!("node{successor}")));
     load.wait(100 * MILLISECOND);
-    assert!(load.cluster.protocol(successor).raft().leads());
+    assert!(load.cluster.node_cluster(successor).raft().leads());
     let before = load.cluster.network.sent_bytes[load.leader];
     load.wait(SECOND);
     let sent_bytes = load.cluster.network.sent_bytes[load.leader] - before;

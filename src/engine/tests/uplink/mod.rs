@@ -93,14 +93,14 @@ impl BusyHosts {
 
 impl Network for Uplinks {
     fn configure(&self, config: &mut EngineConfig) {
-        for peer in config.protocol.others.iter_mut().chain([&mut config.protocol.own]) {
+        for peer in config.cluster.others.iter_mut().chain([&mut config.cluster.own]) {
             peer.voter = (0..self.voters).any(|node| peer.name == format!("node{node}"));
         }
-        config.protocol.failure_timeout_us = self.failure_timeout_us;
+        config.cluster.failure_timeout_us = self.failure_timeout_us;
         config.request_timeout_us = 300 * SECOND;
         if !self.has_default_timeouts {
-            config.protocol.raft.heartbeat_us = SECOND;
-            config.protocol.raft.election_timeout_us = (10 * SECOND, 20 * SECOND);
+            config.cluster.raft.heartbeat_us = SECOND;
+            config.cluster.raft.election_timeout_us = (10 * SECOND, 20 * SECOND);
         }
     }
 
@@ -226,13 +226,18 @@ impl Load {
 
     /// Returns the term of the first leader, or `None` while it does not lead.
     fn leader_term(&self) -> Option<Term> {
-        let protocol = self.cluster.protocol(self.leader);
-        protocol.raft().leads().then(|| protocol.raft().term())
+        let node_cluster = self.cluster.node_cluster(self.leader);
+        node_cluster.raft().leads().then(|| node_cluster.raft().term())
     }
 
     /// Returns the index of the last entry that has declared a member up or down.
     fn last_liveness_change(&self) -> Option<Index> {
-        self.cluster.protocol(self.leader).liveness().iter().map(|(_, member)| member.index).max()
+        self.cluster
+            .node_cluster(self.leader)
+            .liveness()
+            .iter()
+            .map(|(_, member)| member.index)
+            .max()
     }
 
     fn run(&mut self, seconds: u64) -> Usage {
@@ -346,10 +351,10 @@ fn the_queue_that_eight_followers_share_does_not_grow() {
 fn a_busy_leader_keeps_its_role_behind_a_long_queue() {
     for (size, megabits, round_trip_ms) in [(3, 20, 1), (3, 50, 20), (9, 20, 1)] {
         let mut load = Load::on_slow_links(size, megabits, round_trip_ms);
-        let term = load.cluster.protocol(load.leader).raft().term();
+        let term = load.cluster.node_cluster(load.leader).raft().term();
         let usage = load.run(4);
         let case = format!("{size} nodes at {megabits} Mbit/s: {usage:?}");
-        assert_eq!(load.cluster.protocol(load.leader).raft().term(), term, "{case}");
+        assert_eq!(load.cluster.node_cluster(load.leader).raft().term(), term, "{case}");
         assert!(usage.percent >= 75 && usage.longest_wait_ms < 150, "{case}");
     }
 }
@@ -473,12 +478,13 @@ fn with_forwarding_follower(size: usize) -> (Load, usize) {
 fn a_long_command_is_not_repeated_while_it_returns_in_the_log() {
     for (size, commands) in [(3, 1), (3, 2), (5, 1)] {
         let (mut load, follower) = with_forwarding_follower(size);
-        let last_index = load.cluster.protocol(load.leader).raft().log().last_index();
+        let last_index = load.cluster.node_cluster(load.leader).raft().log().last_index();
         for _ in 0..commands {
             load.cluster.request(follower, Request::bytes(vec![b'x'; 1_000_000]));
         }
         load.wait(6 * SECOND);
-        let entries = load.cluster.protocol(load.leader).raft().log().last_index().0 - last_index.0;
+        let entries =
+            load.cluster.node_cluster(load.leader).raft().log().last_index().0 - last_index.0;
         let megabytes = load.cluster.network.sent_bytes[follower] as f64 / 1e6;
         let case = format!("{size} nodes, {commands} commands: sent {megabytes} MB");
         assert_eq!((entries, load.cluster.open_requests()), (commands, 0), "{case}");
@@ -495,16 +501,18 @@ fn retry_delay_ms(value_bytes: usize) -> u64 {
         cluster.request(*leader, Request::bytes(vec![b'x'; value_bytes]));
     }
     cluster.run_for(500 * MILLISECOND);
-    let (last_index, sent_at) = (cluster.protocol(*leader).raft().log().last_index(), cluster.now);
+    let (last_index, sent_at) =
+        (cluster.node_cluster(*leader).raft().log().last_index(), cluster.now);
     let pause = |cluster: &mut EngineCluster<Uplinks>, pauses| {
-        cluster.nodes[*leader].protocol_mut().pause_proposals(pauses);
+        cluster.nodes[*leader].cluster_mut().pause_proposals(pauses);
     };
     pause(cluster, true);
     cluster.request(follower, Request::from("dropped"));
     cluster.run_for(10 * MILLISECOND);
     pause(cluster, false);
-    cluster
-        .run_until(10 * SECOND, |it| it.protocol(*leader).raft().log().last_index() > last_index);
+    cluster.run_until(10 * SECOND, |it| {
+        it.node_cluster(*leader).raft().log().last_index() > last_index
+    });
     (cluster.now - sent_at) / MILLISECOND
 }
 

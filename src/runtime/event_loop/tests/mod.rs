@@ -181,7 +181,7 @@ fn the_syncs_of_the_log_reach_the_protocol() {
     mailbox.request_stop();
 
     let reason = event_loop.run(&mut poll);
-    assert!(event_loop.engine.protocol().log_syncs() > 0);
+    assert!(event_loop.engine.cluster().log_syncs() > 0);
     event_loop.shut_down(reason);
 }
 
@@ -339,7 +339,7 @@ fn the_members_of_an_earlier_run_are_replaced_in_the_status() {
 fn a_contact_with_a_majority_before_the_start_is_not_published() {
     with_event_loop(|event_loop, _| {
         for (quorum_at, is_published) in [(Time(0), false), (Time(1), true)] {
-            event_loop.engine.protocol_mut().set_quorum_at(quorum_at);
+            event_loop.engine.cluster_mut().set_quorum_at(quorum_at);
             assert!(event_loop.process_output(Time(1)).is_ok());
             assert_eq!(event_loop.mailbox.published.lock().quorum_at.is_some(), is_published);
         }
@@ -396,7 +396,7 @@ fn the_end_of_the_log_reaches_the_spin_limit() {
     (0..64).for_each(|_| request_command(&mut event_loop, Time(0)));
     event_loop.run(&mut poll);
     // Entries that the limit has not seen would count as a new batch, and raise it.
-    let last_index = event_loop.engine.protocol().raft().log().last_index();
+    let last_index = event_loop.engine.cluster().raft().log().last_index();
     event_loop.spin_limit.on_iteration(last_index, Time(u64::MAX));
     assert_eq!(event_loop.spin_limit.max_time(None), Duration::from_micros(100));
 }
@@ -477,7 +477,7 @@ fn a_membership_that_is_replaced_at_the_same_index_is_published() {
     assert_eq!(published_learner(), "lost");
 
     let leader = NodeInstance { node_id: NodeId(2), boot_id: BootId(1) };
-    let raft: &mut Raft = event_loop.engine.protocol_mut().raft_mut();
+    let raft: &mut Raft = event_loop.engine.cluster_mut().raft_mut();
     raft.step(leader, RaftMessage::AppendEntries(append), Time(0)).unwrap();
     assert!(event_loop.process_output(Time(0)).is_ok());
     assert_eq!(published_learner(), "committed");
@@ -500,7 +500,7 @@ fn a_stored_transfer_continues_after_a_restart_until_it_is_abandoned() {
     snapshot_store().store(&SnapshotPart { id, offset: 0, data: vec![7; BLOCK_BYTES] }).unwrap();
 
     let mut event_loop = start(&config, &poll, &mailbox);
-    let transfer = event_loop.engine.protocol_mut().raft_mut().snapshots_mut().incoming.take();
+    let transfer = event_loop.engine.cluster_mut().raft_mut().snapshots_mut().incoming.take();
     let transfer = transfer.expect("the transfer continues");
     assert_eq!((transfer.id(), transfer.received()), (id, BLOCK_BYTES as u64));
     flush(&mut event_loop, Time(0));
@@ -519,7 +519,7 @@ fn a_shortage_lasts_from_a_failed_part_of_a_transfer_to_the_next_stored_one() {
     for (offset, is_shortage) in [(1, true), (0, false)] {
         let mut transfer = SnapshotReceiver::resumed(snapshot.id, offset);
         transfer.take(offset, snapshot.data.load().unwrap().slice(offset as usize..));
-        event_loop.engine.protocol_mut().raft_mut().snapshots_mut().incoming = Some(transfer);
+        event_loop.engine.cluster_mut().raft_mut().snapshots_mut().incoming = Some(transfer);
         flush(&mut event_loop, Time(0));
         let stored = next_run_input(&event_loop);
         assert!(event_loop.take_run_input(stored, Time(0)).is_ok());
