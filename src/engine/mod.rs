@@ -1,9 +1,12 @@
-//! Runs a node without I/O and threads: protocol, transport, requests and replicated state.
+//! Runs a node without I/O and threads: joins `Cluster`, the transport, the requests of clients and
+//! the replicated state.
+//!
+//! May use: `types`, `api`, `raft`, `transport`, `cluster`, `rsm`.
 //!
 //! ```text
-//!   datagram ─► transport ─┐             ┌─► messages ─► transport ─► datagrams
-//!   request ──► requests ──┼─► protocol ─┼─► writes
-//!   completed write ───────┘             └─► committed entries ─► applier ─► requests ─► results
+//!   datagram ─► transport ─┐            ┌─► messages ─► transport ─► datagrams
+//!   request ──► requests ──┼─► cluster ─┼─► writes
+//!   completed write ───────┘            └─► committed entries ─► applier ─► requests ─► results
 //! ```
 //!
 //! The engine has no socket and reads no clock. The caller passes in everything that has arrived,
@@ -14,54 +17,68 @@
 //! disk, the writes are part of the output, and the caller calls `written` when they are durable.
 //! In both cases, snapshots replace the beginning of the log (`compaction`).
 //!
-//! `receive` handles datagrams, `requests` the requests of clients, and `jobs` the committed
-//! entries. `paths` adapts the protocol and the transport to each other.
+//! The applier works in jobs, one at a time. A job contains the next committed entries, and the
+//! queries that can be answered after them. It may also restore a snapshot before the entries, and
+//! start a new one after them.
+//!
+//! | module | topic |
+//! |---|---|
+//! | `requests` | the requests of clients that have not been answered yet |
+//! | `applier`, `pace` | jobs for the state machine, and its speed |
+//! | `compaction` | snapshots: taking, storing, sending and installing them |
+//! | `freshness` | the age of the state, for local reads |
+//! | `ticks` | the cluster time |
+//! | `status`, `datagram_counters`, `trace_text` | what the caller publishes and logs |
+//! | `config` | the settings |
+//! | `testing` | accessors for the simulator and for tests |
 
 mod applier;
 mod compaction;
 mod config;
 mod datagram_counters;
 mod freshness;
-mod jobs;
 mod pace;
-mod paths;
-mod receive;
 mod requests;
 mod status;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod testing;
-#[cfg(test)]
-mod tests;
 mod ticks;
 mod trace_text;
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::api::client::{Request, RequestResult};
+use crate::api::client::{Request, RequestResult, StateQuery};
 use crate::api::config::MAX_VALUE_BYTES;
 use crate::api::entry::Entry;
 use crate::api::error::RequestError;
-use crate::cluster::Cluster;
 use crate::cluster::ready::{OutboundMessage, Ready};
 use crate::cluster::trace::{TraceLevel, TraceRecord};
+use crate::cluster::wire::message::{Envelope, Message};
+use crate::cluster::{Cluster, InputError, Sender};
+use crate::raft::log::Log;
+use crate::raft::message::RaftMessage;
+use crate::raft::progress::Progress;
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::fragment::ProposalQueue;
+use crate::transport::frame::Header;
 use crate::transport::reorder::ReorderBuffer;
-use crate::transport::{MAX_LONG_BYTES, Transport};
+use crate::transport::{DecodeError, MAX_LONG_BYTES, PartError, PathEvent, Priority, Transport};
 use crate::types::ids::{BootId, Index, NodeId, Term, Time, WriteNumber};
 use crate::types::limit::Limit;
 use crate::types::liveness::LivenessChange;
+use crate::types::log_entry::LogEntry;
 use crate::types::membership::address::NodeAddress;
+use crate::types::operation::Operation;
 use crate::types::rng::Seed;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use self::compaction::Snapshotter;
 use self::freshness::{Freshness, LeaderCommit};
-use self::pace::ApplyPace;
+use self::pace::{ApplyPace, PaceChange};
 use self::requests::{IncomingEntries, PendingRequests, TimeoutCauses};
 use self::ticks::{LeaderView, Ticks};
 
@@ -171,6 +188,11 @@ pub(crate) struct Engine<T> {
 const _: () = assert!(MAX_LONG_BYTES >= 2 * (MAX_VALUE_BYTES + 4096));
 /// Maximum number of rounds in a flush. After that, the datagrams must be sent.
 const MAX_FLUSH_ROUNDS: Limit<usize> = Limit::new(8, 1..=2);
+/// Maximum number of entries in a job. More of them would delay heartbeats.
+const MAX_JOB_ENTRIES: Limit<u64> = Limit::new(4096, 1..=8);
+/// Maximum number of bytes that the event loop decodes in a job for local queries, and again for
+/// all others. Without a state machine, it decodes the newest value for each query.
+const MAX_JOB_QUERY_BYTES: Limit<usize> = Limit::new(1 << 20, 1..=100);
 
 impl<T> Engine<T> {
     /// Creates a node that continues with the persisted `state`.
@@ -608,5 +630,390 @@ impl<T> Engine<T> {
     /// Returns the newest applied client entry.
     pub(crate) fn newest(&self) -> Option<&Entry> {
         self.applier.state().newest.as_ref()
+    }
+
+    /// Processes a received datagram. Invalid contents are counted and ignored. The bytes may be
+    /// modified. Returns the reason if the datagram is refused as a whole.
+    pub(crate) fn datagram(&mut self, bytes: &mut [u8], now: Time) -> Option<DecodeError> {
+        self.counts.received += 1;
+        let verified = self.cluster.peers().iter().filter_map(|peer| peer.verified);
+        let mut frame = match self.transport.open(bytes, verified) {
+            Ok(frame) => frame,
+            Err(error) => {
+                self.counts.refuse(error);
+                return Some(error);
+            }
+        };
+        let Header { cluster, from, to, .. } = frame.header;
+        while !frame.parts.is_empty() {
+            // The previous message may have verified the sender.
+            let sender = self.cluster.find_sender(cluster, from, to);
+            match self.transport.next_message(&mut frame, sender.address, now) {
+                None => break,
+                Some(Ok(message)) => {
+                    self.receive(sender, Envelope { cluster, from, to, message }, now);
+                }
+                Some(Err(PartError::Invalid(error))) => self.counts.refuse(error),
+                Some(Err(PartError::UnverifiedSender)) => {
+                    self.counts.drop_message(InputError::NotVerified);
+                }
+            }
+        }
+        None
+    }
+
+    /// Passes a message to `Cluster`. Buffers an append that arrives before its predecessor.
+    /// After any other append, also passes the buffered appends that continue it.
+    fn receive(&mut self, sender: Sender, envelope: Envelope, now: Time) {
+        let is_append = envelope.message.append().is_some();
+        let is_early =
+            ReorderBuffer::is_early(&envelope.message, self.cluster.raft().log().last_index());
+        let early = is_early.then(|| envelope.clone());
+        if !self.step(sender, envelope, now) || !is_append {
+            return;
+        }
+        if let Some(envelope) = early {
+            return self.reorder_buffer.insert(envelope, self.cluster.raft().term());
+        }
+        while let Some(next) = self
+            .reorder_buffer
+            .next(self.cluster.raft().term(), self.cluster.raft().log().last_index())
+        {
+            let sender = self.cluster.find_sender(next.cluster, next.from, next.to);
+            self.step(sender, next, now);
+        }
+    }
+
+    /// Passes a message to `Cluster`. Returns whether it was accepted. Invalid operations are
+    /// rejected here, so that they never enter a log.
+    fn step(&mut self, sender: Sender, envelope: Envelope, now: Time) -> bool {
+        if let Message::Propose(propose) = &envelope.message
+            && propose.operations.iter().any(|operation| Operation::decode(operation).is_none())
+        {
+            self.counts.refuse(DecodeError::Malformed);
+            return false;
+        }
+        let heartbeat = match &envelope.message {
+            Message::Raft(RaftMessage::Heartbeat(heartbeat)) => {
+                Some((heartbeat.term, heartbeat.leader_commit))
+            }
+            _ => None,
+        };
+        if let Err(error) = self.cluster.receive_from(sender, envelope, now) {
+            self.counts.drop_message(error);
+            return false;
+        }
+        if let Some((term, index)) =
+            heartbeat.filter(|(term, _)| *term == self.cluster.raft().term())
+        {
+            self.record_leader_commit(term, index, now);
+        }
+        true
+    }
+
+    /// Passes entries that are committed and durable to the applier, together with the queries that
+    /// can be answered after them. Returns whether the engine has performed a job itself.
+    fn apply(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
+        // A node that has failed must not apply further entries. For example, it may not support
+        // their program version.
+        let has_failed = self.fatal_error.is_some() || self.cluster.failure().is_some();
+        if self.applier.is_busy() || has_failed || self.waits_for_snapshot() {
+            return false;
+        }
+        // Ask `Cluster` again, because more entries may have been committed since its output was
+        // processed.
+        self.liveness_changes.extend(self.cluster.take_liveness_changes());
+        let restore = self.snapshot_to_restore().cloned().map(Box::new);
+        if let Some(snapshot) = &restore {
+            // Commands covered by the snapshot are answered after the restore. All others were
+            // never applied, and are sent again.
+            self.requests.commands.on_truncated(self.applying_index.next());
+            self.applying_index = snapshot.id.index;
+            self.take_liveness_changes(snapshot.id.index);
+            self.snapshotter.on_restored(snapshot.id);
+        }
+        let before = self.applying_index;
+        // The entries that the state machine had applied before a restart take almost no time.
+        let skipped = self.applier.machine_applied_index().0.saturating_sub(before.0);
+        let max_entries = match self.applier.is_elsewhere() {
+            true => self.pace.job().saturating_add(skipped).min(MAX_JOB_ENTRIES.get()),
+            false => MAX_JOB_ENTRIES.get(),
+        };
+        let applicable = self.cluster.raft().applicable();
+        // A job ends at a comparison, so that the state can be hashed there.
+        let comparisons = &mut self.requests.comparisons;
+        let compare_at = comparisons.find_newest(self.cluster.raft().log(), before, applicable);
+        let last = Index(before.0 + max_entries).min(compare_at.unwrap_or(applicable)).max(before);
+        let needs_digest =
+            compare_at == Some(last) && comparisons.begin_report(&self.cluster, last);
+        // After a restart, the user's state machine may be ahead of the log. Its replies would then
+        // contain entries that are not known to be committed. A removed node refuses all requests.
+        let may_answer = !self.is_machine_ahead_of(last) && !self.cluster.raft().is_removed();
+        let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
+        self.snapshotter.on_applying(self.cluster.raft().log().totals(before, last).memory_bytes);
+        let snapshot = self.request_snapshot(last, now).map(Box::new);
+        if last == before && queries.is_empty() && restore.is_none() && snapshot.is_none() {
+            return false;
+        }
+        self.applying_index = last;
+        let liveness_changes = self.take_liveness_changes(last);
+        self.pace.begin(restore.is_some());
+        let job = ApplyJob {
+            restore,
+            entries: Vec::new(),
+            liveness_changes,
+            queries,
+            needs_digest,
+            snapshot,
+        };
+        match self.applier.run(job, entries(self.cluster.raft().log(), before, last)) {
+            Ok(result) => {
+                self.process_applied(result, now);
+                true
+            }
+            Err(job) => {
+                self.machine_active_at = now;
+                output.job = Some(job);
+                false
+            }
+        }
+    }
+
+    /// Returns the queries that can be answered when all entries up to `last` are applied.
+    fn take_ready_queries(&mut self, last: Index, now: Time) -> Vec<(u64, StateQuery)> {
+        if !self.requests.queries.waits_for_state() {
+            return Vec::new();
+        }
+        if self.cluster.raft().leads() && self.requests.queries.has_local() {
+            self.record_leader_commit(
+                self.cluster.raft().term(),
+                self.cluster.raft().commit_index(),
+                now,
+            );
+        }
+        let fresh_at = self.freshness.fresh_at(last, self.cluster.raft().log());
+        self.requests.queries.take_ready(last, fresh_at, self.max_job_queries(last), now)
+    }
+
+    /// Returns the maximum number of queries in the job that applies the entries up to `last`.
+    fn max_job_queries(&self, last: Index) -> usize {
+        if self.applier.is_elsewhere() {
+            return usize::MAX;
+        }
+        // The newest value may come from a snapshot to restore, this job, or an earlier job.
+        let snapshot =
+            self.cluster.raft().snapshots().latest().filter(|it| it.id.index > self.applied());
+        let entries = entries(self.cluster.raft().log(), self.applying_index, last);
+        let sizes = entries.map(|(_, entry)| entry.size_bytes());
+        let snapshot_bytes = snapshot.map(|it| usize::try_from(it.id.length).unwrap_or(usize::MAX));
+        let sizes = sizes.chain(snapshot_bytes);
+        let largest = sizes.chain(self.newest().map(|entry| entry.encoded_value().len())).max();
+        (MAX_JOB_QUERY_BYTES.get() / largest.unwrap_or(0).max(1)).max(1)
+    }
+
+    /// Removes and returns the liveness changes up to `last`.
+    fn take_liveness_changes(&mut self, last: Index) -> Vec<LivenessChange> {
+        let changes = self.liveness_changes.iter();
+        let count = changes.take_while(|change| change.index <= last).count();
+        self.liveness_changes.drain(..count).collect()
+    }
+
+    /// Processes the results of a job, or of a part of it. Returns the results of requests that have
+    /// already ended, because it can take long to free them.
+    pub(crate) fn done(&mut self, result: ApplyResult, now: Time) -> Vec<RequestResult> {
+        if result.is_finished {
+            self.applier.mark_idle();
+        }
+        self.machine_active_at = now;
+        // Internal entries and skipped ones take almost no time, so they do not show the speed.
+        let entries =
+            result.state.client_entries.saturating_sub(self.applier.state().client_entries);
+        let has_skipped = self.is_machine_ahead_of(self.applied());
+        self.pace.report(if has_skipped { 0 } else { entries }, result.duration_us);
+        self.cluster.set_pace(self.pace.room());
+        self.process_applied(result, now)
+    }
+
+    /// Processes the results of a job. Returns the results of requests that have already ended.
+    fn process_applied(&mut self, mut result: ApplyResult, now: Time) -> Vec<RequestResult> {
+        let applied = result.state.index;
+        assert!(
+            result.failure.is_some() || applied <= self.applying_index,
+            "entry {applied} was applied, but only entries up to {} may be",
+            self.applying_index
+        );
+        if result.is_persistent {
+            self.snapshotter.on_persisted();
+        }
+        self.requests.comparisons.on_applied(applied, &result.state.comparison, now);
+        let faults = result.state.faults;
+        let has_skipped = faults.skipped_until > self.accept_skipped_until;
+        self.cluster.set_diverged(faults.diverged_at.is_some() || has_skipped);
+        self.applier.record_applied(result.state);
+        match result.digest {
+            Some(Ok(Some(digest))) => self.hashed(digest.finish(|| false)),
+            Some(Ok(None)) => self.requests.comparisons.on_digest(None),
+            Some(Err(reason)) => self.hashed(Err(reason)),
+            None => {}
+        }
+        self.freshness.on_applied(applied, self.cluster.raft().log());
+        self.cluster.applied(applied);
+        if let Some(snapshot) = result.snapshot {
+            let written = snapshot.and_then(|pending| pending.write(|_| Ok(Vec::new()), || false));
+            self.snapshotter.on_created(written);
+        }
+        if let Some(failure) = result.failure {
+            self.fatal_error.get_or_insert(failure);
+        }
+        let mut unwanted = Vec::new();
+        for outcome in result.outcomes.drain(..) {
+            if let Some(reply) = self.requests.on_outcome(outcome) {
+                unwanted.push(Ok(reply));
+            }
+        }
+        self.applier.recycle(result.outcomes);
+        for (number, result) in result.query_results {
+            if let Some(result) = self.requests.on_query_result(number, result, now) {
+                unwanted.push(result);
+            }
+        }
+        self.requests.queries.postpone(result.postponed_queries);
+        if result.has_used_query_time {
+            let turn_end = Index(self.applying_index.0.saturating_add(self.pace.turn()));
+            self.requests.queries.pause_until(self.cluster.raft().applicable().min(turn_end));
+        }
+        unwanted
+    }
+
+    /// Records the digest that a job has started, or why it could not be computed.
+    pub(crate) fn hashed(&mut self, digest: Result<u64, String>) {
+        if let Err(reason) = &digest {
+            self.cluster.warn(format!("cannot compare its state with other nodes: {reason}"));
+        }
+        self.requests.comparisons.on_digest(digest.ok());
+    }
+
+    /// Reports to `Cluster` since when the state machine is busy. Logs a warning when it falls
+    /// behind, and another one when it has caught up.
+    fn watch_state_machine(&mut self, now: Time) {
+        if !self.applier.is_elsewhere() {
+            return;
+        }
+        // Another leader would have to start this snapshot again, and would hand over, too.
+        let is_exempt =
+            self.cluster.raft().leads() && self.snapshotter.is_creating_for_member(self.applied());
+        let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
+        self.cluster.set_machine_busy_since(busy_since);
+        let waiting = self.cluster.unapplied_commits();
+        match self.pace.watch(waiting, now) {
+            Some(PaceChange::Behind) => self.cluster.warn(format!(
+                "the state machine is behind: {waiting} committed entries have not been applied \
+                 yet, which delays new commands"
+            )),
+            Some(PaceChange::CaughtUp) => {
+                self.cluster.warn("the state machine has caught up".to_string());
+            }
+            None => {}
+        }
+    }
+
+    /// Returns since when the thread of the state machine has been working without a result.
+    pub(crate) fn machine_busy_at(&self) -> Option<Time> {
+        self.applier.is_busy().then_some(self.machine_active_at)
+    }
+
+    /// Gives priority to the members that are behind, and passes the send windows to the leader.
+    fn update_send_windows(&mut self, now: Time) {
+        let Some(leader) = self.cluster.raft().leader_state() else {
+            return self.transport.set_priorities(now, |_| Priority::Normal);
+        };
+        let commit_index = self.cluster.raft().commit_index();
+        self.transport.set_priorities(now, |member| {
+            let progress = leader.progress().get(&member);
+            progress.map_or(Priority::Low, |progress| priority_of(progress, commit_index))
+        });
+        self.cluster.set_send_windows(self.transport.send_windows(now));
+    }
+
+    /// Adapts `Cluster` to changes of the paths to other nodes.
+    fn process_path_events(&mut self) {
+        for event in self.transport.take_path_events() {
+            match event {
+                PathEvent::AppendLimit { address, bytes } => {
+                    self.cluster.set_append_bytes(address, Some(bytes));
+                }
+                PathEvent::Removed(address) => self.cluster.set_append_bytes(address, None),
+                PathEvent::Reduced { address, from_bytes, to_bytes } => {
+                    let name = self.name_at(address);
+                    self.cluster.warn(format!(
+                        "datagrams to {name} ({address}) are limited to {to_bytes} bytes now, \
+                         because longer ones are lost; datagrams of up to {from_bytes} bytes \
+                         arrived before"
+                    ));
+                }
+                PathEvent::GroupsDropped(address) => {
+                    let name = self.name_at(address);
+                    self.cluster.warn(format!(
+                        "datagrams to {name} ({address}) are sent one by one now, because the path \
+                         drops groups of them. Check the offload settings of the network \
+                         interfaces, or set \"segmentation_offload\": false"
+                    ));
+                }
+            }
+        }
+    }
+
+    /// Returns the name of the peer at this address, for a warning.
+    pub(crate) fn name_at(&self, address: SocketAddr) -> &str {
+        let peer = self.cluster.peers().iter().find(|peer| peer.address == Some(address));
+        peer.map_or("a former peer", |peer| &peer.node.name)
+    }
+
+    /// Sets whether the socket sends datagrams in groups. If not, the paths need no check for this.
+    pub(crate) fn set_offload(&mut self, has_offload: bool) {
+        self.transport.set_offload(has_offload);
+    }
+
+    /// Records that the system rejected a datagram as too long.
+    pub(crate) fn refused(&mut self, to: SocketAddr, bytes: usize, now: Time) {
+        self.transport.on_send_rejected(to, bytes, now);
+        self.process_path_events();
+    }
+}
+
+/// Returns the entries after `before` up to `last`.
+fn entries(log: &Log, before: Index, last: Index) -> impl Iterator<Item = (Index, &LogEntry)> {
+    // `take` gives the iterator an exact length, so `collect` allocates only once.
+    log.from(before.next()).take((last.0 - before.0) as usize)
+}
+
+/// Returns the priority of the path to a follower.
+fn priority_of(progress: &Progress, commit_index: Index) -> Priority {
+    if progress.is_behind(commit_index) {
+        Priority::High
+    } else if progress.sender().is_some() {
+        // `snapshot_bytes_per_second` sets the balance between snapshots and commits.
+        Priority::Normal
+    } else {
+        Priority::Low
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::snapshot_transfer::SnapshotSender;
+    use crate::types::encoding::snapshot;
+    use crate::types::ids::{ClusterId, Term};
+    use crate::types::membership::Membership;
+
+    /// Found by a review: the member that was furthest behind yielded to the others.
+    #[test]
+    fn the_transfer_of_a_snapshot_does_not_yield() {
+        let (members, liveness) = (Membership::new(ClusterId(1), Vec::new()), Default::default());
+        let snapshot = snapshot::make((Index(9), Term(1)), (Index(1), &members), &liveness, b"");
+        let mut progress = Progress::new(Index(0), Time(0));
+        progress.become_snapshot(SnapshotSender::new(&snapshot));
+        assert_eq!(priority_of(&progress, Index(20)), Priority::Normal);
     }
 }

@@ -24,7 +24,7 @@ const BEHIND_US: u64 = 1_000_000;
 
 /// The speed of a state machine.
 #[derive(Debug)]
-pub(super) struct ApplyPace {
+pub(crate) struct ApplyPace {
     /// Number of applied entries, and their duration in microseconds.
     measured: (u64, u64),
     /// The part of `measured` in the last report.
@@ -72,12 +72,12 @@ impl ApplyPace {
     }
 
     /// Returns how many entries may wait for the state machine.
-    pub(super) fn room(&self) -> u64 {
+    pub(crate) fn room(&self) -> u64 {
         entries_within(ROOM_US, self.measured).max(MIN_ROOM)
     }
 
     /// Returns the maximum number of entries in a job.
-    pub(super) fn job(&self) -> u64 {
+    pub(crate) fn job(&self) -> u64 {
         self.at_lowest_speed(JOB_US)
     }
 

@@ -117,7 +117,8 @@ impl<'a> EngineStatus<'a> {
         self.cluster.bootstrap_wait(now).map_or_else(Vec::new, |wait| wait.names())
     }
 
-    /// Returns the names of the nodes that should belong to this cluster, but belong to another one.
+    /// Returns the names of the nodes that should belong to this cluster, but belong to another
+    /// one.
     pub(crate) fn split_from(self, now: Time) -> Vec<String> {
         self.cluster.split_from(now)
     }
@@ -147,8 +148,8 @@ impl<'a> EngineStatus<'a> {
     }
 
     /// Returns the membership that is in force at `index`, and the index of its entry. `None` while
-    /// this node does not know whether the latest membership in its log is committed: the one before
-    /// may be years old.
+    /// this node does not know whether the latest membership in its log is committed: the one
+    /// before may be years old.
     #[inline]
     pub(crate) fn membership_at(self, index: Index) -> Option<(Index, &'a Membership)> {
         let is_up_to_date =

@@ -13,7 +13,7 @@ use crate::types::ids::{Term, Time};
 
 /// Decides when the next tick is due.
 #[derive(Debug)]
-pub(super) struct Ticks {
+pub(crate) struct Ticks {
     /// Time between two ticks, in microseconds. `None` if there are none.
     interval_us: Option<u64>,
     leadership: Option<Leadership>,
@@ -47,14 +47,18 @@ impl Ticks {
 
     /// Returns `true` once if this node leads without ticks, although an earlier leader appended
     /// some. `applied_us` is the cluster time of the last applied tick.
-    pub fn take_warning(&mut self, leads: bool, applied_us: u64) -> bool {
+    pub(super) fn take_warning(&mut self, leads: bool, applied_us: u64) -> bool {
         let stops_time = self.interval_us.is_none() && leads && applied_us > 0;
         stops_time && !std::mem::replace(&mut self.has_warned, true)
     }
 
     /// Returns the cluster time in microseconds if a tick is due. `leader` returns `None` if this
     /// node does not lead, or has not applied all entries of earlier terms.
-    pub fn next(&mut self, leader: impl FnOnce() -> Option<LeaderView>, now: Time) -> Option<u64> {
+    pub(super) fn next(
+        &mut self,
+        leader: impl FnOnce() -> Option<LeaderView>,
+        now: Time,
+    ) -> Option<u64> {
         let interval_us = self.interval_us?;
         let Some(leader) = leader() else {
             self.leadership = None;
@@ -76,7 +80,7 @@ impl Ticks {
     }
 
     /// Returns when to call `next` again, if this node leads.
-    pub fn deadline(&self) -> Option<Time> {
+    pub(super) fn deadline(&self) -> Option<Time> {
         self.leadership.as_ref().map(|leadership| leadership.next_at)
     }
 }

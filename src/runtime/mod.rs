@@ -1,5 +1,22 @@
-//! The threads of a node. The main thread waits for the start and then runs the event loop
-//! (`event_loop`). Disk writes, the user's state machine and name lookups have their own threads.
+//! The public node and its client, and everything that needs the operating system: threads, sockets
+//! and the clock.
+//!
+//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`.
+//!
+//! The main thread of a node waits for the start and then runs the event loop. Disk writes, the
+//! user's state machine and name lookups have their own threads.
+//!
+//! | module | topic |
+//! |---|---|
+//! | `node`, `typed_client`, `export` | `RaftNode`, `Client` and `export` |
+//! | `mailbox` | the data that a `RaftNode` shares with its threads |
+//! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
+//! | `event_loop`, `batching`, `spin_limit` | the main thread |
+//! | `status_publisher`, `logging`, `state_warnings` | the status, log lines and events |
+//! | `apply_thread`, `slow_callbacks`, `stopwatch` | the thread of the state machine |
+//! | `disk_thread`, `resolver`, `task_queue` | the other threads, and the wait for a task |
+//! | `udp`, `clock`, `os_random` | the socket, the time and random numbers |
+//! | `testing` | helpers for tests |
 
 mod apply_thread;
 mod batching;
@@ -22,7 +39,7 @@ mod status_publisher;
 mod stopwatch;
 mod task_queue;
 #[cfg(test)]
-mod tests;
+pub(crate) mod testing;
 pub(crate) mod typed_client;
 pub(crate) mod udp;
 

@@ -106,7 +106,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::runtime::tests::mailbox;
+    use crate::runtime::testing::mailbox;
 
     /// Returns a resolver for an IPv4 socket, and the mailbox that receives its results.
     fn resolver() -> (Resolver, Arc<Mailbox>) {

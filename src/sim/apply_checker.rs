@@ -30,39 +30,39 @@ use super::trace::shortened;
 
 /// The state machine applies each new client command exactly once, and no other entry. Commands and
 /// liveness changes arrive in log order.
-pub(super) const APPLIED_ONCE: Property =
+pub(crate) const APPLIED_ONCE: Property =
     Property { name: "Applied Once", source: "thesis §6.3: each command takes effect once" };
 
 /// The result of `apply` depends only on the entries so far, so that all nodes compute the same
 /// value.
-pub(super) const SAME_VALUES: Property = Property {
+pub(crate) const SAME_VALUES: Property = Property {
     name: "Same Values",
     source: "StateMachine::apply must be deterministic (Raft §2, replicated state machines)",
 };
 
 /// The result of a query depends only on the applied entries, and a query changes nothing. If
 /// a snapshot lacks a part of the state, the answers also differ.
-pub(super) const QUERIES_SEE_THE_LOG: Property = Property {
+pub(crate) const QUERIES_SEE_THE_LOG: Property = Property {
     name: "Queries See The Log",
     source: "StateMachine::query only reads (thesis §6.4, read-only queries), and a snapshot \
              contains the whole state",
 };
 
 /// Every state can be saved. Otherwise, the log would grow without limit.
-pub(super) const SNAPSHOTS_SUCCEED: Property = Property {
+pub(crate) const SNAPSHOTS_SUCCEED: Property = Property {
     name: "Snapshots Succeed",
     source: "StateMachine::snapshot must be able to save every state (Raft §7)",
 };
 
 /// The state machine can decode every command and encode every reply. Otherwise, it skips commands,
 /// and a run that tests nothing would pass.
-pub(super) const COMMANDS_ARE_VALID: Property = Property {
+pub(crate) const COMMANDS_ARE_VALID: Property = Property {
     name: "Commands Are Valid",
     source: "design goal: the commands in a test have the type of the state machine",
 };
 
 /// Every saved state can be restored.
-pub(super) const SNAPSHOTS_ARE_RESTORED: Property = Property {
+pub(crate) const SNAPSHOTS_ARE_RESTORED: Property = Property {
     name: "Snapshots Are Restored",
     source: "StateMachine::restore must accept every snapshot (Raft §7)",
 };
@@ -327,7 +327,7 @@ impl ApplyHistory {
 
 /// The persistent storage of a state machine. It survives crashes.
 #[derive(Debug, Default)]
-pub(super) struct MachineStorage {
+pub(crate) struct MachineStorage {
     /// All entries up to this index are applied.
     index: u64,
     snapshot: Vec<u8>,

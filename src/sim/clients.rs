@@ -23,27 +23,27 @@ use super::scenario::{Load, Scenario};
 use super::trace::shortened;
 
 /// If a command was acknowledged, it is committed at the index in the reply.
-pub(super) const ACKNOWLEDGED_KEPT: Property =
+pub(crate) const ACKNOWLEDGED_KEPT: Property =
     Property { name: "Acknowledged Is Committed", source: "Raft Figure 3, Leader Completeness" };
 
 /// Each request ends exactly once.
-pub(super) const ENDS_ONCE: Property = Property {
+pub(crate) const ENDS_ONCE: Property = Property {
     name: "Each Request Ends Once",
     source: "design goal: every request ends exactly once",
 };
 
 /// The answers for each cell are linearizable.
-pub(super) const LINEARIZABLE: Property =
+pub(crate) const LINEARIZABLE: Property =
     Property { name: "Linearizable", source: "Raft §8; Herlihy and Wing, Linearizability, 1990" };
 
 /// A command without a request id has a higher index than every request that was answered before
 /// the command was sent. A query reflects every request that was answered before the query was
 /// sent.
-pub(super) const REAL_TIME_ORDER: Property =
+pub(crate) const REAL_TIME_ORDER: Property =
     Property { name: "Real-Time Order", source: "Raft §8, thesis §6.3 and §6.4" };
 
 /// A local query reflects every request that was answered longer ago than the age in its reply.
-pub(super) const AGE_IS_A_LIMIT: Property =
+pub(crate) const AGE_IS_A_LIMIT: Property =
     Property { name: "Age Is A Limit", source: "design goal: `Reply::age` limits stale reads" };
 
 /// Kind of a request.
@@ -61,7 +61,7 @@ enum OperationKind {
 
 /// A request without an answer. `on_sent` sets `node` and `sent_at`.
 #[derive(Clone, Debug)]
-pub(super) struct OpenRequest {
+pub(crate) struct OpenRequest {
     /// Client that waits for the answer. `None` if no client waits.
     pub(super) client: Option<usize>,
     node: usize,
@@ -80,7 +80,7 @@ impl OpenRequest {
     }
 
     /// Describes the request for the trace.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let json = shortened(&self.json);
         match (self.kind, &self.id) {
             (OperationKind::Command, Some(id)) => format!("command {json} with id {id}"),
@@ -108,7 +108,7 @@ struct CompletedRequest {
 }
 
 /// The state of all clients.
-pub(super) struct SimClients {
+pub(crate) struct SimClients {
     load: Load,
     rng: SimRng,
     open: BTreeMap<u64, OpenRequest>,
@@ -153,7 +153,7 @@ impl SimClients {
     }
 
     /// Returns the number of requests so far.
-    pub(super) fn request_count(&self) -> u64 {
+    pub(crate) fn request_count(&self) -> u64 {
         self.request_count
     }
 
@@ -163,7 +163,7 @@ impl SimClients {
     }
 
     /// Returns the pending requests.
-    pub(super) fn open(&self) -> impl Iterator<Item = (&u64, &OpenRequest)> {
+    pub(crate) fn open(&self) -> impl Iterator<Item = (&u64, &OpenRequest)> {
         self.open.iter()
     }
 
@@ -212,7 +212,7 @@ impl SimClients {
 
     /// Returns requests that every node of a healthy cluster must answer: a command and, if the
     /// state machine supports it, a query.
-    pub(super) fn probes(&mut self) -> Vec<(Request, OpenRequest)> {
+    pub(crate) fn probes(&mut self) -> Vec<(Request, OpenRequest)> {
         match self.load.clone() {
             Load::Cells => {
                 let cell = "probed".to_string();
@@ -335,7 +335,7 @@ impl SimClients {
     }
 
     /// Returns the record of a request that changes the membership or transfers the leadership.
-    pub(super) fn conf_change(&mut self, request: &Request) -> OpenRequest {
+    pub(crate) fn conf_change(&mut self, request: &Request) -> OpenRequest {
         open_request(OperationKind::ConfChange, format!("{request:?}"), None, None)
     }
 

@@ -10,13 +10,13 @@ use super::apply_checker::RecordingStateMachine;
 use super::node::RunningNode;
 
 /// A condition is answered if it is met, and only then.
-pub(super) const CONDITIONS_ARE_ANSWERED: Property = Property {
+pub(crate) const CONDITIONS_ARE_ANSWERED: Property = Property {
     name: "Conditions Are Answered",
     source: "design goal: `Client::wait_until` checks its condition after each change of the state",
 };
 
 /// The condition that the state machine has received the entry with this index, or a later one.
-pub(super) struct HasApplied(pub(super) u64);
+pub(crate) struct HasApplied(pub(crate) u64);
 
 impl StateReader for HasApplied {
     fn read(&self, state_machine: &dyn StateMachine) -> bool {

@@ -10,13 +10,13 @@ use super::world::members;
 use super::world::{FAILURE_TIMEOUT_US, SimWorld, StepResult};
 
 /// Accuracy: running members are eventually marked up.
-pub(super) const ACCURATE: Property = Property {
+pub(crate) const ACCURATE: Property = Property {
     name: "Running Members Are Up",
     source: "Chandra and Toueg 1996, eventual accuracy",
 };
 
 /// Completeness: stopped members are eventually marked down.
-pub(super) const COMPLETE: Property = Property {
+pub(crate) const COMPLETE: Property = Property {
     name: "Stopped Members Are Down",
     source: "Chandra and Toueg 1996, strong completeness",
 };

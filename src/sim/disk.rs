@@ -20,14 +20,14 @@ use crate::types::snapshot::{Snapshot, SnapshotMeta};
 use super::rng::SimRng;
 
 /// A restarted node recovers everything that was durable, and nothing that it has never written.
-pub(super) const RECOVERED: Property =
+pub(crate) const RECOVERED: Property =
     Property { name: "Durable State Is Recovered", source: "Raft §5.2: persistent state" };
 
 /// Segment size of the simulated logs. It is small, so that segments are often created and deleted.
 const SEGMENT_BYTES: u64 = 20 << 10;
 
 /// The disk of one log.
-pub(super) struct SimDisk {
+pub(crate) struct SimDisk {
     files: SimFiles,
     /// The open store of a running node.
     open: Option<(Wal<SimFiles>, SnapshotStore<SimFiles>)>,
@@ -46,7 +46,7 @@ pub(super) struct SimDisk {
 }
 
 impl SimDisk {
-    pub(super) fn new() -> SimDisk {
+    pub(crate) fn new() -> SimDisk {
         SimDisk {
             files: SimFiles::new(),
             open: None,
@@ -75,7 +75,7 @@ impl SimDisk {
     /// Opens the disk for a node that starts, and checks its content. Replaces the expected state
     /// `durable` with the recovered one. The inner error means that the node cannot start because
     /// the disk is full.
-    pub(super) fn start(
+    pub(crate) fn start(
         &mut self,
         name: &str,
         node_id: NodeId,
@@ -132,7 +132,7 @@ impl SimDisk {
 
     /// Writes and syncs these records. After a shortage, the next call must start with the same
     /// records.
-    pub(super) fn write(&mut self, records: &[WriteBatch]) -> Result<(), StorageError> {
+    pub(crate) fn write(&mut self, records: &[WriteBatch]) -> Result<(), StorageError> {
         let Some((wal, _)) = &mut self.open else { return Ok(()) };
         wal.append(&records[self.appended..])?;
         self.appended = records.len();
@@ -165,7 +165,7 @@ impl SimDisk {
 
     /// Returns a snapshot that was partially received before the start, and how many bytes of it
     /// are stored.
-    pub(super) fn incoming(&self) -> Option<(SnapshotMeta, u64)> {
+    pub(crate) fn incoming(&self) -> Option<(SnapshotMeta, u64)> {
         self.open.as_ref().and_then(|(_, snapshot_store)| snapshot_store.incoming())
     }
 
@@ -192,7 +192,7 @@ impl SimDisk {
     }
 
     /// Closes the disk of a node that has stopped without pending writes.
-    pub(super) fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         (self.open, self.appended) = (None, 0);
         self.files.restart();
     }
@@ -291,7 +291,7 @@ impl SimDisk {
     }
 
     /// Ends all faults of the disk.
-    pub(super) fn clear_faults(&mut self) {
+    pub(crate) fn clear_faults(&mut self) {
         self.files.clear_faults();
         self.full = false;
     }

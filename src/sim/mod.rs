@@ -100,16 +100,32 @@
 //!   are not supported.
 //! - The state should have less than about 1 MB. Some seeds limit the rate of snapshots, so that a
 //!   larger one does not arrive in time.
+//!
+//! <!--
+//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`.
+//! -->
 
-mod apply_checker;
+// The text above is public, so the list of the modules is a plain comment.
+//
+// - `harness` runs nodes in virtual time, for `world` (whole nodes) and `engine_cluster` (engines
+//   without disks).
+// - `node`, `disk`, `sim_fs`, `clock`, `network`, `bottleneck`, `clients`, `conditions` and
+//   `kv_machine` replace the surroundings of an engine.
+// - `scenario`, `faults`, `nemesis` and `rng` decide what happens in a run. `trace` and `report`
+//   record it.
+// - `checker`, `apply_checker`, `detector_checks` and `linearizability` check the properties.
+// - `wan` and `false_positives` are measurements, and `fuzz` has the fuzz drivers.
+// - `testing` has the planted bugs.
+
+pub(crate) mod apply_checker;
 pub(crate) mod bottleneck;
 pub(crate) mod checker;
-mod clients;
+pub(crate) mod clients;
 mod clock;
-mod conditions;
+pub(crate) mod conditions;
 mod deprecated;
-mod detector_checks;
-mod disk;
+pub(crate) mod detector_checks;
+pub(crate) mod disk;
 pub(crate) mod engine_cluster;
 mod false_positives;
 mod faults;
@@ -119,18 +135,18 @@ pub mod fuzz;
 pub(crate) mod harness;
 mod kv_machine;
 pub mod linearizability;
-mod nemesis;
+pub(crate) mod nemesis;
 pub(crate) mod network;
-mod node;
+pub(crate) mod node;
 mod report;
 mod rng;
-mod scenario;
+pub(crate) mod scenario;
 pub(crate) mod sim_fs;
 #[cfg(test)]
-mod tests;
-mod trace;
+pub(crate) mod testing;
+pub(crate) mod trace;
 mod wan;
-mod world;
+pub(crate) mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -177,7 +193,7 @@ const MAX_CLIENTS: usize = 1_000;
 const MIN_TICK: Duration = Duration::from_millis(10);
 
 /// A panic during a run is reported as a violation of this property.
-const NO_PANIC: Property =
+pub(crate) const NO_PANIC: Property =
     Property { name: "No Panic", source: "design goal: no input makes a node panic" };
 
 /// A simulated cluster.
@@ -215,8 +231,8 @@ const NO_PANIC: Property =
 /// # Ok::<(), kontiki::sim::Violation>(())
 /// ```
 pub struct Simulation {
-    scenario: Scenario,
-    faults: Faults,
+    pub(crate) scenario: Scenario,
+    pub(crate) faults: Faults,
     sink: Option<TraceSink>,
 }
 
@@ -487,13 +503,6 @@ impl Simulation {
         self
     }
 
-    /// Sets the workload of the clients.
-    #[cfg(test)]
-    fn load(mut self, load: Load) -> Simulation {
-        self.scenario.load = load;
-        self
-    }
-
     /// Passes a trace of the run to `sink`, one line per event. Each line starts with the virtual
     /// time in seconds and the name of the node. Individual datagrams are not included, because
     /// there are too many of them.
@@ -528,7 +537,7 @@ impl Simulation {
     }
 
     /// Like [`run`](Self::run), but calls `prepare` before the first event.
-    fn run_with(self, prepare: impl FnOnce(&mut SimWorld)) -> Result<Report, Violation> {
+    pub(crate) fn run_with(self, prepare: impl FnOnce(&mut SimWorld)) -> Result<Report, Violation> {
         let Simulation { scenario, mut faults, sink } = self;
         if matches!(scenario.load, Load::Own { .. }) {
             faults.upgrades = 0;

@@ -75,8 +75,8 @@ impl SimApplyThread {
 }
 
 /// State of a running node. It is dropped when the node stops or crashes.
-pub(super) struct RunningNode {
-    pub(super) engine: Engine<u64>,
+pub(crate) struct RunningNode {
+    pub(crate) engine: Engine<u64>,
     pub(super) apply_thread: Option<SimApplyThread>,
     pub(super) clock: Clock,
     /// Inputs for the next step.
@@ -243,7 +243,7 @@ impl RunningNode {
     }
 
     /// Pauses the node until this virtual time.
-    pub(super) fn pause(&mut self, until: u64) {
+    pub(crate) fn pause(&mut self, until: u64) {
         self.paused_until = self.paused_until.max(until);
         self.next_step_at = self.next_step_at.max(self.paused_until);
     }
@@ -258,16 +258,16 @@ impl RunningNode {
 }
 
 /// A node that is running or stopped.
-pub(super) struct SimNode {
-    pub(super) name: String,
-    pub(super) node_id: NodeId,
+pub(crate) struct SimNode {
+    pub(crate) name: String,
+    pub(crate) node_id: NodeId,
     /// Number of starts. World events that belong to an earlier start are ignored.
     pub(super) starts: u64,
-    pub(super) running: Option<RunningNode>,
+    pub(crate) running: Option<RunningNode>,
     /// State of a stopped node without a disk.
     pub(super) memory: Option<PersistedState>,
     /// The storage of the node's state machine, if the state machine has its own storage.
-    pub(super) machine_storage: Arc<Mutex<MachineStorage>>,
+    pub(crate) machine_storage: Arc<Mutex<MachineStorage>>,
     /// Whether to restore an older state of the disk as soon as this is allowed.
     pub(super) restores_old_disk: bool,
     /// Maximum additional pause between two steps, because the processor is overloaded.

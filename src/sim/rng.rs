@@ -77,12 +77,12 @@ impl SimRng {
     }
 
     /// Returns a random number that is not 0.
-    pub(super) fn nonzero(&mut self) -> u64 {
+    pub(crate) fn nonzero(&mut self) -> u64 {
         self.0.next_nonzero()
     }
 
     /// Returns any random number.
-    pub(super) fn number(&mut self) -> u64 {
+    pub(crate) fn number(&mut self) -> u64 {
         self.0.next()
     }
 }

@@ -22,7 +22,7 @@ pub(super) type QueryGenerator = Arc<dyn Fn(&mut SimRng) -> Value>;
 
 /// Workload of the clients.
 #[derive(Clone)]
-pub(super) enum Load {
+pub(crate) enum Load {
     /// Clients write and read the newest value. There is no state machine.
     Newest,
     /// Clients use a key-value store: writes, swaps, queries, commands with ids, and lookups.
@@ -46,56 +46,56 @@ pub(super) fn node_name(node_index: usize) -> String {
 
 /// Parameters of a run. Only `clients` changes during the run, when the clients stop.
 #[derive(Clone)]
-pub(super) struct Scenario {
-    pub(super) seed: u64,
-    pub(super) voters: usize,
-    pub(super) learners: usize,
+pub(crate) struct Scenario {
+    pub(crate) seed: u64,
+    pub(crate) voters: usize,
+    pub(crate) learners: usize,
     /// Number of nodes that are not in the config files of the others. They wait until a client
     /// adds them to the cluster.
-    pub(super) spares: usize,
+    pub(crate) spares: usize,
     /// Whether one voter more than a minority can lose its log, once per run.
-    pub(super) allows_majority_memory_loss: bool,
+    pub(crate) allows_majority_memory_loss: bool,
     /// Whether the cluster must first recover while some nodes stay down.
-    pub(super) keeps_minority_down: bool,
+    pub(crate) keeps_minority_down: bool,
     /// Whether a majority of the voters can bootstrap the cluster. If so, some links are missing at
     /// the first start.
-    pub(super) bootstrap_by_majority: bool,
+    pub(crate) bootstrap_by_majority: bool,
     /// Whether nodes have disks. Otherwise they keep their state in memory.
-    pub(super) disks: bool,
+    pub(crate) disks: bool,
     /// Whether all nodes are on one host. Datagrams then have up to 60,000 bytes, otherwise 8,900.
-    pub(super) loopback: bool,
+    pub(crate) loopback: bool,
     /// Whether datagrams are encrypted. If so, the keys are rotated during the run.
-    pub(super) sealed: bool,
-    pub(super) fault_phase_us: u64,
+    pub(crate) sealed: bool,
+    pub(crate) fault_phase_us: u64,
     /// Whether the cluster is bootstrapped before the first fault.
-    pub(super) starts_without_faults: bool,
-    pub(super) request_timeout_us: u64,
+    pub(crate) starts_without_faults: bool,
+    pub(crate) request_timeout_us: u64,
     /// Number of entries after which a node takes a snapshot.
-    pub(super) snapshot_every: u64,
+    pub(crate) snapshot_every: u64,
     /// Number of client entries after which an unused session expires. Nodes do not renew their
     /// sessions earlier because of a short span.
-    pub(super) session_span: u64,
+    pub(crate) session_span: u64,
     /// Interval between ticks, if there are any.
-    pub(super) tick_us: Option<u64>,
+    pub(crate) tick_us: Option<u64>,
     /// Length of the constant text in the state of the default state machine.
-    pub(super) constant_bytes: usize,
+    pub(crate) constant_bytes: usize,
     /// Whether state machines store their state themselves.
-    pub(super) persistent_machines: bool,
+    pub(crate) persistent_machines: bool,
     /// Maximum rate at which a leader sends snapshots. With a low rate, transfers are often
     /// interrupted.
-    pub(super) snapshot_bytes_per_second: Option<u64>,
+    pub(crate) snapshot_bytes_per_second: Option<u64>,
     /// Whether disks take time to report that they have read or stored a part of a snapshot.
-    pub(super) delays_snapshot_parts: bool,
+    pub(crate) delays_snapshot_parts: bool,
     /// Maximum length of the leader's log after the last applied entry.
-    pub(super) unapplied: BacklogLimit,
-    pub(super) clients: usize,
+    pub(crate) unapplied: BacklogLimit,
+    pub(crate) clients: usize,
     /// Maximum pause of a client between two requests.
-    pub(super) max_client_pause_us: u64,
-    pub(super) load: Load,
+    pub(crate) max_client_pause_us: u64,
+    pub(crate) load: Load,
     /// Whether clients also send local queries. They send none to the state machine of the caller.
-    pub(super) has_local_queries: bool,
+    pub(crate) has_local_queries: bool,
     /// Whether some of the local queries are conditions. These time out if they are not met.
-    pub(super) has_conditions: bool,
+    pub(crate) has_conditions: bool,
 }
 
 impl Scenario {
@@ -152,7 +152,7 @@ impl Scenario {
 
     /// Returns the entry of a node in the config file, with the address of `site`. Spares are
     /// listed as voters.
-    pub(super) fn peer_config(&self, node_index: usize, site: Site) -> PeerConfig {
+    pub(crate) fn peer_config(&self, node_index: usize, site: Site) -> PeerConfig {
         let [high, low] = (1 + site).to_be_bytes();
         let ip = match self.loopback {
             true => Ipv4Addr::LOCALHOST,

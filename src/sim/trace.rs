@@ -8,7 +8,7 @@ use crate::cluster::trace::TraceLevel;
 pub(super) type TraceSink = Box<dyn FnMut(&str)>;
 
 /// The trace of one run.
-pub(super) struct Trace {
+pub(crate) struct Trace {
     sink: Option<TraceSink>,
     digest: u64,
 }
@@ -20,7 +20,7 @@ impl fmt::Debug for Trace {
 }
 
 impl Trace {
-    pub(super) fn new(sink: Option<TraceSink>) -> Trace {
+    pub(crate) fn new(sink: Option<TraceSink>) -> Trace {
         // Offset basis of FNV-1a.
         Trace { sink, digest: 0xcbf2_9ce4_8422_2325 }
     }

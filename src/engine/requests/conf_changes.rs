@@ -37,7 +37,7 @@ pub(super) struct PendingConfChange {
 
 /// The configuration changes that have not been answered yet.
 #[derive(Debug)]
-pub(in crate::engine) struct ConfChanges<T> {
+pub(crate) struct ConfChanges<T> {
     retry_interval_us: u64,
     last_id: u64,
     pending: Vec<PendingRequest<T, PendingConfChange>>,
@@ -60,7 +60,7 @@ impl<T> ConfChanges<T> {
     }
 
     /// Processes the leader's reply to a change.
-    pub(in crate::engine) fn on_reply(&mut self, reply: ConfChangeReply) {
+    pub(crate) fn on_reply(&mut self, reply: ConfChangeReply) {
         // Ignore late replies to a message that contained another permit.
         let is_match = |change: &&mut PendingRequest<T, PendingConfChange>| {
             let PendingConfChange { message, outcome, .. } = &change.content;

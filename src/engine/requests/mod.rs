@@ -52,7 +52,7 @@ struct Deadline {
 
 /// A request that has not been answered yet. `R` is its content.
 #[derive(Debug)]
-struct PendingRequest<T, R> {
+pub(super) struct PendingRequest<T, R> {
     ticket: T,
     deadline: Deadline,
     /// Whether the request was sent in a way that may change the state of the cluster.
@@ -127,20 +127,20 @@ impl Delivery {
 
 /// The state of the node, as far as it explains why a request has timed out.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct TimeoutCauses {
+pub(crate) struct TimeoutCauses {
     /// A thread is working for the state machine.
-    pub(super) is_machine_busy: bool,
+    pub(crate) is_machine_busy: bool,
     /// The node is about to stop, and sends no more requests.
-    pub(super) is_stopping: bool,
+    pub(crate) is_stopping: bool,
 }
 
 /// All requests that have not been answered yet. `T` identifies a request.
 #[derive(Debug)]
-pub(super) struct PendingRequests<T> {
+pub(crate) struct PendingRequests<T> {
     timeout_us: u64,
     pub(super) commands: Commands<T>,
-    pub(super) queries: Queries<T>,
-    pub(super) conf_changes: ConfChanges<T>,
+    pub(crate) queries: Queries<T>,
+    pub(crate) conf_changes: ConfChanges<T>,
     pub(super) comparisons: Comparisons<T>,
     /// The results of requests that have ended.
     results: Vec<(T, RequestResult)>,
@@ -150,7 +150,7 @@ impl<T> PendingRequests<T> {
     /// Creates an empty table for the requests of the node instance `own`. A request without a
     /// timeout of its own ends within `timeout_us`. A request that the leader does not accept is
     /// sent again after `retry_interval_us`. Queries may be repeated earlier.
-    pub(super) fn new(
+    pub(crate) fn new(
         own: NodeInstance,
         timeout_us: u64,
         retry_interval_us: u64,
@@ -166,7 +166,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Adds a request. An invalid request ends immediately.
-    pub(super) fn add(&mut self, ticket: T, request: Request, now: Time) {
+    pub(crate) fn add(&mut self, ticket: T, request: Request, now: Time) {
         let timeout_us = request.timeout_us.unwrap_or(self.timeout_us);
         let deadline = Deadline { at: now.plus(timeout_us), timeout_us };
         match request.kind {
@@ -184,7 +184,7 @@ impl<T> PendingRequests<T> {
 
     /// Ends the requests whose deadlines have passed, and the configuration changes that can be
     /// answered.
-    pub(super) fn end_due(&mut self, cluster: &Cluster, causes: TimeoutCauses, now: Time) {
+    pub(crate) fn end_due(&mut self, cluster: &Cluster, causes: TimeoutCauses, now: Time) {
         let TimeoutCauses { is_machine_busy, is_stopping } = causes;
         let late = |missing: &str, deadline| match is_stopping {
             true => timeout_error(missing, deadline, "this node is stopping"),
@@ -217,7 +217,7 @@ impl<T> PendingRequests<T> {
 
     /// Sends all requests that are due. `session_age` is the number of client entries since the
     /// last one that belongs to this node's session.
-    pub(super) fn send(
+    pub(crate) fn send(
         &mut self,
         cluster: &mut Cluster,
         session_age: Option<u64>,
@@ -231,7 +231,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Returns when to call `end_due` next.
-    pub(super) fn next_timeout_at(&self) -> Time {
+    pub(crate) fn next_timeout_at(&self) -> Time {
         self.commands
             .next_timeout_at()
             .min(self.queries.next_timeout_at())
@@ -240,7 +240,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Returns when to call `send` next.
-    pub(super) fn next_attempt_at(&self) -> Time {
+    pub(crate) fn next_attempt_at(&self) -> Time {
         let times = [
             self.commands.next_attempt_at(),
             self.queries.retry_at(),
@@ -260,12 +260,12 @@ impl<T> PendingRequests<T> {
 
     /// Processes the outcome of an applied entry that belongs to this node instance. Returns the
     /// reply if the command has already ended.
-    pub(super) fn on_outcome(&mut self, outcome: SessionOutcome) -> Option<RawReply> {
+    pub(crate) fn on_outcome(&mut self, outcome: SessionOutcome) -> Option<RawReply> {
         self.commands.on_outcome(outcome, &mut self.results)
     }
 
     /// Processes the state machine's reply to a query. Returns it if the query has already ended.
-    pub(super) fn on_query_result(
+    pub(crate) fn on_query_result(
         &mut self,
         number: u64,
         mut result: RequestResult,
@@ -281,7 +281,7 @@ impl<T> PendingRequests<T> {
 
     /// Ends all requests because the node has stopped or failed, was removed, or has an obsolete
     /// log.
-    pub(super) fn end_all(&mut self, error: &RequestError) {
+    pub(crate) fn end_all(&mut self, error: &RequestError) {
         let error = || error.clone();
         self.results.extend(self.conf_changes.take_all().map(|change| change.end(error)));
         self.results.extend(self.commands.take_all().map(|command| command.fail(error)));
@@ -290,7 +290,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// Moves the results of all requests that have ended into `results`.
-    pub(super) fn take_results(&mut self, results: &mut Vec<(T, RequestResult)>) {
+    pub(crate) fn take_results(&mut self, results: &mut Vec<(T, RequestResult)>) {
         // Usually, `results` is empty, and a swap avoids copying each result.
         match results.is_empty() {
             true => std::mem::swap(results, &mut self.results),

@@ -536,4 +536,542 @@ fn next_request<F: FileSystem>(
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::io;
+    use std::path::PathBuf;
+    use std::sync::atomic::Ordering;
+
+    use mio::Poll;
+
+    use super::*;
+    use crate::raft::HardState;
+    use crate::runtime::WAKER;
+    use crate::sim::sim_fs::{FileOperation, SimFiles};
+    use crate::storage::inspect;
+    use crate::storage::tests::directories::TempDir;
+    use crate::types::encoding::snapshot;
+    use crate::types::ids::{ClusterId, NodeId, Term};
+    use crate::types::log_entry::{LogEntry, Payload};
+    use crate::types::membership::Membership;
+
+    fn mailbox() -> (Poll, Arc<Mailbox>) {
+        mailbox_with_directory(None)
+    }
+
+    fn mailbox_with_directory(directory: Option<PathBuf>) -> (Poll, Arc<Mailbox>) {
+        let poll = Poll::new().expect("a poll");
+        let waker = mio::Waker::new(poll.registry(), WAKER).expect("a waker");
+        (poll, Arc::new(Mailbox::new("node0", waker, directory)))
+    }
+
+    fn snapshot_at(index: u64) -> Snapshot {
+        let members = Membership::new(ClusterId(9), Vec::new());
+        snapshot::make((Index(index), Term(1)), (Index(1), &members), &Default::default(), b"state")
+    }
+
+    fn new_term() -> WriteBatch {
+        let hard = Some(HardState { term: Term(1), ..HardState::default() });
+        WriteBatch { hard, ..WriteBatch::default() }
+    }
+
+    fn write_request(records: Vec<WriteBatch>) -> DiskRequest {
+        DiskRequest::write(records, 0)
+    }
+
+    fn used_bytes(files: &SimFiles) -> u64 {
+        let names = crate::storage::ReadFiles::list(files).expect("no error");
+        names.iter().map(|name| files.content(name).expect("a file").len() as u64).sum()
+    }
+
+    /// Leaves no space for new files. Existing ones can still be overwritten.
+    fn fill_disk(files: &SimFiles) {
+        files.set_size_limit(Some(used_bytes(files)));
+    }
+
+    fn damage_last_frame(files: &SimFiles, segment: &str) {
+        files.damage(segment, |bytes| {
+            let last = bytes.windows(4).rposition(|magic| magic == b"KREC").expect("a frame");
+            bytes[last + 33] ^= 1;
+        });
+    }
+
+    /// If old files cannot be removed, new writes do not wait for the next attempt.
+    #[test]
+    fn writes_do_not_wait_for_a_failed_trim() {
+        let (sender, queue) = crossbeam_channel::unbounded();
+        for _ in 0..2 {
+            sender.send(write_request(vec![WriteBatch::default()])).expect("a queue");
+        }
+        let mut pending = PendingWork { trim: Some(Index(1)), ..PendingWork::default() };
+        assert!(pending.collect(&queue));
+        assert_eq!((pending.records.len(), queue.len()), (2, 0), "both writes share a sync");
+    }
+
+    /// Found by a review: without its marks, damage to the last acknowledged write is mistaken for
+    /// an unfinished write. Either a trim or the next write has no space.
+    #[test]
+    fn the_last_write_is_marked_during_a_shortage() {
+        let write = |term, index, bytes: usize| WriteBatch {
+            hard: Some(HardState { term: Term(term), ..HardState::default() }),
+            from: Some(Index(index)),
+            entries: vec![LogEntry {
+                term: Term(1),
+                payload: Payload::Client(vec![7; bytes].into()),
+            }],
+            ..WriteBatch::default()
+        };
+        for request in [DiskRequest::Trim(Index(2)), write_request(vec![write(2, 4, 20_000)])] {
+            let files = SimFiles::new();
+            let open = |files| Wal::open_sized(files, "node0", NodeId(7), 13_312);
+            let (mut wal, _) = open(files.clone()).expect("a new log");
+            let mut append = |record| wal.append(&[record]).and_then(|()| wal.sync());
+            append(write(1, 1, 1)).expect("no error");
+            while files.content("log-2").is_none() {
+                append(write(1, 2, 1)).expect("no error");
+            }
+            append(write(2, 3, 1)).expect("no error");
+            wal.snapshot_writer().save(&snapshot_at(2)).expect("no error");
+            fill_disk(&files);
+
+            let (_poll, mailbox) = mailbox();
+            let (sender, queue) = crossbeam_channel::unbounded();
+            sender.send(request).expect("a queue");
+            drop(sender);
+            assert!(write_log(&mailbox, 1, &mut wal, &queue).is_err_and(|it| it.is_shortage()));
+            files.set_size_limit(None);
+            files.restart();
+            damage_last_frame(&files, "log-2");
+            let term = open(files).map(|(_, recovered)| recovered.saved.hard.term);
+            assert!(matches!(term, Err(StorageError::Damaged { .. })), "{term:?}");
+        }
+    }
+
+    /// A snapshot of the leader has no space. The attempts to save it do not sync the segment.
+    #[test]
+    fn the_last_mark_is_synced_during_a_shortage() {
+        let files = SimFiles::new();
+        let open = |files| Wal::open_sized(files, "node0", NodeId(7), 13_312);
+        let (mut wal, _) = open(files.clone()).expect("a new log");
+        for term in [Term(1), Term(2)] {
+            let hard = Some(HardState { term, ..HardState::default() });
+            wal.append(&[WriteBatch { hard, ..WriteBatch::default() }]).expect("no error");
+            wal.sync().expect("no error");
+        }
+        fill_disk(&files);
+        let members = Membership::new(ClusterId(9), Vec::new());
+        let at = (Index(5), Term(1));
+        let snapshot = snapshot::make(at, (Index(1), &members), &Default::default(), &[7; 1_000]);
+        let install = WriteBatch { install: Some(snapshot), ..WriteBatch::default() };
+        let detects_damage_after_power_failure = || {
+            let files = files.copy();
+            files.crash(&mut |_| 0);
+            damage_last_frame(&files, "log-1");
+            matches!(open(files), Err(StorageError::Damaged { .. }))
+        };
+        assert!(!detects_damage_after_power_failure(), "there is no mark yet");
+
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        sender.send(write_request(vec![install])).expect("a queue");
+        std::thread::scope(|scope| {
+            let log_thread = scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue));
+            let (sender, started) = (sender, Instant::now());
+            while !detects_damage_after_power_failure() {
+                assert!(started.elapsed() < Duration::from_secs(20), "no durable mark in 20 s");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            drop(sender);
+            assert!(log_thread.join().expect("no panic").is_err_and(|it| it.is_shortage()));
+        });
+    }
+
+    /// A snapshot of another thread says nothing about the progress of the log.
+    #[test]
+    fn all_syncs_of_the_log_are_counted_and_no_others() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+        let (mut wal, _) = opened.expect("a new log");
+        let counter = wal.sync_counter();
+        let mut syncs = Vec::new();
+        while files.content("log-2").is_none() {
+            let before = counter.get();
+            wal.append(&[new_term()]).expect("no error");
+            wal.sync().and_then(|()| wal.mark()).expect("no error");
+            syncs.push(counter.get() - before);
+        }
+        assert!(matches!(syncs[..], [3, 1, .., 1, 7]), "a new segment needs seven: {syncs:?}");
+
+        let before = counter.get();
+        wal.snapshot_writer().save(&snapshot_at(5)).expect("no error");
+        assert_eq!(counter.get(), before);
+
+        let install = Some(snapshot_at(6));
+        wal.append(&[WriteBatch { install, ..WriteBatch::default() }]).expect("no error");
+        assert!(counter.get() > before, "the log thread saves the snapshot of a leader");
+    }
+
+    /// Each attempt syncs a new segment and the directory, but the file `node` has no space. The
+    /// leader must still step down.
+    #[test]
+    fn repeated_attempts_during_a_shortage_are_no_progress() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+        let (mut wal, _) = opened.expect("a new log");
+        let entry = LogEntry { term: Term(1), payload: Payload::Client(vec![7; 600].into()) };
+        let write = || WriteBatch {
+            hard: Some(HardState { term: Term(1), ..HardState::default() }),
+            from: Some(Index(1)),
+            entries: vec![entry.clone()],
+            ..WriteBatch::default()
+        };
+        wal.append(&[write()]).and_then(|()| wal.sync()).expect("no error");
+        files.set_size_limit(Some(used_bytes(&files) + 13_312));
+        let before = wal.sync_counter().get();
+
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        sender.send(write_request(vec![write()])).expect("a queue");
+        drop(sender);
+        assert!(write_log(&mailbox, 1, &mut wal, &queue).is_err_and(|it| it.is_shortage()));
+        assert_eq!(wal.sync_counter().get() - before, 2, "only the first attempt counts");
+    }
+
+    #[test]
+    fn syncs_are_counted_again_after_a_shortage() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+        let (mut wal, _) = opened.expect("a new log");
+        // The first write must replace the file `node`.
+        fill_disk(&files);
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        let write = new_term();
+        sender.send(write_request(vec![write.clone()])).expect("a queue");
+        std::thread::scope(|scope| {
+            scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue).expect("no error"));
+            let (_sender, input) = (sender, mailbox.inputs().recv_timeout(Duration::from_secs(20)));
+            assert!(matches!(input, Ok(NodeInput::OfRun(_, RunInput::Shortage(..)))));
+            files.set_size_limit(None);
+        });
+        let before = wal.sync_counter().get();
+        wal.append(&[write]).and_then(|()| wal.sync()).expect("no error");
+        assert_eq!(wal.sync_counter().get(), before + 1);
+    }
+
+    /// Returns a log with one durable record in a new directory of the operating system.
+    #[cfg(unix)]
+    fn real_log(name: &str) -> (Wal<OsFiles>, TempDir) {
+        let dir = TempDir::new(name);
+        let files = OsFiles::new(&dir.0).expect("a directory");
+        let (mut wal, _) = Wal::open_sized(files, "node0", NodeId(7), 13_312).expect("a new log");
+        wal.append(&[new_term()]).and_then(|()| wal.sync()).expect("no error");
+        (wal, dir)
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn the_first_write_to_a_deleted_segment_is_not_reported_as_complete() {
+        let (mut wal, dir) = real_log("first-write");
+        std::fs::remove_dir_all(&dir.0).expect("no error");
+        let mut pending = PendingWork::default();
+        pending.add(write_request(vec![new_term()]));
+        let written = |number| panic!("{number:?} is complete");
+        assert!(pending.finish(&mut wal, &DurationRecorder::default(), written).is_err());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_busy_log_thread_notices_a_deleted_segment_after_an_interval() {
+        let (mut wal, dir) = real_log("interval");
+        let (mut pending, start) = (PendingWork::default(), Instant::now());
+        let mut write_at = |ms| {
+            wal.append(&[new_term()]).expect("no error");
+            pending.sync(&mut wal, start + Duration::from_millis(ms)).is_ok()
+        };
+        assert!(write_at(0));
+        std::fs::remove_dir_all(&dir.0).expect("no error");
+        assert_eq!([5, 9, 10].map(write_at), [true, true, false]);
+    }
+
+    /// The queue of a busy node is never empty.
+    #[test]
+    fn a_busy_log_thread_reports_a_deleted_file_once() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+        let (mut wal, _) = opened.expect("a new log");
+        files.remove("node").expect("no error");
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        let mut check =
+            FileCheck { mailbox: &mailbox, run: 1, due_at: Instant::now(), reported: None };
+        for _ in 0..2 {
+            let now = Instant::now();
+            check.due_at = now;
+            sender.send(DiskRequest::Trim(Index(1))).expect("a queue");
+            next_request(&mut wal, &queue, &mut check).expect("no error");
+            assert!(check.due_at >= now + FILE_CHECK_INTERVAL, "the next check is too early");
+        }
+        assert_eq!(mailbox.inputs().len(), 1);
+    }
+
+    /// The event loop can detect a contradiction before it learns that the disk has failed.
+    #[test]
+    fn a_contradiction_is_recorded_after_the_disk_has_failed() {
+        let files = SimFiles::new();
+        let open = || Wal::open(files.clone(), "node0", NodeId(7), |_| Ok(()));
+        let (wal, _) = open().expect("a new log");
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        files.fail_next(FileOperation::Write, io::ErrorKind::Other);
+        let hard = Some(HardState { term: Term(1), ..HardState::default() });
+        let write = write_request(vec![WriteBatch { hard, ..WriteBatch::default() }]);
+        sender.send(write).expect("a queue");
+        std::thread::scope(|scope| {
+            scope.spawn(|| run_log_thread(&mailbox, 1, wal, &queue));
+            let input = mailbox.inputs().recv_timeout(Duration::from_secs(20));
+            let contradiction = Contradiction { leader: "node1".to_string(), index: Index(1) };
+            sender.send(DiskRequest::Contradiction(contradiction)).expect("a queue");
+            drop(sender);
+            assert!(matches!(input, Ok(NodeInput::OfRun(1, RunInput::DiskFailed(_)))));
+        });
+        let error = open().err().expect("the node must not start").to_string();
+        assert!(error.contains("a leader contradicted an entry"), "{error}");
+    }
+
+    /// The next attempt to save a snapshot does not wait until the thread has no other tasks.
+    #[test]
+    fn a_snapshot_is_saved_after_a_shortage_despite_other_tasks() {
+        let files = SimFiles::new();
+        let opened = Wal::open(files.clone(), "node0", NodeId(7), |_| Ok(()));
+        let mut snapshot_store = opened.expect("a new log").0.take_snapshot_store();
+        let snapshot = snapshot_at(5);
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        let id = snapshot.id;
+        files.fail_next(FileOperation::Create, io::ErrorKind::StorageFull);
+        sender.send(SnapshotTask::Save(snapshot)).expect("a queue");
+        std::thread::scope(|scope| {
+            scope.spawn(|| run_snapshot_thread(&mailbox, 1, &mut snapshot_store, &queue));
+            let started = Instant::now();
+            let is_saved = |input| matches!(input, NodeInput::OfRun(1, RunInput::Saved));
+            while !mailbox.inputs().try_iter().any(is_saved) {
+                while queue.len() < 10_000 {
+                    sender.send(SnapshotTask::Discard(id)).expect("a queue");
+                }
+                std::thread::sleep(Duration::from_millis(1));
+                if started.elapsed() > Duration::from_secs(20) {
+                    drop(sender);
+                    panic!("the snapshot was not saved within 20 s");
+                }
+            }
+            drop(sender);
+        });
+        // The metric contains the failed attempt.
+        let metrics = format!("{:?}", mailbox.recorder);
+        assert!(metrics.contains("snapshot_failures: 1,"), "{metrics}");
+    }
+
+    /// The last batch is marked as durable when the thread has no more work, and when it ends. If a
+    /// marked batch is missing later, this is recognized as damage and not as an unfinished write.
+    #[test]
+    fn the_last_batch_is_marked_when_idle_and_at_shutdown() {
+        let dir = std::env::temp_dir().join(format!("kontiki-{}-marks", std::process::id()));
+        let _ = std::fs::remove_dir_all(&dir);
+        let (_poll, mailbox) = mailbox();
+        let files = OsFiles::new(&dir).expect("a directory");
+        let opened = Wal::open(files, "node0", NodeId(7), |_| Ok(()));
+        let (mut wal, _) = opened.expect("a new log");
+        let snapshot_store = wal.take_snapshot_store();
+        let disk = DiskThread::spawn(&mailbox, 1, wal, snapshot_store).expect("a thread");
+        let write = |term: u64| {
+            let hard = HardState { term: Term(term), ..HardState::default() };
+            let (from, entries, install) = (None, Vec::new(), None);
+            let number = WriteNumber(term);
+            disk.write(
+                &mut vec![WriteBatch { number, hard: Some(hard), from, entries, install }],
+                0,
+            );
+            match mailbox.inputs().recv_timeout(Duration::from_secs(20)) {
+                Ok(NodeInput::OfRun(1, RunInput::Written(written))) => assert_eq!(written, number),
+                _ => panic!("the record was not written"),
+            }
+        };
+        // Returns the end of the durable part according to the mark, or 0 if there is no mark.
+        let marked_bytes = || -> u64 {
+            let mut out = Vec::new();
+            assert!(inspect(&dir, &mut out).expect("a log"));
+            let text = String::from_utf8(out).expect("text");
+            let mark = text
+                .lines()
+                .find_map(|line| line.strip_prefix("  mark at byte 4096: durable up to byte "));
+            mark.map_or(0, |rest| rest.split(' ').next().unwrap_or("").parse().unwrap_or(0))
+        };
+        write(1);
+        let started = Instant::now();
+        while marked_bytes() == 0 {
+            assert!(started.elapsed() < Duration::from_secs(20), "no mark in 20 s");
+        }
+        let size_before = marked_bytes();
+        write(2);
+        drop(disk);
+        assert!(marked_bytes() > size_before, "there is no new mark after the shutdown");
+        let _ = std::fs::remove_dir_all(&dir);
+    }
+
+    /// Returns a write of one entry of this size.
+    fn write_of(number: u64, bytes: usize) -> WriteBatch {
+        let entry = LogEntry { term: Term(1), payload: Payload::Client(vec![7; bytes].into()) };
+        let (number, from) = (WriteNumber(number), Some(Index(number)));
+        WriteBatch { number, from, entries: vec![entry], ..new_term() }
+    }
+
+    /// Runs the log thread with writes of these sizes in its queue. Returns the writes that it
+    /// reports.
+    fn reported_writes(sizes: &[usize]) -> Vec<u64> {
+        let opened = Wal::open(SimFiles::new(), "node0", NodeId(7), |_| Ok(()));
+        let (mut wal, _) = opened.expect("a new log");
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        for (number, bytes) in (1..).zip(sizes) {
+            sender.send(write_request(vec![write_of(number, *bytes)])).expect("a queue");
+        }
+        drop(sender);
+        write_log(&mailbox, 1, &mut wal, &queue).expect("no error");
+        let number = |input| match input {
+            NodeInput::OfRun(1, RunInput::Written(number)) => number.0,
+            _ => panic!("an unexpected input"),
+        };
+        mailbox.inputs().try_iter().map(number).collect()
+    }
+
+    #[test]
+    fn waiting_writes_share_a_sync_until_the_batch_is_full() {
+        assert_eq!(reported_writes(&[1, 1, 1]), [3]);
+        let half = MAX_BATCH_BYTES / 2;
+        assert_eq!(reported_writes(&[half, half, 1, 1]), [2, 4]);
+    }
+
+    #[test]
+    fn writes_that_were_collected_during_a_shortage_are_split_into_batches() {
+        let opened = Wal::open(SimFiles::new(), "node0", NodeId(7), |_| Ok(()));
+        let (mut wal, _) = opened.expect("a new log");
+        let (mut pending, mut reported) = (PendingWork::default(), Vec::new());
+        pending.add(write_request(vec![write_of(1, MAX_BATCH_BYTES), write_of(2, 1)]));
+        let written = |number: WriteNumber| reported.push(number.0);
+        pending.finish(&mut wal, &DurationRecorder::default(), written).expect("no error");
+        assert_eq!(reported, [1, 2]);
+    }
+
+    /// The trim may free the space that the failed write needs.
+    #[test]
+    fn a_trim_ends_the_wait_for_the_next_attempt() {
+        let (sender, queue) = crossbeam_channel::unbounded();
+        for request in [DiskRequest::Trim(Index(1)), write_request(vec![new_term()])] {
+            sender.send(request).expect("a queue");
+        }
+        let mut pending = PendingWork { records: vec![new_term()], ..PendingWork::default() };
+        assert!(pending.collect(&queue));
+        assert_eq!((pending.trim, queue.len()), (Some(Index(1)), 1));
+    }
+
+    /// Otherwise, a node with a full disk could never free the space for its next write.
+    #[test]
+    fn the_log_is_trimmed_although_a_write_has_no_space() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 13_312);
+        let (mut wal, _) = opened.expect("a new log");
+        wal.append(&[write_of(1, 1), write_of(2, 1)]).and_then(|()| wal.sync()).expect("no error");
+        for index in [1, 2] {
+            wal.snapshot_writer().save(&snapshot_at(index)).expect("no error");
+        }
+        fill_disk(&files);
+        let bytes_before = used_bytes(&files);
+        let mut pending = PendingWork { trim: Some(Index(2)), ..PendingWork::default() };
+        pending.add(write_request(vec![write_of(3, 20_000)]));
+        let result = pending.finish(&mut wal, &DurationRecorder::default(), |_| {});
+        assert!(result.is_err_and(|error| error.is_shortage()));
+        assert!(used_bytes(&files) < bytes_before, "the older snapshot was not removed");
+    }
+
+    #[test]
+    fn a_contradiction_is_recorded_after_a_shortage() {
+        let files = SimFiles::new();
+        let open = || Wal::open(files.clone(), "node0", NodeId(7), |_| Ok(()));
+        let (mut wal, _) = open().expect("a new log");
+        let contradiction = Contradiction { leader: "node1".to_string(), index: Index(1) };
+        let mut pending =
+            PendingWork { contradiction: Some(contradiction), ..PendingWork::default() };
+        // The record needs a new file, or a new name for an existing one.
+        fill_disk(&files);
+        files.fail_next(FileOperation::Rename, io::ErrorKind::StorageFull);
+        let mut finish = || pending.finish(&mut wal, &DurationRecorder::default(), |_| {}).is_ok();
+        assert_eq!([finish(), finish()], [false, true]);
+        files.set_size_limit(None);
+        let error = open().err().expect("the node must not start").to_string();
+        assert!(error.contains("a leader contradicted an entry"), "{error}");
+    }
+
+    /// Each write follows the previous one at once, so the thread is never idle for `MARK_DELAY`.
+    #[test]
+    fn a_busy_log_thread_writes_marks() {
+        let files = SimFiles::new();
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 1 << 20);
+        let (mut wal, _) = opened.expect("a new log");
+        let has_mark = || {
+            let segment = files.content("log-1").expect("a segment");
+            segment.windows(4).any(|magic| magic == b"KMRK")
+        };
+        assert!(!has_mark());
+        let (_poll, mailbox) = mailbox();
+        let (sender, queue) = crossbeam_channel::unbounded();
+        std::thread::scope(|scope| {
+            scope.spawn(|| write_log(&mailbox, 1, &mut wal, &queue).expect("no error"));
+            // The thread ends when the sender is dropped, also if an assertion fails.
+            let sender = sender;
+            let write = || {
+                sender.send(write_request(vec![new_term()])).expect("a queue");
+                mailbox.inputs().recv_timeout(Duration::from_secs(20)).expect("a report");
+            };
+            write();
+            let started_at = Instant::now();
+            while started_at.elapsed() < MARK_INTERVAL {
+                write();
+            }
+            // The thread writes the mark after it reports the first write, and before the second
+            // one.
+            write();
+            write();
+            assert!(has_mark());
+        });
+    }
+
+    #[test]
+    fn the_disk_usage_is_measured_while_there_are_no_snapshots() {
+        let dir = TempDir::new("periodic-usage");
+        let opened =
+            Wal::open(OsFiles::new(&dir.0).expect("a directory"), "a", NodeId(7), |_| Ok(()));
+        let (mut wal, _) = opened.expect("a new log");
+        let (_poll, mailbox) = mailbox_with_directory(Some(dir.0.clone()));
+        let snapshot_store = wal.take_snapshot_store();
+        let _disk = DiskThread::spawn(&mailbox, 1, wal, snapshot_store).expect("a thread");
+        let started_at = Instant::now();
+        while mailbox.recorder.disk_bytes.load(Ordering::Relaxed) == 0 {
+            assert!(started_at.elapsed() < Duration::from_secs(30), "no measurement in 30 s");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    #[test]
+    fn terms_and_snapshots_are_urgent() {
+        let entry = || WriteBatch { hard: None, ..write_of(1, 1) };
+        let install = WriteBatch { install: Some(snapshot_at(1)), ..WriteBatch::default() };
+        for (other, expected) in
+            [(entry(), (2, false)), (new_term(), (1, true)), (install, (1, true))]
+        {
+            let DiskRequest::Write { summary, .. } = write_request(vec![entry(), other]) else {
+                panic!("another request");
+            };
+            assert_eq!((summary.entries, summary.is_urgent), expected);
+        }
+    }
+}

@@ -17,13 +17,13 @@ const NETWORK_DELAY_US: u64 = 100;
 /// loop.
 const MAX_EVENTS_PER_SECOND: u64 = 20_000;
 
-pub(super) type FuzzCluster = EngineCluster<RecordingNetwork>;
+pub(crate) type FuzzCluster = EngineCluster<RecordingNetwork>;
 
 /// A network without loss. It records all datagrams.
-pub(super) struct RecordingNetwork {
+pub(crate) struct RecordingNetwork {
     secrets: Option<Keyring>,
     /// All datagrams that were sent to other nodes, with their receivers.
-    pub(super) recording: Vec<(usize, Vec<u8>)>,
+    pub(crate) recording: Vec<(usize, Vec<u8>)>,
     /// All datagrams that were sent to any address.
     pub(super) sent: BTreeSet<Vec<u8>>,
     /// The nonces of all encrypted datagrams.
@@ -76,7 +76,7 @@ impl FuzzCluster {
     }
 
     /// Creates three nodes, and runs them until each has answered a command.
-    pub(super) fn bootstrapped(seed: u64, sealed: bool) -> FuzzCluster {
+    pub(crate) fn bootstrapped(seed: u64, sealed: bool) -> FuzzCluster {
         let mut cluster = FuzzCluster::uninitialized(seed, sealed);
         for node in 0..NODES {
             let ticket = cluster.command(node);
@@ -88,11 +88,11 @@ impl FuzzCluster {
 
     /// Returns a new sealer for the node instance `own`. It uses the key of the cluster, if there
     /// is one.
-    pub(super) fn sealer(&self, own: NodeInstance) -> DatagramSealer {
+    pub(crate) fn sealer(&self, own: NodeInstance) -> DatagramSealer {
         DatagramSealer::new(self.network.secrets.as_ref(), own)
     }
 
-    pub(super) fn instance(&self, node: usize) -> NodeInstance {
+    pub(crate) fn instance(&self, node: usize) -> NodeInstance {
         self.node_cluster(node).raft().me()
     }
 
@@ -102,7 +102,7 @@ impl FuzzCluster {
     }
 
     /// Runs for this number of microseconds. Panics if a node is in a busy loop.
-    pub(super) fn run_bounded(&mut self, micros: u64) {
+    pub(crate) fn run_bounded(&mut self, micros: u64) {
         let end = self.now + micros;
         let max_events = MAX_EVENTS_PER_SECOND + micros * MAX_EVENTS_PER_SECOND / SECOND;
         let count = (0..max_events).take_while(|_| self.advance(end)).count();
@@ -111,7 +111,7 @@ impl FuzzCluster {
 
     /// Delivers a datagram to a node immediately. Returns the number of bytes that the node sends
     /// in response.
-    pub(super) fn inject(&mut self, to: usize, datagram: &[u8]) -> usize {
+    pub(crate) fn inject(&mut self, to: usize, datagram: &[u8]) -> usize {
         let now = self.now();
         self.nodes[to].datagram(&mut datagram.to_vec(), now);
         self.flush(to)

@@ -49,7 +49,7 @@ pub fn decoder(input: &[u8]) {
 }
 
 /// Returns a datagram with a valid header, this content and a valid checksum.
-pub(super) fn with_header(body: &[u8]) -> Vec<u8> {
+pub(crate) fn with_header(body: &[u8]) -> Vec<u8> {
     let anyone = Envelope::ANYONE;
     let header =
         Header { version: PROTOCOL_VERSION, cluster: ClusterId(7), from: anyone, to: anyone };

@@ -215,7 +215,7 @@ fn snapshot_id(feed: &mut Feed<'_>, known: &Known) -> SnapshotMeta {
 }
 
 /// Returns the encoded message, as a part of a datagram.
-pub(super) fn encoded(message: &Message) -> Vec<u8> {
+pub(crate) fn encoded(message: &Message) -> Vec<u8> {
     let mut part = Vec::new();
     codec::encode_message(message, &mut part);
     part

@@ -13,14 +13,12 @@
 //!
 //! This module is not part of normal builds.
 
-mod cluster;
+pub(crate) mod cluster;
 mod config;
-mod decoder;
+pub(crate) mod decoder;
 mod engine;
-mod message_gen;
+pub(crate) mod message_gen;
 mod reassembler;
-#[cfg(test)]
-mod tests;
 
 pub use self::config::config;
 pub use self::decoder::decoder;

@@ -74,7 +74,7 @@ use std::collections::BTreeMap;
 use super::cell::{CellAnswer, CellCall, CellOperation};
 
 /// A call that must be explained, with the shortest known time span.
-pub(super) struct Interval {
+pub(crate) struct Interval {
     /// Index of the call in the history.
     pub number: usize,
     pub operation: CellOperation,
@@ -90,7 +90,7 @@ pub(super) struct Interval {
 
 /// Information about the calls that observe a value.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Observers {
+pub(crate) struct Observers {
     pub count: usize,
     /// Time at which the last of them was made.
     pub last_called: u64,
@@ -99,7 +99,7 @@ pub(super) struct Observers {
 }
 
 /// Returns the calls of a cell that must be explained, with shortened time spans.
-pub(super) fn narrowed(history: &[CellCall]) -> Vec<Interval> {
+pub(crate) fn narrowed(history: &[CellCall]) -> Vec<Interval> {
     let evidence = Evidence::new(history);
     let has_requests_with_id = history
         .iter()

@@ -55,12 +55,10 @@
 
 mod cell;
 mod check_cell;
-mod intervals;
+pub(crate) mod intervals;
 mod pruning;
-mod report;
+pub(crate) mod report;
 mod search;
-#[cfg(test)]
-mod tests;
 
 use std::hash::Hash;
 

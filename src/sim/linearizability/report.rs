@@ -37,7 +37,7 @@ pub fn check_cells(
 }
 
 /// Like [`check_cells`], but with another limit for each key.
-pub(super) fn check_cells_within(
+pub(crate) fn check_cells_within(
     history: impl IntoIterator<Item = impl Borrow<(String, Call<CellOperation, CellAnswer>)>>,
     limit: u64,
 ) -> Result<(), String> {

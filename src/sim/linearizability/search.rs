@@ -337,3 +337,41 @@ impl CallSet {
         (self.first_not_full, self.words[self.first_not_full..self.first_empty].into())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use super::*;
+    use crate::types::rng::Rng;
+
+    /// Equal sets have equal representations, and different sets have different ones.
+    #[test]
+    fn packed_sets_are_unique() {
+        let mut rng = Rng::new(6);
+        let mut words = BTreeMap::new();
+        let (mut set, mut model) = (CallSet::new(200), BTreeSet::new());
+        // Only a few elements change, so that sets occur repeatedly. Adding them fills the first
+        // words, and removing them empties the last ones.
+        let changing = [0, 1, 63, 64, 127, 128, 129, 191, 192, 199];
+        (0..128).filter(|call| !changing.contains(call)).for_each(|call| set.insert(call));
+        for _ in 0..20_000 {
+            let call = changing[rng.between(0, 9) as usize];
+            if rng.between(0, 1) == 0 {
+                set.insert(call);
+                model.insert(call);
+            } else {
+                set.remove(call);
+                model.remove(&call);
+            }
+            let packed = set.packed();
+            assert_eq!(words.entry(model.clone()).or_insert_with(|| packed.clone()), &packed);
+        }
+        let different: BTreeSet<_> = words.values().collect();
+        assert_eq!((words.len(), different.len()), (1024, 1024));
+        // A full prefix of the set uses no memory.
+        let mut set = CallSet::new(200);
+        (0..190).for_each(|call| set.insert(call));
+        assert_eq!(set.packed(), (2, [u64::MAX >> 2].into()));
+    }
+}

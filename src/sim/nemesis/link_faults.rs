@@ -13,7 +13,7 @@ pub(super) fn names(world: &SimWorld, is_selected: impl Fn(usize) -> bool) -> St
 }
 
 /// Cuts all links between the selected nodes and the others, and restores all other links.
-pub(super) fn disconnect(world: &mut SimWorld, is_selected: impl Fn(usize) -> bool) {
+pub(crate) fn disconnect(world: &mut SimWorld, is_selected: impl Fn(usize) -> bool) {
     world.network.restore_all_links();
     world.env.network.cut_where(world.nodes.len(), |from, to| is_selected(from) != is_selected(to));
 }

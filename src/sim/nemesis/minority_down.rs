@@ -17,7 +17,7 @@ use super::link_faults::disconnect;
 use super::node_faults::block_disk;
 
 /// A majority of the voters commits entries without the other nodes.
-pub(in crate::sim) const MAJORITY_SUFFICES: Property = Property {
+pub(crate) const MAJORITY_SUFFICES: Property = Property {
     name: "A Majority Suffices",
     source: "Raft §2: a cluster works as long as any majority can communicate",
 };

@@ -1,10 +1,8 @@
 //! Injects faults into a simulated cluster, then ends them and checks that the cluster recovers.
 
-mod link_faults;
-pub(super) mod minority_down;
+pub(crate) mod link_faults;
+pub(crate) mod minority_down;
 mod node_faults;
-#[cfg(test)]
-mod tests;
 mod upgrades;
 
 use std::ops::Range;
@@ -23,7 +21,7 @@ use super::world::members::{self, ClusterState, cluster_state};
 use super::world::{SimWorld, StepResult};
 
 /// After all faults have ended, the cluster serves requests again within a limited time.
-pub(super) const HEALS: Property = Property {
+pub(crate) const HEALS: Property = Property {
     name: "Everything Heals",
     source: "Raft §5.6: a leader is elected and serves as long as a majority can communicate",
 };
@@ -31,12 +29,12 @@ pub(super) const HEALS: Property = Property {
 /// Maximum time until all nodes agree, in addition to the maximum delay of a datagram and the
 /// request timeout. It covers the timeouts of the bootstrap, several elections and the longest
 /// retry interval.
-const MAX_RECOVERY_US: u64 = 10_000_000;
+pub(crate) const MAX_RECOVERY_US: u64 = 10_000_000;
 /// Maximum time in which every node of a healthy cluster answers a command and a query.
 const MAX_ANSWER_US: u64 = 2_000_000;
 
 /// Injects the faults and restarts the stopped nodes.
-pub(super) struct Nemesis {
+pub(crate) struct Nemesis {
     /// Number of voters beyond a minority that can still lose their memory.
     extra_losses: usize,
     /// When to start each stopped node, in virtual time.
@@ -44,7 +42,7 @@ pub(super) struct Nemesis {
 }
 
 impl Nemesis {
-    pub(super) fn new(world: &SimWorld) -> Nemesis {
+    pub(crate) fn new(world: &SimWorld) -> Nemesis {
         Nemesis {
             extra_losses: usize::from(world.scenario.allows_majority_memory_loss),
             start_at: vec![0; world.nodes.len()],
@@ -52,7 +50,7 @@ impl Nemesis {
     }
 
     /// Runs the fault phase.
-    pub(super) fn inject_faults(&mut self, world: &mut SimWorld) -> StepResult {
+    pub(crate) fn inject_faults(&mut self, world: &mut SimWorld) -> StepResult {
         upgrades::install_first_versions(world);
         let faults = world.faults.clone();
         if world.scenario.bootstrap_by_majority {
@@ -267,7 +265,7 @@ impl Nemesis {
     ///
     /// If more than a minority of the voters have lost their logs, the cluster can stop instead.
     /// Then no node serves requests, and the nodes report the reason.
-    pub(super) fn end_faults_and_recover(
+    pub(crate) fn end_faults_and_recover(
         &mut self,
         world: &mut SimWorld,
     ) -> Result<Recovery, Box<super::Violation>> {
@@ -348,7 +346,7 @@ impl Nemesis {
 
 /// Checks that the members agree within a second, and that all other nodes become passive.
 /// `recovery` is the period that the cluster has for its recovery, in virtual time.
-fn check_final_agreement(world: &mut SimWorld, recovery: Range<u64>) -> StepResult {
+pub(crate) fn check_final_agreement(world: &mut SimWorld, recovery: Range<u64>) -> StepResult {
     let agree_by = world.now + SECOND;
     let members_agree = |world: &SimWorld| {
         matches!(cluster_state(world), ClusterState::Settled | ClusterState::MembersSettled)
@@ -408,7 +406,7 @@ fn start_with_newest_config(world: &mut SimWorld) -> StepResult {
 }
 
 /// Result of the recovery.
-pub(super) struct Recovery {
+pub(crate) struct Recovery {
     pub(super) recovery_us: u64,
     /// Whether the cluster has stopped because too many voters have lost their memory.
     pub(super) stopped: bool,
@@ -420,7 +418,7 @@ fn recovery_violation(world: &SimWorld, what: &str, within_us: u64) -> Box<super
 }
 
 /// Ends all faults, also those that would last a while, such as suspended nodes and blocked disks.
-pub(super) fn end_faults(world: &mut SimWorld) {
+pub(crate) fn end_faults(world: &mut SimWorld) {
     world.faults = Faults::NONE;
     world.network.restore_all_links();
     world.network.remove_delays();

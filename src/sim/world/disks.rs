@@ -64,7 +64,7 @@ impl SimWorld {
         #[cfg(test)]
         {
             disk.skips_syncs =
-                matches!(self.env.bug, Some(super::super::tests::SimBug::SkipsSyncs));
+                matches!(self.env.bug, Some(crate::sim::testing::SimBug::SkipsSyncs));
         }
         if let Err(error) = disk.write(&records) {
             return self.on_disk_error(node_index, &error, NodeWork::Writes);

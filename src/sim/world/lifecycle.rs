@@ -21,7 +21,7 @@ use super::{SimWorld, StepResult, members, versions};
 
 impl SimWorld {
     /// Starts a node with the state on its disk or in its memory. Returns false if it cannot start.
-    pub(in crate::sim) fn start(&mut self, node_index: usize) -> Result<bool, Box<Violation>> {
+    pub(crate) fn start(&mut self, node_index: usize) -> Result<bool, Box<Violation>> {
         assert!(
             self.nodes[node_index].running.is_none(),
             "{} is running",
@@ -72,7 +72,7 @@ impl SimWorld {
     }
 
     /// Starts all nodes.
-    pub(in crate::sim) fn start_all(&mut self) -> StepResult {
+    pub(crate) fn start_all(&mut self) -> StepResult {
         (0..self.nodes.len()).try_for_each(|node_index| self.start(node_index).map(|_| ()))
     }
 
@@ -131,7 +131,7 @@ impl SimWorld {
 
     /// Stops a node in the same way as `RaftNode::stop`. A leader first transfers its leadership,
     /// and stops in a later step.
-    pub(in crate::sim) fn resign(&mut self, node_index: usize) -> StepResult {
+    pub(crate) fn resign(&mut self, node_index: usize) -> StepResult {
         let now = self.now;
         let Some(running) = &mut self.nodes[node_index].running else { return Ok(()) };
         if !running.engine.resign(running.clock.shows(now)) {
@@ -144,7 +144,7 @@ impl SimWorld {
     }
 
     /// Stops a node cleanly, without a leadership transfer. The node keeps its state.
-    pub(in crate::sim) fn stop(&mut self, node_index: usize) -> StepResult {
+    pub(crate) fn stop(&mut self, node_index: usize) -> StepResult {
         self.stop_with(node_index, &RequestError::Stopped)
     }
 
@@ -206,7 +206,7 @@ impl SimWorld {
     }
 
     /// Crashes a node. Its pending writes are completed only up to a random point.
-    pub(in crate::sim) fn crash(&mut self, node_index: usize) {
+    pub(crate) fn crash(&mut self, node_index: usize) {
         let Some(running) = self.nodes[node_index].running.take() else { return };
         let pending_writes = running.pending_writes.len();
         self.crash_disk(node_index, &running);
@@ -222,7 +222,7 @@ impl SimWorld {
     }
 
     /// Deletes the disk or memory of a stopped node.
-    pub(in crate::sim) fn lose_log(&mut self, node_index: usize) {
+    pub(crate) fn lose_log(&mut self, node_index: usize) {
         assert!(
             self.nodes[node_index].running.is_none(),
             "{} is running",

@@ -255,7 +255,7 @@ fn send_conf_change(world: &mut SimWorld, request: Request) {
 
 /// State of the cluster after the faults have ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::sim) enum ClusterState {
+pub(crate) enum ClusterState {
     /// There is one leader that all members follow, and all logs are equal. All promoting learners
     /// have become voters. Nodes that are not members are passive.
     Settled,
@@ -269,7 +269,7 @@ pub(in crate::sim) enum ClusterState {
     Recovering,
 }
 
-pub(in crate::sim) fn cluster_state(world: &SimWorld) -> ClusterState {
+pub(crate) fn cluster_state(world: &SimWorld) -> ClusterState {
     let nodes: Vec<&Cluster> =
         (0..world.nodes.len()).filter_map(|node_index| world.cluster(node_index)).collect();
     if nodes.len() + world.down.len() < world.nodes.len() {
@@ -375,7 +375,7 @@ fn is_stopped(world: &SimWorld, nodes: &[&Cluster]) -> bool {
 }
 
 /// Returns whether a node is a member according to the leader.
-pub(in crate::sim) fn is_member(world: &SimWorld, node_index: usize) -> bool {
+pub(crate) fn is_member(world: &SimWorld, node_index: usize) -> bool {
     let leader = world.leader().and_then(|leader| world.cluster(leader));
     let members = leader.and_then(|cluster| cluster.members());
     members.is_some_and(|members| members.named(&world.nodes[node_index].name).is_some())

@@ -16,11 +16,11 @@
 
 mod disks;
 mod lifecycle;
-pub(super) mod members;
+pub(crate) mod members;
 mod name_service;
 mod requests;
 mod step;
-pub(super) mod versions;
+pub(crate) mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,10 +51,10 @@ use super::scenario::{self, Load, Scenario, SimMachineFactory, Site};
 use super::trace::Trace;
 
 /// Result of an action that can reveal a violation.
-pub(super) type StepResult = Result<(), Box<Violation>>;
+pub(crate) type StepResult = Result<(), Box<Violation>>;
 
 /// A scheduled event. `WorkDone` is ignored if the node has been restarted since.
-pub(super) enum WorldEvent {
+pub(crate) enum WorldEvent {
     DatagramArrived { from: usize, to: Site, bytes: Vec<u8> },
     WorkDone { node: usize, start: u64, work: NodeWork },
     LookupDone { node: usize, start: u64, host: usize, sites: Vec<Site> },
@@ -64,7 +64,7 @@ pub(super) enum WorldEvent {
 
 /// Work of the threads for the disk and the state machine.
 #[derive(Clone, Copy)]
-pub(super) enum NodeWork {
+pub(crate) enum NodeWork {
     /// Writes to the log.
     Writes,
     /// Saving a snapshot.
@@ -78,14 +78,14 @@ pub(super) enum NodeWork {
 /// Time without contact after which a member is declared down.
 pub(super) const FAILURE_TIMEOUT_US: u64 = 200_000;
 
-pub(super) type SimWorld = Harness<Simulator>;
+pub(crate) type SimWorld = Harness<Simulator>;
 
 /// The environment of the simulated nodes.
-pub(super) struct Simulator {
-    pub(super) scenario: Scenario,
+pub(crate) struct Simulator {
+    pub(crate) scenario: Scenario,
     pub(super) faults: Faults,
     /// Site of each node. If the node is stopped, the site where it will start.
-    pub(super) sites: Vec<Site>,
+    pub(crate) sites: Vec<Site>,
     last_site: Site,
     /// Whether the newest config file contains all nodes, whatever the committed membership is.
     pub(super) newest_config_has_spares: bool,
@@ -94,24 +94,24 @@ pub(super) struct Simulator {
     /// Node ids whose log is lost.
     pub(super) lost_logs: BTreeSet<NodeId>,
     /// The bytes on each disk, if nodes have disks.
-    pub(super) disks: BTreeMap<NodeId, SimDisk>,
+    pub(crate) disks: BTreeMap<NodeId, SimDisk>,
     /// Older copies of disks, like those in backups or snapshots of virtual machines.
     disk_copies: BTreeMap<NodeId, (SimDisk, DiskImage)>,
     /// Disks that were restored from such a copy, with the index of the last entry before the
     /// restore.
     pub(super) restored_disks: BTreeMap<NodeId, Index>,
-    pub(super) network: SimNetwork,
-    pub(super) clients: SimClients,
+    pub(crate) network: SimNetwork,
+    pub(crate) clients: SimClients,
     pub(super) versions: Versions,
     pub(super) name_service: NameService,
     pub(super) trace: Trace,
     pub(super) steps: u64,
     /// See `Report`.
-    pub(super) resumed_snapshots: u64,
+    pub(crate) resumed_snapshots: u64,
     /// See `Report`.
     pub(super) fetched_chunks: u64,
     /// See `Report`.
-    pub(super) torn_snapshots: u64,
+    pub(crate) torn_snapshots: u64,
     /// Number of injected faults, without those of individual datagrams.
     pub(super) injected_faults: u64,
     /// The lowest rate that any clock has had, in millionths.
@@ -125,13 +125,13 @@ pub(super) struct Simulator {
     stepping_node: Option<usize>,
     /// The node and the error of each failed request, by its ticket.
     #[cfg(test)]
-    pub(super) failed_requests: BTreeMap<u64, (usize, crate::api::error::RequestError)>,
+    pub(crate) failed_requests: BTreeMap<u64, (usize, crate::api::error::RequestError)>,
     /// Bug that a test injects.
     #[cfg(test)]
-    pub(super) bug: Option<super::tests::SimBug>,
+    pub(crate) bug: Option<crate::sim::testing::SimBug>,
     /// Changes the config of a node before each start. Also receives the seed and the boot id.
     #[cfg(test)]
-    pub(super) adjust_config:
+    pub(crate) adjust_config:
         fn(crate::engine::EngineConfig, u64, u64) -> crate::engine::EngineConfig,
 }
 
@@ -173,7 +173,7 @@ impl Environment for Simulator {
 
 impl SimWorld {
     /// Creates a cluster whose nodes have not been started.
-    pub(super) fn new(scenario: Scenario, faults: Faults, trace: Trace) -> SimWorld {
+    pub(crate) fn new(scenario: Scenario, faults: Faults, trace: Trace) -> SimWorld {
         let mut rng = SimRng::new(scenario.seed);
         let node = |node_index: usize, rng: &mut SimRng| SimNode {
             name: scenario::node_name(node_index),
@@ -248,19 +248,19 @@ impl SimWorld {
         self.schedule(time, WorldEvent::WorkDone { node, start, work });
     }
 
-    pub(super) fn running(&self, node_index: usize) -> Option<&RunningNode> {
+    pub(crate) fn running(&self, node_index: usize) -> Option<&RunningNode> {
         self.nodes[node_index].running.as_ref()
     }
 
-    pub(super) fn cluster(&self, node_index: usize) -> Option<&Cluster> {
+    pub(crate) fn cluster(&self, node_index: usize) -> Option<&Cluster> {
         Simulator::cluster(&self.nodes[node_index])
     }
 
-    pub(super) fn random_node(&mut self) -> usize {
+    pub(crate) fn random_node(&mut self) -> usize {
         self.rng.between(0, self.nodes.len() as u64 - 1) as usize
     }
 
-    pub(super) fn has_no_requests(&self) -> bool {
+    pub(crate) fn has_no_requests(&self) -> bool {
         self.clients.open().next().is_none()
     }
 
@@ -285,15 +285,15 @@ impl SimWorld {
     }
 
     /// Returns the violation if the property does not hold.
-    pub(super) fn verify(&self, node_index: Option<usize>, result: PropertyResult) -> StepResult {
+    pub(crate) fn verify(&self, node_index: Option<usize>, result: PropertyResult) -> StepResult {
         result.map_err(|violation| self.violation(node_index, violation))
     }
 
-    pub(super) fn trace_node(&mut self, node_index: usize, text: impl FnOnce() -> String) {
+    pub(crate) fn trace_node(&mut self, node_index: usize, text: impl FnOnce() -> String) {
         self.env.trace.write_line(self.now, &self.nodes[node_index].name, text);
     }
 
-    pub(super) fn trace_world(&mut self, text: impl FnOnce() -> String) {
+    pub(crate) fn trace_world(&mut self, text: impl FnOnce() -> String) {
         self.env.trace.write_line(self.now, "world", text);
     }
 
@@ -322,8 +322,8 @@ impl SimWorld {
         let is_open = self.network.is_open(from, to);
         #[cfg(test)]
         let bytes = match self.bug {
-            Some(super::tests::SimBug::IncomingMessage(change)) => {
-                super::tests::change_messages(&bytes, change)
+            Some(crate::sim::testing::SimBug::IncomingMessage(change)) => {
+                crate::sim::testing::change_messages(&bytes, change)
             }
             _ => bytes,
         };
@@ -416,7 +416,7 @@ impl SimWorld {
     }
 
     /// Performs the final checks at the end of a run.
-    pub(super) fn check_all(&mut self) -> StepResult {
+    pub(crate) fn check_all(&mut self) -> StepResult {
         self.history.thorough_every = 1;
         for node_index in 0..self.nodes.len() {
             self.check(node_index)?;
@@ -443,7 +443,7 @@ impl SimWorld {
     }
 
     /// Describes the state of each node in one line, for the report of a violation.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let line = |node: &SimNode| match &node.running {
             None => format!("{}: not running", node.name),
             Some(running) => {

@@ -62,7 +62,7 @@ fn host_name(node_index: usize) -> NodeAddress {
 
 impl SimWorld {
     /// Returns the entry of a node in a config file: its host name, or the address of `site`.
-    pub(in crate::sim) fn peer_config(&self, node_index: usize, site: Site) -> PeerConfig {
+    pub(crate) fn peer_config(&self, node_index: usize, site: Site) -> PeerConfig {
         let peer = self.scenario.peer_config(node_index, site);
         match self.name_service.is_used {
             true => PeerConfig { address: host_name(node_index), ..peer },

@@ -13,7 +13,7 @@ use super::{SimWorld, StepResult, WorldEvent};
 
 impl SimWorld {
     /// Schedules the next requests of a client, unless it has been stopped.
-    pub(in crate::sim) fn schedule_client(&mut self, client: usize) {
+    pub(crate) fn schedule_client(&mut self, client: usize) {
         if client >= self.scenario.clients {
             return;
         }
@@ -53,7 +53,7 @@ impl SimWorld {
     }
 
     /// Sends a request to a node and returns the ticket of the request.
-    pub(in crate::sim) fn send_request(
+    pub(crate) fn send_request(
         &mut self,
         node_index: usize,
         request: Request,
@@ -109,7 +109,7 @@ impl SimWorld {
     }
 
     /// Stops all clients.
-    pub(in crate::sim) fn stop_clients(&mut self) {
+    pub(crate) fn stop_clients(&mut self) {
         self.events.retain(|_, event| !matches!(event, WorldEvent::ClientRequest(_)));
         self.scenario.clients = 0;
     }

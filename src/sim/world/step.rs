@@ -109,7 +109,7 @@ impl SimWorld {
             let last = running.pending_writes.back().map_or(0, |(due, _)| *due);
             let due = due.max(last).max(running.disk_blocked_until);
             #[cfg(test)]
-            if matches!(self.env.bug, Some(super::super::tests::SimBug::WritesTooEarly)) {
+            if matches!(self.env.bug, Some(crate::sim::testing::SimBug::WritesTooEarly)) {
                 running.enqueue(super::NodeEvent::Written(record.number), self.now);
             }
             running.pending_writes.push_back((due, record));

@@ -13,19 +13,19 @@ use super::SimWorld;
 use super::members::membership_in;
 
 /// The version of the cluster never decreases, and rises only after all members have supported it.
-pub(in crate::sim) const AGREED_VERSION: Property = Property {
+pub(crate) const AGREED_VERSION: Property = Property {
     name: "Members Agree On The Version",
     source: "Config::program_version: the cluster agrees on the lowest version among all members",
 };
 
 /// Each entry has the version of the last membership before it.
-pub(in crate::sim) const ENTRY_VERSION: Property = Property {
+pub(crate) const ENTRY_VERSION: Property = Property {
     name: "Entries Keep Their Version",
     source: "Entry::program_version is the same on all nodes, and also after a restart",
 };
 
 /// A node with an old program applies no newer entry, and fails. No other node fails.
-pub(in crate::sim) const OLD_PROGRAMS_STOP: Property = Property {
+pub(crate) const OLD_PROGRAMS_STOP: Property = Property {
     name: "Old Programs Stop",
     source: "Config::program_version: a node with a lower version stops with an error",
 };

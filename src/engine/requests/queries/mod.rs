@@ -94,7 +94,7 @@ struct ReadIndexRequest<T> {
 
 /// The queries that have not been answered yet.
 #[derive(Debug)]
-pub(in crate::engine) struct Queries<T> {
+pub(crate) struct Queries<T> {
     max_retry_interval_us: u64,
     /// No query has an earlier deadline, except for those in `conditions`. The field is
     /// recalculated only after this time has passed.
@@ -203,7 +203,7 @@ impl<T> Queries<T> {
     }
 
     /// Returns whether any query needs only the state of this node, now or after more entries.
-    pub(in crate::engine) fn waits_for_state(&self) -> bool {
+    pub(crate) fn waits_for_state(&self) -> bool {
         let has_reads = self.has_local() || !self.confirmed.is_empty();
         has_reads || !self.postponed.is_empty() || !self.conditions.is_empty()
     }
@@ -219,7 +219,7 @@ impl<T> Queries<T> {
     }
 
     /// Processes the reply to a request for a read index. It confirms the earlier requests, too.
-    pub(in crate::engine) fn on_read_state(&mut self, state: &ReadState, now: Time) {
+    pub(crate) fn on_read_state(&mut self, state: &ReadState, now: Time) {
         if state.id > self.last_read_id {
             return;
         }
@@ -236,7 +236,7 @@ impl<T> Queries<T> {
     /// Returns the queries that the state machine can answer once `applied` has been applied, with
     /// their numbers. The state then contains everything that was committed before `fresh_at`.
     /// Returns at most `max_queries` local queries and as many others, not counting conditions.
-    pub(in crate::engine) fn take_ready(
+    pub(crate) fn take_ready(
         &mut self,
         applied: Index,
         fresh_at: Option<Time>,
@@ -285,7 +285,7 @@ impl<T> Queries<T> {
     }
 
     /// Takes back the queries for which a job had no time left.
-    pub(in crate::engine) fn postpone(&mut self, queries: Vec<(u64, StateQuery)>) {
+    pub(crate) fn postpone(&mut self, queries: Vec<(u64, StateQuery)>) {
         self.postponed.extend(queries);
     }
 
