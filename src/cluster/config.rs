@@ -1,11 +1,11 @@
-//! The settings of the protocol.
+//! The settings of a node in its cluster.
 
-use crate::cluster::peers::PeerConfig;
-use crate::cluster::wire::membership::LogSummary;
 use crate::raft::RaftConfig;
 use crate::types::membership::versions::SupportedVersions;
 
-use super::backlog::BacklogLimit;
+use super::peers::PeerConfig;
+use super::proposals::BacklogLimit;
+use super::wire::message::LogSummary;
 
 /// The validated configuration of a node.
 #[derive(Clone, Debug)]
@@ -37,31 +37,4 @@ pub struct ClusterConfig {
     /// Maximum size of the entries in an append, in bytes, to a node without a limit of its own.
     pub append_bytes: usize,
     pub raft: RaftConfig,
-}
-
-#[cfg(any(test, fuzzing, feature = "sim"))]
-impl ClusterConfig {
-    /// Returns the settings of a node with the default config, for tests and simulations.
-    pub fn with_defaults(own: PeerConfig, others: Vec<PeerConfig>) -> ClusterConfig {
-        ClusterConfig {
-            own,
-            others,
-            lost_log: None,
-            cluster_name: None,
-            versions: SupportedVersions::default(),
-            max_feature_level: None,
-            failure_timeout_us: Some(200_000),
-            bootstrap_by_majority: false,
-            may_bootstrap: true,
-            has_machine: false,
-            unapplied: BacklogLimit::DEFAULT,
-            append_bytes: 1_000,
-            raft: RaftConfig {
-                tail_entries: 10_000,
-                heartbeat_us: 30_000,
-                election_timeout_us: (150_000, 300_000),
-                snapshot_bytes_per_second: None,
-            },
-        }
-    }
 }

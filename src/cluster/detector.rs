@@ -1,5 +1,6 @@
 //! The leader's failure detector. It watches all other members, including learners. When one of
-//! them goes up or down, the leader appends a liveness entry to the log (`liveness`).
+//! them goes up or down, the leader appends a liveness entry to the log (`types::liveness`).
+//! All nodes apply these entries to their liveness tables.
 //!
 //! ```text
 //!   up ─────► overdue ─────► suspected ─────► down
@@ -53,12 +54,23 @@
 //! election. If this node was suspended before the election, both count from the election.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
+use crate::raft::Raft;
+use crate::raft::event::Recipient;
+use crate::raft::leader::Leader;
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
+use crate::types::internal_entry::InternalEntry;
+use crate::types::liveness::{
+    LivenessChange, LivenessEntry, LivenessTable, LivenessTracker, LivenessUpdate, MAX_RELAPSES,
+    MemberLiveness,
+};
+use crate::types::log_entry::Payload;
+use crate::types::membership::{Member, Membership};
 
-use crate::types::membership::Membership;
-
-use crate::types::liveness::{LivenessEntry, MAX_RELAPSES, MemberLiveness};
+use super::context::{Context, Memberships};
+use super::diagnostics::trace::{TraceEvent, TraceLevel};
+use super::wire::message::Message;
 
 /// The limits of the time between two probes, in microseconds, and the number of probes per
 /// heartbeat interval within these limits.
@@ -68,6 +80,311 @@ const PROBES_PER_HEARTBEAT: u64 = 6;
 /// Time for which an overdue member is probed, in microseconds.
 const PROBED_FOR_US: u64 = 1_000_000;
 
+/// Keeps the liveness table of this node up to date, and runs the failure detector while it leads.
+#[derive(Clone, Debug, Default)]
+pub struct Detector {
+    pub(super) liveness: LivenessTracker,
+    /// `None` if this node is not the leader.
+    pub(super) leading: Option<FailureDetector>,
+    /// Whether the leader has handled its timeouts, and its members have to be assessed.
+    is_tick_due: bool,
+}
+
+/// The agreed liveness of the members.
+impl Detector {
+    pub fn liveness(&self) -> &LivenessTracker {
+        &self.liveness
+    }
+
+    /// Returns the liveness changes that were committed since the last call, in order.
+    pub fn take_changes(&mut self) -> Vec<LivenessChange> {
+        std::mem::take(&mut self.liveness.changes)
+    }
+
+    /// Returns the index of the entry that reports this node instance as up. Returns `None` if the
+    /// instance is not up according to the liveness table, or if the node was removed.
+    pub fn fencing_token(&self, cx: &Context) -> Option<Index> {
+        if cx.raft.is_removed() {
+            return None;
+        }
+        let agreed = self.liveness.table.get(&cx.config.own.name)?;
+        (agreed.up && agreed.instance == cx.raft.me()).then_some(agreed.index)
+    }
+
+    /// Returns the liveness of all members at `index`. The entry must be committed, and not before
+    /// the end of the latest snapshot.
+    pub fn liveness_at(&self, cx: &Context, index: Index) -> LivenessTable {
+        assert!(index <= cx.raft.commit_index(), "the liveness at {index} is not committed");
+        if index == cx.raft.commit_index() {
+            return self.liveness.table.clone();
+        }
+        let snapshot = cx.raft.snapshots().latest();
+        let mut table = snapshot.map(|snapshot| snapshot.liveness.clone()).unwrap_or_default();
+        let covered = snapshot.map_or(Index(0), |snapshot| snapshot.id.index);
+        assert!(covered <= index, "the liveness at {index} is compacted up to {covered}");
+        for (at, update) in liveness_updates(&cx.raft, covered, index) {
+            table.apply(at, update);
+        }
+        table
+    }
+
+    /// Applies the liveness entries after `before` up to `index`, which are now committed. Returns
+    /// the fencing token of this node if any member has changed.
+    pub fn commit_liveness(
+        &mut self,
+        cx: &mut Context,
+        before: Index,
+        index: Index,
+        now: Time,
+    ) -> Option<Index> {
+        let updates = liveness_updates(&cx.raft, before, index);
+        let changes = self.liveness.commit(updates, cx.raft.me(), now);
+        self.on_liveness_changed(cx, changes)
+    }
+
+    /// Replaces the liveness of all members by the one in the latest snapshot. Returns the same as
+    /// `commit_liveness`.
+    pub fn restore_liveness(&mut self, cx: &mut Context) -> Option<Index> {
+        let snapshot = cx.raft.snapshots().latest();
+        let (table, members_index) = snapshot
+            .map(|snapshot| (snapshot.liveness.clone(), snapshot.members_index))
+            .unwrap_or_default();
+        let changes = self.liveness.restore(table, members_index);
+        self.update_first_entry(cx);
+        self.on_liveness_changed(cx, changes)
+    }
+
+    fn on_liveness_changed(&self, cx: &mut Context, changes: Vec<LivenessChange>) -> Option<Index> {
+        if changes.is_empty() {
+            return None;
+        }
+        self.update_first_entry(cx);
+        for change in changes {
+            cx.trace(TraceLevel::Changes, || TraceEvent::Liveness(change));
+        }
+        self.fencing_token(cx)
+    }
+
+    /// If this node is elected, the first entry of its term reports it as up.
+    fn update_first_entry(&self, cx: &mut Context) {
+        if cx.config.failure_timeout_us.is_some() {
+            let entry = self.liveness.entry_of_new_leader(&cx.config.own.name, cx.raft.me());
+            cx.raft.environment_mut().first_entry = InternalEntry::Liveness(entry);
+        }
+    }
+
+    /// Returns a function that returns the period in which this node suspects a member, because the
+    /// member is overdue. The period is valid until this node receives the next message. A leader
+    /// can suspect any member, and other nodes only the leader. A node that has lost contact with
+    /// the majority suspects no member.
+    pub fn suspicions(&self, cx: &Context, now: Time) -> impl Fn(NodeId) -> Option<Range<Time>> {
+        let contact_lost_at = cx
+            .raft
+            .quorum_at(now)
+            .zip(cx.config.failure_timeout_us)
+            .map(|(at, timeout_us)| at.plus(timeout_us + 1));
+        let overdue_after_us = overdue_after_us(expected_heartbeat_us(cx));
+        move |node_id| {
+            let silent_since = match cx.raft.leader_state().zip(self.leading.as_ref()) {
+                Some((leader, detector)) => {
+                    detector.silent_since(node_id, contact(leader, node_id))
+                }
+                None if cx.raft.leader() == Some(node_id) => cx.raft.timers().leader_heard_at,
+                None => None,
+            };
+            Some(silent_since?.plus(overdue_after_us + 1)..contact_lost_at?)
+        }
+    }
+}
+
+/// The leader.
+impl Detector {
+    /// Creates the detector of a new leader. The silence of the previous leader starts when this
+    /// node last heard from it, perhaps as a voter, and that of all other members now.
+    pub fn on_became_leader(
+        &mut self,
+        cx: &Context,
+        previous_leader: Option<(NodeId, Time)>,
+        now: Time,
+    ) {
+        assert!(self.leading.is_none(), "elected again without stepping down");
+        let mut detector =
+            FailureDetector::new(cx.config.failure_timeout_us, cx.config.raft.heartbeat_us, now);
+        let followers =
+            cx.raft.leader_state().into_iter().flat_map(|leader| leader.progress().keys());
+        for node_id in followers {
+            let led_until = previous_leader.filter(|(leader, _)| leader == node_id);
+            let silent_since =
+                led_until.map_or(now, |(_, at)| at.max(cx.heard_at(*node_id).unwrap_or(at)));
+            detector.set_silent_since(*node_id, silent_since);
+        }
+        self.leading = Some(detector);
+    }
+
+    pub fn on_stepped_down(&mut self) {
+        assert!(self.leading.is_some(), "steps down without having led");
+        (self.leading, self.is_tick_due) = (None, false);
+    }
+
+    /// Returns whether this node has been elected, and has not stepped down since.
+    pub fn is_leading(&self) -> bool {
+        self.leading.is_some()
+    }
+
+    /// Starts to watch new members, and gives them time to reply.
+    pub fn on_members_changed(&mut self, cx: &mut Context, members: &Membership, now: Time) {
+        let Some(detector) = &mut self.leading else { return };
+        for node_id in detector.set_members(members, cx.raft.me().node_id, now) {
+            // The node may have replied before it became a member.
+            let heard_at = cx.heard_at(node_id).unwrap_or_default();
+            if let Some(leader) = cx.raft.leader_state_mut() {
+                leader.on_member_added(node_id, heard_at, now);
+            }
+        }
+    }
+
+    /// Records that a follower has replied.
+    pub fn on_reply(&mut self, now: Time) {
+        if let Some(detector) = &mut self.leading {
+            detector.on_reply(now);
+        }
+    }
+
+    /// Records that a member has announced its stop.
+    pub fn on_stopping(&mut self, instance: NodeInstance, now: Time) {
+        if let Some(detector) = &mut self.leading {
+            detector.on_stopping(instance, now);
+        }
+    }
+
+    /// Records that the leader has handled its timeouts.
+    pub fn on_leader_ticked(&mut self) {
+        self.is_tick_due = self.leading.is_some();
+    }
+
+    /// Returns whether to call `tick`, once after each `on_leader_ticked`.
+    pub fn take_due_tick(&mut self) -> bool {
+        std::mem::take(&mut self.is_tick_due)
+    }
+
+    /// Returns when the members have to be assessed next.
+    pub fn deadline(&self) -> Option<Time> {
+        self.leading.as_ref().map(FailureDetector::deadline)
+    }
+
+    /// Assesses the members if this is due. Proposes nothing while the leader transfers its role.
+    pub fn tick(&mut self, cx: &mut Context, is_transferring: bool, now: Time) {
+        let (Some(leader), Some(members)) =
+            (cx.raft.leader_state(), Memberships::of(&cx.raft).current())
+        else {
+            return;
+        };
+
+        let Some(detector) = &mut self.leading else { return };
+        if now < detector.deadline() {
+            return;
+        }
+        let followers = members.members.iter().filter_map(|member| {
+            let node_id = member.node_id.filter(|id| leader.progress().contains_key(id))?;
+            let verified = cx.peers.by_node_id(node_id).and_then(|peer| peer.verified);
+            Some(MemberView {
+                node_id,
+                boot_id: verified.map(|instance| instance.boot_id),
+                is_voter: member.is_voter(),
+                contact: contact(leader, node_id),
+                agreed: self.liveness.table.get(&member.name),
+                up_since: self.liveness.up_since(&member.name),
+            })
+        });
+        let voters = members.voters().filter_map(|member| member.node_id);
+        let commit_index = cx.raft.commit_index();
+        let view = ClusterView {
+            members: followers.collect(),
+            acked: voters.map(|voter| (voter, leader.acked_seq(voter))).collect(),
+            majority: members.majority(),
+            quorum_at: leader.quorum_at(cx.raft.conf().expect("a leader has members"), now),
+            last_seq: leader.seq(),
+            commit_index,
+            may_propose: commit_index >= leader.term_start() && !is_transferring,
+            heartbeat_at: leader.heartbeat_at(),
+        };
+        assert!(view.members.len() == leader.progress().len(), "a follower is not a member");
+        let assessment = detector.assess(&view, now);
+        if !assessment.suspected.is_empty() {
+            let followers: Vec<NodeId> = leader.progress().keys().copied().collect();
+            let seq = cx.raft.send_heartbeats(&followers, now);
+            detector.on_confirming_round(&assessment.suspected, seq, now);
+        } else if !assessment.probes.is_empty() {
+            cx.raft.send_heartbeats(&assessment.probes, now);
+        }
+        for (member, entry) in assessment.entries {
+            if let Ok(index) = cx.raft.propose(Payload::Internal(InternalEntry::Liveness(entry))) {
+                detector.on_proposed(member, index);
+            }
+        }
+    }
+
+    /// Appends a liveness entry for each member that is up and has another node id in `next`. The
+    /// new membership alone would also take them down, but without counting the relapse.
+    pub fn declare_replaced_members_down(&self, cx: &mut Context, next: &Membership, now: Time) {
+        let Some(timeout_us) = cx.config.failure_timeout_us else { return };
+        for Member { name, node_id, .. } in &next.members {
+            let agreed = self.liveness.table.get(name).filter(|agreed| agreed.up);
+            if let Some(agreed) = agreed.filter(|agreed| *node_id != Some(agreed.instance.node_id))
+            {
+                let entry = agreed.down_entry(self.liveness.up_since(name), timeout_us, now);
+                let _ = cx.raft.propose(Payload::Internal(InternalEntry::Liveness(entry)));
+            }
+        }
+    }
+}
+
+/// Announces to the leader that this node stops now. Returns false if no other node leads.
+pub fn announce_stop(cx: &mut Context) -> bool {
+    let Some(leader) = cx.raft.leader().filter(|_| !cx.raft.leads()) else { return false };
+    let write = cx.raft.writes().cluster_gate();
+    cx.failure.is_none() && cx.send_after(write, Recipient::Node(leader), Message::Stopping)
+}
+
+/// Returns the heartbeat interval of the leader, or the own one if that is longer, in
+/// microseconds. They differ while a new config is rolled out. The interval of the leader is
+/// limited to the longest one that fits the own election timeout (`peers::settings`).
+pub fn expected_heartbeat_us(cx: &Context) -> u64 {
+    let leader = cx.raft.leader().and_then(|leader| cx.peers.by_node_id(leader));
+    let limit_us = cx.config.raft.election_timeout_us.0 / 2;
+    let of_leader_us = leader.map_or(0, |leader| leader.heartbeat_us.min(limit_us));
+    of_leader_us.max(cx.config.raft.heartbeat_us)
+}
+
+/// Returns the last reply of a follower.
+fn contact(leader: &Leader, member: NodeId) -> Contact {
+    let progress = leader.progress().get(&member);
+    progress.map_or(Contact::default(), |progress| Contact {
+        seq: progress.acked_seq,
+        at: progress.contact_at,
+    })
+}
+
+/// Returns the entries after `before` up to `index` that can change the liveness of members.
+fn liveness_updates(
+    raft: &Raft,
+    before: Index,
+    index: Index,
+) -> impl Iterator<Item = (Index, LivenessUpdate<'_>)> {
+    let log = raft.log();
+    assert!(before >= log.base_index(), "the entries after {before} are compacted");
+    assert!(index <= log.last_index(), "the entries up to {index} are not in the log");
+    log.internal_entries(before, index).filter_map(move |(at, entry)| match entry {
+        InternalEntry::Liveness(liveness) => {
+            let (_, members) = Memberships::of(raft).at(at)?;
+            Some((at, LivenessUpdate::Liveness(*liveness, members)))
+        }
+        InternalEntry::Members(members) => Some((at, LivenessUpdate::Membership(members))),
+        InternalEntry::Empty | InternalEntry::Tick(_) => None,
+    })
+}
+
+/// The leader's assessment of the other members.
 #[derive(Clone, Debug)]
 pub struct FailureDetector {
     /// Time without contact after which a member is declared down, in microseconds. `None` disables
@@ -75,7 +392,7 @@ pub struct FailureDetector {
     timeout_us: Option<u64>,
     heartbeat_us: u64,
     /// The health of all other members.
-    members: BTreeMap<NodeId, MemberHealth>,
+    pub(super) members: BTreeMap<NodeId, MemberHealth>,
     /// When to assess the members again.
     assess_at: Time,
     /// When the leader last suspended its reports, because the problem may be on its side.
@@ -88,7 +405,7 @@ pub struct FailureDetector {
 
 /// The health of one member, as seen by the leader.
 #[derive(Clone, Debug)]
-struct MemberHealth {
+pub(super) struct MemberHealth {
     /// The boot id of the member, or 0 while it is not verified. Replies to messages up to
     /// `booted_at_seq` may come from the previous boot.
     boot_id: BootId,
@@ -96,9 +413,9 @@ struct MemberHealth {
     /// The start of the silence if the member has not answered any message yet.
     silent_since: Time,
     /// Since when the member has been reachable without a gap of `failure_timeout`.
-    steady_since: Option<Time>,
+    pub(super) steady_since: Option<Time>,
     /// The heartbeat round that has to confirm its silence, and when it was sent.
-    confirming_round: Option<(u64, Time)>,
+    pub(super) confirming_round: Option<(u64, Time)>,
     /// The index of its uncommitted liveness entry.
     proposed: Option<Index>,
     /// When it announced that it stops.
@@ -165,7 +482,7 @@ pub struct Assessment {
 }
 
 /// The values that are the same for all members in one assessment.
-struct Context<'a> {
+struct AssessmentInput<'a> {
     view: &'a ClusterView<'a>,
     now: Time,
     timeout_us: u64,
@@ -265,7 +582,7 @@ impl FailureDetector {
             self.suspend(timeout_us, now);
         }
         let is_suspended = self.suspended_at.is_some_and(|at| now.since(at) < timeout_us);
-        let context = Context {
+        let context = AssessmentInput {
             view,
             now,
             timeout_us,
@@ -341,18 +658,6 @@ impl FailureDetector {
             self.suspended_at = Some(now);
         }
     }
-
-    /// A planted bug: forgets which suspicions wait for confirmation.
-    #[cfg(test)]
-    pub fn bug_forgets_confirming_rounds(&mut self) {
-        self.members.values_mut().for_each(|health| health.confirming_round = None);
-    }
-
-    /// A planted bug: forgets how long members have been reachable.
-    #[cfg(test)]
-    pub fn bug_forgets_steady_members(&mut self) {
-        self.members.values_mut().for_each(|health| health.steady_since = None);
-    }
 }
 
 /// Returns the silence after which a member is overdue, in microseconds. By then it has missed two
@@ -387,7 +692,7 @@ impl MemberHealth {
     }
 }
 
-impl Context<'_> {
+impl AssessmentInput<'_> {
     /// Assesses one member. Returns when it will be overdue, or suspected if it is not probed.
     /// Returns `None` if the probes or the next heartbeats determine when to assess it again.
     fn assess(

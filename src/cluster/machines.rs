@@ -3,49 +3,49 @@
 //!
 //! | rule | applied in |
 //! |---|---|
-//! | Both nodes warn | `hello` |
-//! | No snapshot is sent between the two, because the receiver could not restore it | `choose_snapshot` |
-//! | Voters that differ create no cluster | `membership::peers::bootstrap` |
-//! | A leader with a state machine gives a node without one no vote, and not the leadership | `membership_changes` |
-//! | A voter with a state machine does not elect a node without one | `raft_messages` |
+//! | Both nodes warn | `peers::handshake` |
+//! | No snapshot is sent between the two, because the receiver could not restore it | `snapshots` |
+//! | Voters that differ create no cluster | `bootstrap` |
+//! | A leader with a state machine gives a node without one no vote, and not the leadership | `members` |
+//! | A voter with a state machine does not elect a node without one | `Machines::blocks` |
 //!
 //! All nodes still exchange entries. So a learner needs no state machine, and a rolling restart can
 //! add one while no node needs a snapshot.
 
-use crate::cluster::peers::{Peer, PeerTable};
 use crate::raft::Raft;
 use crate::raft::message::RaftMessage;
 use crate::types::ids::NodeId;
 use crate::types::membership::{Member, Membership};
 
 use super::config::ClusterConfig;
+use super::peers::{Peer, PeerTable};
 
 /// Compares this node with its peers.
 #[derive(Clone, Copy)]
-pub(super) struct Machines<'a> {
+pub struct Machines<'a> {
     config: &'a ClusterConfig,
     peers: &'a PeerTable,
 }
 
 impl<'a> Machines<'a> {
-    pub(super) fn of(config: &'a ClusterConfig, peers: &'a PeerTable) -> Machines<'a> {
+    pub fn of(config: &'a ClusterConfig, peers: &'a PeerTable) -> Machines<'a> {
         Machines { config, peers }
     }
 
     /// Returns whether only one of this node and the peer has a state machine.
-    pub(super) fn differs(self, node_id: NodeId) -> bool {
+    pub fn differs(self, node_id: NodeId) -> bool {
         let theirs = self.peers.by_node_id(node_id).and_then(|peer| peer.has_machine);
         theirs.is_some_and(|theirs| theirs != self.config.has_machine)
     }
 
     /// Returns whether this node has a state machine, and the peer has none.
-    pub(super) fn is_missing_on(self, node_id: NodeId) -> bool {
+    pub fn is_missing_on(self, node_id: NodeId) -> bool {
         self.config.has_machine && self.differs(node_id)
     }
 
     /// Returns the warning about a peer that differs. Learners exchange no snapshots, so two of
     /// them may differ.
-    pub(super) fn warning(self, peer: &Peer) -> Option<String> {
+    pub fn warning(self, peer: &Peer) -> Option<String> {
         let (own, other) = (&self.config.own, &peer.node.name);
         if !self.differs(peer.verified?.node_id) || !own.voter && !peer.becomes_voter {
             return None;
@@ -61,7 +61,7 @@ impl<'a> Machines<'a> {
 
     /// Returns whether to drop a message, because it would make a node without a state machine the
     /// leader.
-    pub(super) fn blocks(
+    pub fn blocks(
         self,
         from: NodeId,
         message: &RaftMessage,

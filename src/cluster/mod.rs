@@ -1,12 +1,14 @@
-//! One node without I/O: it connects the Raft algorithm with the membership and the liveness of the
-//! cluster.
+//! One node without I/O: it connects the Raft algorithm with the identity of the peers, the
+//! members, the failure detector and the handovers, and defines the messages between nodes.
+//!
+//! May use: `types`, `raft`.
 //!
 //! ```text
-//!   receive(message) ──► verifies the sender ──┬─► membership
+//!   receive(message) ──► verifies the sender ──┬─► a topic
 //!                                              └─► raft.step ──► events ──┐
 //!   tick, propose, read, written ─────────────────► raft ─────► events ──┤
 //!                                                                         ▼
-//!   flush ◄── outbox ◄── messages with addresses ◄── membership, liveness react to the events
+//!   flush ◄── outbox ◄── messages with addresses ◄────────────────── topics react to the events
 //! ```
 //!
 //! The caller passes in all inputs that are available, then calls `flush` and processes the output
@@ -15,177 +17,118 @@
 //!
 //! [`Raft`] never calls this module. It returns events in the order in which they happened, and
 //! `process_events` handles them after each step, until there are none left. So a step is always
-//! complete before other modules react to it.
+//! complete before the topics react to it.
 //!
-//! # Modules
+//! # Topics
 //!
-//! - `config` contains the settings, `view` the functions that read the state, and `environment` the
-//!   inputs that describe the network and the program. `leader_duties` is the state of a leader,
-//!   and `followers` its data about each follower.
-//! - `raft_messages` shows the messages of the algorithm to the modules that extend it, and
-//!   `heartbeats` adds their fields.
-//! - `election_backoff` makes the timeouts longer if elections fail or replies are slow.
-//! - `check_quorum` lets a leader without a majority step down, and `heartbeat_filter` reduces its
-//!   heartbeats.
-//! - `proposals` forwards and appends commands, within the limits of `backlog`.
-//! - `snapshots` contains the inputs that concern snapshots. `log_retention` decides which entries
-//!   to keep after a snapshot. `choose_snapshot` decides which snapshot a follower gets. If it has a
-//!   `partial_snapshot` of another leader, `fetch_snapshot` provides the rest. `machine_index`
-//!   handles state machines with their own storage, and `latest_snapshot` the snapshots that cannot
-//!   be sent.
-//! - `hello` verifies other nodes, and `bootstrap` creates or joins the cluster. `log_summary`
-//!   describes the end and the members of a log.
-//! - `membership_changes` and `removal` carry out what `membership` decides. `memberships` finds
-//!   the names and addresses of the members in the log.
-//! - `handover` lets another voter lead, for example because `stalls` has detected that the disk or
-//!   the state machine hangs. `stop` ends the work of a node.
-//! - `failure_detection` connects the leader to the failure detector in `liveness`.
-//! - `disputes` verifies reported safety violations, and `lost_entries` replaces members whose
-//!   disks were reset.
-//! - `splits` detects that nodes which belong together are in different clusters. `machines`
-//!   decides what nodes with and without a state machine may do together.
-//! - `versions` raises the versions of the cluster after a rolling upgrade, and stops a node that
-//!   does not support them.
-//! - `message` defines the messages. `outbox` sends them when the state that they depend on is
-//!   durable. `ready` defines the output, and `trace` the events for the log of the program.
-//! - `input_error` contains the reasons why an input is rejected. `invariants` asserts what an
-//!   input must never change.
-//! - `warnings` reports problems that a person has to solve, and `failure` contains the reasons why
-//!   a node stops.
-
-pub mod backlog;
-pub mod detector;
-pub mod members;
-pub mod peers;
-pub mod ready;
-pub mod trace;
-pub mod wire;
+//! [`Cluster`] only routes inputs and events, and `view` reads its state. Each topic is one type with
+//! its state, its decisions and its messages. It receives the shared `context`, and never another
+//! topic: it returns a value, which `Cluster` passes on.
+//!
+//! | topic | decides |
+//! |---|---|
+//! | `peers` | which node instance has sent a message, and at which address it is |
+//! | `bootstrap` | when this node creates or joins a cluster |
+//! | `members` | the changes of the membership and of the versions of the cluster |
+//! | `detector` | which members are up |
+//! | `proposals` | whether the log has room for a command |
+//! | `snapshots` | which snapshot a follower gets |
+//! | `stalls` | whether the disk or the state machine hangs |
+//! | `handover` | when a leader gives up its role, and to which voter |
+//! | `lost_log` | what happens to a follower that has lost entries, and whether a violation is real |
+//! | `splits` | whether nodes that belong together are in different clusters |
+//! | `machines` | what nodes with and without a state machine may do together |
+//! | `diagnostics` | the warnings about elections and the config file |
+//!
+//! `wire` defines and encodes the messages, and holds them back until they may be sent.
 
 mod bootstrap;
-mod choose_snapshot;
 mod config;
-mod disputes;
-mod environment;
-mod failure;
-mod failure_detection;
-mod fetch_snapshot;
-mod followers;
+mod context;
+pub mod detector;
+pub mod diagnostics;
 mod handover;
-mod hello;
-mod input_error;
-mod leader_duties;
-mod log_summary;
-mod lost_entries;
-mod machine_index;
+mod lost_log;
 mod machines;
-mod membership_changes;
-mod memberships;
-#[cfg(test)]
-mod mutations;
-mod partial_snapshot;
-mod proposals;
-mod raft_messages;
-mod removal;
+pub mod members;
+pub mod peers;
+pub mod proposals;
 mod snapshots;
 mod splits;
 mod stalls;
-mod stop;
-#[cfg(test)]
-mod tests;
-mod versions;
+#[cfg(any(test, feature = "sim"))]
+pub mod testing;
 mod view;
-mod warnings;
+pub mod wire;
 
 use ::core::net::SocketAddr;
+use bytes::Bytes;
 
-use crate::cluster::peers::{BootstrapStatus, Peer, PeerTable, fingerprint};
-use crate::cluster::wire::message::{Envelope, Message};
-use crate::raft::event::RaftEvent;
+use crate::raft::environment::SendWindow;
+use crate::raft::event::{RaftEvent, Recipient};
 use crate::raft::message::RaftMessage;
-use crate::raft::write_tracker::WriteRequest;
-use crate::raft::{PersistedState, Raft, RaftReady, StateBefore, StepError, WriteBatch};
+use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
+use crate::raft::{PersistedState, Raft, RaftReady, StateBefore, StepError};
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
-use crate::types::liveness::LivenessTracker;
-use crate::types::membership::Membership;
+use crate::types::liveness::LivenessChange;
+use crate::types::membership::address::NodeAddress;
 use crate::types::rng::{Generators, Seed};
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
-use self::backlog::Backlog;
-use self::disputes::Disputes;
-use self::fetch_snapshot::SnapshotInTransit;
-use self::leader_duties::LeaderDuties;
-use self::memberships::Memberships;
-use self::ready::Ready;
-use self::removal::Removal;
+use self::bootstrap::{
+    Bootstrap, Join, confirm_majority, join_cluster, on_bootstrapped, send_bootstrap_record,
+    send_bootstrap_record_to_all,
+};
+use self::context::{Context, Memberships};
+use self::detector::{Detector, announce_stop};
+use self::diagnostics::Diagnostics;
+use self::diagnostics::trace::{TraceEvent, TraceLevel};
+use self::handover::Handover;
+use self::lost_log::LostLog;
+use self::members::removal::Removal;
+use self::members::versions::check_committed_versions;
+use self::members::{Members, has_valid_members};
+use self::peers::HelloOutcome;
+use self::peers::former_members::{check_member, check_vote_request};
+use self::peers::handshake::{
+    Handshake, answer_hello, challenge_peers, challenge_policy, check_envelope, find_sender,
+    verify_sender,
+};
+use self::peers::hints::{explain_refusal, forget_newer_log, on_membership_hint, on_newer_log};
+use self::proposals::Proposals;
+use self::snapshots::{Snapshots, check_received, into_saved, partial_snapshot_report};
 use self::splits::Splits;
-use self::stalls::StallDetector;
-use self::trace::{TraceEvent, TraceLevel};
-use self::warnings::ReportedProblems;
-use self::wire::outbox::Outbox;
+use self::stalls::Stalls;
+use self::wire::message::{ConfChangeRequest, Envelope, Hello, Message, Propose};
+use self::wire::outbox::Ready;
 
 pub use self::config::ClusterConfig;
-pub use self::failure::{Failure, ObsoleteLog};
-pub use self::input_error::InputError;
-pub use self::log_summary::summarize_lost_log;
-pub use self::memberships::stored_members;
-pub use self::snapshots::StoredPart;
+pub use self::diagnostics::failure::{Failure, InputError, ObsoleteLog};
+pub use self::peers::handshake::Sender;
+pub use self::peers::hints::summarize_lost_log;
 
-/// Time without contact after which a peer may have moved to another address, as a multiple of the
-/// longest election timeout.
-const MOVED_AFTER_TIMEOUTS: u64 = 10;
-/// The term in a message may be at most this much higher than that of this node. The limit is more
-/// than the number of elections in 20 years. Without it, a single forged message could use up all
-/// terms.
-const MAX_TERM_GAP: u64 = 1 << 32;
-
-/// The protocol state of one node.
-///
-/// Dereferences to its [`Raft`] state, for read access only. So all inputs of the algorithm pass
-/// through this module.
+/// One node of a cluster, without I/O. All inputs of its [`Raft`] state pass through this type.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub struct Cluster {
-    config: ClusterConfig,
-    /// The fingerprint of the voters in the config file.
-    voters_in_file: u64,
-    raft: Raft,
-    peers: PeerTable,
-    /// The latest membership, for comparison with the next. A snapshot can replace its entry.
-    last_members: Option<Membership>,
-    liveness: LivenessTracker,
-    /// `None` if this node is not the leader.
-    duties: Option<LeaderDuties>,
-    backlog: Backlog,
-    in_transit: Option<SnapshotInTransit>,
-    /// Size of the received snapshot parts that wait for the disk, in bytes. A part stays in memory
-    /// even if its transfer has ended, so this includes parts of earlier snapshots.
-    unstored_bytes: usize,
-    /// The last entry that the user's state machine had applied before this start. This entry is
-    /// committed.
-    machine_index: Index,
-    /// The last index of the log when the node started. A truncation lowers it.
-    recovered_index: Index,
-    stalls: StallDetector,
+    cx: Context,
+    handshake: Handshake,
+    bootstrap: Bootstrap,
+    members: Members,
     removal: Removal,
-    disputes: Disputes,
+    detector: Detector,
+    proposals: Proposals,
+    snapshots: Snapshots,
+    stalls: Stalls,
+    handover: Handover,
+    lost_log: LostLog,
     splits: Splits,
-    failure: Option<Failure>,
-    reported: ReportedProblems,
-    outbox: Outbox,
+    diagnostics: Diagnostics,
     /// Only for the assertion that `process_events` is not called recursively.
     is_processing_events: bool,
 }
 
-/// The sender of a message, according to the peer table.
-#[derive(Clone, Copy, Debug)]
-pub struct Sender {
-    /// The position of the peer whose verified instance has the sender's node id.
-    position: Option<usize>,
-    /// The address of the sender. `None` unless the sender is verified, belongs to this node's
-    /// cluster, and has addressed this node instance. Fragments are stored only if there is an
-    /// address. An uninitialized node sends the cluster id 0, and accepts any cluster id.
-    pub address: Option<SocketAddr>,
-}
-
+/// The main loop.
 impl Cluster {
     /// Creates a node with its persistent state. It does nothing before the first `tick`.
     pub fn new(
@@ -195,72 +138,33 @@ impl Cluster {
         seed: Seed,
         now: Time,
     ) -> Cluster {
-        let moved_after = config.raft.election_timeout_us.1 * MOVED_AFTER_TIMEOUTS;
-        let peers = PeerTable::new(
-            &config.own.name,
-            config.others.clone(),
-            moved_after,
-            config.append_bytes,
-            now,
-        );
         let me = NodeInstance { node_id: persisted.node_id, boot_id };
-        let generators = Generators::new(seed);
-        let raft = Raft::new(config.raft.clone(), me, persisted, generators, now);
-        let mut protocol = Cluster {
-            backlog: Backlog::new(config.unapplied, &raft),
-            recovered_index: raft.log().last_index(),
-            last_members: Memberships::of(&raft).current().cloned(),
-            splits: Splits::new(config.raft.election_timeout_us.1),
-            voters_in_file: fingerprint(config.others.iter().chain([&config.own])),
-            raft,
-            config,
-            peers,
-            liveness: LivenessTracker::default(),
-            duties: None,
-            in_transit: None,
-            unstored_bytes: 0,
-            machine_index: Index(0),
-            stalls: StallDetector::new(now),
+        let raft = Raft::new(config.raft.clone(), me, persisted, Generators::new(seed), now);
+        let cx = Context::new(config, raft, now);
+        let mut cluster = Cluster {
+            handshake: Handshake::default(),
+            bootstrap: Bootstrap::new(now),
+            members: Members::new(&cx),
             removal: Removal::default(),
-            disputes: Disputes::default(),
-            failure: None,
-            reported: ReportedProblems::new(now),
-            outbox: Outbox::default(),
+            detector: Detector::default(),
+            proposals: Proposals::new(&cx),
+            snapshots: Snapshots::new(&cx, now),
+            stalls: Stalls::new(now),
+            handover: Handover::default(),
+            lost_log: LostLog::default(),
+            splits: Splits::new(cx.config.raft.election_timeout_us.1),
+            diagnostics: Diagnostics::new(now),
             is_processing_events: false,
+            cx,
         };
-        if let Some(members) = &protocol.last_members {
-            protocol.peers.members_changed(None, members);
-        } else if let Some(lost) = protocol.config.lost_log.clone() {
-            // No node has the id 0, so the log of each verified peer replaces this one.
-            protocol.peers.set_newer_log(NodeId(0), lost);
-        }
-        protocol.keep_recovered_snapshot(now);
-        protocol.update_peers();
-        protocol.restore_liveness();
-        protocol.check_committed_versions();
-        protocol
+        cluster.restore_from_snapshot();
+        cluster
     }
 
     /// Finds the sender of a message in the peer table. The result is valid until the next input.
     #[inline]
     pub fn find_sender(&self, cluster: ClusterId, from: NodeInstance, to: NodeInstance) -> Sender {
-        let position = self.peers.verified_position(from.node_id);
-        let is_valid = |peer: &&Peer| {
-            let is_own_cluster = match cluster.0 {
-                0 => peer.is_uninitialized,
-                _ => self.raft.hard_state().cluster.is_none_or(|own| own == cluster),
-            };
-            to == self.raft.me() && is_own_cluster && peer.verified == Some(from)
-        };
-        let peer = position.map(|position| &self.peers()[position]).filter(is_valid);
-        Sender { position, address: peer.and_then(|peer| peer.address) }
-    }
-
-    /// Like `receive_from`, for a message whose sender has not been looked up yet.
-    #[cfg(test)]
-    pub fn receive(&mut self, envelope: Envelope, now: Time) -> Result<(), InputError> {
-        let sender = self.find_sender(envelope.cluster, envelope.from, envelope.to);
-        self.receive_from(sender, envelope, now)
+        find_sender(&self.cx, cluster, from, to)
     }
 
     /// Processes a message. An error is the reason why the content of the message was ignored. This
@@ -271,296 +175,88 @@ impl Cluster {
         envelope: Envelope,
         now: Time,
     ) -> Result<(), InputError> {
-        if self.failure.is_some() {
+        if self.cx.failure.is_some() {
             return Err(InputError::Failed);
         }
         self.process_events(now);
-        let before = StateBefore::of(&self.raft);
+        let before = StateBefore::of(&self.cx.raft);
         let result = self.route(sender, envelope, now);
         self.process_events(now);
-        before.check(&self.raft);
+        before.check(&self.cx.raft);
         result
-    }
-
-    /// Verifies the sender of a message and passes the message on.
-    fn route(&mut self, sender: Sender, envelope: Envelope, now: Time) -> Result<(), InputError> {
-        if self.is_foreign(envelope.cluster)
-            && let Some(members) = Memberships::of(&self.raft).current()
-            && let Some(text) = self.splits.on_foreign_message(&envelope, members, &self.peers, now)
-        {
-            self.warn(text);
-        }
-        if !matches!(envelope.message, Message::Hello(_)) {
-            self.verify(sender, &envelope, now)?;
-        }
-        if envelope.message.is_between_members() {
-            self.admit(&envelope, now)?;
-        }
-        let Envelope { cluster, from, to, message } = envelope;
-        match message {
-            Message::Raft(m) => self.on_raft_message(from, m, now)?,
-            Message::Propose(m) => self.on_propose(from.node_id, m)?,
-            Message::FetchChunk(m) => self.on_fetch_chunk(from.node_id, m, now)?,
-            Message::FetchChunkReply(m) => self.on_fetch_chunk_reply(from.node_id, m)?,
-            Message::LogLost(m) => self.on_log_lost(from.node_id, m, now)?,
-            Message::Hello(m) => self.on_hello(cluster, from, to, m, now)?,
-            Message::Bootstrapped(m) => self.on_bootstrapped(cluster, m, now)?,
-            Message::MembershipHint(m) => self.on_membership_hint(cluster, from.node_id, m)?,
-            Message::NewerLog(m) => self.on_newer_log(cluster, from.node_id, m)?,
-            Message::ConfChange(m) => self.on_conf_change(from, m, now)?,
-            Message::ConfChangeReply(m) => self.outbox.ready.changes.push(m),
-            Message::Removed(m) => self.on_removed(m, now),
-            Message::Stopping => {
-                if let Some(duties) = &mut self.duties {
-                    duties.detector.on_stopping(from, now);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that a verified instance of another node has sent the message to this instance.
-    fn verify(&mut self, sender: Sender, envelope: &Envelope, now: Time) -> Result<(), InputError> {
-        let (me, from, to) = (self.raft.me(), envelope.from, envelope.to);
-        if to != me {
-            // The sender does not know yet that this node has restarted.
-            if to.node_id == me.node_id {
-                self.peers.on_stale_boot_id(from, now);
-                self.challenge_sender(from, now);
-            }
-            return Err(InputError::WrongInstance);
-        }
-        if !sender.position.is_some_and(|position| self.peers.heard(position, from, now)) {
-            self.challenge_sender(from, now);
-            return Err(InputError::NotVerified);
-        }
-        // A node that is to be added can be verified with a copy of this node's log.
-        if from.node_id == me.node_id {
-            return Err(InputError::UnknownSender);
-        }
-        Ok(())
-    }
-
-    /// Checks that a message comes from a member of this node's cluster, and has a plausible term.
-    /// An uninitialized node joins the cluster of the sender.
-    fn admit(&mut self, envelope: &Envelope, now: Time) -> Result<(), InputError> {
-        let Envelope { cluster, from, message, .. } = envelope;
-        // A pre-vote must not change any state, so it does not make an uninitialized node join the
-        // cluster. The sender has sent the bootstrap record before it. A former member that had not
-        // joined the cluster before its removal must not join it either.
-        if self.raft.hard_state().cluster.is_none()
-            && matches!(message, Message::Raft(RaftMessage::PreVote(_)) | Message::Removed(_))
-        {
-            return Err(InputError::ForeignCluster);
-        }
-        let term = message.term();
-        if term.is_some_and(|term| term.0.saturating_sub(self.raft.term().0) > MAX_TERM_GAP) {
-            return Err(StepError::Malformed.into());
-        }
-        self.check_cluster(*cluster, now)?;
-        assert!(self.raft.hard_state().cluster == Some(*cluster), "a message of another cluster");
-        self.check_member(*from, message)?;
-        self.trace(TraceLevel::Messages, || TraceEvent::Message(format!("got {message:?}")));
-        Ok(())
-    }
-
-    /// Lets all modules react to what has happened in the Raft algorithm.
-    fn process_events(&mut self, now: Time) {
-        assert!(!self.is_processing_events, "process_events was called recursively");
-        self.is_processing_events = true;
-        self.update_removal();
-        loop {
-            while let Some(event) = self.raft.next_event() {
-                self.on_event(event, now);
-            }
-            // The detector assumes that all liveness entries up to the commit index are in the
-            // liveness table, so it must not run before all commits are processed. Otherwise it
-            // would propose the same change again.
-            match &mut self.duties {
-                Some(duties) if duties.is_tick_due => duties.is_tick_due = false,
-                _ => break,
-            }
-            self.drive_leadership_transfer(now);
-            self.tick_detector(now);
-        }
-        self.is_processing_events = false;
-    }
-
-    fn on_event(&mut self, event: RaftEvent, now: Time) {
-        match event {
-            RaftEvent::Message { to, message, write } => {
-                self.send_raft_message(write, to, message, now);
-            }
-            RaftEvent::ReadConfirmed(read) => self.outbox.ready.reads.push(read),
-            RaftEvent::Trace { term, role, trace } => self.on_raft_trace(term, role, trace),
-            RaftEvent::PreVoteStarted => {
-                // The voters must know the cluster before they vote. Then a majority of them can
-                // continue even if this node loses its log afterwards.
-                self.send_bootstrap_record_to_all();
-            }
-            RaftEvent::SlowReplies { reply_time_us } => self.report_slow_replies(reply_time_us),
-            RaftEvent::BecameLeader { previous_leader, is_transfer } => {
-                self.on_became_leader(previous_leader, is_transfer, now);
-            }
-            RaftEvent::SteppedDown => self.on_stepped_down(),
-            RaftEvent::HeartbeatsSent => {
-                self.search_sources(now);
-                self.renew_slow_transfers(now);
-                self.hand_over_if_stalled(now);
-                self.notify_removed();
-                self.replace_lost_logs(now);
-                self.drive_membership(now);
-                self.raise_versions(now);
-                self.report_silent_members(now);
-            }
-            RaftEvent::LeaderTicked => {
-                if let Some(duties) = &mut self.duties {
-                    duties.is_tick_due = true;
-                }
-            }
-            RaftEvent::FollowerReplied => {
-                self.drive_leadership_transfer(now);
-                if let Some(duties) = &mut self.duties {
-                    duties.detector.on_reply(now);
-                }
-            }
-            RaftEvent::ConfChanged(conf) => self.on_membership_changed(conf, now),
-            RaftEvent::Truncated(from) => {
-                self.recovered_index = self.recovered_index.min(from.previous());
-                let lowest = &mut self.outbox.ready.truncated;
-                *lowest = Some(lowest.map_or(from, |lowest| lowest.min(from)));
-            }
-            RaftEvent::Committed { before, index, is_conf_new } => {
-                self.commit_liveness(before, index, now);
-                if is_conf_new {
-                    self.check_committed_versions();
-                    self.on_members_committed();
-                    self.trace_removal();
-                }
-                self.step_down_without_vote(now);
-                self.drive_membership(now);
-            }
-            RaftEvent::SnapshotNeeded(follower) => self.on_snapshot_needed(follower, now),
-            RaftEvent::ChunkNeeded(chunk) => self.fetch_chunk(chunk),
-            RaftEvent::SnapshotInstalled => {
-                self.restore_liveness();
-                self.check_committed_versions();
-                self.trace_removal();
-            }
-            RaftEvent::ViolationReported { violation, leaders } => {
-                self.on_violation(violation, &leaders, now);
-            }
-            RaftEvent::TermsExhausted => self.fail(Failure::TermsExhausted),
-        }
     }
 
     /// Records that a write and all previous ones are complete.
     pub fn written(&mut self, number: WriteNumber, now: Time) {
         self.process_events(now);
-        self.raft.written(number, now);
-        self.stalls.disk_load.on_completed(number, now);
-        self.report_disk_stall(now);
+        self.cx.raft.written(number, now);
+        self.stalls.on_written(&mut self.cx, number, now);
         // The messages that waited for this write are sent before new ones.
-        self.outbox.on_written(|write| self.raft.writes().is_completed(write));
+        self.cx.outbox.on_written(|write| self.cx.raft.writes().is_completed(write));
         self.process_events(now);
     }
 
     /// Processes all timeouts that have expired.
     pub fn tick(&mut self, now: Time) {
-        if self.failure.is_some() {
+        if self.cx.failure.is_some() {
             return;
         }
         self.process_events(now);
-        let before = StateBefore::of(&self.raft);
+        let before = StateBefore::of(&self.cx.raft);
         self.update_stalls(now);
-        self.report_disk_stall(now);
-        self.raft.tick(now);
+        self.stalls.report_disk_stall(&mut self.cx, now);
+        self.cx.raft.tick(now);
         self.process_events(now);
         self.tick_peers(now);
         self.process_events(now);
-        before.check(&self.raft);
-    }
-
-    /// Handles the timeouts that concern the other nodes: challenges, host names, the bootstrap,
-    /// changes of the membership and warnings.
-    fn tick_peers(&mut self, now: Time) {
-        self.try_bootstrap(now);
-        let is_uninitialized = self.raft.hard_state().cluster.is_none();
-        if is_uninitialized && matches!(self.bootstrap_status(now), BootstrapStatus::Without(_)) {
-            self.peers.begin_round(&mut self.raft.random().local, now);
-        }
-        let leads = self.raft.leads();
-        self.peers.update_unlisted(Memberships::of(&self.raft).current().filter(|_| leads));
-        self.drive_membership(now);
-        self.process_events(now);
-        let policy = self.challenge_policy();
-        self.challenge_peers(policy, now);
-        self.outbox.ready.lookups.extend(self.peers.lookups_due(policy, now));
-        self.report_lost_voters(now);
-        if is_uninitialized {
-            self.report_bootstrap_wait(now);
-            self.check_awaited_versions();
-        } else {
-            self.forget_newer_log();
-            self.report_quorum_loss();
-            self.report_missing_majority(now);
-            self.report_config_drift(now);
-            self.leave_hopeless_cluster();
-        }
+        before.check(&self.cx.raft);
     }
 
     /// Returns when to call `tick` next if there is no other input.
     pub fn deadline(&self) -> Time {
-        if self.failure.is_some() {
+        let cx = &self.cx;
+        if cx.failure.is_some() {
             return Time(u64::MAX);
         }
-        let report_at = match self.raft.hard_state().cluster {
-            None => Some(self.reported.next_wait_log_at),
-            Some(_) => self.reported.config_check_at,
+        let report_at = match cx.raft.hard_state().cluster {
+            None => Some(self.bootstrap.deadline()),
+            Some(_) => self.diagnostics.deadline(),
         };
-        let heartbeat_us = self.config.raft.heartbeat_us;
-        let duties = self.duties.as_ref();
-        let conf_change_at = duties.and_then(|duties| duties.conf_changes.deadline(heartbeat_us));
-        let assess_at = duties.map(|duties| duties.detector.deadline());
-        let challenge_at = self.peers.deadline(self.challenge_policy());
-        [self.raft_deadline(), report_at, conf_change_at, assess_at, challenge_at]
-            .into_iter()
-            .flatten()
-            .fold(Time(u64::MAX), Time::min)
-    }
-
-    /// Returns the next timeout of the algorithm, of a resignation or of the disk.
-    fn raft_deadline(&self) -> Option<Time> {
-        let deadlines =
-            [self.raft.deadline(), self.resignation_deadline(), self.disk_stall_deadline()];
-        deadlines.into_iter().flatten().min()
+        let deadlines = [
+            cx.raft.deadline(),
+            self.handover.deadline(),
+            self.stalls.disk_stall_deadline(cx),
+            report_at,
+            self.members.deadline(cx),
+            self.detector.deadline(),
+            cx.peers.deadline(challenge_policy(cx, self.stalls.resumed_at())),
+        ];
+        deadlines.into_iter().flatten().fold(Time(u64::MAX), Time::min)
     }
 
     /// Stores all output since the last flush in `ready`, and drops the previous content of
     /// `ready`.
     pub fn flush(&mut self, now: Time, ready: &mut Ready) {
         self.process_events(now);
-        if self.failure.is_none() {
-            if let Some(duties) = &mut self.duties {
-                duties.needs_complete_snapshot = false;
-            }
-            let RaftReady { write, assembled } = self.raft.ready(now);
+        if self.cx.failure.is_none() {
+            self.snapshots.begin_flush();
+            let RaftReady { write, assembled } = self.cx.raft.ready(now);
             if let Some(write) = write {
-                self.stalls.disk_load.on_issued(write, now);
+                self.stalls.on_write_issued(write, now);
             }
-            (self.outbox.ready.write, self.outbox.ready.assembled) = (write, assembled);
+            (self.cx.outbox.ready.write, self.cx.outbox.ready.assembled) = (write, assembled);
             self.process_events(now);
-            self.release_unused_snapshot(now);
+            self.snapshots.release_unused_snapshot(now);
         } else {
-            self.outbox.drop_messages();
+            self.cx.outbox.drop_messages();
         }
-        self.outbox.take(ready);
+        self.cx.outbox.take(ready);
         assert!(
-            self.duties.is_some() == self.raft.leads(),
-            "only a leader has the duties of a leader"
+            self.detector.is_leading() == self.cx.raft.leads(),
+            "a change of the role was missed"
         );
-        let awaited = self.outbox.awaiting_write.front().map(|(write, _)| *write);
-        let is_late = awaited.is_some_and(|write| self.raft.writes().is_completed(write));
+        let awaited = self.cx.outbox.awaiting_write.front().map(|(write, _)| *write);
+        let is_late = awaited.is_some_and(|write| self.cx.raft.writes().is_completed(write));
         assert!(!is_late, "a message still waits for {awaited:?}, which is complete");
     }
 
@@ -572,8 +268,8 @@ impl Cluster {
         self.process_events(now);
         // If the node's own vote is a majority, it becomes the leader and has another entry to
         // write.
-        while self.failure.is_none()
-            && let Some(write) = self.raft.next_write(now)
+        while self.cx.failure.is_none()
+            && let Some(write) = self.cx.raft.next_write(now)
         {
             self.written(write.number, now);
             first = first.into_iter().chain(write.from).min();
@@ -583,41 +279,563 @@ impl Cluster {
         first
     }
 
-    /// Returns the content of a write, taken from the current state.
-    pub fn record(&self, write: &WriteRequest) -> WriteBatch {
-        let entries = match write.from {
-            Some(from) => self.raft.log().from(from).map(|(_, entry)| entry.clone()).collect(),
-            None => Vec::new(),
-        };
-        let hard = write.hard.then(|| self.raft.hard_state().clone());
-        let install = self.raft.snapshots().latest().filter(|_| write.install).cloned();
-        assert!(install.is_some() == write.install, "no snapshot has replaced the log");
-        let base = self.raft.log().base_index();
-        assert!(write.from.is_none_or(|from| from > base), "{write:?} needs entries up to {base}");
-        let is_base = install.as_ref().is_none_or(|snapshot| snapshot.id.index == base);
-        assert!(is_base, "the installed snapshot does not end at {base}, where the log starts");
-        WriteBatch { number: write.number, hard, from: write.from, entries, install }
+    /// Records that the state machine has applied the log up to `index`.
+    pub fn applied(&mut self, index: Index) {
+        if index > self.cx.raft.last_applied() {
+            self.proposals.on_applied(index);
+            self.handover.on_machine_progress(self.stalls.has_diverged());
+        }
+        self.cx.raft.applied(index);
+    }
+}
+
+/// Requests of the clients of this node, and its stop.
+impl Cluster {
+    /// Appends a command of this node's own clients to the log and returns its index.
+    pub fn propose(&mut self, command: Bytes) -> Result<Index, InputError> {
+        let is_paused = self.pauses_proposals();
+        self.proposals.propose(&mut self.cx, command, is_paused)
+    }
+
+    /// Appends commands of this node's clients to the log, or sends them to the leader.
+    pub fn propose_all(&mut self, propose: Propose) -> bool {
+        let is_paused = self.pauses_proposals();
+        self.proposals.propose_all(&mut self.cx, propose, is_paused)
+    }
+
+    /// Appends the cluster time in microseconds to the log.
+    pub fn tick_cluster_time(&mut self, time_us: u64) {
+        self.proposals.tick_cluster_time(&mut self.cx, time_us);
     }
 
     /// Like [`Raft::read`], but returns false if this node has failed.
     pub fn read(&mut self, id: u64, now: Time) -> bool {
-        let is_accepted = self.failure.is_none() && self.raft.read(id);
+        let is_accepted = self.cx.failure.is_none() && self.cx.raft.read(id);
         self.process_events(now);
         is_accepted
     }
 
-    /// Records that the state machine has applied the log up to `index`.
-    pub fn applied(&mut self, index: Index) {
-        if index > self.raft.last_applied() {
-            self.backlog.on_applied(index);
-            self.on_machine_progress();
-        }
-        self.raft.applied(index);
+    /// Requests a change on behalf of a client of this node.
+    pub fn change(&mut self, request: ConfChangeRequest, now: Time) -> bool {
+        self.process_events(now);
+        let is_sent = self.members.request(&mut self.cx, request, self.handover.status(now), now);
+        self.process_events(now);
+        is_sent
     }
 
-    /// Stops this node and logs the reason.
-    fn fail(&mut self, failure: Failure) {
-        self.warn(failure.to_string());
-        self.failure.get_or_insert(failure);
+    /// Prepares the stop of this node. A leader starts to transfer the leadership. Returns the time
+    /// at which the node stops at the latest, or `None` if it can stop immediately, because it is
+    /// not the leader or no other node can take over.
+    pub fn resign(&mut self, now: Time) -> Option<Time> {
+        if self.cx.failure.is_some() {
+            return None;
+        }
+        let requested = self.members.requested_transfer(&self.cx);
+        let stops_at = self.handover.start_resignation(&mut self.cx, requested, now);
+        self.process_events(now);
+        stops_at
+    }
+
+    /// Announces to the leader that this node stops now.
+    pub fn announce_stop(&mut self, now: Time) -> bool {
+        self.process_events(now);
+        announce_stop(&mut self.cx)
+    }
+
+    /// Returns the state that a restart would find if all writes were complete.
+    pub fn into_saved(self) -> PersistedState {
+        into_saved(self.cx)
+    }
+}
+
+/// Snapshots.
+impl Cluster {
+    /// Uses a snapshot that this node has written to compact the log.
+    pub fn compact(&mut self, snapshot: Snapshot, now: Time) {
+        // Events can refer to entries that the snapshot covers.
+        self.process_events(now);
+        self.cx.raft.add_snapshot(snapshot, now);
+        self.process_events(now);
+    }
+
+    /// Replaces the log by a snapshot that was received and decoded (see [`Raft::install`]).
+    pub fn install(&mut self, snapshot: Snapshot, now: Time) -> Result<(), InputError> {
+        check_received(&self.cx, &snapshot)?;
+        // Events can refer to entries that the snapshot replaces.
+        self.process_events(now);
+        let result = self.cx.raft.install(snapshot);
+        self.process_events(now);
+        Ok(result?)
+    }
+
+    /// Continues to receive a snapshot after a restart. Its first `stored` bytes are on the disk.
+    pub fn resume_receiving(&mut self, id: SnapshotMeta, stored: u64) {
+        self.cx.raft.snapshots_mut().incoming = Some(SnapshotReceiver::resumed(id, stored));
+    }
+
+    /// Drops the received data of this snapshot.
+    pub fn stop_receiving(&mut self, id: SnapshotMeta) {
+        self.cx.raft.snapshots_mut().incoming.take_if(|receiver| receiver.id() == id);
+    }
+
+    /// Takes the next received part of a snapshot, if it has at least `min_bytes` or is the last
+    /// one.
+    pub fn take_snapshot_part(&mut self, min_bytes: usize) -> Option<SnapshotPart> {
+        self.snapshots.take_snapshot_part(&mut self.cx, min_bytes)
+    }
+
+    /// Records that a part of this length no longer waits for the disk.
+    pub fn on_part_stored(&mut self, bytes: usize) {
+        self.snapshots.on_part_stored(&mut self.cx, bytes);
+    }
+
+    /// Stops all transfers of a snapshot that cannot be read, and releases its file.
+    pub fn on_unreadable_snapshot(&mut self, id: SnapshotMeta) -> bool {
+        self.snapshots.on_unreadable_snapshot(&mut self.cx, id)
+    }
+}
+
+/// Inputs that describe the network and the program.
+impl Cluster {
+    /// Selects the events for the log of the program.
+    pub fn set_trace_level(&mut self, level: TraceLevel) {
+        self.cx.raft.environment_mut().trace_level = level;
+    }
+
+    /// Replaces the windows of all members.
+    pub fn set_send_windows(&mut self, windows: impl IntoIterator<Item = (NodeId, SendWindow)>) {
+        let current = &mut self.cx.raft.environment_mut().send_windows;
+        current.clear();
+        current.extend(windows);
+    }
+
+    /// Records that all messages that arrived before `at` have been received.
+    ///
+    /// If the process was suspended, the next messages may have waited in a socket buffer for a
+    /// long time. So the last contact to their senders counts from the latest `at`, not from the
+    /// time at which the messages are processed. Timeouts start when a message is processed,
+    /// because more messages may be waiting.
+    pub fn caught_up(&mut self, at: Time) {
+        self.cx.peers.caught_up(at);
+        self.cx.raft.environment_mut().caught_up_at = self.cx.peers.caught_up_at();
+    }
+
+    /// Records the IP addresses of a host name that `Ready::lookups` contained. An empty list means
+    /// that the name cannot be resolved.
+    pub fn resolved(&mut self, name: &NodeAddress, addresses: Vec<SocketAddr>) {
+        self.cx.peers.on_resolved(name, addresses);
+        self.cx.update_links();
+    }
+
+    /// Sets the maximum size of the entries in an append to an address, in bytes, or removes it.
+    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: Option<usize>) {
+        self.cx.peers.set_append_bytes(address, bytes);
+        self.cx.update_links();
+    }
+
+    /// Sets the number of entries that may wait for the state machine, according to its speed.
+    pub fn set_pace(&mut self, entries: u64) {
+        self.proposals.set_pace(entries);
+    }
+
+    /// Records the last entry that the user's state machine had applied before this start.
+    pub fn set_machine_index(&mut self, index: Index) {
+        self.snapshots.set_machine_index(index);
+    }
+
+    /// Records since when the state machine has been working without a result.
+    pub fn set_machine_busy_since(&mut self, since: Option<Time>) {
+        self.stalls.set_machine_busy_since(since);
+    }
+
+    /// Records whether the state of this node differs from that of the majority.
+    pub fn set_diverged(&mut self, has_diverged: bool) {
+        self.stalls.set_diverged(has_diverged);
+    }
+
+    /// Records the number of syncs that the log has completed since the start.
+    pub fn set_log_syncs(&mut self, count: u64, now: Time) {
+        self.stalls.set_log_syncs(count, now);
+    }
+
+    /// Adds a warning to the log of the program.
+    pub fn warn(&mut self, text: String) {
+        self.cx.warn(text);
+    }
+
+    /// Returns the liveness changes that were committed since the last call, in order. Does not
+    /// include changes that a snapshot contains.
+    pub fn take_liveness_changes(&mut self) -> Vec<LivenessChange> {
+        self.detector.take_changes()
+    }
+}
+
+/// Routes messages.
+impl Cluster {
+    /// Verifies the sender of a message and passes the message on.
+    fn route(&mut self, sender: Sender, envelope: Envelope, now: Time) -> Result<(), InputError> {
+        self.splits.on_message(&mut self.cx, &envelope, now);
+        if !matches!(envelope.message, Message::Hello(_)) {
+            verify_sender(&mut self.cx, sender, &envelope, now)?;
+        }
+        if envelope.message.is_between_members() {
+            self.admit(&envelope, now)?;
+        }
+        let Envelope { cluster, from, to, message } = envelope;
+        let (cx, node_id) = (&mut self.cx, from.node_id);
+        match message {
+            Message::Raft(m) => self.on_raft_message(from, m, now)?,
+            Message::Propose(m) => {
+                let is_paused = self.pauses_proposals();
+                self.proposals.on_propose(&mut self.cx, node_id, m, is_paused)?;
+            }
+            Message::FetchChunk(m) => self.snapshots.on_fetch_chunk(cx, node_id, m, now)?,
+            Message::FetchChunkReply(m) => self.snapshots.on_fetch_chunk_reply(cx, node_id, m)?,
+            Message::LogLost(m) => self.lost_log.on_log_lost(cx, node_id, m, now)?,
+            Message::Hello(m) => self.on_hello(cluster, from, to, &m, now)?,
+            Message::Bootstrapped(m) => {
+                if let Some(join) = on_bootstrapped(cx, cluster, m)? {
+                    self.join(join, now);
+                    self.cx.raft.reset_election_timer(now);
+                }
+            }
+            Message::MembershipHint(m) => on_membership_hint(cx, cluster, node_id, m)?,
+            Message::NewerLog(m) => on_newer_log(cx, cluster, node_id, m)?,
+            Message::ConfChange(m) => {
+                self.members.on_conf_change(cx, from, m, self.handover.status(now), now)?;
+            }
+            Message::ConfChangeReply(m) => cx.outbox.ready.changes.push(m),
+            Message::Removed(m) => {
+                if self.removal.on_removed(cx, m, now) {
+                    self.process_events(now);
+                    self.removal.trace_removal(&mut self.cx);
+                }
+            }
+            Message::Stopping => self.detector.on_stopping(from, now),
+        }
+        Ok(())
+    }
+
+    /// Checks that a message comes from a member of this node's cluster. An uninitialized node joins
+    /// the cluster of the sender: other nodes send it such messages only if their membership
+    /// contains its node id.
+    fn admit(&mut self, envelope: &Envelope, now: Time) -> Result<(), InputError> {
+        let Envelope { cluster, from, message, .. } = envelope;
+        check_envelope(&self.cx, envelope)?;
+        if self.cx.raft.hard_state().cluster.is_none() {
+            self.join(Join { cluster: *cluster, record: None }, now);
+        }
+        assert!(
+            self.cx.raft.hard_state().cluster == Some(*cluster),
+            "a message of another cluster"
+        );
+        check_member(&mut self.cx, *from, message)?;
+        self.cx.trace(TraceLevel::Messages, || TraceEvent::Message(format!("got {message:?}")));
+        Ok(())
+    }
+
+    fn on_hello(
+        &mut self,
+        cluster: ClusterId,
+        from: NodeInstance,
+        to: NodeInstance,
+        hello: &Hello,
+        now: Time,
+    ) -> Result<(), InputError> {
+        let cx = &mut self.cx;
+        let outcome = self.handshake.on_hello(cx, cluster, from, to, hello, now)?;
+        if let HelloOutcome::Verified { peer, is_new, .. } = outcome {
+            if is_new {
+                self.handover.on_restart(from.node_id);
+                self.snapshots.on_restart(from.node_id);
+            }
+            send_bootstrap_record(cx, peer);
+            self.lost_log.resolve_dispute(cx, from.node_id, hello, is_new, now);
+        }
+        let confirms_lost_log = self.lost_log.replaces_lost_log(cx, from.node_id, now);
+        answer_hello(cx, from, hello, outcome, confirms_lost_log, self.stalls.resumed_at(), now)?;
+        self.try_bootstrap(now);
+        // This comes last, because it may change the peers and their positions.
+        let is_verified_now = matches!(outcome, HelloOutcome::Verified { .. });
+        if is_verified_now && self.cx.raft.hard_state().cluster.is_some() {
+            self.drive_members(now);
+            self.bootstrap.leave_hopeless_cluster(&mut self.cx);
+        }
+        Ok(())
+    }
+
+    /// Passes the message of a verified member to the algorithm. The topics read a reply only after
+    /// the algorithm has validated it.
+    fn on_raft_message(
+        &mut self,
+        from: NodeInstance,
+        mut message: RaftMessage,
+        now: Time,
+    ) -> Result<(), StepError> {
+        self.update_stalls(now);
+        let (cx, node_id) = (&mut self.cx, from.node_id);
+        if cx.machines().blocks(node_id, &message, &cx.raft, || cx.members()) {
+            return Ok(());
+        }
+        match &mut message {
+            RaftMessage::PreVote(request) => {
+                explain_refusal(cx, node_id, request);
+                if let Some(leader) = cx.raft.leader_state_mut() {
+                    leader.contact_soon(node_id, now);
+                }
+            }
+            RaftMessage::RequestVote(request) => check_vote_request(cx, node_id, request),
+            RaftMessage::AppendEntries(append) => {
+                self.lost_log.on_entries_received();
+                if !has_valid_members(append, cx.raft.hard_state().cluster) {
+                    return Err(StepError::Malformed);
+                }
+            }
+            RaftMessage::InstallSnapshot(_) => self.lost_log.on_entries_received(),
+            _ => {}
+        }
+        match message {
+            RaftMessage::AppendEntriesReply(reply) => {
+                cx.raft.step(from, RaftMessage::AppendEntriesReply(reply.clone()), now)?;
+                self.lost_log.check_append_reply(cx, node_id, &reply, now);
+            }
+            RaftMessage::HeartbeatReply(reply) => {
+                cx.raft.step(from, RaftMessage::HeartbeatReply(reply.clone()), now)?;
+                self.lost_log.record_acknowledged(cx, node_id, &reply);
+                self.handover.on_heartbeat_reply(cx, node_id, &reply);
+                self.snapshots.forget_unneeded_reports(cx, node_id, reply.term);
+            }
+            RaftMessage::InstallSnapshotReply(reply) => {
+                cx.raft.step(from, RaftMessage::InstallSnapshotReply(reply.clone()), now)?;
+                self.snapshots.record_partial_snapshot(cx, node_id, &reply);
+            }
+            _ => cx.raft.step(from, message, now)?,
+        }
+        Ok(())
+    }
+
+    /// Shows a message of the algorithm to the topics that read or extend it, and sends it when the
+    /// write is complete. Drops the message if the recipient is not verified.
+    fn send_raft_message(
+        &mut self,
+        write: WriteNumber,
+        to: Recipient,
+        mut message: RaftMessage,
+        now: Time,
+    ) {
+        let cx = &mut self.cx;
+        match &mut message {
+            RaftMessage::Heartbeat(m) => self.snapshots.complete_heartbeat(cx, m),
+            RaftMessage::HeartbeatReply(m) => m.stalled = self.stalls.is_machine_stalled(now),
+            RaftMessage::AppendEntries(m) => self.lost_log.record_append(cx, to.node_id(), m),
+            RaftMessage::AppendEntriesReply(m) => {
+                if let Some(report) = partial_snapshot_report(cx, m) {
+                    cx.send_after(write, to, RaftMessage::InstallSnapshotReply(report).into());
+                }
+            }
+            RaftMessage::InstallSnapshot(m) => _ = self.snapshots.mark_in_transit(cx, m.id, now),
+            _ => {}
+        }
+        cx.send_after(write, to, message.into());
+    }
+}
+
+/// Routes events and timeouts.
+impl Cluster {
+    /// Lets the topics react to what has happened in the Raft algorithm.
+    fn process_events(&mut self, now: Time) {
+        assert!(!self.is_processing_events, "process_events was called recursively");
+        self.is_processing_events = true;
+        self.removal.update_removal(&mut self.cx);
+        loop {
+            while let Some(event) = self.cx.raft.next_event() {
+                self.on_event(event, now);
+            }
+            // The detector assumes that all liveness entries up to the commit index are in the
+            // liveness table, so it must not run before all commits are processed. Otherwise it
+            // would propose the same change again.
+            if !self.detector.take_due_tick() {
+                break;
+            }
+            self.drive_leadership_transfer(now);
+            let is_transferring =
+                self.members.is_transferring(&self.cx.raft, self.handover.status(now));
+            self.detector.tick(&mut self.cx, is_transferring, now);
+        }
+        self.is_processing_events = false;
+    }
+
+    fn on_event(&mut self, event: RaftEvent, now: Time) {
+        let cx = &mut self.cx;
+        match event {
+            RaftEvent::Message { to, message, write } => {
+                self.send_raft_message(write, to, message, now)
+            }
+            RaftEvent::ReadConfirmed(read) => cx.outbox.ready.reads.push(read),
+            RaftEvent::Trace { term, role, trace } => cx.on_raft_trace(term, role, trace),
+            RaftEvent::PreVoteStarted => send_bootstrap_record_to_all(cx),
+            RaftEvent::SlowReplies { reply_time_us } => {
+                self.diagnostics.report_slow_replies(cx, reply_time_us)
+            }
+            RaftEvent::BecameLeader { previous_leader, is_transfer } => {
+                self.detector.on_became_leader(cx, previous_leader, now);
+                self.handover =
+                    Handover::new(&cx.raft, is_transfer, self.stalls.problems(cx, now), now);
+                self.snapshots.on_became_leader(cx);
+            }
+            RaftEvent::SteppedDown => {
+                self.detector.on_stepped_down();
+                self.handover = Handover::default();
+                self.proposals.on_stepped_down();
+                self.snapshots.on_stepped_down();
+                self.lost_log.on_stepped_down();
+                self.members.on_stepped_down(cx);
+            }
+            RaftEvent::HeartbeatsSent => self.on_heartbeats_sent(now),
+            RaftEvent::LeaderTicked => self.detector.on_leader_ticked(),
+            RaftEvent::FollowerReplied => {
+                self.drive_leadership_transfer(now);
+                self.detector.on_reply(now);
+            }
+            RaftEvent::ConfChanged(conf) => {
+                let members = self.members.on_membership_changed(cx, conf);
+                self.lost_log.retain_members(&members);
+                self.handover.retain_members(&members);
+                self.snapshots.retain_members(&members);
+                self.detector.on_members_changed(cx, &members, now);
+            }
+            RaftEvent::Truncated(from) => {
+                self.members.on_truncated(from);
+                let lowest = &mut cx.outbox.ready.truncated;
+                *lowest = Some(lowest.map_or(from, |lowest| lowest.min(from)));
+            }
+            RaftEvent::Committed { before, index, is_conf_new } => {
+                self.on_committed(before, index, is_conf_new, now)
+            }
+            RaftEvent::SnapshotNeeded(follower) => {
+                self.snapshots.on_snapshot_needed(cx, follower, now)
+            }
+            RaftEvent::ChunkNeeded(chunk) => self.snapshots.fetch_chunk(cx, chunk),
+            RaftEvent::SnapshotInstalled => {
+                self.restore_from_snapshot();
+                self.removal.trace_removal(&mut self.cx);
+            }
+            RaftEvent::ViolationReported { violation, leaders } => {
+                self.lost_log.on_violation(cx, violation, &leaders, now)
+            }
+            RaftEvent::TermsExhausted => cx.fail(Failure::TermsExhausted),
+        }
+    }
+
+    fn on_heartbeats_sent(&mut self, now: Time) {
+        let cx = &mut self.cx;
+        self.snapshots.search_sources(cx, now);
+        self.snapshots.renew_slow_transfers(cx, now);
+        let (problems, requested) =
+            (self.stalls.problems(cx, now), self.members.requested_transfer(cx));
+        let blocks_others = self.proposals.wait_for_machine(&cx.raft);
+        self.handover.hand_over_if_stalled(cx, problems, blocks_others, requested, now);
+        self.members.notify_removed(cx);
+        self.lost_log.replace_lost_logs(cx, now);
+        self.drive_members(now);
+        self.members.raise_versions(&mut self.cx, self.handover.status(now), now);
+        self.splits.report_silent_members(&mut self.cx, now);
+    }
+
+    fn on_committed(&mut self, before: Index, index: Index, is_conf_new: bool, now: Time) {
+        let cx = &mut self.cx;
+        if let Some(up_since) = self.detector.commit_liveness(cx, before, index, now) {
+            self.snapshots.check_machine_index(cx, up_since);
+        }
+        if is_conf_new {
+            check_committed_versions(cx);
+            self.members.on_members_committed(cx);
+            self.removal.trace_removal(cx);
+        }
+        if cx.raft.must_hand_over() {
+            // A client may wait for the removal of this leader.
+            self.members.drive_conf_change(cx, self.handover.status(now), now);
+            let requested = self.members.requested_transfer(cx);
+            self.handover.step_down_without_vote(cx, requested, now);
+        }
+        self.drive_members(now);
+    }
+
+    /// Passes the latest snapshot to the topics, at the start or after it has replaced the log.
+    fn restore_from_snapshot(&mut self) {
+        if let Some(up_since) = self.detector.restore_liveness(&mut self.cx) {
+            self.snapshots.check_machine_index(&mut self.cx, up_since);
+        }
+        check_committed_versions(&mut self.cx);
+    }
+
+    /// Handles the timeouts that concern the other nodes: challenges, host names, the bootstrap,
+    /// changes of the membership and warnings.
+    fn tick_peers(&mut self, now: Time) {
+        self.try_bootstrap(now);
+        let cx = &mut self.cx;
+        confirm_majority(cx, now);
+        cx.peers.update_unlisted(Memberships::of(&cx.raft).current().filter(|_| cx.raft.leads()));
+        self.drive_members(now);
+        self.process_events(now);
+        let (cx, resumed_at) = (&mut self.cx, self.stalls.resumed_at());
+        challenge_peers(cx, resumed_at, now);
+        self.diagnostics.report_lost_voters(cx, resumed_at, now);
+        if cx.raft.hard_state().cluster.is_none() {
+            self.bootstrap.report_bootstrap_wait(cx, now);
+            self.bootstrap.check_awaited_versions(cx);
+        } else {
+            forget_newer_log(cx);
+            self.diagnostics.report_quorum_loss(cx);
+            self.diagnostics.report_missing_majority(cx, resumed_at, now);
+            self.diagnostics.report_config_drift(cx, now);
+            self.bootstrap.leave_hopeless_cluster(cx);
+        }
+    }
+
+    fn try_bootstrap(&mut self, now: Time) {
+        if let Some(join) = self.bootstrap.try_bootstrap(&mut self.cx, now) {
+            self.join(join, now);
+            // All nodes know that there is no leader, so it would be useless to wait for the
+            // election timeout.
+            self.cx.raft.campaign(now);
+            self.process_events(now);
+        }
+    }
+
+    fn join(&mut self, join: Join, now: Time) {
+        let (cluster, is_new) = (join.cluster, self.cx.raft.hard_state().cluster.is_none());
+        join_cluster(&mut self.cx, join);
+        self.process_events(now);
+        if is_new {
+            self.cx.trace(TraceLevel::Changes, || TraceEvent::Joined(cluster));
+        }
+    }
+
+    fn drive_members(&mut self, now: Time) {
+        let cx = &mut self.cx;
+        if let Some(change) = self.members.drive(cx, self.handover.status(now), now) {
+            if change.is_replacement {
+                self.detector.declare_replaced_members_down(cx, &change.next, now);
+            }
+            self.members.change_members(cx, change);
+        }
+    }
+
+    /// Continues a leadership transfer, because the next leader may have caught up by now.
+    fn drive_leadership_transfer(&mut self, now: Time) {
+        let (cx, handover) = (&mut self.cx, self.handover.status(now));
+        let has_target = self.members.requested_transfer(cx).target.is_some();
+        if has_target || self.members.is_transferring(&cx.raft, handover) {
+            self.members.drive_conf_change(cx, handover, now);
+            self.handover.drive_resignation(cx, now);
+        }
+    }
+
+    /// Passes the stalls and the backlog to the algorithm, before each Raft message and each tick.
+    fn update_stalls(&mut self, now: Time) {
+        let is_behind = self.proposals.is_behind(&self.cx.raft);
+        self.stalls.update(&mut self.cx, is_behind, self.handover.deadline(), now);
+        self.proposals.update_limit(&mut self.cx.raft);
     }
 }

@@ -1,36 +1,208 @@
 //! Proposals: client commands on their way into the leader's log. Other nodes forward their
-//! commands to the leader (thesis §6.2), which accepts them while its log has room (`backlog`).
+//! commands to the leader (thesis §6.2), which accepts them while its log has room.
 //!
-//! The protocol does not interpret a command. A command that is sent again has the same bytes, so
+//! This module does not interpret a command. A command that is sent again has the same bytes, so
 //! the leader finds it in its log. It does not append the command again if the first copy is not
 //! committed yet, or if the sender does not have the first copy yet. Otherwise the sender has a
 //! reason: its session has refused the first copy.
 //!
 //! The leader searches only the end of its log. If it appends a command twice, the client's session
 //! ignores the second copy.
+//!
+//! # The backlog
+//!
+//! The backlog is the part of the log that the state machine has not applied yet.
+//!
+//! A snapshot covers only applied entries, so the other ones cannot be compacted. Without a limit,
+//! a slow state machine would let memory and disk usage grow for as long as the load lasts.
+//!
+//! - A leader accepts no proposals while it is at the limit. Its own clients use free space
+//!   immediately, but other nodes have to send their proposals again. So these may exceed the limit
+//!   by a quarter. The leader's own clients may do so while they have less than their share.
+//! - A follower at twice the limit accepts no entries and reports this in its heartbeat replies.
+//!   The leader continues without it. If the leader compacts its log in the meantime, the follower
+//!   gets a snapshot. If the follower is needed for a majority, the cluster slows down to its
+//!   speed.
+//!
+//! The log that a node has recovered at its start does not count for the second limit, because it is
+//! in memory anyway. It can be long if the state is large.
+//!
+//! A voter that would accept no proposals waits once before it starts an election, so that another
+//! voter can become the leader.
+//!
+//! A follower rejects entries only while its state machine has committed entries to apply. So it
+//! never waits for a commit that itself depends on the follower.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::raft::StepError;
 use crate::raft::log::Log;
 use crate::raft::progress::Progress;
+use crate::raft::{Raft, StepError};
 use crate::types::ids::{Index, NodeId};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::limit::Limit;
 use crate::types::log_entry::Payload;
 
-use super::backlog::Proposer;
+use super::context::Context;
+use super::diagnostics::failure::InputError;
 use super::wire::message::{Message, Propose};
-use super::{Cluster, InputError};
 
 /// Number of entries at the end of the log in which committed duplicates are found.
 const RECENT_ENTRIES: Limit<u64> = Limit::new(65_536, 1..=20);
 
+/// Appends or forwards commands. If `is_paused` is true, a leader accepts none, so that the next
+/// leader can receive its whole log.
+#[derive(Clone, Debug)]
+pub struct Proposals {
+    backlog: Backlog,
+    duplicate_filter: DuplicateFilter,
+    /// The index of this leader's last entry with the cluster time, or 0.
+    last_tick: Index,
+}
+
+impl Proposals {
+    pub fn new(cx: &Context) -> Proposals {
+        let backlog = Backlog::new(cx.config.unapplied, &cx.raft);
+        Proposals { backlog, duplicate_filter: DuplicateFilter::default(), last_tick: Index(0) }
+    }
+
+    pub fn on_stepped_down(&mut self) {
+        (self.duplicate_filter, self.last_tick) = Default::default();
+    }
+
+    /// Records that the state machine has applied the log up to `index`.
+    pub fn on_applied(&mut self, index: Index) {
+        self.backlog.on_applied(index);
+    }
+
+    /// Decides whether this node accepts entries as a follower. Must be called before each Raft
+    /// message and each tick.
+    pub fn update_limit(&self, raft: &mut Raft) {
+        raft.environment_mut().is_log_full = self.backlog.is_log_full(raft);
+    }
+
+    /// Returns whether this node would accept no proposals if it were the leader, because it has to
+    /// apply many committed entries.
+    pub fn is_behind(&self, raft: &Raft) -> bool {
+        raft.last_applied() < raft.applicable() && self.backlog.leader_limit().is_reached_by(raft)
+    }
+
+    /// Returns whether commands or ticks wait for the state machine of this leader.
+    pub fn wait_for_machine(&self, raft: &Raft) -> bool {
+        // The next tick waits until the first entry of the term and the last tick are applied.
+        let awaited = raft.leader_state().map(|leader| leader.term_start().max(self.last_tick));
+        self.is_behind(raft) || awaited.is_some_and(|index| raft.last_applied() < index)
+    }
+
+    /// Sets the number of entries that may wait for the state machine, according to its speed. A
+    /// leader at this limit accepts no proposals, so that its clients get their replies in time.
+    pub fn set_pace(&mut self, entries: u64) {
+        self.backlog.pace = entries;
+    }
+
+    /// Appends a command of this node's own clients to the log and returns its index. The next
+    /// `flush` sends it to the followers. Fails if this node is not the leader, or if it currently
+    /// accepts no proposals.
+    pub fn propose(
+        &mut self,
+        cx: &mut Context,
+        command: Bytes,
+        is_paused: bool,
+    ) -> Result<Index, InputError> {
+        if cx.failure.is_some() {
+            return Err(InputError::Failed);
+        }
+        self.check_room(cx, Proposer::Leader, is_paused)?;
+        self.backlog.on_accepted(Proposer::Leader);
+        Ok(cx.raft.propose(Payload::Client(command))?)
+    }
+
+    /// Appends commands of this node's clients to the log, or sends them to the leader. Returns
+    /// false if this node has failed, cannot reach a leader, or is the leader and accepts no more
+    /// proposals. Only in the last case, it may have appended some of the commands.
+    pub fn propose_all(&mut self, cx: &mut Context, propose: Propose, is_paused: bool) -> bool {
+        match cx.raft.leader().filter(|_| cx.failure.is_none()) {
+            Some(leader) if cx.raft.leads() => {
+                self.on_propose(cx, leader, propose, is_paused).is_ok()
+            }
+            Some(leader) => cx.send(leader, Message::Propose(propose)),
+            None => false,
+        }
+    }
+
+    /// Appends the cluster time in microseconds to the log. Does nothing if this node is not the
+    /// leader, or has not applied its previous tick.
+    pub fn tick_cluster_time(&mut self, cx: &mut Context, time_us: u64) {
+        if cx.failure.is_none()
+            && cx.raft.last_applied() >= self.last_tick
+            && let Ok(index) = cx.raft.propose(Payload::Internal(InternalEntry::Tick(time_us)))
+        {
+            self.last_tick = index;
+        }
+    }
+
+    /// Returns whether this node is the leader and accepts proposals of its own clients.
+    pub fn has_room(&self, cx: &Context, is_paused: bool) -> bool {
+        self.check_room(cx, Proposer::Leader, is_paused).is_ok()
+    }
+
+    /// Returns an error unless this node is the leader and accepts another proposal.
+    fn check_room(
+        &self,
+        cx: &Context,
+        proposer: Proposer,
+        is_paused: bool,
+    ) -> Result<(), StepError> {
+        let followers = cx.raft.leader_state().ok_or(StepError::NotLeader)?.progress().len() as u64;
+        if is_paused || !self.backlog.has_room(&cx.raft, followers, proposer) {
+            return Err(StepError::Full);
+        }
+        Ok(())
+    }
+
+    /// Appends the commands of another node, or those of `propose_all`, until the log is full. The
+    /// sender repeats the others.
+    pub fn on_propose(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        m: Propose,
+        is_paused: bool,
+    ) -> Result<(), StepError> {
+        let proposer =
+            if from == cx.raft.me().node_id { Proposer::Leader } else { Proposer::OtherNode };
+        let result = m.operations.into_iter().try_for_each(|command| {
+            self.check_room(cx, proposer, is_paused)?;
+            if !m.retry || !self.is_duplicate(cx, from, &command) {
+                self.backlog.on_accepted(proposer);
+                cx.raft.propose(Payload::Client(command))?;
+            }
+            Ok(())
+        });
+        let last_index = cx.raft.log().last_index();
+        if let Some(leader) = cx.raft.leader_state_mut() {
+            leader.on_forwarded(from, last_index);
+        }
+        result
+    }
+
+    /// Returns whether the log contains this command, and `from` still has to receive or commit it.
+    fn is_duplicate(&mut self, cx: &Context, from: NodeId, command: &Bytes) -> bool {
+        let Some(leader) = cx.raft.leader_state() else {
+            return false;
+        };
+        let commit_index = cx.raft.commit_index();
+        let match_index = leader.progress().get(&from).map(Progress::match_index);
+        let known = match_index.map_or(commit_index, |index| index.min(commit_index));
+        self.duplicate_filter.contains(command, cx.raft.log(), commit_index, known)
+    }
+}
+
 /// Finds commands in the leader's log. Updated only when a duplicate is possible.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DuplicateFilter {
+struct DuplicateFilter {
     /// The last command with each checksum.
     by_checksum: BTreeMap<u32, Index>,
     /// The last entry that was inspected.
@@ -63,108 +235,106 @@ impl DuplicateFilter {
     }
 }
 
-impl Cluster {
-    /// Appends a command of this node's own clients to the log and returns its index. The next
-    /// `flush` sends it to the followers. Fails if this node is not the leader, or if it currently
-    /// accepts no proposals.
-    pub fn propose(&mut self, command: Bytes) -> Result<Index, InputError> {
-        if self.failure.is_some() {
-            return Err(InputError::Failed);
+/// The size of the backlog at which a leader stops accepting proposals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BacklogLimit {
+    pub entries: u64,
+    /// Their size in bytes.
+    pub bytes: usize,
+}
+
+impl BacklogLimit {
+    /// The limit of real nodes: more than any network or disk has in flight.
+    pub const DEFAULT: BacklogLimit = BacklogLimit { entries: 262_144, bytes: 32 * 1024 * 1024 };
+
+    fn is_reached_by(self, raft: &Raft) -> bool {
+        unapplied_entries(raft) >= self.entries || raft.unapplied_bytes() >= self.bytes
+    }
+}
+
+/// The node whose client has sent a command, as seen by the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Proposer {
+    Leader,
+    OtherNode,
+}
+
+/// Decides whether the log of a node may grow.
+#[derive(Clone, Debug)]
+struct Backlog {
+    limit: BacklogLimit,
+    /// Number of entries that the state machine of a leader can apply in time.
+    pace: u64,
+    /// The entries that were recovered at the start, until all of them are applied.
+    recovered: BacklogLimit,
+    recovered_last: Index,
+    /// Number of proposals that this leader has recently accepted from its own clients, and from
+    /// those of all other nodes.
+    accepted_own: u64,
+    accepted_others: u64,
+}
+
+impl Backlog {
+    /// Creates the limits of a node that has just started.
+    fn new(limit: BacklogLimit, raft: &Raft) -> Backlog {
+        let (entries, bytes) = (unapplied_entries(raft), raft.unapplied_bytes());
+        Backlog {
+            limit,
+            pace: u64::MAX,
+            recovered: BacklogLimit { entries, bytes },
+            recovered_last: raft.log().last_index(),
+            accepted_own: 0,
+            accepted_others: 0,
         }
-        self.check_room(Proposer::Leader)?;
-        self.backlog.on_accepted(Proposer::Leader);
-        Ok(self.raft.propose(Payload::Client(command))?)
     }
 
-    /// Appends commands of this node's clients to the log, or sends them to the leader. Returns
-    /// false if this node has failed, cannot reach a leader, or is the leader and accepts no more
-    /// proposals. Only in the last case, it may have appended some of the commands.
-    pub fn propose_all(&mut self, propose: Propose) -> bool {
-        match self.raft.leader().filter(|_| self.failure.is_none()) {
-            Some(leader) if self.raft.leads() => self.on_propose(leader, propose).is_ok(),
-            Some(leader) => self.send(leader, Message::Propose(propose)),
-            None => false,
+    /// Records that the state machine has applied the log up to `index`.
+    fn on_applied(&mut self, index: Index) {
+        if index >= self.recovered_last {
+            self.recovered = BacklogLimit { entries: 0, bytes: 0 };
         }
     }
 
-    /// Appends the cluster time in microseconds to the log. Does nothing if this node is not the
-    /// leader, or has not applied its previous tick.
-    pub fn tick_cluster_time(&mut self, time_us: u64) {
-        let Some(duties) = self.duties.as_mut().filter(|_| self.failure.is_none()) else { return };
-        if self.raft.last_applied() >= duties.last_tick
-            && let Ok(index) = self.raft.propose(Payload::Internal(InternalEntry::Tick(time_us)))
-        {
-            duties.last_tick = index;
+    /// Returns whether a leader with this number of followers has room for another proposal.
+    fn has_room(&self, raft: &Raft, followers: u64, proposer: Proposer) -> bool {
+        let BacklogLimit { mut entries, mut bytes } = self.leader_limit();
+        // The share of the leader's clients is the average of those of the other nodes.
+        if proposer == Proposer::OtherNode || self.accepted_own * followers < self.accepted_others {
+            entries = entries.saturating_add(entries / 4 + 1);
+            bytes = bytes.saturating_add(bytes / 4);
+        }
+        !BacklogLimit { entries, bytes }.is_reached_by(raft)
+    }
+
+    /// Records that this leader has accepted a proposal.
+    fn on_accepted(&mut self, proposer: Proposer) {
+        match proposer {
+            Proposer::Leader => self.accepted_own += 1,
+            Proposer::OtherNode => self.accepted_others += 1,
+        }
+        if self.accepted_own + self.accepted_others > self.leader_limit().entries {
+            // Older proposals count less and less.
+            self.accepted_own /= 2;
+            self.accepted_others /= 2;
         }
     }
 
-    /// Returns the version of this node's program.
-    pub fn own_program_version(&self) -> u32 {
-        self.config.versions.program
+    /// Returns the limit for a leader, which depends on the speed of its state machine.
+    fn leader_limit(&self) -> BacklogLimit {
+        BacklogLimit { entries: self.limit.entries.min(self.pace), ..self.limit }
     }
 
-    /// Sets the number of entries that may wait for the state machine, according to its speed. A
-    /// leader at this limit accepts no proposals, so that its clients get their replies in time.
-    pub fn set_pace(&mut self, entries: u64) {
-        self.backlog.pace = entries;
+    /// Returns whether this node has reached the limit of a follower.
+    fn is_log_full(&self, raft: &Raft) -> bool {
+        let entries = 2 * self.limit.entries + self.recovered.entries;
+        let bytes = 2 * self.limit.bytes + self.recovered.bytes;
+        BacklogLimit { entries, bytes }.is_reached_by(raft)
     }
+}
 
-    /// Returns whether this node is the leader and accepts proposals of its own clients.
-    pub fn has_room(&self) -> bool {
-        self.check_room(Proposer::Leader).is_ok()
-    }
-
-    /// Returns whether this leader appends neither commands nor ticks, so that the next leader can
-    /// receive its whole log (thesis §3.10).
-    pub fn pauses_proposals(&self) -> bool {
-        self.duties.as_ref().is_some_and(|duties| duties.pauses_proposals)
-    }
-
-    #[cfg(test)]
-    pub fn pause_proposals(&mut self, pauses: bool) {
-        self.duties.as_mut().expect("the node leads").pauses_proposals = pauses;
-    }
-
-    /// Returns an error unless this node is the leader and accepts another proposal.
-    fn check_room(&self, proposer: Proposer) -> Result<(), StepError> {
-        let followers =
-            self.raft.leader_state().ok_or(StepError::NotLeader)?.progress().len() as u64;
-        if self.pauses_proposals() || !self.backlog.has_room(&self.raft, followers, proposer) {
-            return Err(StepError::Full);
-        }
-        Ok(())
-    }
-
-    /// Appends the commands of another node, or those of `propose_all`, until the log is full. The
-    /// sender repeats the others.
-    pub(super) fn on_propose(&mut self, from: NodeId, m: Propose) -> Result<(), StepError> {
-        let proposer =
-            if from == self.raft.me().node_id { Proposer::Leader } else { Proposer::OtherNode };
-        let result = m.operations.into_iter().try_for_each(|command| {
-            self.check_room(proposer)?;
-            if !m.retry || !self.is_duplicate(from, &command) {
-                self.backlog.on_accepted(proposer);
-                self.raft.propose(Payload::Client(command))?;
-            }
-            Ok(())
-        });
-        let last_index = self.raft.log().last_index();
-        if let Some(leader) = self.raft.leader_state_mut() {
-            leader.on_forwarded(from, last_index);
-        }
-        result
-    }
-
-    /// Returns whether the log contains this command, and `from` still has to receive or commit it.
-    fn is_duplicate(&mut self, from: NodeId, command: &Bytes) -> bool {
-        let (Some(leader), Some(duties)) = (self.raft.leader_state(), &mut self.duties) else {
-            return false;
-        };
-        let commit_index = self.raft.commit_index();
-        let match_index = leader.progress().get(&from).map(Progress::match_index);
-        let known = match_index.map_or(commit_index, |index| index.min(commit_index));
-        duties.duplicate_filter.contains(command, self.raft.log(), commit_index, known)
-    }
+/// Returns the number of entries that the state machine has not applied yet, committed or not.
+fn unapplied_entries(raft: &Raft) -> u64 {
+    raft.log().last_index().0.saturating_sub(raft.last_applied().0)
 }
 
 #[cfg(test)]

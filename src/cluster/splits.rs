@@ -13,12 +13,13 @@
 //!
 //! A sign expires when it is not repeated, so the node is ready again soon after the cause is gone.
 
-use crate::cluster::peers::PeerTable;
 use crate::raft::leader::Leader;
 use crate::raft::message::RaftMessage;
 use crate::types::ids::{NodeId, Term, Time};
 use crate::types::membership::Membership;
 
+use super::context::{Context, Memberships};
+use super::peers::PeerTable;
 use super::wire::message::{Envelope, Message};
 
 /// Minimum time after which a sign expires, in microseconds. It spans several challenges.
@@ -31,7 +32,7 @@ const MIN_SILENCE_US: u64 = 3_000_000;
 
 /// The signs of another cluster that the peer table does not contain.
 #[derive(Clone, Debug)]
-pub(super) struct Splits {
+pub struct Splits {
     expiry_us: u64,
     silence_us: u64,
     stranger: Option<Stranger>,
@@ -56,7 +57,7 @@ impl Stranger {
 
 impl Splits {
     /// `election_timeout_us` is the longest election timeout.
-    pub(super) fn new(election_timeout_us: u64) -> Splits {
+    pub fn new(election_timeout_us: u64) -> Splits {
         Splits {
             expiry_us: MIN_EXPIRY_US.max(election_timeout_us),
             silence_us: MIN_SILENCE_US.max(election_timeout_us),
@@ -66,7 +67,7 @@ impl Splits {
     }
 
     /// Returns the names of the nodes of another cluster that make this node unready.
-    pub(super) fn others(&self, peers: &PeerTable, now: Time) -> Vec<String> {
+    pub fn others(&self, peers: &PeerTable, now: Time) -> Vec<String> {
         let is_recent = |at: Time| now.since(at) < self.expiry_us;
         let mut names = peers.names(|peer| peer.foreign_voter_at().is_some_and(is_recent));
         let stranger =
@@ -75,9 +76,29 @@ impl Splits {
         names
     }
 
+    /// Warns if a message shows that an unknown node belongs to another cluster.
+    pub fn on_message(&mut self, cx: &mut Context, envelope: &Envelope, now: Time) {
+        if cx.is_foreign(envelope.cluster)
+            && let Some(members) = cx.members()
+            && let Some(text) = self.on_foreign_message(envelope, members, &cx.peers, now)
+        {
+            cx.warn(text);
+        }
+    }
+
+    /// Warns if this node leads, and a silent member may have created a cluster of its own.
+    pub fn report_silent_members(&mut self, cx: &mut Context, now: Time) {
+        if let Some(leader) = cx.raft.leader_state()
+            && let Some(members) = Memberships::of(&cx.raft).current()
+            && let Some(text) = self.check_silent_members(leader, members, &cx.peers, now)
+        {
+            cx.warn(text);
+        }
+    }
+
     /// Records a message of another cluster if its sender is unknown. Returns a warning once for
     /// each series of such messages.
-    pub(super) fn on_foreign_message(
+    fn on_foreign_message(
         &mut self,
         envelope: &Envelope,
         members: &Membership,
@@ -120,7 +141,7 @@ impl Splits {
 
     /// Returns a warning about a member that has become silent, and may have created a cluster of
     /// its own. Warns once for each silence.
-    pub(super) fn check_silent_members(
+    fn check_silent_members(
         &mut self,
         leader: &Leader,
         members: &Membership,

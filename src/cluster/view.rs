@@ -1,123 +1,214 @@
-//! Functions that read the state of the protocol. For the state of the algorithm, see
-//! `raft/view.rs`.
+//! The functions that read the state of [`Cluster`].
+
+use std::ops::Range;
 
 use ::core::net::SocketAddr;
 
-use crate::cluster::peers::Peer;
+use crate::raft::write_tracker::WriteRequest;
+use crate::raft::{Raft, WriteBatch};
 use crate::types::ids::{Index, NodeId, Time};
+use crate::types::liveness::LivenessTable;
 use crate::types::membership::Membership;
+use crate::types::snapshot::SnapshotMeta;
 
 use super::Cluster;
-use super::failure::{Failure, ObsoleteLog};
-use super::machines::Machines;
-use super::memberships::Memberships;
-use crate::raft::Raft;
+use super::bootstrap::bootstrap_wait;
+use super::context::Memberships;
+use super::detector::expected_heartbeat_us;
+use super::diagnostics::failure::{Failure, ObsoleteLog};
+use super::diagnostics::majority_lost;
+use super::diagnostics::trace::BootstrapWait;
+use super::peers::Peer;
 
 impl Cluster {
+    /// Returns the state of the algorithm.
     pub fn raft(&self) -> &Raft {
-        &self.raft
+        &self.cx.raft
     }
 
     /// Returns the memberships in the log.
     pub fn memberships(&self) -> Memberships<'_> {
-        Memberships::of(&self.raft)
+        self.cx.memberships()
     }
 
     /// Returns the membership in the latest entry that contains one, committed or not.
     pub fn members(&self) -> Option<&Membership> {
-        self.memberships().current()
+        self.cx.members()
     }
 
-    /// Returns the committed membership and the index of its entry, as far as this node knows.
-    /// After a start, the node does not know what is committed. Most or all of its log is, so the
-    /// result is then the latest membership with which the node started.
-    pub fn members_agreed(&self) -> Option<(Index, &Membership)> {
-        let index = self.raft.commit_index().max(self.recovered_index);
-        self.memberships().at(index.max(self.raft.confs().first_index()))
+    /// Returns the name of the node with this node id, if it is known.
+    pub fn known_name(&self, node_id: NodeId) -> Option<&str> {
+        self.cx.known_name(node_id)
     }
 
-    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
-    pub fn unapplied_commits(&self) -> u64 {
-        self.raft.applicable().0.saturating_sub(self.raft.last_applied().0)
-    }
-
-    /// Returns the names of the nodes that should belong to this cluster, but belong to another one.
-    pub fn split_from(&self, now: Time) -> Vec<String> {
-        self.splits.others(&self.peers, now)
-    }
-
-    pub(super) fn machines(&self) -> Machines<'_> {
-        Machines::of(&self.config, &self.peers)
-    }
-
-    pub fn peers(&self) -> &[Peer] {
-        self.peers.peers()
-    }
-
-    /// Returns the address of the current leader, if another node leads.
-    pub fn leader_address(&self) -> Option<SocketAddr> {
-        self.peers.by_node_id(self.raft.leader()?)?.address
-    }
-
-    /// Returns when this node last had contact with a majority, directly or through its leader.
-    pub fn quorum_at(&self, now: Time) -> Option<Time> {
-        self.raft.quorum_at(now)
-    }
-
-    #[cfg(test)]
-    pub fn set_quorum_at(&mut self, at: Time) {
-        self.raft.last_quorum_at = Some(at);
+    /// Returns the name of a node for log lines, or its node id if the name is unknown.
+    pub fn name_of(&self, node_id: NodeId) -> String {
+        self.cx.name_of(node_id)
     }
 
     /// Returns when this node last heard from a peer. Returns `None` if the node id of the peer is
     /// not verified.
     pub fn heard_at(&self, node_id: NodeId) -> Option<Time> {
-        self.peers.by_node_id(node_id).and_then(|peer| peer.heard_at)
+        self.cx.heard_at(node_id)
+    }
+
+    /// Returns the committed membership and the index of its entry, as far as this node knows.
+    pub fn members_agreed(&self) -> Option<(Index, &Membership)> {
+        self.members.agreed(&self.cx)
+    }
+
+    pub fn peers(&self) -> &[Peer] {
+        self.cx.peers.peers()
+    }
+
+    /// Returns the address of the current leader, if another node leads.
+    pub fn leader_address(&self) -> Option<SocketAddr> {
+        self.cx.peers.by_node_id(self.cx.raft.leader()?)?.address
     }
 
     /// Returns whether no peer at this address has sent a message for the longest election timeout.
     pub fn is_silent(&self, address: SocketAddr, now: Time) -> bool {
-        let timeout_us = self.config.raft.election_timeout_us.1;
-        !self.peers().iter().any(|peer| peer.is_active_at(address, timeout_us, now))
+        let timeout_us = self.cx.config.raft.election_timeout_us.1;
+        !self.cx.peers.peers().iter().any(|peer| peer.is_active_at(address, timeout_us, now))
     }
 
-    /// Returns the name of the node with this node id, if it is known.
-    pub fn known_name(&self, node_id: NodeId) -> Option<&str> {
-        if node_id == self.raft.me().node_id {
-            return Some(&self.config.own.name);
-        }
-        let peer = self.peers.by_node_id(node_id).map(|peer| peer.node.name.as_str());
-        let member = self.members().and_then(|members| members.member(node_id));
-        peer.or(member.map(|member| member.name.as_str()))
+    /// Returns when this node last had contact with a majority, directly or through its leader.
+    pub fn quorum_at(&self, now: Time) -> Option<Time> {
+        self.cx.raft.quorum_at(now)
     }
 
-    /// Returns the name of a node for log lines, or its node id if the name is unknown.
-    pub fn name_of(&self, node_id: NodeId) -> String {
-        self.known_name(node_id).map_or_else(|| node_id.to_string(), str::to_string)
+    /// Returns the number of entries that the state machine can apply now, but has not applied yet.
+    pub fn unapplied_commits(&self) -> u64 {
+        self.cx.raft.applicable().0.saturating_sub(self.cx.raft.last_applied().0)
     }
 
     /// Returns the reason why this node has stopped.
     pub fn failure(&self) -> Option<&Failure> {
-        self.failure.as_ref()
+        self.cx.failure.as_ref()
     }
 
     /// Returns the reason why the log of this node is obsolete. The node then has to continue with
     /// an empty log and a new node id.
     pub fn obsolete_log(&self) -> Option<&ObsoleteLog> {
-        match &self.failure {
+        match &self.cx.failure {
             Some(Failure::LogObsolete(reason)) => Some(reason),
             _ => None,
         }
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub fn backlog_limit(&self) -> super::backlog::BacklogLimit {
-        self.config.unapplied
+    /// Returns the version of this node's program.
+    pub fn own_program_version(&self) -> u32 {
+        self.cx.config.versions.program
     }
 
-    /// Returns the number of messages that wait for a write.
-    #[cfg(any(test, feature = "sim"))]
-    pub fn awaiting_write_len(&self) -> usize {
-        self.outbox.awaiting_write.len()
+    /// Returns the content of a write, taken from the current state.
+    pub fn record(&self, write: &WriteRequest) -> WriteBatch {
+        let entries = match write.from {
+            Some(from) => self.cx.raft.log().from(from).map(|(_, entry)| entry.clone()).collect(),
+            None => Vec::new(),
+        };
+        let hard = write.hard.then(|| self.cx.raft.hard_state().clone());
+        let install = self.cx.raft.snapshots().latest().filter(|_| write.install).cloned();
+        assert!(install.is_some() == write.install, "no snapshot has replaced the log");
+        let base = self.cx.raft.log().base_index();
+        assert!(write.from.is_none_or(|from| from > base), "{write:?} needs entries up to {base}");
+        let is_base = install.as_ref().is_none_or(|snapshot| snapshot.id.index == base);
+        assert!(is_base, "the installed snapshot does not end at {base}, where the log starts");
+        WriteBatch { number: write.number, hard, from: write.from, entries, install }
+    }
+
+    /// Returns the names of the nodes that should belong to this cluster, but belong to another one.
+    pub fn split_from(&self, now: Time) -> Vec<String> {
+        self.splits.others(&self.cx.peers, now)
+    }
+
+    /// Returns whether this node is receiving or storing this snapshot.
+    pub fn is_receiving(&self, id: SnapshotMeta) -> bool {
+        self.cx.raft.snapshots().incoming.as_ref().is_some_and(|receiver| receiver.id() == id)
+    }
+
+    /// Returns whether a complete snapshot waits for the next flush that returns no write.
+    pub fn has_assembled(&self) -> bool {
+        self.cx.failure.is_none() && self.cx.raft.snapshots().assembled.is_some()
+    }
+
+    /// Returns whether commits wait for a voter that would catch up much sooner with a new
+    /// snapshot.
+    pub fn wants_early_snapshot(&self) -> bool {
+        self.cx.raft.wants_early_snapshot()
+    }
+
+    /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
+    /// it.
+    pub fn needs_complete_snapshot(&self) -> bool {
+        self.snapshots.needs_complete_snapshot(&self.cx)
+    }
+
+    /// Returns whether this node is sending its latest snapshot, and this is a large one.
+    pub fn is_sending_latest_snapshot(&self) -> bool {
+        self.snapshots.is_sending_latest_snapshot(&self.cx)
+    }
+
+    /// Returns whether this node is the leader and accepts proposals of its own clients.
+    pub fn has_room(&self) -> bool {
+        self.proposals.has_room(&self.cx, self.pauses_proposals())
+    }
+
+    /// Returns whether this leader appends neither commands nor ticks, so that the next leader can
+    /// receive its whole log (thesis §3.10).
+    pub fn pauses_proposals(&self) -> bool {
+        self.members.has_started_transfer() || self.handover.is_in_progress()
+    }
+
+    /// Returns the liveness of all members, as of the commit index.
+    pub fn liveness(&self) -> &LivenessTable {
+        &self.detector.liveness().table
+    }
+
+    /// Returns the number of liveness changes since this node started.
+    pub fn liveness_version(&self) -> u64 {
+        self.detector.liveness().version
+    }
+
+    /// Returns the liveness of all members at `index`.
+    pub fn liveness_at(&self, index: Index) -> LivenessTable {
+        self.detector.liveness_at(&self.cx, index)
+    }
+
+    /// Returns the index of the entry that reports this node instance as up.
+    pub fn fencing_token(&self) -> Option<Index> {
+        self.detector.fencing_token(&self.cx)
+    }
+
+    /// Returns a function that returns the period in which this node suspects a member.
+    pub fn suspicions(&self, now: Time) -> impl Fn(NodeId) -> Option<Range<Time>> {
+        self.detector.suspicions(&self.cx, now)
+    }
+
+    /// Returns the heartbeat interval of the leader, or the own one if that is longer, in
+    /// microseconds.
+    pub fn expected_heartbeat_us(&self) -> u64 {
+        expected_heartbeat_us(&self.cx)
+    }
+
+    /// Returns since when the disk has completed no write although one is pending.
+    pub fn disk_busy_since(&self) -> Option<Time> {
+        self.stalls.disk_busy_since()
+    }
+
+    /// Returns for how long the disk has made no progress, in microseconds.
+    pub fn disk_stalled_for(&self, now: Time) -> Option<u64> {
+        self.stalls.disk_stalled_for(&self.cx, now)
+    }
+
+    /// Returns what this node waits for.
+    pub fn bootstrap_wait(&self, now: Time) -> Option<BootstrapWait> {
+        bootstrap_wait(&self.cx, now)
+    }
+
+    /// Returns the voters that cannot vote because they have no log, if the remaining ones are no
+    /// majority.
+    pub fn majority_lost(&self) -> Option<Vec<String>> {
+        majority_lost(&self.cx)
     }
 }

@@ -1,9 +1,12 @@
-//! Runs a node without I/O and threads: protocol, transport, requests and replicated state.
+//! Runs a node without I/O and threads: joins `Cluster`, the transport, the requests of clients and
+//! the replicated state.
+//!
+//! May use: `types`, `api`, `raft`, `transport`, `cluster`, `rsm`.
 //!
 //! ```text
-//!   datagram ─► transport ─┐             ┌─► messages ─► transport ─► datagrams
-//!   request ──► requests ──┼─► protocol ─┼─► writes
-//!   completed write ───────┘             └─► committed entries ─► applier ─► requests ─► results
+//!   datagram ─► transport ─┐            ┌─► messages ─► transport ─► datagrams
+//!   request ──► requests ──┼─► cluster ─┼─► writes
+//!   completed write ───────┘            └─► committed entries ─► applier ─► requests ─► results
 //! ```
 //!
 //! The engine has no socket and reads no clock. The caller passes in everything that has arrived,
@@ -14,66 +17,80 @@
 //! disk, the writes are part of the output, and the caller calls `written` when they are durable.
 //! In both cases, snapshots replace the beginning of the log (`compaction`).
 //!
-//! `receive` handles datagrams, `requests` the requests of clients, and `jobs` the committed
-//! entries. `paths` adapts the protocol and the transport to each other.
+//! The applier works in jobs, one at a time. A job contains the next committed entries, and the
+//! queries that can be answered after them. It may also restore a snapshot before the entries, and
+//! start a new one after them.
+//!
+//! | module | topic |
+//! |---|---|
+//! | `requests` | the requests of clients that have not been answered yet |
+//! | `applier`, `pace` | jobs for the state machine, and its speed |
+//! | `compaction` | snapshots: taking, storing, sending and installing them |
+//! | `freshness` | the age of the state, for local reads |
+//! | `ticks` | the cluster time |
+//! | `status`, `datagram_counters`, `trace_text` | what the caller publishes and logs |
+//! | `config` | the settings |
+//! | `testing` | accessors for the simulator and for tests |
 
 mod applier;
-#[cfg(any(test, feature = "sim"))]
-mod bounds;
 mod compaction;
 mod config;
 mod datagram_counters;
 mod freshness;
-mod jobs;
 mod pace;
-mod paths;
-mod receive;
 mod requests;
-#[cfg(test)]
-mod tests;
+mod status;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) mod testing;
 mod ticks;
 mod trace_text;
 
 use std::collections::VecDeque;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::api::client::{Request, RequestResult};
+use crate::api::client::{Request, RequestResult, StateQuery};
 use crate::api::config::MAX_VALUE_BYTES;
 use crate::api::entry::Entry;
 use crate::api::error::RequestError;
-use crate::cluster::Cluster;
-use crate::cluster::ready::{OutboundMessage, Ready};
-use crate::cluster::trace::TraceRecord;
+use crate::cluster::diagnostics::trace::{TraceLevel, TraceRecord};
+use crate::cluster::wire::message::{Envelope, Message};
+use crate::cluster::wire::outbox::{OutboundMessage, Ready};
+use crate::cluster::{Cluster, InputError, Sender};
+use crate::raft::log::Log;
+use crate::raft::message::RaftMessage;
+use crate::raft::progress::Progress;
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::fragment::ProposalQueue;
+use crate::transport::frame::Header;
 use crate::transport::reorder::ReorderBuffer;
-use crate::transport::{MAX_LONG_BYTES, Transport};
-use crate::types::ids::{BootId, Index, NodeId, Term, Time};
+use crate::transport::{DecodeError, MAX_LONG_BYTES, PartError, PathEvent, Priority, Transport};
+use crate::types::ids::{BootId, Index, NodeId, Term, Time, WriteNumber};
 use crate::types::limit::Limit;
 use crate::types::liveness::LivenessChange;
+use crate::types::log_entry::LogEntry;
 use crate::types::membership::address::NodeAddress;
+use crate::types::operation::Operation;
 use crate::types::rng::Seed;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use self::compaction::Snapshotter;
 use self::freshness::{Freshness, LeaderCommit};
-use self::pace::ApplyPace;
+use self::pace::{ApplyPace, PaceChange};
 use self::requests::{IncomingEntries, PendingRequests, TimeoutCauses};
 use self::ticks::{LeaderView, Ticks};
 
-#[cfg(any(test, feature = "sim"))]
-pub(crate) use self::applier::PendingSnapshot;
 pub(crate) use self::applier::{
     Applier, ApplyJob, ApplyResult, SnapshotFailure, SnapshotRequest, UnreportedResults, perform,
 };
 pub(crate) use self::compaction::{ChunkResult, read_chunk};
-pub(crate) use self::config::{EngineConfig, FIRST_APPEND_BYTES, Persistence, SNAPSHOT_PART_BYTES};
+pub(crate) use self::config::{EngineConfig, Persistence};
 pub(crate) use self::datagram_counters::DatagramCounters;
 pub(crate) use self::freshness::StateFreshness;
 pub(crate) use self::requests::{ComparisonResult, JOB_QUERIES_US};
+pub(crate) use self::status::{EngineStatus, MembersVersion};
 pub(crate) use crate::rsm::StateFaults;
 
 /// The result of a flush. Callers reuse it for the next one.
@@ -85,7 +102,7 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) results: Vec<(T, RequestResult)>,
     /// Work for the state machine's thread, if there is one.
     pub(crate) job: Option<ApplyJob>,
-    /// Writes for the disk, if there is one, in order. The caller calls `Cluster::written` when
+    /// Writes for the disk, if there is one, in order. The caller calls `Engine::written` when
     /// they are durable.
     pub(crate) writes: Vec<WriteBatch>,
     /// Messages with data of a snapshot on disk. The caller passes them to `read_chunk`, and the
@@ -100,7 +117,7 @@ pub(crate) struct EngineOutput<T> {
     pub(crate) save: Option<Snapshot>,
     /// The disk can delete the log up to this index, because a durable snapshot covers it.
     pub(crate) trim: Option<Index>,
-    /// Host names to resolve. The caller passes the results to `Cluster::resolved`.
+    /// Host names to resolve. The caller passes the results to `Engine::resolved`.
     pub(crate) lookups: Vec<NodeAddress>,
     /// Trace events.
     pub(crate) trace: Vec<TraceRecord>,
@@ -126,7 +143,7 @@ impl<T> Default for EngineOutput<T> {
 
 /// A node.
 pub(crate) struct Engine<T> {
-    protocol: Cluster,
+    cluster: Cluster,
     ready: Ready,
     transport: Transport,
     reorder_buffer: ReorderBuffer,
@@ -171,6 +188,11 @@ pub(crate) struct Engine<T> {
 const _: () = assert!(MAX_LONG_BYTES >= 2 * (MAX_VALUE_BYTES + 4096));
 /// Maximum number of rounds in a flush. After that, the datagrams must be sent.
 const MAX_FLUSH_ROUNDS: Limit<usize> = Limit::new(8, 1..=2);
+/// Maximum number of entries in a job. More of them would delay heartbeats.
+const MAX_JOB_ENTRIES: Limit<u64> = Limit::new(4096, 1..=8);
+/// Maximum number of bytes that the event loop decodes in a job for local queries, and again for
+/// all others. Without a state machine, it decodes the newest value for each query.
+const MAX_JOB_QUERY_BYTES: Limit<usize> = Limit::new(1 << 20, 1..=100);
 
 impl<T> Engine<T> {
     /// Creates a node that continues with the persisted `state`.
@@ -183,15 +205,15 @@ impl<T> Engine<T> {
         now: Time,
     ) -> Engine<T> {
         // The transport only checks whether this is a loopback address.
-        let own_address = config.protocol.own.address.socket_addr();
+        let own_address = config.cluster.own.address.socket_addr();
         let own_address = own_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
-        let retry_interval_us = config.protocol.raft.heartbeat_us * 2;
-        let election_timeout_us = config.protocol.raft.election_timeout_us.0;
-        let mut protocol = Cluster::new(config.protocol, state, boot_id, seed, now);
-        protocol.set_machine_index(applier.machine_applied_index());
-        let sealer = DatagramSealer::new(config.secrets.as_ref(), protocol.raft().me());
+        let retry_interval_us = config.cluster.raft.heartbeat_us * 2;
+        let election_timeout_us = config.cluster.raft.election_timeout_us.0;
+        let mut cluster = Cluster::new(config.cluster, state, boot_id, seed, now);
+        cluster.set_machine_index(applier.machine_applied_index());
+        let sealer = DatagramSealer::new(config.secrets.as_ref(), cluster.raft().me());
         let transport = Transport::new(
-            protocol.raft().me(),
+            cluster.raft().me(),
             own_address,
             config.datagram_limits,
             config.receive_buffer_bytes,
@@ -200,21 +222,18 @@ impl<T> Engine<T> {
         );
         let pace = ApplyPace::new();
         if applier.is_elsewhere() {
-            protocol.set_pace(pace.room());
+            cluster.set_pace(pace.room());
         }
-        let mut requests = PendingRequests::new(
-            protocol.raft().me(),
-            config.request_timeout_us,
-            retry_interval_us,
-        );
+        let mut requests =
+            PendingRequests::new(cluster.raft().me(), config.request_timeout_us, retry_interval_us);
         requests.comparisons.set_interval(config.compare_every_us);
         Engine {
             requests,
             snapshotter: Snapshotter::new(
                 config.snapshot_every,
                 config.snapshot_every_bytes,
-                protocol.raft().me().node_id,
-                protocol.raft().snapshots().latest(),
+                cluster.raft().me().node_id,
+                cluster.raft().snapshots().latest(),
             ),
             snapshot_part_bytes: config.snapshot_part_bytes,
             unstored_parts: VecDeque::new(),
@@ -225,7 +244,7 @@ impl<T> Engine<T> {
             ticks: Ticks::new(config.tick_us),
             accept_skipped_until: config.accept_skipped_until,
             fatal_error: None,
-            protocol,
+            cluster,
             ready: Ready::default(),
             transport,
             reorder_buffer: ReorderBuffer::default(),
@@ -245,36 +264,36 @@ impl<T> Engine<T> {
 
     /// Records the commit index of the leader, which may be this node.
     fn record_leader_commit(&mut self, term: Term, index: Index, now: Time) {
-        if let Some(quorum_at) = self.protocol.quorum_at(now).filter(|at| at.0 > 0) {
+        if let Some(quorum_at) = self.cluster.quorum_at(now).filter(|at| at.0 > 0) {
             let commit = LeaderCommit { index, term, quorum_at };
-            self.freshness.record(commit, self.applier.applied(), self.protocol.raft().log());
+            self.freshness.record(commit, self.applier.applied(), self.cluster.raft().log());
         }
     }
 
     /// Returns the highest commit index that this node knows, even if it lacks these entries.
     fn known_commit_index(&self) -> Index {
-        self.protocol.raft().commit_index().max(self.freshness.newest_commit())
+        self.cluster.raft().commit_index().max(self.freshness.newest_commit())
     }
 
     /// Returns whether the log has entries that the cluster has not committed. If this node is far
     /// behind, its own commit index says nothing about the cluster.
     pub(crate) fn waits_for_commit(&self) -> bool {
-        self.known_commit_index() < self.protocol.raft().log().last_index()
+        self.known_commit_index() < self.cluster.raft().log().last_index()
     }
 
     /// Returns how up to date the applied state is.
     pub(crate) fn state_freshness(&mut self, now: Time) -> StateFreshness {
-        if self.protocol.raft().leads() {
+        if self.cluster.raft().leads() {
             self.record_leader_commit(
-                self.protocol.raft().term(),
-                self.protocol.raft().commit_index(),
+                self.cluster.raft().term(),
+                self.cluster.raft().commit_index(),
                 now,
             );
         }
         let applied = self.applier.applied();
         let committed = self.known_commit_index();
         StateFreshness {
-            fresh_at: self.freshness.fresh_at(applied, self.protocol.raft().log()),
+            fresh_at: self.freshness.fresh_at(applied, self.cluster.raft().log()),
             unapplied_commits: committed.0.saturating_sub(applied.0),
         }
     }
@@ -294,9 +313,39 @@ impl<T> Engine<T> {
         self.snapshotter.on_created(snapshot);
     }
 
+    /// Records that a write and all previous ones are durable.
+    pub(crate) fn written(&mut self, number: WriteNumber, now: Time) {
+        self.cluster.written(number, now);
+    }
+
+    /// Records the number of syncs that the log has completed since the start.
+    pub(crate) fn set_log_syncs(&mut self, count: u64, now: Time) {
+        self.cluster.set_log_syncs(count, now);
+    }
+
+    /// Records that all datagrams that arrived before `at` have been processed.
+    pub(crate) fn caught_up(&mut self, at: Time) {
+        self.cluster.caught_up(at);
+    }
+
+    /// Records the addresses of a host name. An empty list means that it cannot be resolved.
+    pub(crate) fn resolved(&mut self, name: &NodeAddress, addresses: Vec<SocketAddr>) {
+        self.cluster.resolved(name, addresses);
+    }
+
+    /// Selects the events for `EngineOutput::trace`.
+    pub(crate) fn set_trace_level(&mut self, level: TraceLevel) {
+        self.cluster.set_trace_level(level);
+    }
+
+    /// Adds a warning to the trace events.
+    pub(crate) fn warn(&mut self, text: String) {
+        self.cluster.warn(text);
+    }
+
     /// Processes expired timers.
     pub(crate) fn tick(&mut self, now: Time) {
-        self.protocol.tick(now);
+        self.cluster.tick(now);
         self.transport.tick(now);
     }
 
@@ -309,14 +358,14 @@ impl<T> Engine<T> {
         // datagrams have been sent.
         let can_apply = !self.applier.is_busy()
             && self.fatal_error.is_none()
-            && self.protocol.failure().is_none()
+            && self.cluster.failure().is_none()
             && !self.waits_for_snapshot();
-        let has_entries = self.applying_index < self.protocol.raft().applicable();
+        let has_entries = self.applying_index < self.cluster.raft().applicable();
         if can_apply && (has_entries || self.requests.queries.has_more_ready()) {
             return Time(0);
         }
-        let snapshot_at = self.snapshotter.due_at(self.protocol.needs_complete_snapshot());
-        let deadline = self.protocol.deadline().min(requests).min(self.transport.deadline());
+        let snapshot_at = self.snapshotter.due_at(self.cluster.needs_complete_snapshot());
+        let deadline = self.cluster.deadline().min(requests).min(self.transport.deadline());
         let can_snapshot = can_apply && !self.is_machine_ahead_of(self.applying_index);
         let others = [snapshot_at.filter(|_| can_snapshot), self.ticks.deadline()];
         others.into_iter().flatten().fold(deadline, Time::min)
@@ -327,14 +376,14 @@ impl<T> Engine<T> {
         self.drive_compaction(output, now);
         self.append_tick(now);
         if self.stops_at.is_some() && !self.has_announced_stop {
-            self.has_announced_stop = self.protocol.announce_stop(now);
+            self.has_announced_stop = self.cluster.announce_stop(now);
         }
         for _ in 0..MAX_FLUSH_ROUNDS.get() {
             // After a leader change, send nothing before the next round. `process_ready` first
             // finds the requests that are already in the log. Otherwise they would be sent twice. A
             // removed node that is added again hears from the leader before it learns of its
             // admission. Until then, it refuses all requests below, and must not send them.
-            if self.leader() == self.known_leader && !self.protocol.raft().is_removed() {
+            if self.leader() == self.known_leader && !self.cluster.raft().is_removed() {
                 self.drive_requests(now);
             }
             let has_new_input = self.process_ready(output, now);
@@ -346,20 +395,20 @@ impl<T> Engine<T> {
             }
         }
         self.watch_state_machine(now);
-        self.reorder_buffer.clear_other_terms(self.protocol.raft().term());
-        let cluster = self.protocol.raft().hard_state().cluster.unwrap_or_default();
-        let peers = self.protocol.peers().iter();
+        self.reorder_buffer.clear_other_terms(self.cluster.raft().term());
+        let cluster = self.cluster.raft().hard_state().cluster.unwrap_or_default();
+        let peers = self.cluster.peers().iter();
         let peers = peers.filter_map(|peer| Some((peer.address?, peer.verified)));
         self.transport.finish(cluster, peers, now, &mut output.datagrams);
         for batch in &mut output.datagrams {
-            batch.has_silent_receiver = self.protocol.is_silent(batch.to, now);
+            batch.has_silent_receiver = self.cluster.is_silent(batch.to, now);
         }
         self.process_path_events();
-        if let Some(reason) = self.protocol.obsolete_log() {
+        if let Some(reason) = self.cluster.obsolete_log() {
             self.requests.end_all(&RequestError::Unavailable { reason: reason.to_string() });
         } else if let Some(reason) = self.failure() {
             self.requests.end_all(&RequestError::Failed { reason });
-        } else if self.protocol.raft().is_removed() {
+        } else if self.cluster.raft().is_removed() {
             let reason = "this node was removed from its cluster".to_string();
             self.requests.end_all(&RequestError::Refused { reason });
         }
@@ -371,16 +420,16 @@ impl<T> Engine<T> {
     fn drive_requests(&mut self, now: Time) {
         let is_stopping = self.stops_at.is_some();
         let causes = TimeoutCauses { is_machine_busy: self.applier.is_busy(), is_stopping };
-        self.requests.end_due(&self.protocol, causes, now);
+        self.requests.end_due(&self.cluster, causes, now);
         if !is_stopping {
             let queue = self.proposal_queue(now);
             self.requests.commands.set_known_commit(self.known_commit_index());
-            self.requests.send(&mut self.protocol, self.applier.state().session_age, queue, now);
+            self.requests.send(&mut self.cluster, self.applier.state().session_age, queue, now);
         }
     }
 
     fn proposal_queue(&self, now: Time) -> ProposalQueue {
-        let leader = self.protocol.leader_address();
+        let leader = self.cluster.leader_address();
         leader.map_or(ProposalQueue::EMPTY, |leader| self.transport.proposal_queue(leader, now))
     }
 
@@ -390,14 +439,14 @@ impl<T> Engine<T> {
         if !self.requests.commands.is_check_due(now) {
             return false;
         }
-        if self.protocol.raft().leader().is_none() {
+        if self.cluster.raft().leader().is_none() {
             self.requests.commands.postpone_check(now);
             return false;
         }
-        let leader = self.protocol.leader_address();
+        let leader = self.cluster.leader_address();
         let incoming = IncomingEntries {
             receiving_since: leader.and_then(|leader| self.transport.receiving_since(leader, now)),
-            last_index: self.protocol.raft().log().last_index(),
+            last_index: self.cluster.raft().log().last_index(),
             leader_commit: self.known_commit_index(),
         };
         let queue = self.proposal_queue(now);
@@ -406,42 +455,42 @@ impl<T> Engine<T> {
 
     /// Appends a tick if this node leads and a tick is due.
     fn append_tick(&mut self, now: Time) {
-        if self.ticks.take_warning(self.protocol.raft().leads(), self.applier.state().time_us) {
+        if self.ticks.take_warning(self.cluster.raft().leads(), self.applier.state().time_us) {
             let text = "the cluster time stops while this node leads, because its config has no \
                         tick_ms; set this key on all voters";
-            self.protocol.warn(text.to_string());
+            self.cluster.warn(text.to_string());
         }
         let leader = || {
-            let leader = self.protocol.raft().leader_state()?;
+            let leader = self.cluster.raft().leader_state()?;
             let has_applied = self.applier.applied() >= leader.term_start();
             has_applied.then(|| LeaderView {
-                term: self.protocol.raft().term(),
+                term: self.cluster.raft().term(),
                 applied_us: self.applier.state().time_us,
-                may_append: !self.protocol.pauses_proposals(),
+                may_append: !self.cluster.pauses_proposals(),
             })
         };
         if let Some(time_us) = self.ticks.next(leader, now) {
-            self.protocol.tick_cluster_time(time_us);
+            self.cluster.tick_cluster_time(time_us);
         }
     }
 
     /// Returns whether there is more work now that entries have been applied.
     fn has_more(&self) -> bool {
         self.requests.commands.has_queued()
-            || self.applying_index < self.protocol.raft().applicable()
+            || self.applying_index < self.cluster.raft().applicable()
     }
 
-    /// Processes the output of the protocol. Returns whether another round is needed. Datagrams are
+    /// Processes the output of `Cluster`. Returns whether another round is needed. Datagrams are
     /// sent before the writes are performed, so that the followers work at the same time. Trace
     /// events have no influence on the behaviour.
     fn process_ready(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
         // `flush_in_memory` may make this node the leader.
-        let was_leader = self.protocol.raft().leads();
+        let was_leader = self.cluster.raft().leads();
         self.update_send_windows(now);
         let appended = match self.persistence {
-            Persistence::Memory => self.protocol.flush_in_memory(now, &mut self.ready),
+            Persistence::Memory => self.cluster.flush_in_memory(now, &mut self.ready),
             Persistence::Disk => {
-                self.protocol.flush(now, &mut self.ready);
+                self.cluster.flush(now, &mut self.ready);
                 self.ready.write.and_then(|write| write.from)
             }
         };
@@ -458,10 +507,10 @@ impl<T> Engine<T> {
             more = true;
         }
         if let Some(from) = appended.filter(|_| !was_leader) {
-            self.requests.commands.on_appended(&self.protocol, from, now);
+            self.requests.commands.on_appended(&self.cluster, from, now);
         }
         if let Some(write) = self.ready.write.take() {
-            output.writes.push(self.protocol.record(&write));
+            output.writes.push(self.cluster.record(&write));
         }
         for reply in self.ready.changes.drain(..) {
             self.requests.conf_changes.on_reply(reply);
@@ -480,11 +529,11 @@ impl<T> Engine<T> {
             more |= self.receive_snapshot(output, now);
         }
         // A received snapshot may be waiting for a flush without a write.
-        more || self.protocol.has_assembled()
+        more || self.cluster.has_assembled()
     }
 
     fn leader(&self) -> (Term, Option<NodeId>) {
-        (self.protocol.raft().term(), self.protocol.raft().leader())
+        (self.cluster.raft().term(), self.cluster.raft().leader())
     }
 
     /// Notifies the pending requests if the leader has changed. Returns whether it has.
@@ -495,15 +544,15 @@ impl<T> Engine<T> {
         }
         self.known_leader = leader;
         self.counts_at_leader_change.clone_from(&self.counts);
-        if self.protocol.raft().leader().is_some() {
-            self.transport.drop_proposals(self.protocol.leader_address());
-            if !self.protocol.raft().leads() {
+        if self.cluster.raft().leader().is_some() {
+            self.transport.drop_proposals(self.cluster.leader_address());
+            if !self.cluster.raft().leads() {
                 // Queued data of an earlier term would delay the messages of the new leader.
                 self.transport.drop_appends_and_chunks();
             }
         }
         self.requests
-            .on_leader_change(self.protocol.raft().leader().map(|_| self.protocol.raft().term()));
+            .on_leader_change(self.cluster.raft().leader().map(|_| self.cluster.raft().term()));
         true
     }
 
@@ -517,24 +566,17 @@ impl<T> Engine<T> {
     /// not sent any more.
     pub(crate) fn resign(&mut self, now: Time) -> bool {
         if self.stops_at.is_none() {
-            let has_leader = self.protocol.leader_address().is_some();
-            self.stops_at = self.protocol.resign(now).or(has_leader.then_some(now));
+            let has_leader = self.cluster.leader_address().is_some();
+            self.stops_at = self.cluster.resign(now).or(has_leader.then_some(now));
         }
-        self.stops_at.is_some()
-    }
-
-    /// Returns whether this node is about to stop.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn is_resigning(&self) -> bool {
         self.stops_at.is_some()
     }
 
     /// Returns whether this node has resigned and can stop now: it has a successor, has waited long
     /// enough for one, or has failed.
     pub(crate) fn may_stop(&self, now: Time) -> bool {
-        let has_successor =
-            self.protocol.raft().leader().is_some() && !self.protocol.raft().leads();
-        let is_ready = has_successor || self.protocol.failure().is_some();
+        let has_successor = self.cluster.raft().leader().is_some() && !self.cluster.raft().leads();
+        let is_ready = has_successor || self.cluster.failure().is_some();
         self.stops_at.is_some_and(|at| is_ready || now >= at)
     }
 
@@ -547,7 +589,7 @@ impl<T> Engine<T> {
     ) -> PersistedState {
         self.requests.end_all(error);
         self.requests.take_results(&mut output.results);
-        self.protocol.into_saved()
+        self.cluster.into_saved()
     }
 
     /// Returns the numbers of received datagrams, rejected datagrams and dropped messages.
@@ -562,18 +604,12 @@ impl<T> Engine<T> {
 
     /// Returns why this node has failed, if it has.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.protocol.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())
+        self.cluster.failure().map(ToString::to_string).or_else(|| self.fatal_error.clone())
     }
 
-    /// Returns the protocol.
-    pub(crate) fn protocol(&self) -> &Cluster {
-        &self.protocol
-    }
-
-    /// Returns the protocol, for the inputs that concern no other part of the engine: `written`,
-    /// `set_log_syncs`, `caught_up`, `resolved` and the trace level.
-    pub(crate) fn protocol_mut(&mut self) -> &mut Cluster {
-        &mut self.protocol
+    /// Returns the role, the log positions and the members of this node.
+    pub(crate) fn status(&self) -> EngineStatus<'_> {
+        EngineStatus::of(&self.cluster)
     }
 
     /// Returns the index of the last applied entry.
@@ -594,5 +630,391 @@ impl<T> Engine<T> {
     /// Returns the newest applied client entry.
     pub(crate) fn newest(&self) -> Option<&Entry> {
         self.applier.state().newest.as_ref()
+    }
+
+    /// Processes a received datagram. Invalid contents are counted and ignored. The bytes may be
+    /// modified. Returns the reason if the datagram is refused as a whole.
+    pub(crate) fn datagram(&mut self, bytes: &mut [u8], now: Time) -> Option<DecodeError> {
+        self.counts.received += 1;
+        let verified = self.cluster.peers().iter().filter_map(|peer| peer.verified);
+        let mut frame = match self.transport.open(bytes, verified) {
+            Ok(frame) => frame,
+            Err(error) => {
+                self.counts.refuse(error);
+                return Some(error);
+            }
+        };
+        let Header { cluster, from, to, .. } = frame.header;
+        while !frame.parts.is_empty() {
+            // The previous message may have verified the sender.
+            let sender = self.cluster.find_sender(cluster, from, to);
+            match self.transport.next_message(&mut frame, sender.address, now) {
+                None => break,
+                Some(Ok(message)) => {
+                    self.receive(sender, Envelope { cluster, from, to, message }, now);
+                }
+                Some(Err(PartError::Invalid(error))) => self.counts.refuse(error),
+                Some(Err(PartError::UnverifiedSender)) => {
+                    self.counts.drop_message(InputError::NotVerified);
+                }
+            }
+        }
+        None
+    }
+
+    /// Passes a message to `Cluster`. Buffers an append that arrives before its predecessor.
+    /// After any other append, also passes the buffered appends that continue it.
+    fn receive(&mut self, sender: Sender, envelope: Envelope, now: Time) {
+        let is_append = envelope.message.append().is_some();
+        let is_early =
+            ReorderBuffer::is_early(&envelope.message, self.cluster.raft().log().last_index());
+        let early = is_early.then(|| envelope.clone());
+        if !self.step(sender, envelope, now) || !is_append {
+            return;
+        }
+        if let Some(envelope) = early {
+            return self.reorder_buffer.insert(envelope, self.cluster.raft().term());
+        }
+        while let Some(next) = self
+            .reorder_buffer
+            .next(self.cluster.raft().term(), self.cluster.raft().log().last_index())
+        {
+            let sender = self.cluster.find_sender(next.cluster, next.from, next.to);
+            self.step(sender, next, now);
+        }
+    }
+
+    /// Passes a message to `Cluster`. Returns whether it was accepted. Invalid operations are
+    /// rejected here, so that they never enter a log.
+    fn step(&mut self, sender: Sender, envelope: Envelope, now: Time) -> bool {
+        if let Message::Propose(propose) = &envelope.message
+            && propose.operations.iter().any(|operation| Operation::decode(operation).is_none())
+        {
+            self.counts.refuse(DecodeError::Malformed);
+            return false;
+        }
+        let heartbeat = match &envelope.message {
+            Message::Raft(RaftMessage::Heartbeat(heartbeat)) => {
+                Some((heartbeat.term, heartbeat.leader_commit))
+            }
+            _ => None,
+        };
+        if let Err(error) = self.cluster.receive_from(sender, envelope, now) {
+            self.counts.drop_message(error);
+            return false;
+        }
+        if let Some((term, index)) =
+            heartbeat.filter(|(term, _)| *term == self.cluster.raft().term())
+        {
+            self.record_leader_commit(term, index, now);
+        }
+        true
+    }
+
+    /// Passes entries that are committed and durable to the applier, together with the queries that
+    /// can be answered after them. Returns whether the engine has performed a job itself.
+    fn apply(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
+        // A node that has failed must not apply further entries. For example, it may not support
+        // their program version.
+        let has_failed = self.fatal_error.is_some() || self.cluster.failure().is_some();
+        if self.applier.is_busy() || has_failed || self.waits_for_snapshot() {
+            return false;
+        }
+        // Ask `Cluster` again, because more entries may have been committed since its output was
+        // processed.
+        self.liveness_changes.extend(self.cluster.take_liveness_changes());
+        let restore = self.snapshot_to_restore().cloned().map(Box::new);
+        if let Some(snapshot) = &restore {
+            // Commands covered by the snapshot are answered after the restore. All others were
+            // never applied, and are sent again.
+            self.requests.commands.on_truncated(self.applying_index.next());
+            self.applying_index = snapshot.id.index;
+            self.take_liveness_changes(snapshot.id.index);
+            self.snapshotter.on_restored(snapshot.id);
+        }
+        let before = self.applying_index;
+        // The entries that the state machine had applied before a restart take almost no time.
+        let skipped = self.applier.machine_applied_index().0.saturating_sub(before.0);
+        let max_entries = match self.applier.is_elsewhere() {
+            true => self.pace.job().saturating_add(skipped).min(MAX_JOB_ENTRIES.get()),
+            false => MAX_JOB_ENTRIES.get(),
+        };
+        let applicable = self.cluster.raft().applicable();
+        // A job ends at a comparison, so that the state can be hashed there.
+        let comparisons = &mut self.requests.comparisons;
+        let compare_at = comparisons.find_newest(self.cluster.raft().log(), before, applicable);
+        let last = Index(before.0 + max_entries).min(compare_at.unwrap_or(applicable)).max(before);
+        let needs_digest =
+            compare_at == Some(last) && comparisons.begin_report(&self.cluster, last);
+        // After a restart, the user's state machine may be ahead of the log. Its replies would then
+        // contain entries that are not known to be committed. A removed node refuses all requests.
+        let may_answer = !self.is_machine_ahead_of(last) && !self.cluster.raft().is_removed();
+        let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
+        self.snapshotter.on_applying(self.cluster.raft().log().totals(before, last).memory_bytes);
+        let snapshot = self.request_snapshot(last, now).map(Box::new);
+        if last == before && queries.is_empty() && restore.is_none() && snapshot.is_none() {
+            return false;
+        }
+        self.applying_index = last;
+        let liveness_changes = self.take_liveness_changes(last);
+        self.pace.begin(restore.is_some());
+        let job = ApplyJob {
+            restore,
+            entries: Vec::new(),
+            liveness_changes,
+            queries,
+            needs_digest,
+            snapshot,
+        };
+        match self.applier.run(job, entries(self.cluster.raft().log(), before, last)) {
+            Ok(result) => {
+                self.process_applied(result, now);
+                true
+            }
+            Err(job) => {
+                self.machine_active_at = now;
+                output.job = Some(job);
+                false
+            }
+        }
+    }
+
+    /// Returns the queries that can be answered when all entries up to `last` are applied.
+    fn take_ready_queries(&mut self, last: Index, now: Time) -> Vec<(u64, StateQuery)> {
+        if !self.requests.queries.waits_for_state() {
+            return Vec::new();
+        }
+        if self.cluster.raft().leads() && self.requests.queries.has_local() {
+            self.record_leader_commit(
+                self.cluster.raft().term(),
+                self.cluster.raft().commit_index(),
+                now,
+            );
+        }
+        let fresh_at = self.freshness.fresh_at(last, self.cluster.raft().log());
+        self.requests.queries.take_ready(last, fresh_at, self.max_job_queries(last), now)
+    }
+
+    /// Returns the maximum number of queries in the job that applies the entries up to `last`.
+    fn max_job_queries(&self, last: Index) -> usize {
+        if self.applier.is_elsewhere() {
+            return usize::MAX;
+        }
+        // The newest value may come from a snapshot to restore, this job, or an earlier job.
+        let snapshot =
+            self.cluster.raft().snapshots().latest().filter(|it| it.id.index > self.applied());
+        let entries = entries(self.cluster.raft().log(), self.applying_index, last);
+        let sizes = entries.map(|(_, entry)| entry.size_bytes());
+        let snapshot_bytes = snapshot.map(|it| usize::try_from(it.id.length).unwrap_or(usize::MAX));
+        let sizes = sizes.chain(snapshot_bytes);
+        let largest = sizes.chain(self.newest().map(|entry| entry.encoded_value().len())).max();
+        (MAX_JOB_QUERY_BYTES.get() / largest.unwrap_or(0).max(1)).max(1)
+    }
+
+    /// Removes and returns the liveness changes up to `last`.
+    fn take_liveness_changes(&mut self, last: Index) -> Vec<LivenessChange> {
+        let changes = self.liveness_changes.iter();
+        let count = changes.take_while(|change| change.index <= last).count();
+        self.liveness_changes.drain(..count).collect()
+    }
+
+    /// Processes the results of a job, or of a part of it. Returns the results of requests that have
+    /// already ended, because it can take long to free them.
+    pub(crate) fn done(&mut self, result: ApplyResult, now: Time) -> Vec<RequestResult> {
+        if result.is_finished {
+            self.applier.mark_idle();
+        }
+        self.machine_active_at = now;
+        // Internal entries and skipped ones take almost no time, so they do not show the speed.
+        let entries =
+            result.state.client_entries.saturating_sub(self.applier.state().client_entries);
+        let has_skipped = self.is_machine_ahead_of(self.applied());
+        self.pace.report(if has_skipped { 0 } else { entries }, result.duration_us);
+        self.cluster.set_pace(self.pace.room());
+        self.process_applied(result, now)
+    }
+
+    /// Processes the results of a job. Returns the results of requests that have already ended.
+    fn process_applied(&mut self, mut result: ApplyResult, now: Time) -> Vec<RequestResult> {
+        let applied = result.state.index;
+        assert!(
+            result.failure.is_some() || applied <= self.applying_index,
+            "entry {applied} was applied, but only entries up to {} may be",
+            self.applying_index
+        );
+        if result.is_persistent {
+            self.snapshotter.on_persisted();
+        }
+        self.requests.comparisons.on_applied(applied, &result.state.comparison, now);
+        let faults = result.state.faults;
+        let has_skipped = faults.skipped_until > self.accept_skipped_until;
+        self.cluster.set_diverged(faults.diverged_at.is_some() || has_skipped);
+        self.applier.record_applied(result.state);
+        match result.digest {
+            Some(Ok(Some(digest))) => self.hashed(digest.finish(|| false)),
+            Some(Ok(None)) => self.requests.comparisons.on_digest(None),
+            Some(Err(reason)) => self.hashed(Err(reason)),
+            None => {}
+        }
+        self.freshness.on_applied(applied, self.cluster.raft().log());
+        self.cluster.applied(applied);
+        if let Some(snapshot) = result.snapshot {
+            let written = snapshot.and_then(|pending| pending.write(|_| Ok(Vec::new()), || false));
+            self.snapshotter.on_created(written);
+        }
+        if let Some(failure) = result.failure {
+            self.fatal_error.get_or_insert(failure);
+        }
+        let mut unwanted = Vec::new();
+        for outcome in result.outcomes.drain(..) {
+            if let Some(reply) = self.requests.on_outcome(outcome) {
+                unwanted.push(Ok(reply));
+            }
+        }
+        self.applier.recycle(result.outcomes);
+        for (number, result) in result.query_results {
+            if let Some(result) = self.requests.on_query_result(number, result, now) {
+                unwanted.push(result);
+            }
+        }
+        self.requests.queries.postpone(result.postponed_queries);
+        if result.has_used_query_time {
+            let turn_end = Index(self.applying_index.0.saturating_add(self.pace.turn()));
+            self.requests.queries.pause_until(self.cluster.raft().applicable().min(turn_end));
+        }
+        unwanted
+    }
+
+    /// Records the digest that a job has started, or why it could not be computed.
+    pub(crate) fn hashed(&mut self, digest: Result<u64, String>) {
+        if let Err(reason) = &digest {
+            self.cluster.warn(format!("cannot compare its state with other nodes: {reason}"));
+        }
+        self.requests.comparisons.on_digest(digest.ok());
+    }
+
+    /// Reports to `Cluster` since when the state machine is busy. Logs a warning when it falls
+    /// behind, and another one when it has caught up.
+    fn watch_state_machine(&mut self, now: Time) {
+        if !self.applier.is_elsewhere() {
+            return;
+        }
+        // Another leader would have to start this snapshot again, and would hand over, too.
+        let is_exempt =
+            self.cluster.raft().leads() && self.snapshotter.is_creating_for_member(self.applied());
+        let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
+        self.cluster.set_machine_busy_since(busy_since);
+        let waiting = self.cluster.unapplied_commits();
+        match self.pace.watch(waiting, now) {
+            Some(PaceChange::Behind) => self.cluster.warn(format!(
+                "the state machine is behind: {waiting} committed entries have not been applied \
+                 yet, which delays new commands"
+            )),
+            Some(PaceChange::CaughtUp) => {
+                self.cluster.warn("the state machine has caught up".to_string());
+            }
+            None => {}
+        }
+    }
+
+    /// Returns since when the thread of the state machine has been working without a result.
+    pub(crate) fn machine_busy_at(&self) -> Option<Time> {
+        self.applier.is_busy().then_some(self.machine_active_at)
+    }
+
+    /// Gives priority to the members that are behind, and passes the send windows to the leader.
+    fn update_send_windows(&mut self, now: Time) {
+        let Some(leader) = self.cluster.raft().leader_state() else {
+            return self.transport.set_priorities(now, |_| Priority::Normal);
+        };
+        let commit_index = self.cluster.raft().commit_index();
+        self.transport.set_priorities(now, |member| {
+            let progress = leader.progress().get(&member);
+            progress.map_or(Priority::Low, |progress| priority_of(progress, commit_index))
+        });
+        self.cluster.set_send_windows(self.transport.send_windows(now));
+    }
+
+    /// Adapts `Cluster` to changes of the paths to other nodes.
+    fn process_path_events(&mut self) {
+        for event in self.transport.take_path_events() {
+            match event {
+                PathEvent::AppendLimit { address, bytes } => {
+                    self.cluster.set_append_bytes(address, Some(bytes));
+                }
+                PathEvent::Removed(address) => self.cluster.set_append_bytes(address, None),
+                PathEvent::Reduced { address, from_bytes, to_bytes } => {
+                    let name = self.name_at(address);
+                    self.cluster.warn(format!(
+                        "datagrams to {name} ({address}) are limited to {to_bytes} bytes now, \
+                         because longer ones are lost; datagrams of up to {from_bytes} bytes \
+                         arrived before"
+                    ));
+                }
+                PathEvent::GroupsDropped(address) => {
+                    let name = self.name_at(address);
+                    self.cluster.warn(format!(
+                        "datagrams to {name} ({address}) are sent one by one now, because the path \
+                         drops groups of them. Check the offload settings of the network \
+                         interfaces, or set \"segmentation_offload\": false"
+                    ));
+                }
+            }
+        }
+    }
+
+    /// Returns the name of the peer at this address, for a warning.
+    pub(crate) fn name_at(&self, address: SocketAddr) -> &str {
+        let peer = self.cluster.peers().iter().find(|peer| peer.address == Some(address));
+        peer.map_or("a former peer", |peer| &peer.node.name)
+    }
+
+    /// Sets whether the socket sends datagrams in groups. If not, the paths need no check for this.
+    pub(crate) fn set_offload(&mut self, has_offload: bool) {
+        self.transport.set_offload(has_offload);
+    }
+
+    /// Records that the system rejected a datagram as too long.
+    pub(crate) fn refused(&mut self, to: SocketAddr, bytes: usize, now: Time) {
+        self.transport.on_send_rejected(to, bytes, now);
+        self.process_path_events();
+    }
+}
+
+/// Returns the entries after `before` up to `last`.
+fn entries(log: &Log, before: Index, last: Index) -> impl Iterator<Item = (Index, &LogEntry)> {
+    // `take` gives the iterator an exact length, so `collect` allocates only once.
+    log.from(before.next()).take((last.0 - before.0) as usize)
+}
+
+/// Returns the priority of the path to a follower.
+fn priority_of(progress: &Progress, commit_index: Index) -> Priority {
+    if progress.is_behind(commit_index) {
+        Priority::High
+    } else if progress.sender().is_some() {
+        // `snapshot_bytes_per_second` sets the balance between snapshots and commits.
+        Priority::Normal
+    } else {
+        Priority::Low
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::snapshot_transfer::SnapshotSender;
+    use crate::types::testing::make;
+
+    use crate::types::ids::{ClusterId, Term};
+    use crate::types::membership::Membership;
+
+    /// Found by a review: the member that was furthest behind yielded to the others.
+    #[test]
+    fn the_transfer_of_a_snapshot_does_not_yield() {
+        let (members, liveness) = (Membership::new(ClusterId(1), Vec::new()), Default::default());
+        let snapshot = make((Index(9), Term(1)), (Index(1), &members), &liveness, b"");
+        let mut progress = Progress::new(Index(0), Time(0));
+        progress.become_snapshot(SnapshotSender::new(&snapshot));
+        assert_eq!(priority_of(&progress, Index(20)), Priority::Normal);
     }
 }

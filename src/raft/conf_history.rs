@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use crate::types::conf_state::ConfState;
 use crate::types::ids::Index;
+use crate::types::membership::Membership;
 use crate::types::snapshot::Snapshot;
 
 use super::log::Log;
@@ -78,6 +79,21 @@ impl ConfHistory {
     pub fn covered(&mut self, index: Index) {
         while self.history.get(1).is_some_and(|(since, _)| *since <= index) {
             self.history.pop_front();
+        }
+    }
+}
+
+/// Returns the content of the configuration at `index`, which the `ConfHistory` must list.
+pub fn members_at<'a>(
+    snapshot: Option<&'a Snapshot>,
+    log: &'a Log,
+    index: Index,
+) -> &'a Membership {
+    match snapshot {
+        Some(snapshot) if snapshot.members_index == index => &snapshot.members,
+        _ => {
+            let members = log.entry(index).and_then(|entry| entry.payload.as_internal()?.members());
+            members.expect("the log contains each configuration")
         }
     }
 }

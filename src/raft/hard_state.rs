@@ -3,9 +3,10 @@
 use crate::types::ids::{ClusterId, Index, NodeId, Term, WriteNumber};
 use crate::types::snapshot::Snapshot;
 
-use super::conf_history::ConfHistory;
+use super::conf_history::{ConfHistory, members_at};
 use super::log::Log;
 use crate::types::log_entry::LogEntry;
+use crate::types::membership::Membership;
 use crate::types::role::Role;
 
 /// The part of the persistent state that must be durable before any message depends on it.
@@ -66,6 +67,13 @@ impl PersistedState {
             Some(conf) if conf.was_removed(self.node_id) => Role::Removed,
             _ => Role::Learner,
         }
+    }
+
+    /// Returns the latest membership, and the index of its entry.
+    pub fn members(&self) -> Option<(Index, &Membership)> {
+        let (snapshot, log) = (self.snapshot.as_ref(), &self.log);
+        let (since, _) = *ConfHistory::of(snapshot, log).at(Index(u64::MAX))?;
+        Some((since, members_at(snapshot, log, since)))
     }
 
     /// Drops the log and the snapshot, because the next start reads them from disk.

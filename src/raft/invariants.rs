@@ -61,8 +61,7 @@ impl Raft {
                 assert!(follower.leader != Some(self.me.node_id), "a follower follows itself");
             }
             RoleState::Leader(leader) => {
-                let must_hand_over = leader.must_hand_over(&self.confs, self.commit_index);
-                assert!(!must_hand_over, "a leader without a vote has not stepped down");
+                assert!(!self.must_hand_over(), "a leader without a vote has not stepped down");
                 assert!(
                     self.hard_state.voted_for == Some(self.me.node_id),
                     "the leader did not vote for itself"

@@ -90,13 +90,6 @@ impl Leader {
         commit >= self.term_start.max(history.current_index())
     }
 
-    /// Returns whether this leader has to step down: it is not a voter, and its removal is
-    /// committed (thesis §4.2.2), or it won the election as a learner.
-    pub fn must_hand_over(&self, history: &ConfHistory, commit: Index) -> bool {
-        self.has_committed_in_term(history, commit)
-            && !history.current().is_some_and(|conf| conf.is_voter(self.me))
-    }
-
     /// Records the start of a heartbeat round. A round that starts less than `min_distance_us`
     /// after the last one is not recorded, and counts as a part of it. Otherwise many reads in a
     /// short time would remove the rounds to which late replies refer.

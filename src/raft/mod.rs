@@ -678,6 +678,14 @@ impl Raft {
         (self.is_voter() || self.campaigns_without_vote()) && !self.is_removed()
     }
 
+    /// Returns whether this node leads without a vote, and has committed its log. It then has to step
+    /// down (thesis §4.2.2).
+    pub fn must_hand_over(&self) -> bool {
+        self.role.as_leader().is_some_and(|leader| {
+            leader.has_committed_in_term(&self.confs, self.commit_index) && !self.is_voter()
+        })
+    }
+
     /// Returns whether the next change of the configuration is allowed: the previous one must be
     /// committed, and so must an entry of the leader's term (Ongaro's note of 2015). A leader
     /// without a vote makes no changes.

@@ -24,12 +24,12 @@ use crate::api::error::{Error, RequestError};
 use crate::api::recorder::{Recorder, RequestLabel};
 use crate::api::state_machine::CommandCheck;
 use crate::api::status::{MemberStatus, Role};
-use crate::cluster::StoredPart;
 use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure, StateFaults};
 use crate::raft::PersistedState;
 use crate::runtime::clock::Moment;
 use crate::types::ids::{NodeId, Time, WriteNumber};
 use crate::types::membership::address::NodeAddress;
+use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 /// Maximum number of pending requests of a node.

@@ -8,9 +8,8 @@ use log::Level;
 use crate::api::config::{Config, ValidatedConfig};
 use crate::api::error::Error;
 use crate::api::program_log::{self, Fields};
-use crate::cluster::stored_members;
 use crate::cluster::summarize_lost_log;
-use crate::cluster::wire::membership::LogSummary;
+use crate::cluster::wire::message::LogSummary;
 use crate::raft::PersistedState;
 use crate::storage::detach;
 use crate::storage::{self, OsFiles, StorageError, Wal};
@@ -106,7 +105,7 @@ fn check_members(
 ) -> Result<(), StorageError> {
     // A new member that has not received the whole log yet may know only former members.
     let has_joined = |it: &Membership| it.is_member(saved.node_id) || it.was_removed(saved.node_id);
-    let membership = stored_members(saved).filter(has_joined);
+    let membership = saved.members().map(|(_, members)| members.clone()).filter(has_joined);
     let members = membership.iter().flat_map(|membership| &membership.members);
     let members = members.map(|member| member.name.as_str());
     let members: Vec<&str> = members.filter(|member| *member != name).collect();

@@ -9,8 +9,8 @@ use std::sync::{Arc, Weak};
 use std::thread;
 
 use crate::runtime::mailbox::{Mailbox, NodeInput, RunInput};
-use crate::runtime::udp::AddressFamilies;
 use crate::types::membership::address::NodeAddress;
+use crate::types::network::AddressFamilies;
 
 /// Maximum number of lookups at the same time. Further lookups wait.
 const MAX_LOOKUPS: usize = 32;
@@ -61,7 +61,7 @@ impl Resolver {
                 mailbox.enqueue(NodeInput::OfRun(run, RunInput::Resolved(host, addresses)));
             }
         };
-        // If the thread cannot be spawned, the lookup is dropped. The protocol requests it again.
+        // If the thread cannot be spawned, the lookup is dropped. The engine requests it again.
         if thread::Builder::new().name("resolver".to_string()).spawn(lookup).is_ok() {
             self.pending.push(name);
         }
@@ -106,7 +106,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::runtime::tests::mailbox;
+    use crate::runtime::testing::mailbox;
 
     /// Returns a resolver for an IPv4 socket, and the mailbox that receives its results.
     fn resolver() -> (Resolver, Arc<Mailbox>) {

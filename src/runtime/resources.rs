@@ -11,8 +11,7 @@ use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{CommandCheck, StateMachine};
-use crate::cluster::stored_members;
-use crate::cluster::wire::membership::LogSummary;
+use crate::cluster::wire::message::LogSummary;
 use crate::raft::PersistedState;
 use crate::runtime::udp::{self, BoundSocket};
 use crate::storage::detach;
@@ -111,9 +110,10 @@ fn bind_all<T>(port: u16, bind: impl Fn(SocketAddr) -> Result<T, Error>) -> Resu
 /// the only member. The state machine would skip one new entry for each of them. After a restore,
 /// it would also contain commands of the old cluster that no other member can get from the log.
 pub(super) fn check_machine_index(applied: Index, saved: &PersistedState) -> Result<(), Error> {
-    let is_alone = |it: Membership| it.members.len() == 1 && it.is_member(saved.node_id);
+    let is_alone =
+        |(_, it): (Index, &Membership)| it.members.len() == 1 && it.is_member(saved.node_id);
     let (last_index, _) = detach::last_entry(saved);
-    if applied <= last_index || !stored_members(saved).is_some_and(is_alone) {
+    if applied <= last_index || !saved.members().is_some_and(is_alone) {
         return Ok(());
     }
     let reason = format!(

@@ -10,13 +10,13 @@ use super::apply_checker::RecordingStateMachine;
 use super::node::RunningNode;
 
 /// A condition is answered if it is met, and only then.
-pub(super) const CONDITIONS_ARE_ANSWERED: Property = Property {
+pub(crate) const CONDITIONS_ARE_ANSWERED: Property = Property {
     name: "Conditions Are Answered",
     source: "design goal: `Client::wait_until` checks its condition after each change of the state",
 };
 
 /// The condition that the state machine has received the entry with this index, or a later one.
-pub(super) struct HasApplied(pub(super) u64);
+pub(crate) struct HasApplied(pub(crate) u64);
 
 impl StateReader for HasApplied {
     fn read(&self, state_machine: &dyn StateMachine) -> bool {
@@ -40,7 +40,7 @@ pub(super) fn check_pending(
     // A node answers nothing while it waits for a snapshot, or for the entries that its state
     // machine had applied before the start.
     let applied = node.engine.applied();
-    if applied < node.engine.protocol().raft().log().base_index()
+    if applied < node.engine.cluster().raft().log().base_index()
         || applied.0 < thread.rsm.machine_applied_index()
     {
         return Ok(());

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::api::client::Request;
-use crate::cluster::StoredPart;
 use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure, perform};
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::ReplicatedState;
 use crate::sim::checker::{Property, PropertyResult, ensure};
 use crate::types::ids::{NodeId, Time, WriteNumber};
 use crate::types::membership::address::NodeAddress;
+use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use super::apply_checker::{MachineErrors, MachineStorage};
@@ -75,8 +75,8 @@ impl SimApplyThread {
 }
 
 /// State of a running node. It is dropped when the node stops or crashes.
-pub(super) struct RunningNode {
-    pub(super) engine: Engine<u64>,
+pub(crate) struct RunningNode {
+    pub(crate) engine: Engine<u64>,
     pub(super) apply_thread: Option<SimApplyThread>,
     pub(super) clock: Clock,
     /// Inputs for the next step.
@@ -187,18 +187,16 @@ impl RunningNode {
             match input {
                 NodeEvent::Datagram(mut bytes) => _ = self.engine.datagram(&mut bytes, time),
                 NodeEvent::Request(ticket, request) => self.engine.request(ticket, request, time),
-                NodeEvent::Written(number) => self.engine.protocol_mut().written(number, time),
+                NodeEvent::Written(number) => self.engine.written(number, time),
                 NodeEvent::Saved => self.engine.saved(time),
-                NodeEvent::Resolved(name, found) => {
-                    self.engine.protocol_mut().resolved(&name, found)
-                }
+                NodeEvent::Resolved(name, found) => self.engine.resolved(&name, found),
                 NodeEvent::Done(done) => drop(self.engine.done(*done, time)),
                 NodeEvent::ChunkRead(result) => self.engine.chunk_read(*result, time),
                 NodeEvent::PartStored(id, result) => self.engine.part_stored(id, result),
                 NodeEvent::SnapshotWritten(result) => self.engine.snapshot_written(*result),
             }
         }
-        self.engine.protocol_mut().caught_up(time);
+        self.engine.caught_up(time);
         if time >= self.engine.deadline() {
             self.engine.tick(time);
         }
@@ -208,10 +206,10 @@ impl RunningNode {
     /// Checks that the node reports no contact that is more recent than the last datagram it
     /// received.
     pub(super) fn check_contact(&self, now: u64) -> PropertyResult {
-        let protocol = self.engine.protocol();
-        let is_only_voter = protocol.members().is_none_or(|members| members.voters().count() < 2);
-        let quorum_at = protocol.quorum_at(self.clock.shows(now)).filter(|_| !is_only_voter);
-        let peer_contacts = protocol.peers().iter().filter_map(|peer| peer.heard_at);
+        let cluster = self.engine.cluster();
+        let is_only_voter = cluster.members().is_none_or(|members| members.voters().count() < 2);
+        let quorum_at = cluster.quorum_at(self.clock.shows(now)).filter(|_| !is_only_voter);
+        let peer_contacts = cluster.peers().iter().filter_map(|peer| peer.heard_at);
         let last_contact = quorum_at.into_iter().chain(peer_contacts).max().unwrap_or_default();
         ensure(&CONTACT, last_contact <= self.last_arrival, || {
             format!(
@@ -245,7 +243,7 @@ impl RunningNode {
     }
 
     /// Pauses the node until this virtual time.
-    pub(super) fn pause(&mut self, until: u64) {
+    pub(crate) fn pause(&mut self, until: u64) {
         self.paused_until = self.paused_until.max(until);
         self.next_step_at = self.next_step_at.max(self.paused_until);
     }
@@ -260,16 +258,16 @@ impl RunningNode {
 }
 
 /// A node that is running or stopped.
-pub(super) struct SimNode {
-    pub(super) name: String,
-    pub(super) node_id: NodeId,
+pub(crate) struct SimNode {
+    pub(crate) name: String,
+    pub(crate) node_id: NodeId,
     /// Number of starts. World events that belong to an earlier start are ignored.
     pub(super) starts: u64,
-    pub(super) running: Option<RunningNode>,
+    pub(crate) running: Option<RunningNode>,
     /// State of a stopped node without a disk.
     pub(super) memory: Option<PersistedState>,
     /// The storage of the node's state machine, if the state machine has its own storage.
-    pub(super) machine_storage: Arc<Mutex<MachineStorage>>,
+    pub(crate) machine_storage: Arc<Mutex<MachineStorage>>,
     /// Whether to restore an older state of the disk as soon as this is allowed.
     pub(super) restores_old_disk: bool,
     /// Maximum additional pause between two steps, because the processor is overloaded.

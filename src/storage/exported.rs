@@ -15,7 +15,6 @@
 //!
 //! `<id>` is the node id of the export, so that the copy never replaces another log.
 
-use crate::cluster::stored_members;
 use crate::raft::PersistedState;
 use crate::types::ids::NodeId;
 
@@ -65,7 +64,7 @@ pub(super) fn stage<F: ReadFiles>(files: &F) -> Result<Option<ExportStage>, Stor
 }
 
 /// Fails if the directory contains files of both an export and its copy, or if this is unknown.
-pub(super) fn check_not_replacing<F: ReadFiles>(files: &F) -> Result<(), StorageError> {
+pub(crate) fn check_not_replacing<F: ReadFiles>(files: &F) -> Result<(), StorageError> {
     let Some(ExportStage::Copied(_)) = stage(files)? else { return Ok(()) };
     Err(StorageError::Unusable {
         file: files.describe(""),
@@ -133,7 +132,7 @@ fn read_export<F: ReadFiles>(
 ) -> Result<PersistedState, StorageError> {
     let recovered = recovery::read(files, &recovery::list(files)?, node_name)?;
     let saved = recovered.map(|recovered| recovered.saved);
-    saved.filter(|saved| stored_members(saved).is_some()).ok_or_else(|| StorageError::Unusable {
+    saved.filter(|saved| saved.members().is_some()).ok_or_else(|| StorageError::Unusable {
         file: files.describe(""),
         problem: "the export is incomplete".to_string(),
         remedy: "copy all of its files".to_string(),

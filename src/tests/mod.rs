@@ -3,6 +3,7 @@
 //! May use: all folders.
 
 mod engine;
+mod explore;
 mod protocol;
 mod rsm;
 mod runtime;

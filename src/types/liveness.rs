@@ -187,8 +187,7 @@ fn check_index(before: Option<&MemberLiveness>, index: Index) {
 }
 
 /// The agreed liveness as of the commit index, and its changes since this node started.
-#[derive(Debug, Default)]
-#[cfg_attr(test, derive(Clone))]
+#[derive(Clone, Debug, Default)]
 pub struct LivenessTracker {
     pub table: LivenessTable,
     /// The number of changes since this node started.

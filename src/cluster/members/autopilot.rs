@@ -85,7 +85,7 @@ pub struct Autopilot {
     /// The current round of each future voter.
     catch_up_rounds: BTreeMap<NodeId, CatchUpRound>,
     /// Former members, and how many notices each of them still gets.
-    removed_notices: BTreeMap<NodeId, u32>,
+    pub(in crate::cluster) removed_notices: BTreeMap<NodeId, u32>,
 }
 
 /// The log of a follower, as seen by the leader.
@@ -151,12 +151,6 @@ impl Autopilot {
             *left > 0
         });
         former_members
-    }
-
-    /// For the state space exploration: drops all notices.
-    #[cfg(test)]
-    pub fn drop_removed_notices(&mut self) {
-        self.removed_notices.clear();
     }
 }
 

@@ -93,7 +93,7 @@ impl PeerTable {
 
     /// Returns the configured address that leads to the IP address in use: the one in the
     /// membership if possible, and otherwise the one in the config file.
-    pub(super) fn address_in_use(&self, peer: &Peer) -> NodeAddress {
+    pub fn address_in_use(&self, peer: &Peer) -> NodeAddress {
         let leads_there = |address: &&NodeAddress| {
             peer.address.is_some_and(|in_use| self.host_names.addresses(address).contains(&in_use))
         };
@@ -134,6 +134,21 @@ impl PeerTable {
             }
             _ => format!("at {}", places.join(", ")),
         }
+    }
+
+    /// Describes the nodes among `names` that have been silent for more than half of the time since
+    /// `since`, with their addresses.
+    pub fn describe_silent<'a>(
+        &self,
+        names: impl Iterator<Item = &'a str>,
+        since: Time,
+        now: Time,
+    ) -> Vec<String> {
+        let second_half = since.plus(now.since(since) / 2);
+        let heard_at = |name: &str| self.by_name(name).and_then(|peer| peer.heard_at);
+        let silent = names.filter(|name| heard_at(name).is_none_or(|at| at < second_half));
+        let tried = |name: &str| format!("{name} ({})", self.describe_addresses(name));
+        silent.map(tried).collect()
     }
 }
 

@@ -154,7 +154,7 @@ impl PeerTable {
 
     /// Returns the minimum interval between two challenges to or from a learner, in microseconds.
     /// It is 0 in a small cluster. Former members do not count.
-    pub(super) fn min_learner_interval_us(&self) -> u64 {
+    pub fn min_learner_interval_us(&self) -> u64 {
         let count = self.peers.iter().filter(|peer| !peer.is_removed).count();
         count.saturating_sub(MAX_VOTERS) as u64 * INTERVAL_PER_PEER_US
     }

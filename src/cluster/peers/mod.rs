@@ -1,5 +1,4 @@
-//! Verifies the identity of peers, finds their addresses, and decides when the cluster is
-//! bootstrapped.
+//! Verifies the identity of peers, and finds their addresses.
 //!
 //! # Terms
 //!
@@ -68,45 +67,41 @@
 //!
 //! # Modules
 //!
-//! - `table` keeps the set of peers up to date, and `addresses` and `host_names` their addresses.
-//! - `challenges` decides which peers to challenge, and when.
-//! - `bootstrap` decides when the cluster is created. It contains the conditions and the proofs.
-//! - `replacement` finds the members that a new instance has to replace.
-//! - `versions` finds the versions that all members support.
+//! - `PeerTable` keeps the set of peers up to date, and `addresses` and `host_names` their addresses.
+//!   `challenges` decides which peers to challenge, and when.
+//! - `handshake` sends and receives `Hello`, and checks the sender of each other message.
+//! - `hints` exchanges memberships, and `former_members` notifies nodes of their removal.
+//! - `settings` and `versions` compare this node with the others.
 
 mod addresses;
-mod bootstrap;
-#[cfg(test)]
-mod canonical;
 mod challenges;
+pub mod former_members;
+pub mod handshake;
+pub mod hints;
 mod host_names;
-mod replacement;
 pub mod settings;
-mod table;
 #[cfg(test)]
-mod tests;
-mod versions;
+mod testing;
+pub mod versions;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use ::core::net::SocketAddr;
 
 use crate::types::ids::{ClusterId, Index, NodeId, NodeInstance, Term, Time};
-
-use super::wire::membership::{Hello, LogSummary};
-use crate::types::membership::Membership;
 use crate::types::membership::address::NodeAddress;
-use crate::types::membership::versions::SupportedVersions;
+use crate::types::membership::versions::{ClusterVersions, SupportedVersions};
+use crate::types::membership::{Member, MemberRole, Membership};
 
 use self::addresses::Challenge;
 use self::host_names::HostNames;
+use super::wire::message::{Hello, LogSummary};
 
-pub use self::bootstrap::{BootstrapStatus, Prospect, fingerprint};
 pub use self::challenges::ChallengePolicy;
 
 /// The bootstrap requires an answer from each voter that is not older than this, in microseconds.
 /// So does the replacement of a member, for the new node id.
-const ANSWER_MAX_AGE_US: u64 = 1_000_000;
+pub(super) const ANSWER_MAX_AGE_US: u64 = 1_000_000;
 /// The time of a challenge that is due at once.
 const IMMEDIATELY: Time = Time(0);
 /// Number of replaced node ids that are remembered for each name.
@@ -141,7 +136,7 @@ pub struct Peer {
     /// Whether one of the configured addresses is a host name.
     has_host_name: bool,
     /// Its address in the config file, if the file contains it.
-    file_address: Option<NodeAddress>,
+    pub(super) file_address: Option<NodeAddress>,
     /// Its address in the membership, or in a request to add it.
     member_address: Option<NodeAddress>,
     /// Its node id in the membership.
@@ -166,9 +161,9 @@ pub struct Peer {
     /// Whether this node belonged to another cluster at that time.
     pub is_foreign: bool,
     /// The fingerprint of the voters in its config file at that time.
-    voters_in_file: u64,
+    pub(super) voters_in_file: u64,
     /// Whether its config forbids the bootstrap.
-    forbids_bootstrap: bool,
+    pub(super) forbids_bootstrap: bool,
     /// Whether it has a state machine. `None` if its release does not state this.
     pub has_machine: Option<bool>,
     versions: SupportedVersions,
@@ -188,17 +183,17 @@ pub struct Peer {
     /// this cluster without being in the membership.
     not_in_membership: bool,
     /// When any instance last used the name.
-    name_used_at: Option<Time>,
+    pub(super) name_used_at: Option<Time>,
     /// When it last answered a challenge.
-    answered_at: Option<Time>,
+    pub(super) answered_at: Option<Time>,
     /// The open challenges, at most one for each address.
     challenges: Vec<Challenge>,
     /// The last challenges from its verified instance, and when each was first received.
     received_challenges: VecDeque<(u64, Time)>,
     /// Event number of the challenge that it answered last.
-    answered_seq: u64,
+    pub(super) answered_seq: u64,
     /// Event number of the first verification of the current instance.
-    verified_seq: u64,
+    pub(super) verified_seq: u64,
     /// Event number of the last change of its node id or address in the membership, or of the last
     /// request to add it.
     membership_seq: u64,
@@ -213,6 +208,20 @@ pub struct Peer {
     challenge_attempts: u32,
     /// Node ids of this name that a newer one has replaced.
     superseded: VecDeque<NodeId>,
+}
+
+/// Returns a stable hash (FNV-1a, 64 bits) of the names of all voters among these nodes, in any
+/// order. It ignores addresses, which may differ between the files, and learners, which take no
+/// part in the bootstrap.
+pub fn fingerprint<'a>(nodes: impl Iterator<Item = &'a PeerConfig>) -> u64 {
+    let mut names: Vec<&str> =
+        nodes.filter(|node| node.voter).map(|node| node.name.as_str()).collect();
+    names.sort_unstable();
+    // Names are valid UTF-8, so they never contain the separator.
+    let bytes = names.iter().flat_map(|name| name.bytes().chain([0xff]));
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 /// All other nodes that this node knows.
@@ -321,6 +330,11 @@ impl PeerTable {
     /// Returns the time after which the messages arrived that are processed now.
     pub fn caught_up_at(&self) -> Time {
         self.caught_up_at
+    }
+
+    /// Returns the event number of the decision to create the cluster without the missing voters, or 0.
+    pub fn round(&self) -> u64 {
+        self.round
     }
 
     pub fn peers(&self) -> &[Peer] {
@@ -615,5 +629,414 @@ impl Peer {
             self.claimed = Some(instance);
             self.challenge_soon(now);
         }
+    }
+}
+
+/// The set of peers: the nodes in the config file, the current and former members, the members in a
+/// `MembershipHint`, and nodes that a client has asked to add.
+impl PeerTable {
+    /// Handles a change of the membership. If a member's node id or address has changed, its
+    /// earlier answers are not valid any more. The caller must call `update` afterwards.
+    pub fn members_changed(&mut self, before: Option<&Membership>, after: &Membership) {
+        self.last_event += 1;
+        for peer in &mut self.peers {
+            let name = &peer.node.name;
+            let (was, is) = (before.and_then(|before| before.named(name)), after.named(name));
+            let node_id = |member: &Member| member.node_id;
+            let moved = was.zip(is).is_some_and(|(was, is)| was.address != is.address);
+            if moved || was.and_then(node_id) != is.and_then(node_id) {
+                peer.membership_seq = self.last_event;
+            }
+            if moved {
+                peer.challenge_at = IMMEDIATELY;
+                peer.challenge_attempts = 0;
+            }
+        }
+    }
+
+    /// Records the committed membership that another node has sent. Returns whether it is new. The
+    /// caller must then call `update`.
+    pub fn set_membership_hint(&mut self, index: Index, hint: Membership) -> bool {
+        let is_new = self.membership_hint.as_ref().is_none_or(|(known, _)| *known < index);
+        if is_new {
+            self.membership_hint = Some((index, hint));
+        }
+        is_new
+    }
+
+    /// Forgets the memberships of other clusters when this node joins `cluster`. Their members remain
+    /// peers until the next change of the membership, because the leader can be one of them.
+    pub fn on_joined(&mut self, cluster: ClusterId) {
+        self.membership_hint.take_if(|(_, members)| members.cluster != cluster);
+        self.newer_log.take_if(|(_, log)| log.members.cluster != cluster);
+        // The next answer shows whether such a peer still belongs to another cluster.
+        for peer in &mut self.peers {
+            peer.is_challenge_needed |= peer.cluster.0 != 0 && peer.cluster != cluster;
+        }
+    }
+
+    /// Forgets the committed membership that another node has sent, because the own log contains it
+    /// now. The caller must then call `update`.
+    pub fn forget_membership_hint(&mut self) {
+        self.membership_hint = None;
+    }
+
+    /// Returns the committed membership that another node has sent, and its index, if the own log
+    /// lacks it.
+    pub fn membership_hint(&self) -> Option<&(Index, Membership)> {
+        self.membership_hint.as_ref()
+    }
+
+    /// Records a log that is newer than the own one. Keeps only the newest one that still exists.
+    /// Returns whether it has changed. The caller must then call `update`.
+    pub fn set_newer_log(&mut self, from: NodeId, log: LogSummary) -> bool {
+        let is_better = self.newer_log.as_ref().is_none_or(|(known_from, known)| {
+            let is_newer = log.is_newer_than((known.last_term, known.last_index));
+            *known_from == from || is_newer || !self.verified.contains_key(known_from)
+        });
+        let log = Some((from, log));
+        let is_new = is_better && self.newer_log != log;
+        if is_new {
+            self.newer_log = log;
+        }
+        is_new
+    }
+
+    /// Forgets the newer log when the own one, which ends with the entry `last`, has caught up.
+    /// Until then, the members in the newer log remain peers, because the leader can be one of them.
+    /// Returns whether it has. The caller must then call `update`.
+    pub fn forget_newer_log(&mut self, last: (Term, Index)) -> bool {
+        self.newer_log.take_if(|(_, log)| !log.is_newer_than(last)).is_some()
+    }
+
+    /// Returns the latest membership that another node has sent, if it is newer than the own log,
+    /// which ends with the entry `last`. It may be uncommitted, so it does not decide who may vote
+    /// or who was removed. The membership in a newer log counts only if `is_relevant` accepts it
+    /// and its sender.
+    pub fn newest_hint(
+        &self,
+        last: (Term, Index),
+        is_relevant: impl Fn(NodeId, &Membership) -> bool,
+    ) -> Option<&Membership> {
+        let newer_log = self.newer_log.as_ref().filter(|(from, log)| {
+            log.is_newer_than(last)
+                && self.verified.contains_key(from)
+                && is_relevant(*from, &log.members)
+        });
+        let in_newer_log = newer_log.map(|(_, log)| (log.members_index, &log.members));
+        let committed = self.membership_hint.as_ref().map(|(index, members)| (*index, members));
+        let newest = in_newer_log.into_iter().chain(committed).max_by_key(|(index, _)| *index);
+        newest.map(|(_, members)| members)
+    }
+
+    /// Returns the memberships that other nodes have sent: that of a newer log, and a committed one.
+    pub fn hints(&self) -> impl Iterator<Item = &Membership> {
+        let in_newer_log = self.newer_log.iter().map(|(_, log)| &log.members);
+        in_newer_log.chain(self.membership_hint.iter().map(|(_, members)| members))
+    }
+
+    /// Updates the set of peers. `members` is the latest membership in the own log.
+    pub fn update(&mut self, members: Option<&Membership>) {
+        let empty = Membership::new(ClusterId(0), Vec::new());
+        let members = members.unwrap_or(&empty);
+        let own_name = self.own_name.clone();
+        for peer in &mut self.peers {
+            peer.is_removed = false;
+            peer.member_id = None;
+            // An address in a request remains valid until the request has ended.
+            peer.member_address.take_if(|_| !peer.pending_join);
+        }
+        // If a name has several former members, the latest one is processed last.
+        let is_gone = |name: &String| *name != own_name && members.named(name).is_none();
+        for former in members.removed.iter().filter(|former| is_gone(&former.name)) {
+            let peer = self.peer(&former.name, &former.address);
+            if !peer.pending_join {
+                peer.is_removed = true;
+                peer.member_address = Some(former.address.clone());
+            }
+        }
+        for member in members.members.iter().filter(|member| member.name != own_name) {
+            let peer = self.peer(&member.name, &member.address);
+            peer.becomes_voter = member.role != MemberRole::Learner;
+            peer.member_id = member.node_id;
+            peer.member_address = Some(member.address.clone());
+        }
+        let introduced: Vec<Member> = self.hints().flat_map(|hint| hint.members.clone()).collect();
+        for member in introduced.iter().filter(|member| member.name != own_name) {
+            let peer = self.peer(&member.name, &member.address);
+            peer.becomes_voter = member.role != MemberRole::Learner;
+            peer.is_removed = false;
+            peer.member_address = Some(member.address.clone());
+        }
+        let is_member = |name: &String| {
+            members.named(name).is_some() || introduced.iter().any(|member| member.name == *name)
+        };
+        self.peers.retain(|peer| {
+            peer.file_address.is_some()
+                || peer.pending_join
+                || peer.is_removed
+                || is_member(&peer.node.name)
+        });
+        self.update_addresses();
+        self.remove_unused_names();
+        for member in members.members.iter().filter(|member| member.name != own_name) {
+            let peer = self.by_name(&member.name);
+            let is_peer =
+                peer.is_some_and(|peer| peer.member_id == member.node_id && !peer.is_removed);
+            assert!(is_peer, "the member {} has the peer {peer:?}", member.name);
+        }
+    }
+
+    /// Adds a node that is to become a member, and challenges it.
+    pub fn add_pending_join(&mut self, name: &str, address: &NodeAddress) {
+        self.last_event += 1;
+        let seq = self.last_event;
+        let peer = self.peer(name, address);
+        peer.pending_join = true;
+        peer.member_id = None;
+        peer.member_address = Some(address.clone());
+        peer.not_in_membership = false;
+        peer.is_removed = false;
+        peer.claimed = None;
+        peer.challenge_at = IMMEDIATELY;
+        peer.challenge_attempts = 0;
+        // Earlier answers may come from an instance that has been replaced since.
+        peer.membership_seq = seq;
+        self.update_addresses();
+    }
+
+    /// Ends a request to add this node. The caller must call `update` afterwards.
+    pub fn drop_pending_join(&mut self, name: &str) {
+        if let Some(peer) = self.by_name_mut(name) {
+            peer.pending_join = false;
+        }
+    }
+
+    /// Returns a node that is to become a member, if it has answered a challenge since the request.
+    pub fn pending_join(&self, name: &str) -> Option<&Peer> {
+        let peer = self.by_name(name)?;
+        (peer.verified.is_some() && peer.answered_seq > peer.membership_seq).then_some(peer)
+    }
+
+    pub fn by_name(&self, name: &str) -> Option<&Peer> {
+        self.position_of(name).ok().map(|position| &self.peers[position])
+    }
+
+    fn by_name_mut(&mut self, name: &str) -> Option<&mut Peer> {
+        self.position_of(name).ok().map(|position| &mut self.peers[position])
+    }
+
+    /// Returns the position of the peer of this name, or the position at which it would be
+    /// inserted.
+    fn position_of(&self, name: &str) -> Result<usize, usize> {
+        self.peers.binary_search_by(|peer| peer.node.name.as_str().cmp(name))
+    }
+
+    /// Returns the peer of this name. If there is none, adds one at this address.
+    fn peer(&mut self, name: &str, address: &NodeAddress) -> &mut Peer {
+        let position = self.position_of(name).unwrap_or_else(|position| {
+            let (name, address) = (name.to_string(), address.clone());
+            let node = PeerConfig { name, address, voter: false };
+            self.peers.insert(position, Peer::new(node, IMMEDIATELY));
+            position
+        });
+        &mut self.peers[position]
+    }
+
+    fn index_verified(&mut self) {
+        let peers = self.peers.iter().enumerate();
+        let verified =
+            peers.filter_map(|(position, peer)| Some((peer.verified?.node_id, position)));
+        self.verified = verified.collect();
+    }
+}
+
+/// Finds the members that the leader has to replace. A node that has lost its log returns with the
+/// same name and a new node id.
+impl PeerTable {
+    /// Returns the membership after verified instances have replaced the members of the same names,
+    /// or `None` if no member has to be replaced.
+    ///
+    /// Voters and future voters come first, one at a time. Learners do not affect any majority, so
+    /// all of them are replaced at once. Each entry contains the whole membership, so one entry
+    /// per learner would take megabytes in a large cluster.
+    pub fn with_replacements(&self, members: &Membership, now: Time) -> Option<Membership> {
+        let replacements =
+            self.peers.iter().filter_map(|peer| self.replacement(peer, members, now));
+        let (learners, voters): (Vec<Member>, Vec<Member>) =
+            replacements.partition(|member| member.role == MemberRole::Learner);
+        if let Some(next) = voters.into_iter().find_map(|voter| members.with(voter)) {
+            return Some(next);
+        }
+        let mut next: Option<Membership> = None;
+        for learner in learners {
+            if let Some(with_learner) = next.as_ref().unwrap_or(members).with(learner) {
+                next = Some(with_learner);
+            }
+        }
+        next
+    }
+
+    /// Returns the member that the verified instance of a peer has to become, if there is one.
+    ///
+    /// The instance must be uninitialized, or already belong to this cluster: the entry that added
+    /// it may have been lost with a leader. A voter that was missing at the bootstrap gets its
+    /// planned role. A voter that lost its log has to catch up first.
+    fn replacement(&self, peer: &Peer, members: &Membership, now: Time) -> Option<Member> {
+        let instance = peer.verified?;
+        // An older answer may come from an instance that was itself replaced by the current
+        // member. The current member would then be excluded for good.
+        let recent = peer.answered_seq > peer.membership_seq
+            && peer.answered_at.is_some_and(|at| now.since(at) <= ANSWER_MAX_AGE_US);
+        let ours = peer.is_uninitialized || peer.cluster == members.cluster;
+        // This is called after each commit, so the cheap conditions come first.
+        if !ours
+            || !recent
+            || !peer.supports(members.versions)
+            || members.is_member(instance.node_id)
+            || members.was_removed(instance.node_id)
+        {
+            return None;
+        }
+        let was = members.named(&peer.node.name)?;
+        let role = match (was.role, was.node_id) {
+            (MemberRole::Voter, Some(_)) => MemberRole::PromotingLearner,
+            (role, _) => role,
+        };
+        let (node_id, address) = (Some(instance.node_id), self.address_in_use(peer));
+        Some(Member { name: was.name.clone(), address, node_id, role })
+    }
+
+    /// Finds peers whose verified node id is not in the membership. The leader keeps challenging
+    /// these, because they may have to be added again, or notified of their removal. On other
+    /// nodes, `members` is `None`.
+    pub fn update_unlisted(&mut self, members: Option<&Membership>) {
+        for peer in &mut self.peers {
+            peer.not_in_membership = match (members, peer.verified) {
+                (Some(members), Some(NodeInstance { node_id: verified, .. })) => {
+                    let former = members.was_removed(verified);
+                    let member = members.named(&peer.node.name);
+                    let superseded = former && member.is_some_and(|m| m.node_id.is_some());
+                    let ours = peer.cluster == members.cluster;
+                    !members.is_member(verified) && (superseded || ours && !former)
+                }
+                _ => false,
+            };
+        }
+    }
+}
+
+/// The versions that peers have reported in their `Hello` messages.
+impl PeerTable {
+    /// Returns the highest versions that this node and all members support. Returns `None` if a
+    /// member with a node id is not verified.
+    ///
+    /// A member without a node id, such as a learner at the bootstrap, counts only while it runs.
+    /// It does not count if it is too old for the cluster or for another member.
+    pub fn common_versions(
+        &self,
+        members: &Membership,
+        own: (NodeId, SupportedVersions),
+        now: Time,
+    ) -> Option<ClusterVersions> {
+        let mut lowest = own.1.highest();
+        let mut min_features = members.versions.features.max(own.1.features.oldest);
+        let others = members.members.iter().filter_map(|member| member.node_id);
+        for node_id in others.filter(|node_id| *node_id != own.0) {
+            let peer = self.by_node_id(node_id)?;
+            lowest = lowest.common(peer.versions.highest());
+            min_features = min_features.max(peer.versions.features.oldest);
+        }
+        let new_members = members.members.iter().filter(|member| member.node_id.is_none());
+        for peer in new_members.filter_map(|member| self.by_name(&member.name)) {
+            let is_running = peer.verified.is_some() && self.is_heard(&peer.node.name, now);
+            let is_ours = peer.is_uninitialized || peer.cluster == members.cluster;
+            let versions = peer.versions.highest();
+            let can_join =
+                versions.features >= min_features && versions.program >= members.versions.program;
+            if is_running && is_ours && can_join {
+                lowest = lowest.common(versions);
+            }
+        }
+        Some(lowest)
+    }
+}
+
+impl Peer {
+    /// Returns whether it can be a member of a cluster with these versions.
+    pub fn supports(&self, cluster: ClusterVersions) -> bool {
+        self.versions.support(cluster)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::ids::BootId;
+    use crate::types::membership::RemovedMember;
+    use crate::types::rng::SecureRng;
+    use crate::types::testing::seed_from;
+
+    /// Returns a table whose only peer is b, and an open challenge for b.
+    fn challenged() -> (PeerTable, u64) {
+        let b =
+            PeerConfig { name: "b".to_string(), address: ([127, 0, 0, 1], 2).into(), voter: true };
+        let mut peers = PeerTable::new("a", vec![b], 1_000_000, 1_000, Time(0));
+        let challenge = challenge(&mut peers);
+        (peers, challenge)
+    }
+
+    fn challenge(peers: &mut PeerTable) -> u64 {
+        peers.challenge(0, ([127, 0, 0, 1], 2).into(), &mut SecureRng::new(seed_from(1)))
+    }
+
+    /// Receives an answer from an instance of b. Returns whether this verifies the instance.
+    fn answer(peers: &mut PeerTable, node_id: u64, answer: u64, is_foreign: bool) -> bool {
+        let hello = Hello { name: "b".to_string(), answer, ..Hello::default() };
+        let from = NodeInstance { node_id: NodeId(node_id), boot_id: BootId(1) };
+        let outcome = peers.on_hello(&hello, ClusterId(1), from, is_foreign, false, Time(0));
+        matches!(outcome, Some(HelloOutcome::Verified { .. }))
+    }
+
+    #[test]
+    fn the_last_replaced_node_ids_are_remembered_unless_their_successor_is_foreign() {
+        let (mut peers, _) = challenged();
+        let last = MAX_SUPERSEDED as u64 + 2;
+        for node_id in 1..=last + 1 {
+            let challenge = challenge(&mut peers);
+            assert!(answer(&mut peers, node_id, challenge, node_id > last));
+        }
+        let superseded = (1..=last).filter(|id| peers.peers[0].is_superseded(NodeId(*id), false));
+        assert_eq!(Vec::from_iter(superseded), Vec::from_iter(2..last));
+    }
+
+    #[test]
+    fn a_node_that_is_to_be_added_is_not_verified_at_its_previous_address() {
+        let (mut peers, challenge) = challenged();
+        assert!(answer(&mut peers.clone(), 1, challenge, false));
+        peers.add_pending_join("b", &([127, 0, 0, 1], 3).into());
+        assert!(!answer(&mut peers, 1, challenge, false));
+    }
+
+    /// An attacker can send challenges in the name of a verified instance.
+    #[test]
+    fn the_number_of_remembered_challenges_is_limited() {
+        let peer = &mut challenged().0.peers[0];
+        (1..=100).for_each(|challenge| assert!(!peer.lacks_answer(challenge, Time(0))));
+        assert_eq!(peer.received_challenges.len(), MAX_RECEIVED_CHALLENGES);
+    }
+
+    #[test]
+    fn former_members_do_not_slow_down_challenges() {
+        let (mut peers, _) = challenged();
+        let former = |number| RemovedMember {
+            name: format!("former{number}"),
+            address: ([127, 0, 0, 1], 3).into(),
+            node_id: NodeId(number),
+        };
+        let mut members = Membership::new(ClusterId(1), Vec::new());
+        members.removed = (1..=64).map(former).collect();
+        peers.update(Some(&members));
+        assert_eq!((peers.peers().len(), peers.min_learner_interval_us()), (65, 0));
     }
 }

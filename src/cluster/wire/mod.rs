@@ -1,6 +1,6 @@
-//! The messages between nodes, and their encoding.
+//! The messages between nodes (`message`), their encoding (`codec`), and the output of a node
+//! (`outbox`).
 
 pub mod codec;
-pub mod membership;
 pub mod message;
 pub mod outbox;

@@ -4,19 +4,25 @@
 //! Figure 2). Otherwise a node that crashes too early could vote for two candidates in one term.
 //! The outbox holds back such messages. Only replies to heartbeats and the messages of
 //! `send_to_address` can overtake them.
+//!
+//! The caller processes the output in this order: it sends the messages, starts the write, and then
+//! handles the results. All messages in `Ready` may be sent immediately.
 
 use std::collections::VecDeque;
 
 use ::core::net::SocketAddr;
+use bytes::Bytes;
 
-use crate::cluster::trace::{TraceEvent, TraceLevel};
-use crate::cluster::wire::message::{Envelope, Message};
-use crate::raft::event::Recipient;
-use crate::types::ids::{NodeId, NodeInstance, WriteNumber};
+use crate::cluster::diagnostics::trace::TraceRecord;
+use crate::raft::write_tracker::WriteRequest;
+use crate::types::ids::{Index, WriteNumber};
 use crate::types::limit::Limit;
+use crate::types::membership::address::NodeAddress;
+use crate::types::snapshot::SnapshotMeta;
 
-use crate::cluster::Cluster;
-use crate::cluster::ready::{OutboundMessage, Ready};
+use super::message::{ConfChangeReply, Envelope};
+
+pub use crate::raft::event::ReadState;
 
 /// Maximum number of messages that wait for a write. Further messages are dropped, as if the
 /// network had lost them. Without a limit, a stalled disk could fill the memory.
@@ -64,79 +70,47 @@ impl Outbox {
         ready.clear();
         std::mem::swap(ready, &mut self.ready);
     }
+}
 
-    /// Returns the messages that wait for a write. All other messages and all results must have
-    /// been taken.
-    #[cfg(test)]
-    pub fn awaiting_write(&self) -> &VecDeque<(WriteNumber, OutboundMessage)> {
-        let Ready { messages, reads, changes, .. } = &self.ready;
-        assert!(messages.is_empty() && reads.is_empty(), "some output was not processed");
-        assert!(changes.is_empty(), "the model has no configuration changes");
-        &self.awaiting_write
+/// The output since the last `Cluster::flush`. The buffers are reused.
+#[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
+pub struct Ready {
+    pub messages: Vec<OutboundMessage>,
+    pub write: Option<WriteRequest>,
+    /// The lowest index at which entries were removed since the last flush. Other entries may have
+    /// replaced them.
+    pub truncated: Option<Index>,
+    /// A complete snapshot from the leader. The caller decodes it and passes it to
+    /// `Cluster::install`. It is never returned together with a write, because the content of a
+    /// write is taken from the current log.
+    pub assembled: Option<(SnapshotMeta, Bytes)>,
+    /// Reads of this node that can be served when their index is applied.
+    pub reads: Vec<ReadState>,
+    /// Replies to configuration changes that this node has requested.
+    pub changes: Vec<ConfChangeReply>,
+    /// Host names to resolve. The caller passes the results to `Cluster::resolved`.
+    pub lookups: Vec<NodeAddress>,
+    /// Events for the log and for subscribers.
+    pub trace: Vec<TraceRecord>,
+}
+
+impl Ready {
+    /// Drops the content and keeps the buffers.
+    pub fn clear(&mut self) {
+        self.messages.clear();
+        self.write = None;
+        self.truncated = None;
+        self.assembled = None;
+        self.reads.clear();
+        self.changes.clear();
+        self.lookups.clear();
+        self.trace.clear();
     }
 }
 
-impl Cluster {
-    /// Sends a message to a node as soon as term, vote and cluster are durable. Returns false if
-    /// the node is not verified.
-    pub(crate) fn send(&mut self, to: NodeId, message: Message) -> bool {
-        self.send_after(self.raft.writes().hard_gate(), Recipient::Node(to), message)
-    }
-
-    /// Like `send`, but only to this node instance. Returns false if the instance is not verified.
-    pub(crate) fn send_to_instance(&mut self, to: NodeInstance, message: Message) -> bool {
-        self.send_after(self.raft.writes().hard_gate(), Recipient::Instance(to), message)
-    }
-
-    /// Sends a message when this write is complete. Returns false if the recipient is not verified.
-    pub(crate) fn send_after(
-        &mut self,
-        write: WriteNumber,
-        to: Recipient,
-        message: Message,
-    ) -> bool {
-        let peer = self.peers.by_node_id(to.node_id());
-        let known = peer.and_then(|peer| peer.verified.zip(peer.address));
-        let Some((verified, address)) = known else { return false };
-        if matches!(to, Recipient::Instance(instance) if instance != verified) {
-            return false;
-        }
-        self.post(address, verified, message, write);
-        true
-    }
-
-    /// Sends a message to a node instance that may not be verified. The message must depend on
-    /// neither the current term nor the vote, like a `Hello` or a notice of a committed removal. It
-    /// waits only until the cluster is durable, so a node that writes its vote stays reachable.
-    pub(crate) fn send_to_address(
-        &mut self,
-        address: SocketAddr,
-        to: NodeInstance,
-        message: Message,
-    ) {
-        self.post(address, to, message, self.raft.writes().cluster_gate());
-    }
-
-    fn post(
-        &mut self,
-        address: SocketAddr,
-        to: NodeInstance,
-        message: Message,
-        write: WriteNumber,
-    ) {
-        self.trace(TraceLevel::Messages, || {
-            TraceEvent::Message(format!("to {address}: {message:?}"))
-        });
-        let cluster = self.raft.hard_state().cluster.unwrap_or_default();
-        let is_hello = matches!(message, Message::Hello(_));
-        assert!(is_hello || cluster.0 != 0, "an uninitialized node sends {message:?}");
-        assert!(is_hello || to != Envelope::ANYONE, "no recipient for {message:?}");
-        assert!(
-            write <= self.raft.writes().hard_gate(),
-            "a message waits for an unknown {write:?}"
-        );
-        let envelope = Envelope { cluster, from: self.raft.me(), to, message };
-        let is_written = self.raft.writes().is_completed(write);
-        self.outbox.send(OutboundMessage { address, envelope }, write, is_written);
-    }
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OutboundMessage {
+    pub address: SocketAddr,
+    pub envelope: Envelope,
 }

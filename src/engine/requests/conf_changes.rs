@@ -14,11 +14,12 @@ use crate::api::client::{RawReply, RequestResult};
 use crate::api::error::RequestError;
 use crate::cluster::Cluster;
 use crate::cluster::members::permits::MAX_CHANGES_PER_NODE;
-use crate::cluster::wire::membership::{
-    ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
+use crate::cluster::wire::message::{
+    ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
 };
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, Term, Time};
+use crate::types::membership::ConfChange;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::{MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership};
 
@@ -37,7 +38,7 @@ pub(super) struct PendingConfChange {
 
 /// The configuration changes that have not been answered yet.
 #[derive(Debug)]
-pub(in crate::engine) struct ConfChanges<T> {
+pub(crate) struct ConfChanges<T> {
     retry_interval_us: u64,
     last_id: u64,
     pending: Vec<PendingRequest<T, PendingConfChange>>,
@@ -60,7 +61,7 @@ impl<T> ConfChanges<T> {
     }
 
     /// Processes the leader's reply to a change.
-    pub(in crate::engine) fn on_reply(&mut self, reply: ConfChangeReply) {
+    pub(crate) fn on_reply(&mut self, reply: ConfChangeReply) {
         // Ignore late replies to a message that contained another permit.
         let is_match = |change: &&mut PendingRequest<T, PendingConfChange>| {
             let PendingConfChange { message, outcome, .. } = &change.content;
@@ -91,15 +92,15 @@ impl<T> ConfChanges<T> {
     /// Removes and returns the changes that can be answered, and those whose deadlines have passed.
     pub(super) fn take_finished(
         &mut self,
-        protocol: &Cluster,
+        cluster: &Cluster,
         now: Time,
     ) -> impl Iterator<Item = PendingRequest<T, PendingConfChange>> {
         let is_finished = move |change: &mut PendingRequest<T, PendingConfChange>| {
             let is_decided = match &change.content.outcome {
                 // A removed node does not receive further commits.
                 Some(Ok((index, _, members))) => {
-                    *index <= protocol.raft().commit_index()
-                        || !members.is_member(protocol.raft().me().node_id)
+                    *index <= cluster.raft().commit_index()
+                        || !members.is_member(cluster.raft().me().node_id)
                 }
                 Some(Err(_)) => true,
                 None => false,
@@ -110,12 +111,12 @@ impl<T> ConfChanges<T> {
     }
 
     /// Sends the changes that are due.
-    pub(super) fn send(&mut self, protocol: &mut Cluster, now: Time) {
+    pub(super) fn send(&mut self, cluster: &mut Cluster, now: Time) {
         let undecided = self.pending.iter_mut().filter(|change| change.content.outcome.is_none());
         for change in undecided.take(MAX_CHANGES_PER_NODE) {
             let PendingConfChange { message, delivery, .. } = &mut change.content;
             if delivery.is_due(now) {
-                let sent = protocol.change(message.clone(), now);
+                let sent = cluster.change(message.clone(), now);
                 delivery.on_attempt(sent, self.retry_interval_us, now);
                 change.may_have_taken_effect |= sent && message.permit.is_some();
             }

@@ -10,8 +10,10 @@ use crate::raft::entries::Entries;
 use crate::raft::message::RaftMessage;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::frame::{
-    self, FrameWriter, HEADER_BYTES, Header, Integrity, MAX_PARTS, SEALED_HEADER_BYTES,
+    FrameWriter, HEADER_BYTES, Header, Integrity, MAX_PARTS, SEALED_HEADER_BYTES,
 };
+use crate::transport::testing::open;
+use crate::transport::testing::write_checksum;
 use crate::transport::{DatagramPart, decode_part, fragment, path};
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::types::internal_entry::InternalEntry;
@@ -19,7 +21,7 @@ use crate::types::keyring::Keyring;
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::membership::versions::PROTOCOL_VERSION;
 use crate::types::membership::{Member, Membership};
-use crate::types::operation;
+use crate::types::testing::check_unique_encoding;
 
 /// Maximum memory of a decoded message per byte of input. An empty entry takes one byte of input
 /// and `size_of::<LogEntry>()` bytes of memory, and the capacity of its vector can be twice the
@@ -38,18 +40,18 @@ pub fn decoder(input: &[u8]) {
     check_datagram(input);
     if input.len() >= HEADER_BYTES {
         let mut with_checksum = input.to_vec();
-        frame::write_checksum(&mut with_checksum);
+        write_checksum(&mut with_checksum);
         check_datagram(&with_checksum);
     }
     check_datagram(&with_header(input));
     check_forged(input);
     check_encrypted(input);
     check_part(input);
-    operation::check_unique_encoding(input);
+    check_unique_encoding(input);
 }
 
 /// Returns a datagram with a valid header, this content and a valid checksum.
-pub(super) fn with_header(body: &[u8]) -> Vec<u8> {
+pub(crate) fn with_header(body: &[u8]) -> Vec<u8> {
     let anyone = Envelope::ANYONE;
     let header =
         Header { version: PROTOCOL_VERSION, cluster: ClusterId(7), from: anyone, to: anyone };
@@ -58,7 +60,7 @@ pub(super) fn with_header(body: &[u8]) -> Vec<u8> {
     assert!(writer.push(&[1]));
     let mut datagram = writer.finish()[..HEADER_BYTES].to_vec();
     datagram.extend_from_slice(body);
-    frame::write_checksum(&mut datagram);
+    write_checksum(&mut datagram);
     datagram
 }
 
@@ -86,7 +88,7 @@ fn check_encrypted(input: &[u8]) {
     let mut sealer = DatagramSealer::new(Some(&secrets()), own);
     let mut encrypted = encrypted(input);
     let plain = with_header(input);
-    let expected = frame::open(&plain).map(|frame| frame.parts.collect::<Vec<_>>());
+    let expected = open(&plain).map(|frame| frame.parts.collect::<Vec<_>>());
     let opened = sealer.open(&mut encrypted, []);
     let opened = opened.map(|frame| frame.parts.collect::<Vec<_>>());
     assert_eq!(opened, expected, "encryption changed the content");
@@ -110,7 +112,7 @@ fn encrypted(body: &[u8]) -> Vec<u8> {
 
 /// Asserts that a datagram is either rejected, or encoded again to the same bytes.
 fn check_datagram(datagram: &[u8]) {
-    let Ok(frame) = frame::open(datagram) else { return };
+    let Ok(frame) = open(datagram) else { return };
     assert!((1..=MAX_PARTS).contains(&frame.parts.clone().count()));
     let mut writer = FrameWriter::new();
     writer.begin(&frame.header, datagram.len(), Integrity::Checksum);
@@ -168,7 +170,7 @@ fn check_message(bytes: &[u8], message: &Message) {
     let memory = memory_of(message);
     let limit = MAX_MEMORY_PER_BYTE * bytes.len() + MAX_EXTRA_MEMORY;
     assert!(memory <= limit, "{memory} bytes of memory for {} bytes of input", bytes.len());
-    operations(message).for_each(|bytes| operation::check_unique_encoding(bytes));
+    operations(message).for_each(|bytes| check_unique_encoding(bytes));
 }
 
 /// Returns the client operations in a message.

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use crate::cluster::peers::settings::Settings;
 use crate::cluster::wire::codec;
-use crate::cluster::wire::membership::{
-    Bootstrapped, ConfChange, ConfChangeError, ConfChangeOutcome, ConfChangeReply,
-    ConfChangeRequest, Hello, LogSummary, MembershipHint, Permit, RemovedNotice,
+use crate::cluster::wire::message::{
+    Bootstrapped, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Hello,
+    LogSummary, MembershipHint, Permit, RemovedNotice,
 };
 use crate::cluster::wire::message::{FetchChunk, FetchChunkReply, LogLost, Message, Propose};
 use crate::raft::message::{
@@ -21,11 +21,13 @@ use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::liveness::LivenessEntry;
 use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::membership::ConfChange;
 #[cfg(test)]
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::{Member, MemberRole, Membership, RecordedConfChange, RemovedMember};
 use crate::types::operation;
 use crate::types::snapshot::SnapshotMeta;
+use crate::types::testing::command;
 
 use super::Feed;
 
@@ -215,7 +217,7 @@ fn snapshot_id(feed: &mut Feed<'_>, known: &Known) -> SnapshotMeta {
 }
 
 /// Returns the encoded message, as a part of a datagram.
-pub(super) fn encoded(message: &Message) -> Vec<u8> {
+pub(crate) fn encoded(message: &Message) -> Vec<u8> {
     let mut part = Vec::new();
     codec::encode_message(message, &mut part);
     part
@@ -364,7 +366,7 @@ fn operation(feed: &mut Feed<'_>, known: &Known) -> Bytes {
         2 => {
             let buf = CommandBuf::new(br#"{"n":1}"#);
             let id = feed.flag().then_some("an id");
-            operation::command(buf, id, Index(session), seq, seq.saturating_sub(open_requests))
+            command(buf, id, Index(session), seq, seq.saturating_sub(open_requests))
         }
         _ => {
             let count = feed.below(32);

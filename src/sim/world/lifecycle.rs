@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::api::error::RequestError;
 use crate::api::state_machine::StateMachine;
 use crate::cluster::ClusterConfig;
-use crate::cluster::backlog::BacklogLimit;
+use crate::cluster::proposals::BacklogLimit;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, Persistence};
 use crate::raft::{PersistedState, RaftConfig};
 use crate::rsm::{ReplicatedState, ReplyLimits};
@@ -21,7 +21,7 @@ use super::{SimWorld, StepResult, members, versions};
 
 impl SimWorld {
     /// Starts a node with the state on its disk or in its memory. Returns false if it cannot start.
-    pub(in crate::sim) fn start(&mut self, node_index: usize) -> Result<bool, Box<Violation>> {
+    pub(crate) fn start(&mut self, node_index: usize) -> Result<bool, Box<Violation>> {
         assert!(
             self.nodes[node_index].running.is_none(),
             "{} is running",
@@ -63,7 +63,7 @@ impl SimWorld {
         if let Some((id, stored)) = interrupted_snapshot {
             engine.resume_snapshot(id, stored);
         }
-        engine.protocol_mut().set_trace_level(self.trace.level());
+        engine.set_trace_level(self.trace.level());
         self.nodes[node_index].running =
             Some(RunningNode::new(engine, apply_thread, clock, interrupted_snapshot, self.now));
         self.env.trace.mark([self.now, 1, node_index as u64, last.0]);
@@ -72,7 +72,7 @@ impl SimWorld {
     }
 
     /// Starts all nodes.
-    pub(in crate::sim) fn start_all(&mut self) -> StepResult {
+    pub(crate) fn start_all(&mut self) -> StepResult {
         (0..self.nodes.len()).try_for_each(|node_index| self.start(node_index).map(|_| ()))
     }
 
@@ -100,7 +100,7 @@ impl SimWorld {
             others.map(|other| self.peer_config(other, node.config_sites[other])).collect();
         let own = self.peer_config(node_index, self.sites[node_index]);
         let mut defaults = EngineConfig::in_memory(own, others);
-        defaults.protocol.versions.program = self.versions.started[node_index];
+        defaults.cluster.versions.program = self.versions.started[node_index];
         let unapplied = BacklogLimit {
             // At the end of the run, every node receives a request at the same time. All of them
             // must be answered quickly.
@@ -108,15 +108,15 @@ impl SimWorld {
             ..self.scenario.unapplied
         };
         EngineConfig {
-            protocol: ClusterConfig {
+            cluster: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
                 raft: RaftConfig {
                     tail_entries: self.scenario.snapshot_every / 2,
                     snapshot_bytes_per_second: self.scenario.snapshot_bytes_per_second,
-                    ..defaults.protocol.raft
+                    ..defaults.cluster.raft
                 },
-                ..defaults.protocol
+                ..defaults.cluster
             },
             request_timeout_us: self.scenario.request_timeout_us,
             snapshot_every: self.scenario.snapshot_every,
@@ -131,7 +131,7 @@ impl SimWorld {
 
     /// Stops a node in the same way as `RaftNode::stop`. A leader first transfers its leadership,
     /// and stops in a later step.
-    pub(in crate::sim) fn resign(&mut self, node_index: usize) -> StepResult {
+    pub(crate) fn resign(&mut self, node_index: usize) -> StepResult {
         let now = self.now;
         let Some(running) = &mut self.nodes[node_index].running else { return Ok(()) };
         if !running.engine.resign(running.clock.shows(now)) {
@@ -144,7 +144,7 @@ impl SimWorld {
     }
 
     /// Stops a node cleanly, without a leadership transfer. The node keeps its state.
-    pub(in crate::sim) fn stop(&mut self, node_index: usize) -> StepResult {
+    pub(crate) fn stop(&mut self, node_index: usize) -> StepResult {
         self.stop_with(node_index, &RequestError::Stopped)
     }
 
@@ -165,7 +165,7 @@ impl SimWorld {
     /// other failure, the node stays as it is, so that the run ends with a violation.
     pub(super) fn stop_if_failed(&mut self, node_index: usize) -> StepResult {
         let Some(running) = self.running(node_index) else { return Ok(()) };
-        let is_too_old = versions::is_too_old(running.engine.protocol());
+        let is_too_old = versions::is_too_old(running.engine.cluster());
         let Some(reason) = running.engine.failure() else { return Ok(()) };
         // A state machine can report an error of the disk in its own words.
         let has_failed_reads = self.disks[&self.nodes[node_index].node_id].has_failed_reads();
@@ -206,7 +206,7 @@ impl SimWorld {
     }
 
     /// Crashes a node. Its pending writes are completed only up to a random point.
-    pub(in crate::sim) fn crash(&mut self, node_index: usize) {
+    pub(crate) fn crash(&mut self, node_index: usize) {
         let Some(running) = self.nodes[node_index].running.take() else { return };
         let pending_writes = running.pending_writes.len();
         self.crash_disk(node_index, &running);
@@ -222,7 +222,7 @@ impl SimWorld {
     }
 
     /// Deletes the disk or memory of a stopped node.
-    pub(in crate::sim) fn lose_log(&mut self, node_index: usize) {
+    pub(crate) fn lose_log(&mut self, node_index: usize) {
         assert!(
             self.nodes[node_index].running.is_none(),
             "{} is running",

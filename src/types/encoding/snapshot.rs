@@ -239,21 +239,6 @@ impl<S: SnapshotSink> io::Write for SnapshotEncoder<S> {
     }
 }
 
-/// Creates a snapshot in memory. `state` is the replicated state after the given entry, without a
-/// state machine.
-#[cfg(test)]
-pub fn make(
-    at: (Index, Term),
-    (members_index, members): (Index, &Membership),
-    liveness: &LivenessTable,
-    state: &[u8],
-) -> Snapshot {
-    let mut draft = SnapshotDraft::new(at, (members_index, members.clone()), liveness.clone());
-    draft.head_mut().extend_from_slice(state);
-    let written = draft.write_to(Vec::new()).and_then(SnapshotEncoder::finish);
-    written.expect("writing to memory does not fail")
-}
-
 /// Decodes a snapshot whose bytes have this checksum. Returns a `DecodeError` if the bytes are
 /// invalid or do not match `id`, and an I/O error if they cannot be read.
 pub fn open(
@@ -341,12 +326,6 @@ pub fn state(snapshot: &Snapshot) -> io::Result<(Bytes, Option<SnapshotReader>)>
     Ok((state, snapshot.is_complete.then(|| rest().reader())))
 }
 
-/// Returns the replicated state of a snapshot in memory, without a state machine.
-#[cfg(test)]
-pub fn state_bytes(snapshot: &Snapshot) -> Bytes {
-    state(snapshot).expect("reading memory does not fail").0
-}
-
 struct SnapshotHeader {
     is_complete: bool,
     index: Index,
@@ -406,6 +385,7 @@ mod tests {
 
     use super::*;
     use crate::types::membership::MemberRole;
+    use crate::types::testing::{make, state_bytes};
 
     fn members() -> Membership {
         let member = |number: u64| Member {

@@ -19,7 +19,7 @@
 //! ones have their default values. The format of an existing extension never changes either.
 
 use crate::cluster::peers::settings::Settings;
-use crate::cluster::wire::membership::Hello;
+use crate::cluster::wire::message::Hello;
 use crate::types::encoding::entry::{MAX_NAME_BYTES, put_name, take_name, take_term};
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::membership::versions::{SupportedVersions, VersionRange};

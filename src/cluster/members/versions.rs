@@ -1,0 +1,77 @@
+//! Raises the versions of the cluster after a rolling upgrade, and stops a node that does not
+//! support them. The rules are in `types::membership::versions`.
+
+use crate::cluster::context::{Context, MOVED_AFTER_TIMEOUTS, Memberships};
+use crate::cluster::peers::Peer;
+use crate::cluster::peers::versions::{check_versions, common_versions};
+use crate::types::ids::Time;
+use crate::types::membership::Membership;
+use crate::types::membership::versions::ClusterVersions;
+
+/// Time for which all members must support higher versions before the leader raises those of the
+/// cluster, as a multiple of the longest election timeout. It is longer than the time for which a
+/// stopped member still counts as running.
+const RAISE_AFTER_TIMEOUTS: u64 = 3 * MOVED_AFTER_TIMEOUTS;
+
+/// The versions that a leader is about to raise.
+#[derive(Clone, Debug, Default)]
+pub struct VersionRaise {
+    /// Higher versions that all members support, and since when.
+    supported_versions: Option<(ClusterVersions, Time)>,
+}
+
+impl VersionRaise {
+    /// Returns a membership with higher versions if all members have supported these for some time.
+    /// A member that was just stopped still counts with its last versions, but may return with
+    /// others.
+    pub fn next_membership(&mut self, cx: &mut Context, now: Time) -> Option<Membership> {
+        let members = Memberships::of(&cx.raft).current()?;
+        // Usually, the cluster already uses the highest versions of this node.
+        if members.versions.raised(cx.config.versions.highest()) == members.versions {
+            return None;
+        }
+        // Another instance uses the name of a member. Decide when it is known which one is running.
+        let node_ids = members.members.iter().filter_map(|member| member.node_id);
+        let mut peers = node_ids.filter_map(|node_id| cx.peers.by_node_id(node_id));
+        if peers.clone().any(Peer::is_claimed) {
+            return None;
+        }
+        // A silent member may return with other versions.
+        let are_running = peers.all(|peer| cx.peers.is_heard(&peer.node.name, now));
+        let lowest = common_versions(cx, members, now).filter(|_| are_running);
+        let versions = lowest.map(|lowest| members.versions.raised(lowest));
+        let versions = versions.filter(|versions| *versions != members.versions);
+
+        let Some(versions) = versions else {
+            self.supported_versions = None;
+            return None;
+        };
+        let since = match self.supported_versions {
+            Some((supported, since)) if supported == versions => since,
+            _ => now,
+        };
+        self.supported_versions = Some((versions, since));
+        let is_due =
+            now.since(since) >= RAISE_AFTER_TIMEOUTS * cx.config.raft.election_timeout_us.1;
+        // A member that has just been stopped may return with the old program.
+        let mut followers = cx.raft.leader_state().into_iter().flat_map(|it| it.progress().keys());
+        if is_due && followers.all(|member| cx.raft.is_in_contact(*member, now)) {
+            let next = Membership { versions, ..members.clone() };
+            cx.trace_step(|| {
+                let ClusterVersions { features, program } = versions;
+                format!(
+                    "all members support feature level {features} and program version {program}"
+                )
+            });
+            return Some(next);
+        }
+        None
+    }
+}
+
+/// Stops this node if the cluster uses versions that it does not support.
+pub fn check_committed_versions(cx: &mut Context) {
+    if let Some((_, members)) = cx.memberships().at(cx.raft.commit_index()) {
+        check_versions(cx, members.versions);
+    }
+}

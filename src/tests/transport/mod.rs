@@ -1,0 +1,3 @@
+//! Tests of the transport that need several of its files.
+
+mod fragment;
