@@ -121,7 +121,8 @@ impl Lists {
             move |node: &str| PersistentList::open(directory.join(node), Arc::clone(&shared));
         let cluster = ClusterBuilder::voters(3)
             .durable()
-            .keys(json!({"snapshot_every": snapshot_every}))
+            // One test queues 15,000 commands behind a snapshot of several seconds.
+            .keys(json!({"snapshot_every": snapshot_every, "request_timeout_ms": 60_000}))
             .configure(move |config| config.state_machine(open.clone()))
             .start();
         Lists { cluster, control, files }
