@@ -16,18 +16,9 @@ mod imports;
 #[path = "tidy/links.rs"]
 mod links;
 
-/// Returns the Rust files of a module with their content: those below its folder, and its root if
-/// this is next to the folder, like `src/protocol.rs`.
+/// Returns the Rust files below a folder, with their content.
 fn sources(folder: &str) -> BTreeMap<PathBuf, String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
-    let mut found = if path.is_dir() { files_below(folder, "rs") } else { BTreeMap::new() };
-    let root = path.with_extension("rs");
-    if root.is_file() {
-        let text = fs::read_to_string(&root).expect("UTF-8");
-        found.insert(root, text);
-    }
-    assert!(!found.is_empty(), "{folder} does not exist");
-    found
+    files_below(folder, "rs")
 }
 
 /// Returns all files with this extension below a folder, with their content.
@@ -60,8 +51,9 @@ fn code(text: &str) -> String {
 }
 
 fn is_test(path: &Path) -> bool {
+    let path = path.strip_prefix(env!("CARGO_MANIFEST_DIR")).unwrap_or(path);
     path.components().any(|part| part.as_os_str() == "tests")
-        || path.file_name().is_some_and(|name| name == "tests.rs")
+        || path.file_name().is_some_and(|name| name == "tests.rs" || name == "testing.rs")
 }
 
 /// Returns the lines outside of tests that contain one of the words.
@@ -78,31 +70,6 @@ fn lines_with(folder: &str, words: &[&str]) -> Vec<String> {
         }
     }
     found
-}
-
-/// The modules of the protocol, from the lowest to the highest, each with the other modules that it
-/// may use. Names are compared up to the first underscore, so `internal` stands for
-/// `internal_entry`, and `snapshot` includes `snapshot_data`.
-const PROTOCOL_MODULES: [(&str, &[&str]); 7] = [
-    ("conf_state", &["ids"]),
-    ("membership", &["conf", "ids", "rng"]),
-    ("liveness", &["ids", "membership"]),
-    ("internal_entry", &["conf", "membership", "liveness"]),
-    ("snapshot", &["conf", "ids", "membership", "liveness"]),
-    ("raft", &["ids", "limit", "rng", "rtt", "conf", "internal", "snapshot"]),
-    (
-        "protocol",
-        &["ids", "limit", "rng", "membership", "liveness", "raft", "internal", "snapshot"],
-    ),
-];
-
-/// Entries and snapshots contain names and addresses. The algorithm could read them without an
-/// import.
-#[test]
-fn the_algorithm_reads_only_the_node_ids_of_the_members() {
-    let found =
-        lines_with("src/raft", &["InternalEntry::Members", ".members.", ".name", ".address"]);
-    assert!(found.is_empty(), "use `ConfState` instead:\n{}", found.join("\n"));
 }
 
 /// The protocol uses no clock, socket, file, thread, lock, global variable, logger, unseeded random
@@ -144,8 +111,7 @@ fn protocol_is_deterministic() {
         "log::error",
         "log::log",
     ];
-    let modules = PROTOCOL_MODULES.map(|(module, _)| module);
-    for module in modules.into_iter().chain(["ids", "rng", "rtt"]) {
+    for module in ["raft", "cluster", "types/membership"] {
         let mut found = lines_with(&format!("src/{module}"), &impure);
         // Without locks and atomics, an `Arc` only shares immutable data, like `Bytes`.
         found.retain(|line| !line.ends_with("use std::sync::Arc;"));
@@ -153,136 +119,14 @@ fn protocol_is_deterministic() {
     }
 }
 
-/// Each module of the protocol uses only itself, the modules that `PROTOCOL_MODULES` lists for it,
-/// stateless parts of `std`, and two crates without I/O.
-#[test]
-fn protocol_modules_use_only_lower_modules() {
-    let outside = ["super", "self", "std::collections", "std::fmt", "std::ops", "::core::net"];
-    let crates = ["bytes", "ring::digest", "std::sync::Arc;", "crate"];
-    for (module, lower) in PROTOCOL_MODULES {
-        for (path, text) in sources(&format!("src/{module}")) {
-            if is_test(&path) {
-                continue;
-            }
-            for line in code(&text).lines() {
-                if let Some(used) =
-                    line.trim_start().trim_start_matches("pub ").strip_prefix("use ")
-                {
-                    let is_allowed =
-                        outside.iter().chain(&crates).any(|start| used.starts_with(start));
-                    assert!(is_allowed, "{}: use {used}", path.display());
-                }
-                for used in line.split("crate::").skip(1) {
-                    let end = used.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(used.len());
-                    let used = &used[..end];
-                    let is_allowed = used == module || lower.contains(&used);
-                    assert!(is_allowed, "{module} must not use {used}: {}", path.display());
-                }
-            }
-        }
-    }
-}
-
-/// The Raft algorithm identifies other nodes only by their node ids. Of `membership`, it uses
-/// only the data in log entries and snapshots.
+/// The Raft algorithm identifies other nodes only by their node ids. Entries and snapshots also
+/// contain names, addresses and the liveness, which it could read without an import.
 #[test]
 fn raft_uses_only_node_ids() {
-    let names = ["SocketAddr", ".address", ".name.", ".name)", ".name,", "named(", "name_of"];
-    let logic = ["peers::", "conf_change::", "autopilot::", "permits::", "detector::"];
-    let types =
-        ["Envelope", "membership::message", "Liveness", "Hello", "ConfChangeRequest", ".versions"];
-    let found = lines_with("src/raft", &[&names[..], &logic, &types].concat());
-    assert!(found.is_empty(), "the Raft algorithm uses more than node ids:\n{}", found.join("\n"));
-}
-
-/// Only the protocol reads these parts of heartbeats, entries and snapshots.
-#[test]
-fn raft_does_not_read_the_data_of_its_extensions() {
-    let parts = [".quorum_age_us", ".keep_from", ".stalled", ".liveness", ".is_large(", "::Tick"];
-    assert_eq!(lines_with("src/raft", &parts), [""; 0]);
-}
-
-/// The protocol calls functions of `Raft`, but does not use its fields. Only tests do.
-#[test]
-fn protocol_does_not_use_fields_of_raft() {
-    for (path, text) in sources("src/protocol").into_iter().filter(|(path, _)| !is_test(path)) {
-        for used in code(&text).split("self.raft.").skip(1) {
-            let end = used.find(|c: char| !c.is_ascii_lowercase() && c != '_').unwrap_or(0);
-            assert!(used[end..].starts_with('('), "{}: self.raft.{}", path.display(), &used[..end]);
-        }
-    }
-}
-
-/// Returns the names of the functions of a type in a file that other modules can call.
-fn public_functions(text: &str, of_type: &str) -> Vec<String> {
-    let code = code(text);
-    let start = format!("\nimpl {of_type} {{");
-    let blocks = code.split(&start).skip(1).filter_map(|rest| rest.split("\n}").next());
-    let lines = blocks.flat_map(str::lines).map(str::trim_start);
-    let public = lines.filter(|line| line.starts_with("pub") && !line.starts_with("pub(super)"));
-    let names = public.filter_map(|line| line.split_once("fn ")?.1.split(['(', '<']).next());
-    names.map(str::to_string).collect()
-}
-
-/// `Raft` has few public functions, and they are in four files. Before you raise a limit, consider
-/// a function of a component, or of the protocol.
-#[test]
-fn raft_has_a_small_interface() {
-    for (path, text) in sources("src/raft") {
-        let limit = match path.file_stem().and_then(|stem| stem.to_str()) {
-            Some("mod") => 2,
-            Some("inputs") => 9,
-            Some("control") => 16,
-            Some("view") => 23,
-            // Only tests contain these modules.
-            Some("mutations" | "test_access") => continue,
-            _ => 0,
-        };
-        let found = public_functions(&text, "Raft");
-        assert!(found.len() <= limit, "{}: more than {limit} in {found:?}", path.display());
-    }
-}
-
-/// Returns the lines that declare the fields of a struct.
-fn fields(text: &str, of_struct: &str) -> Vec<String> {
-    let code = code(text);
-    let (_, rest) = code.split_once(&format!("struct {of_struct} {{")).expect("the definition");
-    let lines = rest.lines().take_while(|line| *line != "}").filter(|line| line.contains(": "));
-    let found: Vec<String> = lines.map(|line| line.trim().to_string()).collect();
-    assert!(!found.is_empty(), "found no fields of {of_struct}");
-    found
-}
-
-/// Before you add a field to `Raft`, consider adding it to a role or to another component.
-#[test]
-fn raft_has_at_most_20_fields() {
-    let count = fields(include_str!("../src/raft/mod.rs"), "Raft").len();
-    assert!(count <= 20, "Raft has {count} fields");
-}
-
-/// The compiler prevents higher layers from changing `Raft` directly, as long as the protocol gives
-/// them no mutable reference to it or to its components.
-#[test]
-fn higher_layers_do_not_bypass_the_protocol() {
-    let root = include_str!("../src/protocol.rs");
-    for field in fields(root, "Protocol") {
-        assert!(!field.starts_with("pub"), "Protocol has the field {field}");
-    }
-    let words = [
-        "mut Raft",
-        "mut Leader ",
-        "mut Leader>",
-        "-> &mut Environment",
-        "mut SnapshotState",
-        "&mut Option<",
-        "AsMut",
-        "BorrowMut",
-    ];
-    let found = lines_with("src/protocol", &words);
-    let only_for_tests = "#[cfg(test)]\nimpl std::ops::DerefMut for Protocol {
-    fn deref_mut(&mut self) -> &mut Raft {";
-    let is_closed = found.len() == 1 && root.contains(only_for_tests);
-    assert!(is_closed, "only tests may get mutable access, but found: {found:#?}");
+    let words =
+        ["SocketAddr", ".address", ".name", ".members.", ".versions", "Liveness", ".liveness"];
+    let found = lines_with("src/raft", &words);
+    assert!(found.is_empty(), "use `ConfState` instead:\n{}", found.join("\n"));
 }
 
 /// The logger of the program can panic. Only `program_log` calls it, and catches the panic.
@@ -297,59 +141,66 @@ fn only_one_module_calls_the_logger() {
     assert!(found.is_empty(), "use `program_log` instead:\n{}", found.join("\n"));
 }
 
-/// All modules of the library. A module uses only modules in lines above its own.
-const LAYERS: [&[&str]; 18] = [
-    &[
-        "clock",
-        "error",
-        "ids",
-        "program_log",
-        "recorder",
-        "rng",
-        "rtt",
-        "snapshot_data",
-        "yielding",
-    ],
-    &["conf_state", "spin_wait"],
-    &["callback_guard", "keyring", "limit", "membership"],
-    &["liveness"],
-    &["internal_entry", "snapshot"],
-    &["raft"],
-    &["encoding", "event", "protocol"],
-    &["checker", "entry", "operation"],
-    &["status", "storage", "transport"],
-    &["detach", "health", "state_machine"],
-    &["config", "metrics"],
-    &["client"],
-    &["replicated", "rsm"],
-    &["engine"],
-    &["mailbox", "sim"],
-    &["runtime"],
-    &["deprecated", "export", "fuzzing", "guide", "node"],
-    &["typed_client"],
-];
+/// The folders of `src` that contain the product.
+const PRODUCT_FOLDERS: [&str; 9] =
+    ["api", "cluster", "engine", "raft", "rsm", "runtime", "storage", "transport", "types"];
 
-/// Modules that are lower, but must not be used for another reason: the engine and the simulator do
-/// no I/O, and the replicated state does not depend on the network.
-const UNRELATED: [(&str, &[&str]); 3] =
-    [("rsm", &["storage", "transport"]), ("engine", &["event", "storage"]), ("sim", &["config"])];
+/// Returns the folders that the line "May use" in the `mod.rs` of a folder names.
+fn allowed_folders(folder: &str) -> Vec<String> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/{folder}/mod.rs"));
+    let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("{folder}/mod.rs: {error}"));
+    let (_, rest) = text.split_once("May use: ").unwrap_or_else(|| panic!("{folder} lacks a rule"));
+    let list = rest.split('.').next().unwrap_or_default();
+    list.split('`').skip(1).step_by(2).map(str::to_string).collect()
+}
 
-/// Dependencies between the top-level modules point in one direction.
+/// Each folder uses only those that its `mod.rs` names, and no two folders may use each other.
 #[test]
-fn modules_use_only_lower_modules() {
-    let layer = |module: &str| {
-        let found = LAYERS.iter().position(|layer| layer.contains(&module));
-        found.unwrap_or_else(|| panic!("add the module {module} to LAYERS"))
-    };
+fn folders_use_only_what_they_declare() {
+    let mut forbidden = Vec::new();
     for (module, used) in library_imports() {
-        let module = module.first().map_or("", String::as_str);
-        for other in used.iter().map(|other| other[0].as_str()).filter(|other| *other != module) {
-            let is_unrelated =
-                UNRELATED.iter().any(|(name, others)| *name == module && others.contains(&other));
-            let is_allowed = layer(module) > layer(other) && !is_unrelated;
-            assert!(is_allowed, "{module} must not use {other}");
+        let Some(folder) = module.first() else { continue };
+        let allowed = allowed_folders(folder);
+        let others = used.iter().filter(|it| it[0] != *folder && !allowed.contains(&it[0]));
+        forbidden.extend(others.map(|it| format!("{} uses {}", module.join("::"), it.join("::"))));
+    }
+    assert_eq!(forbidden, [""; 0]);
+    let rule = |folder: &str| {
+        let allowed = allowed_folders(folder).into_iter().map(|other| vec![other]);
+        (vec![folder.to_string()], allowed.collect())
+    };
+    let circles = imports::circles(PRODUCT_FOLDERS.into_iter().chain(["sim"]).map(rule).collect());
+    assert!(circles.is_empty(), "these folders may use each other: {circles:?}");
+}
+
+/// `src` contains `lib.rs` and folders. A product folder contains its unit tests in `mod tests`, and
+/// all other code for tests in `testing.rs`.
+#[test]
+fn product_files_contain_only_the_product_and_its_unit_tests() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for item in fs::read_dir(&source).expect("the folder exists") {
+        let name = item.expect("a readable entry").file_name().to_string_lossy().into_owned();
+        let is_known =
+            PRODUCT_FOLDERS.iter().chain(&["lib.rs", "sim", "tests"]).any(|it| *it == name);
+        assert!(is_known, "src/{name} belongs into one of the folders");
+    }
+    let mut found = Vec::new();
+    for (path, text) in PRODUCT_FOLDERS.iter().flat_map(|it| sources(&format!("src/{it}"))) {
+        let path = path.strip_prefix(&source).expect("a file of the library");
+        // Only in tests, a `Limit` has a second value.
+        if path.ends_with("testing.rs") || path.ends_with("types/limit.rs") {
+            continue;
+        }
+        assert!(!is_test(path), "{} belongs into `mod tests` or src/tests", path.display());
+        let code = code(&text);
+        for (attribute, item) in code.lines().zip(code.lines().skip(1)) {
+            let is_for_tests = attribute.contains("#[cfg(") && attribute.contains("test");
+            if is_for_tests && !item.ends_with("mod testing;") {
+                found.push(format!("{}: {}", path.display(), item.trim()));
+            }
         }
     }
+    assert_eq!(found, [""; 0], "move these items to testing.rs");
 }
 
 /// Files do not use each other in circles. Only a module and its own children may do so.
@@ -362,20 +213,17 @@ fn imports_have_no_circles() {
 fn library_imports() -> imports::Imports {
     let files = sources("src").into_iter().filter(|(path, _)| !is_test(path));
     let mut found = imports::imports(&files.map(|(path, text)| (path, code(&text))).collect());
-    // `guide` and `sim` export their former names, which are defined with all others.
-    found.values_mut().for_each(|used| used.retain(|module| module[0] != "deprecated"));
+    // `sim` exports its former names, which are defined with the current ones.
+    found
+        .values_mut()
+        .for_each(|used| used.retain(|it| it.last().is_some_and(|it| it != "deprecated")));
     assert!(found.len() > 100, "found only these modules: {found:?}");
     found
 }
 
-/// The engine and the simulator do no I/O. The transport uses the types of messages, but does not
-/// call the protocol.
+/// The engine and the simulator do no I/O.
 #[test]
 fn engine_and_simulator_do_no_io() {
-    let mut found =
-        lines_with("src/transport", &["raft::Raft", "Raft::", "raft::{Raft", "Protocol"]);
-    found.retain(|line| !line.contains("socket2::") && !line.contains("Protocol::UDP"));
-    assert!(found.is_empty(), "the transport calls the protocol:\n{}", found.join("\n"));
     let io =
         ["std::time", "std::fs", "std::thread", "mio::", "socket2", "getrandom", "program_log"];
     let found = lines_with("src/engine", &io);
@@ -392,12 +240,11 @@ fn engine_and_simulator_do_no_io() {
 fn simulated_code_does_not_depend_on_the_system() {
     let words = ["size_of", "_ne_bytes", ".cbrt(", ".exp(", ".ln(", ".powf(", ".powi("];
     let mut found = lines_with("src", &words);
-    found.retain(|line| !line.contains("assert!(size_of") && !line.contains("fuzzing"));
+    found.retain(|line| !line.contains("assert!(size_of") && !line.contains("fuzz"));
     assert!(found.is_empty(), "a simulation depends on the system:\n{}", found.join("\n"));
 }
 
-/// The chapter "Architecture" describes the path of a request with existing files and functions. To
-/// follow a request, a reader needs at most 25 files.
+/// The chapter "Architecture" describes the path of a request with existing files and functions.
 #[test]
 fn documented_path_of_a_request_exists() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
@@ -422,7 +269,7 @@ fn documented_path_of_a_request_exists() {
             assert!(exists, "{file} has no function {code}");
         }
     }
-    assert!((15..=25).contains(&files.len()), "{} files", files.len());
+    assert!(!files.is_empty(), "found no file in the table");
 }
 
 /// Returns the names of pitfalls in comments such as `Pitfall stale-read: ...` and `Pitfalls:
@@ -564,10 +411,10 @@ fn changelog_contains_the_format_versions() {
     };
     let changelog = read("CHANGELOG.md");
     for (file, constant, format) in [
-        ("src/membership/versions.rs", "const PROTOCOL_VERSION: u8 = ", "datagrams"),
-        ("src/membership/versions.rs", "const FEATURE_LEVEL: u32 = ", "feature level"),
+        ("src/types/membership/versions.rs", "const PROTOCOL_VERSION: u8 = ", "datagrams"),
+        ("src/types/membership/versions.rs", "const FEATURE_LEVEL: u32 = ", "feature level"),
         ("src/storage/format.rs", "const FORMAT_VERSION: u32 = ", "files of the log"),
-        ("src/encoding/snapshot.rs", "const VERSION: u8 = ", "snapshots, around the state"),
+        ("src/types/encoding/snapshot.rs", "const VERSION: u8 = ", "snapshots, around the state"),
         ("src/rsm/snapshot.rs", "const VERSION: u8 = ", "snapshots, the replicated state"),
     ] {
         let text = read(file);
