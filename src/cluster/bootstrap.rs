@@ -112,15 +112,14 @@ use crate::types::membership::{Member, MemberRole, Membership};
 
 use super::context::{Context, members_payload};
 use super::diagnostics::failure::{Failure, InputError, ObsoleteLog};
-use super::diagnostics::trace::TraceLevel;
-use super::diagnostics::trace::{BootstrapWait, TraceEvent};
+use super::diagnostics::trace::{BootstrapWait, TraceEvent, TraceLevel};
 use super::peers::settings::Settings;
 use super::peers::versions::common_versions;
 use super::peers::{ANSWER_MAX_AGE_US, Peer, PeerConfig, PeerTable};
 use super::wire::message::{Bootstrapped, Message};
 
-/// Limits of the interval at which an uninitialized node logs what it waits for, in microseconds. In
-/// between, the interval doubles each time.
+/// Limits of the interval at which an uninitialized node logs what it waits for, in microseconds.
+/// In between, the interval doubles each time.
 const MIN_WAITING_LOG_INTERVAL_US: u64 = 2_500_000;
 const MAX_WAITING_LOG_INTERVAL_US: u64 = 600_000_000;
 /// Delay of the first of these log lines. A normal start of all nodes takes less time.
@@ -253,9 +252,9 @@ impl Bootstrap {
         }
     }
 
-    /// Handles a cluster with versions that this uninitialized node does not support. The node stops
-    /// if all other voters in its config file belong to this cluster. Otherwise it only warns,
-    /// because the cluster may be a leftover, and another one may add this node.
+    /// Handles a cluster with versions that this uninitialized node does not support. The node
+    /// stops if all other voters in its config file belong to this cluster. Otherwise it only
+    /// warns, because the cluster may be a leftover, and another one may add this node.
     pub fn check_awaited_versions(&mut self, cx: &mut Context) {
         let Some((_, members)) = cx.peers.membership_hint() else { return };
         let (cluster, own) = (members.versions, cx.config.versions);

@@ -17,8 +17,7 @@ use crate::types::role::Role;
 
 use super::config::ClusterConfig;
 use super::diagnostics::failure::Failure;
-use super::diagnostics::trace::TraceLevel;
-use super::diagnostics::trace::{TraceEvent, TraceRecord};
+use super::diagnostics::trace::{TraceEvent, TraceLevel, TraceRecord};
 use super::machines::Machines;
 use super::peers::settings::Settings;
 use super::peers::{PeerTable, fingerprint};
@@ -158,9 +157,9 @@ impl Context {
         self.raft.timers().pre_vote_attempts >= FAILED_ELECTIONS
     }
 
-    /// Returns whether a majority of these voters has stored the log up to `index`, has answered this
-    /// leader since `since`, and is still in contact. Voters that have returned with another node id
-    /// do not count, because the previous node id cannot be reached any more.
+    /// Returns whether a majority of these voters has stored the log up to `index`, has answered
+    /// this leader since `since`, and is still in contact. Voters that have returned with another
+    /// node id do not count, because the previous node id cannot be reached any more.
     pub fn reaches_majority(
         &self,
         members: &Membership,
@@ -274,7 +273,8 @@ impl Context {
 }
 
 /// Number of failed elections after which this node checks whether a majority has lost its logs,
-/// and whether it was removed. After as many election timeouts, it tells the voters about its log.
+/// and whether it was removed. After as many election timeouts, it sends the voters a summary of
+/// its log.
 pub const FAILED_ELECTIONS: u64 = 4;
 
 /// The memberships in the latest snapshot and the log of a node, with their names and addresses.

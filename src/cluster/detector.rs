@@ -37,8 +37,9 @@
 //!
 //! # Planned stops
 //!
-//! A node that stops announces this to the leader, which reports it as down immediately. If the node
-//! still answers after `failure_timeout`, the announcement is ignored: it may have been forged.
+//! A node that stops announces this to the leader, which reports it as down immediately. If the
+//! node still answers after `failure_timeout`, the announcement is ignored: it may have been
+//! forged.
 //!
 //! # Returning members
 //!
@@ -424,7 +425,7 @@ pub(super) struct MemberHealth {
 
 /// The last reply of a member to the leader.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Contact {
+struct Contact {
     /// The highest message number that the member has answered, or 0 if there is none.
     pub seq: u64,
     /// When the leader sent the round of messages that contained this one.
@@ -433,7 +434,7 @@ pub struct Contact {
 
 /// The state of the cluster, as seen by the leader.
 #[derive(Debug)]
-pub struct ClusterView<'a> {
+struct ClusterView<'a> {
     /// All other members that have a node id.
     pub members: Vec<MemberView<'a>>,
     /// The highest message number that each voter has answered. The leader itself has answered all.
@@ -453,7 +454,7 @@ pub struct ClusterView<'a> {
 
 /// A member, as seen by the leader.
 #[derive(Debug)]
-pub struct MemberView<'a> {
+struct MemberView<'a> {
     pub node_id: NodeId,
     /// The boot id of its verified instance.
     pub boot_id: Option<BootId>,
@@ -469,7 +470,7 @@ pub struct MemberView<'a> {
 
 /// The tasks of the leader after an assessment.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Assessment {
+struct Assessment {
     /// Newly suspected members. If there are any, the leader starts a round of heartbeats and calls
     /// [`FailureDetector::on_confirming_round`].
     pub suspected: Vec<NodeId>,
@@ -497,7 +498,7 @@ struct AssessmentInput<'a> {
 
 impl FailureDetector {
     /// Creates the detector of a new leader. It does nothing if `timeout_us` is `None`.
-    pub fn new(timeout_us: Option<u64>, heartbeat_us: u64, now: Time) -> FailureDetector {
+    fn new(timeout_us: Option<u64>, heartbeat_us: u64, now: Time) -> FailureDetector {
         FailureDetector {
             timeout_us,
             heartbeat_us,
@@ -510,13 +511,13 @@ impl FailureDetector {
     }
 
     /// Adds a member whose silence starts at `since`, or starts over with a known one.
-    pub fn set_silent_since(&mut self, member: NodeId, since: Time) {
+    fn set_silent_since(&mut self, member: NodeId, since: Time) {
         self.members.insert(member, MemberHealth::new(since));
     }
 
     /// Updates the members, except the leader itself. The silence of new members starts now.
     /// Returns their node ids.
-    pub fn set_members(&mut self, members: &Membership, leader: NodeId, now: Time) -> Vec<NodeId> {
+    fn set_members(&mut self, members: &Membership, leader: NodeId, now: Time) -> Vec<NodeId> {
         self.members.retain(|node_id, _| members.is_member(*node_id));
         let node_ids = members.members.iter().filter_map(|member| member.node_id);
         let is_new = |node_id: &NodeId| *node_id != leader && !self.members.contains_key(node_id);
@@ -526,21 +527,21 @@ impl FailureDetector {
     }
 
     /// Returns when to assess the members again.
-    pub fn deadline(&self) -> Time {
+    fn deadline(&self) -> Time {
         self.assess_at
     }
 
     /// Handles a reply of any member to an append or a heartbeat. If a suspicion waits for
-    /// confirmation, the members are assessed again in the next tick. By then all messages that have
-    /// already arrived are processed, perhaps including a reply of the suspected member.
-    pub fn on_reply(&mut self, now: Time) {
+    /// confirmation, the members are assessed again in the next tick. By then all messages that
+    /// have already arrived are processed, perhaps including a reply of the suspected member.
+    fn on_reply(&mut self, now: Time) {
         if self.awaiting_quorum {
             self.assess_at = self.assess_at.min(now);
         }
     }
 
     /// Records that this node instance has announced its stop.
-    pub fn on_stopping(&mut self, instance: NodeInstance, now: Time) {
+    fn on_stopping(&mut self, instance: NodeInstance, now: Time) {
         if let Some(health) = self.members.get_mut(&instance.node_id) {
             health.set_boot_id(instance.boot_id, health.booted_at_seq);
             health.stopping_at = Some(now);
@@ -551,7 +552,7 @@ impl FailureDetector {
     }
 
     /// Records the number of the heartbeat round that has to confirm these suspicions.
-    pub fn on_confirming_round(&mut self, suspected: &[NodeId], seq: u64, now: Time) {
+    fn on_confirming_round(&mut self, suspected: &[NodeId], seq: u64, now: Time) {
         for node_id in suspected {
             if let Some(health) = self.members.get_mut(node_id) {
                 health.confirming_round = Some((seq, now));
@@ -560,7 +561,7 @@ impl FailureDetector {
     }
 
     /// Records that the leader has appended a liveness entry for this member.
-    pub fn on_proposed(&mut self, member: NodeId, index: Index) {
+    fn on_proposed(&mut self, member: NodeId, index: Index) {
         if let Some(health) = self.members.get_mut(&member) {
             assert!(health.proposed.is_none(), "{member} has two uncommitted liveness entries");
             health.proposed = Some(index);
@@ -569,11 +570,11 @@ impl FailureDetector {
     }
 
     /// Returns when the silence of a member started.
-    pub fn silent_since(&self, member: NodeId, contact: Contact) -> Option<Time> {
+    fn silent_since(&self, member: NodeId, contact: Contact) -> Option<Time> {
         self.members.get(&member).map(|health| health.silent_since(contact))
     }
 
-    pub fn assess(&mut self, view: &ClusterView<'_>, now: Time) -> Assessment {
+    fn assess(&mut self, view: &ClusterView<'_>, now: Time) -> Assessment {
         let Some(timeout_us) = self.timeout_us else { return Assessment::default() };
         if now.since(self.assess_at) > self.heartbeat_us {
             self.suspend(timeout_us, now);
@@ -662,7 +663,7 @@ impl FailureDetector {
 
 /// Returns the silence after which a member is overdue, in microseconds. By then it has missed two
 /// heartbeats, and had time to answer the second one.
-pub fn overdue_after_us(heartbeat_us: u64) -> u64 {
+fn overdue_after_us(heartbeat_us: u64) -> u64 {
     heartbeat_us * 5 / 2
 }
 

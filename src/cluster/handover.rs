@@ -90,7 +90,7 @@ impl Handover {
         HandoverStatus { is_resigning, asked }
     }
 
-    /// Returns whether proposals have to wait for a resignation, or for a stalled state machine.
+    /// Returns whether a resignation or a handover for a stalled state machine pauses proposals.
     pub fn is_in_progress(&self) -> bool {
         self.resignation.is_some() || self.stall.is_in_progress
     }

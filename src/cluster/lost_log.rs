@@ -1,9 +1,10 @@
-//! Replaces followers that have lost acknowledged entries, for example because their virtual machine
-//! was reset to an older state. Verifies the reports of such losses, and of other violations.
+//! Replaces followers that have lost acknowledged entries, for example because their virtual
+//! machine was reset to an older state. Verifies the reports of such losses, and of other
+//! violations.
 //!
 //! Raft assumes that this cannot happen. The leader detects it if a follower rejects an append for
-//! lack of an entry that it had acknowledged before this append was sent. The leader then pauses the
-//! replication to this follower.
+//! lack of an entry that it had acknowledged before this append was sent. The leader then pauses
+//! the replication to this follower.
 //!
 //! Such a follower may have lost its votes as well, so it is replaced like a node without a log:
 //! the leader notifies it at each heartbeat, and the follower starts over with a new node id. Until
@@ -194,7 +195,7 @@ impl LostLog {
 /// Disputes.
 impl LostLog {
     /// Handles a notice of the current leader. It could be outdated or forged, so the leader has to
-    /// confirm its decision before this node gives up its log .
+    /// confirm its decision before this node gives up its log.
     pub fn on_log_lost(
         &mut self,
         cx: &mut Context,
@@ -347,16 +348,16 @@ impl AcknowledgedEntries {
         }
     }
 
-    /// Records that the follower had the entries up to `index` when it answered the heartbeat `seq`.
-    /// This leaves few numbers that a forged rejection could use.
+    /// Records that the follower had the entries up to `index` when it answered the heartbeat
+    /// `seq`. This leaves few numbers that a forged rejection could use.
     fn on_verified(&mut self, index: Index, seq: u64) {
         if index >= self.last_index {
             self.seq = self.seq.max(seq);
         }
     }
 
-    /// Returns whether the rejection of the append `seq` proves a loss. `agrees_to` is the last index
-    /// at which the follower's log can agree with the leader's.
+    /// Returns whether the rejection of the append `seq` proves a loss. `agrees_to` is the last
+    /// index at which the follower's log can agree with the leader's.
     fn are_contradicted_by(&self, seq: u64, agrees_to: Index) -> bool {
         seq > self.seq && agrees_to < self.last_index
     }
@@ -374,7 +375,8 @@ mod tests {
         entries
     }
 
-    /// A follower can reject an append, and then accept a copy of it. The rejection can arrive last.
+    /// A follower can reject an append, and then accept a copy of it. The rejection can arrive
+    /// last.
     #[test]
     fn a_rejection_proves_a_loss_only_if_its_append_was_sent_after_the_acknowledgement() {
         let mut entries = acknowledged();

@@ -21,8 +21,8 @@
 //!
 //! # Topics
 //!
-//! [`Cluster`] only routes inputs and events, and `view` reads its state. Each topic is one type with
-//! its state, its decisions and its messages. It receives the shared `context`, and never another
+//! [`Cluster`] routes inputs and events, and `view` reads its state. Each topic owns its state, its
+//! decisions and its messages. It receives the shared `context`, and never the state of another
 //! topic: it returns a value, which `Cluster` passes on.
 //!
 //! | topic | decides |
@@ -67,7 +67,7 @@ use bytes::Bytes;
 use crate::raft::environment::SendWindow;
 use crate::raft::event::{RaftEvent, Recipient};
 use crate::raft::message::RaftMessage;
-use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
+use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, Raft, RaftReady, StateBefore, StepError};
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::types::liveness::LivenessChange;
@@ -79,7 +79,7 @@ use self::bootstrap::{
     Bootstrap, Join, confirm_majority, join_cluster, on_bootstrapped, send_bootstrap_record,
     send_bootstrap_record_to_all,
 };
-use self::context::{Context, Memberships};
+use self::context::Context;
 use self::detector::{Detector, announce_stop};
 use self::diagnostics::Diagnostics;
 use self::diagnostics::trace::{TraceEvent, TraceLevel};
@@ -92,7 +92,7 @@ use self::peers::HelloOutcome;
 use self::peers::former_members::{check_member, check_vote_request};
 use self::peers::handshake::{
     Handshake, answer_hello, challenge_peers, challenge_policy, check_envelope, find_sender,
-    verify_sender,
+    update_unlisted, verify_sender,
 };
 use self::peers::hints::{explain_refusal, forget_newer_log, on_membership_hint, on_newer_log};
 use self::proposals::Proposals;
@@ -370,12 +370,12 @@ impl Cluster {
 
     /// Continues to receive a snapshot after a restart. Its first `stored` bytes are on the disk.
     pub fn resume_receiving(&mut self, id: SnapshotMeta, stored: u64) {
-        self.cx.raft.snapshots_mut().incoming = Some(SnapshotReceiver::resumed(id, stored));
+        self.cx.raft.snapshots_mut().resume_receiving(id, stored);
     }
 
     /// Drops the received data of this snapshot.
     pub fn stop_receiving(&mut self, id: SnapshotMeta) {
-        self.cx.raft.snapshots_mut().incoming.take_if(|receiver| receiver.id() == id);
+        self.cx.raft.snapshots_mut().stop_receiving(id);
     }
 
     /// Takes the next received part of a snapshot, if it has at least `min_bytes` or is the last
@@ -516,8 +516,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that a message comes from a member of this node's cluster. An uninitialized node joins
-    /// the cluster of the sender: other nodes send it such messages only if their membership
+    /// Checks that a message comes from a member of this node's cluster. An uninitialized node
+    /// joins the cluster of the sender: other nodes send it such messages only if their membership
     /// contains its node id.
     fn admit(&mut self, envelope: &Envelope, now: Time) -> Result<(), InputError> {
         let Envelope { cluster, from, message, .. } = envelope;
@@ -580,9 +580,6 @@ impl Cluster {
         match &mut message {
             RaftMessage::PreVote(request) => {
                 explain_refusal(cx, node_id, request);
-                if let Some(leader) = cx.raft.leader_state_mut() {
-                    leader.contact_soon(node_id, now);
-                }
             }
             RaftMessage::RequestVote(request) => check_vote_request(cx, node_id, request),
             RaftMessage::AppendEntries(append) => {
@@ -706,8 +703,7 @@ impl Cluster {
             }
             RaftEvent::Truncated(from) => {
                 self.members.on_truncated(from);
-                let lowest = &mut cx.outbox.ready.truncated;
-                *lowest = Some(lowest.map_or(from, |lowest| lowest.min(from)));
+                cx.outbox.on_truncated(from);
             }
             RaftEvent::Committed { before, index, is_conf_new } => {
                 self.on_committed(before, index, is_conf_new, now)
@@ -733,7 +729,7 @@ impl Cluster {
         self.snapshots.renew_slow_transfers(cx, now);
         let (problems, requested) =
             (self.stalls.problems(cx, now), self.members.requested_transfer(cx));
-        let blocks_others = self.proposals.wait_for_machine(&cx.raft);
+        let blocks_others = self.proposals.is_waiting_for_machine(&cx.raft);
         self.handover.hand_over_if_stalled(cx, problems, blocks_others, requested, now);
         self.members.notify_removed(cx);
         self.lost_log.replace_lost_logs(cx, now);
@@ -775,7 +771,7 @@ impl Cluster {
         self.try_bootstrap(now);
         let cx = &mut self.cx;
         confirm_majority(cx, now);
-        cx.peers.update_unlisted(Memberships::of(&cx.raft).current().filter(|_| cx.raft.leads()));
+        update_unlisted(cx);
         self.drive_members(now);
         self.process_events(now);
         let (cx, resumed_at) = (&mut self.cx, self.stalls.resumed_at());
@@ -813,20 +809,19 @@ impl Cluster {
     }
 
     fn drive_members(&mut self, now: Time) {
-        let cx = &mut self.cx;
-        if let Some(change) = self.members.drive(cx, self.handover.status(now), now) {
+        let (cx, handover) = (&mut self.cx, self.handover.status(now));
+        if let Some(change) = self.members.drive(cx, handover, now) {
             if change.is_replacement {
                 self.detector.declare_replaced_members_down(cx, &change.next, now);
             }
-            self.members.change_members(cx, change);
+            self.members.change_members(cx, change, handover);
         }
     }
 
     /// Continues a leadership transfer, because the next leader may have caught up by now.
     fn drive_leadership_transfer(&mut self, now: Time) {
         let (cx, handover) = (&mut self.cx, self.handover.status(now));
-        let has_target = self.members.requested_transfer(cx).target.is_some();
-        if has_target || self.members.is_transferring(&cx.raft, handover) {
+        if self.members.awaits_transfer(cx, handover) {
             self.members.drive_conf_change(cx, handover, now);
             self.handover.drive_resignation(cx, now);
         }

@@ -24,8 +24,8 @@
 //!   gets a snapshot. If the follower is needed for a majority, the cluster slows down to its
 //!   speed.
 //!
-//! The log that a node has recovered at its start does not count for the second limit, because it is
-//! in memory anyway. It can be long if the state is large.
+//! The log that a node has recovered at its start does not count for the second limit, because it
+//! is in memory anyway. It can be long if the state is large.
 //!
 //! A voter that would accept no proposals waits once before it starts an election, so that another
 //! voter can become the leader.
@@ -52,8 +52,7 @@ use super::wire::message::{Message, Propose};
 /// Number of entries at the end of the log in which committed duplicates are found.
 const RECENT_ENTRIES: Limit<u64> = Limit::new(65_536, 1..=20);
 
-/// Appends or forwards commands. If `is_paused` is true, a leader accepts none, so that the next
-/// leader can receive its whole log.
+/// Appends or forwards commands.
 #[derive(Clone, Debug)]
 pub struct Proposals {
     backlog: Backlog,
@@ -90,7 +89,7 @@ impl Proposals {
     }
 
     /// Returns whether commands or ticks wait for the state machine of this leader.
-    pub fn wait_for_machine(&self, raft: &Raft) -> bool {
+    pub fn is_waiting_for_machine(&self, raft: &Raft) -> bool {
         // The next tick waits until the first entry of the term and the last tick are applied.
         let awaited = raft.leader_state().map(|leader| leader.term_start().max(self.last_tick));
         self.is_behind(raft) || awaited.is_some_and(|index| raft.last_applied() < index)
@@ -104,7 +103,7 @@ impl Proposals {
 
     /// Appends a command of this node's own clients to the log and returns its index. The next
     /// `flush` sends it to the followers. Fails if this node is not the leader, or if it currently
-    /// accepts no proposals.
+    /// accepts no proposals. `is_paused` is true while the next leader receives the whole log.
     pub fn propose(
         &mut self,
         cx: &mut Context,
@@ -211,14 +210,14 @@ struct DuplicateFilter {
 
 impl DuplicateFilter {
     /// Returns whether an entry after `known` contains this command. `known` is the last committed
-    /// entry that the sender has. However many duplicates arrive, each entry is inspected only once:
-    /// duplicates are frequent when the leader is overloaded.
+    /// entry that the sender has. However many duplicates arrive, each entry is inspected only
+    /// once: duplicates are frequent when the leader is overloaded.
     fn contains(&mut self, command: &Bytes, log: &Log, commit_index: Index, known: Index) -> bool {
         let last_index = log.last_index();
         assert!(self.last_index <= last_index, "the leader lost entries up to {}", self.last_index);
         let oldest = commit_index.min(Index(last_index.0.saturating_sub(RECENT_ENTRIES.get())));
-        // The first call inspects only uncommitted entries. A search of the whole log would delay the
-        // first heartbeats of a new leader.
+        // The first call inspects only uncommitted entries. A search of the whole log would delay
+        // the first heartbeats of a new leader.
         let inspected = if self.last_index == Index(0) { commit_index } else { self.last_index };
         for (index, entry) in log.from(inspected.max(oldest).next()) {
             if let Payload::Client(command) = &entry.payload {

@@ -1,5 +1,5 @@
-//! Chooses the snapshot for a follower that needs compacted entries, and passes received ones to the
-//! algorithm. The engine creates, stores and decodes snapshots.
+//! Chooses the snapshot for a follower that needs compacted entries, and checks received ones. The
+//! engine creates, stores and decodes snapshots.
 //!
 //! Usually a follower gets the latest snapshot of the leader. But it may have received most of a
 //! large snapshot from an earlier leader. It then reports this part before each rejection of an
@@ -38,7 +38,8 @@
 //! # State machines with their own storage
 //!
 //! When the node starts, such a state machine may have applied more entries than the latest
-//! snapshot covers.
+//! snapshot covers. A new leader may then raise its commit index (`recover_commit_index`). A node
+//! stops if the state belongs to another log (`check_machine_index`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -159,8 +160,8 @@ impl Snapshots {
         self.needs_complete_snapshot = false;
     }
 
-    /// Stops all transfers of a snapshot that cannot be read, and releases its file. Returns whether
-    /// this node needs a new snapshot from now on.
+    /// Stops all transfers of a snapshot that cannot be read, and releases its file. Returns
+    /// whether this node needs a new snapshot from now on.
     pub fn on_unreadable_snapshot(&mut self, cx: &mut Context, id: SnapshotMeta) -> bool {
         self.in_transit.take_if(|sent| sent.id == id);
         let needs_snapshot = cx.raft.snapshots_mut().mark_unreadable(id);
@@ -176,8 +177,8 @@ impl Snapshots {
         self.machine_index = index;
     }
 
-    /// Stops this node if its state machine would skip `new_entry`, although this entry was appended
-    /// after the start of this node.
+    /// Stops this node if its state machine would skip `new_entry`, although this entry was
+    /// appended after the start of this node.
     pub fn check_machine_index(&self, cx: &mut Context, new_entry: Index) {
         let applied = self.machine_index;
         if applied >= new_entry && cx.failure.is_none() {
@@ -296,8 +297,7 @@ impl Snapshots {
 
 /// The leader.
 impl Snapshots {
-    /// Compares the log with the state machine. The log of a leader contains all committed entries
-    /// (Raft §5.4).
+    /// Checks the index of the state machine, and recovers the commit index from it.
     pub fn on_became_leader(&self, cx: &mut Context) {
         if let Some(term_start) = cx.raft.leader_state().map(Leader::term_start) {
             self.check_machine_index(cx, term_start);
@@ -354,9 +354,9 @@ impl Snapshots {
         }
     }
 
-    /// Starts a transfer to a follower. If the latest snapshot is incomplete or unreadable, requests
-    /// a new one instead. The follower still needs it, because no other event of a flush changes the
-    /// log or the role.
+    /// Starts a transfer to a follower. If the latest snapshot is incomplete or unreadable,
+    /// requests a new one instead. The follower still needs it, because no other event of a flush
+    /// changes the log or the role.
     pub fn on_snapshot_needed(&mut self, cx: &mut Context, node_id: NodeId, now: Time) {
         let differs = cx.machines().differs(node_id);
         let Some((leader, follower)) = self.follower_mut(cx, node_id, cx.raft.term()) else {
@@ -407,7 +407,8 @@ impl Snapshots {
         let Some(leader) = cx.raft.leader_state() else {
             return;
         };
-        // An interrupted transfer of a fetched snapshot is not resumed. It starts with a new search.
+        // An interrupted transfer of a fetched snapshot is not resumed. It starts with a new
+        // search.
         self.fetch_sources.retain(|follower, _| fetched_snapshot(leader, *follower).is_some());
         for (follower, source) in self.fetch_sources.clone() {
             match source {

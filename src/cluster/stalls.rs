@@ -272,7 +272,8 @@ impl DiskLoad {
         self.pending.push_back((write, now));
     }
 
-    /// Records that all writes up to `number` are complete. The disk then starts to work on the rest.
+    /// Records that all writes up to `number` are complete. The disk then starts to work on the
+    /// rest.
     fn on_completed(&mut self, number: WriteNumber, now: Time) {
         while let Some(&(write, issued_at)) = self.pending.front()
             && write.number <= number

@@ -109,7 +109,7 @@ mod for_tests {
         }
 
         pub fn append_members(&mut self, next: Membership) {
-            self.members.append_members(&mut self.cx, next);
+            self.members.append_members(&mut self.cx, next, self.handover.status(Time(0)));
         }
 
         pub fn may_start_change(&self) -> bool {
@@ -176,8 +176,8 @@ mod for_tests {
             self.members.autopilot.drop_removed_notices();
         }
 
-        /// Hashes the state of the topics that can affect an exploration. The pattern lists all topics,
-        /// so that each new one requires a decision.
+        /// Hashes the state of the topics that can affect an exploration. The pattern lists all
+        /// topics, so that each new one requires a decision.
         pub fn hash_topics(&self, hasher: &mut impl Hasher) {
             let Cluster {
                 cx,

@@ -103,21 +103,11 @@ impl Cluster {
 
     /// Returns the content of a write, taken from the current state.
     pub fn record(&self, write: &WriteRequest) -> WriteBatch {
-        let entries = match write.from {
-            Some(from) => self.cx.raft.log().from(from).map(|(_, entry)| entry.clone()).collect(),
-            None => Vec::new(),
-        };
-        let hard = write.hard.then(|| self.cx.raft.hard_state().clone());
-        let install = self.cx.raft.snapshots().latest().filter(|_| write.install).cloned();
-        assert!(install.is_some() == write.install, "no snapshot has replaced the log");
-        let base = self.cx.raft.log().base_index();
-        assert!(write.from.is_none_or(|from| from > base), "{write:?} needs entries up to {base}");
-        let is_base = install.as_ref().is_none_or(|snapshot| snapshot.id.index == base);
-        assert!(is_base, "the installed snapshot does not end at {base}, where the log starts");
-        WriteBatch { number: write.number, hard, from: write.from, entries, install }
+        self.cx.raft.record(write)
     }
 
-    /// Returns the names of the nodes that should belong to this cluster, but belong to another one.
+    /// Returns the names of the nodes that should belong to this cluster, but belong to another
+    /// one.
     pub fn split_from(&self, now: Time) -> Vec<String> {
         self.splits.others(&self.cx.peers, now)
     }
@@ -201,7 +191,7 @@ impl Cluster {
         self.stalls.disk_stalled_for(&self.cx, now)
     }
 
-    /// Returns what this node waits for.
+    /// Returns what this uninitialized node waits for, or `None` if it has or creates a cluster.
     pub fn bootstrap_wait(&self, now: Time) -> Option<BootstrapWait> {
         bootstrap_wait(&self.cx, now)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::InputError;
-use crate::transport::DecodeError;
+use crate::types::encoding::DecodeError;
 
 /// Numbers of received datagrams, and of rejected datagrams and messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

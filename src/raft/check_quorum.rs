@@ -1,5 +1,5 @@
-//! Lets a leader step down if it has lost contact with the majority (thesis §6.2), and decides which
-//! members are in contact.
+//! Lets a leader step down if it has lost contact with the majority (thesis §6.2), and decides
+//! which members are in contact.
 //!
 //! In the thesis, the limit is one election timeout. Then no leader could keep its role if round
 //! trips are longer. Two rules extend the limit:
@@ -71,7 +71,8 @@ pub struct QuorumCheck {
 }
 
 impl QuorumCheck {
-    /// Creates the limits of a leader that was elected now. It requested the votes at `requested_at`.
+    /// Creates the limits of a leader that was elected now. It requested the votes at
+    /// `requested_at`.
     pub(super) fn new(config: &RaftConfig, requested_at: Time, now: Time) -> QuorumCheck {
         let timeout_us = config.election_timeout_us.1;
         let election_us = now.since(requested_at).min(timeout_us * MAX_EXTRA_TIMEOUTS);

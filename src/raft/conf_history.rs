@@ -43,7 +43,8 @@ impl ConfHistory {
         self.history.iter().rev().nth(1).map(|(_, conf)| conf)
     }
 
-    /// Returns the latest configuration. It is in force as soon as it is in the log, committed or not.
+    /// Returns the latest configuration. It is in force as soon as it is in the log, committed or
+    /// not.
     pub fn current(&self) -> Option<&ConfState> {
         self.history.back().map(|(_, conf)| conf)
     }
@@ -68,7 +69,8 @@ impl ConfHistory {
         self.history.push_back((index, conf));
     }
 
-    /// Removes the configurations from `from` on, after a truncation. Returns whether there were any.
+    /// Removes the configurations from `from` on, after a truncation. Returns whether there were
+    /// any.
     pub fn truncate_from(&mut self, from: Index) -> bool {
         let before = self.history.len();
         self.history.retain(|(index, _)| *index < from);

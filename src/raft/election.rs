@@ -41,20 +41,18 @@
 //! leader has committed its log, it transfers the leadership to a voter.
 
 use crate::types::ids::{NodeId, Term, Time};
+use crate::types::log_entry::Payload;
 
-use super::Raft;
-use super::StepError;
 use super::check_quorum::QuorumCheck;
 use super::environment::Elections;
-use super::event::{RaftEvent, SuspectedViolation};
-use super::event::{RaftTrace, TraceLevel, TraceText};
+use super::event::{RaftEvent, RaftTrace, SuspectedViolation, TraceLevel, TraceText};
 use super::leader::Leader;
 use super::message::{
     PreVote, PreVoteReply, RaftMessage, RequestVote, RequestVoteReply, TimeoutNow,
 };
 use super::rate_limit::RateLimit;
 use super::role_state::{Candidate, PreCandidate, RoleState};
-use crate::types::log_entry::Payload;
+use super::{Raft, StepError};
 
 impl Raft {
     /// Returns whether this node starts elections without a vote, see the introduction of this
@@ -169,6 +167,9 @@ impl Raft {
     /// Replies to a pre-vote. This changes neither the term, nor the vote, nor the election
     /// timeout.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, m: PreVote, now: Time) {
+        if let Some(leader) = self.role.as_leader_mut() {
+            leader.contact_soon(from, now);
+        }
         let has_recent_leader = self.has_recent_leader(now);
         let is_up_to_date = self.log.is_up_to_date(m.last_log_term, m.last_log_index);
         self.election_timer.refused_older_log |= !has_recent_leader && !is_up_to_date;
@@ -178,8 +179,8 @@ impl Raft {
             TraceText::about(start, from, format!(" for term {}", m.term))
         });
         if granted {
-            // If this node is a candidate too, stop repeating its requests, so that the two nodes do
-            // not compete for the remaining voters.
+            // If this node is a candidate too, stop repeating its requests, so that the two nodes
+            // do not compete for the remaining voters.
             self.election_timer.repeats_requests_at = self.election_timer.deadline;
         }
         let reply = PreVoteReply { round: m.round, term: self.hard_state.term, granted };

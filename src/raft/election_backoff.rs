@@ -24,7 +24,7 @@ const MAX_RECORDED_PRE_VOTES: usize = 32;
 
 /// The attempts of a node since it last knew a leader.
 #[derive(Clone, Debug, Default)]
-pub struct ElectionBackoff {
+pub(super) struct ElectionBackoff {
     /// Number of elections that this node has started.
     election_attempts: u64,
     /// The last pre-votes: the round, and when it started.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use crate::types::ids::Index;
 use crate::types::limit::Limit;
+use crate::types::log_entry::LogEntry;
 
 use super::log::Log;
 use super::message_size::{AppendLimits, MIN_LONG_MESSAGE_BYTES};
-use crate::types::log_entry::LogEntry;
 
 /// Maximum number of entries in one append.
 const MAX_APPEND_ENTRIES: Limit<usize> = Limit::new(4096, 1..=5);

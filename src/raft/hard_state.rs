@@ -1,13 +1,13 @@
 //! The persistent state of a node.
 
 use crate::types::ids::{ClusterId, Index, NodeId, Term, WriteNumber};
+use crate::types::log_entry::LogEntry;
+use crate::types::membership::Membership;
+use crate::types::role::Role;
 use crate::types::snapshot::Snapshot;
 
 use super::conf_history::{ConfHistory, members_at};
 use super::log::Log;
-use crate::types::log_entry::LogEntry;
-use crate::types::membership::Membership;
-use crate::types::role::Role;
 
 /// The part of the persistent state that must be durable before any message depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

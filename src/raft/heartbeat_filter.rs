@@ -1,5 +1,5 @@
-//! Drops heartbeats to members that are silent or far behind. This is safe, because the network could
-//! lose them too.
+//! Drops heartbeats to members that are silent or far behind. This is safe, because the network
+//! could lose them too.
 //!
 //! | member | regular heartbeats | heartbeats for reads |
 //! |---|---|---|
@@ -7,8 +7,8 @@
 //! | silent voter | all, because it may be needed at any time | none |
 //! | voter that is far behind | all | one at a time |
 //!
-//! If a host is switched off, the system holds datagrams to it for seconds. They would leave no room
-//! in the send buffer for other silent peers.
+//! If a host is switched off, the system holds datagrams to it for seconds. They would leave no
+//! room in the send buffer for other silent peers.
 //!
 //! The fastest majority determines how many rounds of heartbeats the reads cause. These could fill
 //! the link of a slower voter and displace its entries. If a faster voter fails, the next round or
@@ -53,8 +53,8 @@ impl HeartbeatFilter {
         self.silent_heartbeat_at = now;
     }
 
-    /// Records the round `seq` for reads, and removes the voters that have to skip it. `unconfirmed`
-    /// is the number of earlier rounds that still wait for a majority.
+    /// Records the round `seq` for reads, and removes the voters that have to skip it.
+    /// `unconfirmed` is the number of earlier rounds that still wait for a majority.
     pub(super) fn begin_read_round(
         &mut self,
         seq: u64,

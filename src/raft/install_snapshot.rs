@@ -9,17 +9,15 @@
 //! - A follower acknowledges a snapshot in the same way as entries, when it is durable.
 
 use crate::types::ids::{Index, NodeId, Time};
+use crate::types::log_entry::LogEntry;
 use crate::types::snapshot::{MAX_SNAPSHOT_BYTES, Snapshot, SnapshotMeta};
 
-use super::Raft;
-use super::StepError;
 use super::conf_history::ConfHistory;
-use super::event::RaftEvent;
-use super::event::{RaftTrace, TraceLevel, TraceText};
+use super::event::{RaftEvent, RaftTrace, TraceLevel, TraceText};
 use super::log::Log;
 use super::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
 use super::snapshot_transfer::ChunkRequest;
-use crate::types::log_entry::LogEntry;
+use super::{Raft, StepError};
 
 /// The highest index at which a snapshot may end.
 const MAX_INDEX: Index = Index(u64::MAX / 2);

@@ -1,6 +1,6 @@
-//! Invariants of one node, which are asserted after each flush, in release builds too. So a bug stops
-//! one node instead of spreading to the others. Without these assertions, the benchmark `network`
-//! is not measurably faster.
+//! Invariants of one node, which are asserted after each flush, in release builds too. So a bug
+//! stops one node instead of spreading to the others. Without these assertions, the benchmark
+//! `network` is not measurably faster.
 //!
 //! ```text
 //!   base_index <= commit_index <= last_index         durable <= last_index
@@ -10,9 +10,9 @@
 //!   term and commit_index never decrease        at most one vote per term
 //! ```
 //!
-//! `check` also asserts that the role of the node fits its configuration, that a leader or candidate
-//! has voted for itself, and that a node with log entries belongs to a cluster. The last line of
-//! the table compares two states, so `StateBefore` asserts it.
+//! `check` also asserts that the role of the node fits its configuration, that a leader or
+//! candidate has voted for itself, and that a node with log entries belongs to a cluster. The last
+//! line of the table compares two states, so `StateBefore` asserts it.
 //!
 //! `check_incoming` asserts that the caller has verified a message, and `check_outgoing` that a
 //! message of this node agrees with its state. Further assertions are where an invariant could

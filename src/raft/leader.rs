@@ -10,7 +10,6 @@ use crate::types::limit::Limit;
 use crate::types::snapshot::SnapshotMeta;
 use crate::types::snapshot_data::SnapshotData;
 
-use super::StepError;
 use super::check_quorum::QuorumCheck;
 use super::conf_history::ConfHistory;
 use super::entries::{SelectedEntries, Selection};
@@ -19,11 +18,11 @@ use super::log::Log;
 use super::message::AppendEntries;
 use super::message_size::AppendLimits;
 use super::progress::Progress;
-use super::quorum;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
 use super::slow_voters::SlowVoters;
 use super::snapshot_transfer::{ChunkLimits, ChunkRequest, SnapshotSource};
+use super::{StepError, quorum};
 
 /// Number of heartbeat rounds whose start times are kept.
 const MAX_ROUNDS: Limit<usize> = Limit::new(256, 4..=16);
@@ -85,7 +84,8 @@ impl Leader {
         self.seq
     }
 
-    /// Returns whether this leader has committed an entry of its term, and the latest configuration.
+    /// Returns whether this leader has committed an entry of its term, and the latest
+    /// configuration.
     pub(super) fn has_committed_in_term(&self, history: &ConfHistory, commit: Index) -> bool {
         commit >= self.term_start.max(history.current_index())
     }
@@ -214,8 +214,8 @@ impl Leader {
         self.progress.range((from, Bound::Unbounded)).next().map(|(member, _)| *member)
     }
 
-    /// Adds and removes followers after a change of the configuration. `last_index` is the end of the
-    /// log, and `contact_at` the last contact with the new followers.
+    /// Adds and removes followers after a change of the configuration. `last_index` is the end of
+    /// the log, and `contact_at` the last contact with the new followers.
     pub(super) fn set_members(&mut self, conf: &ConfState, last_index: Index, contact_at: Time) {
         self.progress.retain(|node_id, _| conf.is_member(*node_id));
         self.heartbeat_filter.retain_members(|node_id| conf.is_member(node_id));
@@ -230,7 +230,8 @@ impl Leader {
         assert!(self.progress.len() == others, "the followers differ from {conf:?}");
     }
 
-    /// Gives a new member time to reply. It was last heard at `heard_at`, before it became a member.
+    /// Gives a new member time to reply. It was last heard at `heard_at`, before it became a
+    /// member.
     pub fn on_member_added(&mut self, member: NodeId, heard_at: Time, now: Time) {
         self.quorum_check.restart(now);
         if let Some(progress) = self.progress.get_mut(&member) {

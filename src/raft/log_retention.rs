@@ -83,7 +83,8 @@ impl Raft {
         }
     }
 
-    /// Removes the entries that the latest snapshot covers, except those that the table above keeps.
+    /// Removes the entries that the latest snapshot covers, except those that the table above
+    /// keeps.
     pub(super) fn trim_log(&mut self, now: Time) {
         let Some(snapshot) = self.snapshots().latest() else { return };
         let (index, tail_base) = (snapshot.id.index, self.tail_base(snapshot));

@@ -4,10 +4,11 @@
 //! them, and the sequence numbers of a leader (`seq`) only for one term. Except in a `PreVote`,
 //! `term` is the current term of the sender.
 
-use super::entries::Entries;
 use crate::types::ids::{Index, Term};
 use crate::types::snapshot::SnapshotMeta;
 use crate::types::snapshot_data::SnapshotData;
+
+use super::entries::Entries;
 
 /// A message. If the Raft paper has a name for a message, this name is used.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

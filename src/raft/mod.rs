@@ -41,9 +41,9 @@
 //!   leader without a majority step down.
 //! - Replication: `replication` sends and receives entries and heartbeats. `progress` and
 //!   `inflights` track what each follower has, `write_tracker` tracks what this node has on disk,
-//!   and `quorum` decides what is committed. `commit_notifier` decides when to send the commit index
-//!   separately. `entries` selects the entries of an append, `message_size` limits their size, and
-//!   `heartbeat_filter` saves heartbeats.
+//!   and `quorum` decides what is committed. `commit_notifier` decides when to send the commit
+//!   index separately. `entries` selects the entries of an append, `message_size` limits their
+//!   size, and `heartbeat_filter` saves heartbeats.
 //! - Log: `log` stores the entries in memory, and `conf_history` lists its configurations.
 //!   `hard_state` is the persistent state.
 //! - Snapshots: `snapshot_state` contains the latest one, and `log_retention` compacts the log.
@@ -58,8 +58,8 @@
 //!
 //! - Votes and acknowledgements count by node id, not by name. A node that has lost its log gets a
 //!   new node id, and the leader replaces the old one automatically.
-//! - Pre-votes are always enabled (thesis §9.6), and voters ignore candidates while they hear from a
-//!   leader (§4.2.3).
+//! - Pre-votes are always enabled (thesis §9.6), and voters ignore candidates while they hear from
+//!   a leader (§4.2.3).
 //! - The log starts with a bootstrap record at index 1 and term 0, which contains the first
 //!   members.
 //! - Heartbeats are separate messages without entries.
@@ -399,6 +399,22 @@ impl Raft {
         self.writes.issue(self.log.last_index(), now)
     }
 
+    /// Returns the content of a write, taken from the current state.
+    pub fn record(&self, write: &WriteRequest) -> WriteBatch {
+        let entries = match write.from {
+            Some(from) => self.log().from(from).map(|(_, entry)| entry.clone()).collect(),
+            None => Vec::new(),
+        };
+        let hard = write.hard.then(|| self.hard_state().clone());
+        let install = self.snapshots().latest().filter(|_| write.install).cloned();
+        assert!(install.is_some() == write.install, "no snapshot has replaced the log");
+        let base = self.log().base_index();
+        assert!(write.from.is_none_or(|from| from > base), "{write:?} needs entries up to {base}");
+        let is_base = install.as_ref().is_none_or(|snapshot| snapshot.id.index == base);
+        assert!(is_base, "the installed snapshot does not end at {base}, where the log starts");
+        WriteBatch { number: write.number, hard, from: write.from, entries, install }
+    }
+
     /// Returns the next event. All events must be processed after each step.
     pub fn next_event(&mut self) -> Option<RaftEvent> {
         self.events.pop_front()
@@ -407,7 +423,8 @@ impl Raft {
 
 /// Snapshots.
 impl Raft {
-    /// Compacts the log with a snapshot that this node has written, unless the latest one is better.
+    /// Compacts the log with a snapshot that this node has written, unless the latest one is
+    /// better.
     pub fn add_snapshot(&mut self, snapshot: Snapshot, now: Time) {
         let index = snapshot.id.index;
         assert!(index <= self.applicable(), "a snapshot at {index} contains unapplied entries");
@@ -678,8 +695,8 @@ impl Raft {
         (self.is_voter() || self.campaigns_without_vote()) && !self.is_removed()
     }
 
-    /// Returns whether this node leads without a vote, and has committed its log. It then has to step
-    /// down (thesis §4.2.2).
+    /// Returns whether this node leads without a vote, and has committed its log. It then has to
+    /// step down (thesis §4.2.2).
     pub fn must_hand_over(&self) -> bool {
         self.role.as_leader().is_some_and(|leader| {
             leader.has_committed_in_term(&self.confs, self.commit_index) && !self.is_voter()

@@ -62,8 +62,8 @@ const MAX_ROUND_TRIP_US: u64 = 5_000_000;
 /// Minimum time that the leader waits for the reply to a message that is longer than a datagram, in
 /// microseconds. The transport repeats the lost parts of such messages.
 const LONG_REPLY_TIMEOUT_US: u64 = 2_000_000;
-/// A chunk may enter the transport this much after it was sent, in microseconds. Its data may have to
-/// be read from a disk, or fetched from another member.
+/// A chunk may enter the transport this much after it was sent, in microseconds. Its data may have
+/// to be read from a disk, or fetched from another member.
 const MAX_CHUNK_READ_US: u64 = 1_000_000;
 /// After this number of timeouts in a row, the leader sends no entries or chunks until the follower
 /// replies.
@@ -98,8 +98,8 @@ pub struct Progress {
     /// Appends of up to this many bytes fit into a datagram.
     pub datagram_bytes: usize,
     /// The number of the first unanswered append or chunk that timed out, and when it was sent. Its
-    /// late reply still measures the round trip. Otherwise the round trip of a path that became slow
-    /// would never be measured.
+    /// late reply still measures the round trip. Otherwise the round trip of a path that became
+    /// slow would never be measured.
     pub(super) timed_out: Option<(u64, Time)>,
     /// Number of timeouts in a row.
     unanswered: u32,
@@ -690,8 +690,8 @@ mod tests {
         assert!(!Progress::new(Index(0), Time(0)).is_behind(Index(11)), "it has not replied");
     }
 
-    /// A follower accepts a probe, but has not written the entries before it yet. The leader sends them
-    /// again in appends of the usual size.
+    /// A follower accepts a probe, but has not written the entries before it yet. The leader sends
+    /// them again in appends of the usual size.
     #[test]
     fn entries_before_a_probe_are_sent_again_if_they_were_not_written() {
         let mut progress = Progress::new(Index(5_000), Time(0));
@@ -703,9 +703,9 @@ mod tests {
         assert_eq!(progress.next_append(), (Index(101), Some(Index(200))));
     }
 
-    /// Pitfalls reordered-append-replies and next-index-too-low: late, duplicate and reordered replies
-    /// never decrease `match_index`, and `next_index` stays above it. Tests every order of five
-    /// replies, each delivered twice.
+    /// Pitfalls reordered-append-replies and next-index-too-low: late, duplicate and reordered
+    /// replies never decrease `match_index`, and `next_index` stays above it. Tests every order of
+    /// five replies, each delivered twice.
     #[test]
     fn reordered_and_duplicate_replies_give_the_same_progress() {
         fn orders(rest: Vec<u64>) -> Vec<Vec<u64>> {
@@ -739,15 +739,16 @@ mod tests {
         }
     }
 
-    /// Tests random sends, replies, rejections and timeouts. The appends in flight must equal those in
-    /// a simple list, and must stay within the window.
+    /// Tests random sends, replies, rejections and timeouts. The appends in flight must equal those
+    /// in a simple list, and must stay within the window.
     #[test]
     fn appends_in_flight_match_a_simple_model() {
         for seed in 0..500 {
             let mut rng = crate::types::rng::Rng::new(seed);
             let mut progress = Progress::new(Index(0), Time(0));
             let (mut seq, mut end, mut now) = (0, 0, 0);
-            // `all_sent` has every append, and `model` those that are neither answered nor timed out.
+            // `all_sent` has every append, and `model` those that are neither answered nor timed
+            // out.
             let mut all_sent: Vec<InflightAppend> = Vec::new();
             let mut model: Vec<InflightAppend> = Vec::new();
             for _ in 0..200 {
@@ -859,7 +860,8 @@ mod tests {
         assert!(!progress.on_tick(Time(1_700_000)));
     }
 
-    /// Pitfall stale-rejection: a stale rejection does not reset the progress after a later success.
+    /// Pitfall stale-rejection: a stale rejection does not reset the progress after a later
+    /// success.
     #[test]
     fn stale_rejections_change_nothing() {
         let mut progress = replicating();
@@ -933,8 +935,8 @@ mod tests {
         assert_eq!((progress.match_index(), progress.next_index()), (Index(4), Index(5)));
     }
 
-    /// Returns a progress with one append in flight for each of the entries 2 to `last - 1`. The append
-    /// of entry `n` has the number `n + 1`. Entry 1 matches.
+    /// Returns a progress with one append in flight for each of the entries 2 to `last - 1`. The
+    /// append of entry `n` has the number `n + 1`. Entry 1 matches.
     fn replicating_through(last: u64) -> Progress {
         let mut progress = replicating();
         progress.on_sent(2, Index(1), 100, Time(1_000));
@@ -973,7 +975,8 @@ mod tests {
         assert_eq!((progress.match_index(), progress.deadline()), (Index(7), None));
     }
 
-    /// Only a reply to an append that was sent later shows that the second attempt was lost as well.
+    /// Only a reply to an append that was sent later shows that the second attempt was lost as
+    /// well.
     #[test]
     fn an_append_that_is_lost_twice_is_sent_three_times() {
         let mut progress = replicating_through(5);
@@ -1007,8 +1010,8 @@ mod tests {
         assert_eq!(resend_lost(&mut progress, 10, Time(5_000)), [(3, 3), (4, 4)]);
     }
 
-    /// A follower rejects an append because an earlier one is missing or because the logs differ. For
-    /// the first append in flight, only the second reason is possible.
+    /// A follower rejects an append because an earlier one is missing or because the logs differ.
+    /// For the first append in flight, only the second reason is possible.
     #[test]
     fn a_rejection_of_the_first_append_in_flight_is_not_a_loss() {
         let mut progress = Progress::new(Index(5), Time(0));
@@ -1022,8 +1025,8 @@ mod tests {
         assert_eq!(progress.next_index(), Index(4));
     }
 
-    /// A rejected append is acknowledged only after the missing one has arrived, so this time is not
-    /// the round trip time. The rejection itself measures it.
+    /// A rejected append is acknowledged only after the missing one has arrived, so this time is
+    /// not the round trip time. The rejection itself measures it.
     #[test]
     fn buffered_appends_do_not_measure_the_round_trip() {
         let mut progress = replicating_through(4);
@@ -1130,8 +1133,8 @@ mod tests {
         assert!(!progress.is_full());
     }
 
-    /// The log of the leader ends at 20. A probe before its start would lead to a snapshot, and one at
-    /// index 0 would send the whole log.
+    /// The log of the leader ends at 20. A probe before its start would lead to a snapshot, and one
+    /// at index 0 would send the whole log.
     #[test]
     fn a_restarted_follower_is_probed_at_its_last_match_or_at_the_end() {
         for (matched, base, next) in [(5, 5, 6), (5, 6, 21), (0, 0, 21)] {
@@ -1192,8 +1195,8 @@ mod tests {
         (progress, id)
     }
 
-    /// If a chunk needs many datagrams and one of them is lost, the reply takes two round trips. This is
-    /// no reason to send the chunk again.
+    /// If a chunk needs many datagrams and one of them is lost, the reply takes two round trips.
+    /// This is no reason to send the chunk again.
     #[test]
     fn a_late_reply_to_a_long_chunk_is_no_timeout() {
         let (mut progress, id) = sending_snapshot_of(100_000);
@@ -1219,7 +1222,8 @@ mod tests {
         assert!(timeout_us > 80_000, "replies take 80 ms, but time out after {timeout_us} us");
     }
 
-    /// After a restart, the follower still has a part of the snapshot, but the leader has a newer one.
+    /// After a restart, the follower still has a part of the snapshot, but the leader has a newer
+    /// one.
     #[test]
     fn an_interrupted_transfer_continues_with_the_same_snapshot() {
         for chunks in [1, 2] {
@@ -1236,8 +1240,8 @@ mod tests {
         }
     }
 
-    /// The disk of the follower stalls, so it answers no chunks for a while. It then continues with the
-    /// part that it has.
+    /// The disk of the follower stalls, so it answers no chunks for a while. It then continues with
+    /// the part that it has.
     #[test]
     fn a_partial_transfer_survives_attempts_without_progress() {
         let (mut progress, id) = sending_snapshot();
@@ -1256,8 +1260,8 @@ mod tests {
         assert!(attempts > 10, "{attempts}");
     }
 
-    /// A follower that answers heartbeats but no chunks may have discarded the partial snapshot. The
-    /// leader probes its log again instead of waiting forever.
+    /// A follower that answers heartbeats but no chunks may have discarded the partial snapshot.
+    /// The leader probes its log again instead of waiting forever.
     #[test]
     fn a_transfer_without_replies_is_restarted() {
         let (mut progress, id) = sending_snapshot();
@@ -1351,8 +1355,8 @@ mod tests {
         }
     }
 
-    /// The follower gets two seconds for the installation after its last reply. It may need longer to
-    /// write the snapshot.
+    /// The follower gets two seconds for the installation after its last reply. It may need longer
+    /// to write the snapshot.
     #[test]
     fn a_snapshot_is_not_sent_again_while_it_arrives_or_is_written() {
         let (mut progress, id) = sending_snapshot_of(2_000);

@@ -15,8 +15,8 @@ pub fn reached_by_majority<T: Ord + Copy + Default>(
     conf: &ConfState,
     value: impl Fn(NodeId) -> T,
 ) -> T {
-    // The leader calls this for each reply, so it does not allocate. Each configuration in the log is
-    // valid, which limits the number of voters.
+    // The leader calls this for each reply, so it does not allocate. Each configuration in the log
+    // is valid, which limits the number of voters.
     let (mut values, count) = ([T::default(); MAX_VOTERS], conf.voter_count());
     for (slot, voter) in values.iter_mut().zip(&conf.voters) {
         *slot = value(*voter);

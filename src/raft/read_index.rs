@@ -21,10 +21,9 @@ use std::collections::VecDeque;
 use crate::types::ids::{Index, NodeInstance, Time};
 use crate::types::limit::Limit;
 
-use super::Raft;
-use super::StepError;
 use super::event::{RaftEvent, ReadState, Recipient};
 use super::message::{RaftMessage, ReadIndex, ReadIndexReply};
+use super::{Raft, StepError};
 
 /// Maximum number of reads that a leader keeps. It drops further ones, and their nodes ask again.
 const MAX_PENDING_READS: Limit<usize> = Limit::new(4096, 2..=6);

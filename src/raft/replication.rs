@@ -16,18 +16,15 @@
 
 use crate::types::conf_state::{ConfState, MAX_VOTERS};
 use crate::types::ids::{Index, NodeId, Term, Time};
+use crate::types::log_entry::{LogEntry, Payload};
 
-use super::Raft;
-use super::StepError;
-use super::event::TraceText;
-use super::event::{NewConf, RaftEvent, SuspectedViolation};
+use super::event::{NewConf, RaftEvent, SuspectedViolation, TraceText};
 use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     RaftMessage,
 };
 use super::progress::Progress;
-use super::quorum;
-use crate::types::log_entry::{LogEntry, Payload};
+use super::{Raft, StepError, quorum};
 
 impl Raft {
     /// Appends an entry to the log, and returns its index.
@@ -73,7 +70,8 @@ impl Raft {
         index
     }
 
-    /// Appends an entry that contains the configuration `next`. It is in force immediately (Raft §6).
+    /// Appends an entry that contains the configuration `next`. It is in force immediately (Raft
+    /// §6).
     pub(super) fn append_conf(&mut self, payload: Payload, next: &ConfState) -> Index {
         assert!(self.may_change_members(), "the previous change of the members is not committed");
         // Then any two majorities overlap (thesis §4.1).
@@ -522,8 +520,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Applies the commit rule (Raft §5.3, §5.4.2). The leader counts itself only for entries that it
-    /// has written to disk, like any other voter.
+    /// Applies the commit rule (Raft §5.3, §5.4.2). The leader counts itself only for entries that
+    /// it has written to disk, like any other voter.
     pub(super) fn advance_commit(&mut self) {
         let Some(leader) = self.role.as_leader() else { return };
         let Some(conf) = self.confs.current() else { return };

@@ -4,7 +4,7 @@ use crate::types::ids::Index;
 
 /// The state of a leader that checks whether commits wait for a slow voter.
 #[derive(Clone, Debug, Default)]
-pub struct SlowVoters {
+pub(super) struct SlowVoters {
     pub(super) commit_wait: CommitWait,
     /// Whether such a voter would catch up much sooner with a new snapshot.
     pub(super) wants_snapshot: bool,

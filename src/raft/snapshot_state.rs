@@ -121,6 +121,16 @@ impl SnapshotState {
         if is_accepted { Ok(Some(received)) } else { Err(StepError::Full) }
     }
 
+    /// Continues to receive a snapshot after a restart. Its first `stored` bytes are on the disk.
+    pub fn resume_receiving(&mut self, id: SnapshotMeta, stored: u64) {
+        self.incoming = Some(SnapshotReceiver::resumed(id, stored));
+    }
+
+    /// Drops the received data of this snapshot.
+    pub fn stop_receiving(&mut self, id: SnapshotMeta) {
+        self.incoming.take_if(|receiver| receiver.id() == id);
+    }
+
     /// Drops the snapshot that is being received if it covers only committed entries.
     pub(super) fn drop_committed(&mut self, commit_index: Index) {
         self.incoming.take_if(|receiver| receiver.id().index <= commit_index);

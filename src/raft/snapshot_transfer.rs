@@ -138,9 +138,9 @@ impl SnapshotSender {
     }
 
     /// Creates another transfer of the same snapshot. Its first reply shows which part the follower
-    /// has stored. Returns `None` if the follower has received everything, or nothing new in several
-    /// attempts. The snapshot may then be damaged. Also returns `None` if the caller provides
-    /// the chunks, because it may have lost access to them.
+    /// has stored. Returns `None` if the follower has received everything, or nothing new in
+    /// several attempts. The snapshot may then be damaged. Also returns `None` if the caller
+    /// provides the chunks, because it may have lost access to them.
     pub fn restarted(&self) -> Option<SnapshotSender> {
         if self.received >= self.id.length || !matches!(self.source, SnapshotSource::Own(_)) {
             return None;

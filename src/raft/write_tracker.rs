@@ -1,6 +1,6 @@
 //! Tracks which part of the log is durable.
 //!
-//! The protocol issues numbered writes and continues without waiting. `complete` reports that a
+//! The algorithm issues numbered writes and continues without waiting. `complete` reports that a
 //! write is durable: immediately if the log is only in memory, otherwise when the disk has
 //! finished. Writes complete in order.
 //!

@@ -40,8 +40,8 @@ use crc32fast::Hasher;
 use crate::types::encoding::reader::{Reader, put_varint, varint_len};
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 
-use super::DecodeError;
 use super::message_bytes::MessageSlice;
+use crate::types::encoding::DecodeError;
 
 pub use crate::types::network::LOOPBACK_DATAGRAM;
 

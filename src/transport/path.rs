@@ -33,9 +33,9 @@ use std::net::SocketAddr;
 use crate::types::encoding::reader::{Reader, put_varint, take_varint};
 use crate::types::ids::Time;
 
-use super::DecodeError;
 use super::frame::{self, LOOPBACK_DATAGRAM};
 use super::round_trip::RoundTrip;
+use crate::types::encoding::DecodeError;
 
 pub use crate::types::network::LEAST_BYTES;
 

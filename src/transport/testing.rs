@@ -10,20 +10,22 @@ use crate::types::ids::Time;
 use super::Transport;
 use super::crypto::DatagramSealer;
 use super::datagram_batch::DatagramBatch;
+#[cfg(any(test, fuzzing))]
+use super::fragment::queue_room::MAX_QUEUE;
+#[cfg(any(test, fuzzing))]
+use super::fragment::queued_message::QueuedMessage;
+#[cfg(any(test, fuzzing))]
+use super::fragment::receiver::{
+    MAX_COMPLETED, MAX_MESSAGES, MAX_TO_ACKNOWLEDGE, MIN_BUFFER_BYTES, Reassembly,
+};
 use super::fragment::{FragmentReceiver, FragmentSender};
+#[cfg(any(test, fuzzing))]
+use super::fragment::{MAX_AHEAD, QueuedKind};
 use super::frame::{self, Integrity};
 #[cfg(any(test, fuzzing))]
-use super::{
-    DecodeError,
-    fragment::queue_room::MAX_QUEUE,
-    fragment::queued_message::QueuedMessage,
-    fragment::receiver::{
-        MAX_COMPLETED, MAX_MESSAGES, MAX_TO_ACKNOWLEDGE, MIN_BUFFER_BYTES, Reassembly,
-    },
-    fragment::{MAX_AHEAD, QueuedKind},
-    frame::{Checksummer, DatagramFrame, FrameWriter},
-    message_bytes::MessageBytes,
-};
+use super::frame::{Checksummer, DatagramFrame, FrameWriter};
+#[cfg(any(test, fuzzing))]
+use super::message_bytes::MessageBytes;
 #[cfg(test)]
 use super::{
     Priority,
@@ -31,6 +33,8 @@ use super::{
     congestion::arrival_rate::{ArrivalRate, RATE_MEASUREMENTS},
     datagram_batch::BatchBuffers,
 };
+#[cfg(any(test, fuzzing))]
+use crate::types::encoding::DecodeError;
 
 #[cfg(test)]
 impl ArrivalRate {

@@ -15,9 +15,8 @@ pub mod trace;
 use crate::types::ids::Time;
 use crate::types::membership::{Member, MemberRole, Membership};
 
-use self::trace::TraceEvent;
+use self::trace::{TraceEvent, TraceLevel};
 use super::context::{Context, FAILED_ELECTIONS};
-use super::diagnostics::trace::TraceLevel;
 use super::peers::Peer;
 
 /// Time without a majority after which a member warns, in microseconds.
@@ -29,8 +28,7 @@ const LOST_VOTERS_WARNING_US: u64 = 3_000_000;
 /// This is possible after the node has joined the cluster, and is done once.
 const CONFIG_CHECK_INTERVAL_US: u64 = 2_000_000;
 
-/// The problems that a node has logged. `resumed_at` is when the node was started, or last
-/// continued after a long suspension.
+/// The problems that a node has logged.
 #[derive(Clone, Debug, Default)]
 pub struct Diagnostics {
     /// When to compare the config file with the membership; `None` if this is done.
@@ -71,7 +69,8 @@ impl Diagnostics {
         ));
     }
 
-    /// Warns once each time that this node has lost contact with a majority.
+    /// Warns once each time that this node has lost contact with a majority. The node was started,
+    /// or continued after a long suspension, at `resumed_at`.
     pub fn report_missing_majority(&mut self, cx: &mut Context, resumed_at: Time, now: Time) {
         if cx.raft.leader().is_some() || cx.raft.is_removed() {
             return;

@@ -21,8 +21,8 @@
 //!
 //! # Promotion
 //!
-//! A future voter receives the log in rounds, and is promoted when a round takes at most an election
-//! timeout (thesis §4.2.1). A voter that is further behind could delay commits.
+//! A future voter receives the log in rounds, and is promoted when a round takes at most an
+//! election timeout (thesis §4.2.1). A voter that is further behind could delay commits.
 //!
 //! If the load fills the leader's link, or the member is far away, the rounds never become that
 //! short. The member is then promoted anyway if a majority needs no more votes than before, as with
@@ -39,9 +39,9 @@
 //! in the committed membership. As long as the lost voters are a minority, no committed entry is
 //! lost: a lost voter can neither vote nor acknowledge entries, so every majority that elects a
 //! leader contains a voter that still has the entry. This depends on the assumptions in
-//! `peers::bootstrap`.
+//! `cluster::bootstrap`.
 //!
-//! The tests explore all orders of such losses for three nodes (`protocol/tests/explore`), and the
+//! The tests explore all orders of such losses for three nodes (`src/tests/explore`), and the
 //! simulator tests random ones in larger clusters.
 //!
 //! A membership is in force as soon as it is in the log (Raft §6). So a single loss can stop the
@@ -61,7 +61,6 @@
 use std::collections::BTreeMap;
 
 use crate::types::ids::{Index, NodeId, Time};
-
 use crate::types::membership::{Member, MemberRole, Membership};
 
 /// Number of heartbeats at which a former member is notified of its removal.

@@ -14,7 +14,8 @@
 //!
 //! - *Waiting*: the leader has not committed an entry of its term yet, or the previous membership
 //!   is not committed (Ongaro's note of 2015). Before a voter is removed, a majority of the
-//!   remaining voters must also have answered. A transfer waits only until its target has caught up.
+//!   remaining voters must also have answered. A transfer waits only until its target has caught
+//!   up.
 //! - *Verifying*: the new node has to prove its identity at the given address. A learner that
 //!   becomes a voter skips this stage.
 //! - *Appended*: the new membership is in the log. It is in force immediately, and is rolled back
@@ -33,10 +34,9 @@ use crate::cluster::wire::message::{
     ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Permit,
 };
 use crate::types::ids::{Index, NodeId, NodeInstance, Term, Time};
-use crate::types::membership::ConfChange;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::{
-    MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership, RecordedConfChange,
+    ConfChange, MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership, RecordedConfChange,
 };
 
 use super::permits::Permits;

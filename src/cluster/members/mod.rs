@@ -18,19 +18,17 @@ use crate::raft::event::NewConf;
 use crate::raft::message::AppendEntries;
 use crate::raft::{Raft, StepError};
 use crate::types::ids::{ClusterId, Index, NodeId, NodeInstance, Time};
-use crate::types::membership::Membership;
+use crate::types::membership::{ConfChange, Membership};
 
 use self::autopilot::{Autopilot, FollowerLog};
 use self::conf_change::{ConfChangeStep, LeaderConfChanges, LeaderView, Receipt, Stage};
 use self::versions::VersionRaise;
-use super::context::{Context, Memberships, members_in, members_payload};
+use super::context::{Context, members_in, members_payload};
 use super::diagnostics::trace::{TraceEvent, TraceRecord};
-use super::machines::Machines;
 use super::peers::former_members::{notify_of_removal, removal_index};
 use super::wire::message::{
     ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Message,
 };
-use crate::types::membership::ConfChange;
 
 /// Maximum number of steps that a request takes at once. Each request needs fewer steps before it
 /// ends or has to wait.
@@ -119,7 +117,7 @@ impl Members {
 
     /// Handles the commit of a new membership.
     pub fn on_members_committed(&mut self, cx: &Context) {
-        let Some((_, members)) = Memberships::of(&cx.raft).at(cx.raft.commit_index()) else {
+        let Some((_, members)) = cx.memberships().at(cx.raft.commit_index()) else {
             return;
         };
         if !cx.raft.leads() {
@@ -183,14 +181,19 @@ impl Members {
     }
 
     /// Appends a change that `drive` has returned.
-    pub fn change_members(&self, cx: &mut Context, OwnChange { next, what, .. }: OwnChange) {
+    pub fn change_members(
+        &self,
+        cx: &mut Context,
+        OwnChange { next, what, .. }: OwnChange,
+        handover: HandoverStatus,
+    ) {
         assert!(cx.members() != Some(&next), "the same members again: {next:?}");
         let before = cx.members();
         let is_changed = |name: &str| before.is_none_or(|m| m.named(name) != next.named(name));
         let names = next.members.iter().map(|member| member.name.as_str());
         let changed: Vec<&str> = names.filter(|name| is_changed(name)).collect();
         cx.trace_step(|| format!("{what} {}", changed.join(", ")));
-        self.append_members(cx, next);
+        self.append_members(cx, next, handover);
     }
 
     /// Raises the versions of the cluster if this is due.
@@ -198,7 +201,7 @@ impl Members {
         if self.may_start_change(cx, handover)
             && let Some(next) = self.version_raise.next_membership(cx, now)
         {
-            self.append_members(cx, next);
+            self.append_members(cx, next, handover);
         }
     }
 
@@ -211,6 +214,11 @@ impl Members {
     /// then appends no changes of the members or their liveness either.
     pub fn is_transferring(&self, raft: &Raft, handover: HandoverStatus) -> bool {
         raft.leads() && (self.has_started_transfer() || handover.is_resigning)
+    }
+
+    /// Returns whether a transfer is requested or in progress.
+    pub fn awaits_transfer(&self, cx: &Context, handover: HandoverStatus) -> bool {
+        self.requested_transfer(cx).target.is_some() || self.is_transferring(&cx.raft, handover)
     }
 
     /// Returns whether a transfer that a client has requested has started.
@@ -231,7 +239,7 @@ impl Members {
             let progress = leader.progress().get(&node_id)?;
             // Skip a member that is not verified. It may have returned with another node id.
             cx.peers.by_node_id(node_id)?;
-            if Machines::of(&cx.config, &cx.peers).is_missing_on(node_id) {
+            if cx.machines().is_missing_on(node_id) {
                 return None;
             }
             Some(FollowerLog {
@@ -240,14 +248,22 @@ impl Members {
             })
         };
         let max_round_us = cx.config.raft.election_timeout_us.1;
-        let (members, commit_index) =
-            (Memberships::of(&cx.raft).current()?, cx.raft.commit_index());
+        let (members, commit_index) = (cx.members()?, cx.raft.commit_index());
         self.autopilot.promotion(members, commit_index, max_round_us, follower, now)
     }
 
-    /// Appends a membership. Asserts that it is valid, and keeps the versions and the latest request.
-    pub fn append_members(&self, cx: &mut Context, next: Membership) -> Index {
-        assert!(!self.has_started_transfer(), "members change during a leadership transfer");
+    /// Appends a membership. Asserts that it is valid, and keeps the versions and the latest
+    /// request.
+    pub fn append_members(
+        &self,
+        cx: &mut Context,
+        next: Membership,
+        handover: HandoverStatus,
+    ) -> Index {
+        assert!(
+            !self.is_transferring(&cx.raft, handover),
+            "members change during a leadership transfer"
+        );
         assert!(next.is_valid(), "an invalid membership: {next:?}");
         let (index, last_change) = (cx.raft.log().last_index().next(), next.history.last_index());
         assert!(last_change <= index, "entry {index} names a change at {last_change}");
@@ -368,7 +384,9 @@ impl Members {
                     self.conf_changes.waited_at = now;
                     return;
                 }
-                ConfChangeStep::Append(members) => self.append_requested_members(cx, members),
+                ConfChangeStep::Append(members) => {
+                    self.append_requested_members(cx, members, handover)
+                }
                 ConfChangeStep::Transfer(transfer) => {
                     let is_follower = cx.leader_for(transfer.to, cx.raft.term()).is_some();
                     assert!(is_follower, "{} is no follower", transfer.to);
@@ -433,19 +451,24 @@ impl Members {
 
     /// Appends the membership that a client has requested. The entry names the request, so that
     /// later leaders know that it was carried out.
-    fn append_requested_members(&mut self, cx: &mut Context, mut members: Membership) {
+    fn append_requested_members(
+        &mut self,
+        cx: &mut Context,
+        mut members: Membership,
+        handover: HandoverStatus,
+    ) {
         assert!(members.voters().next().is_some(), "a request removes the last voter");
 
         if let Some(record) = self.conf_changes.record(cx.raft.log().last_index().next()) {
             members.history.add(record);
         }
-        let index = self.append_members(cx, members);
+        let index = self.append_members(cx, members, handover);
         self.conf_changes.enter(Stage::Appended(index));
     }
 
     /// Replies to the requests whose new voters have caught up or were removed.
     fn end_promotions(&mut self, cx: &mut Context) {
-        let Some(members) = Memberships::of(&cx.raft).current() else { return };
+        let Some(members) = cx.members() else { return };
 
         if cx.raft.commit_index() < cx.raft.confs().current_index() {
             return;

@@ -35,9 +35,8 @@
 
 use std::collections::VecDeque;
 
-use crate::types::ids::{Index, NodeInstance, Term};
-
 use crate::cluster::wire::message::{ConfChangeReply, Permit};
+use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::membership::MAX_MEMBERS;
 
 /// Maximum number of undecided changes that a node sends to the leader.

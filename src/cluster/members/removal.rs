@@ -5,8 +5,7 @@
 //! to the leader.
 
 use crate::cluster::context::{Context, members_in};
-use crate::cluster::diagnostics::trace::TraceEvent;
-use crate::cluster::diagnostics::trace::TraceLevel;
+use crate::cluster::diagnostics::trace::{TraceEvent, TraceLevel};
 use crate::cluster::wire::message::RemovedNotice;
 use crate::types::ids::{Index, Time};
 use crate::types::role::Role;
@@ -21,7 +20,7 @@ pub struct Removal {
 }
 
 impl Removal {
-    /// Handles a notice that this node was removed. Returns whether the node was a member until now.
+    /// Handles a notice. Returns whether it changes this node from a member to a removed node.
     pub fn on_removed(&mut self, cx: &mut Context, notice: RemovedNotice, now: Time) -> bool {
         let was_removed = cx.raft.is_removed();
         let is_active = cx.raft.leader().is_some()

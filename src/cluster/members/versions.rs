@@ -54,7 +54,7 @@ impl VersionRaise {
         let is_due =
             now.since(since) >= RAISE_AFTER_TIMEOUTS * cx.config.raft.election_timeout_us.1;
         // A member that has just been stopped may return with the old program.
-        let mut followers = cx.raft.leader_state().into_iter().flat_map(|it| it.progress().keys());
+        let mut followers = cx.raft.leader_state()?.progress().keys();
         if is_due && followers.all(|member| cx.raft.is_in_contact(*member, now)) {
             let next = Membership { versions, ..members.clone() };
             cx.trace_step(|| {

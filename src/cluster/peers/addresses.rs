@@ -25,12 +25,12 @@
 use ::core::net::SocketAddr;
 
 use crate::types::ids::Time;
+use crate::types::membership::Membership;
+use crate::types::membership::address::NodeAddress;
 use crate::types::rng::SecureRng;
 
 use super::host_names::HostNames;
 use super::{ChallengePolicy, IMMEDIATELY, Peer, PeerTable};
-use crate::types::membership::Membership;
-use crate::types::membership::address::NodeAddress;
 
 /// A random number that a peer has to return, and the address to which it was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -259,9 +259,9 @@ impl Peer {
         }
     }
 
-    /// Updates the possible addresses. The current one stays in use if it is still among them, or if
-    /// the peer is verified there: a new address in the membership may be wrong. Otherwise the peer
-    /// must be verified at the new address.
+    /// Updates the possible addresses. The current one stays in use if it is still among them, or
+    /// if the peer is verified there: a new address in the membership may be wrong. Otherwise the
+    /// peer must be verified at the new address.
     fn update_address(&mut self, host_names: &HostNames) {
         let mut addresses: Vec<SocketAddr> = Vec::new();
         for address in self.configured_addresses().flat_map(|name| host_names.addresses(name)) {

@@ -13,10 +13,10 @@
 use ::core::net::SocketAddr;
 
 use crate::types::ids::{NodeId, Time};
+use crate::types::membership::MAX_VOTERS;
 use crate::types::rng::Rng;
 
 use super::{Peer, PeerTable};
-use crate::types::membership::MAX_VOTERS;
 
 /// Interval between two `Hello` messages to a peer, in microseconds, if this node is uninitialized
 /// or has to add the peer.
@@ -182,8 +182,8 @@ impl PeerTable {
         }
     }
 
-    /// Challenges a peer that can never communicate with this node, so that it logs the reason, too.
-    /// If it does not answer, its host name is resolved again.
+    /// Challenges a peer that can never communicate with this node, so that it logs the reason,
+    /// too. If it does not answer, its host name is resolved again.
     pub fn challenge_incompatible(&mut self, name: &str, now: Time) {
         if let Some(peer) = self.by_name_mut(name).filter(|peer| !peer.is_challenge_needed) {
             peer.is_challenge_needed = true;

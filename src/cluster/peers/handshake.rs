@@ -5,8 +5,7 @@ use ::core::net::SocketAddr;
 
 use crate::cluster::context::{Context, Memberships};
 use crate::cluster::diagnostics::failure::InputError;
-use crate::cluster::diagnostics::trace::TraceEvent;
-use crate::cluster::diagnostics::trace::TraceLevel;
+use crate::cluster::diagnostics::trace::{TraceEvent, TraceLevel};
 use crate::cluster::wire::message::{Envelope, Hello, Message};
 use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
@@ -292,6 +291,11 @@ fn send_hello(
         cluster_name: cx.config.cluster_name.clone(),
     };
     cx.send_to_address(address, to, Message::Hello(hello));
+}
+
+/// Lets a leader find the verified nodes that its membership lacks, so that it challenges them.
+pub fn update_unlisted(cx: &mut Context) {
+    cx.peers.update_unlisted(Memberships::of(&cx.raft).current().filter(|_| cx.raft.leads()));
 }
 
 /// Sends the challenges that are due, and requests the lookups of host names. This node was started

@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use ::core::net::SocketAddr;
 
 use crate::types::ids::Time;
+use crate::types::membership::address::NodeAddress;
 
 use super::challenges::{ChallengePolicy, MOVED_AFTER_CHALLENGES};
 use super::{Peer, PeerTable};
-use crate::types::membership::address::NodeAddress;
 
 /// Minimum time between two lookups of a name, in microseconds. It doubles with each attempt, up to
 /// the maximum.

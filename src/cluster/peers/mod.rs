@@ -67,8 +67,8 @@
 //!
 //! # Modules
 //!
-//! - `PeerTable` keeps the set of peers up to date, and `addresses` and `host_names` their addresses.
-//!   `challenges` decides which peers to challenge, and when.
+//! - `PeerTable` keeps the set of peers up to date. `addresses` and `host_names` find their
+//!   addresses. `challenges` decides which peers to challenge, and when.
 //! - `handshake` sends and receives `Hello`, and checks the sender of each other message.
 //! - `hints` exchanges memberships, and `former_members` notifies nodes of their removal.
 //! - `settings` and `versions` compare this node with the others.
@@ -332,7 +332,8 @@ impl PeerTable {
         self.caught_up_at
     }
 
-    /// Returns the event number of the decision to create the cluster without the missing voters, or 0.
+    /// Returns the event number of the decision to create the cluster without the missing voters,
+    /// or 0.
     pub fn round(&self) -> u64 {
         self.round
     }
@@ -578,7 +579,8 @@ impl Peer {
         self.answered_at.filter(|_| self.is_foreign && self.node.voter)
     }
 
-    /// Returns whether the config file of the verified instance would let it create a cluster alone.
+    /// Returns whether the config file of the verified instance would let it create a cluster
+    /// alone.
     pub fn may_bootstrap_alone(&self) -> bool {
         let alone = PeerConfig { voter: true, ..self.node.clone() };
         !self.forbids_bootstrap && self.voters_in_file == fingerprint([&alone].into_iter())
@@ -591,8 +593,8 @@ impl Peer {
 
     /// Returns whether a newer node id has replaced this one. A node id in the membership is never
     /// replaced, because the newer one may come from a start with an empty directory by mistake. A
-    /// node that is being added may also return with an older log. Before a node id is a member, all
-    /// node ids with empty logs are valid.
+    /// node that is being added may also return with an older log. Before a node id is a member,
+    /// all node ids with empty logs are valid.
     pub fn is_superseded(&self, node_id: NodeId, is_uninitialized: bool) -> bool {
         let is_valid = self.member_id == Some(node_id)
             || self.member_id.is_none() && is_uninitialized
@@ -607,8 +609,8 @@ impl Peer {
         self.superseded.push_back(node_id);
     }
 
-    /// Records a challenge from the verified instance. Returns whether the instance has repeated the
-    /// same challenge for some time, because it does not receive the answers.
+    /// Records a challenge from the verified instance. Returns whether the instance has repeated
+    /// the same challenge for some time, because it does not receive the answers.
     fn lacks_answer(&mut self, challenge: u64, now: Time) -> bool {
         let mut known = self.received_challenges.iter();
         if let Some((_, first_at)) = known.find(|(value, _)| *value == challenge) {
@@ -664,8 +666,8 @@ impl PeerTable {
         is_new
     }
 
-    /// Forgets the memberships of other clusters when this node joins `cluster`. Their members remain
-    /// peers until the next change of the membership, because the leader can be one of them.
+    /// Forgets the memberships of other clusters when this node joins `cluster`. Their members
+    /// remain peers until the next change of the membership, because the leader can be one of them.
     pub fn on_joined(&mut self, cluster: ClusterId) {
         self.membership_hint.take_if(|(_, members)| members.cluster != cluster);
         self.newer_log.take_if(|(_, log)| log.members.cluster != cluster);
@@ -703,8 +705,8 @@ impl PeerTable {
     }
 
     /// Forgets the newer log when the own one, which ends with the entry `last`, has caught up.
-    /// Until then, the members in the newer log remain peers, because the leader can be one of them.
-    /// Returns whether it has. The caller must then call `update`.
+    /// Until then, the members in the newer log remain peers, because the leader can be one of
+    /// them. Returns whether it has. The caller must then call `update`.
     pub fn forget_newer_log(&mut self, last: (Term, Index)) -> bool {
         self.newer_log.take_if(|(_, log)| !log.is_newer_than(last)).is_some()
     }
@@ -729,7 +731,8 @@ impl PeerTable {
         newest.map(|(_, members)| members)
     }
 
-    /// Returns the memberships that other nodes have sent: that of a newer log, and a committed one.
+    /// Returns the memberships that other nodes have sent: that of a newer log, and a committed
+    /// one.
     pub fn hints(&self) -> impl Iterator<Item = &Membership> {
         let in_newer_log = self.newer_log.iter().map(|(_, log)| &log.members);
         in_newer_log.chain(self.membership_hint.iter().map(|(_, members)| members))

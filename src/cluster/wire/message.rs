@@ -7,9 +7,8 @@ use crate::cluster::peers::settings::Settings;
 use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
 use crate::types::log_entry::LogEntry;
-use crate::types::membership::ConfChange;
-use crate::types::membership::Membership;
 use crate::types::membership::versions::SupportedVersions;
+use crate::types::membership::{ConfChange, Membership};
 use crate::types::snapshot::SnapshotMeta;
 
 /// A message with its sender and recipient.
@@ -31,18 +30,18 @@ impl Envelope {
 /// A message for one recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Message {
-    /// A message for `Raft::step`. The protocol handles all others. They never change the term or
+    /// A message for `Raft::step`. `Cluster` handles all others. They never change the term or
     /// the vote of their recipient, and do not count as a contact with the leader.
     Raft(RaftMessage),
     /// Commands of clients, forwarded to the leader.
     Propose(Propose),
-    /// Requests a chunk of a snapshot that the leader does not have (`fetch_snapshot`).
+    /// Requests a chunk of a snapshot that the leader does not have (`snapshots`).
     FetchChunk(FetchChunk),
     FetchChunkReply(FetchChunkReply),
     /// Notifies the recipient that it has lost acknowledged entries. If the leader confirms this,
     /// the recipient starts over with an empty log.
     LogLost(LogLost),
-    /// Introduces the sender and verifies the recipient (`membership::peers`).
+    /// Introduces the sender and verifies the recipient (`peers`).
     Hello(Hello),
     /// The bootstrap record or a later membership, for an uninitialized node in it.
     Bootstrapped(Bootstrapped),
@@ -149,7 +148,7 @@ pub struct Propose {
     /// Whether a leader may have received them before. The leader then checks for duplicates in its
     /// log.
     pub retry: bool,
-    /// The commands. The protocol does not interpret them.
+    /// The commands. `Cluster` does not interpret them.
     pub operations: Vec<Bytes>,
 }
 

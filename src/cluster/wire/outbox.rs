@@ -59,6 +59,12 @@ impl Outbox {
         }
     }
 
+    /// Records that the entries from this index on were removed from the log.
+    pub fn on_truncated(&mut self, from: Index) {
+        let lowest = &mut self.ready.truncated;
+        *lowest = Some(lowest.map_or(from, |lowest| lowest.min(from)));
+    }
+
     /// Drops all messages, because the node has failed.
     pub fn drop_messages(&mut self) {
         self.ready.messages.clear();

@@ -2,7 +2,7 @@
 //!
 //! A change keeps its id until it is answered. It first needs a permit from the leader. Once it has
 //! been sent with a permit, it may take effect, so without a reply its outcome is unknown
-//! (`membership::permits`). A successful change is answered after this node has also committed it,
+//! (`cluster::members::permits`). A successful change is answered after this node has also committed it,
 //! so that `Status` already shows it.
 //!
 //! The leader keeps a limited number of permits. So only the oldest undecided changes are sent, and

@@ -18,9 +18,9 @@ use std::collections::{VecDeque, vec_deque};
 
 use crate::types::ids::{Index, Term, Time};
 use crate::types::internal_entry::InternalEntry;
+use crate::types::log_entry::LogEntry;
 
 use self::totals::{PrefixSums, Totals};
-use crate::types::log_entry::LogEntry;
 
 #[derive(Clone, Debug, Default)]
 pub struct Log {

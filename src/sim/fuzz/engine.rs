@@ -13,7 +13,8 @@ use crate::transport::frame::{
     DatagramFrame, FrameWriter, HEADER_BYTES, Header, LOOPBACK_DATAGRAM,
 };
 use crate::transport::testing::write_checksum;
-use crate::transport::{DatagramPart, DecodeError, decode_part};
+use crate::transport::{DatagramPart, decode_part};
+use crate::types::encoding::DecodeError;
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance};
 use crate::types::membership::Membership;
 use crate::types::membership::versions::PROTOCOL_VERSION;

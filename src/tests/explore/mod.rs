@@ -82,7 +82,7 @@
 //! - In runs without `leader_stickiness`, nodes forget when they last heard from a leader.
 //! - The reasons for a challenge are removed, because a challenge is always possible within the
 //!   limits of the run.
-//! - Each node numbers the events of its peer table (`membership::peers::canonical`), but it
+//! - Each node numbers the events of its peer table (`cluster::peers::testing`), but it
 //!   compares the numbers in only two cases. The bootstrap node checks whether it created the
 //!   challenge of each peer after it had first verified the other peers. An initialized node checks
 //!   whether it created the challenge of a peer after the last change of the peer's node id in the

@@ -1,6 +1,6 @@
 //! One node among verified peers that send anything. No assertion of the node may fail.
 //!
-//! Unlike in `fuzzing`, all numbers are close to the state of the node. So most messages are
+//! Unlike in `sim::fuzz`, all numbers are close to the state of the node. So most messages are
 //! accepted, and the node is elected, changes its members and installs snapshots.
 
 use std::collections::VecDeque;

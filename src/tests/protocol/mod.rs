@@ -3,7 +3,7 @@
 //!
 //! `world` runs several nodes with a `network` and disks in the virtual time of `sim::harness`.
 //! `plan` contains their settings, `requests` their clients, and `state_machine` creates their
-//! snapshots. The checks are in `checker`. `script` runs the scenarios in `tests/scripts`, and
+//! snapshots. The checks are in `sim::checker`. `script` runs the scenarios in `tests/scripts`, and
 //! `explore` visits the reachable states of small clusters. The other files test single rules. The
 //! simulator (`sim`) injects random faults.
 

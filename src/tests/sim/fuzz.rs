@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use crate::sim::fuzz::{cluster, config, decoder, engine, message_gen, message_of, reassembler};
-use crate::transport::DecodeError;
 use crate::transport::fragment::{KIND_FRAGMENT, KIND_FRAGMENT_ACK};
 use crate::transport::frame::{FrameWriter, Header};
+use crate::types::encoding::DecodeError;
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::types::membership::versions::PROTOCOL_VERSION;
 use crate::types::rng::Rng;

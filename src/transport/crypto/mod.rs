@@ -68,11 +68,11 @@ use crate::types::ids::NodeInstance;
 use crate::types::keyring::{Keyring, Secret};
 
 use self::replay_window::ReplayWindow;
-use super::DecodeError;
 use super::frame::{
     self, COMMON_HEADER_BYTES, Checksummer, DatagramFrame, Header, Integrity, SEALED_HEADER_BYTES,
     TAG_BYTES,
 };
+use crate::types::encoding::DecodeError;
 
 /// Maximum number of senders that are remembered without being verified.
 const MAX_UNVERIFIED_SENDERS: usize = 64;

@@ -49,7 +49,7 @@ pub use sender::FragmentSender;
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::limit::Limit;
 
-use super::DecodeError;
+use crate::types::encoding::DecodeError;
 
 /// Kind byte of a fragment. Messages have smaller kind bytes.
 pub const KIND_FRAGMENT: u8 = 0x40;

@@ -42,7 +42,8 @@ use super::grouping::GroupCheck;
 use super::message_bytes::MessageSlice;
 use super::message_encoder::MessageEncoder;
 use super::path::{DatagramLimits, is_loopback};
-use super::{DatagramPart, DecodeError, decode_part};
+use super::{DatagramPart, decode_part};
+use crate::types::encoding::DecodeError;
 
 /// A long message is dropped if none of its fragments arrives within this time.
 const FRAGMENT_TIMEOUT_US: u64 = 10_000_000;

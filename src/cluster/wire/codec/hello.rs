@@ -1,6 +1,6 @@
 //! Encodes `Hello`, the first message between two nodes. The nodes may have different versions, so
 //! the format must never change. The notation is the same as in `codec`, and the fields are
-//! described in `membership::message::Hello`.
+//! described in `wire::message::Hello`.
 //!
 //! ```text
 //!   n oldest and n newest protocol version, n lowest and n highest feature level,
@@ -20,12 +20,12 @@
 
 use crate::cluster::peers::settings::Settings;
 use crate::cluster::wire::message::Hello;
+use crate::types::encoding::DecodeError;
 use crate::types::encoding::entry::{MAX_NAME_BYTES, put_name, take_name, take_term};
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::membership::versions::{SupportedVersions, VersionRange};
 
 use super::take_index;
-use crate::transport::DecodeError;
 
 const SETTINGS: u64 = 1;
 const CLUSTER_NAME: u64 = 2;

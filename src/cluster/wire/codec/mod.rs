@@ -64,7 +64,7 @@ use crate::raft::message::{
     InstallSnapshot, InstallSnapshotReply, PreVote, PreVoteReply, RaftMessage, ReadIndex,
     ReadIndexReply, RequestVote, RequestVoteReply, TimeoutNow,
 };
-use crate::transport::DecodeError;
+use crate::types::encoding::DecodeError;
 use crate::types::encoding::entry::{
     MAX_RESERVED_COUNT, put_address, put_entries, put_membership, put_name, take_address,
     take_entries, take_membership, take_name, take_operation, take_term,
@@ -72,13 +72,13 @@ use crate::types::encoding::entry::{
 use crate::types::encoding::reader::{MAX_VARINT_BYTES, Reader, put_bytes, put_varint};
 use crate::types::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
 use crate::types::ids::{Index, NodeId};
+use crate::types::membership::ConfChange;
 
 use super::message::{
     Bootstrapped, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
     FetchChunk, FetchChunkReply, LogLost, LogSummary, MembershipHint, Message, Permit, Propose,
     RemovedNotice,
 };
-use crate::types::membership::ConfChange;
 
 /// Maximum number of entries or operations in a message. No datagram has room for more. The limit
 /// bounds the memory for a long message of empty entries, which take 1 byte each in the message and

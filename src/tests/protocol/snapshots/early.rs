@@ -1,4 +1,4 @@
-//! When a leader asks for an early snapshot. `engine/tests/slow_voter.rs` measures the effect.
+//! When a leader asks for an early snapshot. `engine::slow_voter` measures the effect.
 
 use super::super::world::{MS, Plan, World};
 use super::left_behind;
