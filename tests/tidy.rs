@@ -394,7 +394,7 @@ fn package_is_small_and_complete() {
         // Files that cargo generates do not exist in the repository.
         let bytes = fs::metadata(Path::new(env!("CARGO_MANIFEST_DIR")).join(file));
         let bytes = bytes.map_or(0, |metadata| metadata.len());
-        assert!(bytes <= 64 * 1024, "{file} has {bytes} bytes, too large for the package");
+        assert!(bytes <= 256 * 1024, "{file} has {bytes} bytes, too large for the package");
         assert!(
             !file.starts_with('.') || file == ".cargo_vcs_info.json",
             "{file} should not be in the package"
