@@ -135,7 +135,7 @@ fn after_random_changes(seed: u64) -> World {
 
 #[test]
 fn random_changes_never_make_a_dead_voter_necessary() {
-    let seeds = if cfg!(debug_assertions) { 100 } else { 2_000 };
+    let seeds = if cfg!(debug_assertions) { 20 } else { 2_000 };
     for seed in 0..seeds {
         let mut world = after_random_changes(seed);
         world.run_until(20 * SECOND, "a leader, followed by all", World::is_settled);

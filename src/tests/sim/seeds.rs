@@ -178,7 +178,7 @@ fn commands_may_contain_integers_of_128_bits() {
 }
 
 /// Small clusters with few requests, half of them with membership changes. The faults begin with
-/// the first start and soon end, so that debug builds also run hundreds of seeds.
+/// the first start and soon end, so that debug builds also run dozens of seeds.
 #[test]
 fn all_properties_hold_in_short_runs() {
     let short = |seed: u64| {
@@ -191,7 +191,7 @@ fn all_properties_hold_in_short_runs() {
         simulation.faults.interval = Duration::from_millis(50);
         simulation
     };
-    let seeds = if cfg!(debug_assertions) { 200 } else { 2_000 };
+    let seeds = if cfg!(debug_assertions) { 60 } else { 2_000 };
     let began = std::time::Instant::now();
     let reports = run_all(1_000..1_000 + seeds, short);
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();

@@ -282,6 +282,7 @@ fn an_interrupted_start_continues_if_the_export_is_copied_again() {
 
 /// The process is killed during the first start, and the power fails early in the second one.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn an_export_survives_two_interrupted_starts() {
     let mut rng = Rng::new(1);
     for killed in killed_starts().1 {

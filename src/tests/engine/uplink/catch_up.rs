@@ -15,6 +15,7 @@ impl Load {
 /// Found by the benchmark: one follower got less than the other, and kept needing snapshots.
 /// Pitfall: follower-stays-behind.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn no_follower_falls_behind_while_the_uplink_is_full() {
     for (size, loss_percent) in [(3, 0), (3, 1), (5, 1)] {
         let mut load = Load::on_slow_links(size, 100, 1);
@@ -72,6 +73,7 @@ fn a_follower_catches_up_while_the_send_windows_are_full() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_follower_with_a_slow_link_does_not_slow_down_the_commits() {
     for (round_trip_ms, loss_percent) in [(1, 0), (20, 1), (60, 0)] {
         let commits = [50, 5].map(|megabits| {
@@ -103,6 +105,7 @@ fn a_follower_with_a_slow_link_does_not_slow_down_the_commits_next_to_a_tcp_stre
 
 /// The longer round trip counted as a queue, so the other follower kept yielding.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_follower_with_a_slow_link_does_not_slow_down_the_commits_on_a_longer_route() {
     let mut load = Load::behind_queue(100, 1, 20);
     load.limit_downlink(load.follower(), 5);

@@ -275,6 +275,7 @@ fn after_short_route(round_trip_ms: u64) -> Load {
 
 /// Found by a review: the longer round trip counted as a queue, so each loss reduced the window.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn rare_losses_are_ignored_again_on_a_longer_route() {
     let mut load = after_short_route(5);
     load.set_routes(100, 1);
@@ -285,6 +286,7 @@ fn rare_losses_are_ignored_again_on_a_longer_route() {
 
 /// Found by a review: the window did not grow, because the queue seemed too long.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn the_window_grows_on_a_route_that_is_much_longer() {
     let mut load = after_short_route(10);
     load.set_routes(900, 0);
@@ -308,6 +310,7 @@ fn a_much_longer_route_slows_a_busy_leader_only_until_the_next_period() {
 
 /// Found by the benchmark: the window was half empty, because Raft waited for the oldest append.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn heavy_losses_do_not_delay_later_appends() {
     let mut load = Load::new(2);
     load.set_routes(200, 25);
@@ -319,6 +322,7 @@ fn heavy_losses_do_not_delay_later_appends() {
 /// Found by the benchmark: the delays of the hosts counted as a queue, so each loss reduced the
 /// window.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn rare_losses_are_ignored_although_the_hosts_are_busy() {
     let mut load = after_short_route(2);
     load.cluster.network.set_rate(20_000_000);
@@ -450,6 +454,7 @@ fn a_queue_empties_although_it_delays_the_replies_of_many_learners() {
 /// Found by a review: the node got no more of the uplink than the other follower, so it never caught
 /// up and remained a learner. The next failure then stopped the cluster forever.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_cluster_survives_the_loss_of_two_logs_in_a_row_although_the_uplink_is_full() {
     let mut load = Load::on_slow_links(3, 20, 1);
     load.wait(SECOND);

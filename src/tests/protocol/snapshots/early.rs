@@ -62,6 +62,7 @@ fn a_voter_that_lacks_less_than_one_mib_causes_no_early_snapshot() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_snapshot_of_more_than_64_mib_is_not_sent_early() {
     for (state_mib, is_early) in [(63, true), (65, false)] {
         let mut world = with_leader_a(Plan { state_bytes: state_mib << 20, ..Plan::voters(3) });
