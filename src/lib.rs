@@ -215,22 +215,22 @@ pub use types::membership::address::NodeAddress;
 ///
 /// | question | chapter |
 /// |---|---|
-/// | How do I start a cluster? What is the bootstrap? | [`getting_started`] |
-/// | How do I read and write? How do I avoid stale reads, retry a request, or compare and set? | [`requests`] |
-/// | How do I replicate my own data structures? | [`state_machines`] |
-/// | How do I use a node with tokio or axum? | [`async_runtimes`] |
-/// | How do I shut down a node without losing requests? | [`shutdown`] |
-/// | How do I run nodes in Docker or Kubernetes? | [`containers`] |
-/// | Which settings are there, and which timeouts do I need? | [`configuration`] |
-/// | How do I add, remove or replace a node? | [`membership`] |
-/// | How do I protect the communication between the nodes? | [`security`] |
-/// | How do I find out which nodes are up? | [`failure_detector`] |
-/// | How do I test my state machine? | [`testing`] |
-/// | How do I monitor, back up, recover and upgrade a cluster? | [`operations`] |
-/// | Why does a node not start, or not work? | [`troubleshooting`] |
-/// | How fast is a cluster, and which resources does a node need? | [`performance`] |
-/// | How does the library work? | [`architecture`] |
-/// | How does the library differ from others? | [`comparison`] |
+/// | How do I start a cluster? What is the bootstrap? | [`getting_started`](guide::getting_started) |
+/// | How do I read and write? How do I avoid stale reads, retry a request, or compare and set? | [`requests`](guide::requests) |
+/// | How do I replicate my own data structures? | [`state_machines`](guide::state_machines) |
+/// | How do I use a node with tokio or axum? | [`async_runtimes`](guide::async_runtimes) |
+/// | How do I shut down a node without losing requests? | [`shutdown`](guide::shutdown) |
+/// | How do I run nodes in Docker or Kubernetes? | [`containers`](guide::containers) |
+/// | Which settings are there, and which timeouts do I need? | [`configuration`](guide::configuration) |
+/// | How do I add, remove or replace a node? | [`membership`](guide::membership) |
+/// | How do I protect the communication between the nodes? | [`security`](guide::security) |
+/// | How do I find out which nodes are up? | [`failure_detector`](guide::failure_detector) |
+/// | How do I test my state machine? | [`testing`](guide::testing) |
+/// | How do I monitor, back up, recover and upgrade a cluster? | [`operations`](guide::operations) |
+/// | Why does a node not start, or not work? | [`troubleshooting`](guide::troubleshooting) |
+/// | How fast is a cluster, and which resources does a node need? | [`performance`](guide::performance) |
+/// | How does the library work? | [`architecture`](guide::architecture) |
+/// | How does the library differ from others? | [`comparison`](guide::comparison) |
 pub mod guide {
     // Each chapter defines its links for a git host. The first definition of a link counts, so
     // `rustdoc_links.txt` replaces them here.

@@ -4,7 +4,6 @@ use crate::raft::RaftConfig;
 use crate::types::membership::versions::SupportedVersions;
 
 use super::peers::PeerConfig;
-use super::proposals::BacklogLimit;
 use super::wire::message::LogSummary;
 
 /// The validated configuration of a node.
@@ -37,4 +36,17 @@ pub struct ClusterConfig {
     /// Maximum size of the entries in an append, in bytes, to a node without a limit of its own.
     pub append_bytes: usize,
     pub raft: RaftConfig,
+}
+
+/// The size of the backlog at which a leader stops accepting proposals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BacklogLimit {
+    pub entries: u64,
+    /// Their size in bytes.
+    pub bytes: usize,
+}
+
+impl BacklogLimit {
+    /// The limit of real nodes: more than any network or disk has in flight.
+    pub const DEFAULT: BacklogLimit = BacklogLimit { entries: 262_144, bytes: 32 * 1024 * 1024 };
 }

@@ -45,6 +45,7 @@ use crate::types::internal_entry::InternalEntry;
 use crate::types::limit::Limit;
 use crate::types::log_entry::Payload;
 
+use super::config::BacklogLimit;
 use super::context::Context;
 use super::diagnostics::failure::InputError;
 use super::wire::message::{Message, Propose};
@@ -234,18 +235,7 @@ impl DuplicateFilter {
     }
 }
 
-/// The size of the backlog at which a leader stops accepting proposals.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BacklogLimit {
-    pub entries: u64,
-    /// Their size in bytes.
-    pub bytes: usize,
-}
-
 impl BacklogLimit {
-    /// The limit of real nodes: more than any network or disk has in flight.
-    pub const DEFAULT: BacklogLimit = BacklogLimit { entries: 262_144, bytes: 32 * 1024 * 1024 };
-
     fn is_reached_by(self, raft: &Raft) -> bool {
         unapplied_entries(raft) >= self.entries || raft.unapplied_bytes() >= self.bytes
     }

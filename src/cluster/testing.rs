@@ -1,7 +1,7 @@
 //! Private values of a cluster for the simulator, and accessors and planted bugs for tests.
 
+use super::BacklogLimit;
 use super::peers::PeerConfig;
-use super::proposals::BacklogLimit;
 use super::{Cluster, ClusterConfig, Failure};
 use crate::raft::RaftConfig;
 use crate::types::membership::versions::SupportedVersions;

@@ -2,9 +2,9 @@
 
 use crate::api::config::{Config, NodeSettings};
 use crate::api::error::Error;
+use crate::cluster::BacklogLimit;
 use crate::cluster::ClusterConfig;
 use crate::cluster::peers::PeerConfig;
-use crate::cluster::proposals::BacklogLimit;
 use crate::raft::RaftConfig;
 use crate::transport::path::DatagramLimits;
 use crate::types::keyring::Keyring;

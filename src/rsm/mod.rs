@@ -53,13 +53,15 @@
 //!
 //! - `sessions` and `request_ids` detect duplicates, and `value_cache` keeps the values of their
 //!   replies. `limits` contains the limits of all three.
-//! - `snapshot` encodes and decodes the `AgreedState`. Its error is in `corrupt_snapshot`.
+//! - `snapshot` encodes and decodes the `AgreedState`, and `reply_encoding` its replies. Their
+//!   error is in `corrupt_snapshot`.
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
 
 mod comparison;
 mod corrupt_snapshot;
 mod limits;
 mod machine_digest;
+mod reply_encoding;
 mod request_ids;
 mod sessions;
 mod snapshot;

@@ -20,7 +20,7 @@ use crate::types::ids::Index;
 use crate::types::operation::MAX_ID_BYTES;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
-use super::snapshot::{put_reply, take_reply};
+use super::reply_encoding::{put_reply, take_reply};
 use super::value_cache::ValueCache;
 use super::{AgreedState, CachedReply};
 

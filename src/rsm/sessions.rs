@@ -20,7 +20,7 @@ use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance};
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
-use super::snapshot::{put_reply, take_reply};
+use super::reply_encoding::{put_reply, take_reply};
 use super::value_cache::ValueCache;
 use super::{AgreedState, CachedReply, ReplyLimits};
 

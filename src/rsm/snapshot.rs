@@ -44,8 +44,6 @@
 //! The decoder refuses every state that no log can produce, so a decoded state never violates an
 //! assertion later. The limits are constants of the format and are not stored either.
 
-use std::num::NonZeroU64;
-
 use bytes::Bytes;
 
 use crate::api::entry::Entry;
@@ -57,8 +55,8 @@ use crate::types::operation::MAX_ID_BYTES;
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::request_ids::RequestIds;
 use super::sessions::Sessions;
-use super::value_cache::{ValueCache, ValueRef};
-use super::{AgreedState, CachedReply, ReplyLimits};
+use super::value_cache::ValueCache;
+use super::{AgreedState, ReplyLimits};
 
 const VERSION: u8 = 8;
 /// The version of all states that feature level 1 can produce.
@@ -159,30 +157,6 @@ pub(super) fn take_state(
     })?;
     state.values.check_holders()?;
     Ok(state)
-}
-
-/// Decodes a reply and adds a holder to its value. Returns `None` for a free slot.
-pub(super) fn take_reply(
-    state: &mut AgreedState,
-    reader: &mut Reader<'_>,
-) -> Result<Option<CachedReply>, CorruptSnapshot> {
-    let Some(index) = NonZeroU64::new(reader.varint()?) else {
-        return Ok(None);
-    };
-    let term = Term(reader.varint()?);
-    let value = ValueRef::decode(reader)?;
-    let newest = state.newest.as_ref().map_or((0, 0), |entry| (entry.index, entry.term));
-    ensure(index.get() <= newest.0 && term.0 <= newest.1, || {
-        format!("a reply to entry {index} of term {term}, but the newest command is {newest:?}")
-    })?;
-    ensure(state.values.claim(value), || format!("{value:?} does not exist"))?;
-    Ok(Some(CachedReply { index, term, value }))
-}
-
-pub(super) fn put_reply(reply: CachedReply, out: &mut Vec<u8>) {
-    put_varint(out, reply.index.get());
-    put_varint(out, reply.term.0);
-    reply.value.encode(out);
 }
 
 /// Encodes the newest command without its session and sequence number, which `Entry` does not

@@ -158,7 +158,7 @@ use serde_json::Value;
 use crate::api::callback_guard;
 use crate::api::client::Request;
 use crate::api::state_machine::sealed::IntoStateMachine;
-use crate::cluster::proposals::BacklogLimit;
+use crate::cluster::BacklogLimit;
 use crate::rsm::SESSION_SPAN;
 use crate::sim::checker::{Property, PropertyViolation};
 

@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use crate::api::client::Request;
 use crate::api::state_machine::StateMachine;
+use crate::cluster::BacklogLimit;
 use crate::cluster::peers::PeerConfig;
-use crate::cluster::proposals::BacklogLimit;
 use crate::types::keyring::Keyring;
 
 use super::SimRng;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use crate::api::error::RequestError;
 use crate::api::state_machine::StateMachine;
+use crate::cluster::BacklogLimit;
 use crate::cluster::ClusterConfig;
-use crate::cluster::proposals::BacklogLimit;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, Persistence};
 use crate::raft::{PersistedState, RaftConfig};
 use crate::rsm::{ReplicatedState, ReplyLimits};

@@ -2,7 +2,7 @@
 //! for them is limited, on the leader and on followers.
 
 use super::world::{MS, Plan, World};
-use crate::cluster::proposals::BacklogLimit;
+use crate::cluster::BacklogLimit;
 use crate::cluster::wire::message::{Message, Propose};
 use crate::raft::StepError;
 use crate::types::ids::Index;

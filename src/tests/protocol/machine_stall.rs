@@ -2,7 +2,7 @@
 
 use super::resign::{is_timeout_now, lose_requests_to_lead};
 use super::world::{Flight, MS, Plan, World};
-use crate::cluster::proposals::BacklogLimit;
+use crate::cluster::BacklogLimit;
 use crate::cluster::wire::message::Message;
 use crate::raft::message::RaftMessage;
 use crate::types::ids::Index;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::world::World;
+use crate::cluster::BacklogLimit;
 use crate::cluster::peers::PeerConfig;
-use crate::cluster::proposals::BacklogLimit;
 use crate::cluster::wire::message::{Envelope, Message};
 use crate::raft::HardState;
 use crate::raft::message::{

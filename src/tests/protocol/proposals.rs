@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::world::{MS, Plan, World};
+use crate::cluster::BacklogLimit;
 use crate::cluster::Cluster;
-use crate::cluster::proposals::BacklogLimit;
 use crate::cluster::wire::message::Propose;
 use crate::types::ids::Index;
 use crate::types::log_entry::Payload;

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use crate::api::client::Request;
 use crate::api::error::RequestError;
-use crate::cluster::proposals::BacklogLimit;
+use crate::cluster::BacklogLimit;
 use crate::engine::EngineConfig;
 use crate::rsm::SESSION_SPAN;
 use crate::sim::checker::{Property, ensure};

@@ -1,0 +1,34 @@
+//! The encoding of a cached reply in a snapshot. Sessions and request ids both contain replies.
+
+use std::num::NonZeroU64;
+
+use crate::types::encoding::reader::{Reader, put_varint};
+use crate::types::ids::Term;
+
+use super::corrupt_snapshot::{CorruptSnapshot, ensure};
+use super::value_cache::ValueRef;
+use super::{AgreedState, CachedReply};
+
+/// Decodes a reply and adds a holder to its value. Returns `None` for a free slot.
+pub(super) fn take_reply(
+    state: &mut AgreedState,
+    reader: &mut Reader<'_>,
+) -> Result<Option<CachedReply>, CorruptSnapshot> {
+    let Some(index) = NonZeroU64::new(reader.varint()?) else {
+        return Ok(None);
+    };
+    let term = Term(reader.varint()?);
+    let value = ValueRef::decode(reader)?;
+    let newest = state.newest.as_ref().map_or((0, 0), |entry| (entry.index, entry.term));
+    ensure(index.get() <= newest.0 && term.0 <= newest.1, || {
+        format!("a reply to entry {index} of term {term}, but the newest command is {newest:?}")
+    })?;
+    ensure(state.values.claim(value), || format!("{value:?} does not exist"))?;
+    Ok(Some(CachedReply { index, term, value }))
+}
+
+pub(super) fn put_reply(reply: CachedReply, out: &mut Vec<u8>) {
+    put_varint(out, reply.index.get());
+    put_varint(out, reply.term.0);
+    reply.value.encode(out);
+}
