@@ -1,8 +1,6 @@
 //! Encodes requests and replies as JSON, and verifies that the result can be decoded.
 
-mod plain_strings;
-
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::fmt;
 use std::io::{self, Write};
 
@@ -13,7 +11,6 @@ use serde_core::de::{
 use serde_json::Value;
 use serde_json::ser::{CompactFormatter, Formatter};
 
-use self::plain_strings::PlainStrings;
 use super::shape::{NON_FINITE, Ordered, inspect};
 
 /// Maximum length of the buffer that a thread keeps for its next value, in bytes.
@@ -86,8 +83,8 @@ pub(crate) fn check_nulls<T: Serialize>(
 /// Encodes a value into a buffer of its own. Fails if it is nested too deeply, or contains a
 /// reserved string.
 pub(crate) fn to_vec<T: Serialize>(value: &T) -> serde_json::Result<Vec<u8>> {
-    let (mut json, is_plain_string) = (Vec::new(), Cell::new(false));
-    let mut formatter = CheckedFormatter::new(&is_plain_string, Numbers::Unchanged);
+    let mut json = Vec::new();
+    let mut formatter = CheckedFormatter::new(Numbers::Unchanged);
     value.serialize(&mut serde_json::Serializer::with_formatter(&mut json, &mut formatter))?;
     Ok(json)
 }
@@ -120,10 +117,9 @@ fn encode_with<T: Serialize + ?Sized, K>(
     // create another request. A thread that is ending has no buffer.
     let mut scratch = SCRATCH.try_with(RefCell::take).unwrap_or_default();
     scratch.clear();
-    let is_plain_string = Cell::new(false);
-    let mut formatter = CheckedFormatter::new(&is_plain_string, numbers);
+    let mut formatter = CheckedFormatter::new(numbers);
     let mut serializer = serde_json::Serializer::with_formatter(&mut scratch, &mut formatter);
-    let written = value.serialize(PlainStrings::new(&mut serializer, &is_plain_string));
+    let written = value.serialize(&mut serializer);
     let result = match written {
         Err(error) => Err(format!("the value cannot be encoded as JSON: {error}")),
         Ok(()) if !formatter.is_suspicious => use_json(&scratch, formatter.has_null),
@@ -140,9 +136,7 @@ fn encode_with<T: Serialize + ?Sized, K>(
 
 /// Writes compact JSON, and detects values that `serde_json` may be unable to decode. Decoding each
 /// value to find them would take longer than encoding it.
-struct CheckedFormatter<'a> {
-    /// Whether the next byte array is a string that needs no escapes (`plain_strings`).
-    is_plain_string: &'a Cell<bool>,
+struct CheckedFormatter {
     /// Number of open arrays and objects.
     depth: usize,
     /// Whether the next fragment is the first one of a string.
@@ -154,10 +148,9 @@ struct CheckedFormatter<'a> {
     numbers: Numbers,
 }
 
-impl CheckedFormatter<'_> {
-    fn new(is_plain_string: &Cell<bool>, numbers: Numbers) -> CheckedFormatter<'_> {
+impl CheckedFormatter {
+    fn new(numbers: Numbers) -> CheckedFormatter {
         CheckedFormatter {
-            is_plain_string,
             depth: 0,
             is_string_start: false,
             is_suspicious: false,
@@ -195,7 +188,7 @@ impl CheckedFormatter<'_> {
     }
 }
 
-impl Formatter for &mut CheckedFormatter<'_> {
+impl Formatter for &mut CheckedFormatter {
     fn write_null<W: Write + ?Sized>(&mut self, writer: &mut W) -> io::Result<()> {
         self.has_null = true;
         writer.write_all(b"null")
@@ -258,16 +251,12 @@ impl Formatter for &mut CheckedFormatter<'_> {
         writer.write_all(fragment.as_bytes())
     }
 
-    /// Writes a plain string, or a real byte array as an array of numbers.
+    /// Writes a byte array as an array of numbers, which counts for the depth.
     fn write_byte_array<W: Write + ?Sized>(
         &mut self,
         writer: &mut W,
         bytes: &[u8],
     ) -> io::Result<()> {
-        if self.is_plain_string.take() {
-            check_not_reserved(bytes)?;
-            return [b"\"", bytes, b"\""].into_iter().try_for_each(|part| writer.write_all(part));
-        }
         self.open()?;
         self.close()?;
         CompactFormatter.write_byte_array(writer, bytes)
@@ -420,8 +409,7 @@ mod tests {
     /// A program can send unparsed JSON with the feature `raw_value` of `serde_json`.
     #[test]
     fn unparsed_json_is_checked() {
-        let is_plain_string = Cell::new(false);
-        let mut formatter = CheckedFormatter::new(&is_plain_string, Numbers::Unchanged);
+        let mut formatter = CheckedFormatter::new(Numbers::Unchanged);
         (&mut formatter).write_raw_fragment(&mut Vec::new(), "1e999").unwrap();
         assert!(formatter.is_suspicious);
         for text in ["1e999", "[1e999]", r#""\ud800""#, r#"{"\udc00": 1}"#, r#"{"a": ["\ud800x"]}"#]
@@ -495,28 +483,6 @@ mod tests {
         let shapes = [Shape::Unit, Shape::Newtype(text), Shape::Tuple(text, ByteArray)];
         let last = Shape::Struct { text: Some(text), map };
         assert_encoded_as_by_serde_json(&(shapes, last, Pair(text, -1), format_args!("{text}")));
-    }
-
-    /// This is how `RawValue` and large numbers serialize themselves. If the features for them are
-    /// enabled, `serde_json` returns an error for anything else than a string.
-    #[test]
-    fn fields_of_serde_json_are_passed_on_as_strings() {
-        #[derive(serde::Serialize)]
-        struct Unparsed {
-            #[serde(rename = "$serde_json::private::Other")]
-            json: String,
-        }
-        let (value, flag) = (Unparsed { json: "1".repeat(100) }, Cell::new(false));
-        let wrapped = serde_json::to_value(PlainStrings::new(&value, &flag)).unwrap();
-        assert_eq!(wrapped, serde_json::to_value(&value).unwrap());
-    }
-
-    #[test]
-    fn long_strings_reach_the_formatter_as_a_whole() {
-        let flag = Cell::new(false);
-        let value = serde_json::json!({"list": ["x".repeat(32), "x".repeat(31)]});
-        let wrapped = serde_json::to_value(PlainStrings::new(&value, &flag)).unwrap();
-        assert!(wrapped["list"][0].is_array() && wrapped["list"][1].is_string(), "{wrapped}");
     }
 
     #[test]
