@@ -96,7 +96,7 @@ use self::peers::handshake::{
 };
 use self::peers::hints::{explain_refusal, forget_newer_log, on_membership_hint, on_newer_log};
 use self::proposals::Proposals;
-use self::snapshots::{Snapshots, check_received, into_saved, partial_snapshot_report};
+use self::snapshots::{Snapshots, check_received, into_saved, on_fetch_chunk};
 use self::splits::Splits;
 use self::stalls::Stalls;
 use self::wire::message::{ConfChangeRequest, Envelope, Hello, Message, Propose};
@@ -148,7 +148,7 @@ impl Cluster {
             removal: Removal::default(),
             detector: Detector::default(),
             proposals: Proposals::new(&cx),
-            snapshots: Snapshots::new(&cx, now),
+            snapshots: Snapshots::default(),
             stalls: Stalls::new(now),
             handover: Handover::default(),
             lost_log: LostLog::default(),
@@ -246,7 +246,6 @@ impl Cluster {
             }
             (self.cx.outbox.ready.write, self.cx.outbox.ready.assembled) = (write, assembled);
             self.process_events(now);
-            self.snapshots.release_unused_snapshot(now);
         } else {
             self.cx.outbox.drop_messages();
         }
@@ -489,8 +488,9 @@ impl Cluster {
                 let is_paused = self.pauses_proposals();
                 self.proposals.on_propose(&mut self.cx, node_id, m, is_paused)?;
             }
-            Message::FetchChunk(m) => self.snapshots.on_fetch_chunk(cx, node_id, m, now)?,
-            Message::FetchChunkReply(m) => self.snapshots.on_fetch_chunk_reply(cx, node_id, m)?,
+            Message::FetchChunk(m) => on_fetch_chunk(cx, node_id, m),
+            // This node has not asked for it.
+            Message::FetchChunkReply(_) => {}
             Message::LogLost(m) => self.lost_log.on_log_lost(cx, node_id, m, now)?,
             Message::Hello(m) => self.on_hello(cluster, from, to, &m, now)?,
             Message::Bootstrapped(m) => {
@@ -600,11 +600,6 @@ impl Cluster {
                 cx.raft.step(from, RaftMessage::HeartbeatReply(reply.clone()), now)?;
                 self.lost_log.record_acknowledged(cx, node_id, &reply);
                 self.handover.on_heartbeat_reply(cx, node_id, &reply);
-                self.snapshots.forget_unneeded_reports(cx, node_id, reply.term);
-            }
-            RaftMessage::InstallSnapshotReply(reply) => {
-                cx.raft.step(from, RaftMessage::InstallSnapshotReply(reply.clone()), now)?;
-                self.snapshots.record_partial_snapshot(cx, node_id, &reply);
             }
             _ => cx.raft.step(from, message, now)?,
         }
@@ -622,15 +617,8 @@ impl Cluster {
     ) {
         let cx = &mut self.cx;
         match &mut message {
-            RaftMessage::Heartbeat(m) => self.snapshots.complete_heartbeat(cx, m),
             RaftMessage::HeartbeatReply(m) => m.stalled = self.stalls.is_machine_stalled(now),
             RaftMessage::AppendEntries(m) => self.lost_log.record_append(cx, to.node_id(), m),
-            RaftMessage::AppendEntriesReply(m) => {
-                if let Some(report) = partial_snapshot_report(cx, m) {
-                    cx.send_after(write, to, RaftMessage::InstallSnapshotReply(report).into());
-                }
-            }
-            RaftMessage::InstallSnapshot(m) => _ = self.snapshots.mark_in_transit(cx, m.id, now),
             _ => {}
         }
         cx.send_after(write, to, message.into());
@@ -711,7 +699,6 @@ impl Cluster {
             RaftEvent::SnapshotNeeded(follower) => {
                 self.snapshots.on_snapshot_needed(cx, follower, now)
             }
-            RaftEvent::ChunkNeeded(chunk) => self.snapshots.fetch_chunk(cx, chunk),
             RaftEvent::SnapshotInstalled => {
                 self.restore_from_snapshot();
                 self.removal.trace_removal(&mut self.cx);
@@ -725,8 +712,6 @@ impl Cluster {
 
     fn on_heartbeats_sent(&mut self, now: Time) {
         let cx = &mut self.cx;
-        self.snapshots.search_sources(cx, now);
-        self.snapshots.renew_slow_transfers(cx, now);
         let (problems, requested) =
             (self.stalls.problems(cx, now), self.members.requested_transfer(cx));
         let blocks_others = self.proposals.is_waiting_for_machine(&cx.raft);

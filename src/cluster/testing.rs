@@ -6,9 +6,6 @@ use super::{Cluster, ClusterConfig, Failure};
 use crate::raft::RaftConfig;
 use crate::types::membership::versions::SupportedVersions;
 
-#[cfg(test)]
-pub use self::for_tests::*;
-
 impl ClusterConfig {
     /// Returns the settings of a node with the default config, for tests and simulations.
     pub fn with_defaults(own: PeerConfig, others: Vec<PeerConfig>) -> ClusterConfig {
@@ -59,16 +56,12 @@ mod for_tests {
     use crate::cluster::context::{Context, members_payload};
     use crate::cluster::detector::FailureDetector;
     use crate::cluster::members::autopilot::Autopilot;
-    use crate::cluster::snapshots::PartialSnapshotReports;
     use crate::cluster::wire::message::Envelope;
     use crate::cluster::wire::outbox::{MAX_AWAITING_WRITE, OutboundMessage, Outbox, Ready};
     use crate::cluster::{Cluster, Failure, InputError, handover};
     use crate::raft::Raft;
     use crate::types::ids::{NodeId, Time, WriteNumber};
     use crate::types::membership::{Membership, RecordedConfChange};
-    use crate::types::snapshot::SnapshotMeta;
-
-    pub use crate::cluster::snapshots::PartialSnapshot;
 
     /// Accessors.
     impl Cluster {
@@ -135,21 +128,8 @@ mod for_tests {
         /// Returns whether any topic keeps data about this follower.
         pub fn remembers_follower(&self, follower: NodeId) -> bool {
             self.lost_log.followers.contains_key(&follower)
-                || self.snapshots.followers.contains_key(&follower)
+                || self.snapshots.denied.contains(&follower)
                 || self.handover.working.contains(&follower)
-        }
-
-        pub fn partial_snapshot_of(&mut self, follower: NodeId) -> &mut PartialSnapshotReports {
-            &mut self.snapshots.followers.entry(follower).or_default().partial_snapshot
-        }
-
-        pub fn has_large_snapshot(&self) -> bool {
-            self.snapshots.has_large_snapshot(&self.cx)
-        }
-
-        /// Returns whether this node can send the snapshot, and records that it is in transit.
-        pub fn mark_in_transit(&mut self, id: SnapshotMeta, now: Time) -> bool {
-            self.snapshots.mark_in_transit(&self.cx, id, now).is_some()
         }
 
         pub fn set_unstored_bytes(&mut self, bytes: usize) {
@@ -195,7 +175,6 @@ mod for_tests {
                 diagnostics: _,
                 is_processing_events: _,
             } = self;
-            assert!(snapshots.in_transit.is_none(), "the model has no large snapshots");
             assert!(members.conf_changes.is_idle(), "the model has no configuration changes");
             (removal.notice, &members.autopilot, &handover.working).hash(hasher);
             for node_id in cx.raft.leader_state().into_iter().flat_map(|it| it.progress().keys()) {
@@ -206,7 +185,7 @@ mod for_tests {
                     .unwrap_or_default()
                     .acknowledged
                     .hash(hasher);
-                snapshots.followers.get(node_id).cloned().unwrap_or_default().hash(hasher);
+                snapshots.denied.contains(node_id).hash(hasher);
             }
         }
     }

@@ -122,12 +122,6 @@ impl Cluster {
         self.cx.failure.is_none() && self.cx.raft.snapshots().assembled.is_some()
     }
 
-    /// Returns whether commits wait for a voter that would catch up much sooner with a new
-    /// snapshot.
-    pub fn wants_early_snapshot(&self) -> bool {
-        self.cx.raft.wants_early_snapshot()
-    }
-
     /// Returns whether the latest snapshot is unreadable, or is incomplete although a member needs
     /// it.
     pub fn needs_complete_snapshot(&self) -> bool {
@@ -135,8 +129,8 @@ impl Cluster {
     }
 
     /// Returns whether this node is sending its latest snapshot, and this is a large one.
-    pub fn is_sending_latest_snapshot(&self) -> bool {
-        self.snapshots.is_sending_latest_snapshot(&self.cx)
+    pub fn is_sending_latest_snapshot(&self, now: Time) -> bool {
+        super::snapshots::is_sending_latest_snapshot(&self.cx, now)
     }
 
     /// Returns whether this node is the leader and accepts proposals of its own clients.

@@ -16,9 +16,6 @@
 //! so no entries could be removed. The next snapshot would also replace the file that is needed to
 //! continue the transfer after a restart.
 //!
-//! A leader takes a snapshot early if commits wait for a voter that is far behind
-//! (`Cluster::wants_early_snapshot`).
-//!
 //! Saving a large state slows down the disk and the clients of the node. Each node therefore uses
 //! its own fraction of all limits, so that the nodes of a cluster rarely do this at the same time.
 
@@ -202,11 +199,6 @@ impl Snapshotter {
     /// Returns whether a snapshot at `index` can start before it is due.
     fn can_start(&self, index: Index) -> bool {
         matches!(self.stage, SnapshotStage::Idle) && self.retry_at.is_none() && index > self.covered
-    }
-
-    /// Returns whether a snapshot at `index` can start before it is due, and would be complete.
-    fn can_start_early(&self, index: Index) -> bool {
-        self.can_start(index) && !self.is_persistent
     }
 
     /// Returns whether the log is short enough to postpone a snapshot that is due.
@@ -394,12 +386,10 @@ impl<T> Engine<T> {
     /// Returns the request for a snapshot after `last` has been applied, if one is due.
     pub(super) fn request_snapshot(&mut self, last: Index, now: Time) -> Option<SnapshotRequest> {
         let is_needed = self.cluster.needs_complete_snapshot();
-        let wants_early = self.cluster.wants_early_snapshot();
         let is_postponed =
-            || self.cluster.is_sending_latest_snapshot() && self.snapshotter.can_postpone();
+            || self.cluster.is_sending_latest_snapshot(now) && self.snapshotter.can_postpone();
         let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed();
-        let starts_early = wants_early && self.snapshotter.can_start_early(last)
-            || self.applier.state().needs_snapshot && self.snapshotter.can_start(last);
+        let starts_early = self.applier.state().needs_snapshot && self.snapshotter.can_start(last);
         if !is_due && !starts_early || self.is_machine_ahead_of(last) {
             return None;
         }
@@ -575,23 +565,16 @@ mod tests {
         assert!(!small.is_due(Index(5_000), false, Time(0)), "a snapshot is already being created");
     }
 
-    /// Otherwise a leader would repeat a failed snapshot without a pause.
+    /// Otherwise a node would repeat a failed snapshot without a pause.
     #[test]
     fn an_early_snapshot_needs_new_entries_and_waits_after_a_failure() {
         let mut small = snapshotter(100, 1_000, 500);
-        assert!(!small.can_start_early(Index(1_000)));
-        assert!(small.can_start_early(Index(1_001)));
+        assert!(!small.can_start(Index(1_000)));
+        assert!(small.can_start(Index(1_001)));
         small.retry_at = Some(Time(5_000));
-        assert!(!small.can_start_early(Index(1_001)));
+        assert!(!small.can_start(Index(1_001)));
         small.on_requested(Index(1_001), Time(0));
-        assert!(!small.can_start_early(Index(1_002)), "a snapshot is already being created");
-    }
-
-    #[test]
-    fn a_state_machine_that_stores_its_state_itself_takes_no_early_snapshot() {
-        let mut small = snapshotter(100, 1_000, 500);
-        small.on_persisted();
-        assert!(!small.can_start_early(Index(1_001)));
+        assert!(!small.can_start(Index(1_002)), "a snapshot is already being created");
     }
 
     #[test]

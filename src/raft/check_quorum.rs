@@ -85,11 +85,6 @@ impl QuorumCheck {
         }
     }
 
-    /// Returns the time of the election, or of the last addition of a member.
-    pub(super) fn silence_counts_from(&self) -> Time {
-        self.silence_counts_from
-    }
-
     /// Counts the silence from `now`, so that a new member has time to reply.
     pub(super) fn restart(&mut self, now: Time) {
         self.silence_counts_from = now;

@@ -7,7 +7,6 @@ use crate::types::ids::{Index, NodeId, NodeInstance, Term, Time, WriteNumber};
 use crate::types::role::Role;
 
 use super::message::RaftMessage;
-use super::snapshot_transfer::ChunkRequest;
 
 #[derive(Clone, Debug)]
 pub enum RaftEvent {
@@ -56,9 +55,6 @@ pub enum RaftEvent {
     /// A follower needs compacted entries. The event is repeated until the caller passes a
     /// snapshot to `Raft::send_snapshot`.
     SnapshotNeeded(NodeId),
-    /// The caller has to send this chunk (`SnapshotSource::Caller`). The snapshot must cover only
-    /// committed entries.
-    ChunkNeeded(ChunkRequest),
     /// A snapshot of the leader has replaced the log.
     SnapshotInstalled,
     /// A message proves a safety violation, if these nodes really lead in the current term.

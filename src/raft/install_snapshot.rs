@@ -16,7 +16,6 @@ use super::conf_history::ConfHistory;
 use super::event::{RaftEvent, RaftTrace, TraceLevel, TraceText};
 use super::log::Log;
 use super::message::{InstallSnapshot, InstallSnapshotReply, RaftMessage};
-use super::snapshot_transfer::ChunkRequest;
 use super::{Raft, StepError};
 
 /// The highest index at which a snapshot may end.
@@ -39,18 +38,14 @@ impl Raft {
     fn send_chunk(&mut self, member: NodeId, now: Time) -> bool {
         let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
         let Some(leader) = self.role.as_leader_mut() else { return false };
-        let Some((chunk, data)) = leader.next_chunk(member, max_bytes, now) else { return false };
-        let Some(data) = data else {
-            self.emit(RaftEvent::ChunkNeeded(chunk));
-            return true;
-        };
-        let ChunkRequest { seq, id, offset, length, .. } = chunk;
+        let chunk = leader.next_chunk(member, self.hard_state.term, max_bytes, now);
+        let Some(chunk) = chunk else { return false };
         self.trace_step(|| {
-            let (end, index) = (offset + length, id.index);
+            let (offset, index) = (chunk.offset, chunk.id.index);
+            let end = offset + chunk.data.length();
             let chunk = format!(" bytes {offset} to {end} of the snapshot at {index}");
             TraceText::about("sends ", member, chunk)
         });
-        let chunk = InstallSnapshot { term: self.hard_state.term, seq, id, offset, data };
         self.send(member, RaftMessage::InstallSnapshot(chunk))
     }
 

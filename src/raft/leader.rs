@@ -8,20 +8,18 @@ use crate::types::conf_state::ConfState;
 use crate::types::ids::{Index, NodeId, Term, Time};
 use crate::types::limit::Limit;
 use crate::types::snapshot::SnapshotMeta;
-use crate::types::snapshot_data::SnapshotData;
 
 use super::check_quorum::QuorumCheck;
 use super::conf_history::ConfHistory;
 use super::entries::{SelectedEntries, Selection};
 use super::heartbeat_filter::{HeartbeatFilter, SILENT_AFTER_US};
 use super::log::Log;
-use super::message::AppendEntries;
+use super::message::{AppendEntries, InstallSnapshot};
 use super::message_size::AppendLimits;
 use super::progress::Progress;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
-use super::slow_voters::SlowVoters;
-use super::snapshot_transfer::{ChunkLimits, ChunkRequest, SnapshotSource};
+use super::snapshot_transfer::ChunkLimits;
 use super::{StepError, quorum};
 
 /// Number of heartbeat rounds whose start times are kept.
@@ -49,7 +47,6 @@ pub struct Leader {
     pub(super) selected: SelectedEntries,
     pub(super) quorum_check: QuorumCheck,
     pub(super) heartbeat_filter: HeartbeatFilter,
-    pub(super) slow_voters: SlowVoters,
 }
 
 impl Leader {
@@ -276,20 +273,6 @@ impl Leader {
         })
     }
 
-    /// Starts a transfer with `SnapshotSource::Pending`. The caller can provide its data now.
-    pub fn start_pending_transfer(&mut self, follower: NodeId) {
-        let sender = self.progress.get_mut(&follower).and_then(Progress::sender_mut);
-        let sender = sender.filter(|sender| matches!(sender.source, SnapshotSource::Pending));
-        sender.expect("a transfer waits for its data").source = SnapshotSource::Caller;
-    }
-
-    /// Stops the transfer of this snapshot to one follower.
-    pub fn abort_transfer(&mut self, follower: NodeId, id: SnapshotMeta) {
-        if let Some(progress) = self.progress.get_mut(&follower) {
-            progress.abort_snapshot_if(|sent| sent == id);
-        }
-    }
-
     /// Stops all transfers of this snapshot.
     pub fn abort_all_transfers(&mut self, id: SnapshotMeta) {
         for progress in self.progress.values_mut() {
@@ -330,13 +313,14 @@ impl Leader {
     }
 
     /// Returns the next chunk of a snapshot for a follower, if its window allows one, and records
-    /// that it is sent now. Also returns its data, if this node has the snapshot.
+    /// that it is sent now.
     pub(super) fn next_chunk(
         &mut self,
         follower: NodeId,
+        term: Term,
         datagram_bytes: usize,
         now: Time,
-    ) -> Option<(ChunkRequest, Option<SnapshotData>)> {
+    ) -> Option<InstallSnapshot> {
         let seq = self.seq + 1;
         let progress = self.progress.get_mut(&follower)?;
         if !progress.may_send_chunk() || !self.snapshot_rate.allows(now) {
@@ -347,12 +331,13 @@ impl Leader {
         self.snapshot_rate.on_sent(length, now);
         self.seq = seq;
         let sender = progress.sender()?;
-        let data = match &sender.source {
-            SnapshotSource::Own(data) => Some(data.slice(offset, length)),
-            SnapshotSource::Caller => None,
-            SnapshotSource::Pending => unreachable!("no chunk is sent without a source"),
-        };
-        Some((ChunkRequest { follower, seq, id: sender.id(), offset, length }, data))
+        Some(InstallSnapshot {
+            term,
+            seq,
+            id: sender.id(),
+            offset,
+            data: sender.data.slice(offset, length),
+        })
     }
 
     /// Returns the highest message number that a member has answered, or 0 if there is none. The

@@ -145,7 +145,7 @@ pub enum AppendOutcome {
     Stale,
 }
 
-/// Shows that the leader is alive. The caller of the algorithm sets `keep_from`.
+/// Shows that the leader is alive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Heartbeat {
     pub term: Term,
@@ -156,8 +156,7 @@ pub struct Heartbeat {
     pub leader_commit: Index,
     /// Time since the leader had contact with a majority and with the recipient, in microseconds.
     pub quorum_age_us: u64,
-    /// The first entry in the leader's log if its snapshots are large, and otherwise 0. Voters keep
-    /// the entries from here on, so that they can continue a transfer as the next leader.
+    /// Only release 0.1.0 uses this field. Later ones send 0, and ignore it.
     pub keep_from: Index,
 }
 

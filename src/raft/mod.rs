@@ -92,7 +92,6 @@ mod rate_limit;
 mod read_index;
 mod replication;
 pub mod role_state;
-mod slow_voters;
 mod snapshot_state;
 pub mod snapshot_transfer;
 #[cfg(test)]
@@ -161,8 +160,6 @@ pub struct Raft {
     pub(crate) last_quorum_at: Option<Time>,
     /// The last term in which this node was elected since it started; 0 if there is none.
     pub(crate) elected_in: Term,
-    /// The leader keeps the entries after this index. A new leader starts with the previous value.
-    pub(crate) leader_keeps_after: Option<Index>,
     pub(crate) environment: Environment,
     pub(crate) random: Generators,
     pub(crate) events: VecDeque<RaftEvent>,
@@ -197,13 +194,12 @@ impl Raft {
             leader_contact: LeaderContact::default(),
             last_quorum_at: None,
             elected_in: Term(0),
-            leader_keeps_after: None,
             environment: Environment::new(now),
             random,
             events: VecDeque::new(),
         };
         raft.reset_election_timer(now);
-        raft.trim_recovered_log(now);
+        raft.trim_log(now);
         raft
     }
 
@@ -745,16 +741,6 @@ impl Raft {
     /// microseconds. Returns 0 if this node does not lead.
     pub fn contact_timeout_us(&self) -> u64 {
         self.role.as_leader().map_or(0, |leader| leader.quorum_check.contact_timeout_us())
-    }
-
-    /// Returns whether this leader is in contact with a majority that can acknowledge new entries.
-    pub fn can_commit(&self, now: Time) -> bool {
-        let Some((leader, conf)) = self.role.as_leader().zip(self.conf()) else { return false };
-        let is_ready = |it: &Progress| !it.is_receiving_snapshot() && !it.is_paused();
-        quorum::is_majority(conf, |voter| {
-            let is_ready = leader.progress.get(&voter).is_some_and(is_ready);
-            voter == self.me.node_id || is_ready && leader.is_in_contact(voter, now)
-        })
     }
 
     /// Returns the state of the timeouts, for the status of the node and for warnings.

@@ -134,7 +134,6 @@ impl Raft {
             let followers = leader.regular_recipients(conf, now);
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
             self.send_heartbeats(&followers, now);
-            self.check_slow_voters(now);
             self.emit(RaftEvent::HeartbeatsSent);
         }
         self.emit(RaftEvent::LeaderTicked);
@@ -397,7 +396,6 @@ impl Raft {
             self.follow_commit(m.leader_commit);
             let arrived_after = self.environment.caught_up_at;
             self.last_quorum_at = Some(Time(arrived_after.0.saturating_sub(m.quorum_age_us)));
-            self.keep_entries_from(m.keep_from, now);
             if let Some(follower) = self.role.as_follower() {
                 (seq, verified) = (m.seq, follower.verified);
             }

@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::types::ids::{NodeId, Term, Time};
+use crate::types::ids::{Term, Time};
 use crate::types::limit::Limit;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 use crate::types::snapshot_data::SnapshotData;
@@ -64,30 +64,6 @@ struct SnapshotChunk {
     at: Time,
 }
 
-/// Where the leader gets the chunks of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(test, derive(Hash))]
-pub enum SnapshotSource {
-    /// The leader has the snapshot itself.
-    Own(SnapshotData),
-    /// The caller of the algorithm provides them (`RaftEvent::ChunkNeeded`).
-    Caller,
-    /// The caller cannot provide them yet (`Leader::start_pending_transfer`).
-    Pending,
-}
-
-/// The next chunk that a follower needs.
-#[derive(Clone, Copy, Debug)]
-pub struct ChunkRequest {
-    pub follower: NodeId,
-    /// The number of the message that will contain the chunk.
-    pub seq: u64,
-    pub id: SnapshotMeta,
-    /// The offset and the length of the chunk, in bytes.
-    pub offset: u64,
-    pub length: u64,
-}
-
 /// The limits for the length of a chunk.
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkLimits {
@@ -102,7 +78,7 @@ pub struct ChunkLimits {
 #[cfg_attr(test, derive(Hash))]
 pub struct SnapshotSender {
     id: SnapshotMeta,
-    pub source: SnapshotSource,
+    pub data: SnapshotData,
     /// The unanswered chunks, in the order in which they were sent.
     in_flight: VecDeque<SnapshotChunk>,
     bytes_in_flight: usize,
@@ -134,7 +110,7 @@ impl SnapshotSender {
         assert!(snapshot.is_complete, "another node cannot use the snapshot {:?}", snapshot.id);
         let length = snapshot.data.length();
         assert!(length == snapshot.id.length, "{length} bytes are not {:?}", snapshot.id);
-        SnapshotSender::of(snapshot.id, SnapshotSource::Own(snapshot.data.clone()))
+        SnapshotSender::of(snapshot.id, snapshot.data.clone())
     }
 
     /// Creates another transfer of the same snapshot. Its first reply shows which part the follower
@@ -142,22 +118,22 @@ impl SnapshotSender {
     /// several attempts. The snapshot may then be damaged. Also returns `None` if the caller
     /// provides the chunks, because it may have lost access to them.
     pub fn restarted(&self) -> Option<SnapshotSender> {
-        if self.received >= self.id.length || !matches!(self.source, SnapshotSource::Own(_)) {
+        if self.received >= self.id.length {
             return None;
         }
         let retries_left = match self.first_received.is_some_and(|first| self.received > first) {
             true => MAX_ATTEMPTS_WITHOUT_PROGRESS,
             false => self.retries_left.checked_sub(1)?,
         };
-        Some(SnapshotSender { retries_left, ..SnapshotSender::of(self.id, self.source.clone()) })
+        Some(SnapshotSender { retries_left, ..SnapshotSender::of(self.id, self.data.clone()) })
     }
 
     /// Creates a transfer from this source. The reply to its first chunk shows which part the
     /// follower has.
-    pub fn of(id: SnapshotMeta, source: SnapshotSource) -> SnapshotSender {
+    pub fn of(id: SnapshotMeta, data: SnapshotData) -> SnapshotSender {
         SnapshotSender {
             id,
-            source,
+            data,
             in_flight: VecDeque::new(),
             bytes_in_flight: 0,
             lost: BTreeMap::new(),
@@ -183,7 +159,7 @@ impl SnapshotSender {
             true => self.bytes_in_flight < window,
             false => self.in_flight.is_empty(),
         };
-        self.is_any_left() && free && !matches!(self.source, SnapshotSource::Pending)
+        self.is_any_left() && free
     }
 
     /// Returns whether some bytes were never sent, or were lost.
@@ -471,7 +447,7 @@ mod tests {
     }
 
     fn next_chunk(sender: &SnapshotSender, limit: usize) -> (u64, SnapshotData) {
-        let SnapshotSource::Own(data) = &sender.source else { panic!("{sender:?} has no data") };
+        let data = &sender.data;
         let (offset, length) = sender.next_chunk(without_rate_limit(limit));
         (offset, data.slice(offset, length as u64))
     }

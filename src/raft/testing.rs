@@ -181,7 +181,6 @@ impl Leader {
             selected: _,
             quorum_check: _,
             heartbeat_filter: _,
-            slow_voters: _,
         } = self;
         std::hash::Hash::hash(&(term_start, seq, heartbeat_at, rounds, progress), hasher);
     }

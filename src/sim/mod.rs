@@ -574,7 +574,7 @@ fn run(world: &mut SimWorld) -> Result<Report, Box<Violation>> {
         duration: Duration::from_micros(world.now),
         changes: world.history.changes(),
         resumed_snapshots: world.resumed_snapshots,
-        fetched_chunks: world.fetched_chunks,
+        fetched_chunks: 0,
         torn_snapshots: world.torn_snapshots,
         stopped: recovery.stopped,
         recovery: Duration::from_micros(recovery.recovery_us),

@@ -32,8 +32,7 @@ pub struct Report {
     pub changes: u64,
     /// Number of snapshot transfers that continued after the receiving node was restarted.
     pub resumed_snapshots: u64,
-    /// Number of chunks that new leaders have fetched from other members, to continue the transfer
-    /// of a snapshot. Only the chunks that were read from a disk count.
+    /// Always 0, because a new leader sends its own snapshot.
     pub fetched_chunks: u64,
     /// Number of incomplete or torn snapshot files that nodes found when they started. They removed
     /// the file or its invalid part.

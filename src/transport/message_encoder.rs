@@ -70,8 +70,8 @@ impl MessageEncoder {
                 codec::put_append_head(&append, &mut self.head);
                 self.entries_of(append, now)
             }
-            message if message.chunk().is_some() => {
-                let data = codec::put_chunk_head(&message, &mut self.head);
+            Message::Raft(RaftMessage::InstallSnapshot(chunk)) => {
+                let data = codec::put_chunk_head(&chunk, &mut self.head);
                 Arc::new(MessageBody::from(data.clone()))
             }
             message => {

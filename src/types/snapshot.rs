@@ -27,8 +27,7 @@ pub struct SnapshotMeta {
 }
 
 impl SnapshotMeta {
-    /// Returns whether the snapshot needs several messages. A new leader continues only the
-    /// transfers of such snapshots.
+    /// Returns whether the snapshot needs several messages.
     pub fn is_large(&self) -> bool {
         self.length > MAX_SMALL_BYTES
     }

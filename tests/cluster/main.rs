@@ -24,7 +24,6 @@ mod requests;
 mod sealed;
 mod slow_machines;
 mod slow_shutdown;
-mod slow_voter;
 mod snapshots;
 mod splits;
 mod state_machine;

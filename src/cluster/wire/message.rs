@@ -35,7 +35,7 @@ pub enum Message {
     Raft(RaftMessage),
     /// Commands of clients, forwarded to the leader.
     Propose(Propose),
-    /// Requests a chunk of a snapshot that the leader does not have (`snapshots`).
+    /// Requests a chunk of a snapshot that the leader does not have. Only release 0.1.0 sends it.
     FetchChunk(FetchChunk),
     FetchChunkReply(FetchChunkReply),
     /// Notifies the recipient that it has lost acknowledged entries. If the leader confirms this,
@@ -78,8 +78,7 @@ impl Message {
     /// Returns the chunk of a snapshot in the message, if it contains one.
     pub fn chunk(&self) -> Option<&InstallSnapshot> {
         match self {
-            Message::Raft(RaftMessage::InstallSnapshot(chunk))
-            | Message::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
+            Message::Raft(RaftMessage::InstallSnapshot(chunk)) => Some(chunk),
             _ => None,
         }
     }
@@ -87,8 +86,7 @@ impl Message {
     /// Returns the chunk of a snapshot in the message, if it contains one.
     pub fn chunk_mut(&mut self) -> Option<&mut InstallSnapshot> {
         match self {
-            Message::Raft(RaftMessage::InstallSnapshot(chunk))
-            | Message::FetchChunkReply(FetchChunkReply { chunk, .. }) => Some(chunk),
+            Message::Raft(RaftMessage::InstallSnapshot(chunk)) => Some(chunk),
             _ => None,
         }
     }

@@ -109,8 +109,6 @@ pub(crate) struct Simulator {
     /// See `Report`.
     pub(crate) resumed_snapshots: u64,
     /// See `Report`.
-    pub(super) fetched_chunks: u64,
-    /// See `Report`.
     pub(crate) torn_snapshots: u64,
     /// Number of injected faults, without those of individual datagrams.
     pub(super) injected_faults: u64,
@@ -215,7 +213,6 @@ impl SimWorld {
             trace,
             steps: 0,
             resumed_snapshots: 0,
-            fetched_chunks: 0,
             torn_snapshots: 0,
             injected_faults: 0,
             apply_history: make.as_ref().map(|_| Arc::default()),

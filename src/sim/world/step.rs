@@ -3,7 +3,7 @@
 
 use crate::api::program_log::Fields;
 use crate::cluster::diagnostics::trace::TraceEvent;
-use crate::cluster::wire::message::{Envelope, Message};
+use crate::cluster::wire::message::Envelope;
 use crate::engine::{EngineOutput, read_chunk};
 use crate::sim::checker::check_engine_bounds;
 use crate::transport::crypto::DatagramSealer;
@@ -162,9 +162,6 @@ impl SimWorld {
         let mut has_failed_read = false;
         for message in output.unread_chunks.drain(..) {
             let Some(running) = &mut self.nodes[node_index].running else { break };
-            if let Message::FetchChunkReply(reply) = &message.envelope.message {
-                self.env.fetched_chunks += u64::from(reply.chunk.offset > 0);
-            }
             let result = Box::new(read_chunk(message));
             has_failed_read |= result.is_err();
             running.pending_parts.push(super::NodeEvent::ChunkRead(result));

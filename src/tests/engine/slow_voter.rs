@@ -13,7 +13,7 @@ use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::Arrival;
-use crate::types::ids::{Index, Time};
+use crate::types::ids::Time;
 
 const MIB: usize = 1 << 20;
 const COMMAND_BYTES: usize = MIB / 4;
@@ -181,52 +181,6 @@ impl Load {
         (self.leader + 2) % 3
     }
 
-    fn snapshot_index(&self) -> Index {
-        self.cluster.node_cluster(self.leader).raft().snapshots().latest_index()
-    }
-
-    /// Writes until the leader has taken this number of snapshots, and then `more_mib` more.
-    fn write_beyond(&mut self, snapshots: usize, more_mib: usize) {
-        for _ in 0..snapshots {
-            let before = self.snapshot_index();
-            while self.snapshot_index() == before {
-                self.write();
-            }
-        }
-        (0..more_mib * MIB / COMMAND_BYTES).for_each(|_| _ = self.write());
-    }
-
-    /// Cuts off a node. Returns the time until a new command is committed, in microseconds.
-    fn pause_after_failure_of(&mut self, failed: usize) -> u64 {
-        let failed_at = self.cluster.now;
-        self.cluster.network.failed = Some(failed);
-        let node = if failed == self.leader { self.fast_follower() } else { self.leader };
-        loop {
-            assert!(self.cluster.now < failed_at + 60 * SECOND, "commits do not continue");
-            let ticket = self.cluster.request(node, Request::bytes(vec![0]));
-            if self.cluster.answer_within(60 * SECOND, ticket).is_ok() {
-                return self.cluster.now - failed_at;
-            }
-        }
-    }
-
-    /// Cuts off a node for this time, while a command waits. Returns whether the leader or the fast
-    /// follower has taken a snapshot or compacted its log in the meantime.
-    fn compacts_after_failure_of(&mut self, failed: usize, micros: u64) -> bool {
-        let bounds = |load: &Load| {
-            let nodes =
-                [load.leader, load.fast_follower()].map(|node| load.cluster.node_cluster(node));
-            nodes.map(|node| {
-                (node.raft().snapshots().latest_index(), node.raft().log().base_index())
-            })
-        };
-        let before = bounds(self);
-        self.cluster.network.failed = Some(failed);
-        self.cluster.request(self.leader, Request::bytes(vec![0]));
-        self.cluster.run_for(micros);
-        bounds(self) != before
-    }
-
     /// Checks that commits continue after a failure of the fast follower, as soon as the slow link
     /// has carried a snapshot and the log.
     fn fail_fast_follower(&mut self) {
@@ -260,62 +214,4 @@ fn a_voter_whose_snapshots_always_start_over_can_replace_a_failed_one() {
     assert_eq!(load.run(), 0);
     assert!(load.cluster.network.warnings.iter().any(|text| text.contains("starts over")));
     load.fail_fast_follower();
-}
-
-/// The pause consists of a wait of three seconds and one transfer. With the largest state, the new
-/// snapshot replaces one that is still in transit.
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn a_slow_voter_gets_a_new_snapshot_if_commits_wait_for_it() {
-    for (is_leader_failed, state_mib, snapshots, more_mib) in
-        [(false, 1, 1, 0), (false, 1, 1, 30), (true, 1, 1, 30), (false, 12, 2, 30)]
-    {
-        let mut load = Load::new(state_mib * MIB);
-        load.write_beyond(snapshots, more_mib);
-        let failed = if is_leader_failed { load.leader } else { load.fast_follower() };
-        let pause_us = load.pause_after_failure_of(failed);
-        let transfer_us = load.state_bytes as u64 * SECOND / SLOW_BYTES_PER_SECOND;
-        assert!(pause_us < 4 * SECOND + transfer_us * 5 / 4, "a pause of {pause_us} us");
-    }
-}
-
-/// The fast follower still answers heartbeats, as it would with a stalled disk.
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn a_slow_voter_gets_a_new_snapshot_if_the_fast_one_acknowledges_no_entries() {
-    let mut load = Load::new(MIB);
-    load.write_beyond(1, 30);
-    load.cluster.network.surviving_bytes = 200;
-    load.cluster.network.failed = Some(load.fast_follower());
-    let ticket = load.write();
-    load.cluster.answer_within(5 * SECOND, ticket).expect("a commit");
-    assert!(load.log_bytes() > 2 * MIB, "members that are slightly behind need no snapshot");
-    let warnings = &load.cluster.network.warnings;
-    assert_eq!(warnings.iter().filter(|text| text.contains("a voter is far behind")).count(), 1);
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn a_short_failure_causes_no_early_snapshot() {
-    for is_leader_failed in [false, true] {
-        let mut load = Load::new(MIB);
-        load.write_beyond(1, 30);
-        let failed = if is_leader_failed { load.leader } else { load.fast_follower() };
-        assert!(!load.compacts_after_failure_of(failed, 5 * SECOND / 2));
-        assert!(load.compacts_after_failure_of(failed, 3 * SECOND / 2));
-    }
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn a_slow_voter_gets_the_entries_if_a_snapshot_may_not_be_much_faster() {
-    for (bytes, is_persistent, snapshot_bytes_per_second) in
-        [(32 * MIB, false, None), (MIB, true, None), (MIB, false, Some(100_000))]
-    {
-        let network = SlowLink { snapshot_bytes_per_second, ..SlowLink::default() };
-        let mut load = Load::with(FixedSize { bytes, is_persistent }, network);
-        load.write_beyond(1, 10);
-        let compacts = load.compacts_after_failure_of(load.fast_follower(), 10 * SECOND);
-        assert!(!compacts, "{bytes} bytes, persistent: {is_persistent}");
-    }
 }

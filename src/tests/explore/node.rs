@@ -437,14 +437,12 @@ fn hash_protocol(protocol: &Cluster, hasher: &mut DefaultHasher) {
         leader_contact,
         last_quorum_at: _,
         elected_in: _,
-        leader_keeps_after,
         environment: _,
         random: _,
         events,
     } = raft;
     assert!(events.is_empty(), "some events were not processed");
     (me, hard_state, log, commit_index, writes, confs).hash(hasher);
-    leader_keeps_after.hash(hasher);
     (snapshots, failure, election_timer.refused_older_log).hash(hasher);
     let LeaderContact { leader, heard_at, newest } = leader_contact;
     heard_at.is_some().hash(hasher);

@@ -3,8 +3,6 @@
 //!
 //! `SEEDS=N` sets the number of runs in each test, and `FIRST=S` the first seed.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -139,23 +137,10 @@ fn with_slow_voters(seed: u64) -> Simulation {
         .queries(|_| Value::Null)
 }
 
-/// Some of these leaders compact their logs early, so that a slow voter gets a snapshot.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_with_slow_voters() {
-    let early_snapshots = Arc::new(AtomicU64::new(0));
-    run_on_all_cores(seeds(60), |seed| {
-        let count = Arc::clone(&early_snapshots);
-        let simulation = with_slow_voters(seed).trace(move |line| {
-            let is_early = line.contains("commits wait while a voter is far behind");
-            count.fetch_add(is_early.into(), Ordering::Relaxed);
-        });
-        with_lowered_limits(seed, || simulation.run())
-    });
-    let early_snapshots = early_snapshots.load(Ordering::Relaxed);
-    println!("{early_snapshots} early snapshots");
-    let is_replay = std::env::var("FIRST").is_ok();
-    assert!(early_snapshots > 0 || is_replay, "no leader has compacted its log early");
+    run_on_all_cores(seeds(60), |seed| with_lowered_limits(seed, || with_slow_voters(seed).run()));
 }
 
 /// Some code runs only if several limits are low. For example, the appends on a fast path depend on

@@ -247,7 +247,7 @@ fn interrupted_snapshot_transfers_continue_after_a_crash() {
 /// The transfer of a snapshot takes seconds, so the leader often changes in the meantime.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
-fn all_properties_hold_if_new_leaders_continue_transfers() {
+fn all_properties_hold_if_leaders_change_during_transfers() {
     let make = |seed: u64| {
         let new = if seed.is_multiple_of(2) { Simulation::new } else { Simulation::of_members };
         let mut simulation = new(seed).voters(5).disks(true).clients(2).snapshot_every(100);
@@ -256,10 +256,7 @@ fn all_properties_hold_if_new_leaders_continue_transfers() {
         simulation
     };
     let seeds = std::env::var("SEEDS").map_or(60, |text| text.parse().expect("a number"));
-    let reports = run_all(0..seeds, make);
-    let continued = reports.iter().filter(|report| report.fetched_chunks > 0).count();
-    println!("{continued} of {seeds} runs with fetched chunks");
-    assert!(continued > 0, "no leader has continued a transfer");
+    run_all(0..seeds, make);
 }
 
 /// All properties also hold with membership changes, repeated memory loss and leadership transfers.

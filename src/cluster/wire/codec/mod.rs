@@ -544,13 +544,9 @@ fn take_propose(from: &mut Reader<'_>) -> Result<Propose, DecodeError> {
     Ok(Propose { retry, operations })
 }
 
-/// Appends a message with a chunk of a snapshot, but without the data at its end. Returns the data.
-/// Panics if the message contains no chunk.
-pub fn put_chunk_head<'a>(message: &'a Message, out: &mut Vec<u8>) -> &'a Bytes {
-    match message {
-        Message::FetchChunkReply(m) => put_chunk_fields(&m.chunk, Some(m.follower), out),
-        _ => put_chunk_fields(message.chunk().expect("the message contains a chunk"), None, out),
-    }
+/// Appends an `InstallSnapshot` without the data at its end. Returns the data.
+pub fn put_chunk_head<'a>(chunk: &'a InstallSnapshot, out: &mut Vec<u8>) -> &'a Bytes {
+    put_chunk_fields(chunk, None, out)
 }
 
 /// Appends a `FetchChunkReply` for this follower, or an `InstallSnapshot` if there is none.

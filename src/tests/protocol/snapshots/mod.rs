@@ -3,12 +3,11 @@
 //!
 //! `transfers` tests the transfer, `crashes` the disk after a crash in the middle of an
 //! installation, `batches` messages that arrive together with a snapshot, `follower_restarts`
-//! followers that restart, `other_leaders` transfers that a new leader continues, `early` snapshots
-//! for a slow voter, and `invalid_messages` invalid messages.
+//! followers that restart, `other_leaders` changes of the leader during a transfer, and
+//! `invalid_messages` invalid messages.
 
 mod batches;
 mod crashes;
-mod early;
 mod follower_restarts;
 mod invalid_messages;
 mod other_leaders;
