@@ -33,8 +33,6 @@ pub struct ClusterConfig {
     /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
     /// proposals.
     pub unapplied: BacklogLimit,
-    /// Maximum size of the entries in an append, in bytes, to a node without a limit of its own.
-    pub append_bytes: usize,
     pub raft: RaftConfig,
 }
 

@@ -46,7 +46,7 @@ impl Context {
     pub fn new(config: ClusterConfig, raft: Raft, now: Time) -> Context {
         let moved_after_us = config.raft.election_timeout_us.1 * MOVED_AFTER_TIMEOUTS;
         let (name, others) = (&config.own.name, config.others.clone());
-        let mut peers = PeerTable::new(name, others, moved_after_us, config.append_bytes, now);
+        let mut peers = PeerTable::new(name, others, moved_after_us, now);
         if let Some(members) = Memberships::of(&raft).current() {
             peers.members_changed(None, members);
         } else if let Some(lost) = config.lost_log.clone() {
@@ -70,11 +70,11 @@ impl Context {
         self.update_links();
     }
 
-    /// Passes the verified nodes and the append size for each of them to the algorithm. Must be
-    /// called after each change of the verified instances or their addresses.
+    /// Passes the verified nodes to the algorithm. Must be called after each change of the verified
+    /// instances or their addresses.
     pub fn update_links(&mut self) {
         self.peers.check();
-        self.raft.environment_mut().append_bytes = self.peers.links();
+        self.raft.environment_mut().reachable = self.peers.verified_nodes().collect();
     }
 
     /// Returns the data of the leader's role, if this node leads `follower` in `term`.
@@ -195,12 +195,13 @@ impl Context {
     /// Sends a message when this write is complete. Returns false if the recipient is not verified.
     pub fn send_after(&mut self, write: WriteNumber, to: Recipient, message: Message) -> bool {
         let peer = self.peers.by_node_id(to.node_id());
-        let known = peer.and_then(|peer| peer.verified.zip(peer.address));
-        let Some((verified, address)) = known else { return false };
+        let known = peer.and_then(|peer| Some((peer.verified?, peer.address?, peer.versions)));
+        let Some((verified, address, versions)) = known else { return false };
         if matches!(to, Recipient::Instance(instance) if instance != verified) {
             return false;
         }
-        self.post(address, verified, message, write);
+        let version = self.config.versions.protocol_with(Some(versions));
+        self.post((address, version), verified, message, write);
         true
     }
 
@@ -208,12 +209,14 @@ impl Context {
     /// neither the current term nor the vote, like a `Hello` or a notice of a committed removal. It
     /// waits only until the cluster is durable, so a node that writes its vote stays reachable.
     pub fn send_to_address(&mut self, address: SocketAddr, to: NodeInstance, message: Message) {
-        self.post(address, to, message, self.raft.writes().cluster_gate());
+        let peer = self.peers.by_node_id(to.node_id).filter(|peer| peer.verified == Some(to));
+        let version = self.config.versions.protocol_with(peer.map(|peer| peer.versions));
+        self.post((address, version), to, message, self.raft.writes().cluster_gate());
     }
 
     fn post(
         &mut self,
-        address: SocketAddr,
+        (address, version): (SocketAddr, u8),
         to: NodeInstance,
         message: Message,
         write: WriteNumber,
@@ -224,14 +227,14 @@ impl Context {
         let cluster = self.raft.hard_state().cluster.unwrap_or_default();
         let is_hello = matches!(message, Message::Hello(_));
         assert!(is_hello || cluster.0 != 0, "an uninitialized node sends {message:?}");
-        assert!(is_hello || to != Envelope::ANYONE, "no recipient for {message:?}");
+        assert!(is_hello || to != NodeInstance::ANYONE, "no recipient for {message:?}");
         assert!(
             write <= self.raft.writes().hard_gate(),
             "a message waits for an unknown {write:?}"
         );
         let envelope = Envelope { cluster, from: self.raft.me(), to, message };
         let is_written = self.raft.writes().is_completed(write);
-        self.outbox.send(OutboundMessage { address, envelope }, write, is_written);
+        self.outbox.send(OutboundMessage { address, version, envelope }, write, is_written);
     }
 }
 

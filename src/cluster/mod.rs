@@ -426,12 +426,6 @@ impl Cluster {
         self.cx.update_links();
     }
 
-    /// Sets the maximum size of the entries in an append to an address, in bytes, or removes it.
-    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: Option<usize>) {
-        self.cx.peers.set_append_bytes(address, bytes);
-        self.cx.update_links();
-    }
-
     /// Sets the number of entries that may wait for the state machine, according to its speed.
     pub fn set_pace(&mut self, entries: u64) {
         self.proposals.set_pace(entries);
@@ -687,6 +681,7 @@ impl Cluster {
                 self.lost_log.retain_members(&members);
                 self.handover.retain_members(&members);
                 self.snapshots.retain_members(&members);
+                self.proposals.retain_members(&members);
                 self.detector.on_members_changed(cx, &members, now);
             }
             RaftEvent::Truncated(from) => {

@@ -1,13 +1,16 @@
 //! Proposals: client commands on their way into the leader's log. Other nodes forward their
 //! commands to the leader (thesis §6.2), which accepts them while its log has room.
 //!
-//! This module does not interpret a command. A command that is sent again has the same bytes, so
+//! A command that is sent again has the same bytes, so
 //! the leader finds it in its log. It does not append the command again if the first copy is not
 //! committed yet, or if the sender does not have the first copy yet. Otherwise the sender has a
 //! reason: its session has refused the first copy.
 //!
 //! The leader searches only the end of its log. If it appends a command twice, the client's session
 //! ignores the second copy.
+//!
+//! After the leader has dropped a command for lack of room, it also drops the next ones of this
+//! node, until the node goes back. Their session would refuse them.
 //!
 //! # The backlog
 //!
@@ -44,6 +47,8 @@ use crate::types::ids::{Index, NodeId};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::limit::Limit;
 use crate::types::log_entry::Payload;
+use crate::types::membership::Membership;
+use crate::types::operation::{self, Operation};
 
 use super::config::BacklogLimit;
 use super::context::Context;
@@ -58,6 +63,8 @@ const RECENT_ENTRIES: Limit<u64> = Limit::new(65_536, 1..=20);
 pub struct Proposals {
     backlog: Backlog,
     duplicate_filter: DuplicateFilter,
+    /// The session and the sequence number of each node's last command, if it was dropped.
+    dropped: BTreeMap<NodeId, (Index, u64)>,
     /// The index of this leader's last entry with the cluster time, or 0.
     last_tick: Index,
 }
@@ -65,11 +72,12 @@ pub struct Proposals {
 impl Proposals {
     pub fn new(cx: &Context) -> Proposals {
         let backlog = Backlog::new(cx.config.unapplied, &cx.raft);
-        Proposals { backlog, duplicate_filter: DuplicateFilter::default(), last_tick: Index(0) }
+        let (duplicate_filter, dropped, last_tick) = Default::default();
+        Proposals { backlog, duplicate_filter, dropped, last_tick }
     }
 
     pub fn on_stepped_down(&mut self) {
-        (self.duplicate_filter, self.last_tick) = Default::default();
+        (self.duplicate_filter, self.dropped, self.last_tick) = Default::default();
     }
 
     /// Records that the state machine has applied the log up to `index`.
@@ -173,19 +181,44 @@ impl Proposals {
     ) -> Result<(), StepError> {
         let proposer =
             if from == cx.raft.me().node_id { Proposer::Leader } else { Proposer::OtherNode };
-        let result = m.operations.into_iter().try_for_each(|command| {
-            self.check_room(cx, proposer, is_paused)?;
-            if !m.retry || !self.is_duplicate(cx, from, &command) {
-                self.backlog.on_accepted(proposer);
-                cx.raft.propose(Payload::Client(command))?;
-            }
-            Ok(())
+        let last = m.operations.last().and_then(|bytes| operation::session_and_seq(bytes));
+        let result = self.check_gap(from, &m).and_then(|()| {
+            m.operations.into_iter().try_for_each(|command| {
+                self.check_room(cx, proposer, is_paused)?;
+                if !m.retry || !self.is_duplicate(cx, from, &command) {
+                    self.backlog.on_accepted(proposer);
+                    cx.raft.propose(Payload::Client(command))?;
+                }
+                Ok(())
+            })
         });
+        match last.filter(|_| proposer == Proposer::OtherNode) {
+            Some(last) if result == Err(StepError::Full) => _ = self.dropped.insert(from, last),
+            Some(_) => _ = self.dropped.remove(&from),
+            None => {}
+        }
         let last_index = cx.raft.log().last_index();
         if let Some(leader) = cx.raft.leader_state_mut() {
             leader.on_forwarded(from, last_index);
         }
         result
+    }
+
+    /// Returns an error if the first of these commands must follow one that was dropped.
+    fn check_gap(&self, from: NodeId, m: &Propose) -> Result<(), StepError> {
+        if let Some(&(session, seq)) = self.dropped.get(&from)
+            && let Some(Operation::Command(first)) =
+                m.operations.first().and_then(|it| Operation::decode(it))
+            && (first.session, first.previous()) == (session, Some(seq))
+        {
+            return Err(StepError::Full);
+        }
+        Ok(())
+    }
+
+    /// Forgets the nodes that are not members any more.
+    pub fn retain_members(&mut self, members: &Membership) {
+        self.dropped.retain(|node_id, _| members.is_member(*node_id));
     }
 
     /// Returns whether the log contains this command, and `from` still has to receive or commit it.

@@ -21,8 +21,8 @@ impl ClusterConfig {
             may_bootstrap: true,
             has_machine: false,
             unapplied: BacklogLimit::DEFAULT,
-            append_bytes: 1_000,
             raft: RaftConfig {
+                message_bytes: crate::raft::entries::MESSAGE_BYTES.get(),
                 tail_entries: 10_000,
                 heartbeat_us: 30_000,
                 election_timeout_us: (150_000, 300_000),

@@ -507,16 +507,21 @@ impl<T> Engine<T> {
         now: Time,
     ) {
         match message.envelope.message.chunk() {
-            Some(chunk) if chunk.data.in_memory().is_none() => output.unread_chunks.push(message),
-            _ => self.transport.send(message, now),
+            Some(chunk) if chunk.data.in_memory().is_none() => {
+                let length = chunk.data.length() as usize;
+                self.unread_chunks.push_back((message.envelope.to.node_id, length));
+                output.unread_chunks.push(message);
+            }
+            _ => self.transmit(message, now),
         }
     }
 
     /// Sends a message whose snapshot data `read_chunk` has read. If reading has failed, the node
     /// creates a new snapshot from its state.
     pub(crate) fn chunk_read(&mut self, result: ChunkResult, now: Time) {
+        self.unread_chunks.pop_front();
         match result {
-            Ok(message) => self.transport.send(message, now),
+            Ok(message) => self.transmit(message, now),
             Err((id, error)) => {
                 if self.cluster.on_unreadable_snapshot(id) {
                     let seconds = self.snapshotter.on_unreadable(now) / 1_000_000;

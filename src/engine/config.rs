@@ -6,12 +6,11 @@ use crate::cluster::BacklogLimit;
 use crate::cluster::ClusterConfig;
 use crate::cluster::peers::PeerConfig;
 use crate::raft::RaftConfig;
+use crate::raft::entries::MESSAGE_BYTES;
 use crate::transport::path::DatagramLimits;
 use crate::types::keyring::Keyring;
 use crate::types::membership::versions::SupportedVersions;
 
-/// Maximum length of the entries in an append before the path to the peer is known, in bytes.
-const FIRST_APPEND_BYTES: usize = 1_000;
 /// Size of the parts in which a received snapshot is stored, in bytes.
 pub(super) const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 
@@ -76,8 +75,8 @@ impl EngineConfig {
                 may_bootstrap: settings.may_bootstrap,
                 has_machine: config.has_state_machine(),
                 unapplied: BacklogLimit::DEFAULT,
-                append_bytes: FIRST_APPEND_BYTES,
                 raft: RaftConfig {
+                    message_bytes: MESSAGE_BYTES.get(),
                     tail_entries: settings.snapshot_every,
                     heartbeat_us: settings.heartbeat_us,
                     election_timeout_us: settings.election_timeout_us,

@@ -38,7 +38,7 @@ mod config;
 mod datagram_counters;
 mod freshness;
 mod pace;
-mod requests;
+pub(crate) mod requests;
 mod status;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod testing;
@@ -53,20 +53,20 @@ use crate::api::config::MAX_VALUE_BYTES;
 use crate::api::entry::Entry;
 use crate::api::error::RequestError;
 use crate::cluster::diagnostics::trace::{TraceLevel, TraceRecord};
+use crate::cluster::wire::codec;
+use crate::cluster::wire::encoder::MessageEncoder;
 use crate::cluster::wire::message::{Envelope, Message};
 use crate::cluster::wire::outbox::{OutboundMessage, Ready};
 use crate::cluster::{Cluster, InputError, Sender};
+use crate::raft::environment::SendWindow;
 use crate::raft::log::Log;
-use crate::raft::message::RaftMessage;
-use crate::raft::progress::Progress;
+use crate::raft::message::{AppendEntries, RaftMessage};
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
-use crate::transport::fragment::ProposalQueue;
 use crate::transport::frame::Header;
-use crate::transport::reorder::ReorderBuffer;
-use crate::transport::{MAX_LONG_BYTES, PartError, PathEvent, Priority, Transport};
+use crate::transport::{MAX_LONG_BYTES, PartError, PathEvent, QueueState, Received, Transport};
 use crate::types::encoding::DecodeError;
 use crate::types::ids::{BootId, Index, NodeId, Term, Time, WriteNumber};
 use crate::types::limit::Limit;
@@ -80,7 +80,7 @@ use crate::types::snapshot::{Snapshot, SnapshotMeta};
 use self::compaction::Snapshotter;
 use self::freshness::{Freshness, LeaderCommit};
 use self::pace::{ApplyPace, PaceChange};
-use self::requests::{IncomingEntries, PendingRequests, TimeoutCauses};
+use self::requests::{PendingRequests, TimeoutCauses};
 use self::ticks::{LeaderView, Ticks};
 
 pub(crate) use self::applier::{
@@ -107,7 +107,7 @@ pub(crate) struct EngineOutput<T> {
     /// they are durable.
     pub(crate) writes: Vec<WriteBatch>,
     /// Messages with data of a snapshot on disk. The caller passes them to `read_chunk`, and the
-    /// results to `Engine::chunk_read`. Reading may take long.
+    /// results to `Engine::chunk_read`, in the same order. Reading may take long.
     pub(crate) unread_chunks: Vec<OutboundMessage>,
     /// A received part of the leader's snapshot, to be stored. The caller passes the result to
     /// `Engine::part_stored`.
@@ -147,7 +147,11 @@ pub(crate) struct Engine<T> {
     cluster: Cluster,
     ready: Ready,
     transport: Transport,
-    reorder_buffer: ReorderBuffer,
+    encoder: MessageEncoder,
+    /// The term to which the ordered messages in the transport belong.
+    transport_term: Term,
+    /// The receiver and the length of each chunk that the caller is reading, the oldest first.
+    unread_chunks: VecDeque<(NodeId, usize)>,
     requests: PendingRequests<T>,
     applier: Applier,
     /// When the thread of the state machine got its last job or last returned a result.
@@ -245,10 +249,12 @@ impl<T> Engine<T> {
             ticks: Ticks::new(config.tick_us),
             accept_skipped_until: config.accept_skipped_until,
             fatal_error: None,
+            transport_term: cluster.raft().term(),
+            encoder: MessageEncoder::default(),
+            unread_chunks: VecDeque::new(),
             cluster,
             ready: Ready::default(),
             transport,
-            reorder_buffer: ReorderBuffer::default(),
             applier,
             machine_active_at: now,
             pace,
@@ -374,12 +380,14 @@ impl<T> Engine<T> {
 
     /// Does all work that is possible now, and adds the actions for the caller to `output`.
     pub(crate) fn flush(&mut self, output: &mut EngineOutput<T>, now: Time) {
+        self.transport.update(now);
         self.drive_compaction(output, now);
         self.append_tick(now);
         if self.stops_at.is_some() && !self.has_announced_stop {
             self.has_announced_stop = self.cluster.announce_stop(now);
         }
         for _ in 0..MAX_FLUSH_ROUNDS.get() {
+            self.cancel_earlier_terms();
             // After a leader change, send nothing before the next round. `process_ready` first
             // finds the requests that are already in the log. Otherwise they would be sent twice. A
             // removed node that is added again hears from the leader before it learns of its
@@ -389,14 +397,16 @@ impl<T> Engine<T> {
             }
             let has_new_input = self.process_ready(output, now);
             let has_new_leader = self.detect_leader_change();
-            let may_have_retries = self.requeue_late_commands(now);
+            let has_retries = self.requeue_late_commands(now);
             let has_more_work = self.apply(output, now) && self.has_more();
-            if !has_new_input && !has_new_leader && !may_have_retries && !has_more_work {
+            let has_new_queries = self.requests.release_queries();
+            if !(has_new_input || has_new_leader || has_retries || has_more_work || has_new_queries)
+            {
                 break;
             }
         }
         self.watch_state_machine(now);
-        self.reorder_buffer.clear_other_terms(self.cluster.raft().term());
+        self.encoder.finish();
         let cluster = self.cluster.raft().hard_state().cluster.unwrap_or_default();
         let peers = self.cluster.peers().iter();
         let peers = peers.filter_map(|peer| Some((peer.address?, peer.verified)));
@@ -423,35 +433,41 @@ impl<T> Engine<T> {
         let causes = TimeoutCauses { is_machine_busy: self.applier.is_busy(), is_stopping };
         self.requests.end_due(&self.cluster, causes, now);
         if !is_stopping {
-            let queue = self.proposal_queue(now);
+            let room = self.queue_to_leader().room;
             self.requests.commands.set_known_commit(self.known_commit_index());
-            self.requests.send(&mut self.cluster, self.applier.state().session_age, queue, now);
+            self.requests.send(&mut self.cluster, self.applier.state().session_age, room, now);
         }
     }
 
-    fn proposal_queue(&self, now: Time) -> ProposalQueue {
-        let leader = self.cluster.leader_address();
-        leader.map_or(ProposalQueue::EMPTY, |leader| self.transport.proposal_queue(leader, now))
+    /// Drops the entries, chunks and commands that were queued in an earlier term. They would delay
+    /// those of the current one.
+    fn cancel_earlier_terms(&mut self) {
+        let term = self.cluster.raft().term();
+        if std::mem::replace(&mut self.transport_term, term) != term {
+            self.transport.cancel_all();
+        }
+    }
+
+    fn queue_to_leader(&self) -> QueueState {
+        let queue = self.cluster.leader_address().and_then(|to| self.transport.queue_to(to));
+        queue.unwrap_or(QueueState {
+            room: SendWindow::NEW.room,
+            oldest_at: None,
+            round_trip_us: 0,
+        })
     }
 
     /// Queues the commands again that are missing in the log. `process_ready` must have searched
-    /// the new entries before. Returns whether it may have queued a command.
+    /// the new entries before. Returns whether it has queued any.
     fn requeue_late_commands(&mut self, now: Time) -> bool {
-        if !self.requests.commands.is_check_due(now) {
+        if !self.requests.commands.has_missing() {
             return false;
         }
-        if self.cluster.raft().leader().is_none() {
-            self.requests.commands.postpone_check(now);
-            return false;
-        }
-        let leader = self.cluster.leader_address();
-        let incoming = IncomingEntries {
-            receiving_since: leader.and_then(|leader| self.transport.receiving_since(leader, now)),
-            last_index: self.cluster.raft().log().last_index(),
-            leader_commit: self.known_commit_index(),
-        };
-        let queue = self.proposal_queue(now);
-        self.requests.commands.requeue_late(queue, incoming, now)
+        // Without a leader, the commands wait. The same leader may return, and have them.
+        let queue = self.cluster.raft().leader().map(|_| self.queue_to_leader());
+        let arriving_since =
+            self.cluster.leader_address().and_then(|from| self.transport.arriving_since(from));
+        self.requests.commands.requeue_late(queue, arriving_since, now)
     }
 
     /// Appends a tick if this node leads and a tick is due.
@@ -487,7 +503,7 @@ impl<T> Engine<T> {
     fn process_ready(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
         // `flush_in_memory` may make this node the leader.
         let was_leader = self.cluster.raft().leads();
-        self.update_send_windows(now);
+        self.update_send_windows();
         let appended = match self.persistence {
             Persistence::Memory => self.cluster.flush_in_memory(now, &mut self.ready),
             Persistence::Disk => {
@@ -508,7 +524,7 @@ impl<T> Engine<T> {
             more = true;
         }
         if let Some(from) = appended.filter(|_| !was_leader) {
-            self.requests.commands.on_appended(&self.cluster, from, now);
+            self.requests.commands.on_appended(&self.cluster, from);
         }
         if let Some(write) = self.ready.write.take() {
             output.writes.push(self.cluster.record(&write));
@@ -545,13 +561,6 @@ impl<T> Engine<T> {
         }
         self.known_leader = leader;
         self.counts_at_leader_change.clone_from(&self.counts);
-        if self.cluster.raft().leader().is_some() {
-            self.transport.drop_proposals(self.cluster.leader_address());
-            if !self.cluster.raft().leads() {
-                // Queued data of an earlier term would delay the messages of the new leader.
-                self.transport.drop_appends_and_chunks();
-            }
-        }
         self.requests
             .on_leader_change(self.cluster.raft().leader().map(|_| self.cluster.raft().term()));
         true
@@ -645,15 +654,16 @@ impl<T> Engine<T> {
                 return Some(error);
             }
         };
-        let Header { cluster, from, to, .. } = frame.header;
-        while !frame.parts.is_empty() {
+        let Header { version, cluster, from, to } = frame.header;
+        while self.transport.has_more(&frame) {
             // The previous message may have verified the sender.
             let sender = self.cluster.find_sender(cluster, from, to);
             match self.transport.next_message(&mut frame, sender.address, now) {
                 None => break,
-                Some(Ok(message)) => {
-                    self.receive(sender, Envelope { cluster, from, to, message }, now);
-                }
+                Some(Ok(bytes)) => match decode(&bytes, version) {
+                    Ok(message) => self.step(sender, Envelope { cluster, from, to, message }, now),
+                    Err(error) => self.counts.refuse(error),
+                },
                 Some(Err(PartError::Invalid(error))) => self.counts.refuse(error),
                 Some(Err(PartError::UnverifiedSender)) => {
                     self.counts.drop_message(InputError::NotVerified);
@@ -663,36 +673,13 @@ impl<T> Engine<T> {
         None
     }
 
-    /// Passes a message to `Cluster`. Buffers an append that arrives before its predecessor.
-    /// After any other append, also passes the buffered appends that continue it.
-    fn receive(&mut self, sender: Sender, envelope: Envelope, now: Time) {
-        let is_append = envelope.message.append().is_some();
-        let is_early =
-            ReorderBuffer::is_early(&envelope.message, self.cluster.raft().log().last_index());
-        let early = is_early.then(|| envelope.clone());
-        if !self.step(sender, envelope, now) || !is_append {
-            return;
-        }
-        if let Some(envelope) = early {
-            return self.reorder_buffer.insert(envelope, self.cluster.raft().term());
-        }
-        while let Some(next) = self
-            .reorder_buffer
-            .next(self.cluster.raft().term(), self.cluster.raft().log().last_index())
-        {
-            let sender = self.cluster.find_sender(next.cluster, next.from, next.to);
-            self.step(sender, next, now);
-        }
-    }
-
-    /// Passes a message to `Cluster`. Returns whether it was accepted. Invalid operations are
-    /// rejected here, so that they never enter a log.
-    fn step(&mut self, sender: Sender, envelope: Envelope, now: Time) -> bool {
+    /// Passes a message to `Cluster`. Invalid operations are rejected here, so that they never enter
+    /// a log.
+    fn step(&mut self, sender: Sender, envelope: Envelope, now: Time) {
         if let Message::Propose(propose) = &envelope.message
             && propose.operations.iter().any(|operation| Operation::decode(operation).is_none())
         {
-            self.counts.refuse(DecodeError::Malformed);
-            return false;
+            return self.counts.refuse(DecodeError::Malformed);
         }
         let heartbeat = match &envelope.message {
             Message::Raft(RaftMessage::Heartbeat(heartbeat)) => {
@@ -701,15 +688,31 @@ impl<T> Engine<T> {
             _ => None,
         };
         if let Err(error) = self.cluster.receive_from(sender, envelope, now) {
-            self.counts.drop_message(error);
-            return false;
+            return self.counts.drop_message(error);
         }
         if let Some((term, index)) =
             heartbeat.filter(|(term, _)| *term == self.cluster.raft().term())
         {
             self.record_leader_commit(term, index, now);
         }
-        true
+    }
+
+    /// Encodes a message and passes it to the transport.
+    fn transmit(
+        &mut self,
+        OutboundMessage { address, version, envelope }: OutboundMessage,
+        now: Time,
+    ) {
+        let Envelope { cluster, from, to, message } = envelope;
+        let header = Header { version, cluster, from, to };
+        message.append().into_iter().for_each(assert_terms_are_sorted);
+        if message.is_ordered() {
+            self.transport.send_ordered(address, header, self.encoder.encode(&message), now);
+        } else {
+            let repeat = matches!(message, Message::Raft(RaftMessage::Heartbeat(_)));
+            let bytes = self.encoder.encode_short(&message);
+            self.transport.send_unordered(address, header, bytes, repeat, now);
+        }
     }
 
     /// Passes entries that are committed and durable to the applier, together with the queries that
@@ -923,27 +926,23 @@ impl<T> Engine<T> {
         self.applier.is_busy().then_some(self.machine_active_at)
     }
 
-    /// Gives priority to the members that are behind, and passes the send windows to the leader.
-    fn update_send_windows(&mut self, now: Time) {
-        let Some(leader) = self.cluster.raft().leader_state() else {
-            return self.transport.set_priorities(now, |_| Priority::Normal);
-        };
-        let commit_index = self.cluster.raft().commit_index();
-        self.transport.set_priorities(now, |member| {
-            let progress = leader.progress().get(&member);
-            progress.map_or(Priority::Low, |progress| priority_of(progress, commit_index))
-        });
-        self.cluster.set_send_windows(self.transport.send_windows(now));
+    /// Passes the state of the links to the leader. Unread chunks count as queued.
+    fn update_send_windows(&mut self) {
+        if !self.cluster.raft().leads() {
+            return self.cluster.set_send_windows([]);
+        }
+        self.cluster.set_send_windows(self.transport.queues().map(|(member, queue)| {
+            let unread = self.unread_chunks.iter().filter(|(to, _)| *to == member);
+            let unread_bytes: usize = unread.map(|(_, bytes)| bytes).sum();
+            let is_idle = queue.oldest_at.is_none() && unread_bytes == 0;
+            (member, SendWindow { room: queue.room.saturating_sub(unread_bytes), is_idle })
+        }));
     }
 
-    /// Adapts `Cluster` to changes of the paths to other nodes.
+    /// Warns of changes of the paths to other nodes.
     fn process_path_events(&mut self) {
         for event in self.transport.take_path_events() {
             match event {
-                PathEvent::AppendLimit { address, bytes } => {
-                    self.cluster.set_append_bytes(address, Some(bytes));
-                }
-                PathEvent::Removed(address) => self.cluster.set_append_bytes(address, None),
                 PathEvent::Reduced { address, from_bytes, to_bytes } => {
                     let name = self.name_at(address);
                     self.cluster.warn(format!(
@@ -982,40 +981,25 @@ impl<T> Engine<T> {
     }
 }
 
+fn decode(bytes: &Received<'_>, version: u8) -> Result<Message, DecodeError> {
+    match bytes {
+        Received::InDatagram(bytes) => {
+            codec::check_version(bytes, version).and_then(|()| codec::decode_message(bytes))
+        }
+        Received::Reassembled(bytes) => codec::decode_shared(bytes),
+    }
+}
+
+/// The terms in a leader's log never decrease, and never exceed the leader's own term. Followers
+/// rely on this when they compare their logs with it.
+fn assert_terms_are_sorted(append: &AppendEntries) {
+    let entries = append.entries.iter().map(|entry| entry.term);
+    let terms = std::iter::once(append.prev_log_term).chain(entries).chain([append.term]);
+    assert!(terms.is_sorted(), "wrong terms after entry {}", append.prev_log_index);
+}
+
 /// Returns the entries after `before` up to `last`.
 fn entries(log: &Log, before: Index, last: Index) -> impl Iterator<Item = (Index, &LogEntry)> {
     // `take` gives the iterator an exact length, so `collect` allocates only once.
     log.from(before.next()).take((last.0 - before.0) as usize)
-}
-
-/// Returns the priority of the path to a follower.
-fn priority_of(progress: &Progress, commit_index: Index) -> Priority {
-    if progress.is_behind(commit_index) {
-        Priority::High
-    } else if progress.sender().is_some() {
-        // `snapshot_bytes_per_second` sets the balance between snapshots and commits.
-        Priority::Normal
-    } else {
-        Priority::Low
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::raft::snapshot_transfer::SnapshotSender;
-    use crate::types::testing::make;
-
-    use crate::types::ids::{ClusterId, Term};
-    use crate::types::membership::Membership;
-
-    /// Found by a review: the member that was furthest behind yielded to the others.
-    #[test]
-    fn the_transfer_of_a_snapshot_does_not_yield() {
-        let (members, liveness) = (Membership::new(ClusterId(1), Vec::new()), Default::default());
-        let snapshot = make((Index(9), Term(1)), (Index(1), &members), &liveness, b"");
-        let mut progress = Progress::new(Index(0), Time(0));
-        progress.become_snapshot(SnapshotSender::new(&snapshot));
-        assert_eq!(priority_of(&progress, Index(20)), Priority::Normal);
-    }
 }

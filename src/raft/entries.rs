@@ -9,8 +9,12 @@ use crate::types::limit::Limit;
 use crate::types::log_entry::LogEntry;
 
 use super::log::Log;
-use super::message_size::{AppendLimits, MIN_LONG_MESSAGE_BYTES};
 
+/// The usual size of the entries, commands or snapshot data in a message, in bytes. Its fragments
+/// fit into one system call.
+pub const MESSAGE_BYTES: Limit<usize> = Limit::new(59_000, 1_500..=4_000);
+/// An append on a fast path is at most this many times as long.
+const MAX_GROWTH: usize = 4;
 /// Maximum number of entries in one append.
 const MAX_APPEND_ENTRIES: Limit<usize> = Limit::new(4096, 1..=5);
 
@@ -86,9 +90,8 @@ impl fmt::Debug for Entries {
 pub struct Selection {
     /// The first entry.
     pub next_index: Index,
-    /// The last entry, if the entries were lost and are sent again.
-    pub last_lost: Option<Index>,
-    pub limits: AppendLimits,
+    /// The limit for their size. A single entry may exceed it.
+    pub max_bytes: usize,
 }
 
 /// The entries of the appends of one flush, with their sizes in bytes.
@@ -114,31 +117,24 @@ impl SelectedEntries {
     }
 }
 
-/// Returns the number of entries from `next_index` on for one append, and their size in bytes.
-/// Takes the entries up to `last_lost`, which are sent again, or as many as fit into a datagram,
-/// but at least one. If many entries wait, takes as many as fit into a long append.
-fn count_for_append(log: &Log, selection: Selection) -> (usize, usize) {
-    let Selection { next_index, last_lost, limits } = selection;
+/// Returns the number of entries for one append, and their size in bytes.
+fn count_for_append(log: &Log, Selection { next_index, max_bytes }: Selection) -> (usize, usize) {
     let (mut count, mut size_bytes) = (0, 0);
-    // The entries that fit into a datagram.
-    let mut short = None;
-    for (index, entry) in log.from(next_index).take(MAX_APPEND_ENTRIES.get()) {
-        let new_size_bytes = size_bytes + entry.size_bytes();
-        if last_lost.is_some_and(|last| index > last) {
+    for (_, entry) in log.from(next_index).take(MAX_APPEND_ENTRIES.get()) {
+        if count > 0 && size_bytes + entry.size_bytes() > max_bytes {
             break;
         }
-        if last_lost.is_none() && count > 0 && new_size_bytes > limits.short_bytes {
-            short.get_or_insert((count, size_bytes));
-            if new_size_bytes > limits.long_bytes {
-                break;
-            }
-        }
-        (count, size_bytes) = (count + 1, new_size_bytes);
+        (count, size_bytes) = (count + 1, size_bytes + entry.size_bytes());
     }
-    match short {
-        Some(short) if size_bytes < MIN_LONG_MESSAGE_BYTES.get() => short,
-        _ => (count, size_bytes),
-    }
+    (count, size_bytes)
+}
+
+/// Returns the limit for the size of an append, if `sendable_bytes` are pending and fit into the
+/// link. Longer appends save work on a fast path. They are at most a quarter of this amount, so that
+/// a follower can process one while the next ones are in transit. The limit is a multiple of
+/// `message_bytes`, so that most followers get the same appends.
+pub fn append_bytes(message_bytes: usize, sendable_bytes: usize) -> usize {
+    (sendable_bytes / 4 / MESSAGE_BYTES.get()).clamp(1, MAX_GROWTH) * message_bytes
 }
 
 #[cfg(test)]
@@ -157,16 +153,13 @@ mod tests {
             });
         }
         let mut selected = SelectedEntries::default();
-        let mut select = |next_index, last_lost: Option<u64>, short_bytes| {
-            let (next_index, last_lost) = (Index(next_index), last_lost.map(Index));
-            let limits = AppendLimits { short_bytes, long_bytes: 50_000 };
-            selected.select(&log, Selection { next_index, last_lost, limits })
+        let mut select = |next_index, max_bytes| {
+            selected.select(&log, Selection { next_index: Index(next_index), max_bytes })
         };
-        let (first, size_bytes) = select(2, None, 1_000);
+        let (first, size_bytes) = select(2, 1_000);
         assert_eq!((first.first(), first.len(), size_bytes), (log.entry(Index(2)), 3, 300));
-        assert_eq!(select(3, None, 1_000).0.len(), 2);
-        assert_eq!(select(2, Some(2), 1_000).0.len(), 1);
-        assert_eq!(select(2, None, 200).0.len(), 2);
-        assert_eq!(select(2, None, 1_000).0.as_ptr(), first.as_ptr(), "they were copied again");
+        assert_eq!(select(3, 1_000).0.len(), 2);
+        assert_eq!(select(2, 200).0.len(), 2);
+        assert_eq!(select(2, 1_000).0.as_ptr(), first.as_ptr(), "they were copied again");
     }
 }

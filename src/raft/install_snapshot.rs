@@ -36,9 +36,11 @@ impl Raft {
 
     /// Sends one chunk of the snapshot if the member's window allows it. Returns whether it did.
     fn send_chunk(&mut self, member: NodeId, now: Time) -> bool {
-        let Some(&max_bytes) = self.environment.append_bytes.get(&member) else { return false };
+        if !self.environment.reachable.contains(&member) {
+            return false;
+        }
         let Some(leader) = self.role.as_leader_mut() else { return false };
-        let chunk = leader.next_chunk(member, self.hard_state.term, max_bytes, now);
+        let chunk = leader.next_chunk(member, self.hard_state.term, self.config.message_bytes, now);
         let Some(chunk) = chunk else { return false };
         self.trace_step(|| {
             let (offset, index) = (chunk.offset, chunk.id.index);
@@ -96,7 +98,7 @@ impl Raft {
             return Err(StepError::Full);
         }
         // The message numbers start again with each term.
-        let Some(received) = self.snapshots.receive(id, (term, seq), offset, data.clone())? else {
+        let Some(received) = self.snapshots.receive(id, (term, seq), offset, data) else {
             return Ok(());
         };
         let reply = InstallSnapshotReply { term, seq, id, received };

@@ -15,11 +15,9 @@ use super::entries::{SelectedEntries, Selection};
 use super::heartbeat_filter::{HeartbeatFilter, SILENT_AFTER_US};
 use super::log::Log;
 use super::message::{AppendEntries, InstallSnapshot};
-use super::message_size::AppendLimits;
 use super::progress::Progress;
 use super::rate_limit::RateLimit;
 use super::read_index::ReadIndexQueue;
-use super::snapshot_transfer::ChunkLimits;
 use super::{StepError, quorum};
 
 /// Number of heartbeat rounds whose start times are kept.
@@ -287,26 +285,22 @@ impl Leader {
         log: &Log,
         term: Term,
         leader_commit: Index,
-        limits: AppendLimits,
+        max_bytes: usize,
         now: Time,
     ) -> Option<AppendEntries> {
         let progress = self.progress.get_mut(&member)?;
-        let (next_index, last_lost) = progress.next_append();
+        let next_index = progress.next_index();
         let prev_log_index = next_index.previous();
         let prev_log_term = log.term_at(prev_log_index)?;
-        let (entries, size_bytes) =
-            self.selected.select(log, Selection { next_index, last_lost, limits });
+        let (entries, size_bytes) = self.selected.select(log, Selection { next_index, max_bytes });
         let last = Index(prev_log_index.0 + entries.len() as u64);
         let is_complete = last == log.last_index();
         assert!(!entries.is_empty() || is_complete, "an empty append, but {next_index} waits");
         assert!(next_index > progress.match_index(), "sends {next_index}, which already matches");
         self.seq += 1;
         let seq = self.seq;
-        progress.datagram_bytes = limits.short_bytes;
-        progress.on_sent(seq, last, size_bytes, now);
-        // A long append takes longer to arrive than a notice. The transport drops a repeated append
-        // if the first one is still in transit.
-        if size_bytes <= limits.short_bytes && last_lost.is_none() {
+        // An append that has to wait in the queue takes longer to arrive than a notice.
+        if progress.on_sent(seq, last, size_bytes, now) {
             progress.commit_notifier.on_sent(leader_commit);
         }
         Some(AppendEntries { term, seq, prev_log_index, prev_log_term, leader_commit, entries })
@@ -318,7 +312,7 @@ impl Leader {
         &mut self,
         follower: NodeId,
         term: Term,
-        datagram_bytes: usize,
+        max_bytes: usize,
         now: Time,
     ) -> Option<InstallSnapshot> {
         let seq = self.seq + 1;
@@ -326,8 +320,7 @@ impl Leader {
         if !progress.may_send_chunk() || !self.snapshot_rate.allows(now) {
             return None;
         }
-        let limits = ChunkLimits { datagram_bytes, probe_bytes: self.snapshot_rate.probe_bytes() };
-        let (offset, length) = progress.next_chunk(limits, seq, now)?;
+        let (offset, length) = progress.next_chunk(max_bytes, seq, now)?;
         self.snapshot_rate.on_sent(length, now);
         self.seq = seq;
         let sender = progress.sender()?;
@@ -354,27 +347,6 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::internal_entry::InternalEntry;
-    use crate::types::log_entry::{LogEntry, Payload};
-
-    /// The transport drops the repeated append if the first one is only late.
-    #[test]
-    fn a_repeated_append_does_not_replace_a_commit_notice() {
-        let (follower, term, now) = (NodeId(2), Term(1), Time(0));
-        let mut log = Log::new();
-        log.append(LogEntry { term, payload: Payload::Internal(InternalEntry::Empty) });
-        let mut progress = Progress::new(Index(0), now);
-        progress.on_sent(1, Index(0), 0, now);
-        progress.on_matched(1, Index(0), now);
-        progress.on_sent(2, Index(1), 8, now);
-        assert!(progress.on_heartbeat_reply(3, Index(0), now), "the append seems to be lost");
-        let mut leader = Leader { seq: 3, ..Leader::new(NodeId(1), Index(1), now) };
-        leader.progress.insert(follower, progress);
-        let limits = AppendLimits { short_bytes: 1_000, long_bytes: 50_000 };
-        assert!(leader.next_append(follower, &log, term, Index(1), limits, now).is_some());
-        let progress = leader.progress.get_mut(&follower).expect("the follower");
-        assert!(progress.commit_notifier.is_due(Index(1), Index(1), now));
-    }
 
     #[test]
     fn a_follower_confirms_nothing_before_its_first_reply_or_while_it_is_paused() {

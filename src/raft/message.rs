@@ -167,8 +167,8 @@ pub struct HeartbeatReply {
     pub seq: u64,
     /// The last entry that is both durable and verified; 0 until the sender's term is durable.
     pub matched: Index,
-    /// The last verified entry, durable or not. Entries after it that were sent before the
-    /// heartbeat are lost.
+    /// The last verified entry, durable or not. Entries after it that had left the transport
+    /// before the heartbeat are lost.
     pub verified: Index,
     /// Whether the node currently rejects entries, because its state machine is too far behind.
     pub full: bool,
@@ -201,8 +201,7 @@ pub struct ReadIndexReply {
     pub index: Index,
 }
 
-/// A chunk of a snapshot. Chunks may be lost, duplicated and reordered, so each one states where it
-/// belongs.
+/// A chunk of a snapshot. It states where it belongs, so that a transfer can be resumed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct InstallSnapshot {
     pub term: Term,

@@ -42,8 +42,8 @@
 //! - Replication: `replication` sends and receives entries and heartbeats. `progress` and
 //!   `inflights` track what each follower has, `write_tracker` tracks what this node has on disk,
 //!   and `quorum` decides what is committed. `commit_notifier` decides when to send the commit
-//!   index separately. `entries` selects the entries of an append, `message_size` limits their
-//!   size, and `heartbeat_filter` saves heartbeats.
+//!   index separately. `entries` selects the entries of an append, and `heartbeat_filter` saves
+//!   heartbeats.
 //! - Log: `log` stores the entries in memory, and `conf_history` lists its configurations.
 //!   `hard_state` is the persistent state.
 //! - Snapshots: `snapshot_state` contains the latest one, and `log_retention` compacts the log.
@@ -85,7 +85,6 @@ pub mod leader;
 pub mod log;
 mod log_retention;
 pub mod message;
-pub mod message_size;
 pub mod progress;
 pub mod quorum;
 mod rate_limit;
@@ -137,6 +136,8 @@ pub struct RaftConfig {
     /// Number of entries that are kept for followers that are slightly behind, although a snapshot
     /// covers these entries.
     pub tail_entries: u64,
+    /// The usual size of the entries in an append, and of a chunk, in bytes.
+    pub message_bytes: usize,
 }
 
 /// The state of the Raft algorithm on one node. Outside of this module, only tests access its
@@ -220,7 +221,7 @@ impl Raft {
     /// reached.
     fn send_after(&mut self, write: WriteNumber, to: NodeId, message: RaftMessage) -> bool {
         self.check_outgoing(to, &message, write);
-        if !self.environment.append_bytes.contains_key(&to) {
+        if !self.environment.reachable.contains(&to) {
             return false;
         }
         self.emit(RaftEvent::Message { to: Recipient::Node(to), message, write });

@@ -5,9 +5,6 @@ use crate::types::ids::Time;
 /// Data may be sent this much earlier than the limit allows. Otherwise a high limit would need a
 /// timer for each message. In microseconds.
 const MAX_BURST_US: u64 = 2_000;
-/// A probe may use the rate for this time, in microseconds. It is repeated after 10 ms at the
-/// earliest, so it takes at most a tenth of the rate.
-const MAX_PROBE_US: u64 = 1_000;
 
 /// A limit in bytes per second, or none.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,13 +26,6 @@ impl RateLimit {
     pub fn allows(&mut self, now: Time) -> bool {
         self.is_waiting = now < self.next_send_at();
         !self.is_waiting
-    }
-
-    /// Returns the maximum length of a chunk for a follower that may not answer, in bytes.
-    pub fn probe_bytes(&self) -> usize {
-        let Some(bytes_per_second) = self.bytes_per_second else { return usize::MAX };
-        let bytes = bytes_per_second.saturating_mul(MAX_PROBE_US) / 1_000_000;
-        usize::try_from(bytes).unwrap_or(usize::MAX).max(1)
     }
 
     /// Records that no data waits any more.

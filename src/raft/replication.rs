@@ -18,6 +18,7 @@ use crate::types::conf_state::{ConfState, MAX_VOTERS};
 use crate::types::ids::{Index, NodeId, Term, Time};
 use crate::types::log_entry::{LogEntry, Payload};
 
+use super::entries::append_bytes;
 use super::event::{NewConf, RaftEvent, SuspectedViolation, TraceText};
 use super::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
@@ -127,14 +128,16 @@ impl Raft {
         let Some((leader, conf)) = self.role.as_leader_mut().zip(self.confs.current()) else {
             return;
         };
-        for progress in leader.progress.values_mut() {
-            progress.on_tick(now);
-        }
+        let progress = leader.progress.iter_mut();
+        let late = progress.filter_map(|(member, it)| it.on_tick(now).then_some(*member));
+        let late = Vec::from_iter(late);
         if now >= leader.heartbeat_at {
             let followers = leader.regular_recipients(conf, now);
             leader.heartbeat_at = now.plus(self.config.heartbeat_us);
             self.send_heartbeats(&followers, now);
             self.emit(RaftEvent::HeartbeatsSent);
+        } else if !late.is_empty() {
+            self.send_heartbeats(&late, now);
         }
         self.emit(RaftEvent::LeaderTicked);
     }
@@ -169,11 +172,14 @@ impl Raft {
         while let Some(member) = self.role.as_leader().and_then(|leader| leader.member_after(last))
         {
             let window = self.environment.send_window(member);
-            if let Some(progress) = self.progress_mut(member) {
-                progress.set_window(window.bytes);
-                progress.queue.update(window.oldest_queued_at, now);
+            if let Some(leader) = self.role.as_leader_mut()
+                && let Some(progress) = leader.progress.get_mut(&member)
+            {
+                progress.set_window(window, leader.seq, now);
             }
-            while self.send_append(member, now) {}
+            let sendable_bytes = self.unapplied_bytes().min(window.room);
+            let max_bytes = append_bytes(self.config.message_bytes, sendable_bytes);
+            while self.send_append(member, max_bytes, now) {}
             self.send_commit_notice(member, now);
             last = Some(member);
         }
@@ -185,14 +191,13 @@ impl Raft {
 
     /// Sends one append if the member's window allows it. Returns whether it did. If the next entry
     /// is compacted, starts to send a snapshot instead.
-    fn send_append(&mut self, member: NodeId, now: Time) -> bool {
-        let limits = self.environment.append_limits(member, self.unapplied_bytes());
-        let (Some(limits), Some(leader)) = (limits, self.role.as_leader_mut()) else {
-            return false;
-        };
+    fn send_append(&mut self, member: NodeId, max_bytes: usize, now: Time) -> bool {
+        let Some(leader) = self.role.as_leader_mut() else { return false };
         let Some(progress) = leader.progress.get(&member) else { return false };
-        let (next_index, _) = progress.next_append();
-        if !progress.may_send(next_index <= self.log.last_index()) {
+        let next_index = progress.next_index();
+        if !progress.may_send(next_index <= self.log.last_index())
+            || !self.environment.reachable.contains(&member)
+        {
             return false;
         }
         // A follower that rejects entries still gets a snapshot, because this replaces its backlog.
@@ -204,7 +209,7 @@ impl Raft {
             return false;
         }
         let (term, commit_index) = (self.hard_state.term, self.commit_index);
-        let append = leader.next_append(member, &self.log, term, commit_index, limits, now);
+        let append = leader.next_append(member, &self.log, term, commit_index, max_bytes, now);
         let Some(append) = append else { return false };
         self.trace_append(member, &append);
         self.send(member, RaftMessage::AppendEntries(append))
@@ -484,7 +489,7 @@ impl Raft {
                 progress.end_unneeded_snapshot(base);
             }
             AppendOutcome::Mismatch { prev_log_index, .. } => {
-                progress.on_mismatch(m.seq, prev_log_index, agree, now);
+                progress.on_mismatch(m.seq, prev_log_index, agree);
             }
             AppendOutcome::Stale => {}
         }

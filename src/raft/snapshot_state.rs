@@ -13,7 +13,6 @@ use bytes::Bytes;
 use crate::types::ids::{Index, Term};
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
-use super::StepError;
 use super::snapshot_transfer::SnapshotReceiver;
 
 #[derive(Debug, Default)]
@@ -90,23 +89,23 @@ impl SnapshotState {
     }
 
     /// Adds a chunk of a snapshot from the leader. `message` is the term and number of the message
-    /// that contained it. Returns the number of bytes that were received without a gap, or `None`
-    /// if the chunk is ignored: the leader has replaced its snapshot by a newer one, or another
+    /// that contained it. Returns the number of received bytes, or `None` if the chunk is ignored:
+    /// an earlier one is missing, the leader has replaced its snapshot by a newer one, or another
     /// snapshot is complete and has to be installed first.
     pub(super) fn receive(
         &mut self,
         id: SnapshotMeta,
         message: (Term, u64),
         offset: u64,
-        data: Bytes,
-    ) -> Result<Option<u64>, StepError> {
+        data: &[u8],
+    ) -> Option<u64> {
         let mut receiver = match self.incoming.take() {
             Some(receiver) if receiver.id() == id => receiver,
             // A complete snapshot is kept until it is stored and installed. On a slow disk, the
             // leader may already offer the next one.
             Some(receiver) if message < receiver.last_message || receiver.is_complete() => {
                 self.incoming = Some(receiver);
-                return Ok(None);
+                return None;
             }
             _ => SnapshotReceiver::new(id),
         };
@@ -118,7 +117,7 @@ impl SnapshotState {
         } else {
             self.incoming = Some(receiver);
         }
-        if is_accepted { Ok(Some(received)) } else { Err(StepError::Full) }
+        is_accepted.then_some(received)
     }
 
     /// Continues to receive a snapshot after a restart. Its first `stored` bytes are on the disk.

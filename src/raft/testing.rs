@@ -8,10 +8,10 @@ use crate::types::ids::{Index, NodeId, Term, Time};
 use crate::types::log_entry::{LogEntry, Payload};
 
 use super::entries::Entries;
-use super::inflights::{InflightAppend, Inflights, Received};
+use super::inflights::Inflights;
 use super::leader::Leader;
 use super::log::Log;
-use super::progress::{Progress, ProgressState};
+use super::progress::{IdleLink, Progress, ProgressState};
 use super::role_state::RoleState;
 use super::write_tracker::WriteTracker;
 use super::{Raft, StepError};
@@ -221,21 +221,8 @@ impl Inflights {
     /// For the state space exploration: replaces the numbers of the appends by those that `number`
     /// returns.
     pub fn number(&mut self, number: impl Fn(u64) -> u64) {
-        self.slots.iter_mut().for_each(|one| one.sent.seq = number(one.sent.seq));
+        self.appends.iter_mut().for_each(|sent| sent.seq = number(sent.seq));
     }
-
-    pub fn sent(&self) -> Vec<InflightAppend> {
-        self.slots.iter().map(|one| one.sent).collect()
-    }
-
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-}
-
-/// The exploration fills no window and does not model time, so it ignores these values.
-impl std::hash::Hash for Received {
-    fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
 }
 
 /// Ignores compacted entries, freed or not.
@@ -247,10 +234,14 @@ impl std::hash::Hash for Log {
 }
 
 impl Progress {
+    pub fn is_probing(&self) -> bool {
+        matches!(self.state, ProgressState::Probe { .. })
+    }
+
     /// For the state space exploration: resets all measured times, and replaces the numbers of
     /// the messages in flight by those that `number` returns.
     pub fn settle(&mut self, number: impl Fn(u64) -> u64) {
-        self.timed_out = None;
+        (self.idle, self.room) = (Some(IdleLink { after_seq: 0, heartbeat_at: None }), 0);
         self.round_trip = None;
         self.acked_seq = 0;
         match &mut self.state {

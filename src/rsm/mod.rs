@@ -118,13 +118,15 @@ pub(crate) enum SessionOutcome {
         seq: u64,
         reply: RawReply,
     },
-    /// The entry was not applied, because its sequence number is too far above the floor, or
-    /// because its id may have been forgotten. A later entry with the same number may still be
-    /// applied.
+    /// The entry was not applied, because its predecessor is missing, its sequence number is too far
+    /// above the floor, or its id may have been forgotten. A later entry with the same number may
+    /// still be applied.
     Refused {
         session: Index,
         /// The sequence number of the command.
         seq: u64,
+        /// The entry.
+        index: Index,
     },
     /// The session has expired. Its commands without an earlier `Replied` are not applied any more.
     /// Reported when the session expires, and again for each later command of it.
@@ -566,7 +568,7 @@ impl ReplicatedState {
         command: &Command<'_>,
         outcomes: &mut Vec<SessionOutcome>,
     ) {
-        let (session, seq) = (command.session, command.seq);
+        let (session, seq, index) = (command.session, command.seq, self.state.applied);
         let AgreedState { sessions, values, client_entries: client_entry, .. } = &mut self.state;
         // An unknown session has expired. A command never creates a session (thesis §6.3).
         let Some(slot) = sessions.renew(session, command.floor, *client_entry, values) else {
@@ -575,13 +577,13 @@ impl ReplicatedState {
             return;
         };
         let is_own = sessions.instance(slot) == self.own_instance;
-        match sessions.check_seq(slot, seq) {
+        match sessions.check_seq(slot, command) {
             SeqCheck::New => {}
             // The reply was already reported when the command was applied.
             SeqCheck::Duplicate => return,
-            SeqCheck::BeyondWindow => {
+            SeqCheck::TooEarly => {
                 if is_own {
-                    outcomes.push(SessionOutcome::Refused { session, seq });
+                    outcomes.push(SessionOutcome::Refused { session, seq, index });
                 }
                 return;
             }
@@ -598,7 +600,7 @@ impl ReplicatedState {
         }
         if command.since.is_some_and(|since| self.state.ids.is_late(since)) {
             if is_own {
-                outcomes.push(SessionOutcome::Refused { session, seq });
+                outcomes.push(SessionOutcome::Refused { session, seq, index });
             }
             return;
         }

@@ -8,8 +8,10 @@
 //!   skipped     skipped  new    skipped  new
 //! ```
 //!
-//! The commands of a session may be applied in any order, each of them once. The replies are kept
-//! in a ring buffer that starts at the floor, so finding and adding a reply takes constant time.
+//! Each command is applied once. From feature level 2 on, it is refused until its predecessor is
+//! applied or has ended, and is skipped after a later command. Commands of level 1 may be applied in
+//! any order. The replies are kept in a ring buffer that starts at the floor, so finding and adding
+//! a reply takes constant time.
 //!
 //! The number of sessions, the length of each ring buffer and the total length of all ring buffers
 //! are limited. Each session may always use an equal share of the total.
@@ -18,6 +20,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance};
+use crate::types::operation::Command;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::reply_encoding::{put_reply, take_reply};
@@ -61,10 +64,11 @@ pub(super) struct SessionSlot(usize);
 pub(super) enum SeqCheck {
     /// The command was not applied yet.
     New,
-    /// The command was applied, or its number is below the floor.
+    /// The command was applied, a later one was applied, or its number is below the floor.
     Duplicate,
-    /// The number is too far above the floor for the window or the free reply slots.
-    BeyondWindow,
+    /// Its predecessor is missing, or its number is too far above the floor for the window or the
+    /// free reply slots.
+    TooEarly,
 }
 
 impl Sessions {
@@ -143,24 +147,30 @@ impl Sessions {
         self.live[slot.0].instance
     }
 
-    /// Decides what to do with the command that has this sequence number.
-    pub fn check_seq(&self, slot: SessionSlot, seq: u64) -> SeqCheck {
+    /// Decides what to do with this command.
+    pub fn check_seq(&self, slot: SessionSlot, command: &Command<'_>) -> SeqCheck {
         let session = &self.live[slot.0];
-        let Some(offset) = seq.checked_sub(session.floor) else {
+        let Some(offset) = command.seq.checked_sub(session.floor) else {
             return SeqCheck::Duplicate;
         };
         if offset >= self.window {
-            return SeqCheck::BeyondWindow;
+            return SeqCheck::TooEarly;
         }
         let offset = offset as usize;
         if let Some(reply) = session.replies.get(offset) {
-            return if reply.is_some() { SeqCheck::Duplicate } else { SeqCheck::New };
+            let is_late = reply.is_some() || command.step.is_some();
+            return if is_late { SeqCheck::Duplicate } else { SeqCheck::New };
+        }
+        // The last slot belongs to the newest command that was applied.
+        let previous = command.previous().and_then(|seq| seq.checked_sub(session.floor));
+        if previous.is_some_and(|offset| offset >= session.replies.len() as u64) {
+            return SeqCheck::TooEarly;
         }
         let new_slots = offset + 1 - session.replies.len();
         if self.reply_slots + new_slots <= self.max_reply_slots || offset < self.share() {
             SeqCheck::New
         } else {
-            SeqCheck::BeyondWindow
+            SeqCheck::TooEarly
         }
     }
 

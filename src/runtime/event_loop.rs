@@ -1074,7 +1074,7 @@ mod tests {
         // The first attempt fails, because the byte before this offset is not stored.
         for (offset, is_shortage) in [(1, true), (0, false)] {
             let mut transfer = SnapshotReceiver::resumed(snapshot.id, offset);
-            transfer.take(offset, snapshot.data.load().unwrap().slice(offset as usize..));
+            transfer.take(offset, &snapshot.data.load().unwrap()[offset as usize..]);
             event_loop.engine.cluster_mut().raft_mut().snapshots_mut().incoming = Some(transfer);
             flush(&mut event_loop, Time(0));
             let stored = next_run_input(&event_loop);

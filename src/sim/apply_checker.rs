@@ -23,7 +23,7 @@ use crate::sim::checker::{Property, PropertyResult, broken, ensure};
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::log_entry::{LogEntry, Payload};
-use crate::types::operation::Operation;
+use crate::types::operation::{Command, Operation};
 
 use super::scenario::SimMachineFactory;
 use super::trace::shortened;
@@ -72,7 +72,7 @@ pub(crate) const SNAPSHOTS_ARE_RESTORED: Property = Property {
 pub(super) struct ApplyHistory {
     /// Indexes of the committed entries that must be applied.
     expected: BTreeSet<u64>,
-    /// Session and sequence number of each committed command.
+    /// Session and sequence number of each command that a session has accepted.
     commands: BTreeSet<(Index, u64)>,
     /// Ids of the committed commands.
     ids: BTreeSet<String>,
@@ -122,7 +122,7 @@ const REPEATED_QUERIES: usize = 24;
 impl ApplyHistory {
     /// Processes newly committed entries, and determines which commands must be applied. A command
     /// must be applied if it is the first one with its session and sequence number, is not below
-    /// the floor of a live session, and is the first one with its id.
+    /// the floor of a live session, is in its turn, and is the first one with its id.
     pub(super) fn committed(&mut self, entries: &[(LogEntry, Term)], session_span: u64) {
         for (entry, _) in entries.iter().skip(self.processed) {
             self.processed += 1;
@@ -140,8 +140,9 @@ impl ApplyHistory {
                         continue;
                     }
                     let floor = self.raise_floor(command.session, command.floor);
-                    let is_first = self.commands.insert((command.session, command.seq));
-                    let is_new = is_first && command.seq >= floor;
+                    let is_new = command.seq >= floor
+                        && self.is_in_turn(&command, floor.max(command.floor))
+                        && self.commands.insert((command.session, command.seq));
                     if is_new && command.id.is_none_or(|id| self.ids.insert(id.to_string())) {
                         self.expected.insert(self.processed as u64);
                     }
@@ -153,6 +154,16 @@ impl ApplyHistory {
                 _ => {}
             }
         }
+    }
+
+    /// Returns whether a command follows its predecessor, unless that is below the floor, and no
+    /// later command. Commands of feature level 1 are always in their turn.
+    fn is_in_turn(&self, command: &Command<'_>, floor: u64) -> bool {
+        let session = command.session;
+        let has_any_from = |seq| self.commands.range((session, seq)..=(session, u64::MAX)).next();
+        let follows = |previous| previous < floor || has_any_from(previous).is_some();
+        command.step.is_none()
+            || has_any_from(command.seq).is_none() && command.previous().is_none_or(follows)
     }
 
     /// Renews a session. Returns false if it has expired.

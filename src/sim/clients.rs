@@ -17,6 +17,7 @@ use crate::types::operation::Operation;
 
 use super::SimRng;
 use super::apply_checker::APPLIED_ONCE;
+use super::call_order::{CallOrder, NodeRun};
 use super::conditions::{CONDITIONS_ARE_ANSWERED, HasApplied};
 use super::linearizability::{self, Call, CellAnswer, CellOperation};
 use super::scenario::{Load, Scenario};
@@ -70,6 +71,7 @@ pub(crate) struct OpenRequest {
     id: Option<String>,
     /// The cell and the operation on it, if the request reads or writes a cell.
     cell: Option<(String, CellOperation)>,
+    is_after_commands: bool,
     sent_at: u64,
 }
 
@@ -113,6 +115,7 @@ pub(crate) struct SimClients {
     rng: SimRng,
     open: BTreeMap<u64, OpenRequest>,
     completed: Vec<CompletedRequest>,
+    call_order: CallOrder,
     /// Number of commands with each JSON text, without those that certainly had no effect.
     commands: BTreeMap<String, u64>,
     /// The operations on each cell, for the linearizability check.
@@ -141,6 +144,7 @@ impl SimClients {
             rng,
             open: BTreeMap::new(),
             completed: Vec::new(),
+            call_order: CallOrder::default(),
             commands: BTreeMap::new(),
             history: Vec::new(),
             known_values: BTreeMap::new(),
@@ -331,7 +335,13 @@ impl SimClients {
         cell: Option<(String, CellOperation)>,
     ) -> (Request, OpenRequest) {
         let open_request = open_request(OperationKind::Query, query.to_string(), None, cell);
-        (Request::query(query), open_request)
+        match self.request_count % 3 {
+            0 => {
+                let open_request = OpenRequest { is_after_commands: true, ..open_request };
+                (Request::query(query).after_commands(), open_request)
+            }
+            _ => (Request::query(query), open_request),
+        }
     }
 
     /// Returns the record of a request that changes the membership or transfers the leadership.
@@ -339,9 +349,21 @@ impl SimClients {
         open_request(OperationKind::ConfChange, format!("{request:?}"), None, None)
     }
 
-    /// Records that a request was sent, and returns its ticket.
-    pub(super) fn on_sent(&mut self, request: OpenRequest, node: usize, now: u64) -> u64 {
+    /// Records that a request was sent, and returns its ticket. `keeps_order` is whether the cluster
+    /// has the feature level for the order of calls.
+    pub(super) fn on_sent(
+        &mut self,
+        request: OpenRequest,
+        run @ (node, _): NodeRun,
+        keeps_order: bool,
+        now: u64,
+    ) -> u64 {
         self.request_count += 1;
+        let is_ordered = request.kind == OperationKind::Command && request.id.is_none();
+        if keeps_order && (is_ordered || request.is_after_commands) {
+            let command = is_ordered.then(|| request.json.clone());
+            self.call_order.on_sent(self.request_count, run, command);
+        }
         if request.kind == OperationKind::Command {
             *self.commands.entry(request.json.clone()).or_default() += 1;
         }
@@ -366,6 +388,7 @@ impl SimClients {
         match answer {
             Ok(reply) => {
                 check_acknowledged(&request, reply, committed)?;
+                self.call_order.on_reply(ticket, reply.index);
                 self.completed.push(CompletedRequest {
                     kind: request.kind,
                     has_id: request.id.is_some(),
@@ -490,6 +513,16 @@ impl SimClients {
         })
     }
 
+    /// Checks the order of the commands that were sent to each node.
+    pub(super) fn check_call_order<'a>(
+        &self,
+        applied: impl Iterator<Item = &'a Entry>,
+    ) -> PropertyResult {
+        // Only the commands of users can have the same text.
+        let is_unique = !matches!(self.load, Load::Own { .. });
+        self.call_order.check(applied.filter(|_| is_unique))
+    }
+
     /// Checks the indexes of commands and queries against those of earlier answers.
     fn check_order(&self) -> PropertyResult {
         let mut answers: Vec<(u64, u64)> =
@@ -536,7 +569,16 @@ fn open_request(
     id: Option<String>,
     cell: Option<(String, CellOperation)>,
 ) -> OpenRequest {
-    OpenRequest { client: None, node: 0, kind, json, id, cell, sent_at: 0 }
+    OpenRequest {
+        client: None,
+        node: 0,
+        kind,
+        json,
+        id,
+        cell,
+        is_after_commands: false,
+        sent_at: 0,
+    }
 }
 
 /// Checks that the log contains the request at the index in the reply. Queries are not in the log.

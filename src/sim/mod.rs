@@ -113,12 +113,14 @@
 //   `kv_machine` replace the surroundings of an engine.
 // - `scenario`, `faults`, `nemesis` and `rng` decide what happens in a run. `trace` and `report`
 //   record it.
-// - `checker`, `apply_checker`, `detector_checks` and `linearizability` check the properties.
+// - `checker`, `apply_checker`, `call_order`, `detector_checks` and `linearizability` check the
+//   properties.
 // - `wan` and `false_positives` are measurements, and `fuzz` has the fuzz drivers.
 // - `testing` has the planted bugs.
 
 pub(crate) mod apply_checker;
 pub(crate) mod bottleneck;
+pub(crate) mod call_order;
 pub(crate) mod checker;
 pub(crate) mod clients;
 mod clock;

@@ -105,6 +105,17 @@ impl Scenario {
         (matches!(self.load, Load::Cells) && self.seed % 10 == 8).then_some(300_000)
     }
 
+    /// Returns whether a node speaks only the oldest protocol version after this number of starts,
+    /// as during an upgrade and a rollback.
+    pub(super) fn has_old_protocol(&self, node_index: usize, starts: u64) -> bool {
+        self.seed % 4 == 3 && (self.seed / 4 + node_index as u64 + starts).is_multiple_of(2)
+    }
+
+    /// Returns whether each node limits the feature level to 1 until its first restart.
+    pub(super) fn starts_at_level_1(&self) -> bool {
+        self.seed % 16 == 15
+    }
+
     /// Lets sessions expire while commands are pending, both in the log and in snapshots.
     pub(super) fn with_expiring_sessions(self) -> Scenario {
         Scenario {

@@ -17,9 +17,10 @@ use crate::cluster::Cluster;
 use crate::cluster::wire::codec;
 use crate::cluster::wire::message::Message;
 use crate::engine::{EngineConfig, EngineOutput};
+use crate::transport::channel::{Fragment, decode_fragment, put_fragment};
 use crate::transport::datagram_batch::DatagramBatch;
-use crate::transport::testing::open;
-use crate::transport::{DatagramPart, decode_part, frame};
+use crate::transport::frame;
+use crate::transport::testing::{open, whole_message};
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::ids::Index;
 use crate::types::log_entry::Payload;
@@ -70,7 +71,8 @@ impl SimWorld {
     }
 }
 
-/// Applies `change` to each message in a datagram. A datagram that cannot be opened stays the same.
+/// Applies `change` to each whole message in a datagram. A datagram that cannot be opened stays the
+/// same.
 pub(crate) fn change_messages(
     datagram: &[u8],
     mut change: impl FnMut(Message) -> Option<Message>,
@@ -79,16 +81,24 @@ pub(crate) fn change_messages(
     let mut writer = frame::FrameWriter::new();
     writer.begin(&frame.header, datagram.len() + 200, frame::Integrity::Checksum);
     for part in frame.parts {
-        match decode_part(part, frame.header.version) {
-            Ok(DatagramPart::Message(message)) => {
-                let mut bytes = Vec::new();
-                if let Some(message) = change(message) {
-                    codec::encode_message(&message, &mut bytes);
-                    assert!(writer.push(&bytes), "the changed message fits");
-                }
+        let bytes = whole_message(part, frame.header.version);
+        let Some(message) = bytes.and_then(|bytes| codec::decode_message(bytes).ok()) else {
+            assert!(writer.push(part), "the unchanged part fits");
+            continue;
+        };
+        let Some(message) = change(message) else { continue };
+        let (mut bytes, mut changed) = (Vec::new(), Vec::new());
+        codec::encode_message(&message, &mut bytes);
+        match decode_fragment(part) {
+            Ok(fragment) => {
+                let total_bytes = bytes.len() as u64;
+                let fragment_bytes = fragment.fragment_bytes.max(total_bytes);
+                let fragment = Fragment { total_bytes, fragment_bytes, bytes: &bytes, ..fragment };
+                put_fragment(&fragment, &mut changed);
             }
-            _ => assert!(writer.push(part), "the unchanged part fits"),
+            Err(_) => changed = bytes,
         }
+        assert!(writer.push(&changed), "the changed message fits");
     }
     if writer.is_empty() { Vec::new() } else { writer.finish().to_vec() }
 }

@@ -264,21 +264,6 @@ mod tests {
         }
     }
 
-    /// With 10 % loss and without parities, the median is two round trips. It varies with the seed,
-    /// so this test checks both the typical run and the slowest one.
-    #[test]
-    #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-    fn most_long_values_do_not_wait_for_lost_fragments() {
-        let median_latency = |seed| {
-            let run = WanRun { value_bytes: 100_000, ..WanRun::new(seed).loss_permille(100) };
-            run.run(Duration::from_secs(10)).latency(50)
-        };
-        let mut medians: Vec<Duration> = (1..=9).map(median_latency).collect();
-        medians.sort();
-        assert!(medians[4] < WanRun::ROUND_TRIP * 11 / 10, "{medians:?}");
-        assert!(medians[8] < WanRun::ROUND_TRIP * 2, "{medians:?}");
-    }
-
     /// Returns the share of the leader's link that committed values use.
     fn used_share(uplink: Bottleneck, value_bytes: usize, outstanding: usize, seconds: u64) -> f64 {
         let run = WanRun { value_bytes, outstanding, uplink, ..WanRun::new(1) };

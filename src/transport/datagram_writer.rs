@@ -2,18 +2,14 @@
 
 use std::net::SocketAddr;
 
-use crate::cluster::wire::message::Envelope;
 use crate::types::ids::{NodeInstance, Time};
 
 use super::crypto::DatagramSealer;
 use super::datagram_batch::{BatchBuffers, BufferPool, DatagramBatch};
 use super::frame::{FrameWriter, Header};
 use super::grouping::Round;
-use super::message_bytes::MessageSlice;
 use super::path::{self, DatagramLimits, Path, Probe, ProbeAnswer};
-
-/// Number of bytes in a part that are reserved for everything except the entries of an append.
-pub(super) const APPEND_OVERHEAD_BYTES: usize = 128;
+use crate::types::message_bytes::MessageSlice;
 
 /// State that all writers share to complete their datagrams.
 #[derive(Debug)]
@@ -74,7 +70,7 @@ impl DatagramWriter {
             frame: FrameWriter::new(),
             header: None,
             ends: Vec::new(),
-            probed: Envelope::ANYONE,
+            probed: NodeInstance::ANYONE,
         }
     }
 

@@ -25,9 +25,8 @@
 //!
 //!  parts, one or more:
 //!       varint  length of the part, at least 1
-//!       ..      a kind byte and a body: a message (`codec`), a fragment, an
-//!               acknowledgement or a parity of fragments (`fragment`), a probe of the path
-//!               or its answer (`path`)
+//!       ..      a kind byte and a body: a message (`codec`), a fragment or its
+//!               acknowledgement (`channel`), a probe of the path or its answer (`path`)
 //! ```
 //!
 //! A checksum detects transmission errors, but no forgery. A seal detects both.
@@ -40,8 +39,8 @@ use crc32fast::Hasher;
 use crate::types::encoding::reader::{Reader, put_varint, varint_len};
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 
-use super::message_bytes::MessageSlice;
 use crate::types::encoding::DecodeError;
+use crate::types::message_bytes::MessageSlice;
 
 pub use crate::types::network::LOOPBACK_DATAGRAM;
 

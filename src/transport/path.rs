@@ -188,11 +188,6 @@ impl Path {
         }
     }
 
-    /// Returns the average round trip time in microseconds, or 0 before the first measurement.
-    pub(super) fn round_trip_us(&self) -> u64 {
-        self.round_trip.smoothed_us()
-    }
-
     /// Returns the current maximum length of a datagram. Only probes may be longer.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -611,7 +606,7 @@ mod tests {
                 path.poll(resumed_at);
             }
             path.on_answer(number, resumed_at);
-            assert_eq!(path.round_trip_us(), 0, "{polls_first}");
+            assert_eq!(path.round_trip.smoothed_us(), 0, "{polls_first}");
         }
     }
 
@@ -817,7 +812,7 @@ mod tests {
             }
             world.round_trip_us = 2 * MS;
             world.run(20 * MS, 8_900);
-            let round_trip_us = world.path.round_trip_us();
+            let round_trip_us = world.path.round_trip.smoothed_us();
             assert!(round_trip_us < 50 * MS, "{round_trip_us} us after {suspended_ms} ms");
         }
     }

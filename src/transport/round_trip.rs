@@ -19,10 +19,6 @@ const MAX_TIMEOUT_US: u64 = 200_000;
 const MAX_MEASUREMENT_US: u64 = 5_000_000;
 /// A node that is later than this was suspended. A node that is only busy is less late.
 const SUSPENDED_US: u64 = 100_000;
-/// Number of losses of a datagram after which it is repeated more and more slowly.
-const MAX_QUICK_REPEATS: u32 = 3;
-/// Minimum margin for datagrams that the network reorders.
-const MIN_OVERTAKEN_US: u64 = 50;
 /// Minimum margin for answers that are slower than earlier ones.
 const MIN_ROOM_US: u64 = 5_000;
 /// Number of measurements that reduce `late_us` to about a third.
@@ -33,8 +29,7 @@ const LATE_DECAY: u64 = 1_024;
 pub(super) struct RoundTrip {
     /// `None` before the first measurement.
     estimate: Option<RttEstimate>,
-    /// The time of the slowest answer that arrived after its datagram counted as lost. It decreases
-    /// with each measurement. `on_unanswered` also raises it.
+    /// The minimum timeout after `on_unanswered`. It decreases with each measurement.
     late_us: u64,
     /// When this node last noticed that it or the peer may have been suspended. Earlier
     /// transmissions are not measured.
@@ -84,13 +79,6 @@ impl RoundTrip {
         self.late_us = self.late_us.max(TIMEOUT_FIRST_US);
     }
 
-    /// Records an answer that arrived after its datagram counted as lost.
-    pub(super) fn on_late(&mut self, first_sent_at: Time, now: Time) {
-        if let Some(sample_us) = self.sample_us(first_sent_at, now) {
-            self.late_us = self.late_us.max(sample_us);
-        }
-    }
-
     /// Returns the time to wait for an answer after the given number of transmissions, in
     /// microseconds. It doubles with each transmission.
     pub(super) fn timeout_us(&self, attempts: u32) -> u64 {
@@ -108,17 +96,6 @@ impl RoundTrip {
     /// Returns the average round trip time in microseconds, or 0 before the first measurement.
     pub(super) fn smoothed_us(&self) -> u64 {
         self.estimate.map_or(0, |estimate| estimate.smoothed_us)
-    }
-
-    /// Returns the time to wait for an answer once later transmissions have been answered, in
-    /// microseconds. `losses` is the number of times that the datagram has counted as lost. From
-    /// the fourth loss on, the time doubles with each one: the peer probably receives the datagram,
-    /// but cannot use it.
-    pub(super) fn overtaken_us(&self, losses: u32) -> u64 {
-        let variation_us = self.estimate.map_or(0, |estimate| estimate.variation_us);
-        let room_us = (2 * variation_us).max(self.smoothed_us() / 8).max(MIN_OVERTAKEN_US);
-        let base_us = (self.smoothed_us() + room_us).max(self.late_us);
-        self.doubled(base_us, losses.saturating_sub(MAX_QUICK_REPEATS))
     }
 
     /// Doubles a timeout this number of times, up to `max_timeout_us`.

@@ -59,6 +59,11 @@ impl Term {
     }
 }
 
+impl NodeInstance {
+    /// The recipient of a message if its node instance is not known yet.
+    pub const ANYONE: NodeInstance = NodeInstance { node_id: NodeId(0), boot_id: BootId(0) };
+}
+
 impl Time {
     /// Returns the time that is `micros` microseconds later.
     pub fn plus(self, micros: u64) -> Time {

@@ -27,11 +27,6 @@ impl<T: Copy + TryFrom<u64> + TryInto<u64>> Limit<T> {
         }
     }
 
-    /// Returns the value that is not lowered, for the definition of other constants.
-    pub const fn usual(&self) -> T {
-        self.usual
-    }
-
     /// Returns the value of the limit.
     #[inline(always)]
     pub fn get(&self) -> T {

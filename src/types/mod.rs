@@ -20,6 +20,7 @@ pub mod limit;
 pub mod liveness;
 pub mod log_entry;
 pub mod membership;
+pub mod message_bytes;
 pub mod network;
 pub mod operation;
 pub mod rng;

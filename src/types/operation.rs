@@ -12,8 +12,9 @@
 //! From feature level 2 on:
 //!
 //! ```text
-//! command  5 | like 2, but checked
-//!          6 | session | seq | seq - floor | since | length of id | id | value, to the end
+//! command  5 | session | seq | seq - floor | step | value, to the end
+//!         10 | like 5, but checked
+//!          6 | session | seq | seq - floor | step | since | length of id | id | value, to the end
 //!          7 | like 6, but checked
 //! compare  8 | boot id, 8 bytes | number, 8 bytes
 //! digest   9 | index | node id | program version | voters | is voter | digest, 0 or 8 bytes
@@ -21,7 +22,8 @@
 //!
 //! The first byte is the kind. Numbers of 8 bytes are little endian, and all others are varints
 //! (`encoding::reader`). A command contains the difference between its sequence number and its
-//! floor, so a floor above the sequence number cannot be encoded. A request id has 1 to 256 bytes
+//! floor, so a floor above the sequence number cannot be encoded. `step` is the distance to the
+//! previous command that was pending, or 0 if there was none. A request id has 1 to 256 bytes
 //! of UTF-8. A value is JSON text or any bytes (`encoding::content`). The node that receives the
 //! request checks that the text is valid JSON, and the other nodes do not repeat this.
 //!
@@ -44,11 +46,12 @@ const OPEN: u8 = 1;
 const COMMAND: u8 = 2;
 const COMMAND_WITH_ID: u8 = 3;
 const RENEW: u8 = 4;
-const CHECKED: u8 = 5;
+const ORDERED: u8 = 5;
 const DATED: u8 = 6;
 const CHECKED_AND_DATED: u8 = 7;
 const COMPARE: u8 = 8;
 const DIGEST: u8 = 9;
+const CHECKED: u8 = 10;
 
 /// Maximum length of the kind and five varints.
 const MAX_HEAD_BYTES: usize = 1 + 5 * MAX_VARINT_BYTES;
@@ -97,6 +100,9 @@ pub(crate) struct Command<'a> {
     pub seq: u64,
     /// All requests of the session with a lower sequence number have ended. At most `seq`.
     pub floor: u64,
+    /// From feature level 2 on, the command is not applied after a later one, or before the one at
+    /// this distance. 0 if no earlier command was pending.
+    pub step: Option<u64>,
     /// The request id, if the client has set one.
     pub id: Option<&'a str>,
     /// An index that was committed while the request was pending. A command that arrives too long
@@ -133,7 +139,7 @@ impl Operation<'_> {
 
 #[inline(always)]
 fn is_command(kind: u8) -> bool {
-    matches!(kind, COMMAND | COMMAND_WITH_ID | CHECKED | DATED | CHECKED_AND_DATED)
+    matches!(kind, COMMAND | COMMAND_WITH_ID | ORDERED | CHECKED | DATED | CHECKED_AND_DATED)
 }
 
 /// Returns the session and the sequence number of a command, or `None` for other operations.
@@ -184,27 +190,33 @@ pub(crate) fn digest(report: &DigestReport) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// Encodes a command. `since` is a committed index, or `None` below feature level 2. Without a
-/// request id, the value is usually not copied.
+/// The fields that a command has from feature level 2 on. See `Command`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Level2 {
+    pub step: u64,
+    pub since: Index,
+}
+
+/// Encodes a command. Without a request id, the value is usually not copied.
 #[inline]
-pub(crate) fn command_since(
+pub(crate) fn encode_command(
     buf: CommandBuf,
     id: Option<&str>,
     session: Index,
     seq: u64,
     floor: u64,
-    since: Option<Index>,
+    level_2: Option<Level2>,
 ) -> Bytes {
     assert!(!buf.value().is_empty(), "a command has no value");
     assert!(floor <= seq, "floor {floor} is above the sequence number {seq}");
-    let (kind, count) = match (id, since) {
-        (None, Some(_)) if buf.is_checked() => (CHECKED, 3),
-        (None, _) => (COMMAND, 3),
+    let (kind, count) = match (id, level_2) {
+        (None, None) => (COMMAND, 3),
         (Some(_), None) => (COMMAND_WITH_ID, 3),
-        (Some(_), Some(_)) if buf.is_checked() => (CHECKED_AND_DATED, 4),
-        (Some(_), Some(_)) => (DATED, 4),
+        (None, Some(_)) => (if buf.is_checked() { CHECKED } else { ORDERED }, 4),
+        (Some(_), Some(_)) => (if buf.is_checked() { CHECKED_AND_DATED } else { DATED }, 5),
     };
-    let numbers = [session.0, seq, seq - floor, since.unwrap_or_default().0];
+    let (step, since) = level_2.map_or((0, 0), |fields| (fields.step, fields.since.0));
+    let numbers = [session.0, seq, seq - floor, step, since];
     let head = OperationHeader::new(kind, &numbers[..count]);
     let Some(id) = id else { return buf.with_head(head.bytes()) };
     assert!((1..=MAX_ID_BYTES).contains(&id.len()), "the request id has {} bytes", id.len());
@@ -270,6 +282,10 @@ fn decode_command(bytes: &[u8]) -> Option<Command<'_>> {
     let session = Index(take_varint(&mut rest).ok()?);
     let seq = take_varint(&mut rest).ok()?;
     let floor = seq.checked_sub(take_varint(&mut rest).ok()?)?;
+    let step = match kind {
+        COMMAND | COMMAND_WITH_ID => None,
+        _ => Some(take_varint(&mut rest).ok().filter(|step| *step <= seq)?),
+    };
     let mut id = None;
     let mut id_range = 0..0;
     let since = match kind {
@@ -292,10 +308,15 @@ fn decode_command(bytes: &[u8]) -> Option<Command<'_>> {
     }
     let value_range = bytes.len() - rest.len()..bytes.len();
     let is_checked = matches!(kind, CHECKED | CHECKED_AND_DATED);
-    Some(Command { session, seq, floor, id, since, is_checked, id_range, value_range })
+    Some(Command { session, seq, floor, step, id, since, is_checked, id_range, value_range })
 }
 
 impl Command<'_> {
+    /// Returns the sequence number of the command that must be applied before this one.
+    pub fn previous(&self) -> Option<u64> {
+        self.step.filter(|step| *step > 0).map(|step| self.seq - step)
+    }
+
     /// Returns a copy of the value. `bytes` is the encoded operation.
     pub fn to_buf(&self, bytes: &[u8]) -> CommandBuf {
         let mut buf = CommandBuf::new(&bytes[self.value_range.clone()]);
@@ -340,8 +361,10 @@ mod tests {
     fn operations_of_feature_level_2_have_the_documented_format() {
         let mut checked = buf("7");
         checked.set_checked();
-        let encode =
-            |buf: &CommandBuf, id, since| command_since(buf.clone(), id, Index(1), 2, 2, since);
+        let encode = |buf: &CommandBuf, id, since: Option<Index>| {
+            let level_2 = since.map(|since| Level2 { step: 1, since });
+            encode_command(buf.clone(), id, Index(1), 2, 2, level_2)
+        };
         let report = DigestReport {
             index: Index(4),
             node_id: NodeId(5),
@@ -350,11 +373,12 @@ mod tests {
             is_voter: true,
             digest: Some(0x0102),
         };
-        let cases: [(Bytes, &[u8]); 7] = [
+        let cases: [(Bytes, &[u8]); 8] = [
             (encode(&checked, None, None), &[2, 1, 2, 0, b'7']),
-            (encode(&checked, None, Some(Index(9))), &[5, 1, 2, 0, b'7']),
-            (encode(&buf("7"), Some("a"), Some(Index(9))), &[6, 1, 2, 0, 9, 1, b'a', b'7']),
-            (encode(&checked, Some("a"), Some(Index(9))), &[7, 1, 2, 0, 9, 1, b'a', b'7']),
+            (encode(&buf("7"), None, Some(Index(9))), &[5, 1, 2, 0, 1, b'7']),
+            (encode(&checked, None, Some(Index(9))), &[10, 1, 2, 0, 1, b'7']),
+            (encode(&buf("7"), Some("a"), Some(Index(9))), &[6, 1, 2, 0, 1, 9, 1, b'a', b'7']),
+            (encode(&checked, Some("a"), Some(Index(9))), &[7, 1, 2, 0, 1, 9, 1, b'a', b'7']),
             (compare(BootId(1), 2), &[8, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]),
             (digest(&report), &[9, 4, 5, 6, 3, 1, 2, 1, 0, 0, 0, 0, 0, 0]),
             (digest(&DigestReport { digest: None, ..report }), &[9, 4, 5, 6, 3, 1]),
@@ -368,10 +392,11 @@ mod tests {
 
     #[test]
     fn invalid_encodings_are_rejected() {
-        let cases: [(&str, &[u8]); 17] = [
+        let cases: [(&str, &[u8]); 18] = [
             ("no bytes", &[]),
             ("kind 0", &[0]),
-            ("an unknown kind", &[10, 1, 1]),
+            ("an unknown kind", &[11, 1, 1]),
+            ("a predecessor below 0", &[5, 1, 1, 0, 2, b'7']),
             ("a truncated open", &[1, 1, 0, 0, 0, 0, 0, 0, 0, 1]),
             (
                 "an open with trailing bytes",
@@ -447,7 +472,7 @@ mod tests {
         /// No input causes a panic, and each decoded operation has one encoding.
         #[test]
         fn each_operation_has_one_encoding(
-            kind in 0..11u8, tail in proptest::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..40),
+            kind in 0..12u8, tail in proptest::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..40),
         ) {
             let mut bytes = vec![kind];
             bytes.extend(tail);

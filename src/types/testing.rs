@@ -10,7 +10,8 @@ use super::{
     ids::Index,
     membership::address::NodeAddress,
     operation::{
-        Operation, command_since, compare, decode_compare, digest, open, renew, session_and_seq,
+        Level2, Operation, compare, decode_compare, digest, encode_command, open, renew,
+        session_and_seq,
     },
 };
 #[cfg(test)]
@@ -73,7 +74,7 @@ pub(crate) fn command(
     seq: u64,
     floor: u64,
 ) -> Bytes {
-    command_since(buf, id, session, seq, floor, None)
+    encode_command(buf, id, session, seq, floor, None)
 }
 
 /// Panics if the bytes are a valid operation that has another encoding.
@@ -86,10 +87,10 @@ pub(crate) fn check_unique_encoding(bytes: &[u8]) {
         Some(Operation::Renew { session, floor }) => renew(session, floor),
         Some(Operation::Command(found)) => {
             assert_eq!(session_and_seq, Some((found.session, found.seq)));
-            let (buf, since) = (found.to_buf(bytes), found.is_checked.then_some(Index(0)));
+            let (buf, since) = (found.to_buf(bytes), found.since.unwrap_or_default());
             assert_eq!(found.id.map(str::as_bytes).unwrap_or_default(), &bytes[found.id_range]);
-            let since = found.since.or(since);
-            command_since(buf, found.id, found.session, found.seq, found.floor, since)
+            let level_2 = found.step.map(|step| Level2 { step, since });
+            encode_command(buf, found.id, found.session, found.seq, found.floor, level_2)
         }
         Some(Operation::Compare) => {
             let (boot_id, number) = decode_compare(bytes).expect("it is a comparison");

@@ -2,6 +2,7 @@
 //! the example `node` of that release (`.ci/build-release`). Without it, both versions are this
 //! build.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::common::processes::{Cluster, NAMES, Node, wait_until};
 use crate::common::program::program;
+use crate::common::relay::{Faults, Relay};
 
 /// Longest time without a commit while a node is replaced. An election takes less than half a
 /// second, but the machine may be busy.
@@ -23,22 +25,56 @@ fn previous_program() -> PathBuf {
     env::var_os("KONTIKI_PREVIOUS_NODE").map_or_else(program, PathBuf::from)
 }
 
-fn start(cluster: &Cluster, name: &'static str, program: &Path) -> Node {
-    let mut command = Command::new(program);
-    command.args(cluster.arguments(name)).env("RUST_LOG", format!("debug/{VERSIONS_RISE}"));
-    Node::spawn(name, &mut command)
+/// Returns the config file of one node. It exists only if the nodes use a relay.
+fn own_file(cluster: &Cluster, name: &str) -> PathBuf {
+    cluster.file.with_file_name(format!("{name}.json"))
 }
 
-/// Commits values one after another until `is_over`. Returns their number, and the longest time
-/// between two replies.
+fn read_config(cluster: &Cluster) -> Value {
+    serde_json::from_slice(&fs::read(&cluster.file).expect("the config")).expect("JSON")
+}
+
+/// Returns a relay that loses 1 % of the datagrams, and writes the config files that use it.
+fn lossy_relay(cluster: &Cluster) -> Relay {
+    let address = |node| SocketAddr::from((cluster.address, cluster.port(node)));
+    let relay = Relay::new((0..NAMES.len()).map(address).collect(), 1);
+    relay.set_faults(Faults { loss: 1, ..Faults::default() });
+    for own in NAMES {
+        let mut config = read_config(cluster);
+        for (node, name) in NAMES.into_iter().enumerate().filter(|(_, name)| *name != own) {
+            let address = relay.address_of(node);
+            config["nodes"][name] = json!({"ip": address.ip(), "port": address.port()});
+        }
+        fs::write(own_file(cluster, own), config.to_string()).expect("a writable config");
+    }
+    relay
+}
+
+fn start(cluster: &Cluster, name: &'static str, program: &Path) -> Node {
+    let own_file = own_file(cluster, name);
+    let file = if own_file.exists() { &own_file } else { &cluster.file };
+    let mut command = Command::new(program);
+    command.arg("--data").arg(cluster.data()).arg(file).arg(name);
+    Node::spawn(name, command.env("RUST_LOG", format!("debug/{VERSIONS_RISE}")))
+}
+
+/// Commits groups of values until `is_over`. Returns their number, and the longest time that a
+/// group has taken.
 fn commit_until(node: &mut Node, is_over: impl Fn() -> bool) -> (usize, Duration) {
+    const LENGTHS: [usize; 5] = [0, 10, 5_000, 100, 0];
     let mut longest = Duration::ZERO;
     let mut number = 0;
     while !is_over() || number < 20 {
-        let asked = Instant::now();
-        node.ask(&format!("\"{} {number}\"", node.name), "ok ");
+        let (asked, from) = (Instant::now(), node.line_count());
+        for length in LENGTHS {
+            node.write_line(&format!("\"{} {number} {}\"", node.name, "x".repeat(length)));
+            number += 1;
+        }
+        wait_until("the replies", [&*node], || {
+            let lines = node.lines_since(from);
+            lines.iter().filter(|line| line.starts_with("ok ")).count() == LENGTHS.len()
+        });
         longest = longest.max(asked.elapsed());
-        number += 1;
     }
     (number, longest)
 }
@@ -52,7 +88,10 @@ struct Upgrade {
 
 impl Upgrade {
     fn new(keys: Value) -> Upgrade {
-        let cluster = Cluster::new(keys).durable();
+        Upgrade::of(Cluster::new(keys))
+    }
+
+    fn of(cluster: Cluster) -> Upgrade {
         let mut nodes = NAMES.map(|name| start(&cluster, name, &previous_program()));
         nodes[0].ask(":id first \"first\"", "ok ");
         Upgrade { nodes, cluster, acknowledged: 1 }
@@ -83,11 +122,33 @@ impl Upgrade {
         (0..NAMES.len()).for_each(|replaced| self.replace(replaced, program, |_| {}));
     }
 
+    /// Lets each node lead in turn, while all nodes commit values.
+    fn commit_under_each_leader(&mut self) {
+        for leader in NAMES {
+            let transfer = format!(":transfer {leader}");
+            // A node that is still catching up refuses the first attempts.
+            for _ in 0..100 {
+                if self.nodes[0].leader().is_none_or(|(_, name)| name != leader) {
+                    self.nodes[0].write_line(&transfer);
+                    thread::sleep(Duration::from_millis(200));
+                }
+            }
+            assert_eq!(self.nodes[0].leader().expect("a leader").1, leader);
+            let end = Instant::now() + Duration::from_millis(200);
+            thread::scope(|scope| {
+                let commit =
+                    |node| scope.spawn(move || commit_until(node, || Instant::now() > end));
+                for client in self.nodes.each_mut().map(commit) {
+                    self.acknowledged += client.join().expect("all replies").0;
+                }
+            });
+        }
+    }
+
     /// Upgrades all nodes, and waits until the leader has raised the versions of the cluster. A new
     /// program version makes it do so even if the feature level stays the same.
     fn upgrade_and_raise_versions(&mut self) {
-        let text = fs::read(&self.cluster.file).expect("the config");
-        let mut config: Value = serde_json::from_slice(&text).expect("JSON");
+        let mut config = read_config(&self.cluster);
         config["program_version"] = json!(1);
         fs::write(&self.cluster.file, config.to_string()).expect("a writable config");
         self.replace_all(&program());
@@ -126,6 +187,23 @@ fn with_max_feature_level_all_nodes_can_return_to_the_previous_release() {
     upgrade.upgrade_and_raise_versions();
     upgrade.replace_all(&previous_program());
     upgrade.replace_all(&program());
+    upgrade.assert_nothing_is_lost();
+}
+
+/// Covers each mix of the two protocol versions, with a leader of each version.
+#[test]
+fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader() {
+    let keys = json!({"max_feature_level": 1, "datagram_bytes": 1200, "snapshot_every": 1_000_000});
+    let cluster = Cluster::new(keys);
+    let relay = lossy_relay(&cluster);
+    let mut upgrade = Upgrade::of(cluster);
+    for program in [program(), previous_program()] {
+        for replaced in 0..NAMES.len() {
+            upgrade.replace(replaced, &program, |_| {});
+            upgrade.commit_under_each_leader();
+        }
+    }
+    assert!(relay.received_count() > 2_000, "too few datagrams for several losses");
     upgrade.assert_nothing_is_lost();
 }
 

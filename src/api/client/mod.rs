@@ -68,6 +68,8 @@ pub struct Request {
     pub(crate) kind: RequestKind,
     /// Time after which the request ends, in microseconds. `None`: `request_timeout_ms`.
     pub(crate) timeout_us: Option<u64>,
+    /// Whether a query waits for the earlier commands of its node.
+    pub(crate) is_after_commands: bool,
 }
 
 /// The contents of a request.
@@ -462,13 +464,34 @@ impl Request {
         self
     }
 
+    /// Lets a query see all commands that were sent to the same node before it, even if nobody has
+    /// waited for their replies. The query starts when these commands have ended. Other requests
+    /// ignore this option.
+    ///
+    /// ```
+    /// # use kontiki::{Config, RaftNode, Request};
+    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
+    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # node.start()?;
+    /// for value in 1..=5 {
+    ///     let _ = node.client_request(value)?;
+    /// }
+    /// let newest = node.client_request(Request::query(&()).after_commands())?.wait()?;
+    /// assert_eq!(newest.value, 5);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn after_commands(mut self) -> Request {
+        self.is_after_commands = true;
+        self
+    }
+
     fn from_change(change: Result<ConfChange, String>) -> Request {
         Request::from_kind(change.map(Box::new).map(RequestKind::Change))
     }
 
     fn from_kind(kind: Result<RequestKind, String>) -> Request {
         let kind = kind.unwrap_or_else(|reason| RequestKind::Invalid { reason });
-        Request { kind, timeout_us: None }
+        Request { kind, timeout_us: None, is_after_commands: false }
     }
 }
 

@@ -55,7 +55,7 @@ impl Handshake {
         hello: &Hello,
         now: Time,
     ) -> Result<HelloOutcome, InputError> {
-        if to != Envelope::ANYONE && to != cx.raft.me() {
+        if to != NodeInstance::ANYONE && to != cx.raft.me() {
             return Err(InputError::WrongInstance);
         }
         if from.node_id.0 == 0 || from.boot_id.0 == 0 || hello.is_uninitialized != (cluster.0 == 0)
@@ -309,7 +309,7 @@ pub fn challenge_peers(cx: &mut Context, resumed_at: Time, now: Time) {
             continue;
         }
         let challenge = cx.peers.challenge(position, address, &mut cx.raft.random().secure);
-        send_hello(cx, address, Envelope::ANYONE, challenge, 0, false);
+        send_hello(cx, address, NodeInstance::ANYONE, challenge, 0, false);
     }
     cx.outbox.ready.lookups.extend(cx.peers.lookups_due(policy, now));
 }

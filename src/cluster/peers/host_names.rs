@@ -201,7 +201,7 @@ mod tests {
             voter,
         };
         let others = vec![peer("former", true), peer("learner", false), peer("voter", true)];
-        let mut table = PeerTable::new("own", others, 1_000_000, 1_000, Time(0));
+        let mut table = PeerTable::new("own", others, 1_000_000, Time(0));
         table.peers[0].is_removed = true;
         table
     }

@@ -166,7 +166,7 @@ pub struct Peer {
     pub(super) forbids_bootstrap: bool,
     /// Whether it has a state machine. `None` if its release does not state this.
     pub has_machine: Option<bool>,
-    versions: SupportedVersions,
+    pub versions: SupportedVersions,
     /// The heartbeat interval of the verified instance, in microseconds. It is not validated.
     pub heartbeat_us: u64,
     /// When the verified instance was last heard.
@@ -253,11 +253,6 @@ pub struct PeerTable {
     inquired_at: Option<Time>,
     /// The silence after which a peer may have moved to another address, in microseconds.
     moved_after_us: u64,
-    /// Maximum size of the entries in an append, in bytes, by the address of the peer. It depends
-    /// on the network path.
-    append_bytes: BTreeMap<SocketAddr, usize>,
-    /// The maximum size for all other addresses.
-    default_append_bytes: usize,
 }
 
 /// The result of a `Hello`.
@@ -286,7 +281,6 @@ impl PeerTable {
         own_name: &str,
         neighbors: Vec<PeerConfig>,
         moved_after_us: u64,
-        default_append_bytes: usize,
         now: Time,
     ) -> PeerTable {
         let in_file = |node: PeerConfig| Peer {
@@ -310,8 +304,6 @@ impl PeerTable {
             newer_log: None,
             inquired_at: None,
             moved_after_us,
-            append_bytes: BTreeMap::new(),
-            default_append_bytes,
         };
         table.update_addresses();
         table
@@ -349,15 +341,6 @@ impl PeerTable {
         Some(peer)
     }
 
-    /// Sets the maximum size of the entries in an append to this address, in bytes. `None` removes
-    /// the limit of an address that no peer uses any more.
-    pub fn set_append_bytes(&mut self, address: SocketAddr, bytes: Option<usize>) {
-        match bytes {
-            Some(bytes) => self.append_bytes.insert(address, bytes),
-            None => self.append_bytes.remove(&address),
-        };
-    }
-
     /// Asserts that the names are sorted and do not include the own one, that the index of the
     /// verified nodes is complete, and that the fields of each peer agree.
     pub fn check(&self) {
@@ -376,16 +359,9 @@ impl PeerTable {
         self.peers.iter().for_each(|peer| peer.check(self.last_event));
     }
 
-    /// Returns the verified nodes, and the maximum size of the entries in an append to each of
-    /// them, in bytes.
-    pub fn links(&self) -> BTreeMap<NodeId, usize> {
-        let max_append_bytes = |position: &usize| {
-            let address = self.peers[*position].address;
-            let known = address.and_then(|address| self.append_bytes.get(&address));
-            known.copied().unwrap_or(self.default_append_bytes)
-        };
-        let verified = self.verified.iter();
-        verified.map(|(node_id, position)| (*node_id, max_append_bytes(position))).collect()
+    /// Returns the node ids of the verified peers.
+    pub fn verified_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.verified.keys().copied()
     }
 
     /// Returns the position of the peer whose verified instance has this node id.
@@ -984,7 +960,7 @@ mod tests {
     fn challenged() -> (PeerTable, u64) {
         let b =
             PeerConfig { name: "b".to_string(), address: ([127, 0, 0, 1], 2).into(), voter: true };
-        let mut peers = PeerTable::new("a", vec![b], 1_000_000, 1_000, Time(0));
+        let mut peers = PeerTable::new("a", vec![b], 1_000_000, Time(0));
         let challenge = challenge(&mut peers);
         (peers, challenge)
     }

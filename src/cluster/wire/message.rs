@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::cluster::peers::settings::Settings;
 use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
-use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
+use crate::types::ids::{ClusterId, Index, NodeId, NodeInstance, Term};
 use crate::types::log_entry::LogEntry;
 use crate::types::membership::versions::SupportedVersions;
 use crate::types::membership::{ConfChange, Membership};
@@ -20,11 +20,6 @@ pub struct Envelope {
     /// The node instance that the message is meant for. Only a `Hello` may have zeros here.
     pub to: NodeInstance,
     pub message: Message,
-}
-
-impl Envelope {
-    /// The recipient if the node instance is not known yet.
-    pub const ANYONE: NodeInstance = NodeInstance { node_id: NodeId(0), boot_id: BootId(0) };
 }
 
 /// A message for one recipient.
@@ -122,6 +117,11 @@ impl Message {
         }
     }
 
+    /// Returns whether the message needs the ordered channel. All others may be lost.
+    pub fn is_ordered(&self) -> bool {
+        self.append().is_some() || self.chunk().is_some() || matches!(self, Message::Propose(_))
+    }
+
     /// Returns the approximate length of the entries, commands or snapshot data, in bytes.
     pub fn client_bytes(&self) -> usize {
         match self {
@@ -146,7 +146,7 @@ pub struct Propose {
     /// Whether a leader may have received them before. The leader then checks for duplicates in its
     /// log.
     pub retry: bool,
-    /// The commands. `Cluster` does not interpret them.
+    /// The commands.
     pub operations: Vec<Bytes>,
 }
 

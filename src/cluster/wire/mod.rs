@@ -2,5 +2,6 @@
 //! (`outbox`).
 
 pub mod codec;
+pub mod encoder;
 pub mod message;
 pub mod outbox;

@@ -118,5 +118,7 @@ impl Ready {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutboundMessage {
     pub address: SocketAddr,
+    /// The protocol version in which to send it.
+    pub version: u8,
     pub envelope: Envelope,
 }

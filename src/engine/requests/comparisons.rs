@@ -238,7 +238,7 @@ impl<T> Comparisons<T> {
             && self.hashing != Some(report.index)
         {
             propose(cluster, delivery, || operation::digest(report), retry_interval_us, now);
-            wake_at(delivery.due_at());
+            wake_at(Some(delivery.due_at()));
         }
         let has_request = self.waiters.iter().any(|waiter| waiter.index.is_none());
         let interval_us = self.interval_us.filter(|_| cluster.raft().leads());
@@ -255,7 +255,7 @@ impl<T> Comparisons<T> {
                 let entry = || operation::compare(self.boot_id, self.last_number);
                 propose(cluster, &mut self.start, entry, retry_interval_us, now);
             }
-            wake_at(self.start.due_at().filter(|_| has_request));
+            wake_at(has_request.then(|| self.start.due_at()));
             wake_at(interval_us.map(|us| self.started_at.plus(us)));
         }
         self.next_attempt_at = next_at;

@@ -127,7 +127,7 @@ impl<T> ConfChanges<T> {
     pub(super) fn next_attempt_at(&self) -> Option<Time> {
         let undecided = self.pending.iter().filter(|change| change.content.outcome.is_none());
         let in_flight = undecided.take(MAX_CHANGES_PER_NODE);
-        in_flight.filter_map(|change| change.content.delivery.due_at()).min()
+        in_flight.map(|change| change.content.delivery.due_at()).min()
     }
 
     /// Returns when the next change times out.

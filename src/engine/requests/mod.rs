@@ -30,15 +30,13 @@ use crate::api::error::RequestError;
 use crate::cluster::Cluster;
 use crate::cluster::diagnostics::trace::BootstrapWait;
 use crate::rsm::SessionOutcome;
-use crate::transport::fragment::ProposalQueue;
-use crate::types::ids::{Index, NodeInstance, Term, Time};
+use crate::types::ids::{NodeInstance, Term, Time};
 
 use self::commands::Commands;
 use self::comparisons::Comparisons;
 use self::conf_changes::ConfChanges;
 use self::queries::{ExpiredQuery, Queries, WaitsFor};
 
-pub(super) use self::commands::IncomingEntries;
 pub(crate) use self::comparisons::ComparisonResult;
 pub(crate) use self::queries::JOB_QUERIES_US;
 
@@ -79,8 +77,6 @@ enum RequestState {
     Queued,
     /// Was sent to the leader, or could not be sent. The next attempt is at this time.
     Sent { retry_at: Time },
-    /// The leader has accepted the request. It is answered after this entry.
-    Accepted(Index),
 }
 
 /// The state of a request, with the number of attempts.
@@ -95,17 +91,16 @@ struct Delivery {
 impl Delivery {
     const NEW: Delivery = Delivery { state: RequestState::Queued, attempts: 0 };
 
-    /// Returns when to send the request. `None` if the leader has accepted it.
-    fn due_at(&self) -> Option<Time> {
+    /// Returns when to send the request.
+    fn due_at(&self) -> Time {
         match self.state {
-            RequestState::Queued => Some(Time(0)),
-            RequestState::Sent { retry_at } => Some(retry_at),
-            RequestState::Accepted(_) => None,
+            RequestState::Queued => Time(0),
+            RequestState::Sent { retry_at } => retry_at,
         }
     }
 
     fn is_due(&self, now: Time) -> bool {
-        self.due_at().is_some_and(|at| at <= now)
+        self.due_at() <= now
     }
 
     /// Records an attempt to send the request, and schedules the next one. `sent` is false if the
@@ -116,12 +111,9 @@ impl Delivery {
         self.attempts += u32::from(sent);
     }
 
-    /// Queues the request again if the previous leader has not accepted it.
+    /// Queues the request again.
     fn on_leader_change(&mut self) {
-        self.attempts = 0;
-        if matches!(self.state, RequestState::Sent { .. }) {
-            self.state = RequestState::Queued;
-        }
+        *self = Delivery::NEW;
     }
 }
 
@@ -171,6 +163,9 @@ impl<T> PendingRequests<T> {
         let deadline = Deadline { at: now.plus(timeout_us), timeout_us };
         match request.kind {
             RequestKind::Command { buf, id } => self.commands.add(ticket, deadline, buf, id),
+            RequestKind::Read { query, is_local } if request.is_after_commands => {
+                self.queries.add_after(self.commands.count(), ticket, deadline, query, is_local);
+            }
             RequestKind::Read { query, is_local } => {
                 self.queries.add(ticket, deadline, query, is_local);
             }
@@ -200,6 +195,9 @@ impl<T> PendingRequests<T> {
                 WaitsFor::Condition if cluster.raft().leader().is_some() => {
                     Some("its condition was not met")
                 }
+                WaitsFor::Commands if cluster.raft().leader().is_some() => {
+                    Some("an earlier command is still pending")
+                }
                 _ => None,
             };
             let error = match reason {
@@ -216,18 +214,24 @@ impl<T> PendingRequests<T> {
     }
 
     /// Sends all requests that are due. `session_age` is the number of client entries since the
-    /// last one that belongs to this node's session.
+    /// last one that belongs to this node's session. The link to the leader accepts `room` bytes.
     pub(crate) fn send(
         &mut self,
         cluster: &mut Cluster,
         session_age: Option<u64>,
-        queue: ProposalQueue,
+        room: usize,
         now: Time,
     ) {
+        self.release_queries();
         self.queries.send(cluster, now);
-        self.commands.send(cluster, session_age, queue.room, now);
+        self.commands.send(cluster, session_age, room, now);
         self.conf_changes.send(cluster, now);
         self.comparisons.send(cluster, now);
+    }
+
+    /// Starts the queries whose earlier commands have ended. Returns whether there were any.
+    pub(crate) fn release_queries(&mut self) -> bool {
+        self.queries.release(|| self.commands.ended_count())
     }
 
     /// Returns when to call `end_due` next.
@@ -301,7 +305,7 @@ impl<T> PendingRequests<T> {
 
 /// Returns whether all members understand the operations of feature level 2. The level never
 /// decreases, so this also holds for all entries that are proposed from now on.
-fn has_feature_level_2(cluster: &Cluster) -> bool {
+pub(crate) fn has_feature_level_2(cluster: &Cluster) -> bool {
     let committed = cluster.memberships().at(cluster.raft().commit_index());
     committed.is_some_and(|(_, members)| members.versions.features >= 2)
 }

@@ -21,12 +21,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::raft::progress::MIN_WINDOW;
-
 /// Maximum length of a wait, however slow the disk is.
 const MAX_WAIT: Duration = Duration::from_millis(10);
-/// A batch of this size does not wait, in bytes. It may have filled the leader's window.
-const FULL_BYTES: usize = MIN_WINDOW;
+/// A batch of this size does not wait, in bytes.
+const FULL_BYTES: usize = 256 * 1024;
 /// The weight of the latest wait in the average saving.
 const SAVING_WEIGHT: f64 = 1.0 / 16.0;
 /// The estimated time of a sync grows by at most this factor per batch. So single slow writes, such

@@ -74,6 +74,7 @@ pub struct Client<M> {
     /// An error if the state machine of the node is not an `M`.
     type_check: Result<(), RequestError>,
     timeout: Option<Duration>,
+    is_after_commands: bool,
     state_machine: PhantomData<fn(M)>,
 }
 
@@ -85,6 +86,7 @@ impl<M: StateMachine> Client<M> {
             node: node.clone(),
             type_check: node.check_state_machine::<M>(),
             timeout: None,
+            is_after_commands: false,
             state_machine: PhantomData,
         }
     }
@@ -97,6 +99,12 @@ impl<M: StateMachine> Client<M> {
     /// Returns a client whose requests end after this time at the latest. See [`Request::within`].
     pub fn within(&self, timeout: Duration) -> Client<M> {
         Client { timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// Returns a client whose queries see all commands that were sent to its node before, even if
+    /// nobody has waited for their replies. See [`Request::after_commands`].
+    pub fn after_commands(&self) -> Client<M> {
+        Client { is_after_commands: true, ..self.clone() }
     }
 
     /// Reads the state with this function (a linearizable read). At every node, the function sees
@@ -215,6 +223,7 @@ impl<M: StateMachine> Client<M> {
         if let Some(timeout) = self.timeout {
             request = request.within(timeout);
         }
+        request.is_after_commands = self.is_after_commands;
         let pending = self.type_check.clone().and_then(|()| self.node.client_request(request));
         PendingReply { pending, finish: Some(Box::new(finish)) }
     }

@@ -136,15 +136,14 @@ pub fn check_engine_bounds<T>(engine: &Engine<T>) -> PropertyResult {
 }
 
 /// Checks the limits of the queues and buffers of `cluster`: messages that wait for a write,
-/// snapshot data that arrived early, and entries that are not applied.
+/// incomplete snapshots, and entries that are not applied.
 pub fn check_bounds(cluster: &Cluster) -> PropertyResult {
     let held = cluster.awaiting_write_len();
     ensure(&BOUNDED, held <= MAX_AWAITING_WRITE.get(), || {
         format!("{held} messages wait for a write")
     })?;
     if let Some(incoming) = &cluster.raft().snapshots.incoming {
-        let (early, id) = (incoming.early_bytes, incoming.id());
-        ensure(&BOUNDED, early <= EARLY_BYTES, || format!("{early} bytes of {id:?} are buffered"))?;
+        let id = incoming.id();
         ensure(&BOUNDED, id.index > cluster.raft().commit_index(), || {
             format!("{id:?} is already committed")
         })?;
@@ -172,9 +171,6 @@ fn check_members(cluster: &Cluster) -> PropertyResult {
         requests.iter().map(|request| (request.from, request.id)).collect();
     ensure(&REQUESTS_ONCE, different.len() == requests.len(), || format!("{requests:?}"))
 }
-
-/// Limit for snapshot data that is buffered because earlier data is missing.
-const EARLY_BYTES: usize = 16 << 20;
 
 /// Upper bound for the size of an entry. No setting allows larger entries.
 const ENTRY_BYTES: usize = 32 << 20;

@@ -5,7 +5,7 @@ use std::mem::size_of;
 use bytes::Bytes;
 
 use crate::cluster::wire::codec;
-use crate::cluster::wire::message::{Envelope, Message};
+use crate::cluster::wire::message::Message;
 use crate::raft::entries::Entries;
 use crate::raft::message::RaftMessage;
 use crate::transport::crypto::DatagramSealer;
@@ -14,7 +14,7 @@ use crate::transport::frame::{
 };
 use crate::transport::testing::open;
 use crate::transport::testing::write_checksum;
-use crate::transport::{DatagramPart, decode_part, fragment, path};
+use crate::transport::{DatagramPart, channel, decode_part, path};
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::keyring::Keyring;
@@ -52,7 +52,7 @@ pub fn decoder(input: &[u8]) {
 
 /// Returns a datagram with a valid header, this content and a valid checksum.
 pub(crate) fn with_header(body: &[u8]) -> Vec<u8> {
-    let anyone = Envelope::ANYONE;
+    let anyone = NodeInstance::ANYONE;
     let header =
         Header { version: PROTOCOL_VERSION, cluster: ClusterId(7), from: anyone, to: anyone };
     let mut writer = FrameWriter::new();
@@ -127,8 +127,9 @@ fn check_datagram(datagram: &[u8]) {
 fn check_part(bytes: &[u8]) {
     let mut reencoded = Vec::new();
     match decode_part(bytes, PROTOCOL_VERSION) {
-        Err(_) => return,
-        Ok(DatagramPart::Message(message)) => {
+        Err(_) | Ok(DatagramPart::Parity) => return,
+        Ok(DatagramPart::Message(_)) => {
+            let Ok(message) = codec::decode_message(bytes) else { return };
             codec::encode_message(&message, &mut reencoded);
             check_message(bytes, &message);
             if let Message::Hello(_) = &message {
@@ -139,13 +140,9 @@ fn check_part(bytes: &[u8]) {
         }
         Ok(DatagramPart::Fragment(fragment)) => {
             assert!(fragment.bytes.len() < bytes.len() && fragment.index < fragment.total_bytes);
-            fragment::put_fragment(&fragment, &mut reencoded);
+            channel::put_fragment(&fragment, &mut reencoded);
         }
-        Ok(DatagramPart::Parity(parity)) => fragment::parity::put_parity(&parity, &mut reencoded),
-        Ok(DatagramPart::Restored(restored)) => {
-            fragment::parity::put_restored(restored, &mut reencoded)
-        }
-        Ok(DatagramPart::FragmentAck(ack)) => fragment::put_ack(&ack, &mut reencoded),
+        Ok(DatagramPart::FragmentAck(ack)) => channel::put_ack(&ack, &mut reencoded),
         Ok(DatagramPart::Probe(number)) => path::put_probe(number, bytes.len(), &mut reencoded),
         Ok(DatagramPart::ProbeAnswer(answer)) => path::put_answer(answer, &mut reencoded),
     }

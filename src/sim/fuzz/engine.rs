@@ -4,11 +4,12 @@ use std::sync::OnceLock;
 
 use crate::api::status::Role;
 use crate::cluster::Failure;
-use crate::cluster::wire::message::{Envelope, Message};
+use crate::cluster::wire::codec::decode_message;
+use crate::cluster::wire::message::Message;
 use crate::raft::HardState;
 use crate::sim::checker::check_engine_bounds;
 use crate::sim::harness::{MILLISECOND, SECOND};
-use crate::transport::fragment::{self, Fragment};
+use crate::transport::channel::{Fragment, put_fragment};
 use crate::transport::frame::{
     DatagramFrame, FrameWriter, HEADER_BYTES, Header, LOOPBACK_DATAGRAM,
 };
@@ -234,7 +235,8 @@ impl Attack {
         };
         let from =
             if feed.below(4) == 0 { self.cluster.instance(feed.below(NODES)) } else { stranger };
-        let to_instance = if feed.flag() { self.cluster.instance(to) } else { Envelope::ANYONE };
+        let to_instance =
+            if feed.flag() { self.cluster.instance(to) } else { NodeInstance::ANYONE };
         let cluster = self.some_cluster(feed);
         let parts: Vec<Vec<u8>> =
             (0..=feed.below(3)).map(|_| message_gen::encoded(&message_gen::hello(feed))).collect();
@@ -250,8 +252,10 @@ impl Attack {
         let total_bytes = feed.number(&[fragment_bytes as u64]).max(1);
         let length = total_bytes.min(fragment_bytes as u64) as usize;
         let byte = feed.byte();
+        let id = feed.number(&[1]);
         let fragment = Fragment {
-            id: feed.number(&[1]),
+            id,
+            oldest: feed.flag().then_some(id),
             order: feed.number(&[1]),
             total_bytes,
             fragment_bytes: fragment_bytes as u64,
@@ -259,7 +263,7 @@ impl Attack {
             bytes: &vec![byte; length],
         };
         let mut part = Vec::new();
-        fragment::put_fragment(&fragment, &mut part);
+        put_fragment(&fragment, &mut part);
         let datagram = self.framed(&header, &[part]);
         self.inject(to, datagram);
     }
@@ -337,12 +341,16 @@ impl Attack {
             return DatagramClass::Forged;
         }
         // A `Hello` that answers a challenge can verify its sender.
-        let answers_challenge = |part| matches!(decode_part(part, version), Ok(DatagramPart::Message(Message::Hello(hello))) if hello.answer != 0);
+        let answers_challenge =
+            |part| matches!(decode_message(part), Ok(Message::Hello(it)) if it.answer != 0);
         if frame.parts.clone().any(answers_challenge) {
             return DatagramClass::Forged;
         }
         // A part that cannot be decoded contains no message in the name of a member.
-        let has_message = frame.parts.clone().any(|part| decode_part(part, version).is_ok());
+        let has_message = frame.parts.clone().any(|part| match decode_part(part, version) {
+            Ok(DatagramPart::Message(bytes)) => decode_message(bytes).is_ok(),
+            other => other.is_ok(),
+        });
         let is_verified = node_cluster.peers().iter().any(|peer| peer.verified == Some(from));
         // A node that has not joined the cluster yet sends the cluster id 0.
         let is_same_cluster = cluster.0 == 0
@@ -417,11 +425,8 @@ impl Attack {
     /// Returns whether the datagram contains a `Hello` for this node instance or for any instance.
     /// Several `Hello` messages with different names can cause several answers.
     fn may_be_answered(&self, to: usize, datagram: &[u8]) -> bool {
-        let is_hello = |part| {
-            let part = decode_part(part, PROTOCOL_VERSION);
-            matches!(part, Ok(DatagramPart::Message(Message::Hello(_))))
-        };
-        let receivers = [Envelope::ANYONE, self.cluster.instance(to)];
+        let is_hello = |part| matches!(decode_message(part), Ok(Message::Hello(_)));
+        let receivers = [NodeInstance::ANYONE, self.cluster.instance(to)];
         open_datagram(&self.cluster, to, &mut datagram.to_vec()).is_ok_and(|frame| {
             receivers.contains(&frame.header.to) && frame.parts.clone().any(is_hello)
         })

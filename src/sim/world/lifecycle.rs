@@ -101,6 +101,11 @@ impl SimWorld {
         let own = self.peer_config(node_index, self.sites[node_index]);
         let mut defaults = EngineConfig::in_memory(own, others);
         defaults.cluster.versions.program = self.versions.started[node_index];
+        if self.scenario.has_old_protocol(node_index, node.starts) {
+            let protocol = &mut defaults.cluster.versions.protocol;
+            protocol.newest = protocol.oldest;
+        }
+        let is_limited = self.scenario.starts_at_level_1() && node.starts == 1;
         let unapplied = BacklogLimit {
             // At the end of the run, every node receives a request at the same time. All of them
             // must be answered quickly.
@@ -111,6 +116,7 @@ impl SimWorld {
             cluster: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
+                max_feature_level: is_limited.then_some(1),
                 raft: RaftConfig {
                     tail_entries: self.scenario.snapshot_every / 2,
                     snapshot_bytes_per_second: self.scenario.snapshot_bytes_per_second,

@@ -425,7 +425,11 @@ impl SimWorld {
             let result = result.and_then(|()| apply_history.lock().check_queries(make));
             self.verify(None, result)?;
         }
-        Ok(())
+        let apply_history = self.apply_history.as_ref().map(|history| history.lock());
+        let applied = apply_history.iter().flat_map(|history| history.applied_commands());
+        let result = self.clients.check_call_order(applied);
+        drop(apply_history);
+        self.verify(None, result)
     }
 
     /// Returns the number of faults so far.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::api::client::{RawReply, Request, RequestResult};
 use crate::api::status::Role;
+use crate::engine::requests::has_feature_level_2;
 
 use super::super::clients::OpenRequest;
 use super::super::clock::TRUE_RATE;
@@ -61,7 +62,10 @@ impl SimWorld {
     ) -> u64 {
         let client = open_request.client;
         let description = self.trace.is_enabled().then(|| open_request.describe());
-        let ticket = self.env.clients.on_sent(open_request, node_index, self.now);
+        let run = (node_index, self.nodes[node_index].starts);
+        let keeps_order = !self.scenario.starts_at_level_1()
+            || self.cluster(node_index).is_some_and(has_feature_level_2);
+        let ticket = self.env.clients.on_sent(open_request, run, keeps_order, self.now);
         if let Some(description) = description {
             let client = client.map_or("a client".to_string(), |client| format!("client {client}"));
             self.trace_node(node_index, || {

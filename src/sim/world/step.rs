@@ -3,13 +3,14 @@
 
 use crate::api::program_log::Fields;
 use crate::cluster::diagnostics::trace::TraceEvent;
+use crate::cluster::wire::codec::decode_message;
 use crate::cluster::wire::message::Envelope;
 use crate::engine::{EngineOutput, read_chunk};
 use crate::sim::checker::check_engine_bounds;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
-use crate::transport::testing::datagrams;
-use crate::transport::{DatagramPart, decode_part, frame};
+use crate::transport::frame;
+use crate::transport::testing::{datagrams, whole_message};
 
 use super::super::conditions;
 use super::super::scenario::site_of;
@@ -229,7 +230,9 @@ impl SimWorld {
             panic!("{} sent a datagram that cannot be opened", self.nodes[node_index].name);
         };
         for part in frame.parts {
-            if let Ok(DatagramPart::Message(message)) = decode_part(part, frame.header.version) {
+            if let Some(bytes) = whole_message(part, frame.header.version)
+                && let Ok(message) = decode_message(bytes)
+            {
                 let frame::Header { cluster, from, to, .. } = frame.header;
                 let envelope = Envelope { cluster, from, to, message };
                 let image = &self.disk_images[&node_id];

@@ -12,11 +12,11 @@ fn result_after(replies: Vec<(Option<Permit>, ConfChangeOutcome, bool)>) -> Requ
     let node_cluster = cluster.node_cluster_mut((leader + 1) % 3);
     let mut requests = PendingRequests::new(node_cluster.raft().me(), SECOND, 50 * MILLISECOND);
     requests.add(7, Request::remove_member("node0"), now);
-    requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
+    requests.send(node_cluster, None, usize::MAX, now);
     for (permit, outcome, sends) in replies {
         requests.conf_changes.on_reply(ConfChangeReply { id: 1, permit, outcome });
         if sends {
-            requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
+            requests.send(node_cluster, None, usize::MAX, now);
         }
     }
     let mut results = Vec::new();

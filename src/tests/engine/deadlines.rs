@@ -12,7 +12,6 @@ use crate::api::state_machine::StateMachine;
 use crate::cluster::wire::outbox::ReadState;
 use crate::engine::testing::{PendingRequests, TimeoutCauses};
 use crate::sim::harness::{MILLISECOND, SECOND};
-use crate::transport::fragment::{ProposalQueue, QueueRoom};
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 
 use super::cluster::{TRIP, TestCluster};
@@ -145,8 +144,8 @@ fn only_pending_commands_have_a_time_for_the_next_attempt() {
     let mut requests =
         PendingRequests::new(node_cluster.raft().me(), 10 * SECOND, 60 * MILLISECOND);
     requests.add(1, json!("pending").into(), now);
-    requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
-    assert_eq!(requests.next_attempt_at(), now.plus(60 * MILLISECOND));
+    requests.send(node_cluster, None, usize::MAX, now);
+    assert_eq!(requests.next_attempt_at(), now.plus(120 * MILLISECOND));
     requests.end_all(&RequestError::Stopped);
     assert_eq!(requests.next_attempt_at(), Time(u64::MAX));
 }
@@ -231,7 +230,7 @@ fn a_query_ends_at_its_deadline_in_each_stage() {
     let mut requests = PendingRequests::new(node_cluster.raft().me(), SECOND, 60 * MILLISECOND);
     for ticket in [0, 1] {
         requests.add(ticket, Request::query(&()), now.plus(ticket));
-        requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
+        requests.send(node_cluster, None, usize::MAX, now);
     }
     requests.queries.on_read_state(&ReadState { id: 1, index: Index(1) }, now);
     requests.add(2, Request::local(&()), now.plus(2));
@@ -252,7 +251,7 @@ fn postponed_queries_get_their_own_replies_and_the_nearly_expired_ones_come_last
     let lookup = |ticket: u64, millis| {
         let query = StateQuery::Id(ticket.to_string());
         let kind = RequestKind::Read { query, is_local: true };
-        Request { kind, timeout_us: Some(millis * MILLISECOND) }
+        Request { kind, timeout_us: Some(millis * MILLISECOND), is_after_commands: false }
     };
     requests.add(1, lookup(1, 100), Time(0));
     requests.add(2, lookup(2, 5_000), Time(0));
@@ -330,7 +329,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
     let now = Time(5 * SECOND);
     requests.add(1, json!("sent").into(), now);
     requests.on_outcome(SessionOutcome::Opened { session: Index(4) });
-    requests.send(node_cluster, Some(0), ProposalQueue::EMPTY, now);
+    requests.send(node_cluster, Some(0), usize::MAX, now);
     requests.add(2, json!("not sent").into(), now);
     requests.on_outcome(SessionOutcome::Expired { session: Index(4), has_all_replies: false });
     let mut results = Vec::new();
@@ -339,7 +338,7 @@ fn an_expired_session_ends_only_commands_that_were_sent() {
 
     requests.on_outcome(SessionOutcome::Opened { session: Index(9) });
     let before = node_cluster.raft().log().last_index();
-    requests.send(node_cluster, Some(0), ProposalQueue::EMPTY, now);
+    requests.send(node_cluster, Some(0), usize::MAX, now);
     let entry = node_cluster
         .raft()
         .log()
@@ -421,9 +420,8 @@ fn a_command_is_not_sent_again_if_its_session_has_expired_in_a_snapshot() {
     assert_eq!(cluster.answer_within(10 * SECOND, applied), Err(RequestError::Unknown));
 }
 
-/// The command is encoded, but waits for room in the queue to the leader.
 #[test]
-fn an_expired_session_refuses_a_command_that_never_left_the_node() {
+fn a_command_that_waits_for_the_link_moves_to_the_next_session() {
     let (mut cluster, leader) = TestCluster::with_leader(3, false, 1);
     cluster.run_for(SECOND);
     let now = cluster.now();
@@ -432,19 +430,17 @@ fn an_expired_session_refuses_a_command_that_never_left_the_node() {
         PendingRequests::new(node_cluster.raft().me(), 10 * SECOND, 60 * MILLISECOND);
     requests.add(1, json!("not sent").into(), now);
     requests.on_outcome(crate::rsm::SessionOutcome::Opened { session: Index(4) });
-    let room = QueueRoom { messages: 1, bytes: 0 };
-    requests.send(node_cluster, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
-    // Without room for a message, this command is not encoded, and moves to the next session.
-    requests.add(2, json!("not encoded").into(), now);
-    let room = QueueRoom { messages: 0, bytes: 1_000 };
-    requests.send(node_cluster, Some(0), ProposalQueue { room, ..ProposalQueue::EMPTY }, now);
+    requests.send(node_cluster, Some(0), 0, now);
     requests.on_outcome(crate::rsm::SessionOutcome::Expired {
         session: Index(4),
         has_all_replies: false,
     });
     let mut results = Vec::new();
     requests.take_results(&mut results);
-    assert!(matches!(results[..], [(1, Err(RequestError::Unavailable { .. }))]), "{results:?}");
+    assert_eq!(results, []);
+    requests.end_all(&RequestError::Stopped);
+    requests.take_results(&mut results);
+    assert_eq!(results, [(1, Err(RequestError::Stopped))]);
 }
 
 /// Found by a review: each command that timed out left a slot behind.

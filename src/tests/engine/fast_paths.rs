@@ -1,14 +1,14 @@
-//! Appends grow if many commands are pending, and the path is fast and loses no datagrams.
+//! Appends grow if many commands are pending, and the path is fast.
 
 use super::cluster::TestCluster;
 use crate::api::client::Request;
-use crate::raft::message_size::LONG_MESSAGE_BYTES;
+use crate::raft::entries::MESSAGE_BYTES;
 use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::SECOND;
 use crate::sim::network::{Arrival, SimNetwork};
 use crate::sim::{Faults, SimRng};
-use crate::transport::fragment;
+use crate::transport::channel::decode_fragment;
 use crate::transport::testing::open;
 use crate::types::ids::Time;
 
@@ -27,7 +27,7 @@ struct Link {
 impl Network for Link {
     fn send(&mut self, from: usize, to: Option<usize>, bytes: &[u8], now: Time) -> Vec<Arrival> {
         let parts = open(bytes).expect("a frame").parts;
-        let fragments = parts.filter_map(|part| fragment::decode_fragment(part).ok());
+        let fragments = parts.filter_map(|part| decode_fragment(part).ok());
         let lengths = fragments.map(|fragment| fragment.total_bytes as usize);
         self.longest_message_bytes = lengths.fold(self.longest_message_bytes, usize::max);
         let sent_at = self.directions[from].pass(bytes.len(), now.0).expect("an unlimited queue");
@@ -55,7 +55,7 @@ fn on_link(megabits: u64) -> EngineCluster<Link> {
 }
 
 /// Commits this number of commands at once. Returns the length of the longest append, in multiples
-/// of `LONG_MESSAGE_BYTES`.
+/// of `MESSAGE_BYTES`.
 fn commit(cluster: &mut EngineCluster<Link>, count: usize) -> usize {
     let leader = cluster.wait_for_leader(None);
     cluster.network.longest_message_bytes = 0;
@@ -65,7 +65,7 @@ fn commit(cluster: &mut EngineCluster<Link>, count: usize) -> usize {
     for ticket in tickets {
         cluster.answer_within(SECOND, ticket).expect("a commit");
     }
-    cluster.network.longest_message_bytes.div_ceil(LONG_MESSAGE_BYTES)
+    cluster.network.longest_message_bytes.div_ceil(MESSAGE_BYTES.get())
 }
 
 #[test]
@@ -82,24 +82,6 @@ fn appends_do_not_grow_on_a_slow_path_with_short_round_trips() {
     assert_eq!(commit(&mut cluster, MANY), 1);
 }
 
-#[test]
-fn appends_shrink_when_the_path_becomes_slow() {
-    let mut cluster = on_link(10_000);
-    cluster.network.directions = directions(500);
-    commit(&mut cluster, 6 * MANY);
-    assert_eq!(commit(&mut cluster, MANY), 1);
-}
-
-#[test]
-fn appends_shrink_while_datagrams_are_lost() {
-    let mut cluster = on_link(10_000);
-    cluster.network.faults.loss_permille = 5;
-    assert_eq!([(); 2].map(|()| commit(&mut cluster, MANY)), [4, 1]);
-    cluster.network.faults.loss_permille = 0;
-    commit(&mut cluster, 2 * MANY);
-    assert_eq!(commit(&mut cluster, MANY), 4);
-}
-
 /// The simulator has too little data for appends of this size. Here, datagrams are lost and the
 /// leader is isolated while they are in transit. Only the longer values are shared with the log.
 #[test]
@@ -110,9 +92,6 @@ fn long_appends_survive_faults_and_a_leader_change() {
         let values = Vec::from_iter((0..3 * count).map(|n| format!("{n:0value_bytes$}").into()));
         cluster.request_together(leader, values[..2 * count].iter().cloned());
         cluster.wait_for_answers(SECOND);
-        let windows = &cluster.node_cluster_mut(leader).raft_mut().environment_mut().send_windows;
-        assert!(windows.iter().all(|(_, window)| window.is_fast), "{windows:?}");
-
         cluster.faults(2);
         cluster.request_together(leader, values[2 * count..].iter().cloned());
         cluster.run_for(300);

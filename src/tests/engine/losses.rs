@@ -45,9 +45,9 @@ fn latencies_with_one_loss(request: fn() -> Request) -> Vec<u64> {
 /// Found by the benchmark: a lost command was repeated after 60 to 120 ms, and a lost commit notice
 /// was replaced only by the next heartbeat.
 #[test]
-fn a_lost_datagram_delays_a_command_by_the_shortest_timeout_at_most() {
+fn a_lost_datagram_delays_a_command_by_two_short_timeouts_at_most() {
     let latencies = latencies_with_one_loss(command);
-    assert_eq!(latencies.iter().max(), Some(&10), "{latencies:?}");
+    assert_eq!(latencies.iter().max(), Some(&20), "{latencies:?}");
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod fast_paths;
 mod forwarding;
 mod losses;
 mod moves;
+mod order;
 mod paths;
 mod sessions;
 mod slow_disk;
@@ -38,7 +39,6 @@ use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
 use crate::rsm::ReplicatedState;
 use crate::sim::engine_cluster::Network;
 use crate::sim::harness::{MILLISECOND, SECOND};
-use crate::transport::fragment::ProposalQueue;
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Term, Time};
 use crate::types::rng::Seed;
 use crate::types::testing::make;
@@ -396,7 +396,7 @@ fn a_change_is_answered_after_its_local_commit() {
     let results_at = |requests: &mut PendingRequests<u64>, node_cluster: &mut Cluster, now| {
         let mut results = Vec::new();
         requests.end_due(node_cluster, TimeoutCauses::default(), now);
-        requests.send(node_cluster, None, ProposalQueue::EMPTY, now);
+        requests.send(node_cluster, None, usize::MAX, now);
         requests.take_results(&mut results);
         results
     };

@@ -111,12 +111,7 @@ fn an_idle_session_is_renewed_before_it_expires() {
     let mut requests = with_session(node_cluster);
     let mut renewals = |age, millis: u64| {
         let next_index = node_cluster.raft().log().last_index().next();
-        requests.send(
-            node_cluster,
-            Some(age),
-            ProposalQueue::EMPTY,
-            now.plus(millis * MILLISECOND),
-        );
+        requests.send(node_cluster, Some(age), usize::MAX, now.plus(millis * MILLISECOND));
         let is_renewal = |payload: &Payload| {
             matches!(payload, Payload::Client(bytes)
                 if matches!(Operation::decode(bytes), Some(Operation::Renew { .. })))
@@ -154,7 +149,7 @@ fn a_command_waits_until_its_number_is_in_the_window() {
     for now in [now.plus(1_000), now.plus(2_000)] {
         let next_index = node_cluster.raft().log().last_index().next();
         requests.end_due(node_cluster, TimeoutCauses::default(), now);
-        requests.send(node_cluster, Some(0), ProposalQueue::EMPTY, now);
+        requests.send(node_cluster, Some(0), usize::MAX, now);
         assert_eq!(node_cluster.raft().log().last_index(), next_index);
     }
 }
@@ -167,7 +162,7 @@ fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
     let node_cluster = cluster.node_cluster_mut(leader);
     let mut requests = with_session(node_cluster);
     requests.add(0, Request::from("ended").within(Duration::from_secs(1)), now);
-    requests.send(node_cluster, Some(0), ProposalQueue::EMPTY, now);
+    requests.send(node_cluster, Some(0), usize::MAX, now);
     requests.end_all(&RequestError::Stopped);
     assert_eq!(requests.next_timeout_at(), Time(u64::MAX));
     requests.add(1, Request::from("new"), now);

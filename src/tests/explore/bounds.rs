@@ -24,7 +24,7 @@ pub struct Bounds {
     pub entries: u8,
     /// Number of heartbeat rounds, in addition to those that an election causes.
     pub heartbeats: u8,
-    /// How often a leader gives up its pending appends.
+    /// How often a leader concludes that its pending appends and chunks are lost.
     pub given_up: u8,
     /// Number of crashes, each with a restart.
     pub crashes: u8,

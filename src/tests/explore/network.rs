@@ -68,7 +68,7 @@ impl fmt::Debug for Packet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Envelope { cluster, from, to, message } = &self.envelope;
         let to = match *to {
-            Envelope::ANYONE => name(self.to),
+            NodeInstance::ANYONE => name(self.to),
             instance => log_name(instance.node_id),
         };
         write!(f, "{}->{to} of {cluster} {message:?}", log_name(from.node_id))

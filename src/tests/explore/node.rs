@@ -487,8 +487,7 @@ fn started(instance: NodeInstance, disk: &DiskImage, bounds: &Bounds) -> Cluster
     let config = ClusterConfig {
         failure_timeout_us: None,
         bootstrap_by_majority: bounds.bug == Bug::BootstrapsByMajority,
-        raft: RaftConfig { tail_entries: 0, ..defaults.raft },
-        append_bytes: bounds.append_bytes,
+        raft: RaftConfig { tail_entries: 0, message_bytes: bounds.append_bytes, ..defaults.raft },
         ..defaults
     };
     let saved = disk.saved(instance.node_id);

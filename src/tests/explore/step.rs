@@ -268,7 +268,7 @@ fn advance_leader(protocol: &mut Cluster, input: Input) {
         }
         Input::GiveUp => {
             for progress in leader.test_progress_mut().values_mut() {
-                progress.on_tick(Time(u64::MAX));
+                progress.on_heartbeat_reply(u64::MAX, progress.match_index(), NOW);
             }
         }
         _ => {

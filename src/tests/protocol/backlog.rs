@@ -234,7 +234,7 @@ fn a_follower_whose_disk_hangs_keeps_a_limited_backlog_in_memory() {
     let mut world = world();
     world.nodes[2].holds_writes = true;
     for _ in 0..4 {
-        load(&mut world, 30);
+        assert!(load(&mut world, 300) > 2_500);
         // The leader would keep its log for a member that it can reach.
         world.isolate(&[2]);
         world.run_for(3_100 * MS);
@@ -246,7 +246,8 @@ fn a_follower_whose_disk_hangs_keeps_a_limited_backlog_in_memory() {
     let installs = writes.clone().filter(|record| record.install.is_some()).count();
     let entries: usize = writes.map(|record| record.entries.len()).sum();
     assert_eq!(installs, 1, "snapshots that wait for the disk");
-    assert!(entries < 4 * LIMIT.entries as usize + 200, "{entries} entries wait for the disk");
+    // The limit of 1,024 appends applies before and after the snapshot.
+    assert!(entries < 5_000, "{entries} entries wait for the disk");
     world.nodes[2].holds_writes = false;
     world.run_until(3_000 * MS, "c to catch up", World::is_settled);
 }

@@ -161,7 +161,9 @@ fn challenged_in(world: &mut World, node_index: usize, duration_us: u64) -> Vec<
     world.sent = Some(Vec::new());
     world.run_for(duration_us);
     let sent = world.sent.iter().flatten().filter(|flight| flight.from == node_index);
-    sent.filter(|flight| flight.envelope.to == Envelope::ANYONE).map(|flight| flight.to).collect()
+    sent.filter(|flight| flight.envelope.to == NodeInstance::ANYONE)
+        .map(|flight| flight.to)
+        .collect()
 }
 
 /// After a crash, the node could join another cluster with the same node id.
@@ -254,7 +256,8 @@ const MANY_LEARNERS: usize = 60;
 fn assert_challenge_rate(world: &mut World, voter: usize) {
     world.sent = Some(Vec::new());
     world.run_for(3_000 * MS);
-    let challenges = world.sent.iter().flatten().filter(|it| it.envelope.to == Envelope::ANYONE);
+    let challenges =
+        world.sent.iter().flatten().filter(|it| it.envelope.to == NodeInstance::ANYONE);
     let received = challenges.clone().filter(|it| it.from >= 3 && it.to == voter).count();
     let sent = challenges.filter(|it| it.from == voter && it.to >= 3).count();
     let rates = [received / 3, sent / 3];

@@ -258,7 +258,7 @@ fn fill_windows(window: usize, sync_ms: u64, windows: usize) -> (World, usize) {
     let command = "x".repeat(window / 16);
     world.step(leader, |protocol, _| {
         protocol.raft_mut().environment_mut().send_windows =
-            vec![(follower, SendWindow::new(window))];
+            vec![(follower, SendWindow { room: window, is_idle: true })];
     });
     for _ in 0..windows * 16 {
         assert!(world.propose(leader, &command));
@@ -281,14 +281,14 @@ fn a_follower_receives_one_send_window_per_sync_or_heartbeat() {
 
 /// The leader neither fills the memory of the follower, nor sends the same entries again.
 #[test]
-fn at_most_4_mib_wait_for_the_disk_of_a_follower() {
-    let (mut world, follower) = fill_windows(1 << 20, 1_000, 6);
+fn at_most_8_mib_wait_for_the_disk_of_a_follower() {
+    let (mut world, follower) = fill_windows(1 << 20, 1_000, 12);
     world.nodes[follower].holds_writes = true;
     world.run_for(300 * MS);
     world.sent = Some(Vec::new());
     world.run_for(700 * MS);
     let protocol = world.protocol(follower);
-    assert_eq!(protocol.raft().log().last_index().0 - protocol.raft().writes().durable().0, 4 * 16);
+    assert_eq!(protocol.raft().log().last_index().0 - protocol.raft().writes().durable().0, 8 * 16);
     let mut sent = world.sent.iter().flatten().filter_map(|it| it.envelope.message.raft());
     assert!(!sent.any(|message| matches!(message, RaftMessage::AppendEntries(_))));
 }

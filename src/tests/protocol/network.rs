@@ -74,7 +74,7 @@ impl World {
         let from = NodeInstance { node_id: NodeId(1 << 40 | number), boot_id: BootId(number) };
         let hello = Hello { name: name.to_string(), is_uninitialized: true, ..Hello::default() };
         let message = Message::Hello(hello);
-        let envelope = Envelope { cluster: ClusterId(0), from, to: Envelope::ANYONE, message };
+        let envelope = Envelope { cluster: ClusterId(0), from, to: NodeInstance::ANYONE, message };
         self.step(to, |protocol, now| protocol.receive(envelope, now)).expect("the node runs")
     }
 }

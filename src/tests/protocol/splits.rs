@@ -24,7 +24,7 @@ fn split_from(world: &World) -> Vec<String> {
 fn receive_from_stranger(world: &mut World, message: &Message, count: usize) {
     for _ in 0..count {
         let from = NodeInstance { node_id: NodeId(1 << 40), boot_id: BootId(1) };
-        let (to, message) = (Envelope::ANYONE, message.clone());
+        let (to, message) = (NodeInstance::ANYONE, message.clone());
         let envelope = Envelope { cluster: ClusterId(5), from, to, message };
         let result = world.step(0, |protocol, now| protocol.receive(envelope, now));
         assert!(matches!(result, Some(Err(_))), "{result:?}");

@@ -193,14 +193,16 @@ fn assert_excluded(mut world: World, warnings: [&[&str]; 2]) {
 #[test]
 fn nodes_without_a_common_protocol_version_ignore_each_other() {
     let mut world = World::new(Plan { by_majority: true, ..Plan::voters(3) });
-    world.nodes[2].versions.protocol = VersionRange { oldest: 9, newest: 10 };
+    world.nodes[2].versions.protocol = VersionRange { oldest: 10, newest: 11 };
     assert_excluded(
         world,
         [
-            &["ignores c, because it supports the protocol versions 9 to 10, and this node 8"],
             &[
-                "ignores a, because it supports the protocol versions 8, and this node 9 to 10",
-                "ignores b, because it supports the protocol versions 8, and this node 9 to 10",
+                "ignores c, because it supports the protocol versions 10 to 11, and this node 8 to 9",
+            ],
+            &[
+                "ignores a, because it supports the protocol versions 8 to 9, and this node 10 to 11",
+                "ignores b, because it supports the protocol versions 8 to 9, and this node 10 to 11",
             ],
         ],
     );
@@ -214,18 +216,18 @@ fn both_sides_warn_about_a_member_without_a_common_protocol_version() {
     world.run_until(10_000 * MS, "a leader", World::is_settled);
     world.run_for(5_000 * MS);
     world.crash(2);
-    world.nodes[2].versions.protocol = VersionRange { oldest: 9, newest: 10 };
+    world.nodes[2].versions.protocol = VersionRange { oldest: 10, newest: 11 };
     world.start(2);
     world.run_for(3_000 * MS);
     assert_eq!(
         world.warnings(0),
-        ["ignores c, because it supports the protocol versions 9 to 10, and this node 8"]
+        ["ignores c, because it supports the protocol versions 10 to 11, and this node 8 to 9"]
     );
     assert_eq!(
         world.warnings(2),
         [
-            "ignores a, because it supports the protocol versions 8, and this node 9 to 10",
-            "ignores b, because it supports the protocol versions 8, and this node 9 to 10",
+            "ignores a, because it supports the protocol versions 8 to 9, and this node 10 to 11",
+            "ignores b, because it supports the protocol versions 8 to 9, and this node 10 to 11",
         ]
     );
 }
@@ -236,7 +238,7 @@ fn a_member_that_becomes_incompatible_again_causes_another_warning() {
     let (mut world, leader) = World::bootstrapped(Plan::voters(3));
     let member = (leader + 1) % 3;
     let (compatible, newer) =
-        (world.nodes[member].versions.protocol, VersionRange { oldest: 9, newest: 10 });
+        (world.nodes[member].versions.protocol, VersionRange { oldest: 10, newest: 11 });
     let warnings = [newer, newer, compatible, newer].map(|protocol| {
         world.crash(member);
         world.nodes[member].versions.protocol = protocol;

@@ -216,8 +216,8 @@ impl World {
             failure_timeout_us: self.plan.failure_timeout_us,
             bootstrap_by_majority: self.plan.by_majority,
             unapplied: self.plan.unapplied,
-            append_bytes: self.plan.append_bytes,
             raft: RaftConfig {
+                message_bytes: self.plan.append_bytes,
                 tail_entries: self.plan.tail_entries,
                 heartbeat_us: heartbeat_us.unwrap_or(defaults.raft.heartbeat_us),
                 election_timeout_us: election_timeout_us

@@ -1,5 +1,6 @@
 //! Tests of the replicated state, one rule each.
 
+mod order;
 mod reference_model;
 mod sessions;
 mod snapshot;
@@ -149,8 +150,8 @@ fn expired_earlier(session: u64) -> Vec<SessionOutcome> {
     vec![SessionOutcome::Expired { session: Index(session), has_all_replies: false }]
 }
 
-fn refused(session: u64, seq: u64) -> Vec<SessionOutcome> {
-    vec![SessionOutcome::Refused { session: Index(session), seq }]
+fn refused(session: u64, seq: u64, rsm: &ReplicatedState) -> Vec<SessionOutcome> {
+    vec![SessionOutcome::Refused { session: Index(session), seq, index: rsm.applied() }]
 }
 
 fn replied(session: u64, seq: u64, index: u64, term: u64, value: Value) -> Vec<SessionOutcome> {
@@ -426,7 +427,7 @@ fn the_state_stays_within_its_limits() {
     let session = rsm.applied().0 + 1;
     step(&mut rsm, 1, &open(1));
     assert_eq!(step(&mut rsm, 1, &command(session, 511, 1)).len(), 1);
-    assert_eq!(step(&mut rsm, 1, &command(session, 512, 1)), refused(session, 512));
+    assert_eq!(step(&mut rsm, 1, &command(session, 512, 1)), refused(session, 512, &rsm));
 }
 
 #[test]

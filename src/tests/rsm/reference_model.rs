@@ -221,7 +221,11 @@ impl ReferenceModel {
         if seq - live.floor >= self.limits.window
             || (more > 0 && seq - live.floor >= share && !fits)
         {
-            return is_own.then_some(SessionOutcome::Refused { session: name, seq });
+            return is_own.then_some(SessionOutcome::Refused {
+                session: name,
+                seq,
+                index: Index(index),
+            });
         }
         let known = self.ids.iter().find(|(known, _)| Some(&known[..]) == id);
         let known = known.map(|(_, reply)| reply.clone());

@@ -51,8 +51,8 @@ fn a_command_too_far_above_the_floor_is_refused_and_can_be_repeated() {
     let mut rsm = rsm_with(instance(1), &limits);
     step(&mut rsm, 1, &open(1));
     step(&mut rsm, 1, &open(2));
-    assert_eq!(step(&mut rsm, 1, &command(1, 4, 1)), refused(1, 4));
-    assert_eq!(step(&mut rsm, 1, &command(1, u64::MAX, 1)), refused(1, u64::MAX));
+    assert_eq!(step(&mut rsm, 1, &command(1, 4, 1)), refused(1, 4, &rsm));
+    assert_eq!(step(&mut rsm, 1, &command(1, u64::MAX, 1)), refused(1, u64::MAX, &rsm));
     assert_eq!(step(&mut rsm, 1, &command(2, 4, 1)), [], "a session of another node");
     assert_eq!(newest(&rsm), None);
     assert_eq!(step(&mut rsm, 1, &command(1, 3, 1)).len(), 1);
@@ -152,5 +152,5 @@ fn a_session_gets_its_share_although_another_one_uses_all_reply_slots() {
     step(&mut rsm, 1, &command(2, 39, 1));
     assert_eq!(rsm.reply_slots(), 40);
     assert_eq!(step(&mut rsm, 1, &command(1, 9, 1)), replied(1, 9, 4, 1, json!("x")));
-    assert_eq!(step(&mut rsm, 1, &command(1, 10, 1)), refused(1, 10));
+    assert_eq!(step(&mut rsm, 1, &command(1, 10, 1)), refused(1, 10, &rsm));
 }

@@ -21,13 +21,14 @@ use crate::sim::testing::{
 };
 use crate::sim::world::versions;
 use crate::sim::{
-    Faults, NO_PANIC, SimRng, Simulation, apply_checker, clients, conditions, detector_checks,
-    disk, nemesis,
+    Faults, NO_PANIC, SimRng, Simulation, apply_checker, call_order, clients, conditions,
+    detector_checks, disk, nemesis,
 };
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, Term, Time};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::Payload;
+use crate::types::operation::{Operation, encode_command};
 
 /// A bug, the scenario in which it has an effect, and the property that must detect it.
 struct Case {
@@ -80,6 +81,7 @@ fn each_property_detects_its_bug() {
     let sim_properties = [
         &clients::ACKNOWLEDGED_KEPT,
         &clients::AGE_IS_A_LIMIT,
+        &call_order::CALL_ORDER,
         &clients::ENDS_ONCE,
         &clients::LINEARIZABLE,
         &clients::REAL_TIME_ORDER,
@@ -273,6 +275,20 @@ fn with_local_queries(simulation: Simulation) -> Simulation {
     simulation
 }
 
+/// Forwarded commands overtake each other, and do not name their predecessors.
+fn reverses_commands(mut message: Message) -> Option<Message> {
+    if let Message::Propose(propose) = &mut message {
+        propose.operations.reverse();
+        for bytes in &mut propose.operations {
+            if let Some(Operation::Command(old)) = Operation::decode(bytes) {
+                let buf = old.to_buf(bytes);
+                *bytes = encode_command(buf, old.id, old.session, old.seq, old.floor, None);
+            }
+        }
+    }
+    Some(message)
+}
+
 /// Voters ignore how up to date the candidate's log is.
 fn claims_newest_log(message: Message) -> Option<Message> {
     let (last_log_term, last_log_index) = (Term(1 << 40), Index(1 << 40));
@@ -338,6 +354,7 @@ fn message_cases() -> Vec<Case> {
         case(&durability::DURABLE_FIRST, with_disks, || {
             output_bug(|output| change_sent_messages(output, acknowledges_one_more))
         }),
+        case(&call_order::CALL_ORDER, with_cells, || SimBug::IncomingMessage(reverses_commands)),
         case(&nemesis::HEALS, unchanged, || SimBug::IncomingMessage(drops_acknowledgements)),
         case(&nemesis::minority_down::MAJORITY_SUFFICES, unchanged, || {
             SimBug::IncomingMessage(drops_later_pre_votes)

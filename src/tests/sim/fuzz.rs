@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::sim::fuzz::{cluster, config, decoder, engine, message_gen, message_of, reassembler};
-use crate::transport::fragment::{KIND_FRAGMENT, KIND_FRAGMENT_ACK};
+use crate::transport::channel::{KIND_FRAGMENT_8, KIND_FRAGMENT_ACK};
 use crate::transport::frame::{FrameWriter, Header};
 use crate::types::encoding::DecodeError;
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
@@ -81,9 +81,9 @@ fn part_of(rng: &mut Rng) -> Vec<u8> {
         // An entry that contains its term, although the term may have to be omitted.
         3 => return vec![7, 7, 1, 1, 1, 1, 1, 4, 6 + below(rng, 2) as u8],
         4 => {
-            let kind = [KIND_FRAGMENT, KIND_FRAGMENT_ACK][below(rng, 2)];
+            let kind = [KIND_FRAGMENT_8, KIND_FRAGMENT_ACK][below(rng, 2)];
             let mut part = vec![kind, 1, 0xac, 0x02, 0xac, 0x02, 0];
-            if kind == KIND_FRAGMENT {
+            if kind == KIND_FRAGMENT_8 {
                 part.resize(7 + 300, 0x5a);
             } else {
                 part.truncate(1 + 3 + below(rng, 4));
@@ -128,10 +128,10 @@ fn decoders_accept_only_one_encoding() {
     });
 }
 
-/// Pitfall wrong-reassembly: reordered fragments, and forged ones with other message ids, do not
-/// change the messages that are reassembled.
+/// Pitfall wrong-reassembly: lost, repeated and reordered fragments do not change the messages, and
+/// forged ones do not fill the memory.
 #[test]
-fn forged_fragments_do_not_change_messages() {
+fn the_channel_delivers_its_messages_in_order_and_within_its_limits() {
     run_target(1_500, reassembler, |rng| random(rng, 400));
 }
 

@@ -63,7 +63,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 
-use crate::cluster::wire::message::Envelope;
 use crate::types::ids::NodeInstance;
 use crate::types::keyring::{Keyring, Secret};
 
@@ -198,7 +197,7 @@ impl Sealed {
         let Header { from, to, .. } = header;
         // Reject datagrams for other receivers without decrypting them. Datagrams of this node only
         // come back if they are replayed.
-        if to.node_id != self.own.node_id && to != Envelope::ANYONE {
+        if to.node_id != self.own.node_id && to != NodeInstance::ANYONE {
             return Err(DecodeError::Addressee);
         }
         let known = self.senders.get_mut(&(from, source));
@@ -437,7 +436,7 @@ mod tests {
         let in_clear = sealed(&mut unsealed, instance(3), instance(2), b"x");
         assert_eq!(opened(&mut b, &in_clear), Err(DecodeError::Integrity));
         let mut next = seal_of(NodeInstance { boot_id: BootId(7), ..instance(1) }, &[FIRST]);
-        let to_all = sealed(&mut a, instance(1), Envelope::ANYONE, b"x");
+        let to_all = sealed(&mut a, instance(1), NodeInstance::ANYONE, b"x");
         for seal in [&mut a, &mut next] {
             assert_eq!(
                 opened(seal, &to_all),

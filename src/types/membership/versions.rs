@@ -17,11 +17,18 @@
 
 use std::fmt;
 
-/// The protocol version of this build. Later builds will also support version 8, but no older one.
-pub const PROTOCOL_VERSION: u8 = 8;
-/// The highest feature level of this build. Level 2 adds the operations 5 to 9 (`operation`), version
+/// The newest protocol version of this build. Version 9 delivers the messages of a link in order.
+pub const PROTOCOL_VERSION: u8 = 9;
+/// The version of release 0.1.0. A node also uses it if it does not know the receiver's versions.
+pub const OLDEST_PROTOCOL_VERSION: u8 = 8;
+/// The highest feature level of this build. Level 2 adds the operations 5 to 10 (`operation`), version
 /// 8 of the replicated state (`rsm::snapshot`) and states in MessagePack (`encoding::state`).
 pub const FEATURE_LEVEL: u32 = 2;
+
+/// Returns whether this build can decode the messages of a protocol version.
+pub fn is_supported(protocol_version: u8) -> bool {
+    (OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&protocol_version)
+}
 
 /// The versions from `oldest` to `newest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -57,9 +64,9 @@ pub struct SupportedVersions {
 impl Default for SupportedVersions {
     /// Returns the versions of this build.
     fn default() -> SupportedVersions {
-        let protocol = u32::from(PROTOCOL_VERSION);
+        let (oldest, newest) = (OLDEST_PROTOCOL_VERSION.into(), PROTOCOL_VERSION.into());
         SupportedVersions {
-            protocol: VersionRange { oldest: protocol, newest: protocol },
+            protocol: VersionRange { oldest, newest },
             features: VersionRange { oldest: 1, newest: FEATURE_LEVEL },
             program: 0,
         }
@@ -67,6 +74,12 @@ impl Default for SupportedVersions {
 }
 
 impl SupportedVersions {
+    /// Returns the protocol version for messages to a node with these versions, if they are known.
+    pub fn protocol_with(self, other: Option<SupportedVersions>) -> u8 {
+        let common = other.map_or(0, |other| other.protocol.newest.min(self.protocol.newest));
+        common.clamp(OLDEST_PROTOCOL_VERSION.into(), PROTOCOL_VERSION.into()) as u8
+    }
+
     /// Returns the highest versions that a cluster with this node can use.
     pub fn highest(self) -> ClusterVersions {
         ClusterVersions { features: self.features.newest, program: self.program }

@@ -173,7 +173,7 @@ mod tests {
         ]
         .concat();
         let mut expected = hello();
-        expected.versions.features.newest = 1;
+        (expected.versions.protocol.newest, expected.versions.features.newest) = (8, 1);
         assert_eq!(decoded(&bytes), Ok(expected));
         let named = Hello { cluster_name: Some("x".to_string()), ..hello() };
         assert_eq!(decoded(&encoded(&named)), Ok(named));

@@ -69,10 +69,11 @@ use crate::types::encoding::entry::{
     MAX_RESERVED_COUNT, put_address, put_entries, put_membership, put_name, take_address,
     take_entries, take_membership, take_name, take_operation, take_term,
 };
-use crate::types::encoding::reader::{MAX_VARINT_BYTES, Reader, put_bytes, put_varint};
+use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::types::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
 use crate::types::ids::{Index, NodeId};
 use crate::types::membership::ConfChange;
+use crate::types::membership::versions::is_supported;
 
 use super::message::{
     Bootstrapped, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
@@ -84,8 +85,6 @@ use super::message::{
 /// bounds the memory for a long message of empty entries, which take 1 byte each in the message and
 /// 40 bytes in memory.
 pub const MAX_ENTRIES: usize = 65_536;
-/// Maximum length of an `AppendEntries` message without its entries.
-pub const MAX_APPEND_BYTES: usize = 1 + 6 * MAX_VARINT_BYTES;
 
 pub const KIND_HELLO: u8 = 1;
 const KIND_BOOTSTRAPPED: u8 = 2;
@@ -238,6 +237,13 @@ fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
         }
         RaftMessage::TimeoutNow(request) => put_numbers(KIND_TIMEOUT_NOW, [request.term.0], out),
     }
+}
+
+/// Checks that this build can decode a message that has this protocol version. A `Hello` is the same
+/// in all versions, so that any two nodes can find out which ones they have in common.
+pub fn check_version(message: &[u8], version: u8) -> Result<(), DecodeError> {
+    let is_known = is_supported(version) || message.first() == Some(&KIND_HELLO);
+    is_known.then_some(()).ok_or(DecodeError::Version)
 }
 
 /// Decodes a message from a buffer that will be reused. Client data is copied, once per message.
@@ -656,7 +662,7 @@ mod tests {
             match message {
                 Message::Raft(RaftMessage::AppendEntries(append)) => {
                     let entries: usize = append.entries.iter().map(entry_len).sum();
-                    prop_assert!(length <= MAX_APPEND_BYTES + entries);
+                    prop_assert!(length <= 1 + 6 * varint_len(u64::MAX) + entries);
                 }
                 Message::Propose(propose) => {
                     let operation_len = |operation: &Bytes| {

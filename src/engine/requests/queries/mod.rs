@@ -80,6 +80,8 @@ pub(super) struct ExpiredQuery<T> {
 pub(super) enum WaitsFor {
     Leader,
     StateMachine,
+    /// It must see earlier commands, which have not ended.
+    Commands,
     /// The function of a condition has returned no answer.
     Condition,
 }
@@ -99,6 +101,8 @@ pub(crate) struct Queries<T> {
     /// No query has an earlier deadline, except for those in `conditions`. The field is
     /// recalculated only after this time has passed.
     first_deadline: Time,
+    /// Queries that wait until this number of commands has ended, and whether they are local.
+    after_commands: VecDeque<(u64, bool, PendingQuery<T>)>,
     queued: Vec<PendingQuery<T>>,
     /// Sorted by id.
     in_flight: Vec<ReadIndexRequest<T>>,
@@ -132,6 +136,7 @@ impl<T> Queries<T> {
         Queries {
             max_retry_interval_us,
             first_deadline: Time(u64::MAX),
+            after_commands: VecDeque::new(),
             queued: Vec::new(),
             in_flight: Vec::new(),
             last_read_id: 0,
@@ -158,6 +163,34 @@ impl<T> Queries<T> {
         self.first_deadline = self.first_deadline.min(deadline.at);
         let queries = if is_local { &mut self.local } else { &mut self.queued };
         queries.push(PendingRequest::new(ticket, deadline, query));
+    }
+
+    /// Like `add`, for a query that starts when the first `commands` of this node have ended.
+    pub(super) fn add_after(
+        &mut self,
+        commands: u64,
+        ticket: T,
+        deadline: Deadline,
+        query: StateQuery,
+        is_local: bool,
+    ) {
+        self.first_deadline = self.first_deadline.min(deadline.at);
+        let query = PendingRequest::new(ticket, deadline, query);
+        self.after_commands.push_back((commands, is_local, query));
+    }
+
+    /// Starts the queries that have waited for at most `ended_commands`. Returns whether there were
+    /// any.
+    pub(super) fn release(&mut self, ended_commands: impl FnOnce() -> u64) -> bool {
+        if self.after_commands.is_empty() {
+            return false;
+        }
+        let ended = ended_commands();
+        let count = self.after_commands.partition_point(|(commands, ..)| *commands <= ended);
+        for (_, is_local, query) in self.after_commands.drain(..count) {
+            if is_local { &mut self.local } else { &mut self.queued }.push(query);
+        }
+        count > 0
     }
 
     pub(super) fn on_leader_change(&mut self) {
@@ -188,7 +221,7 @@ impl<T> Queries<T> {
 
     /// Returns when to repeat the last request, if any is in flight.
     pub(super) fn retry_at(&self) -> Option<Time> {
-        self.delivery.due_at().filter(|_| !self.in_flight.is_empty())
+        (!self.in_flight.is_empty()).then(|| self.delivery.due_at())
     }
 
     /// Returns the time before the first repetition of a request, in microseconds.
@@ -373,6 +406,14 @@ impl<T> Queries<T> {
         remove_expired(&mut self.local, WaitsFor::StateMachine);
         self.in_flight.retain_mut(|request| remove_expired(&mut request.queries, WaitsFor::Leader));
         self.confirmed.retain_mut(|(_, queries)| remove_expired(queries, WaitsFor::StateMachine));
+        for (commands, is_local, query) in std::mem::take(&mut self.after_commands) {
+            if query.deadline.at <= now {
+                expired.push(ApplyingQuery::new(query, None).expire(WaitsFor::Commands));
+            } else {
+                first_deadline = first_deadline.min(query.deadline.at);
+                self.after_commands.push_back((commands, is_local, query));
+            }
+        }
         for (number, query) in std::mem::take(&mut self.applying) {
             if query.deadline.at <= now {
                 expired.push(query.expire(WaitsFor::StateMachine));
@@ -397,6 +438,7 @@ impl<T> Queries<T> {
         let confirmed = self.confirmed.drain(..).flat_map(|(_, queries)| queries);
         let waiting = self.queued.drain(..).chain(in_flight).chain(confirmed);
         let waiting = waiting.chain(self.local.drain(..));
+        let waiting = waiting.chain(self.after_commands.drain(..).map(|(.., query)| query));
         let applying = self.applying.drain(..).map(|(_, query)| query);
         let applying = applying.chain(self.conditions.take_all());
         waiting.map(|query| query.ticket).chain(applying.map(|query| query.ticket))

@@ -111,6 +111,8 @@ fn long_values_are_committed_quickly_if_groups_are_dropped() {
 fn dropped_groups_are_found_on_a_long_path_with_random_losses() {
     let (mut cluster, leader) = start();
     cluster.network.datagrams.faults.set_delay(50 * MILLISECOND, 52 * MILLISECOND);
+    // The shortest round trip of the earlier route expires.
+    cluster.run_for(10 * SECOND);
     (cluster.network.drops_groups, cluster.network.loss_permille) = (true, 10);
     commit(&mut cluster, leader, 200_000, 5 * SECOND);
     assert!(!warnings(&cluster).is_empty());

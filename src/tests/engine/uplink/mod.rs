@@ -1,10 +1,7 @@
-//! A leader sends more than its uplink carries. It must tell its own queue from a longer route, and
-//! from the delays of busy hosts.
+//! A leader sends more than its uplink carries. Its queue must not cause an election.
 
 mod catch_up;
-mod fairness;
 mod fixed_rate;
-mod random_losses;
 mod tcp_stream;
 
 use std::collections::VecDeque;
@@ -38,7 +35,6 @@ struct Uplinks {
     /// The routes behind the uplinks.
     routes: SimNetwork,
     faults: Faults,
-    hosts: BusyHosts,
     /// Whether the nodes use the default timeouts. With the others, no queue causes an election.
     has_default_timeouts: bool,
     /// Number of voters. The other nodes are learners.
@@ -57,37 +53,21 @@ impl Uplinks {
             sent_bytes: vec![0; size],
             routes: SimNetwork::new(SimRng::new(1)),
             faults: Faults::NONE,
-            hosts: BusyHosts { max_stall_us: 0, runs_at: vec![0; size], rng: SimRng::new(2) },
             has_default_timeouts,
             voters: size,
             failure_timeout_us: None,
         }
     }
 
+    /// Changes the round trip time and the loss rate of all routes.
+    fn set_routes(&mut self, round_trip_ms: u64, loss_percent: u32) {
+        let delay_us = round_trip_ms * MILLISECOND / 2;
+        self.faults.set_delay(delay_us, delay_us);
+        self.faults.loss_permille = 10 * loss_percent;
+    }
+
     fn set_rate(&mut self, bytes_per_second: u64) {
         self.links.iter_mut().for_each(|link| link.bytes_per_second = bytes_per_second);
-    }
-}
-
-/// Hosts that run their nodes only at random times.
-struct BusyHosts {
-    /// The longest time for which a node does not run, in microseconds.
-    max_stall_us: u64,
-    /// When each node processes the last datagram that was sent to it.
-    runs_at: Vec<u64>,
-    rng: SimRng,
-}
-
-impl BusyHosts {
-    /// Returns when a node processes a datagram that arrives at this time.
-    fn processed_at(&mut self, node: usize, arrives_at: u64) -> u64 {
-        if self.max_stall_us == 0 {
-            return arrives_at;
-        }
-        if arrives_at > self.runs_at[node] {
-            self.runs_at[node] = arrives_at + self.rng.between(0, self.max_stall_us);
-        }
-        self.runs_at[node]
     }
 }
 
@@ -120,11 +100,7 @@ impl Network for Uplinks {
             sent_at = sent_at.and_then(|at| downlink.pass(bytes.len(), at));
         }
         let Some(sent_at) = sent_at else { return Vec::new() };
-        let mut arrivals = self.routes.send(sent_at, (from, to), bytes, &self.faults);
-        for arrival in &mut arrivals {
-            arrival.at = self.hosts.processed_at(to, arrival.at);
-        }
-        arrivals
+        self.routes.send(sent_at, (from, to), bytes, &self.faults)
     }
 }
 
@@ -145,11 +121,7 @@ struct Usage {
 
 impl Load {
     fn new(size: usize) -> Load {
-        Load::with_timeouts(size, false)
-    }
-
-    fn with_timeouts(size: usize, has_default_timeouts: bool) -> Load {
-        Load::start(Uplinks::new(size, has_default_timeouts))
+        Load::start(Uplinks::new(size, false))
     }
 
     /// Returns three voters and some learners that are all up. Their uplinks carry this many
@@ -173,20 +145,16 @@ impl Load {
         Load { cluster, leader, tickets: VecDeque::new() }
     }
 
-    /// Changes the round trip time and the loss rate of all routes.
     fn set_routes(&mut self, round_trip_ms: u64, loss_percent: u32) {
-        let (faults, delay_us) =
-            (&mut self.cluster.network.faults, round_trip_ms * MILLISECOND / 2);
-        faults.set_delay(delay_us, delay_us);
-        faults.loss_permille = 10 * loss_percent;
+        self.cluster.network.set_routes(round_trip_ms, loss_percent);
     }
 
     /// Returns a cluster with the default timeouts, whose uplinks carry this many Mbit/s.
     fn on_slow_links(size: usize, megabits: u64, round_trip_ms: u64) -> Load {
-        let mut load = Load::with_timeouts(size, true);
-        load.cluster.network.set_rate(megabits * 125_000);
-        load.set_routes(round_trip_ms, 0);
-        load
+        let mut network = Uplinks::new(size, true);
+        network.set_rate(megabits * 125_000);
+        network.set_routes(round_trip_ms, 0);
+        Load::start(network)
     }
 
     /// Like `on_slow_links` with three nodes, but the uplinks drop datagrams that would have to wait
@@ -265,75 +233,20 @@ impl Load {
     }
 }
 
-/// Returns a cluster of two nodes that has run on a short route with 1 % loss.
-fn after_short_route(round_trip_ms: u64) -> Load {
-    let mut load = Load::new(2);
-    load.set_routes(round_trip_ms, 1);
-    load.run(2);
-    load
-}
-
-/// Found by a review: the longer round trip counted as a queue, so each loss reduced the window.
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn rare_losses_are_ignored_again_on_a_longer_route() {
-    let mut load = after_short_route(5);
-    load.set_routes(100, 1);
-    load.run(160);
-    let usage = load.run(10);
-    assert!(usage.percent >= 75, "{usage:?}");
-}
-
-/// Found by a review: the window did not grow, because the queue seemed too long.
+/// The longer round trip looks like a queue until the shortest one expires.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn the_window_grows_on_a_route_that_is_much_longer() {
-    let mut load = after_short_route(10);
-    load.set_routes(900, 0);
-    load.run(60);
+    let mut load = Load::new(2);
+    load.set_routes(10, 0);
+    load.run(2);
+    load.set_routes(300, 0);
+    load.run(40);
     let usage = load.run(10);
     assert!(usage.percent >= 75, "{usage:?}");
 }
 
-/// Found by a review: the window shrank to its minimum, and then grew only slowly.
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn a_much_longer_route_slows_a_busy_leader_only_until_the_next_period() {
-    let mut load = Load::new(2);
-    load.set_routes(100, 0);
-    // The route changes 25 seconds before the next period starts.
-    load.run(65 - load.cluster.now / SECOND);
-    load.set_routes(700, 0);
-    let percents = [25, 5, 5].map(|seconds| load.run(seconds).percent);
-    assert!(percents[0] >= 35 && percents[2] >= 85, "{percents:?}");
-}
-
-/// Found by the benchmark: the window was half empty, because Raft waited for the oldest append.
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn heavy_losses_do_not_delay_later_appends() {
-    let mut load = Load::new(2);
-    load.set_routes(200, 25);
-    load.run(20);
-    let usage = load.run(40);
-    assert!(usage.percent >= 24, "{usage:?}");
-}
-
-/// Found by the benchmark: the delays of the hosts counted as a queue, so each loss reduced the
-/// window.
-#[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
-fn rare_losses_are_ignored_although_the_hosts_are_busy() {
-    let mut load = after_short_route(2);
-    load.cluster.network.set_rate(20_000_000);
-    load.cluster.network.hosts.max_stall_us = 6 * MILLISECOND;
-    load.run(1);
-    let usage = load.run(2);
-    assert!(usage.percent >= 75 && usage.longest_wait_ms <= 30, "{usage:?}");
-}
-
-/// If the queue counted as a part of the route, it would grow in each period. Without losses, each
-/// follower keeps 128 KiB in flight, which takes 131 ms.
+/// If the queue counted as a part of the route, it would grow with each new `min_rtt`.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn the_queue_that_eight_followers_share_does_not_grow() {

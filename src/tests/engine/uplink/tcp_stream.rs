@@ -16,7 +16,6 @@ pub(super) struct TcpStream {
     /// When a loss last reduced the window. `None` during slow start.
     reduced_at: Option<u64>,
     in_flight: VecDeque<Segment>,
-    pub(super) arrived_bytes: usize,
 }
 
 struct Segment {
@@ -29,8 +28,7 @@ struct Segment {
 impl TcpStream {
     pub(super) fn start(route_us: u64, link: &mut Bottleneck, now: u64) -> TcpStream {
         let in_flight = VecDeque::new();
-        let mut stream =
-            TcpStream { route_us, window: 10.0, reduced_at: None, in_flight, arrived_bytes: 0 };
+        let mut stream = TcpStream { route_us, window: 10.0, reduced_at: None, in_flight };
         stream.fill_window(link, now);
         stream
     }
@@ -39,7 +37,6 @@ impl TcpStream {
     pub(super) fn run_until(&mut self, link: &mut Bottleneck, now: u64) {
         while let Some(segment) = self.in_flight.pop_front_if(|it| it.answered_at <= now) {
             if !segment.is_lost {
-                self.arrived_bytes += SEGMENT_BYTES;
                 self.window += if self.reduced_at.is_some() { 1.0 / self.window } else { 1.0 };
             } else if Some(segment.sent_at) > self.reduced_at {
                 self.window = (self.window / 2.0).max(2.0);

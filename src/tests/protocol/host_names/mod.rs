@@ -144,7 +144,7 @@ fn an_incompatible_node_is_notified_at_its_new_address() {
     world.run_for(5_000 * MS);
     world.crash(2);
     move_nodes(&mut world, &[2]);
-    world.nodes[2].versions.protocol = VersionRange { oldest: 9, newest: 10 };
+    world.nodes[2].versions.protocol = VersionRange { oldest: 10, newest: 11 };
     world.start(2);
     world.run_for(10_000 * MS);
     assert_eq!(world.warnings(2).len(), 2);
@@ -396,20 +396,6 @@ fn a_cluster_that_has_moved_recovers_soon_after_the_name_service() {
     assert!(world.leader().is_none());
     publish(&mut world, &[0, 1, 2]);
     world.run_until(6_000 * MS, "a leader", World::is_settled);
-}
-
-#[test]
-fn the_size_of_appends_follows_a_node_that_moves_while_it_runs() {
-    let mut world = settled(Plan::voters(3));
-    let leader = world.leader().expect("a leader");
-    let moved = (leader + 1) % 3;
-    move_nodes(&mut world, &[moved]);
-    let address = world.lookup(&world.address_of(moved))[0];
-    world.step(leader, |protocol, _| protocol.set_append_bytes(address, Some(500)));
-    let node_id = world.nodes[moved].node_id;
-    world.run_until(20_000 * MS, "the limit of the new address", |world| {
-        world.protocol(leader).raft().environment().append_bytes.get(&node_id) == Some(&500)
-    });
 }
 
 /// The bootstrap waits only 0.3 s for the learners, which may remember another cluster.

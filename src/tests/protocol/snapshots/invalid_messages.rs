@@ -45,8 +45,8 @@ fn outcome(rng: &mut Rng) -> AppendOutcome {
 }
 
 /// Returns a random reply to a leader in this term. It is usually invalid.
-fn answer(rng: &mut Rng, term: Term) -> RaftMessage {
-    let seq = number(rng);
+fn answer(rng: &mut Rng, term: Term, last_seq: u64) -> RaftMessage {
+    let seq = if rng.between(0, 3) == 0 { last_seq } else { number(rng) };
     match rng.between(0, 2) {
         0 => {
             RaftMessage::AppendEntriesReply(AppendEntriesReply { term, seq, outcome: outcome(rng) })
@@ -86,14 +86,19 @@ fn a_leader_without_a_snapshot_never_sends_one() {
         for seed in 0..300 {
             let mut rng = Rng::new(seed);
             let mut protocol = world.protocol(leader).clone();
-            let (mut now, mut ready) = (world.now, Ready::default());
+            let (mut now, mut ready, mut last_seq) = (world.now, Ready::default(), 0);
             for _ in 0..50 {
                 let follower = (leader + rng.between(1, 2) as usize) % 3;
-                let message = answer(&mut rng, protocol.raft().term());
+                let message = answer(&mut rng, protocol.raft().term(), last_seq);
                 let _ = protocol.receive(world.envelope(follower, leader, message), Time(now));
                 now += rng.between(0, 30_000);
                 protocol.tick(Time(now));
                 protocol.flush(Time(now), &mut ready);
+                for message in ready.messages.iter().filter_map(|it| it.envelope.message.raft()) {
+                    if let RaftMessage::Heartbeat(heartbeat) = message {
+                        last_seq = heartbeat.seq;
+                    }
+                }
                 let sends = sends_snapshots(&ready);
                 assert!(!sends || protocol.raft().log().base_index() > Index(0), "seed {seed}");
                 sent += u64::from(sends);

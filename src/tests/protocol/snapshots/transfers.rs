@@ -229,7 +229,7 @@ fn the_log_is_not_kept_for_a_silent_member() {
     assert!(world.compact(0));
     assert_eq!(bounds(&world, 0), (11, 11));
     assert!(!world.warnings(0).iter().any(|text| text.contains("starts over")), "c is only silent");
-    assert!(!world.progress(0, 2).is_receiving_snapshot(), "the first snapshot is of no use now");
+    assert_ne!(world.progress(0, 2).needed_after(), Some(Index(9)), "this snapshot is of no use");
     world.network.restore_all_links();
     world.run_until(2_000 * MS, "a snapshot", World::is_settled);
 }

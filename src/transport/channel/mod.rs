@@ -1,24 +1,27 @@
-//! Transfers messages that are longer than a datagram, and all forwarded commands.
+//! The ordered channel: delivers messages of any length in the order in which they were sent.
 //!
-//! Raft repeats a lost message as a whole. That does not work for a message of a thousand
-//! datagrams: if the network loses 1% of the datagrams, almost no transmission arrives complete.
-//! Long messages are therefore sent in fragments. The receiver acknowledges them, and only lost
-//! fragments are sent again. On a path that loses datagrams, `parity` often saves this round trip.
+//! A message is sent in fragments. The receiver acknowledges them, and only lost fragments are sent
+//! again (`recovery`). The congestion control decides when (`congestion`).
+//!
+//! The channel loses messages if the sender cancels them, if nothing arrives for `TIMEOUT_US`, or
+//! if the peer moves to another address. The later ones still arrive in order. A message can arrive
+//! twice if its acknowledgement is lost at such a time, or when the path gets a smaller limit.
 //!
 //! ```text
-//!   fragment          1 kind 0x40, n message id, n order, n total bytes, n fragment bytes,
-//!                     n index, then the data up to the end of the part
+//!   fragment          1 kind 0x46, n message id, n message id - oldest id, n order, n total bytes,
+//!                     n fragment bytes, n index, then the data up to the end of the part
+//!     in version 8    1 kind 0x40, then the same without the oldest id
 //!   acknowledgement   1 kind 0x41, n message id, n number, n newest order, n prefix,
 //!                     then 0 to 256 bytes of bitmap up to the end of the part
 //! ```
 //!
 //! `n` is a varint. Each fragment and each acknowledgement is one part of a datagram (`frame`).
-//! Message ids increase, but not always by one. All fragments of a message contain `fragment bytes`
-//! bytes, except for the last one, which contains the rest. The number of fragments and the
-//! position of each one therefore follow from any fragment.
+//! The ids of the queued messages are consecutive, and the *oldest id* is the first of them. The
+//! receiver skips all earlier ones. All fragments of a message contain `fragment bytes` bytes,
+//! except for the last one, which contains the rest.
 //!
 //! `order` counts the transmissions of all fragments. An acknowledgement contains the highest
-//! `order` of the fragments of this message that have arrived. If it is lower than the `order` of
+//! `order` of the fragments that have caused it. If it is lower than the `order` of
 //! the last transmission of an acknowledged fragment, an earlier transmission has arrived.
 //!
 //! An acknowledgement describes everything that the receiver has of the message: the first `prefix`
@@ -30,36 +33,37 @@
 //! may contain fewer fragments than an older one, because a receiver that runs out of space drops
 //! incomplete messages.
 //!
-//! `FragmentSender` sends and `FragmentReceiver` receives. Each pair serves one instance of a peer.
-//! Both limit the number, total length and age of their messages, whatever the peer sends.
+//! `sender` and `receiver` each serve one instance of a peer. Both limit the number, total length
+//! and age of their messages, whatever the peer sends.
 
-mod arrival_order;
-pub mod parity;
-pub(crate) mod queue_room;
-pub(crate) mod queued_message;
-pub(crate) mod receiver;
+mod receiver;
+mod recovery;
 mod sender;
-mod silence;
 
-pub use queue_room::{ProposalQueue, QueueRoom};
-pub use queued_message::QueuedKind;
-pub use receiver::FragmentReceiver;
-pub use sender::FragmentSender;
+pub use self::receiver::ChannelReceiver;
+pub use self::sender::{ChannelSender, QueueState};
 
+use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::limit::Limit;
 
-use crate::types::encoding::DecodeError;
-
-/// Kind byte of a fragment. Messages have smaller kind bytes.
-pub const KIND_FRAGMENT: u8 = 0x40;
+/// The first protocol version whose fragments contain the oldest id.
+pub const ORDERED_SINCE_VERSION: u8 = 9;
+/// Kind byte of a fragment.
+pub const KIND_FRAGMENT: u8 = 0x46;
+/// Kind byte of a fragment of version 8. Messages have smaller kind bytes.
+pub const KIND_FRAGMENT_8: u8 = 0x40;
 /// Kind byte of an acknowledgement of fragments.
 pub const KIND_FRAGMENT_ACK: u8 = 0x41;
 
-/// Maximum number of bytes of long messages that are queued for one node, and also of those
+/// Maximum number of bytes of messages that are queued for one node, and also of those
 /// received from it. There is room for two values of the maximum length that a config allows. This
 /// is a constant, so that nodes with different configs can communicate.
 pub const MAX_LONG_BYTES: usize = 2 * ((16 << 20) + 4096);
+/// Maximum number of messages that are queued for one node, and also of those received from it.
+pub const MAX_MESSAGES: usize = 2_048;
+/// Messages are dropped if no new fragment arrives within this time, in microseconds.
+pub const TIMEOUT_US: u64 = 10_000_000;
 /// Minimum length of a fragment, except for the last one of a message. It keeps the overhead per
 /// fragment small.
 pub const MIN_FRAGMENT_BYTES: usize = 256;
@@ -74,6 +78,8 @@ pub(crate) const MAX_AHEAD: Limit<u64> = Limit::new(8 * MAX_BITMAP_BYTES as u64,
 pub struct Fragment<'a> {
     /// The message that this fragment belongs to.
     pub id: u64,
+    /// The oldest message that the sender still has, at most `id`. `None` in version 8.
+    pub oldest: Option<u64>,
     /// Number of this transmission among those of all fragments, from 1 on.
     pub order: u64,
     /// Length of the complete message in bytes, at least 1.
@@ -93,8 +99,8 @@ pub struct FragmentAck<'a> {
     pub id: u64,
     /// Number of this acknowledgement. The one with the highest number is valid.
     pub number: u64,
-    /// The highest `order` among the received fragments of the message. 0 if the receiver has
-    /// dropped the message, or repeats an acknowledgement.
+    /// The highest `order` among the fragments of the message that have just arrived. 0 if the
+    /// receiver repeats an acknowledgement.
     pub newest_order: u64,
     /// Number of fragments before the first missing one.
     pub prefix: u64,
@@ -108,19 +114,18 @@ impl FragmentAck<'_> {
         let Some(bit) = at.checked_sub(1) else { return false };
         self.following.get(bit / 8).is_some_and(|byte| byte >> (bit % 8) & 1 == 1)
     }
-
-    /// Returns the number of fragments in the bitmap that the receiver has.
-    fn following_count(&self) -> u64 {
-        self.following.iter().map(|byte| u64::from(byte.count_ones())).sum()
-    }
 }
 
 /// Appends a fragment, including its kind byte.
 #[inline]
 pub fn put_fragment(fragment: &Fragment<'_>, out: &mut Vec<u8>) {
-    out.push(KIND_FRAGMENT);
-    let Fragment { id, order, total_bytes, fragment_bytes, index, .. } = *fragment;
-    for number in [id, order, total_bytes, fragment_bytes, index] {
+    let Fragment { id, oldest, order, total_bytes, fragment_bytes, index, .. } = *fragment;
+    out.push(if oldest.is_some() { KIND_FRAGMENT } else { KIND_FRAGMENT_8 });
+    put_varint(out, id);
+    if let Some(oldest) = oldest {
+        put_varint(out, id - oldest);
+    }
+    for number in [order, total_bytes, fragment_bytes, index] {
         put_varint(out, number);
     }
     out.extend_from_slice(fragment.bytes);
@@ -130,11 +135,15 @@ pub fn put_fragment(fragment: &Fragment<'_>, out: &mut Vec<u8>) {
 #[inline(always)]
 pub fn decode_fragment(part: &[u8]) -> Result<Fragment<'_>, DecodeError> {
     let mut cursor = Reader::over(part);
-    if cursor.u8()? != KIND_FRAGMENT {
-        return Err(DecodeError::Kind);
-    }
+    let (kind, id) = (cursor.u8()?, cursor.varint()?);
+    let oldest = match kind {
+        KIND_FRAGMENT => Some(id.checked_sub(cursor.varint()?).ok_or(DecodeError::Malformed)?),
+        KIND_FRAGMENT_8 => None,
+        _ => return Err(DecodeError::Kind),
+    };
     let fragment = Fragment {
-        id: cursor.varint()?,
+        id,
+        oldest,
         order: cursor.varint()?,
         total_bytes: cursor.varint()?,
         fragment_bytes: cursor.varint()?,
