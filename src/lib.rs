@@ -127,21 +127,24 @@
 //! 2. **Linearizability.** Commands and queries are linearizable. Each command is committed at most
 //!    once. Commands with the same [`id`](Request::id) are committed once, as long as the cluster
 //!    remembers the id. It remembers at least the last 131,072 ids.
-//! 3. **Durability.** Acknowledged commands survive the loss of any minority of the voters. With
+//! 3. **Order.** The commands that one thread sends to one node are applied in the
+//!    [order of its calls](guide::requests#order). A command that ends with `Unknown` is applied in
+//!    its place or never.
+//! 4. **Durability.** Acknowledged commands survive the loss of any minority of the voters. With
 //!    `data_dir`, they also survive if all nodes are killed or lose power at the same time. A node
 //!    that lost its log joins again on its own, and [`is_voter`](Status::is_voter) returns `true`
 //!    when it can vote again. Until then, it counts as lost. If a majority of the voters have lost
 //!    their logs, the cluster stops and reports this.
-//! 4. **Membership.** Members can be added and removed while clients send requests, one change at a
+//! 5. **Membership.** Members can be added and removed while clients send requests, one change at a
 //!    time. Removed members do not disturb the others.
-//! 5. **Liveness of members.** The cluster agrees on which members are up. Every node sees the same
+//! 6. **Liveness of members.** The cluster agrees on which members are up. Every node sees the same
 //!    changes in the same order, and the log index of a change is a fencing token
 //!    ([`MemberStatus::liveness`], [`Event::MemberDown`]). A failed member is marked down after
 //!    about `failure_timeout_ms`. A member that cannot be reached for this time is marked down as
 //!    well, even if it is running.
-//! 6. **Bounded resources.** Data from the network or the disk never causes a panic, or memory
+//! 7. **Bounded resources.** Data from the network or the disk never causes a panic, or memory
 //!    usage without a limit. Snapshots limit the size of the log, in memory and on disk.
-//! 7. **Clear errors.** If a node cannot work, it reports the reason in its log and in the results
+//! 8. **Clear errors.** If a node cannot work, it reports the reason in its log and in the results
 //!    of its functions. [`inspect`] shows the contents of its files.
 //! 8. **Protected communication.** With a secret (see [`guide::security`]), nodes only accept
 //!    datagrams from nodes with the same secret, and each datagram only once. Without a secret,

@@ -255,10 +255,10 @@ impl RaftNode {
     ///
     /// # Order
     ///
-    /// Requests that are pending at the same time can be applied in any order. If the order
-    /// matters, wait for the first reply before you send the second request, or combine both into
-    /// one command. A query reflects everything that was committed before it was sent, but not
-    /// necessarily the commands that are still pending.
+    /// The commands that one thread sends to one node are applied in the order of its calls, even
+    /// if it does not wait for their replies. A query reflects everything that was committed before
+    /// it was sent. With [`Request::after_commands`], it also waits for the pending commands of its
+    /// node. The [guide](crate::guide::requests#order) has the details.
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, RequestError};
@@ -266,15 +266,9 @@ impl RaftNode {
     /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
     /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
     /// # node.start()?;
-    /// // Many at once, in any order.
-    /// let requests: Result<Vec<_>, _> = (0..100).map(|n| node.client_request(json!(n))).collect();
-    /// for pending in requests? {
-    ///     pending.wait()?;
-    /// }
-    /// // One after the other.
-    /// let first = node.client_request(json!("first"))?.wait()?;
-    /// let second = node.client_request(json!("second"))?.wait()?;
-    /// assert!(first.index < second.index);
+    /// let first = node.client_request(json!("first"))?;
+    /// let second = node.client_request(json!("second"))?;
+    /// assert!(first.wait()?.index < second.wait()?.index);
     /// // Both in the same log entry.
     /// node.client_request(json!(["first", "second"]))?.wait()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())

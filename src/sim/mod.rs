@@ -36,6 +36,7 @@
 //! - A node votes at most once per term.
 //! - A node sends no message that depends on a write which is not durable yet.
 //! - Each command is applied exactly once, with the same result on every node.
+//! - The commands of each node are applied in the order of their calls.
 //! - Acknowledged commands are committed.
 //! - Queues are bounded.
 //! - A wait for a condition ends when the condition is met.

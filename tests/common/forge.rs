@@ -35,10 +35,10 @@ pub fn write_checksum(frame: &mut [u8]) {
 
 impl FrameHeader {
     /// Returns the ids in the header of a frame, encrypted or not. Returns `None` if the frame is
-    /// too short, or does not start with the magic number and the current protocol version.
+    /// too short, or does not start with the magic number and a supported protocol version.
     pub fn of(frame: &[u8]) -> Option<FrameHeader> {
         let number = |at: usize| Some(u64::from_le_bytes(frame.get(at..at + 8)?.try_into().ok()?));
-        if frame.get(..5)? != b"KTKI\x08" {
+        if !matches!(frame.get(..5)?, b"KTKI\x08" | b"KTKI\x09") {
             return None;
         }
         Some(FrameHeader {
