@@ -1,9 +1,9 @@
 //! Determines the type of a datagram, which is shown as its color on the page.
 //!
 //! A datagram consists of a header and parts. Each part starts with the type of its message, as
-//! documented in the library's `src/transport/frame.rs` and `src/transport/codec.rs`. Encrypted
-//! datagrams and those of an unknown version have the type `Other`. The nodes of this program do
-//! not use encryption.
+//! documented in the library's `src/transport/frame.rs` and `src/cluster/wire/codec/mod.rs`.
+//! Encrypted datagrams and those of another version have the type `Other`. The nodes of this
+//! program do not use encryption.
 
 /// Groups of messages. If a datagram contains several, the first one in this order counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,9 +36,9 @@ impl Kind {
 
 const HEADER_BYTES: usize = 50;
 /// Magic number, version, and the encryption flag of an unencrypted datagram.
-const HEADER_START: [u8; 6] = *b"KTKI\x08\x00";
-/// The type of a part that contains a fragment of a message (`src/transport/fragment.rs`).
-const FRAGMENT: u8 = 0x40;
+const HEADER_START: [u8; 6] = *b"KTKI\x09\x00";
+/// The type of a part that contains a fragment of a message (`src/transport/channel/mod.rs`).
+const FRAGMENT: u8 = 0x46;
 
 /// Returns the type of a datagram.
 pub fn of(datagram: &[u8]) -> Kind {
@@ -60,8 +60,8 @@ fn message_kind(part: &[u8]) -> Option<u8> {
     if kind != FRAGMENT {
         return Some(kind);
     }
-    // The last of the five varints of a fragment is its position in the message.
-    for _ in 0..4 {
+    // The last of the six varints of a fragment is its position in the message.
+    for _ in 0..5 {
         rest = &rest[rest.iter().position(|byte| byte & 0x80 == 0)? + 1..];
     }
     rest.strip_prefix(&[0])?.first().copied()

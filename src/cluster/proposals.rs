@@ -1,10 +1,9 @@
 //! Proposals: client commands on their way into the leader's log. Other nodes forward their
 //! commands to the leader (thesis §6.2), which accepts them while its log has room.
 //!
-//! A command that is sent again has the same bytes, so
-//! the leader finds it in its log. It does not append the command again if the first copy is not
-//! committed yet, or if the sender does not have the first copy yet. Otherwise the sender has a
-//! reason: its session has refused the first copy.
+//! A command that is sent again has the same bytes, so the leader finds it in its log. It appends
+//! the command again only if the first copy stands before its predecessor, or if it is committed and
+//! the sender has it. In both cases, the session refuses the first copy.
 //!
 //! The leader searches only the end of its log. If it appends a command twice, the client's session
 //! ignores the second copy.
@@ -65,6 +64,8 @@ pub struct Proposals {
     duplicate_filter: DuplicateFilter,
     /// The session and the sequence number of each node's last command, if it was dropped.
     dropped: BTreeMap<NodeId, (Index, u64)>,
+    /// The session and the sequence number of each node's last repeated command, and its entry.
+    repeated: BTreeMap<NodeId, ((Index, u64), Index)>,
     /// The index of this leader's last entry with the cluster time, or 0.
     last_tick: Index,
 }
@@ -72,12 +73,12 @@ pub struct Proposals {
 impl Proposals {
     pub fn new(cx: &Context) -> Proposals {
         let backlog = Backlog::new(cx.config.unapplied, &cx.raft);
-        let (duplicate_filter, dropped, last_tick) = Default::default();
-        Proposals { backlog, duplicate_filter, dropped, last_tick }
+        let (duplicate_filter, dropped, repeated, last_tick) = Default::default();
+        Proposals { backlog, duplicate_filter, dropped, repeated, last_tick }
     }
 
     pub fn on_stepped_down(&mut self) {
-        (self.duplicate_filter, self.dropped, self.last_tick) = Default::default();
+        (self.duplicate_filter, self.dropped, self.repeated, self.last_tick) = Default::default();
     }
 
     /// Records that the state machine has applied the log up to `index`.
@@ -185,10 +186,15 @@ impl Proposals {
         let result = self.check_gap(from, &m).and_then(|()| {
             m.operations.into_iter().try_for_each(|command| {
                 self.check_room(cx, proposer, is_paused)?;
-                if !m.retry || !self.is_duplicate(cx, from, &command) {
-                    self.backlog.on_accepted(proposer);
-                    cx.raft.propose(Payload::Client(command))?;
-                }
+                let repeated = m.retry.then(|| operation::session_and_seq(&command)).flatten();
+                let index = match m.retry.then(|| self.find_copy(cx, from, &command)).flatten() {
+                    Some(index) => index,
+                    None => {
+                        self.backlog.on_accepted(proposer);
+                        cx.raft.propose(Payload::Client(command))?
+                    }
+                };
+                self.repeated.extend(repeated.map(|command| (from, (command, index))));
                 Ok(())
             })
         });
@@ -219,17 +225,22 @@ impl Proposals {
     /// Forgets the nodes that are not members any more.
     pub fn retain_members(&mut self, members: &Membership) {
         self.dropped.retain(|node_id, _| members.is_member(*node_id));
+        self.repeated.retain(|node_id, _| members.is_member(*node_id));
     }
 
-    /// Returns whether the log contains this command, and `from` still has to receive or commit it.
-    fn is_duplicate(&mut self, cx: &Context, from: NodeId, command: &Bytes) -> bool {
-        let Some(leader) = cx.raft.leader_state() else {
-            return false;
-        };
+    /// Returns the entry with this command, if it follows the command's predecessor, and `from`
+    /// still has to receive or commit it.
+    fn find_copy(&mut self, cx: &Context, from: NodeId, command: &Bytes) -> Option<Index> {
         let commit_index = cx.raft.commit_index();
-        let match_index = leader.progress().get(&from).map(Progress::match_index);
-        let known = match_index.map_or(commit_index, |index| index.min(commit_index));
-        self.duplicate_filter.contains(command, cx.raft.log(), commit_index, known)
+        let match_index = cx.raft.leader_state()?.progress().get(&from).map(Progress::match_index);
+        let mut after = match_index.map_or(commit_index, |index| index.min(commit_index));
+        if let Some(&((session, seq), index)) = self.repeated.get(&from)
+            && let Some(Operation::Command(command)) = Operation::decode(command)
+            && (command.session, command.previous()) == (session, Some(seq))
+        {
+            after = after.max(index);
+        }
+        self.duplicate_filter.find(command, cx.raft.log(), commit_index, after)
     }
 }
 
@@ -243,10 +254,15 @@ struct DuplicateFilter {
 }
 
 impl DuplicateFilter {
-    /// Returns whether an entry after `known` contains this command. `known` is the last committed
-    /// entry that the sender has. However many duplicates arrive, each entry is inspected only
-    /// once: duplicates are frequent when the leader is overloaded.
-    fn contains(&mut self, command: &Bytes, log: &Log, commit_index: Index, known: Index) -> bool {
+    /// Returns the entry after `after` that contains this command. However many duplicates arrive,
+    /// each entry is inspected only once: duplicates are frequent when the leader is overloaded.
+    fn find(
+        &mut self,
+        command: &Bytes,
+        log: &Log,
+        commit_index: Index,
+        after: Index,
+    ) -> Option<Index> {
         let last_index = log.last_index();
         assert!(self.last_index <= last_index, "the leader lost entries up to {}", self.last_index);
         let oldest = commit_index.min(Index(last_index.0.saturating_sub(RECENT_ENTRIES.get())));
@@ -262,9 +278,8 @@ impl DuplicateFilter {
         if self.by_checksum.len() as u64 > 2 * (last_index.0 - oldest.0) {
             self.by_checksum.retain(|_, index| *index > oldest);
         }
-        let index = self.by_checksum.get(&crc32fast::hash(command));
-        let entry = index.filter(|index| **index > known).and_then(|index| log.entry(*index));
-        entry.is_some_and(|entry| entry.payload == Payload::Client(command.clone()))
+        let index = *self.by_checksum.get(&crc32fast::hash(command)).filter(|it| **it > after)?;
+        (log.entry(index)?.payload == Payload::Client(command.clone())).then_some(index)
     }
 }
 
@@ -374,13 +389,14 @@ mod tests {
         for number in 1..=4 * RECENT_ENTRIES.get() {
             log.append(LogEntry { term: Term(1), payload: Payload::Client(command(number)) });
             let commit_index = Index(number.saturating_sub(20));
-            assert!(filter.contains(&command(number), &log, commit_index, commit_index));
+            assert!(filter.find(&command(number), &log, commit_index, commit_index).is_some());
             assert!(filter.by_checksum.len() as u64 <= 2 * RECENT_ENTRIES.get());
         }
         let last = log.last_index();
         let recent = last.0 - RECENT_ENTRIES.get() / 2;
-        let mut contains =
-            |number, log: &Log, known| filter.contains(&command(number), log, last, Index(known));
+        let mut contains = |number, log: &Log, known| {
+            filter.find(&command(number), log, last, Index(known)).is_some()
+        };
         assert!(contains(recent, &log, recent - 1));
         assert!(!contains(recent, &log, recent), "the sender has the entry");
         assert!(!contains(1, &log, 0), "the entry is too old");

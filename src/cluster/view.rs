@@ -117,6 +117,11 @@ impl Cluster {
         self.cx.raft.snapshots().incoming.as_ref().is_some_and(|receiver| receiver.id() == id)
     }
 
+    /// Returns whether the next flush reports that entries were removed from the log.
+    pub fn has_truncated(&self) -> bool {
+        self.cx.outbox.has_truncated()
+    }
+
     /// Returns whether a complete snapshot waits for the next flush that returns no write.
     pub fn has_assembled(&self) -> bool {
         self.cx.failure.is_none() && self.cx.raft.snapshots().assembled.is_some()

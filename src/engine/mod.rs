@@ -392,7 +392,11 @@ impl<T> Engine<T> {
             // finds the requests that are already in the log. Otherwise they would be sent twice. A
             // removed node that is added again hears from the leader before it learns of its
             // admission. Until then, it refuses all requests below, and must not send them.
-            if self.leader() == self.known_leader && !self.cluster.raft().is_removed() {
+            // Commands that were truncated must be sent before later ones.
+            if self.leader() == self.known_leader
+                && !self.cluster.raft().is_removed()
+                && !self.cluster.has_truncated()
+            {
                 self.drive_requests(now);
             }
             let has_new_input = self.process_ready(output, now);
@@ -466,7 +470,7 @@ impl<T> Engine<T> {
         // Without a leader, the commands wait. The same leader may return, and have them.
         let queue = self.cluster.raft().leader().map(|_| self.queue_to_leader());
         let arriving_since =
-            self.cluster.leader_address().and_then(|from| self.transport.arriving_since(from));
+            self.cluster.leader_address().and_then(|from| self.transport.arriving_since(from, now));
         self.requests.commands.requeue_late(queue, arriving_since, now)
     }
 

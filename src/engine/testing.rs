@@ -61,6 +61,10 @@ impl<T> Engine<T> {
 
 #[cfg(test)]
 impl<T> Engine<T> {
+    pub(crate) fn transport_mut(&mut self) -> &mut Transport {
+        &mut self.transport
+    }
+
     pub(crate) fn cluster_mut(&mut self) -> &mut Cluster {
         &mut self.cluster
     }

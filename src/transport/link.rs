@@ -160,8 +160,8 @@ impl Transport {
     }
 
     /// Returns when the oldest incomplete message from an address started to arrive.
-    pub fn arriving_since(&self, address: SocketAddr) -> Option<Time> {
-        self.links[self.find_link(address)?].receiver.arriving_since()
+    pub fn arriving_since(&self, address: SocketAddr, now: Time) -> Option<Time> {
+        self.links[self.find_link(address)?].receiver.arriving_since(now)
     }
 
     /// Returns the state of the ordered channel to each node.

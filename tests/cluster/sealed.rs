@@ -48,7 +48,7 @@ fn all_datagrams_are_encrypted() {
     let recording = cluster.relay().stop_recording();
     assert!(recording.len() > 20, "only {} datagrams", recording.len());
     for datagram in recording {
-        assert_eq!(&datagram.bytes[..6], b"KTKI\x08\x01");
+        assert!(matches!(&datagram.bytes[..6], b"KTKI\x08\x01" | b"KTKI\x09\x01"));
         assert!(
             !datagram.bytes.windows(12).any(|bytes| bytes == b"confidential"),
             "a datagram contains a readable value"

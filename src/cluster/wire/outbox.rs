@@ -65,6 +65,10 @@ impl Outbox {
         *lowest = Some(lowest.map_or(from, |lowest| lowest.min(from)));
     }
 
+    pub fn has_truncated(&self) -> bool {
+        self.ready.truncated.is_some()
+    }
+
     /// Drops all messages, because the node has failed.
     pub fn drop_messages(&mut self) {
         self.ready.messages.clear();

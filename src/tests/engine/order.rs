@@ -98,3 +98,34 @@ fn a_query_waits_for_earlier_commands_only_with_the_option() {
     let values = tickets.map(|ticket| cluster.answer(ticket).expect("a reply").value);
     assert_eq!(values, [json!("first"), json!("second")]);
 }
+
+/// The first copies of the newest commands are not committed yet when they are sent again. If the
+/// leader took them for duplicates, they would be the next gap.
+#[test]
+fn a_gap_closes_although_new_commands_keep_arriving() {
+    let (mut cluster, leader, follower) = with_follower(1);
+    cluster.network.faults.set_delay(MILLISECOND, MILLISECOND);
+    // The link gives up the first command.
+    cluster.network.links.cut(follower, leader);
+    cluster.command(follower, json!("lost"));
+    cluster.nodes[follower].transport_mut().cancel_all();
+    cluster.heal();
+    check_order(&mut cluster, follower, 3_000, |_, _| {});
+    let entries = cluster.node_cluster(leader).raft().log().last_index().0;
+    assert!(entries < 3_600, "{entries} entries");
+}
+
+#[test]
+fn a_truncated_command_is_sent_before_the_next_one() {
+    let (mut cluster, old) = TestCluster::with_leader(3, true, 1);
+    cluster.command(old, json!("first"));
+    cluster.wait_for_answers(SECOND);
+    cluster.isolate(old);
+    cluster.command(old, json!("truncated"));
+    let new = cluster.wait_for_leader(Some(old));
+    cluster.run_for(SECOND);
+    let before = cluster.node_cluster(new).raft().log().last_index().0;
+    let next = cluster.command(old, json!("next"));
+    cluster.heal();
+    assert_eq!(cluster.answer_within(SECOND, next).expect("a reply").index, before + 2);
+}

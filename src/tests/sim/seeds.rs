@@ -116,11 +116,11 @@ fn a_voter_may_need_the_newest_config_file_to_find_a_new_member() {
     repeat(Simulation::of_members(45_103_999));
 }
 
-/// This seed gave a false alarm. Both voters that had the bootstrap record lost their logs. The
-/// third one had voted, so the cluster had to stop, although no remaining log named its members.
+/// Both voters that have the bootstrap record lose their logs. The third one has voted, so the
+/// cluster has to stop, although no remaining log names its members.
 #[test]
 fn a_cluster_may_stop_after_all_copies_of_its_bootstrap_record_are_lost() {
-    let report = repeat(Simulation::of_members(51_105_548));
+    let report = repeat(Simulation::of_members(51_108_148));
     assert!(report.stopped && report.leaders == 0, "this is another run: {report:?}");
 }
 

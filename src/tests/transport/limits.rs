@@ -89,3 +89,26 @@ fn a_message_starts_over_if_the_receiver_has_dropped_it() {
     sender.on_ack(&ack(3, 0), Time(2_000));
     assert_eq!(poll(&mut sender, 5_000)[0], (2, 0));
 }
+
+/// No later acknowledgement shows that the probes are lost.
+#[test]
+fn lost_probes_do_not_keep_the_window_closed() {
+    let mut sender = sender_with(100_000);
+    let sent = poll(&mut sender, 0).len() as u64;
+    for attempt in 1..10 {
+        assert_eq!(poll(&mut sender, attempt * 200_000), [(1, 0)]);
+    }
+    sender.on_ack(&ack(1, sent), Time(1_900_000));
+    assert_eq!(poll(&mut sender, 1_950_000).first(), Some(&(1, sent)));
+}
+
+#[test]
+fn an_abandoned_message_does_not_count_as_arriving() {
+    let mut receiver = ChannelReceiver::default();
+    let fragment = Fragment { oldest: None, ..first_fragment(1, 1_000) };
+    assert_eq!(receiver.on_fragment(&fragment, Time(7)), Ok(None));
+    assert_eq!(
+        [100_000, SECOND].map(|now| receiver.arriving_since(Time(now))),
+        [Some(Time(7)), None]
+    );
+}

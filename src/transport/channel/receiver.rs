@@ -43,6 +43,10 @@ impl Incoming {
         self.bytes.len() == self.total_bytes && self.ahead.is_empty()
     }
 
+    fn is_arriving(&self, now: Time) -> bool {
+        now.since(self.progress_at) < MAX_PAUSE_US
+    }
+
     /// Stores a fragment, unless it is a copy or too far ahead.
     fn store(&mut self, fragment: &Fragment<'_>, now: Time) {
         let is_in_reach = (self.prefix..=self.prefix + MAX_AHEAD.get()).contains(&fragment.index);
@@ -173,10 +177,7 @@ impl ChannelReceiver {
     pub fn pop(&mut self, now: Time) -> Option<Bytes> {
         let (&id, first) = match self.next_id {
             Some(next) => self.messages.first_key_value().filter(|(id, _)| **id == next)?,
-            None => {
-                let is_arriving = |it: &Incoming| now.since(it.progress_at) < MAX_PAUSE_US;
-                self.messages.iter().find(|(_, it)| it.is_complete() || is_arriving(it))?
-            }
+            None => self.messages.iter().find(|(_, it)| it.is_complete() || it.is_arriving(now))?,
         };
         let message = first.is_complete().then(|| self.messages.remove(&id))??;
         self.reserved_bytes -= message.total_bytes;
@@ -206,9 +207,9 @@ impl ChannelReceiver {
         }
     }
 
-    /// Returns when the oldest undelivered message started to arrive.
-    pub fn arriving_since(&self) -> Option<Time> {
-        self.messages.first_key_value().map(|(_, message)| message.started_at)
+    /// Returns when the oldest message started to arrive of which fragments are still arriving.
+    pub fn arriving_since(&self, now: Time) -> Option<Time> {
+        self.messages.values().find(|it| it.is_arriving(now)).map(|message| message.started_at)
     }
 
     /// Returns whether `poll_acks` has anything to send.

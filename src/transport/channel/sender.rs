@@ -276,6 +276,9 @@ impl ChannelSender {
         });
         if self.queue.is_empty() || now >= self.progress_at.plus(TIMEOUT_US) {
             self.cancel(0);
+        } else if self.pto_at().is_none() {
+            // All that was sent has arrived. Lost probes would stay in flight and fill the window.
+            self.recovery.discard_all();
         }
     }
 
