@@ -562,9 +562,9 @@ fn files_ending(cluster: &Cluster, node_index: usize, end: &str) -> Vec<String> 
 }
 
 /// The leader restarts while it sends a large snapshot, and another node takes over. The new member
-/// still installs this snapshot, although later ones were due on all nodes in the meantime.
+/// gets the snapshot of that node, and deletes the incomplete one.
 #[test]
-fn transfer_of_a_snapshot_continues_with_another_leader() {
+fn transfer_of_a_snapshot_starts_over_with_another_leader() {
     let keys = json!({
         "snapshot_every_bytes": 100_000, "snapshot_every": 10,
         "snapshot_bytes_per_second": 1_000_000,
@@ -594,14 +594,10 @@ fn transfer_of_a_snapshot_continues_with_another_leader() {
     cluster.drop_node(leader);
     cluster.wait_leader_among((0..3).filter(|node_index| *node_index != leader));
     cluster.restart(leader);
-    let installed = until_some("the snapshot", || {
-        events.try_iter().find_map(|event| match event {
-            Event::Snapshot { index, received: true, .. } => Some(index),
-            _ => None,
-        })
+    until("the snapshot", || {
+        events.try_iter().any(|event| matches!(event, Event::Snapshot { received: true, .. }))
     });
-    // The name is `snapshot-INDEX-TERM`.
-    assert_eq!(file.split('-').nth(1).and_then(|index| index.parse().ok()), Some(installed));
+    until("the part to be deleted", || !files_ending(&cluster, added, PARTIAL).contains(&file));
     assert_eq!(state(cluster.node(added)), state(cluster.node(leader)));
 }
 

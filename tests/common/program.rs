@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
+use super::skipped::skipped;
+
 /// Returns the path of the example `node`.
 pub fn program() -> PathBuf {
     example("node")
@@ -52,18 +54,42 @@ pub fn single_test(module: &str, name: &str) -> Command {
     command
 }
 
+/// Environment variable that is set in the process of a single test.
+const OWN_PROCESS: &str = "KONTIKI_OWN_PROCESS";
+
 /// Runs the current test again in a process of its own, requires that it passes, and returns true.
 /// In that process, returns false.
 pub fn has_passed_in_own_process() -> bool {
-    const OWN_PROCESS: &str = "KONTIKI_OWN_PROCESS";
     if env::var_os(OWN_PROCESS).is_some() {
         return false;
     }
-    let mut command = Command::new(env::current_exe().expect("the path of this program"));
+    pass(Command::new(env::current_exe().expect("the path of this program")));
+    true
+}
+
+/// Like `has_passed_in_own_process`, in a new network namespace that this shell command prepares.
+/// Skips the test if the command fails.
+pub fn has_passed_in_namespace(setup: &str) -> bool {
+    if env::var_os(OWN_PROCESS).is_some() {
+        return false;
+    }
+    let in_namespace = |program: PathBuf| {
+        let mut command = Command::new("unshare");
+        command.args(["--net", "sh", "-c", &format!("{setup} && exec \"$@\""), "sh"]).arg(program);
+        command
+    };
+    match in_namespace("true".into()).output().is_ok_and(|it| it.status.success()) {
+        true => pass(in_namespace(env::current_exe().expect("the path of this program"))),
+        false => skipped(&format!("a network namespace requires root, unshare and: {setup}")),
+    }
+    true
+}
+
+/// Runs the current test with this command, and requires that it passes.
+fn pass(mut command: Command) {
     command.args(["--exact", std::thread::current().name().expect("a test"), "--nocapture"]);
     let output = command.env(OWN_PROCESS, "1").output().expect("this program runs again");
     let [result, log] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     println!("{result}{log}");
     assert!(output.status.success() && result.contains(" 1 passed"), "{}", output.status);
-    true
 }

@@ -2,7 +2,6 @@
 //! the example `node` of that release (`.ci/build-release`). Without it, both versions are this
 //! build.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -11,8 +10,7 @@ use std::{env, fs, thread};
 use serde_json::{Value, json};
 
 use crate::common::processes::{Cluster, NAMES, Node, wait_until};
-use crate::common::program::program;
-use crate::common::relay::{Faults, Relay};
+use crate::common::program::{has_passed_in_namespace, program};
 
 /// Longest time without a commit while a node is replaced. An election takes less than half a
 /// second, but the machine may be busy.
@@ -25,37 +23,10 @@ fn previous_program() -> PathBuf {
     env::var_os("KONTIKI_PREVIOUS_NODE").map_or_else(program, PathBuf::from)
 }
 
-/// Returns the config file of one node. It exists only if the nodes use a relay.
-fn own_file(cluster: &Cluster, name: &str) -> PathBuf {
-    cluster.file.with_file_name(format!("{name}.json"))
-}
-
-fn read_config(cluster: &Cluster) -> Value {
-    serde_json::from_slice(&fs::read(&cluster.file).expect("the config")).expect("JSON")
-}
-
-/// Returns a relay that loses 1 % of the datagrams, and writes the config files that use it.
-fn lossy_relay(cluster: &Cluster) -> Relay {
-    let address = |node| SocketAddr::from((cluster.address, cluster.port(node)));
-    let relay = Relay::new((0..NAMES.len()).map(address).collect(), 1);
-    relay.set_faults(Faults { loss: 1, ..Faults::default() });
-    for own in NAMES {
-        let mut config = read_config(cluster);
-        for (node, name) in NAMES.into_iter().enumerate().filter(|(_, name)| *name != own) {
-            let address = relay.address_of(node);
-            config["nodes"][name] = json!({"ip": address.ip(), "port": address.port()});
-        }
-        fs::write(own_file(cluster, own), config.to_string()).expect("a writable config");
-    }
-    relay
-}
-
 fn start(cluster: &Cluster, name: &'static str, program: &Path) -> Node {
-    let own_file = own_file(cluster, name);
-    let file = if own_file.exists() { &own_file } else { &cluster.file };
     let mut command = Command::new(program);
-    command.arg("--data").arg(cluster.data()).arg(file).arg(name);
-    Node::spawn(name, command.env("RUST_LOG", format!("debug/{VERSIONS_RISE}")))
+    command.args(cluster.arguments(name)).env("RUST_LOG", format!("debug/{VERSIONS_RISE}"));
+    Node::spawn(name, &mut command)
 }
 
 /// Commits groups of values until `is_over`. Returns their number, and the longest time that a
@@ -88,10 +59,7 @@ struct Upgrade {
 
 impl Upgrade {
     fn new(keys: Value) -> Upgrade {
-        Upgrade::of(Cluster::new(keys))
-    }
-
-    fn of(cluster: Cluster) -> Upgrade {
+        let cluster = Cluster::new(keys).durable();
         let mut nodes = NAMES.map(|name| start(&cluster, name, &previous_program()));
         nodes[0].ask(":id first \"first\"", "ok ");
         Upgrade { nodes, cluster, acknowledged: 1 }
@@ -148,7 +116,8 @@ impl Upgrade {
     /// Upgrades all nodes, and waits until the leader has raised the versions of the cluster. A new
     /// program version makes it do so even if the feature level stays the same.
     fn upgrade_and_raise_versions(&mut self) {
-        let mut config = read_config(&self.cluster);
+        let text = fs::read(&self.cluster.file).expect("the config");
+        let mut config: Value = serde_json::from_slice(&text).expect("JSON");
         config["program_version"] = json!(1);
         fs::write(&self.cluster.file, config.to_string()).expect("a writable config");
         self.replace_all(&program());
@@ -193,17 +162,23 @@ fn with_max_feature_level_all_nodes_can_return_to_the_previous_release() {
 /// Covers each mix of the two protocol versions, with a leader of each version.
 #[test]
 fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader() {
+    let loss = "iptables -A INPUT -p udp -m statistic --mode random --probability 0.01 -j DROP";
+    if has_passed_in_namespace(&format!("ip link set lo up && {loss}")) {
+        return;
+    }
     let keys = json!({"max_feature_level": 1, "datagram_bytes": 1200, "snapshot_every": 1_000_000});
-    let cluster = Cluster::new(keys);
-    let relay = lossy_relay(&cluster);
-    let mut upgrade = Upgrade::of(cluster);
+    let mut upgrade = Upgrade::new(keys);
     for program in [program(), previous_program()] {
         for replaced in 0..NAMES.len() {
             upgrade.replace(replaced, &program, |_| {});
             upgrade.commit_under_each_leader();
         }
     }
-    assert!(relay.received_count() > 2_000, "too few datagrams for several losses");
+    let rules = Command::new("iptables").args(["-xvnL", "INPUT", "1"]).output().expect("iptables");
+    let rule = String::from_utf8_lossy(&rules.stdout);
+    let lost = rule.split_whitespace().next().and_then(|packets| packets.parse::<u64>().ok());
+    assert!(lost >= Some(10), "too few packets were lost: {rule}");
+    println!("{} commands, {rule}", upgrade.acknowledged);
     upgrade.assert_nothing_is_lost();
 }
 
