@@ -44,7 +44,9 @@ use self::settings::{resolve_path, resolve_secret};
 use self::state_machine_factory::StateMachineFactory;
 
 pub(crate) use self::nodes::{address_problem, directory_problem, name_problem};
-pub(crate) use self::settings::{MAX_VALUE_BYTES, NodeSettings, SecretSource, ValidatedConfig};
+pub(crate) use self::settings::{
+    MAX_VALUE_BYTES, NodeSettings, RemoteAccess, SecretSource, ValidatedConfig,
+};
 
 /// The configuration of a cluster: the nodes, their settings, and the state machine.
 ///
@@ -712,6 +714,7 @@ impl fmt::Debug for Config {
             segmentation_offload,
             bootstrap_by_majority,
             may_bootstrap,
+            remote_clients,
         } = &self.inner.settings;
         let bootstrap = match (may_bootstrap, bootstrap_by_majority) {
             (false, _) => "never",
@@ -742,6 +745,7 @@ impl fmt::Debug for Config {
             .field("max_value_bytes", max_value_bytes)
             .field("datagram_bytes", datagram_bytes)
             .field("segmentation_offload", segmentation_offload)
+            .field("remote_clients", remote_clients)
             .field("socket_buffer_bytes", socket_buffer_bytes)
             .field("busy_poll_us", busy_poll_us)
             .field("inline_apply_ms", &(inline_apply_us / 1000))
@@ -818,6 +822,7 @@ mod tests {
                 datagram_bytes: None,
                 bootstrap_by_majority: false,
                 may_bootstrap: true,
+                remote_clients: None,
                 segmentation_offload: true,
                 compare_every_us: None,
                 accept_skipped_until: 0,

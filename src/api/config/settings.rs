@@ -67,6 +67,16 @@ pub(crate) struct ValidatedConfig {
     pub(crate) bootstrap_by_majority: bool,
     /// Whether the node may take part in the creation of a cluster.
     pub(crate) may_bootstrap: bool,
+    /// What remote clients may do. `None`: everything, but without a secret only from loopback.
+    pub(crate) remote_clients: Option<RemoteAccess>,
+}
+
+/// The requests that a node accepts from remote clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RemoteAccess {
+    All,
+    Status,
+    None,
 }
 
 impl ValidatedConfig {

@@ -19,11 +19,11 @@ use crate::types::keyring::{self, Keyring};
 use crate::types::network::{LEAST_BYTES, LOOPBACK_DATAGRAM};
 
 use super::nodes::{check_directories, check_nodes, name_problem};
-use super::settings::{MAX_VALUE_BYTES, SecretSource, ValidatedConfig};
+use super::settings::{MAX_VALUE_BYTES, RemoteAccess, SecretSource, ValidatedConfig};
 use super::values::{RawConfig, check_key, integer, one_of, show, type_error};
 
 /// The keys of a config.
-const KEYS: [&str; 24] = [
+const KEYS: [&str; 25] = [
     "nodes",
     "cluster",
     "program_version",
@@ -48,6 +48,7 @@ const KEYS: [&str; 24] = [
     "busy_poll_us",
     "inline_apply_ms",
     "bootstrap",
+    "remote_clients",
 ];
 
 /// The deprecated name of the key `bootstrap`. Error messages do not offer it.
@@ -146,6 +147,7 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         segmentation_offload,
         bootstrap_by_majority: bootstrap == "majority",
         may_bootstrap: bootstrap != "never",
+        remote_clients: remote_clients(keys)?,
     })
 }
 
@@ -192,6 +194,19 @@ pub(super) fn not_an_object(what: &str, value: &Value) -> Error {
     let remedy = "write an object of keys, such as \
                   {\"nodes\": {\"node0\": {\"ip\": \"127.0.0.1\", \"port\": 5565}}}";
     type_error(what, value, remedy)
+}
+
+fn remote_clients(keys: &RawConfig) -> Result<Option<RemoteAccess>, Error> {
+    let access = match keys.get("remote_clients") {
+        None => return Ok(None),
+        Some(value) if value == "all" => RemoteAccess::All,
+        Some(value) if value == "status" => RemoteAccess::Status,
+        Some(value) if value == "none" => RemoteAccess::None,
+        Some(other) => {
+            return Err(type_error("remote_clients", other, r#"write "all", "status" or "none""#));
+        }
+    };
+    Ok(Some(access))
 }
 
 fn bootstrap(keys: &RawConfig) -> Result<&'static str, Error> {

@@ -142,6 +142,7 @@ fn check_rules(settings: &ValidatedConfig) {
         bootstrap_by_majority: _,
         may_bootstrap: _,
         segmentation_offload: _,
+        remote_clients: _,
         compare_every_us: _,
         accept_skipped_until: _,
     } = settings;
