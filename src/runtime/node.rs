@@ -134,6 +134,7 @@ impl RaftNode {
         Error: From<C::Error>,
     {
         let config: Config = config.try_into()?;
+        config.check_mistakes(name)?;
         config.check_names(name)?;
         let poll = Poll::new().map_err(io_error("create the node's poll"))?;
         let waker = Waker::new(poll.registry(), runtime::WAKER)

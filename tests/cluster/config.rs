@@ -3,8 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use kontiki::{Config, Error};
+use kontiki::{Config, Error, NodeAddress, RaftNode};
 use serde_json::{Value, json};
+
+use crate::common::captured_log::captured_log;
+use crate::common::temp_dir::TempDir;
+use crate::common::{self, ask};
 
 /// A file that is deleted on drop.
 struct TempFile(PathBuf);
@@ -190,9 +194,14 @@ fn invalid_addresses_are_rejected() {
     let at = "nodes.node1.ip";
     assert_rejected(with_node(json!({"port": 1})), at, &["missing", "\"127.0.0.1\""]);
     assert_rejected(ip(json!(5)), at, &["5 (a number)", "\"127.0.0.1\""]);
-    assert_rejected(ip(json!("localhost")), at, &["\"localhost\"", "host name as \"host\""]);
-    assert_rejected(ip(json!("")), at, &["\"\"", "not an IP address"]);
-    assert_rejected(ip(json!("127.0.0.1:55")), at, &["\"127.0.0.1:55\"", "as \"port\""]);
+    assert_rejected(ip(json!("")), at, &["\"\"", "an IP address"]);
+    for bad in ["10.0.0.l", "10.0.0.1."] {
+        assert_rejected(ip(json!(bad)), at, &["looks like an invalid IP address"]);
+    }
+    assert_rejected(ip(json!("127.0.0.1:55")), at, &["\"127.0.0.1:55\"", "differs from port 1"]);
+    for bad in ["127.0.0.1:0", "127.0.0.1:70000", "a:", "[::1]:0"] {
+        assert_rejected(ip(json!(bad)), at, &[bad, "invalid port"]);
+    }
     assert_rejected(ip(json!("fe80::1%eth0")), at, &["zone"]);
     assert_rejected(ip(json!("0.0.0.0")), at, &["\"0.0.0.0\"", "reach this node"]);
     assert_rejected(ip(json!("::")), at, &["\"::\"", "reach this node"]);
@@ -207,9 +216,9 @@ fn invalid_addresses_are_rejected() {
         &["127.0.0.1:5567", "address of node1", "different address or port"],
     );
     assert_rejected(
-        with_node(json!("127.0.0.1:5565")),
+        with_node(json!("127.0.0.1")),
         "nodes.node1",
-        &["(a string)", "\"port\": 5565"],
+        &["has no port", "\"port\": 5565"],
     );
     assert_rejected(
         with_node(json!({"ip": "127.0.0.1", "port": 1, "prot": 1})),
@@ -225,10 +234,9 @@ fn invalid_host_names_are_rejected() {
     let host = |host: Value| with_node(json!({"host": host, "port": 1}));
     let at = "nodes.node1.host";
     let long = "a.".repeat(127);
-    for bad in ["", "a b", "a..b", ".a", "ä", "node:5565", "http://node", &long, &"a".repeat(64)] {
+    for bad in ["", "a b", "a..b", ".a", "ä", "[a]", "http://node", &long, &"a".repeat(64)] {
         assert_rejected(host(json!(bad)), at, &["host name", "\"node0.example\""]);
     }
-    assert_rejected(host(json!("10.0.0.1")), at, &["is an IP address", "as \"ip\""]);
     // The system would resolve them as numbers, the first one as 192.168.1.8.
     for bad in ["192.168.001.010", "10.0.1", "0", "0X7f000001", "10.0.0.256"] {
         assert_rejected(host(json!(bad)), at, &["looks like an invalid IP address"]);
@@ -276,7 +284,7 @@ fn invalid_ports_and_roles_are_rejected() {
 #[test]
 fn invalid_timeouts_are_rejected() {
     let range = "whole number from 1 to 60000";
-    for bad in [json!(0), json!(60_001), json!(1.5), json!(-1), json!("30"), json!(null)] {
+    for bad in [json!(0), json!(60_001), json!(1.5), json!(-1), json!("30x"), json!(null)] {
         assert_rejected(
             file(json!({"heartbeat_ms": bad})),
             "heartbeat_ms",
@@ -288,7 +296,7 @@ fn invalid_timeouts_are_rejected() {
         assert_rejected(file(json!({"request_timeout_ms": bad})), "request_timeout_ms", &words);
     }
     let at = "election_timeout_ms";
-    for bad in [json!(150), json!([150]), json!([1, 2, 3]), json!(["150", 300]), json!({"a": 1})] {
+    for bad in [json!(150), json!([150]), json!([1, 2, 3]), json!(["x", 300]), json!({"a": 1})] {
         assert_rejected(file(json!({at: bad})), at, &[&bad.to_string(), "[150, 300]"]);
     }
     let election = |from: u64, to: u64| file(json!({at: [from, to]}));
@@ -308,7 +316,7 @@ fn invalid_timeouts_are_rejected() {
     assert_rejected(election(150, 600_001), at, &["exceeds 600000 ms"]);
     assert!(Config::try_from(election(60, 90)).is_ok());
     assert_rejected(
-        file(json!({"heartbeat_ms": 76})),
+        file(json!({"heartbeat_ms": 76, at: [150, 300]})),
         at,
         &["heartbeat_ms is 76", "for example [380, 760]"],
     );
@@ -326,7 +334,7 @@ fn values_out_of_range_are_rejected() {
     }
     assert!(Config::try_from(file(json!({"max_value_bytes": 16_777_216}))).is_ok());
     let range = "whole number from 512 to 60000";
-    for bad in [json!(511), json!(60_001), json!("1400"), json!(null)] {
+    for bad in [json!(511), json!(60_001), json!("1400s"), json!(null)] {
         assert_rejected(
             file(json!({"datagram_bytes": bad})),
             "datagram_bytes",
@@ -337,7 +345,7 @@ fn values_out_of_range_are_rejected() {
         assert!(Config::try_from(file(json!({"datagram_bytes": good}))).is_ok());
     }
     let (at, range) = ("snapshot_every", "whole number from 1 to 1000000000");
-    for bad in [json!(0), json!(1_000_000_001), json!(-1), json!(1.5), json!("1"), json!(null)] {
+    for bad in [json!(0), json!(1_000_000_001), json!(-1), json!(1.5), json!("1.5"), json!(null)] {
         assert_rejected(file(json!({at: bad})), at, &[&bad.to_string(), range]);
     }
     for good in [1, 1_000_000_000] {
@@ -507,12 +515,24 @@ fn duplicate_keys_are_rejected() {
 
 #[test]
 fn invalid_files_are_rejected() {
-    let broken = TempFile::new("{\n  \"nodes\": {,}\n}");
+    let broken = TempFile::new("{\n  \"nodes\": {:}\n}");
     let name = broken.0.to_str().unwrap();
     assert_error(Config::load(&broken.0), name, &["not JSON", "line 2 column", "must be JSON"]);
     for (content, words) in [
         (&b""[..], ["not JSON", "line 1 column 0"]),
-        (b"\xff\xfe{}", ["not JSON", "byte 0 is not UTF-8"]),
+        (b"{\n \xe4}", ["line 2 column 2 is not UTF-8", "save the file as UTF-8"]),
+        (b"\xff\xfe{\0}", ["not UTF-16", "save the file as UTF-8"]),
+        (b"\xff\xfe\0\xd8{\0", ["not UTF-16", "save the file as UTF-8"]),
+        (b"\xff\xfe\0\0{\0\0\0", ["UTF-32", "save the file as UTF-8"]),
+        (b"/* a\nb */ {\n/* c */ x}", ["not JSON", "line 3 column 9"]),
+        (b"// a\n{ / }", ["unexpected /", "line 2 column 3"]),
+        (b"{} /", ["unexpected /", "line 1 column 4"]),
+        (b"/* a */ {}\n /* b", ["has no end", "line 2 column 2"]),
+        (b"[1,,]", ["not JSON", "line 1 column"]),
+        (br#"{"data_dir": "C:\data"}"#, ["invalid escape", "as /"]),
+        (b"# a\ncluster = 'a'", ["TOML is not read", "Deserialize"]),
+        (b"[nodes.a]\nport = 1", ["TOML is not read", "Config::try_from"]),
+        (b"nodes:\n  a: b:1", ["YAML is not read", "Deserialize"]),
         (b"[1, 2]", ["[1,2] (an array)", "an object of keys"]),
         (b"5", ["5 (a number)", "an object of keys"]),
         (b"{} {}", ["not JSON", "trailing characters"]),
@@ -582,4 +602,254 @@ fn changed_keys_are_validated_with_the_other_keys() {
         format!("{config:?}").contains("bootstrap: \"all\""),
         "the original config was changed"
     );
+}
+
+fn load(content: impl AsRef<[u8]>) -> Result<Config, Error> {
+    Config::load(&TempFile::new(content).0)
+}
+
+/// Verifies that the result has the same settings as a config with these keys.
+#[track_caller]
+fn assert_same(result: Result<Config, Error>, keys: Value) {
+    assert_eq!(format!("{:?}", result.unwrap()), format!("{:?}", Config::try_from(keys).unwrap()));
+}
+
+/// Returns the text in each encoding that a file may have.
+fn encodings(text: &str) -> Vec<Vec<u8>> {
+    let encode = |text: &str| {
+        let utf16 = |to_bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(to_bytes).collect();
+        [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
+    };
+    [encode(text), encode(&format!("\u{feff}{text}"))].concat()
+}
+
+#[test]
+fn files_may_contain_comments_and_trailing_commas_in_each_encoding() {
+    let text = r#"# the "first" line
+    {
+        "$schema": "https://example.org/a.json", // ä
+        "_comment": ["one", "two"],
+        /* "heartbeat_ms": 1,
+           **/
+        "cluster": "a//b#c/*ä*/\",}",
+        "election_timeout_ms": ["200","400"],
+        "nodes": {
+            "//": "two nodes",
+            "_a": {"ip": "127.0.0.1", "port": 1, "_note": "old", /* b */ },
+            "b": "127.0.0.1:2", # c
+        },
+    } // the end"#;
+    let expected = json!({
+        "cluster": "a//b#c/*ä*/\",}",
+        "election_timeout_ms": [200, 400],
+        "nodes": {"_a": node(1), "b": node(2)},
+    });
+    for line_end in ["\n", "\r\n", "\r"] {
+        for bytes in encodings(&text.replace('\n', line_end)) {
+            assert_same(load(bytes), expected.clone());
+        }
+    }
+    assert_same(load(r#"{"_comment": "flat", "a": "127.0.0.1:1"}"#), json!({"a": node(1)}));
+}
+
+#[test]
+fn secret_files_may_have_each_encoding() {
+    for bytes in encodings(&format!("{}\r\n", "0123456789abcdef".repeat(4))) {
+        let secret = TempFile::new(bytes);
+        #[cfg(unix)]
+        std::fs::set_permissions(&secret.0, std::os::unix::fs::PermissionsExt::from_mode(0o600))
+            .unwrap();
+        let config = Config::local(["a"]).unwrap().with(json!({"secret_file": secret.0}));
+        RaftNode::new(config.unwrap(), "a").unwrap();
+    }
+}
+
+#[test]
+fn syntax_errors_do_not_show_secrets() {
+    let secret = "0123456789abcdef".repeat(4);
+    for text in [r#"{"secret": X}"#, r#"{"secret": "X" /}"#, "secret = 'X'", "X", r#""X""#] {
+        let error = load(text.replace('X', &secret)).unwrap_err();
+        assert!(!format!("{error:?}").contains("456789"), "{error:?}");
+    }
+}
+
+#[test]
+fn numbers_may_have_quotes_and_durations_may_have_units() {
+    for (key, written, meant) in [
+        ("heartbeat_ms", json!("50"), json!(50)),
+        ("heartbeat_ms", json!("0.05s"), json!(50)),
+        ("snapshot_every", json!(1e6), json!(1_000_000)),
+        ("max_value_bytes", json!("64"), json!(64)),
+        ("request_timeout_ms", json!("5 s"), json!(5_000)),
+        ("tick_ms", json!("1m30s"), json!(90_000)),
+        ("compare_every_ms", json!("1d 2h"), json!(93_600_000)),
+        ("busy_poll_us", json!("1ms"), json!(1_000)),
+        ("busy_poll_us", json!("20µs"), json!(20)),
+        ("election_timeout_ms", json!(["500", "1.5s"]), json!([500, 1_500])),
+        ("segmentation_offload", json!("false"), json!(false)),
+    ] {
+        assert_same(Config::try_from(file(json!({key: written}))), file(json!({key: meant})));
+    }
+    let at = "request_timeout_ms";
+    let huge = format!("{}d", u64::MAX);
+    for bad in ["", "s", ".s", "-5s", "1,5s", "1.2.3s", "5M", "1m30", "1500us", "2h", &huge] {
+        assert_rejected(file(json!({at: bad})), at, &[bad, "3600000 (milliseconds)"]);
+    }
+}
+
+#[test]
+fn default_election_timeout_follows_a_slow_heartbeat() {
+    for (heartbeat, timeout) in
+        [(75, [150, 300]), (100, [500, 1_000]), (60_000, [300_000, 600_000])]
+    {
+        let explicit = file(json!({"heartbeat_ms": heartbeat, "election_timeout_ms": timeout}));
+        assert_same(Config::try_from(file(json!({"heartbeat_ms": heartbeat}))), explicit);
+    }
+}
+
+#[test]
+fn addresses_have_the_same_meaning_in_each_notation() {
+    for (host, meant) in [
+        ("10.0.0.1", NodeAddress::from(([10, 0, 0, 1], 7))),
+        ("[::1]", NodeAddress::from(([0, 0, 0, 0, 0, 0, 0, 1], 7))),
+        ("LocalHost", NodeAddress::Host("localhost".to_string(), 7)),
+    ] {
+        let text = format!(" {host}:7 ");
+        let mut configs = vec![Config::new([("a", text.as_str())])];
+        configs.push(Config::try_from(json!({"nodes": {"a": text}})));
+        for key in ["ip", "host"] {
+            let forms = [
+                json!({key: format!("{host} "), "port": 7}),
+                json!({key: text}),
+                json!({key: text, "port": "7"}),
+            ];
+            configs.extend(forms.map(|node| Config::try_from(json!({"nodes": {"a": node}}))));
+        }
+        for config in configs {
+            assert_eq!(config.unwrap().address("a"), Some(&meant));
+        }
+    }
+    let named_host = Config::try_from(json!({"nodes": {"host": "a:1"}})).unwrap();
+    assert_eq!((named_host.address("host"), named_host.address("a")), (Some(&"a:1".into()), None));
+}
+
+#[test]
+fn a_misspelled_key_nodes_is_named_in_the_error() {
+    assert_rejected(json!({"Nodes": nodes(1)}), "Nodes", &["did you mean nodes?"]);
+    assert_rejected(json!({"NODES": {"a": "a:1"}, "tick_ms": 10}), "NODES", &["mean nodes?"]);
+    assert_rejected(json!({"servers": nodes(2)}), "servers", &["the keys are nodes"]);
+    assert!(Config::try_from(json!({"Nodes": node(1)})).is_ok());
+}
+
+#[test]
+fn paths_with_variables_or_outer_spaces_are_rejected() {
+    for key in ["data_dir", "secret_file"] {
+        for (bad, why) in [
+            ("$HOME/a", "not expanded"),
+            ("/a/b-${NAME}", "not expanded"),
+            ("$(NAME)", "not expanded"),
+            (r"%APPDATA%\a", "not expanded"),
+            ("{{ dir }}/a", "not expanded"),
+            ("~user/a", "home directory"),
+            (" /a", "starts with a space"),
+            ("/a\u{a0}", "ends with a space"),
+            ("C:\temp", "control character"),
+        ] {
+            assert_rejected(file(json!({key: bad})), key, &[why]);
+            let config = Config::try_from(file(json!({}))).unwrap();
+            assert_error(config.with(json!({key: bad})), key, &[why]);
+        }
+        for good in [r"\\host\c$\a", "5$", "100%", "a%20b%20c", "%C3%A4", "a~"] {
+            assert!(Config::try_from(file(json!({key: good}))).is_ok(), "{good}");
+        }
+    }
+}
+
+fn has_warning(words: &[&str]) -> bool {
+    let matches = |line: &str| words.iter().all(|word| line.contains(word));
+    captured_log().iter().any(|(level, line)| *level == log::Level::Warn && matches(line))
+}
+
+#[test]
+fn a_node_with_data_under_a_rejected_path_starts_with_a_warning() {
+    captured_log();
+    let folder = TempDir::new();
+    let (plain, literal) = (folder.path().join("plain"), folder.path().join("${STATE}"));
+    let config = Config::new([("literal", common::address())]).unwrap();
+    assert_error(config.clone().data_dir(&literal), "data_dir", &["not expanded"]);
+    assert!(!literal.exists());
+    let commit = |dir: &Path| {
+        let node = RaftNode::new(config.clone().data_dir(dir).unwrap(), "literal").unwrap();
+        node.start().unwrap();
+        ask(&node, json!(1)).index
+    };
+    let first = commit(&plain);
+    std::fs::rename(&plain, &literal).unwrap();
+    assert!(commit(&literal) > first);
+    assert!(has_warning(&["literal", "data_dir", "already in use"]));
+}
+
+#[test]
+fn names_with_outer_spaces_are_rejected_unless_a_node_has_data() {
+    captured_log();
+    let folder = TempDir::new();
+    let address = common::address();
+    let config = |other: &str| {
+        let config = Config::new([("spaced", address), (other, common::address())]).unwrap();
+        config.data_dir(folder.path()).unwrap()
+    };
+    for (bad, why) in [("b ", "ends with a space"), (" b", "starts with a space")] {
+        for name in ["spaced", "b", bad] {
+            let result = RaftNode::new(config(bad), name).map(|_| config("b"));
+            assert_error(result, &format!("nodes.{bad:?}"), &[why]);
+        }
+    }
+    drop(RaftNode::new(config("b"), "spaced").unwrap());
+    RaftNode::new(config("b "), "spaced").unwrap();
+    assert!(has_warning(&["spaced", "ends with a space", "already in use"]));
+}
+
+#[test]
+fn the_key_listen_sets_the_local_address_unless_the_program_sets_one() {
+    let [public, of_key, of_program] = [(); 3].map(|()| common::address());
+    let config = |listen: String| {
+        Config::try_from(json!({"a": {"ip": public.to_string(), "listen": listen}})).unwrap()
+    };
+    for (config, expected) in [
+        (config(of_key.to_string()), of_key),
+        (config(public.ip().to_string()), public),
+        (config(of_key.to_string()).listen_at("a", of_program), of_program),
+    ] {
+        let _node = RaftNode::new(config, "a").unwrap();
+        for address in [public, of_key, of_program] {
+            assert_eq!(std::net::UdpSocket::bind(address).is_err(), address == expected);
+        }
+    }
+    let listen = |listen: Value| with_node(json!({"ip": "127.0.0.1:1", "listen": listen}));
+    let at = "nodes.node1.listen";
+    for bad in [json!("localhost:1"), json!("0.0.0.0:0"), json!(1), json!(null)] {
+        assert_rejected(listen(bad), at, &["\"0.0.0.0:5565\""]);
+    }
+    assert_rejected(listen(json!("[::1]:1")), at, &["mixture of IPv4 and IPv6"]);
+}
+
+#[test]
+fn a_config_can_be_part_of_the_config_of_a_program() {
+    #[derive(Debug, serde::Deserialize)]
+    struct Settings {
+        raft: Config,
+    }
+    let parse = |keys: &str| serde_json::from_str::<Settings>(&format!(r#"{{"raft": {keys}}}"#));
+    let config = parse(r#"{"nodes": {"a": "a:1"}, "data_dir": "data"}"#).unwrap().raft;
+    assert_eq!(config.node_dir("a"), Some(std::env::current_dir().unwrap().join("data/a")));
+    assert_eq!(config.node_dir("b"), None);
+    assert_eq!(parse(r#"{"a": "a:1"}"#).unwrap().raft.node_dir("a"), None);
+    for (bad, why) in [
+        (r#"{"nodes": {"a": "a:1", "a": "a:2"}}"#, "nodes.a: is listed twice"),
+        (r#"{"nodes": {"a": "a:1"}, "data_dir": null}"#, "data_dir: null"),
+        (&format!("{:?}", "0123456789abcdef".repeat(4)), "(not shown)"),
+    ] {
+        let error = parse(bad).unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
+    }
 }

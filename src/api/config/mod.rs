@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! file ──► parse ─────────────────┐
-//! serde_json::Value ──────────────┼─► keys ──► validate ──► ValidatedConfig
+//! serde_json::Value, Deserialize ─┼─► keys ──► validate ──► ValidatedConfig
 //! Config::new(names, addresses) ──┘    ▲
 //! Config::with(changed keys) ──────────┘
 //! ```
@@ -12,11 +12,15 @@
 //! again. Clones share their settings until one of them is changed. The event bus is never copied,
 //! so that a channel receives the events of all nodes whose configs have the same origin.
 
+mod deserialize;
+mod mistakes;
 mod nodes;
+mod numbers;
 mod parse;
 mod secret_file;
 mod settings;
 mod state_machine_factory;
+mod text;
 mod validate;
 mod values;
 
@@ -29,12 +33,15 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use crossbeam_channel::Receiver;
+use log::Level;
 use parking_lot::Mutex;
+use serde_core::de::{self, Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
 use crate::api::entry::Entry;
 use crate::api::error::{BoxError, Error, RequestError};
 use crate::api::event::{Event, EventBus};
+use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::IntoStateMachine;
 use crate::types::keyring::Keyring;
@@ -74,6 +81,7 @@ pub(crate) use self::settings::{
 ///
 /// A map of names to nodes, without the key `nodes`, is also valid. This is the format of
 /// raft-lite. All settings then have their default values. Unknown and duplicate keys are errors.
+/// [`guide::configuration`](crate::guide::configuration#syntax) describes comments and durations.
 ///
 /// # Nodes
 ///
@@ -100,6 +108,9 @@ pub(crate) use self::settings::{
 /// resolved. A relative path in a `serde_json::Value` ([`Config::try_from`], [`Config::with`]) is
 /// relative to the current directory at the time of this call. Creating a config does not create a
 /// directory, and `data_dir` does not have to exist.
+///
+/// Variables and `~` are not expanded. A path that contains a variable, or starts or ends with a
+/// space, is an error unless it already contains data.
 ///
 /// With `data_dir`, the names of the nodes are also names of directories: they must not contain `/`
 /// or `\`, start with a dot, or differ only in upper and lower case. On Windows, they must not
@@ -219,9 +230,9 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Config`] if the path is empty, contains a zero byte or is not valid UTF-8,
-    /// or if the names of the nodes cannot be [names of directories](Config#paths). Returns
-    /// [`Error::Io`] if the path is relative and there is no current directory.
+    /// Returns [`Error::Config`] if the path is empty, contains a zero byte or a variable, or is
+    /// not valid UTF-8, or if the names of the nodes cannot be [names of directories](Config#paths).
+    /// Returns [`Error::Io`] if the path is relative and there is no current directory.
     ///
     /// ```
     /// # use kontiki::Config;
@@ -358,7 +369,7 @@ impl Config {
         for alternative in new_keys.keys().filter_map(|key| validate::alternative_key(key)) {
             keys.remove(alternative);
         }
-        keys.extend(new_keys);
+        keys.extend(new_keys.clone());
         let mut settings = validate::validate(&keys)?;
         settings.data_dir = match replaces_data_dir {
             true => resolve_path(settings.data_dir, current_dir())?,
@@ -368,6 +379,7 @@ impl Config {
             true => resolve_secret(settings.secret, current_dir())?,
             false => self.inner.settings.secret.clone(),
         };
+        mistakes::check_paths(&new_keys, &settings)?;
         let inner = Arc::make_mut(&mut self.inner);
         inner.settings = settings;
         inner.keys = keys;
@@ -377,6 +389,31 @@ impl Config {
     /// Returns the names of the nodes in alphabetical order. See [`Config`] for an example.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.inner.settings.nodes.iter().map(|node| node.name.as_str())
+    }
+
+    /// Returns the address at which the other nodes reach the node `name`, or `None` if the config
+    /// has no such node. The [members](Config#nodes) of a running cluster may differ from the config.
+    ///
+    /// ```
+    /// let config = kontiki::Config::new([("node0", "node0.example:5565")])?;
+    /// assert_eq!(config.address("node0"), Some(&"node0.example:5565".into()));
+    /// # Ok::<(), kontiki::Error>(())
+    /// ```
+    pub fn address(&self, name: &str) -> Option<&NodeAddress> {
+        self.inner.settings.node(name).ok().map(|node| &node.address)
+    }
+
+    /// Returns the absolute path of the directory of the node `name`, which does not have to exist.
+    /// Returns `None` without `data_dir`, or if the config has no such node.
+    ///
+    /// ```
+    /// let config = kontiki::Config::local(["node0"])?.data_dir("data")?;
+    /// assert!(config.node_dir("node0").is_some_and(|dir| dir.ends_with("data/node0")));
+    /// # Ok::<(), kontiki::Error>(())
+    /// ```
+    pub fn node_dir(&self, name: &str) -> Option<PathBuf> {
+        let node = self.inner.settings.node(name).ok()?;
+        Some(self.inner.settings.data_dir.as_ref()?.join(&node.name))
     }
 
     /// Sets the function that creates the state machine of a node. Its argument is the name of the
@@ -469,8 +506,8 @@ impl Config {
     }
 
     /// Sets the local address of the node `name`, if it differs from the address at which the other
-    /// nodes reach it. This is necessary for containers with port mappings. Other clones of this
-    /// config are not changed.
+    /// nodes reach it. This is necessary for containers with port mappings. It takes precedence over
+    /// the key `listen` of the node. Other clones of this config are not changed.
     ///
     /// [`RaftNode::new`] returns an error if there is no node with this name, or if the address and
     /// those of the nodes are a mixture of IPv4 and IPv6. `[::]` can be combined with both.
@@ -508,8 +545,20 @@ impl Config {
         nodes::check_name_exists(name, nodes, "nodes")?;
         self.inner.listen.iter().try_for_each(|(name, address)| {
             nodes::check_name_exists(name, nodes, "listen_at")?;
-            nodes::check_listen_address(*address, nodes)
+            nodes::check_listen_address(*address, nodes, "listen_at")
         })
+    }
+
+    /// Returns an error if the name of a node is a mistake and is not in use. Otherwise logs a
+    /// warning of the node `name` for each mistake in a path or a name.
+    ///
+    /// Names cannot be checked earlier, because a program may set `data_dir` after the nodes.
+    pub(crate) fn check_mistakes(&self, name: &str) -> Result<(), Error> {
+        mistakes::check_node_names(&self.inner.settings)?;
+        for warning in mistakes::warnings(&self.inner.keys, &self.inner.settings) {
+            program_log::write(Level::Warn, name, format_args!("{warning}"), Fields::default());
+        }
+        Ok(())
     }
 
     /// Returns the validated settings.
@@ -541,7 +590,7 @@ impl Config {
 
     /// Returns the local address of a node, if it differs from its address in the config.
     pub(crate) fn listen_address(&self, name: &str) -> Option<SocketAddr> {
-        self.inner.listen.get(name).copied()
+        self.inner.listen.get(name).copied().or_else(|| self.inner.settings.node(name).ok()?.listen)
     }
 
     /// Returns whether the program has set a function that creates a state machine.
@@ -621,6 +670,7 @@ impl Config {
         let mut settings = validate::validate(&keys)?;
         settings.data_dir = resolve_path(settings.data_dir, base_dir)?;
         settings.secret = resolve_secret(settings.secret, base_dir)?;
+        mistakes::check_paths(&keys, &settings)?;
         let inner = SharedConfig {
             keys,
             settings,
@@ -666,6 +716,28 @@ impl TryFrom<&Value> for Config {
 
     fn try_from(keys: &Value) -> Result<Config, Error> {
         keys.clone().try_into()
+    }
+}
+
+/// Reads the keys of a config file from a part of the program's own config. Any self-describing
+/// format works, such as JSON, TOML or YAML. Relative paths are relative to the current directory.
+///
+/// ```
+/// #[derive(serde::Deserialize)]
+/// struct Settings {
+///     http_port: u16,
+///     raft: kontiki::Config,
+/// }
+///
+/// let text = r#"{"http_port": 8080, "raft": {"nodes": {"node0": "127.0.0.1:5565"}}}"#;
+/// let settings: Settings = serde_json::from_str(text)?;
+/// assert_eq!((settings.http_port, settings.raft.names().count()), (8080, 1));
+/// # Ok::<(), serde_json::Error>(())
+/// ```
+impl<'de> Deserialize<'de> for Config {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Config, D::Error> {
+        let config = deserialize::read_keys(deserializer)?.and_then(Config::try_from);
+        config.map_err(|error| de::Error::custom(format_args!("{error:#}")))
     }
 }
 
@@ -796,6 +868,7 @@ mod tests {
         let node = |name: &str, port| NodeSettings {
             name: name.into(),
             address: ([127, 0, 0, 1], port).into(),
+            listen: None,
             voter: true,
         };
         assert_eq!(

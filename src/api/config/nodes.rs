@@ -7,22 +7,28 @@ use serde_json::Value;
 
 use crate::api::error::Error;
 use crate::types::encoding::entry::{MAX_HOST_BYTES, MAX_NAME_BYTES};
-use crate::types::membership::address::NodeAddress;
+use crate::types::membership::address::{NodeAddress, parse_ip};
 use crate::types::membership::{MAX_MEMBERS, MAX_VOTERS};
 use crate::types::network::AddressFamilies;
 
+use super::numbers::whole_number;
 use super::settings::NodeSettings;
 use super::values::{
-    RawConfig, check_key, did_you_mean, join_names, one_of, path, quoted, show, type_error,
+    RawConfig, check_key, did_you_mean, is_comment_key, join_names, one_of, path, quoted, show,
+    type_error,
 };
 
-const NODE_KEYS: [&str; 4] = ["ip", "host", "port", "role"];
+const NODE_KEYS: [&str; 5] = ["ip", "host", "port", "role", "listen"];
 const NODE_REMEDY: &str = "write a node such as {\"ip\": \"127.0.0.1\", \"port\": 5565}";
+const ADDRESS_REMEDY: &str = "write an IP address such as \"127.0.0.1\" or \"::1\", or a host name such as \"node0.example\"";
+const IPV4_REMEDY: &str = "write four numbers from 0 to 255, without leading zeros";
+const ZONE_PROBLEM: &str = "has a zone, which is only valid on one machine";
 
 /// Validates the nodes and sorts them by name. `prefix` is the part of their key paths before the
 /// name: `nodes.` or nothing.
 pub(super) fn check_nodes(nodes: &RawConfig, prefix: &str) -> Result<Vec<NodeSettings>, Error> {
     let nodes_key = "nodes";
+    let nodes: Vec<_> = nodes.iter().filter(|(name, node)| !is_comment(name, node)).collect();
     if nodes.is_empty() {
         return Err(Error::config(nodes_key, "there are no nodes", NODE_REMEDY));
     }
@@ -36,6 +42,11 @@ pub(super) fn check_nodes(nodes: &RawConfig, prefix: &str) -> Result<Vec<NodeSet
     }
     valid_nodes.sort_by(|a, b| a.name.cmp(&b.name));
     check_addresses(&valid_nodes, prefix)?;
+    for node in &valid_nodes {
+        if let Some(listen) = node.listen {
+            check_listen_address(listen, &valid_nodes, &path(prefix, &node.name, "listen"))?;
+        }
+    }
     let voters = valid_nodes.iter().filter(|node| node.voter).count();
     if voters == 0 {
         return Err(Error::config(
@@ -54,34 +65,128 @@ pub(super) fn check_nodes(nodes: &RawConfig, prefix: &str) -> Result<Vec<NodeSet
     Ok(valid_nodes)
 }
 
+/// Returns whether this entry in a map of nodes is a comment. The name of a node may also start with
+/// `_` or `#`, so the value decides.
+pub(super) fn is_comment(name: &str, value: &Value) -> bool {
+    let is_node = value.is_object() || is_address(value) && !name.contains("comment");
+    is_comment_key(name) && !is_node
+}
+
+/// Returns whether the value is a valid address with a port, such as `"10.0.0.1:5565"`.
+pub(super) fn is_address(value: &Value) -> bool {
+    value.as_str().is_some_and(|text| address_problem(&text.into()).is_none())
+}
+
 fn check_node(prefix: &str, name: &str, node: &Value) -> Result<NodeSettings, Error> {
     let key_path = |key: &str| path(prefix, name, key);
     if let Some(problem) = name_problem(name) {
         let remedy = format!("use printable characters, 1 to {MAX_NAME_BYTES} bytes");
         return Err(Error::config(key_path(""), problem, remedy));
     }
-    let Value::Object(keys) = node else {
-        return Err(type_error(&key_path(""), node, NODE_REMEDY));
+    let keys = match node {
+        Value::Object(keys) => keys,
+        Value::String(text) => {
+            let address = check_address(&key_path(""), text)?;
+            if address.port() == 0 {
+                let problem = format!("{} has no port", show(node));
+                let remedy =
+                    format!("write an address such as \"127.0.0.1:5565\", or {NODE_REMEDY}");
+                return Err(Error::config(key_path(""), problem, remedy));
+            }
+            return Ok(NodeSettings { name: name.to_string(), address, listen: None, voter: true });
+        }
+        _ => return Err(type_error(&key_path(""), node, NODE_REMEDY)),
     };
     for key in keys.keys() {
         check_key(key, &format!("{}.", key_path("")), &NODE_KEYS)?;
     }
-    let host = check_host(&key_path("host"), keys.get("host"))?;
-    if host.is_some() && keys.contains_key("ip") {
-        let remedy = "write either the IP address or the host name";
-        return Err(Error::config(key_path("host"), "cannot be combined with ip", remedy));
-    }
-    let ip = match &host {
-        Some(_) => None,
-        None => Some(check_ip(&key_path("ip"), keys.get("ip"))?),
-    };
-    let port = check_port(&key_path("port"), keys.get("port"))?;
+    let address = address_in(keys, key_path)?;
     let role = one_of(keys.get("role"), &key_path("role"), ["voter", "learner"])?;
-    let address = match (ip, host) {
-        (Some(ip), _) => (ip, port).into(),
-        (None, host) => NodeAddress::Host(host.unwrap_or_default(), port),
+    let listen = keys.get("listen").map(|it| check_listen(&key_path("listen"), it, address.port()));
+    let listen = listen.transpose()?;
+    Ok(NodeSettings { name: name.to_string(), address, listen, voter: role == "voter" })
+}
+
+/// Returns the address in the keys `ip` or `host`, and `port`.
+fn address_in(keys: &RawConfig, key_path: impl Fn(&str) -> String) -> Result<NodeAddress, Error> {
+    let (key, value) = match (keys.get("ip"), keys.get("host")) {
+        (Some(ip), None) => ("ip", ip),
+        (None, Some(host)) => ("host", host),
+        (None, None) => return Err(Error::config(key_path("ip"), "is missing", ADDRESS_REMEDY)),
+        (Some(_), Some(_)) => {
+            let remedy = "write either the IP address or the host name";
+            return Err(Error::config(key_path("host"), "cannot be combined with ip", remedy));
+        }
     };
-    Ok(NodeSettings { name: name.to_string(), address, voter: role == "voter" })
+    let Value::String(text) = value else {
+        return Err(type_error(&key_path(key), value, ADDRESS_REMEDY));
+    };
+    let address = check_address(&key_path(key), text)?;
+    if key == "ip" && matches!(&address, NodeAddress::Host(name, _) if is_mistyped_ip(name)) {
+        let problem = format!("{} looks like an invalid IP address", show(value));
+        return Err(Error::config(key_path(key), problem, IPV4_REMEDY));
+    }
+    if address.port() != 0 && !keys.contains_key("port") {
+        return Ok(address);
+    }
+    let port = check_port(&key_path("port"), keys.get("port"))?;
+    if address.port() != 0 && address.port() != port {
+        let problem = format!("{} contains a port that differs from port {port}", show(value));
+        let remedy = "write the port only once, in the address or as \"port\"";
+        return Err(Error::config(key_path(key), problem, remedy));
+    }
+    Ok(match address {
+        NodeAddress::Ip(address) => (address.ip(), port).into(),
+        NodeAddress::Host(name, _) => NodeAddress::Host(name, port),
+    })
+}
+
+/// Validates an IP address or a host name, with or without a port. Without one, the port is 0.
+fn check_address(key_path: &str, text: &str) -> Result<NodeAddress, Error> {
+    let address = parse_ip(text).map_or_else(|| text.into(), |ip| NodeAddress::from((ip, 0)));
+    let after_colon = text.trim().rsplit_once(':').map(|(_, port)| port);
+    let has_invalid_port = address.port() == 0
+        && parse_ip(text).is_none()
+        && after_colon.is_some_and(|port| port.bytes().all(|byte| byte.is_ascii_digit()));
+    let problem = match &address {
+        _ if text.contains('%') && text.contains("::") => {
+            Some((ZONE_PROBLEM, "use an address that is valid on all nodes"))
+        }
+        _ if has_invalid_port => Some(("has an invalid port", "write a port from 1 to 65535")),
+        NodeAddress::Ip(SocketAddr::V6(v6)) if v6.scope_id() != 0 => {
+            Some((ZONE_PROBLEM, "use an address that is valid on all nodes"))
+        }
+        NodeAddress::Ip(address) if address.ip().is_unspecified() => {
+            let remedy = "write the address at which other nodes reach this node, and the local \
+                          address as \"listen\"";
+            ip_problem(address.ip()).map(|problem| (problem, remedy))
+        }
+        NodeAddress::Ip(address) => ip_problem(address.ip()).map(|it| (it, ADDRESS_REMEDY)),
+        NodeAddress::Host(name, _) => {
+            let remedy = if ends_with_number(name) { IPV4_REMEDY } else { ADDRESS_REMEDY };
+            host_problem(name).map(|problem| (problem, remedy))
+        }
+    };
+    let Some((problem, remedy)) = problem else { return Ok(address) };
+    Err(Error::config(key_path, format!("{} {problem}", show(&text.into())), remedy))
+}
+
+/// Returns whether a valid host name is an IPv4 address with a typo, such as `10.0.0.l`.
+fn is_mistyped_ip(name: &str) -> bool {
+    let labels: Vec<&str> = name.trim_end_matches('.').split('.').collect();
+    labels.len() == 4 && labels[..3].iter().all(|label| label.parse::<u8>().is_ok())
+}
+
+/// Validates the key `listen`. An IP address without a port gets `node_port`.
+fn check_listen(key_path: &str, value: &Value, node_port: u16) -> Result<SocketAddr, Error> {
+    let remedy =
+        "write a local IP address with or without a port, such as \"0.0.0.0:5565\" or \"::\"";
+    let address = value.as_str().and_then(|text| match parse_ip(text) {
+        Some(ip) => Some(SocketAddr::new(ip.to_canonical(), node_port)),
+        None => NodeAddress::from(text).socket_addr(),
+    });
+    let is_valid = |address: &SocketAddr| address.port() != 0 && !address.ip().is_multicast();
+    address.filter(is_valid).ok_or_else(|| type_error(key_path, value, remedy))
 }
 
 /// Returns why this is not a valid name for a node or a cluster.
@@ -110,9 +215,7 @@ pub(crate) fn address_problem(address: &NodeAddress) -> Option<String> {
     }
     let problem = match address {
         NodeAddress::Host(name, _) => host_problem(name),
-        NodeAddress::Ip(SocketAddr::V6(v6)) if v6.scope_id() != 0 => {
-            Some("has a zone, which is only valid on one machine")
-        }
+        NodeAddress::Ip(SocketAddr::V6(v6)) if v6.scope_id() != 0 => Some(ZONE_PROBLEM),
         NodeAddress::Ip(address) => ip_problem(address.ip().to_canonical()),
     };
     problem.map(|problem| format!("{address} {problem}"))
@@ -140,21 +243,6 @@ fn ends_with_number(name: &str) -> bool {
     u32::from_str_radix(digits, radix).is_ok()
 }
 
-fn check_host(key_path: &str, value: Option<&Value>) -> Result<Option<String>, Error> {
-    let remedy = "write a host name such as \"node0.example\", or an IP address as \"ip\"";
-    match value {
-        None => Ok(None),
-        Some(Value::String(name)) => match host_problem(name) {
-            None => Ok(Some(name.to_ascii_lowercase())),
-            Some(problem) => {
-                let problem = format!("{} {problem}", show(&name.as_str().into()));
-                Err(Error::config(key_path, problem, remedy))
-            }
-        },
-        Some(other) => Err(type_error(key_path, other, remedy)),
-    }
-}
-
 fn ip_problem(ip: IpAddr) -> Option<&'static str> {
     if ip.is_unspecified() {
         return Some("cannot be reached by other nodes");
@@ -163,54 +251,12 @@ fn ip_problem(ip: IpAddr) -> Option<&'static str> {
     is_shared.then_some("is not the address of a single node")
 }
 
-fn check_ip(key_path: &str, value: Option<&Value>) -> Result<IpAddr, Error> {
-    let remedy = "write an IP address such as \"127.0.0.1\" or \"::1\"";
-    let Some(value) = value else {
-        let remedy = format!("{remedy}, or a host name as \"host\"");
-        return Err(Error::config(key_path, "is missing", remedy));
-    };
-    let Value::String(text) = value else {
-        return Err(type_error(key_path, value, remedy));
-    };
-    let error = |problem: &str, remedy: &str| {
-        Err(Error::config(key_path, format!("{} {problem}", show(value)), remedy))
-    };
-    let Ok(ip) = text.parse::<IpAddr>() else {
-        if text.parse::<SocketAddr>().is_ok() {
-            return error("contains a port", "write only the address, and the port as \"port\"");
-        }
-        if text.contains('%') {
-            let problem = "has a zone, which is only valid on one machine";
-            return error(problem, "use an address that is valid on all nodes");
-        }
-        if ends_with_number(text) {
-            let remedy = "write four numbers from 0 to 255, without leading zeros";
-            return error("is not an IP address", remedy);
-        }
-        return error("is not an IP address", "write a host name as \"host\" instead of \"ip\"");
-    };
-    // Convert IPv4-mapped IPv6 addresses, so that duplicate addresses are found.
-    let ip = ip.to_canonical();
-    match ip_problem(ip) {
-        Some(problem) if ip.is_unspecified() => {
-            error(problem, "write the address at which other nodes reach this node")
-        }
-        Some(problem) => error(problem, remedy),
-        None => Ok(ip),
-    }
-}
-
 fn check_port(key_path: &str, value: Option<&Value>) -> Result<u16, Error> {
     let remedy = "write a number from 1 to 65535";
     let Some(value) = value else {
         return Err(Error::config(key_path, "is missing", remedy));
     };
-    let number = match value {
-        Value::String(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().ok(),
-        Value::Number(number) => number.as_u64(),
-        _ => None,
-    };
-    match number.map(u16::try_from) {
+    match whole_number(value).map(u16::try_from) {
         Some(Ok(port)) if port > 0 => Ok(port),
         Some(_) => {
             Err(Error::config(key_path, format!("{} is not a valid port", show(value)), remedy))
@@ -253,13 +299,14 @@ fn check_addresses(nodes: &[NodeSettings], prefix: &str) -> Result<(), Error> {
 pub(super) fn check_listen_address(
     listen_address: SocketAddr,
     nodes: &[NodeSettings],
+    key: &str,
 ) -> Result<(), Error> {
     let families = AddressFamilies::of(listen_address);
     let mut addresses = nodes.iter().filter_map(|node| node.address.socket_addr());
     match addresses.find(|address| !families.include(*address)) {
         None => Ok(()),
         Some(other) => Err(Error::config(
-            "listen_at",
+            key,
             format!("{listen_address} and the address {other} are a mixture of IPv4 and IPv6"),
             format!("listen at [::]:{}, which supports both", listen_address.port()),
         )),

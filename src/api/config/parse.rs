@@ -1,26 +1,27 @@
 //! Reads and parses config files, and creates the keys for nodes that a program passes to
-//! `Config::new`. Files are parsed a second time to find duplicate keys, because `serde_json`
-//! accepts them.
+//! `Config::new`.
 
-use std::collections::BTreeSet;
-use std::fmt;
 use std::fs::File;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use serde_core::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value, json};
 
 use crate::api::error::Error;
 use crate::types::membership::address::NodeAddress;
 
-use super::values;
+use super::deserialize::read_keys;
+use super::text;
+use super::values::{self, duplicate_error};
 
 /// Maximum size of a config file. A larger file is certainly not a config file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Parses the contents of the file at this path. Duplicate keys are errors.
+const JSON_REMEDY: &str = "the file must be JSON, such as {\"nodes\": {\"node0\": {\"ip\": \"127.0.0.1\", \"port\": 5565}}}";
+
+/// Parses the contents of the file at this path: JSON with comments and trailing commas. Duplicate
+/// keys are errors.
 pub(super) fn parse_keys(bytes: &[u8], path: &Path) -> Result<Value, Error> {
     let file_name = display_path(path);
     if bytes.len() as u64 > MAX_FILE_BYTES {
@@ -30,21 +31,74 @@ pub(super) fn parse_keys(bytes: &[u8], path: &Path) -> Result<Value, Error> {
             "pass the path of a JSON file with the nodes",
         ));
     }
-    let remedy = "the file must be JSON, such as \
-                  {\"nodes\": {\"node0\": {\"ip\": \"127.0.0.1\", \"port\": 5565}}}";
-    let not_json = |problem: String| Error::config(file_name.clone(), problem, remedy);
-    let text = str::from_utf8(bytes).map_err(|error| {
-        not_json(format!("not JSON: byte {} is not UTF-8 text", error.valid_up_to()))
+    let text = text::decode(bytes).map_err(|problem| {
+        Error::config(&file_name, format!("not JSON: {problem}"), "save the file as UTF-8")
     })?;
-    // Some editors insert a byte order mark, which is not valid JSON.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    // The errors of the parser contain the line and column.
-    let not_parsed = |error: serde_json::Error| not_json(format!("not JSON: {error}"));
-    let keys = serde_json::from_str(text).map_err(not_parsed)?;
-    let mut parser = serde_json::Deserializer::from_str(text);
-    match FindDuplicate("").deserialize(&mut parser).map_err(not_parsed)? {
-        Some(key_path) => Err(duplicate_error(&key_path)),
-        None => Ok(keys),
+    let problem = match parse_json(&text) {
+        Ok(keys) => return keys,
+        Err(problem) => problem,
+    };
+    if let Some(format) = other_format(&text, path) {
+        return Err(Error::config(
+            file_name,
+            format!("the file looks like {format}, and {format} is not read (as JSON: {problem})"),
+            format!(
+                "write JSON, or parse the {format} in the program and pass the result: Config \
+                 implements Deserialize, and Config::try_from accepts a serde_json::Value"
+            ),
+        ));
+    }
+    let remedy = match problem.starts_with("invalid escape") {
+        true => "write each \\ of a path as \\\\ or as /",
+        false => JSON_REMEDY,
+    };
+    Err(Error::config(file_name, format!("not JSON: {problem}"), remedy))
+}
+
+/// Parses JSON with comments. The outer error is a syntax error with its line and column, but
+/// without a part of the text. The inner error names a duplicate key.
+fn parse_json(text: &str) -> Result<Result<Value, Error>, String> {
+    let json = strip_comments(text)?;
+    let mut parser = serde_json::Deserializer::from_slice(&json);
+    let keys = read_keys(&mut parser).and_then(|keys| parser.end().map(|()| keys));
+    keys.map_err(|error| error.to_string())
+}
+
+/// Replaces comments and trailing commas with spaces. All other bytes keep their line and column.
+fn strip_comments(text: &str) -> Result<Vec<u8>, String> {
+    let original = text.as_bytes();
+    // The library accepts a comment that is not closed. Such a comment erases the added digit.
+    let mut json = [original, b"\n0"].concat();
+    if json_strip_comments::strip_slice(&mut json).is_err() {
+        let is_erased_slash = |at: &usize| original[*at] == b'/' && json[*at] != b'/';
+        let offset = (0..original.len()).rfind(is_erased_slash).unwrap_or(0);
+        return Err(format!("unexpected / at {}", text::position(original, offset)));
+    }
+    if json.last() != Some(&b'0') {
+        let closed = text.rfind("*/").unwrap_or(0);
+        let is_start = |at: &usize| original[*at..].starts_with(b"/*") && json[*at] != b'/';
+        let offset = (closed..original.len()).find(is_start).unwrap_or(closed);
+        return Err(format!("the comment at {} has no end", text::position(original, offset)));
+    }
+    let keep_line_feed = |(old, new): (&u8, u8)| if *old == b'\n' { b'\n' } else { new };
+    Ok(original.iter().zip(json).map(keep_line_feed).collect())
+}
+
+/// Returns the format of a file that is not JSON, if its name or its first line shows it.
+fn other_format(text: &str, path: &Path) -> Option<&'static str> {
+    let has_extension = |name| path.extension().is_some_and(|it| it.eq_ignore_ascii_case(name));
+    let line = text.lines().map(str::trim).find(|it| !it.is_empty() && !it.starts_with('#'))?;
+    let is_key = |key: &str| {
+        key.starts_with(char::is_alphabetic)
+            && key.trim_end().chars().all(|c| c.is_alphanumeric() || "_-.\"".contains(c))
+    };
+    let is_key_before = |end, line: &str| line.split_once(end).is_some_and(|(key, _)| is_key(key));
+    let is_table = line.starts_with('[') && is_key_before(']', line.trim_start_matches('['));
+    match () {
+        _ if has_extension("toml") || is_table || is_key_before('=', line) => Some("TOML"),
+        _ if has_extension("yaml") || has_extension("yml") => Some("YAML"),
+        _ if line == "---" || is_key_before(':', line) => Some("YAML"),
+        _ => None,
     }
 }
 
@@ -112,71 +166,4 @@ pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
         doing.push_str(&format!(" in the directory {:?}", display_path(&current_dir)));
     }
     Err(Error::Io { doing, source })
-}
-
-fn duplicate_error(key_path: &str) -> Error {
-    Error::config(key_path, "is listed twice", "use each key and each name only once")
-}
-
-/// Finds the first key that an object contains twice, and returns its path. The field is the path
-/// of the value, such as `nodes.node0`.
-struct FindDuplicate<'a>(&'a str);
-
-impl<'de> DeserializeSeed<'de> for FindDuplicate<'_> {
-    type Value = Option<String>;
-
-    fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<Option<String>, D::Error> {
-        value.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for FindDuplicate<'_> {
-    type Value = Option<String>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("any JSON value")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Option<String>, A::Error> {
-        let (mut keys, mut duplicate) = (BTreeSet::new(), None);
-        while let Some(key) = map.next_key::<String>()? {
-            let key_path = match self.0 {
-                "" => values::quoted(&key),
-                parent => format!("{parent}.{}", values::quoted(&key)),
-            };
-            let inner_duplicate = map.next_value_seed(FindDuplicate(&key_path))?;
-            let own_duplicate = (!keys.insert(key)).then_some(key_path);
-            duplicate = duplicate.or(own_duplicate).or(inner_duplicate);
-        }
-        Ok(duplicate)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Option<String>, A::Error> {
-        while items.next_element::<IgnoredAny>()?.is_some() {}
-        Ok(None)
-    }
-
-    fn visit_unit<E>(self) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_bool<E>(self, _: bool) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_i64<E>(self, _: i64) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_u64<E>(self, _: u64) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_f64<E>(self, _: f64) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_str<E>(self, _: &str) -> Result<Option<String>, E> {
-        Ok(None)
-    }
 }

@@ -7,6 +7,8 @@ use std::path::Path;
 use crate::api::error::{Error, retry_interrupted};
 use crate::types::keyring::{Keyring, REMEDY};
 
+use super::text;
+
 /// Maximum size of a secret file. A larger file is certainly something else.
 const MAX_FILE_BYTES: u64 = 4_096;
 
@@ -34,10 +36,8 @@ pub(super) fn load(path: &Path) -> Result<Keyring, Error> {
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(config_error(format!("larger than {MAX_FILE_BYTES} bytes"), REMEDY));
     }
-    let text =
-        str::from_utf8(&bytes).map_err(|_| config_error("not a text file".to_string(), REMEDY))?;
-    // Some editors insert a byte order mark.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = text::decode(&bytes)
+        .map_err(|problem| config_error(format!("not a text file: {problem}"), REMEDY))?;
     let lines = text.lines().map(str::trim);
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     Keyring::parse(lines).map_err(|problem| config_error(problem, REMEDY))

@@ -1,6 +1,7 @@
 //! The settings of a cluster, as they are after validation.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use crate::api::error::Error;
@@ -101,6 +102,8 @@ pub(crate) struct NodeSettings {
     pub(crate) name: String,
     /// Address at which the other nodes reach this node.
     pub(crate) address: NodeAddress,
+    /// Local address of the socket, if the key `listen` sets one.
+    pub(crate) listen: Option<SocketAddr>,
     /// `false` if the node is a learner.
     pub(crate) voter: bool,
 }
@@ -108,6 +111,9 @@ pub(crate) struct NodeSettings {
 impl fmt::Display for NodeSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.name, self.address)?;
+        if let Some(listen) = self.listen {
+            write!(f, " (listens at {listen})")?;
+        }
         if self.voter { Ok(()) } else { f.write_str(" (learner)") }
     }
 }

@@ -18,9 +18,10 @@ use crate::types::encoding::entry::MAX_NAME_BYTES;
 use crate::types::keyring::{self, Keyring};
 use crate::types::network::{LEAST_BYTES, LOOPBACK_DATAGRAM};
 
-use super::nodes::{check_directories, check_nodes, name_problem};
+use super::nodes::{check_directories, check_nodes, is_address, is_comment, name_problem};
+use super::numbers;
 use super::settings::{MAX_VALUE_BYTES, RemoteAccess, SecretSource, ValidatedConfig};
-use super::values::{RawConfig, check_key, integer, one_of, show, type_error};
+use super::values::{RawConfig, check_key, integer, is_comment_key, one_of, show, type_error};
 
 /// The keys of a config.
 const KEYS: [&str; 25] = [
@@ -118,6 +119,7 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
     let segmentation_offload = match keys.get("segmentation_offload") {
         None => true,
         Some(Value::Bool(is_allowed)) => *is_allowed,
+        Some(text) if text == "true" || text == "false" => text == "true",
         Some(other) => {
             return Err(type_error("segmentation_offload", other, "write true or false"));
         }
@@ -166,13 +168,29 @@ pub(super) fn alternative_key(key: &str) -> Option<&'static str> {
 /// the key `nodes`. A node can also have the name `nodes`.
 pub(super) fn is_flat(keys: &RawConfig) -> bool {
     match keys.get("nodes") {
-        Some(Value::Object(nodes)) => {
-            let is_field = |key| nodes.get(key).is_some_and(|field| !field.is_object());
-            is_field("ip") || is_field("host") || is_field("port")
-        }
+        Some(Value::Object(nodes)) => has_node_fields(nodes),
         Some(_) => false,
-        None => keys.values().any(Value::is_object),
+        None if keys.iter().any(|(key, value)| is_misnamed_nodes_key(key, value)) => false,
+        None => keys.iter().any(|(key, value)| {
+            let is_name = !KEYS.contains(&key.as_str()) && !is_comment(key, value);
+            value.is_object() || is_name && is_address(value)
+        }),
     }
+}
+
+/// Returns whether this map is a node, and not a map of nodes that have names such as `host`.
+fn has_node_fields(map: &RawConfig) -> bool {
+    let is_field = |key| map.get(key).is_some_and(|field| !field.is_object() && !is_address(field));
+    is_field("ip") || is_field("host") || is_field("port")
+}
+
+/// Returns whether this key has the place of `nodes`, such as `Nodes` or `servers`. Errors must then
+/// name this key, and not a node in it.
+fn is_misnamed_nodes_key(key: &str, value: &Value) -> bool {
+    let Value::Object(map) = value else { return false };
+    let is_similar = key.trim().eq_ignore_ascii_case("nodes");
+    let has_nodes = map.iter().any(|(name, node)| node.is_object() && !is_comment_key(name));
+    !has_node_fields(map) && (is_similar || has_nodes)
 }
 
 /// Validates a map of names to nodes.
@@ -265,7 +283,7 @@ fn secret(keys: &RawConfig) -> Result<Option<SecretSource>, Error> {
     let Some(texts) = texts else {
         return error("is not a string or a list of strings".to_string(), keyring::REMEDY);
     };
-    match Keyring::parse(texts) {
+    match Keyring::parse(texts.into_iter().map(str::trim)) {
         Ok(secrets) => Ok(Some(SecretSource::Config(secrets))),
         Err(problem) => error(problem, keyring::REMEDY),
     }
@@ -296,9 +314,11 @@ fn path_in(keys: &RawConfig, key: &str, remedy: &str) -> Result<Option<PathBuf>,
 fn election_timeout(keys: &RawConfig, heartbeat_ms: u64) -> Result<(u64, u64), Error> {
     let key = "election_timeout_ms";
     let remedy = "write the minimum and the maximum in milliseconds, such as [150, 300]";
+    let ms = |value| numbers::in_unit_of(key, value);
     let (shortest, longest) = match keys.get(key) {
-        None => (150, 300),
-        Some(Value::Array(pair)) if pair.len() == 2 => match (pair[0].as_u64(), pair[1].as_u64()) {
+        None if 2 * heartbeat_ms <= 150 => (150, 300),
+        None => (5 * heartbeat_ms, 10 * heartbeat_ms),
+        Some(Value::Array(pair)) if pair.len() == 2 => match (ms(&pair[0]), ms(&pair[1])) {
             (Some(shortest), Some(longest)) => (shortest, longest),
             _ => return Err(type_error(key, &keys[key], remedy)),
         },

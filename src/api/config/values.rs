@@ -8,6 +8,8 @@ use crate::api::error::Error;
 use crate::types::encoding::entry::MAX_NAME_BYTES;
 use crate::types::keyring;
 
+use super::numbers;
+
 /// The keys of a config and their values.
 pub(super) type RawConfig = Map<String, Value>;
 
@@ -16,10 +18,22 @@ const MAX_NAMES_SHOWN: usize = 20;
 /// Maximum number of characters of a value in a message.
 const MAX_VALUE_CHARS: usize = 60;
 
-/// Returns an error with the known keys if this is not one of them. `prefix` is the part of the
-/// path in front of the key.
+/// Returns whether the key is a comment or a note for an editor, such as `_comment` or `$schema`.
+pub(super) fn is_comment_key(key: &str) -> bool {
+    key.starts_with(['_', '#'])
+        || key.starts_with("//")
+        || ["comment", "$comment", "$schema"].contains(&key)
+}
+
+/// Creates the error for a key that a map contains twice.
+pub(super) fn duplicate_error(key_path: &str) -> Error {
+    Error::config(key_path, "is listed twice", "use each key and each name only once")
+}
+
+/// Returns an error with the known keys if this is neither one of them nor a comment. `prefix` is
+/// the part of the path in front of the key.
 pub(super) fn check_key(key: &str, prefix: &str, known_keys: &[&str]) -> Result<(), Error> {
-    if known_keys.contains(&key) {
+    if known_keys.contains(&key) || is_comment_key(key) {
         return Ok(());
     }
     let key_path = format!("{prefix}{}", quoted(key));
@@ -41,10 +55,14 @@ pub(super) fn integer(
     let Some(value) = keys.get(key) else {
         return Ok(default);
     };
-    let remedy = format!("write a whole number from {} to {}", range.start(), range.end());
-    match value.as_u64() {
+    let mut remedy = format!("write a whole number from {} to {}", range.start(), range.end());
+    if let Some((unit, _)) = numbers::time_unit(key) {
+        remedy +=
+            &format!(" ({unit}), or such a duration with one of the units us, ms, s, m, h, d");
+    }
+    match numbers::in_unit_of(key, value) {
         Some(number) if range.contains(&number) => Ok(number),
-        Some(number) => Err(Error::config(key, format!("{number} is out of range"), remedy)),
+        Some(_) => Err(Error::config(key, format!("{} is out of range", show(value)), remedy)),
         None => Err(type_error(key, value, &remedy)),
     }
 }

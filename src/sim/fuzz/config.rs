@@ -44,6 +44,8 @@ pub fn config(input: &[u8]) {
     check_data_dir(&in_memory_config);
     for name in config.names() {
         config.check_names(name).expect("the config contains this node");
+        assert!(config.address(name).is_some(), "{name:?}");
+        assert_eq!(config.node_dir(name).is_some(), config.settings().data_dir.is_some());
     }
     let nodes = &config.settings().nodes;
     for node in [&nodes[0], &nodes[nodes.len() - 1]] {
@@ -151,7 +153,8 @@ fn check_rules(settings: &ValidatedConfig) {
     assert!((1..=9).contains(&nodes.iter().filter(|node| node.voter).count()), "{nodes:?}");
     let addresses: BTreeSet<_> = nodes.iter().map(|node| &node.address).collect();
     assert_eq!(addresses.len(), nodes.len(), "{nodes:?}");
-    for NodeSettings { name, address, .. } in nodes {
+    for NodeSettings { name, address, listen, .. } in nodes {
+        assert!(listen.is_none_or(|listen| listen.port() > 0), "{listen:?}");
         assert!((1..=64).contains(&name.len()) && !name.contains(char::is_control), "{name:?}");
         assert!(address.port() > 0, "{address}");
         match address {

@@ -84,12 +84,22 @@ from_ip!(
     ([u16; 8], u16),
 );
 
+/// Parses an IP address. Ignores spaces around it, and the brackets of an IPv6 address.
+pub(crate) fn parse_ip(text: &str) -> Option<IpAddr> {
+    let text = text.trim();
+    match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(inner) => inner.parse().ok().map(IpAddr::V6),
+        None => text.parse().ok(),
+    }
+}
+
 /// Converts a host name, or the text of an IP address, and a port.
 impl From<(&str, u16)> for NodeAddress {
     fn from((name, port): (&str, u16)) -> NodeAddress {
-        match name.parse::<IpAddr>() {
-            Ok(ip) => (ip, port).into(),
-            Err(_) => NodeAddress::Host(name.to_ascii_lowercase(), port),
+        // Without a port, the brackets stay, so that the error shows the original text.
+        match parse_ip(name).filter(|_| port != 0 || !name.contains('[')) {
+            Some(ip) => (ip, port).into(),
+            None => NodeAddress::Host(name.trim().to_ascii_lowercase(), port),
         }
     }
 }
@@ -101,9 +111,11 @@ impl From<(String, u16)> for NodeAddress {
 }
 
 /// Converts a text such as `node0.example:5565`, `10.0.0.1:5565` or `[::1]:5565`. Without a valid
-/// port, the port is 0, and the address is refused where it is used.
+/// port, the port is 0, and the address is refused where it is used. Spaces around the text are
+/// ignored.
 impl From<&str> for NodeAddress {
     fn from(text: &str) -> NodeAddress {
+        let text = text.trim();
         if let Ok(address) = text.parse::<SocketAddr>() {
             return address.into();
         }
@@ -136,7 +148,10 @@ mod tests {
             let address = NodeAddress::from(text);
             assert!(address.socket_addr().is_some() && address.to_string() == text, "{address}");
         }
-        assert_eq!(NodeAddress::from(("::1", 9)), NodeAddress::from((Ipv6Addr::LOCALHOST, 9)));
+        for text in ["::1", "[::1]", " ::1 "] {
+            assert_eq!(NodeAddress::from((text, 9)), NodeAddress::from((Ipv6Addr::LOCALHOST, 9)));
+        }
+        assert_eq!(NodeAddress::from(" node0:5565\n"), host("node0", 5565));
     }
 
     /// A socket for IPv4 and IPv6 returns such addresses for its peers.
