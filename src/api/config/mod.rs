@@ -257,7 +257,7 @@ impl Config {
 
     /// Sets the interval between the heartbeats of a leader (the key `heartbeat_ms`). The minimum
     /// of the election timeout must be at least twice as long, and the failure timeout four times.
-    /// If they are too short for the new interval, increase them first.
+    /// Their defaults grow with the interval. If you have set shorter ones, increase them first.
     ///
     /// # Errors
     ///
