@@ -209,6 +209,7 @@ pub use api::replicated::{Codec, Fatal, Replicated, Restorable};
 pub use api::state_machine::{StateMachine, StateView};
 pub use api::status::{Liveness, MemberRole, MemberStatus, Role, Status};
 pub use runtime::export::{Export, export};
+pub use runtime::migrate::{Migration, migrate};
 pub use runtime::node::RaftNode;
 pub use runtime::typed_client::{Client, PendingReply};
 pub use storage::inspect;

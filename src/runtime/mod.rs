@@ -9,6 +9,7 @@
 //! | module | topic |
 //! |---|---|
 //! | `node`, `typed_client`, `export` | `RaftNode`, `Client` and `export` |
+//! | `migrate` | the conversion of a directory of the first release |
 //! | `mailbox` | the data that a `RaftNode` shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
 //! | `event_loop`, `batching`, `spin_limit` | the main thread |
@@ -26,6 +27,7 @@ mod event_loop;
 pub(crate) mod export;
 mod logging;
 pub(crate) mod mailbox;
+pub(crate) mod migrate;
 pub(crate) mod node;
 mod open_storage;
 mod os_random;
