@@ -212,7 +212,7 @@ pub use runtime::export::{Export, export};
 pub use runtime::migrate::{Migration, migrate};
 pub use runtime::node::RaftNode;
 pub use runtime::typed_client::{Client, PendingReply};
-pub use storage::inspect;
+pub use storage::{inspect, inspect_summary};
 pub use types::membership::address::NodeAddress;
 
 /// How to use the library, operate a cluster, and test your program.

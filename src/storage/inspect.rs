@@ -1,28 +1,30 @@
 //! Describes the files of a node as text, to find out why a node does not start.
 //!
 //! Only reads the files, and describes everything that can be read even if some of them are
-//! damaged. The last lines contain the result that a start of the node would have.
+//! damaged. A summary comes first. The last lines contain the result that a start of the node would
+//! have.
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::raft::HardState;
+use crate::raft::{HardState, PersistedState};
 use crate::types::encoding::content::Content;
 use crate::types::ids::{Index, NodeId, Term};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::liveness::LivenessEntry;
 use crate::types::log_entry::{LogEntry, Payload};
-use crate::types::membership::{MemberRole, Membership};
+use crate::types::membership::{Member, MemberRole, Membership};
 use crate::types::operation::Operation;
+use crate::types::snapshot::Snapshot;
 
 use super::error::StorageError;
 use super::exported::{self, ExportStage};
 use super::file_names::{self, NODE_FILE};
 use super::format::{
-    Contradiction, FormatError, Manifest, Origin, SegmentHead, SnapshotHead, decode_mark,
-    frames_end, mark_positions,
+    Contradiction, FIRST_RELEASE_VERSION, FormatError, Manifest, Origin, SegmentHead, SnapshotHead,
+    decode_mark, frames_end, mark_positions,
 };
 use super::fs::{ReadFiles, read_whole};
 use super::os_fs::ReadOnlyDir;
@@ -30,11 +32,12 @@ use super::record::{EntriesChange, take_record};
 use super::recovery::{self, Listing, RecoveredDir, list};
 use super::segment::{FrameIter, LogFrame, heads_from, written_len};
 use super::snapshot_file::read_head;
-use super::{node_file, obsolete, snapshots};
+use super::{migrate, node_file, obsolete, snapshots};
 
-/// Describes the files in the directory of a node (`<data_dir>/<name>/`) as text: each file, each
-/// record with its position, indexes, terms and votes, each snapshot, and any damage with its
-/// remedy. Returns whether a node could start with them.
+/// Describes the files in the directory of a node (`<data_dir>/<name>/`) as text. The summary of
+/// [`inspect_summary`] comes first. The details follow after an empty line: each file, each record
+/// with its position, indexes, terms and votes, each snapshot, and any damage with its remedy.
+/// Returns whether a node could start with the files.
 ///
 /// The text is meant for people and may change between versions. The function only reads and takes
 /// no lock, so it can be used for damaged directories and for running nodes. The log of a running
@@ -55,11 +58,171 @@ pub fn inspect(dir: impl AsRef<Path>, out: &mut impl io::Write) -> io::Result<bo
     describe_files(&ReadOnlyDir(dir.to_path_buf()), out)
 }
 
+/// Writes a few lines about the directory of a node (`<data_dir>/<name>/`), and returns whether a
+/// node could start with it. Like [`inspect`], but without the details.
+///
+/// ```text
+/// node:      node0
+/// can start: yes
+/// term:      2, voted for node1
+/// members:   node0 at 10.0.0.1:5565, voter
+///            node1 at 10.0.0.2:5565, voter
+///            node2 at 10.0.0.3:5565, learner
+/// snapshot:  up to entry 200 of term 2, 5310 bytes
+/// entries:   181 to 219 (39), the last one of term 2
+/// ```
+///
+/// The members are the newest ones in the log, which may not be committed. If the node cannot start,
+/// a line `problem:` contains the reason and the remedy.
+///
+/// # Errors
+///
+/// Returns an error if the directory cannot be read or `out` cannot be written.
+///
+/// ```no_run
+/// let can_start = kontiki::inspect_summary("data/node0", &mut std::io::stdout())?;
+/// # Ok::<(), std::io::Error>(())
+/// ```
+pub fn inspect_summary(dir: impl AsRef<Path>, out: &mut impl io::Write) -> io::Result<bool> {
+    let dir = dir.as_ref();
+    std::fs::read_dir(dir)?;
+    let files = ReadOnlyDir(dir.to_path_buf());
+    let start = Start::predict(&files)?;
+    write_summary(&files, &start, out)?;
+    Ok(start.error.is_none())
+}
+
+/// The result that a start of the node would have.
+#[derive(Default)]
+struct Start {
+    /// `None` if the start would not use the log in the files, or could not read it.
+    recovered: Option<RecoveredDir>,
+    /// What the start would do with an export, or with files that contain no usable log.
+    note: Option<&'static str>,
+    error: Option<StorageError>,
+}
+
+impl Start {
+    fn predict<F: ReadFiles>(files: &F) -> io::Result<Start> {
+        let only = |note| Ok(Start { note: Some(note), ..Start::default() });
+        if obsolete::has_marker(files)? {
+            return only(
+                "a start would complete the renames of an obsolete log, and create a new one",
+            );
+        }
+        let note = match exported::stage(files) {
+            Ok(Some(ExportStage::Intact(_))) => {
+                Some("this is an export; a node replaces its ids before it uses it")
+            }
+            Ok(Some(ExportStage::Copied(_))) => {
+                return only("a start would complete the replacement of this export");
+            }
+            Ok(None) => None,
+            Err(error) => return Ok(Start { error: Some(error), ..Start::default() }),
+        };
+        match recovery::read_running(files) {
+            Ok(Some(recovered)) => {
+                let error = node_file::check_contradiction(files, &recovered.manifest).err();
+                Ok(Start { recovered: Some(recovered), note, error })
+            }
+            Ok(None) => only("a start would create a new log"),
+            Err(error) => Ok(Start { recovered: None, note, error: Some(error) }),
+        }
+    }
+}
+
+/// Escapes control characters, so that stored text cannot forge lines or control the terminal.
+fn printable(text: impl Display) -> String {
+    let mut escaped = String::new();
+    for character in text.to_string().chars() {
+        match character.is_control() {
+            true => escaped.extend(character.escape_default()),
+            false => escaped.push(character),
+        }
+    }
+    escaped
+}
+
+fn write_field(label: &str, text: impl Display, out: &mut dyn io::Write) -> io::Result<()> {
+    writeln!(out, "{label:<10} {}", printable(text))
+}
+
+fn write_summary<F: ReadFiles>(
+    files: &F,
+    start: &Start,
+    out: &mut dyn io::Write,
+) -> io::Result<()> {
+    let name = match &start.recovered {
+        Some(recovered) => recovered.manifest.name.clone(),
+        None => node_name(files),
+    };
+    write_field("node:", &name, out)?;
+    write_field("can start:", if start.error.is_none() { "yes" } else { "no" }, out)?;
+    if let Some(RecoveredDir { saved, messages, .. }) = &start.recovered {
+        write_state(&name, saved, out)?;
+        messages.iter().try_for_each(|message| write_field("at start:", message, out))?;
+    }
+    start.note.iter().try_for_each(|note| write_field("note:", note, out))?;
+    start.error.iter().try_for_each(|error| write_field("problem:", error, out))
+}
+
+/// Returns the name of a node whose log cannot be read.
+fn node_name<F: ReadFiles>(files: &F) -> String {
+    match node_file::read(files, None) {
+        Ok(manifest) => manifest.name,
+        Err(StorageError::Io { source, .. }) if source.kind() != io::ErrorKind::NotFound => {
+            format!("unknown: {source}")
+        }
+        Err(_) => migrate::node_name(files).unwrap_or_else(|| "unknown".to_string()),
+    }
+}
+
+/// Writes the part of the summary that describes a recovered log.
+fn write_state(name: &str, saved: &PersistedState, out: &mut dyn io::Write) -> io::Result<()> {
+    let PersistedState { node_id, hard, snapshot, log } = saved;
+    let membership = saved.members().map(|(_, membership)| membership);
+    let name_of = |id| {
+        let member = membership?.member(id).map(|member| member.name.clone());
+        member.or(membership?.former(id).map(|former| format!("the former member {}", former.name)))
+    };
+    let vote = match hard.voted_for {
+        Some(id) if id == *node_id => format!("voted for {name}"),
+        Some(id) => format!("voted for {}", name_of(id).as_deref().unwrap_or("an unknown node")),
+        None => "no vote".to_string(),
+    };
+    write_field("term:", format_args!("{}, {vote}", hard.term), out)?;
+    let members = membership.map_or(&[][..], |membership| &membership.members);
+    if members.is_empty() {
+        write_field("members:", "none yet", out)?;
+    }
+    for (position, Member { name, address, role, .. }) in members.iter().enumerate() {
+        let label = if position == 0 { "members:" } else { "" };
+        write_field(label, format_args!("{name} at {address}, {}", role_text(*role)), out)?;
+    }
+    let snapshot = snapshot.as_ref().map_or("none".to_string(), |Snapshot { id, .. }| {
+        format!("up to entry {} of term {}, {} bytes", id.index, id.term, id.length)
+    });
+    write_field("snapshot:", snapshot, out)?;
+    let (base, last, term) = (log.base_index(), log.last_index(), log.last_term());
+    let entries = match last.0 - base.0 {
+        0 => "none".to_string(),
+        count => format!("{} to {last} ({count}), the last one of term {term}", base.next()),
+    };
+    write_field("entries:", entries, out)?;
+    if membership.is_some_and(|membership| membership.was_removed(*node_id)) {
+        write_field("note:", "this node was removed from the cluster, or replaced", out)?;
+    }
+    Ok(())
+}
+
 pub(crate) fn describe_files<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -> io::Result<bool> {
+    let start = Start::predict(files)?;
+    write_summary(files, &start, out)?;
+    writeln!(out)?;
     let listing = match list(files) {
         Ok(listing) => listing,
         Err(StorageError::Io { source, .. }) => return Err(source),
-        Err(error) => return writeln!(out, "{error}").map(|()| false),
+        Err(error) => return writeln!(out, "{}", printable(error)).map(|()| false),
     };
     let node_id = write_node(files, &listing, out)?;
     for &number in &listing.segments {
@@ -75,26 +238,15 @@ pub(crate) fn describe_files<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -
              snapshot that the leader was sending"
         )?;
     }
-    if obsolete::has_marker(files)? {
-        let result = "a start would complete the renames of an obsolete log, and create a new one";
-        return writeln!(out, "{result}").map(|()| true);
-    }
-    match exported::stage(files) {
-        Ok(Some(ExportStage::Intact(_))) => {
-            writeln!(out, "this is an export; a node replaces its ids before it uses it")?;
-        }
-        Ok(Some(ExportStage::Copied(_))) => {
-            let result = "a start would complete the replacement of this export";
-            return writeln!(out, "{result}").map(|()| true);
-        }
-        Ok(None) => {}
-        Err(error) => return write_failed_start(&error, out),
-    }
-    write_start_result(files, out)
+    write_start_result(&start, out)?;
+    Ok(start.error.is_none())
 }
 
 fn write_head_error(error: FormatError, out: &mut dyn io::Write) -> io::Result<()> {
     match error {
+        FormatError::Version(FIRST_RELEASE_VERSION) => {
+            writeln!(out, "  format version {FIRST_RELEASE_VERSION}, that of the first release")
+        }
         FormatError::Version(version) => {
             writeln!(out, "  format version {version}, which this build does not know")
         }
@@ -132,6 +284,7 @@ fn write_node<F: ReadFiles>(
             )?;
             writeln!(out, "  segment {newest_segment} is durable up to byte {synced} or further")?;
             if let Some(Contradiction { leader, index }) = contradiction {
+                let leader = printable(leader);
                 writeln!(out, "  STOPPED: leader {leader} contradicted committed entry {index}")?;
             }
             Ok(Some(node_id))
@@ -154,13 +307,17 @@ fn hard_text(hard: &HardState) -> String {
     text
 }
 
+fn role_text(role: MemberRole) -> &'static str {
+    match role {
+        MemberRole::Voter => "voter",
+        MemberRole::PromotingLearner => "learner, joining",
+        MemberRole::Learner => "learner",
+    }
+}
+
 fn members_text(members: &Membership) -> String {
-    let member_text = |member: &crate::types::membership::Member| {
-        let kind = match member.role {
-            MemberRole::Voter => "voter",
-            MemberRole::PromotingLearner => "learner, joining",
-            MemberRole::Learner => "learner",
-        };
+    let member_text = |member: &Member| {
+        let kind = role_text(member.role);
         let log = match member.node_id {
             Some(node_id) => format!("log {node_id}"),
             None => "no log yet".to_string(),
@@ -168,7 +325,7 @@ fn members_text(members: &Membership) -> String {
         format!("{} ({kind} at {}, {log})", member.name, member.address)
     };
     let members: Vec<String> = members.members.iter().map(member_text).collect();
-    members.join(", ")
+    printable(members.join(", "))
 }
 
 fn write_segment<F: ReadFiles>(files: &F, name: &str, out: &mut dyn io::Write) -> io::Result<()> {
@@ -329,23 +486,16 @@ fn write_snapshot<F: ReadFiles>(
     }
 }
 
-fn write_failed_start(error: &StorageError, out: &mut dyn io::Write) -> io::Result<bool> {
-    writeln!(out, "a start would fail: {error}").map(|()| false)
-}
-
-/// Describes the result that a start of the node would have.
-fn write_start_result<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -> io::Result<bool> {
-    let recovered = recovery::read_running(files).and_then(|recovered| {
-        let manifest = recovered.as_ref().map(|recovered| &recovered.manifest);
-        manifest.map_or(Ok(()), |manifest| node_file::check_contradiction(files, manifest))?;
-        Ok(recovered)
-    });
-    let recovered = match recovered {
-        Ok(Some(recovered)) => recovered,
-        Ok(None) => return writeln!(out, "a start would create a new log").map(|()| true),
-        Err(error) => return write_failed_start(&error, out),
+fn write_start_result(start: &Start, out: &mut dyn io::Write) -> io::Result<()> {
+    if let Some(note) = start.note {
+        writeln!(out, "{note}")?;
+    }
+    if let Some(error) = &start.error {
+        return writeln!(out, "a start would fail: {}", printable(error));
+    }
+    let Some(RecoveredDir { saved, orphans, messages, .. }) = &start.recovered else {
+        return Ok(());
     };
-    let RecoveredDir { saved, orphans, messages, .. } = &recovered;
     let log = &saved.log;
     let entry = |index: Index, term: Term| format!("entry {index} of term {term}");
     writeln!(
@@ -365,7 +515,7 @@ fn write_start_result<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -> io::R
         writeln!(out, "it would remove {}: {}", orphan.name, orphan.reason)?;
     }
     for message in messages {
-        writeln!(out, "{message}")?;
+        writeln!(out, "{}", printable(message))?;
     }
-    Ok(true)
+    Ok(())
 }

@@ -149,7 +149,7 @@ pub(crate) use self::error::{StorageError, is_shortage};
 pub(crate) use self::exported::{mark_export, replace_export};
 pub(crate) use self::format::Contradiction;
 pub(crate) use self::fs::FileSystem;
-pub use self::inspect::inspect;
+pub use self::inspect::{inspect, inspect_summary};
 pub(crate) use self::obsolete::{read_obsolete_log, rename_obsolete_log};
 pub(crate) use self::os_fs::{OsFiles, sync_parent};
 pub(crate) use self::snapshots::{SnapshotStore, SnapshotWriter};

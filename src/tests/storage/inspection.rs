@@ -70,6 +70,46 @@ fn all_contents_are_described() {
     }
 }
 
+#[test]
+fn the_summary_comes_first_and_names_the_members() {
+    let files = example_files();
+    let (mut wal, _) = open(&files).unwrap();
+    wal.append(&[vote(4, 2)]).unwrap();
+    let length = snapshot(Index(2), Term(3)).id.length;
+    let summary = format!(
+        "node:      node0\n\
+         can start: yes\n\
+         term:      4, voted for node1\n\
+         members:   node0 at 127.0.0.1:5000, voter\n           \
+         node1 at 127.0.0.1:5001, voter\n           \
+         node2 at 127.0.0.1:5002, learner\n\
+         snapshot:  up to entry 2 of term 3, {length} bytes\n\
+         entries:   1 to 2 (2), the last one of term 3\n"
+    );
+    assert_eq!(describe(&files).split_once("\nnode\n").unwrap().0, summary);
+}
+
+#[test]
+fn the_summary_contains_the_problem() {
+    let files = example_files();
+    files.damage("log-1", |bytes| bytes[FRAMES_AT as usize] ^= 0x55);
+    let text = describe(&files);
+    let expected = "node:      node0\ncan start: no\nproblem:   disk/log-1, byte 8192: ";
+    assert!(text.starts_with(expected), "{text}");
+}
+
+#[test]
+fn control_characters_in_stored_names_are_escaped() {
+    let (files, mut wal) = empty_log();
+    let mut members = members();
+    members.members[2].name = "node2\u{1b}[2J\nforged".to_string();
+    let payload = Payload::Internal(InternalEntry::Members(Box::new(members)));
+    wal.append(&[vote(3, 3), append(1, vec![LogEntry { term: Term(0), payload }])]).unwrap();
+    let text = describe(&files);
+    assert!(text.contains(r"voted for node2\u{1b}[2J\nforged"), "{text}");
+    assert!(!text.contains('\u{1b}') && !text.contains("\nforged"), "{text}");
+}
+
 /// The next start completes the renames. It does not fail because of the missing files.
 #[test]
 fn interrupted_renames_of_an_obsolete_log_are_described() {
@@ -112,7 +152,8 @@ fn damaged_files_are_described() {
     }
     assert_eq!(
         describe(&SimFiles::new()),
-        "there is no file \"node\"\na start would create a new log\n"
+        "node:      unknown\ncan start: yes\nnote:      a start would create a new log\n\n\
+         there is no file \"node\"\na start would create a new log\n"
     );
 }
 

@@ -222,7 +222,9 @@ fn inspection_does_not_report_a_failed_read_as_damage() {
         let (_, intact) = describe(&files).unwrap();
         with_each_failed_read(&files, describe, |_, result, case| match result {
             Ok((can_start, text)) => {
-                let is_expected = |line: &str| line.ends_with(CAUSE) || intact.contains(line);
+                let is_expected = |line: &str| {
+                    line.ends_with(CAUSE) || line == "can start: no" || intact.contains(line)
+                };
                 assert!(text.lines().all(is_expected), "{case}:\n{text}");
                 assert!(text.contains(CAUSE) || can_start && text == intact, "{case}:\n{text}");
             }
