@@ -97,7 +97,7 @@ pub fn inspect_summary(dir: impl AsRef<Path>, out: &mut impl io::Write) -> io::R
 struct Start {
     /// `None` if the start would not use the log in the files, or could not read it.
     recovered: Option<RecoveredDir>,
-    /// What the start would do with an export, or with files that contain no usable log.
+    /// Describes the start with an export, or with files that contain no usable log.
     note: Option<&'static str>,
     error: Option<StorageError>,
 }

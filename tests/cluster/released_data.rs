@@ -202,7 +202,7 @@ fn a_migrated_cluster_continues_with_all_its_data() {
         migrate(cluster.folder(node)).expect("migrated");
     }
     assert_eq!(summary(&cluster.folder(1)), SUMMARY_OF_NODE1);
-    // Of these two, only node0 can become the leader. It sends its converted snapshot to node2.
+    // node0 has the longer log, so it becomes the leader and sends its snapshot to node2.
     cluster.restart(0);
     // Without a leader, only the snapshot can contain the liveness.
     until("the stored liveness", || {
