@@ -72,7 +72,7 @@ fn main() -> ExitCode {
         if let Error::Storage { file, .. } = &error {
             let file = Path::new(file);
             let folder = if file.is_dir() { file } else { file.parent().unwrap_or(file) };
-            eprintln!("To inspect the folder: cargo run --example inspect -- {}", folder.display());
+            eprintln!("To inspect the folder: kontiki inspect {}", folder.display());
         }
         ExitCode::from(2)
     })

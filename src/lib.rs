@@ -211,7 +211,8 @@ pub use api::status::{Liveness, MemberRole, MemberStatus, Role, Status};
 pub use runtime::export::{Export, export};
 pub use runtime::migrate::{Migration, migrate};
 pub use runtime::node::RaftNode;
-pub use runtime::typed_client::{Client, PendingReply};
+pub use runtime::remote::Remote;
+pub use runtime::typed_client::{Client, Endpoint, PendingReply};
 pub use storage::{inspect, inspect_summary};
 pub use types::membership::address::NodeAddress;
 
@@ -221,6 +222,7 @@ pub use types::membership::address::NodeAddress;
 /// |---|---|
 /// | How do I start a cluster? What is the bootstrap? | [`getting_started`](guide::getting_started) |
 /// | How do I read and write? How do I avoid stale reads, retry a request, or compare and set? | [`requests`](guide::requests) |
+/// | How do I use a cluster from a process that is not a member? | [`remote_clients`](guide::remote_clients) |
 /// | How do I replicate my own data structures? | [`state_machines`](guide::state_machines) |
 /// | How do I use a node with tokio or axum? | [`async_runtimes`](guide::async_runtimes) |
 /// | How do I shut down a node without losing requests? | [`shutdown`](guide::shutdown) |
@@ -251,6 +253,10 @@ pub mod guide {
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/requests.md")]
     pub mod requests {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/remote_clients.md")]
+    pub mod remote_clients {}
 
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/state_machines.md")]

@@ -181,7 +181,7 @@ fn product_files_contain_only_the_product_and_its_unit_tests() {
     for item in fs::read_dir(&source).expect("the folder exists") {
         let name = item.expect("a readable entry").file_name().to_string_lossy().into_owned();
         let is_known =
-            PRODUCT_FOLDERS.iter().chain(&["lib.rs", "sim", "tests"]).any(|it| *it == name);
+            PRODUCT_FOLDERS.iter().chain(&["bin", "lib.rs", "sim", "tests"]).any(|it| *it == name);
         assert!(is_known, "src/{name} belongs into one of the folders");
     }
     let mut found = Vec::new();
@@ -211,7 +211,10 @@ fn imports_have_no_circles() {
 }
 
 fn library_imports() -> imports::Imports {
-    let files = sources("src").into_iter().filter(|(path, _)| !is_test(path));
+    // The compiler limits the program to the public API.
+    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/bin");
+    let is_library = |path: &Path| !is_test(path) && !path.starts_with(&program);
+    let files = sources("src").into_iter().filter(|(path, _)| is_library(path));
     let mut found = imports::imports(&files.map(|(path, text)| (path, code(&text))).collect());
     // `sim` exports its former names, which are defined with the current ones.
     found
@@ -437,4 +440,5 @@ fn the_first_example_needs_no_procedural_macro() {
     let tree = String::from_utf8_lossy(&output.stdout);
     assert!(tree.contains("serde_json"), "{}", String::from_utf8_lossy(&output.stderr));
     assert!(!tree.contains("(proc-macro)"), "{tree}");
+    assert!(!tree.contains("clap") && !tree.contains("indicatif"), "{tree}");
 }

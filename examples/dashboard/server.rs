@@ -1,11 +1,11 @@
-//! The web server of the page. It has three routes, uses a thread per connection, and listens only
-//! on 127.0.0.1.
+//! The web server of the page. It uses a thread per connection, and listens only on 127.0.0.1.
 //!
 //! | | |
 //! |---|---|
 //! | `GET /` | the page |
 //! | `GET /stream` | its updates, as server-sent events |
 //! | `POST /command` | a command, as JSON |
+//! | `GET /status` | instead of the last two, for an attached cluster: the statuses as JSON |
 //!
 //! Other sites in the same browser can send requests to this server as well. Therefore, the `Host`
 //! must be the address of this server, which also prevents DNS rebinding, and a command must have
@@ -18,12 +18,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use kontiki::Remote;
+use serde_json::{Value, json};
 use socket2::SockRef;
 
 use crate::cluster::Cluster;
 use crate::page_state::PageState;
 
 const PAGE: &str = include_str!("page.html");
+const ATTACHED_PAGE: &str = include_str!("attached.html");
 /// Maximum number of simultaneous connections.
 const MAX_CONNECTIONS: usize = 32;
 const MAX_HEADER_BYTES: usize = 8192;
@@ -39,13 +42,22 @@ const HEADERS: &str = "Connection: close\r\nCache-Control: no-store\r\n\
     Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; \
     script-src 'unsafe-inline'; connect-src 'self'; img-src data:; frame-ancestors 'none'\r\n";
 
+/// What the page shows.
+#[derive(Clone)]
+pub enum Source {
+    /// The five nodes of this program.
+    Own(Arc<Cluster>, Arc<PageState>),
+    /// A running cluster, which the page cannot change.
+    Attached(Remote),
+}
+
 pub fn bind(port: u16) -> Result<TcpListener, String> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .map_err(|error| format!("cannot listen at port {port}: {error} (see --port)"))
 }
 
 /// Starts the server in separate threads. It runs until the program ends.
-pub fn serve(listener: TcpListener, cluster: Arc<Cluster>, page_state: Arc<PageState>) {
+pub fn serve(listener: TcpListener, source: Source) {
     let open = Arc::new(AtomicUsize::new(0));
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -53,11 +65,10 @@ pub fn serve(listener: TcpListener, cluster: Arc<Cluster>, page_state: Arc<PageS
                 open.fetch_sub(1, Ordering::SeqCst);
                 continue;
             }
-            let (open, cluster, page_state) =
-                (Arc::clone(&open), Arc::clone(&cluster), Arc::clone(&page_state));
+            let (open, source) = (Arc::clone(&open), source.clone());
             thread::spawn(move || {
                 // Ignore errors of closed connections.
-                let _ = handle(stream, &cluster, &page_state);
+                let _ = handle(stream, &source);
                 open.fetch_sub(1, Ordering::SeqCst);
             });
         }
@@ -73,7 +84,7 @@ struct Request {
     body: Vec<u8>,
 }
 
-fn handle(stream: TcpStream, cluster: &Cluster, page_state: &PageState) -> io::Result<()> {
+fn handle(stream: TcpStream, source: &Source) -> io::Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let port = stream.local_addr()?.port();
@@ -84,7 +95,12 @@ fn handle(stream: TcpStream, cluster: &Cluster, page_state: &PageState) -> io::R
     if !own.contains(&request.host) {
         return respond(&stream, "403 Forbidden", "text/plain", "invalid host\n");
     }
-    match (request.method.as_str(), request.path.as_str()) {
+    let route = (request.method.as_str(), request.path.as_str());
+    let (cluster, page_state) = match source {
+        Source::Own(cluster, page_state) => (cluster, page_state),
+        Source::Attached(remote) => return respond_attached(&stream, route, remote),
+    };
+    match route {
         ("GET", "/") => respond(&stream, "200 OK", "text/html; charset=utf-8", PAGE),
         ("GET", "/stream") => send_frames(&stream, page_state),
         ("POST", "/command") if request.origin != format!("http://{}", request.host) => respond(
@@ -101,6 +117,20 @@ fn handle(stream: TcpStream, cluster: &Cluster, page_state: &PageState) -> io::R
             Err(problem) => respond(&stream, "409 Conflict", "text/plain", &problem),
         },
         _ => respond(&stream, "404 Not Found", "text/plain", "page not found\n"),
+    }
+}
+
+fn respond_attached(stream: &TcpStream, route: (&str, &str), remote: &Remote) -> io::Result<()> {
+    match route {
+        ("GET", "/") => respond(stream, "200 OK", "text/html; charset=utf-8", ATTACHED_PAGE),
+        ("GET", "/status") => {
+            let nodes = remote.statuses().into_iter().map(|(name, status)| match status {
+                Ok(status) => json!(status),
+                Err(error) => json!({"node": name, "error": error}),
+            });
+            respond(stream, "200 OK", "application/json", &Value::from_iter(nodes).to_string())
+        }
+        _ => respond(stream, "404 Not Found", "text/plain", "page not found\n"),
     }
 }
 

@@ -73,8 +73,10 @@ impl Status {
     pub fn metrics(&self) -> Vec<Metric> {
         let mut metrics = status_metrics(self);
         metrics.extend(peer_metrics(self));
-        metrics.extend(recorded_metrics(&self.recorder));
-        metrics.extend(disk_metrics(&self.recorder));
+        if let Some(recorder) = &self.recorder {
+            metrics.extend(recorded_metrics(recorder));
+            metrics.extend(disk_metrics(recorder));
+        }
         metrics
     }
 }

@@ -86,6 +86,15 @@ pub trait Replicated: Restorable + Send + 'static {
     /// whole cluster. For an invalid command, return a reply that describes the problem.
     fn apply(&mut self, command: Self::Command, entry: &Entry) -> Result<Self::Reply, Fatal>;
 
+    /// Answers a query that arrives as JSON: from [`Client::ask`](crate::Client::ask), from
+    /// [`Request::query`], or from the program `kontiki`. By default, the answer is the whole state.
+    /// An error ends the request with [`RequestError::Invalid`](crate::RequestError::Invalid).
+    fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
+        let _ = query;
+        let state = self.saved_json(Internal(()));
+        Ok(state.map_err(|error| format!("the state cannot be returned as JSON: {error:#}"))?)
+    }
+
     /// Called when a member goes up or down. See [`StateMachine::on_liveness_change`].
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
         let _ = (member, liveness);
@@ -402,9 +411,8 @@ impl<M: Replicated> StateMachine for M {
         state.unwrap_or_else(|error| json!({ "error": error.to_string() }))
     }
 
-    fn try_query(&self, _: &Value, token: Internal) -> Result<Value, BoxError> {
-        let state = self.saved_json(token);
-        Ok(state.map_err(|error| format!("the state cannot be returned as JSON: {error:#}"))?)
+    fn try_query(&self, query: &Value, _: Internal) -> Result<Value, BoxError> {
+        Replicated::on_query(self, query)
     }
 
     fn digest(&self) -> Option<u64> {

@@ -133,7 +133,8 @@ pub struct Status {
     pub(crate) cluster_name: Option<String>,
     /// Why the node has failed, if it has.
     pub(crate) failure: Option<String>,
-    pub(crate) recorder: Arc<Recorder>,
+    /// `None` in the status of a remote node.
+    pub(crate) recorder: Option<Arc<Recorder>>,
     #[doc(hidden)]
     #[deprecated(note = "use `node_id`")]
     pub incarnation: u64,

@@ -69,7 +69,7 @@ impl Status {
             program_version: 0,
             pending_requests: 0,
             failure: None,
-            recorder: Arc::default(),
+            recorder: Some(Arc::default()),
             incarnation: 0,
             up_since: None,
             campaigns_in: None,

@@ -99,6 +99,10 @@ pub(crate) struct Snapshotter {
     complete_at: Time,
     /// Whether the last requested snapshot was for another member.
     pub(crate) is_for_member: bool,
+    /// A backup waits for a complete snapshot at this index or a later one.
+    backup_index: Option<Index>,
+    /// Why the last complete snapshot has failed while a backup was waiting.
+    backup_failure: Option<String>,
     /// Counts the regular snapshots that failed since the last snapshot was created.
     regular_backoff: Backoff,
     /// Counts the failed snapshots for members. Only a complete snapshot resets it, because an
@@ -156,6 +160,8 @@ impl Snapshotter {
             retry_at: None,
             complete_at: Time(0),
             is_for_member: false,
+            backup_index: None,
+            backup_failure: None,
             regular_backoff: Backoff::default(),
             member_backoff: Backoff::default(),
             is_persistent: false,
@@ -314,6 +320,10 @@ impl<T> Engine<T> {
                 self.snapshotter.forget_request();
                 let retry_us = self.snapshotter.member_backoff.next_pause_us();
                 self.snapshotter.complete_at = now.plus(retry_us);
+                let (SnapshotFailure::Machine(reason) | SnapshotFailure::Storage(reason)) =
+                    &failure;
+                self.snapshotter.backup_failure =
+                    self.snapshotter.backup_index.map(|_| reason.clone());
                 if let SnapshotFailure::Machine(reason) = failure {
                     let seconds = retry_us / 1_000_000;
                     self.cluster.warn(format!(
@@ -355,10 +365,34 @@ impl<T> Engine<T> {
         }
     }
 
+    /// Returns whether a member or a backup waits for a new complete snapshot.
+    pub(super) fn needs_complete_snapshot(&self) -> bool {
+        let backup_index = self.snapshotter.backup_index;
+        self.cluster.needs_complete_snapshot()
+            || backup_index.is_some_and(|index| self.complete_snapshot(index).is_none())
+    }
+
+    fn complete_snapshot(&self, min_index: Index) -> Option<&Snapshot> {
+        self.cluster.raft().snapshots().sendable().filter(|it| it.id.index >= min_index)
+    }
+
+    /// Returns a complete snapshot at `min_index` or later, or why creating it has failed. Until
+    /// then, the caller repeats the call after each flush. `None` ends the wait.
+    pub(crate) fn poll_backup(
+        &mut self,
+        min_index: Option<Index>,
+    ) -> Option<Result<Snapshot, String>> {
+        let failure = self.snapshotter.backup_failure.take();
+        let result = min_index.and_then(|index| self.complete_snapshot(index).cloned()).map(Ok);
+        let result = result.or(failure.map(Err));
+        self.snapshotter.backup_index = min_index.filter(|_| result.is_none());
+        result
+    }
+
     /// Returns whether this node is creating or saving a snapshot, or will try again after a
     /// failure.
     pub(crate) fn has_pending_snapshot(&self) -> bool {
-        self.snapshotter.is_pending(self.cluster.needs_complete_snapshot())
+        self.snapshotter.is_pending(self.needs_complete_snapshot())
     }
 
     /// Returns why the state machine has failed to create the last regular snapshot.
@@ -385,7 +419,7 @@ impl<T> Engine<T> {
 
     /// Returns the request for a snapshot after `last` has been applied, if one is due.
     pub(super) fn request_snapshot(&mut self, last: Index, now: Time) -> Option<SnapshotRequest> {
-        let is_needed = self.cluster.needs_complete_snapshot();
+        let is_needed = self.needs_complete_snapshot();
         let is_postponed =
             || self.cluster.is_sending_latest_snapshot(now) && self.snapshotter.can_postpone();
         let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed();

@@ -95,11 +95,7 @@ impl EngineConfig {
                 None => Persistence::Memory,
             },
             secrets,
-            datagram_limits: match settings.datagram_bytes {
-                Some(bytes) => DatagramLimits::all(bytes),
-                None if may_fragment => DatagramLimits::SPLIT,
-                None => DatagramLimits::WHOLE,
-            },
+            datagram_limits: DatagramLimits::of_socket(settings.datagram_bytes, may_fragment),
             receive_buffer_bytes,
         })
     }

@@ -371,7 +371,7 @@ impl<T> Engine<T> {
         if can_apply && (has_entries || self.requests.queries.has_more_ready()) {
             return Time(0);
         }
-        let snapshot_at = self.snapshotter.due_at(self.cluster.needs_complete_snapshot());
+        let snapshot_at = self.snapshotter.due_at(self.needs_complete_snapshot());
         let deadline = self.cluster.deadline().min(requests).min(self.transport.deadline());
         let can_snapshot = can_apply && !self.is_machine_ahead_of(self.applying_index);
         let others = [snapshot_at.filter(|_| can_snapshot), self.ticks.deadline()];

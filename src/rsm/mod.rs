@@ -127,6 +127,8 @@ pub(crate) enum SessionOutcome {
         seq: u64,
         /// The entry.
         index: Index,
+        /// Whether its id may have been forgotten.
+        is_late: bool,
     },
     /// The session has expired. Its commands without an earlier `Replied` are not applied any more.
     /// Reported when the session expires, and again for each later command of it.
@@ -583,7 +585,7 @@ impl ReplicatedState {
             SeqCheck::Duplicate => return,
             SeqCheck::TooEarly => {
                 if is_own {
-                    outcomes.push(SessionOutcome::Refused { session, seq, index });
+                    outcomes.push(SessionOutcome::Refused { session, seq, index, is_late: false });
                 }
                 return;
             }
@@ -600,7 +602,7 @@ impl ReplicatedState {
         }
         if command.since.is_some_and(|since| self.state.ids.is_late(since)) {
             if is_own {
-                outcomes.push(SessionOutcome::Refused { session, seq, index });
+                outcomes.push(SessionOutcome::Refused { session, seq, index, is_late: true });
             }
             return;
         }

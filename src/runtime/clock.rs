@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::types::ids::Time;
+
 /// A point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(Raw);
@@ -30,6 +32,11 @@ impl Moment {
     #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
     pub(crate) fn now() -> Moment {
         Moment(std::time::Instant::now())
+    }
+
+    /// Returns the time from this moment until now.
+    pub(crate) fn elapsed(self) -> Time {
+        Time(u64::try_from(Moment::now().since(self).as_micros()).unwrap_or(u64::MAX))
     }
 
     /// Returns the time since `earlier`, or zero if `earlier` is later.

@@ -34,12 +34,15 @@ use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
 use crate::storage::{Contradiction, OsFiles, Wal};
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
+use crate::types::snapshot::Snapshot;
 
 use super::apply_thread::{ApplyThread, ThreadEnded};
 use super::batching::BatchGatherer;
 use super::disk_thread::{DiskThread, SnapshotTask};
 use super::logging::{self, EventLogger};
 use super::os_random::{random_nonzero, random_seed};
+use super::remote::gate::{Gate, is_from_client};
+use super::remote::link::LinkSettings;
 use super::resolver::Resolver;
 use super::resources::{NodeResources, SOCKET, check_machine_index};
 use super::spin_limit::SpinLimit;
@@ -78,6 +81,9 @@ pub(super) struct EventLoop<'a> {
     disk: Option<DiskThread>,
     /// It is closed after the threads above have ended (see `shut_down`).
     socket: DatagramSocket,
+    gate: Gate,
+    /// The backups that wait for a snapshot, each with the last entry that it needs.
+    backups: Vec<(Index, oneshot::Sender<Result<Snapshot, String>>)>,
     resolver: Resolver,
     logger: EventLogger<'a>,
     started_at: Moment,
@@ -129,6 +135,8 @@ impl<'a> EventLoop<'a> {
             (Applier::here(rsm), None)
         };
         let BoundSocket { may_fragment, receive_buffer_bytes, .. } = bound_socket;
+        let link = LinkSettings::new(config, secrets.clone(), &bound_socket);
+        let gate = Gate::new(mailbox, config, link);
         let mut engine_config = EngineConfig::for_node(
             config,
             &mailbox.name,
@@ -160,6 +168,8 @@ impl<'a> EventLoop<'a> {
         Ok(EventLoop {
             mailbox,
             run,
+            gate,
+            backups: Vec::new(),
             resolver,
             socket: bound_socket.socket,
             engine,
@@ -178,7 +188,7 @@ impl<'a> EventLoop<'a> {
     }
 
     fn now(&self) -> Time {
-        Time(u64::try_from(Moment::now().since(self.started_at).as_micros()).unwrap_or(u64::MAX))
+        self.started_at.elapsed()
     }
 
     /// Runs the node until it is stopped, fails or has an obsolete log.
@@ -197,6 +207,7 @@ impl<'a> EventLoop<'a> {
                 self.engine.set_log_syncs(disk.log_syncs(), now);
             }
             self.take_datagrams(now);
+            self.gate.start_server(&self.socket);
             if let Err(reason) = gatherer.gather(|| self.take_inputs(now), try_yield) {
                 return reason;
             }
@@ -210,6 +221,7 @@ impl<'a> EventLoop<'a> {
             if let Err(reason) = self.process_output(now) {
                 return reason;
             }
+            self.serve_backups();
             if self.engine.may_stop(now) {
                 return StopReason::Stopped;
             }
@@ -229,6 +241,22 @@ impl<'a> EventLoop<'a> {
             if let Err(ended) = self.perform_inline_job(now) {
                 return ended.into();
             }
+        }
+    }
+
+    /// Gives the waiting backups their snapshot, when it exists.
+    fn serve_backups(&mut self) {
+        if self.backups.is_empty() {
+            return;
+        }
+        self.backups.retain(|(_, sender)| !sender.is_closed());
+        let min_index = self.backups.first().map(|(index, _)| *index);
+        if let Some(result) = self.engine.poll_backup(min_index) {
+            let covered = result.as_ref().map_or(Index(u64::MAX), |snapshot| snapshot.id.index);
+            for (_, sender) in self.backups.extract_if(.., |(index, _)| *index <= covered) {
+                let _ = sender.send(result.clone());
+            }
+            self.serve_backups();
         }
     }
 
@@ -304,7 +332,9 @@ impl<'a> EventLoop<'a> {
         while count < MAX_DATAGRAMS_PER_ITERATION {
             let received = self.socket.receive(|datagram, from| {
                 count += 1;
-                if let Some(error) = self.engine.datagram(datagram, now) {
+                if is_from_client(datagram) {
+                    self.gate.pass(datagram, *from);
+                } else if let Some(error) = self.engine.datagram(datagram, now) {
                     self.logger.log_refused_datagram(error, *from, now);
                 }
             });
@@ -339,6 +369,7 @@ impl<'a> EventLoop<'a> {
                     (responder.label, responder.received_at) = (request.label(), now);
                     self.engine.request(responder, request, now);
                 }
+                Ok(NodeInput::Backup(sender)) => self.backups.push((self.engine.applied(), sender)),
                 Ok(NodeInput::Done(result)) => {
                     if matches!(result.snapshot, Some(Err(_))) {
                         self.mailbox.recorder.record_snapshot_failure();
@@ -529,6 +560,7 @@ impl<'a> EventLoop<'a> {
         reply_to_clients(&mut self.output, &self.mailbox.recorder, now);
         // Requests can still be in the queue. They must not wait for the state machine and the disk.
         super::drain_mailbox(self.mailbox, self.run);
+        drop(self.gate);
         drop(self.apply_thread);
         drop(self.disk);
         // The socket is closed last. Otherwise, a new node could start while this one still applies

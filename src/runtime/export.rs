@@ -11,10 +11,11 @@
 use std::fmt;
 use std::fs::FileType;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::api::config;
 use crate::api::error::{Error, retry_interrupted};
+use crate::raft::PersistedState;
 use crate::runtime;
 use crate::storage::detach::{self, detach, write_export};
 use crate::storage::{self, OsFiles};
@@ -117,10 +118,19 @@ impl fmt::Display for Export {
 pub fn export(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Export, Error> {
     let (from, to) = (from.as_ref(), to.as_ref());
     let name = check_destination(to)?;
-    let state = storage::read_state(from)?;
+    export_state(storage::read_state(from)?, from, to, &name)
+}
+
+/// Writes the directory `to` for the node `name`. `from` is the origin of the state, for errors.
+pub(super) fn export_state(
+    state: PersistedState,
+    from: &Path,
+    to: &Path,
+    name: &str,
+) -> Result<Export, Error> {
     let (last_index, last_term) = detach::last_entry(&state);
     let ids = [runtime::random_nonzero()?, runtime::random_nonzero()?];
-    let new_state = detach(state, &name, None, ids).ok_or_else(|| Error::Storage {
+    let new_state = detach(state, name, None, ids).ok_or_else(|| Error::Storage {
         file: from.display().to_string(),
         offset: 0,
         problem: "the node never belonged to a cluster".to_string(),
@@ -132,16 +142,21 @@ pub fn export(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Export, Er
         is_complete: new_state.snapshot.as_ref().is_none_or(|snapshot| snapshot.is_complete),
     };
     // The directory gets its name when it is complete, so an incomplete one is never started.
-    let incomplete = to.with_file_name(format!(".{name}.incomplete"));
+    let incomplete = temporary_path(to, "incomplete");
     let files = create_empty(&incomplete)?;
     // The lock ends with the last clone. Windows cannot rename a directory while a file in it is open.
     let lock = cfg!(unix).then(|| files.clone());
-    let result = write_export(files, &name, new_state).and_then(|()| publish(&incomplete, to));
+    let result = write_export(files, name, new_state).and_then(|()| publish(&incomplete, to));
     if result.is_err() {
         let _ = std::fs::remove_dir_all(&incomplete);
     }
     drop(lock);
     result.map(|()| export)
+}
+
+/// Returns the path of a hidden file or directory next to `to`.
+pub(super) fn temporary_path(to: &Path, suffix: &str) -> PathBuf {
+    to.with_file_name(format!(".{}.{suffix}", to.file_name().unwrap_or_default().display()))
 }
 
 /// Returns the name of the new node, which is the last part of `to`. Fails if `to` exists or the
@@ -168,7 +183,7 @@ fn check_destination(to: &Path) -> Result<String, Error> {
 
 /// Returns the type of a file, or `None` if it does not exist. Does not follow a symbolic link.
 /// `Path::exists` and `Path::is_symlink` would return `false` after any error.
-fn file_type(path: &Path) -> Result<Option<FileType>, Error> {
+pub(super) fn file_type(path: &Path) -> Result<Option<FileType>, Error> {
     match retry_interrupted(|| path.symlink_metadata()) {
         Ok(metadata) => Ok(Some(metadata.file_type())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -178,7 +193,7 @@ fn file_type(path: &Path) -> Result<Option<FileType>, Error> {
 
 /// Creates and locks an empty directory. Removes the files of an interrupted export. Fails if another
 /// export uses the directory, or if it is a symbolic link, whose target may contain other data.
-fn create_empty(dir: &Path) -> Result<OsFiles, Error> {
+pub(super) fn create_empty(dir: &Path) -> Result<OsFiles, Error> {
     if file_type(dir)?.is_some_and(|found| found.is_symlink()) {
         return Err(Error::config(dir.display().to_string(), "is a symbolic link", "remove it"));
     }

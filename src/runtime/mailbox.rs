@@ -45,6 +45,8 @@ pub(crate) enum NodeInput {
     Stop(u64),
     /// A request of the program.
     Request(Responder, Request),
+    /// A remote client wants a complete snapshot with all entries that are applied now.
+    Backup(oneshot::Sender<Result<Snapshot, String>>),
     /// The thread of the state machine has completed a job or a part of it.
     Done(Box<ApplyResult>),
     /// The snapshot of the last job was written, or writing it has failed.
@@ -121,6 +123,17 @@ impl RequestLimiter {
         (1 << BYTES_BITS) + u64::from(bytes)
     }
 
+    /// Returns the error for a remote client if half of a limit is in use. The other half belongs to
+    /// the program of the node.
+    pub(crate) fn check_half(&self) -> Result<(), RequestError> {
+        let (requests, bytes) = RequestLimiter::decode(self.0.load(Ordering::SeqCst));
+        let limits = [(requests, MAX_PENDING_REQUESTS / 2), (bytes, MAX_PENDING_BYTES / 2)];
+        match limits.into_iter().find(|(used, limit)| used >= limit) {
+            Some((_, limit)) => Err(RequestError::Busy { limit }),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the number of pending requests.
     pub(crate) fn requests(&self) -> usize {
         RequestLimiter::decode(self.0.load(Ordering::SeqCst)).0
@@ -166,6 +179,14 @@ impl Responder {
             return Err(RequestError::Busy { limit: MAX_PENDING_BYTES });
         }
         Ok(responder)
+    }
+
+    /// Returns a responder without a client, which counts like this one.
+    pub(crate) fn count_again(
+        &self,
+        limiter: &Arc<RequestLimiter>,
+    ) -> Result<Responder, RequestError> {
+        Responder::acquire(limiter, self.bytes as usize, oneshot::async_channel().0)
     }
 
     /// Returns whether the client has dropped its `Pending`.

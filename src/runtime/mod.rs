@@ -10,7 +10,8 @@
 //! |---|---|
 //! | `node`, `typed_client`, `export` | `RaftNode`, `Client` and `export` |
 //! | `migrate` | the conversion of a directory of the first release |
-//! | `mailbox` | the data that a `RaftNode` shares with its threads |
+//! | `remote` | clients that are not members, and the thread that serves them |
+//! | `access`, `mailbox` | the path of a request, and the data that a node shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
 //! | `event_loop`, `batching`, `spin_limit` | the main thread |
 //! | `status_publisher`, `logging`, `state_warnings` | the status, log lines and events |
@@ -19,6 +20,7 @@
 //! | `udp`, `clock`, `os_random` | the socket, the time and random numbers |
 //! | `testing` | helpers for tests |
 
+mod access;
 mod apply_thread;
 mod batching;
 pub(crate) mod clock;
@@ -31,6 +33,7 @@ pub(crate) mod migrate;
 pub(crate) mod node;
 mod open_storage;
 mod os_random;
+pub(crate) mod remote;
 mod resolver;
 mod resources;
 mod shortage_retry;

@@ -1,30 +1,24 @@
 //! The public type `RaftNode` and its five functions.
 
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use log::Level;
 use mio::{Poll, Waker};
 use parking_lot::Mutex;
 
 use crate::api::callback_guard;
-use crate::api::client::{Pending, Request, RequestKind, StateQuery};
+use crate::api::client::{Pending, Request};
 use crate::api::config::Config;
 use crate::api::error::{Error, RequestError};
 use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::StateMachine;
-use crate::api::status::{MemberStatus, Role, Status};
+use crate::api::status::Status;
 use crate::raft::PersistedState;
-use crate::runtime::clock::Moment;
-use crate::runtime::mailbox::{
-    LastContact, Mailbox, NodeInput, PublishedMember, PublishedStatus, Responder, RunState,
-};
+use crate::runtime::access::NodeAccess;
+use crate::runtime::mailbox::{Mailbox, NodeInput, RunState};
 use crate::runtime::{self, NodeThread, StoppedNode};
-use crate::types::encoding::command_buf::CommandBuf;
-use crate::types::encoding::content::without_mark;
 use crate::types::ids::NodeId;
 
 /// A node of a cluster. It runs in its own threads.
@@ -290,134 +284,14 @@ impl RaftNode {
     /// - [`RequestError::Forked`]: The process was [forked](RaftNode#fork) after the node was
     ///   created.
     pub fn client_request(&self, request: impl Into<Request>) -> Result<Pending, RequestError> {
-        let request = request.into();
-        let label = request.label();
-        let recorder = &self.inner.mailbox.recorder;
-        self.enqueue_request(request).inspect_err(|_| recorder.record_failed_request(label))
-    }
-
-    fn enqueue_request(&self, mut request: Request) -> Result<Pending, RequestError> {
-        if let Some(error) = self.inner.mailbox.request_error() {
-            return Err(error);
-        }
-        // Waking the node's thread takes a system call anyway, so one more does not matter. If the
-        // thread was awake at the time of the fork, the `Pending` detects the fork.
-        if self.inner.mailbox.is_asleep() && !self.inner.mailbox.process.is_current() {
-            return Err(RequestError::Forked);
-        }
-        let bytes = match &request.kind {
-            RequestKind::Command { buf, .. } => buf.size_bytes(),
-            RequestKind::Read { query: StateQuery::Json(json), .. } => json.len(),
-            // Functions have no size. Ids, names and addresses have limits of their own.
-            RequestKind::Read { .. } | RequestKind::Change(_) | RequestKind::Compare => 0,
-            RequestKind::Invalid { reason } => {
-                return Err(RequestError::Invalid { reason: reason.clone() });
-            }
-        };
-        let limit = self.inner.config.settings().max_value_bytes;
-        if bytes > limit {
-            return Err(RequestError::TooLarge { bytes, limit });
-        }
-        if let RequestKind::Command { buf, .. } = &mut request.kind {
-            self.check_command(buf)?;
-        }
-        let (sender, receiver) = oneshot::async_channel();
-        let responder = Responder::acquire(&self.inner.mailbox.limiter, bytes, sender)?;
-        // Check again: the request is counted now, so a run that ends waits for it.
-        if let Some(error) = self.inner.mailbox.request_error() {
-            return Err(error);
-        }
-        self.inner.mailbox.enqueue(NodeInput::Request(responder, request));
-        Ok(Pending::new(receiver, self.inner.mailbox.process))
-    }
-
-    /// Decodes a command for a typed state machine. Other nodes stop if they cannot decode a checked
-    /// command, so garbage must not reach the log.
-    fn check_command(&self, buf: &mut CommandBuf) -> Result<(), RequestError> {
-        let Some(check) = *self.inner.mailbox.command_check.read() else { return Ok(()) };
-        let reason = match catch_unwind(AssertUnwindSafe(|| check(without_mark(buf.value())))) {
-            Ok(Ok(())) => {
-                buf.set_checked();
-                return Ok(());
-            }
-            Ok(Err(error)) => error.to_string(),
-            Err(panic) => {
-                format!("decoding the command panicked: {}", callback_guard::panic_message(&*panic))
-            }
-        };
-        self.inner.mailbox.recorder.record_codec_failures(1);
-        Err(RequestError::Invalid { reason })
+        self.inner.access().request(request.into())
     }
 
     /// Returns the status of this node: its role, the leader, the newest committed entry and the
     /// members. Never blocks and does not contact other nodes, so the status may be outdated. For a
     /// linearizable read, use [`Request::query`]. See [`Status`] for an example.
     pub fn check_committed_entry(&self) -> Status {
-        if !self.inner.mailbox.process.is_current() {
-            // The published status may be locked by a thread that does not exist in this process.
-            return self.status(RunState::Stopped, &PublishedStatus::empty());
-        }
-        let run_state = self.inner.mailbox.run_state();
-        self.status(run_state, &self.inner.mailbox.published.lock())
-    }
-
-    /// Converts the published status.
-    #[allow(deprecated)]
-    fn status(&self, run_state: RunState, published: &PublishedStatus) -> Status {
-        // Read the clock last. If the process is suspended before this line, all ages include the
-        // pause.
-        let now = Moment::now();
-        let time_since = |at: Moment| now.since(at);
-        let is_running = run_state == RunState::Running;
-        let member = |member: &PublishedMember| MemberStatus {
-            heard_ago: match member.last_contact {
-                LastContact::Never => None,
-                LastContact::At(at) => Some(time_since(at)),
-                LastContact::Own => Some(Duration::ZERO),
-            },
-            suspected: is_running
-                && member.suspicion.as_ref().is_some_and(|period| period.contains(&now)),
-            lag_entries: member.status.lag_entries.filter(|_| is_running),
-            round_trip: member.status.round_trip.filter(|_| is_running),
-            ..member.status.clone()
-        };
-        Status {
-            node: self.inner.name.clone(),
-            role: if is_running { published.role } else { Role::Stopped },
-            term: published.term,
-            leader: published.leader.clone().filter(|_| is_running),
-            entry: published.entry.clone(),
-            members: published.members.iter().map(member).collect(),
-            node_id: published.node_id,
-            fencing_token: published.fencing_token.filter(|_| is_running),
-            quorum_ago: published.quorum_at.map(time_since),
-            skipped_until: Some(published.faults.skipped_until)
-                .filter(|until| *until > self.inner.config.settings().accept_skipped_until),
-            diverged_at: published.faults.diverged_at.map(|index| index.0),
-            different_states: published.different_states,
-            snapshot_failure: published.snapshot_failure.clone(),
-            split_from: published.split_from.clone(),
-            waiting_for: if is_running { published.waiting_for.clone() } else { Vec::new() },
-            voted_for: published.voted_for.clone(),
-            commit_index: published.commit_index,
-            commit_stalled_for: published.commit_stalled_at.filter(|_| is_running).map(time_since),
-            applied_index: published.applied_index,
-            state_age: published.state_fresh_at.map(time_since),
-            unapplied_commits: published.unapplied_commits,
-            machine_busy_for: published.machine_busy_at.map(time_since),
-            heartbeat: published.heartbeat,
-            cluster_name: self.inner.config.settings().cluster_name.clone(),
-            last_index: published.last_index,
-            election_in: published.election_at.filter(|_| is_running).map(|at| at.since(now)),
-            program_version: published.program_version,
-            pending_requests: self.inner.mailbox.limiter.requests(),
-            failure: (run_state == RunState::Failed).then(|| self.inner.mailbox.failure_reason()),
-            recorder: Arc::clone(&self.inner.mailbox.recorder),
-            incarnation: 0,
-            up_since: None,
-            campaigns_in: None,
-        }
-        .with_deprecated_fields()
+        self.inner.access().status()
     }
 
     /// Returns an error if the state machine of this node is not an `M`.
@@ -427,6 +301,10 @@ impl RaftNode {
 }
 
 impl SharedNode {
+    fn access(&self) -> NodeAccess<'_> {
+        NodeAccess { mailbox: &self.mailbox, config: &self.config }
+    }
+
     /// Stops the node, unless this process was forked.
     fn stop(&self) {
         if !self.mailbox.process.is_current() {

@@ -82,7 +82,7 @@ impl Resolver {
         let (other, own) = if first.is_ipv4() { ("IPv4", "IPv6") } else { ("IPv6", "IPv4") };
         Some(format!(
             "{name} has only {other} addresses, but this node listens on {own}. Give the host an \
-             {own} address, or let this node listen at [::] with Config::listen_at"
+             {own} address, or let this node listen at [::] with the key listen"
         ))
     }
 
@@ -94,7 +94,7 @@ impl Resolver {
 }
 
 /// Returns the IP addresses of a host name.
-fn lookup(name: &NodeAddress) -> io::Result<Vec<SocketAddr>> {
+pub(super) fn lookup(name: &NodeAddress) -> io::Result<Vec<SocketAddr>> {
     match name {
         NodeAddress::Ip(address) => Ok(vec![*address]),
         NodeAddress::Host(host, port) => Ok((host.as_str(), *port).to_socket_addrs()?.collect()),

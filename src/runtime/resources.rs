@@ -63,7 +63,7 @@ pub(crate) fn open_resources(
             let mut doing = format!("bind a UDP socket to {address} for {name}");
             if source.kind() == io::ErrorKind::AddrNotAvailable {
                 doing += " (this host does not have this address; if it is a public or forwarded \
-                          one, set a local address with Config::listen_at)";
+                          one, set a local address with the key listen or Config::listen_at)";
             }
             Error::Io { doing, source }
         })
@@ -95,7 +95,10 @@ pub(crate) fn open_resources(
 
 /// Binds a socket to this port on all interfaces, for IPv4 and, if the system supports it, IPv6.
 /// Fails during a shortage, because the node would otherwise lack IPv6 until its next start.
-fn bind_all<T>(port: u16, bind: impl Fn(SocketAddr) -> Result<T, Error>) -> Result<T, Error> {
+pub(super) fn bind_all<T>(
+    port: u16,
+    bind: impl Fn(SocketAddr) -> Result<T, Error>,
+) -> Result<T, Error> {
     match bind((Ipv6Addr::UNSPECIFIED, port).into()) {
         Err(Error::Io { source, .. })
             if source.kind() != io::ErrorKind::AddrInUse && !storage::is_shortage(&source) =>

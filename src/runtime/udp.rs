@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use mio::net::UdpSocket;
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use rustix::event::{self, PollFd, PollFlags, Timespec};
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::transport::datagram_batch::{DatagramBatch, MAX_GROUP_BYTES};
 pub use crate::types::network::AddressFamilies;
@@ -198,6 +198,14 @@ impl DatagramSocket {
         &mut self.socket
     }
 
+    /// Returns a handle with which another thread can send. It must not receive.
+    pub fn sender(&self) -> io::Result<DatagramSocket> {
+        let socket = SockRef::from(&self.socket).try_clone()?;
+        let offload = self.offload.as_ref().map(|_| enable_offload(&socket)).transpose()?;
+        let socket = UdpSocket::from_std(socket.into());
+        Ok(DatagramSocket { socket, offload, received: Vec::new(), ..*self })
+    }
+
     /// Returns the kinds of addresses that the socket can send to.
     pub fn families(&self) -> AddressFamilies {
         self.families
@@ -271,7 +279,8 @@ impl DatagramSocket {
         }
     }
 
-    fn send_one(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
+    /// Sends a single datagram.
+    pub fn send_one(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
         loop {
             match self.socket.send_to(datagram, self.families.mapped(to)) {
                 Ok(_) => return Ok(()),

@@ -311,6 +311,14 @@ pub(super) fn read_header(
     Ok((header, cursor))
 }
 
+/// Returns the header of a datagram, sealed or not, without checking its integrity.
+#[inline]
+pub fn peek_header(datagram: &[u8]) -> Option<Header> {
+    let is_sealed = datagram.get(MAGIC.len() + 1) == Some(&(Integrity::Seal as u8));
+    let integrity = if is_sealed { Integrity::Seal } else { Integrity::Checksum };
+    Some(read_header(datagram, integrity).ok()?.0)
+}
+
 impl DatagramFrame<'_> {
     /// Creates a frame from the bytes of its parts, whose integrity has been verified.
     #[inline(always)]

@@ -169,6 +169,12 @@ impl Transport {
         self.links.iter().map(|link| (link.peer.node_id, link.sender.state()))
     }
 
+    /// Returns how many bytes of ordered messages are stored for each link, received ones and queued
+    /// ones.
+    pub fn stored_bytes(&self) -> impl Iterator<Item = (usize, usize)> {
+        self.links.iter().map(|link| (link.receiver.reserved_bytes, link.sender.queued_bytes))
+    }
+
     /// Drops all ordered messages that have not arrived yet.
     pub fn cancel_all(&mut self) {
         self.links.iter_mut().for_each(|link| link.sender.cancel(0));

@@ -87,6 +87,15 @@ impl DatagramLimits {
     pub const SPLIT: DatagramLimits =
         DatagramLimits { loopback: LOOPBACK_DATAGRAM, network: 1_452 };
 
+    /// Returns the limits for a socket, and for the setting `datagram_bytes`.
+    pub fn of_socket(configured_bytes: Option<usize>, may_fragment: bool) -> DatagramLimits {
+        match configured_bytes {
+            Some(bytes) => DatagramLimits::all(bytes),
+            None if may_fragment => DatagramLimits::SPLIT,
+            None => DatagramLimits::WHOLE,
+        }
+    }
+
     /// Returns the same limit for all paths.
     pub fn all(bytes: usize) -> DatagramLimits {
         DatagramLimits { loopback: bytes, network: bytes }

@@ -14,7 +14,7 @@ use super::datagram_batch::DatagramBatch;
 use super::frame::{self, Integrity};
 #[cfg(any(test, fuzzing))]
 use super::frame::{Checksummer, DatagramFrame, FrameWriter};
-use super::{DatagramPart, Transport, decode_part};
+use super::{DatagramPart, decode_part};
 
 impl DatagramSealer {
     /// Returns the receiver that the header of a datagram names, or `ANYONE` if the header is
@@ -93,14 +93,6 @@ pub fn write_checksum(datagram: &mut [u8]) {
 #[cfg(any(test, fuzzing))]
 pub fn open(datagram: &[u8]) -> Result<DatagramFrame<'_>, DecodeError> {
     Checksummer::default().open(datagram)
-}
-
-impl Transport {
-    /// Returns how many bytes of ordered messages are stored for each link, received ones and queued
-    /// ones.
-    pub fn stored_bytes(&self) -> impl Iterator<Item = (usize, usize)> {
-        self.links.iter().map(|link| (link.receiver.reserved_bytes, link.sender.queued_bytes))
-    }
 }
 
 /// Returns the message in a part, if the part contains all of it.

@@ -20,6 +20,7 @@ mod monitoring;
 mod outages;
 mod persistent_machines;
 mod released_data;
+mod remote;
 mod requests;
 mod sealed;
 mod slow_machines;

@@ -12,6 +12,7 @@ use data_encoding::HEXLOWER;
 use kontiki::{Error, Event, Request, export, inspect, inspect_summary, migrate};
 use serde_json::{Value, json};
 
+use crate::common::stored_files::create_files;
 use crate::common::temp_dir::TempDir;
 use crate::common::{Cluster, ClusterBuilder, ask, state, until};
 
@@ -49,25 +50,6 @@ fn describe(directory: &Path) -> String {
         }
     }
     text
-}
-
-/// Creates the files that `describe` has described.
-fn create_files(directory: &Path, text: &str) {
-    fs::create_dir_all(directory).expect("a directory");
-    let mut file = None;
-    for line in text.lines() {
-        let (first, second) = line.split_once(' ').expect("two words");
-        if let Ok(position) = first.parse() {
-            let block = HEXLOWER.decode(second.as_bytes()).expect("hexadecimal digits");
-            let mut file: &File = file.as_ref().expect("the name of the file comes first");
-            file.seek(SeekFrom::Start(position)).expect("a valid position");
-            file.write_all(&block).expect("written");
-        } else {
-            let created = File::create(directory.join(first)).expect("a new file");
-            created.set_len(second.parse().expect("a length")).expect("a sparse file");
-            file = Some(created);
-        }
-    }
 }
 
 /// Describes the directory of a new node with a snapshot and later entries.

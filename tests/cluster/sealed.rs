@@ -5,7 +5,6 @@
 use std::fs;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use crate::common;
 use crate::common::captured_log::captured_log;
@@ -376,37 +375,6 @@ fn node_on_a_network_without_a_secret_logs_a_warning() {
             .map(|name| warnings(name, "every sender of a datagram is trusted")),
         [1, 0, 0]
     );
-}
-
-/// The example `keygen` creates valid secret files that only their owner can access. The secrets
-/// differ.
-#[test]
-fn keygen_creates_valid_secrets() {
-    let folder = TempDir::new();
-    let keygen = |path: &Path| Command::new(common::program::example("keygen")).arg(path).output();
-    let paths = ["a.key", "b.key"].map(|name| folder.path().join(name));
-    for path in &paths {
-        let output = keygen(path).expect("keygen runs");
-        assert!(output.status.success(), "{output:?}");
-        let config = one_node().with(json!({ "secret_file": path })).expect("valid keys");
-        RaftNode::new(config, "a").expect("a valid secret");
-    }
-    let [a, b] = paths.each_ref().map(|path| fs::read_to_string(path).expect("UTF-8"));
-    assert_ne!(a, b);
-    let again = keygen(&paths[0]).expect("keygen runs");
-    assert!(!again.status.success(), "an existing secret was overwritten");
-    assert_eq!(fs::read_to_string(&paths[0]).expect("UTF-8"), a);
-}
-
-#[test]
-fn keygen_does_not_use_an_option_as_a_file_name() {
-    let folder = TempDir::new();
-    for (option, is_valid) in [("--help", true), ("-h", true), ("--force", false)] {
-        let mut keygen = Command::new(common::program::example("keygen"));
-        let output = keygen.arg(option).current_dir(folder.path()).output().expect("keygen runs");
-        assert!(!folder.path().join(option).exists(), "keygen created the file {option}");
-        assert_eq!(output.status.success(), is_valid, "{output:?}");
-    }
 }
 
 #[test]

@@ -20,6 +20,7 @@ pub mod single;
 pub mod skipped;
 #[cfg(target_os = "linux")]
 pub mod small_disk;
+pub mod stored_files;
 pub mod temp_dir;
 
 use std::collections::{BTreeMap, VecDeque};

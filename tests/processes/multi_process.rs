@@ -1,13 +1,12 @@
 //! Clusters of separate processes (`examples/node.rs`) that are killed, suspended and restarted.
 //! The tests write to their standard input and read their output. They also cover the options and
-//! error messages of `examples/node.rs`, and the examples `inspect`, `export` and `durable`.
+//! error messages of `examples/node.rs`, and the example `durable`.
 //!
 //! They run only on Linux, where each test process gets its own addresses.
 
-use std::path::Path;
 use std::process::Command;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use serde_json::{Value, json};
 
@@ -183,73 +182,6 @@ fn restart_of_all_nodes_without_disk_creates_a_new_cluster() {
         assert_eq!(members().count(), 3, "{}", node.last_output());
         assert!(members().all(|line| line.contains(", voter, ")), "{}", node.last_output());
     }
-}
-
-/// When a node reports a damaged log, the user inspects the folder, deletes it and starts the node
-/// again.
-#[test]
-fn node_with_damaged_log_refuses_to_start_and_recovers_after_deleting_it() {
-    let cluster = Cluster::new(json!({})).durable();
-    let mut nodes: Vec<Node> = NAMES.map(|name| cluster.start(name)).into();
-    for number in 0..20 {
-        nodes[0].ask(&json!({ "val": number }).to_string(), "ok ");
-    }
-    nodes[2].wait_for(0, "the last value", |line| line.ends_with(r#"{"val":19}"#));
-    let folder = cluster.folder("node2");
-    // This also works for the folder of a running node.
-    let output = inspect(&[&folder], 0);
-    let value = r#"command, {"val":19}"#;
-    for word in ["node2", "log-1", value, "members of cluster ", "a start would recover "] {
-        assert!(output.contains(word), "no {word:?} in:\n{output}");
-    }
-    let copy = folder.with_file_name("copy");
-    let export = Command::new(example("export")).args([&folder, &copy]).output().unwrap();
-    let output = String::from_utf8_lossy(&export.stdout);
-    assert!(output.contains("/copy: all data up to entry "), "{export:?}");
-    assert!(inspect(&[&copy], 0).contains("members of cluster "));
-    nodes.pop().unwrap().signal("KILL");
-
-    let log = folder.join("log-1");
-    let mut bytes = fs::read(&log).unwrap();
-    let value = br#"{"val":10}"#;
-    let at = bytes.windows(value.len()).position(|part| part == value).unwrap();
-    bytes[at + 8] = b'7';
-    fs::write(&log, bytes).unwrap();
-    let arguments = cluster.arguments("node2");
-    let refused = run(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
-    let output = String::from_utf8_lossy(&refused.stderr);
-    assert_eq!(refused.status.code(), Some(2), "{output}");
-    let hint = format!("cargo run --example inspect -- {}", folder.display());
-    for word in [log.to_str().unwrap(), "at byte ", "if the other nodes are a majority", &hint] {
-        assert!(output.contains(word), "no {word:?} in:\n{output}");
-    }
-    let output = inspect(&[&cluster.folder("node0"), &folder], 1);
-    for word in ["/node0:\n", "/node2:\n", "a start would fail: "] {
-        assert!(output.contains(word), "no {word:?} in:\n{output}");
-    }
-    // The exit code is the same if the reader has closed the pipe: `inspect FOLDER | head`.
-    let (_, closed_pipe) = std::io::pipe().unwrap();
-    let status = Command::new(example("inspect")).arg(&folder).stdout(closed_pipe).status();
-    assert_eq!(status.unwrap().code(), Some(1));
-
-    fs::remove_dir_all(&folder).unwrap();
-    let output = inspect(&[&folder], 2);
-    assert!(
-        output.contains(folder.to_str().unwrap()) && output.contains("No such file"),
-        "{output}"
-    );
-    nodes.push(cluster.start("node2"));
-    nodes[2].wait_for(0, "the last value", |line| line.ends_with(r#"{"val":19}"#));
-    nodes[2].wait_for(0, "its vote", |line| line == "node2 has caught up and is a voter now");
-    nodes[2].ask("\"after\"", "ok ");
-}
-
-/// Runs `examples/inspect.rs` for these folders, verifies the exit code and returns the output.
-fn inspect(folders: &[&Path], code: i32) -> String {
-    let ended = Command::new(example("inspect")).args(folders).output().unwrap();
-    let output = [ended.stdout, ended.stderr].map(|text| String::from_utf8(text).unwrap()).concat();
-    assert_eq!(ended.status.code(), Some(code), "{output}");
-    output
 }
 
 /// The documentation refers to this example.

@@ -35,8 +35,13 @@ struct Dashboard {
 
 impl Dashboard {
     fn start(slow: u32) -> Dashboard {
+        Dashboard::with(["--slow", &slow.to_string()])
+    }
+
+    fn with(arguments: [&str; 2]) -> Dashboard {
         let mut child = Command::new(example("dashboard"))
-            .args(["--port", "0", "--slow", &slow.to_string()])
+            .args(["--port", "0"])
+            .args(arguments)
             .env_remove("RUST_LOG")
             .stdout(Stdio::piped())
             .spawn()
@@ -393,4 +398,32 @@ fn base64(text: &str) -> Vec<u8> {
         }
     }
     bytes
+}
+
+#[test]
+fn an_attached_page_shows_a_running_cluster_and_cannot_change_it() {
+    let _alone = alone();
+    let Some(mut browser) = browser() else { return };
+    let names = ["<b>a", "b", "c"];
+    let config = kontiki::Config::local(names).expect("free ports");
+    let nodes = names.map(|name| kontiki::RaftNode::new(&config, name).expect("a node"));
+    nodes.iter().for_each(|node| node.start().expect("the node starts"));
+    let entry = |name| (name, config.address(name).expect("an address").to_string());
+    let folder = temp_dir::TempDir::new();
+    let file = folder.path().join("cluster.json");
+    let keys = json!({ "nodes": Value::from_iter(names.map(entry)) });
+    fs::write(&file, keys.to_string()).expect("a writable folder");
+
+    let dashboard = Dashboard::with(["--attach", file.to_str().expect("UTF-8")]);
+    browser.open(&dashboard.url, 360, 700);
+    browser.until("three ready nodes", "document.querySelectorAll('section.ready').length == 3");
+    assert_eq!(browser.run("document.querySelector('h2').textContent"), "<b>a");
+    assert_eq!(browser.run("document.documentElement.scrollWidth <= innerWidth"), true);
+    nodes[2].stop();
+    browser.until("the stopped node", "document.body.innerText.includes('c does not answer')");
+    browser.until("no spare voter", "document.body.innerText.includes('survives: 0')");
+    assert_eq!(browser.problems(), [""; 0]);
+    let origin = format!("Origin: {}\r\n", dashboard.url);
+    let answer = dashboard.send_command(dashboard.host(), &origin, &json!({"do": "heal"}));
+    assert!(answer.contains("404"), "{answer}");
 }

@@ -9,6 +9,7 @@ mod pending;
 mod reply;
 
 use std::fmt;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use serde_core::de::DeserializeOwned;
 use smallvec::SmallVec;
 
 use crate::api::config;
+use crate::api::error::RequestError;
 use crate::api::recorder::RequestLabel;
 use crate::api::state_machine::StateMachine;
 use crate::types::encoding::command_buf::CommandBuf;
@@ -25,9 +27,6 @@ use crate::types::encoding::json::{encode, encode_exactly};
 use crate::types::membership::ConfChange;
 use crate::types::membership::address::NodeAddress;
 use crate::types::operation::MAX_ID_BYTES;
-
-#[cfg(doc)]
-use crate::api::error::RequestError;
 
 pub use self::pending::Pending;
 pub use self::reply::Reply;
@@ -70,6 +69,9 @@ pub struct Request {
     pub(crate) timeout_us: Option<u64>,
     /// Whether a query waits for the earlier commands of its node.
     pub(crate) is_after_commands: bool,
+    /// For a command that other nodes may get, too: an index that was committed before the first of
+    /// them got it. The command ends if its id may have been forgotten since then.
+    pub(crate) pinned_since: Option<NonZeroU64>,
 }
 
 /// The contents of a request.
@@ -232,6 +234,22 @@ impl Request {
             RequestKind::Read { .. } => Some(RequestLabel::Read),
             RequestKind::Change(_) => Some(RequestLabel::Change),
         }
+    }
+
+    /// Returns the size of the value in bytes. Fails if it exceeds the limit, or if the request is
+    /// invalid.
+    #[inline]
+    pub(crate) fn checked_size(&self, limit: usize) -> Result<usize, RequestError> {
+        let bytes = match &self.kind {
+            RequestKind::Command { buf, .. } => buf.size_bytes(),
+            RequestKind::Read { query: StateQuery::Json(json), .. } => json.len(),
+            // Functions have no size. Ids, names and addresses have limits of their own.
+            RequestKind::Read { .. } | RequestKind::Change(_) | RequestKind::Compare => 0,
+            RequestKind::Invalid { reason } => {
+                return Err(RequestError::Invalid { reason: reason.clone() });
+            }
+        };
+        if bytes > limit { Err(RequestError::TooLarge { bytes, limit }) } else { Ok(bytes) }
     }
 
     /// Creates an invalid request.
@@ -489,9 +507,9 @@ impl Request {
         Request::from_kind(change.map(Box::new).map(RequestKind::Change))
     }
 
-    fn from_kind(kind: Result<RequestKind, String>) -> Request {
+    pub(crate) fn from_kind(kind: Result<RequestKind, String>) -> Request {
         let kind = kind.unwrap_or_else(|reason| RequestKind::Invalid { reason });
-        Request { kind, timeout_us: None, is_after_commands: false }
+        Request { kind, timeout_us: None, is_after_commands: false, pinned_since: None }
     }
 }
 

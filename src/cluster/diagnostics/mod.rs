@@ -237,11 +237,11 @@ fn differences(cx: &Context, members: &Membership) -> Vec<String> {
     let mut differences = Vec::new();
     for node in file() {
         let (name, address) = (&node.name, &node.address);
-        let add = if node.voter { "add_member" } else { "add_learner" };
+        let option = if node.voter { "" } else { " --learner" };
         let Some(member) = members.named(name) else {
             differences.push(format!(
                 "{name} is not a member: remove it from the file, or add it with \
-                 Request::{add}({name:?}, \"{address}\")"
+                 `kontiki add {name} {address}{option}`"
             ));
             continue;
         };
@@ -255,13 +255,13 @@ fn differences(cx: &Context, members: &Membership) -> Vec<String> {
         }
         if node.voter && member.role == MemberRole::Learner {
             differences.push(format!(
-                "{name} is a learner: Request::add_member({name:?}, \"{}\") makes it a voter",
+                "{name} is a learner: `kontiki add {name} {}` makes it a voter",
                 member.address
             ));
         } else if !node.voter && member.is_voter() {
             differences.push(format!(
-                "{name} is a voter: Request::remove_member({name:?}), then \
-                 Request::add_learner({name:?}, \"{address}\") makes it a learner"
+                "{name} is a voter: `kontiki remove {name}`, then \
+                 `kontiki add {name} {address} --learner` makes it a learner"
             ));
         }
     }
@@ -269,7 +269,7 @@ fn differences(cx: &Context, members: &Membership) -> Vec<String> {
         if !file().any(|node| node.name == member.name) {
             differences.push(format!(
                 "{} at {} is a member, but not in the file: add it to the file, or remove \
-                 it with Request::remove_member({:?})",
+                 it with `kontiki remove {}`",
                 member.name, member.address, member.name
             ));
         }

@@ -10,12 +10,16 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use serde_core::Serialize;
+use serde_core::de::DeserializeOwned;
+
 use crate::api::client::{Pending, RawReply, Request};
 use crate::api::error::RequestError;
 use crate::api::replicated::{Codec, Replicated};
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::Internal;
 use crate::runtime::node::RaftNode;
+use crate::runtime::remote::Remote;
 use crate::types::encoding::output::Output;
 
 use self::reader::{TypedReader, Waiter};
@@ -69,8 +73,8 @@ use self::reader::{TypedReader, Waiter};
 /// }
 /// # Ok::<(), kontiki::BoxError>(())
 /// ```
-pub struct Client<M> {
-    node: RaftNode,
+pub struct Client<M, E = RaftNode> {
+    node: E,
     /// An error if the state machine of the node is not an `M`.
     type_check: Result<(), RequestError>,
     timeout: Option<Duration>,
@@ -91,20 +95,21 @@ impl<M: StateMachine> Client<M> {
         }
     }
 
+    /// Creates a client in a process that is not a member. A function cannot be sent to another
+    /// process, so this client reads the state with [`ask`](Client::ask).
+    pub fn remote(cluster: &Remote) -> Client<M, Remote> {
+        Client {
+            node: cluster.clone(),
+            type_check: Ok(()),
+            timeout: None,
+            is_after_commands: false,
+            state_machine: PhantomData,
+        }
+    }
+
     /// Returns the node.
     pub fn node(&self) -> &RaftNode {
         &self.node
-    }
-
-    /// Returns a client whose requests end after this time at the latest. See [`Request::within`].
-    pub fn within(&self, timeout: Duration) -> Client<M> {
-        Client { timeout: Some(timeout), ..self.clone() }
-    }
-
-    /// Returns a client whose queries see all commands that were sent to its node before, even if
-    /// nobody has waited for their replies. See [`Request::after_commands`].
-    pub fn after_commands(&self) -> Client<M> {
-        Client { is_after_commands: true, ..self.clone() }
     }
 
     /// Reads the state with this function (a linearizable read). At every node, the function sees
@@ -214,6 +219,31 @@ impl<M: StateMachine> Client<M> {
         let waiter = Waiter(reader);
         self.send(request, move |reply| Ok(finish(waiter.take_answer()?, reply.age)))
     }
+}
+
+impl<M: StateMachine, E: Endpoint> Client<M, E> {
+    /// Sends a query as JSON (a linearizable read), and decodes the answer.
+    /// [`Replicated::on_query`] or [`StateMachine::query`] answers it. If the answer is not an `A`,
+    /// the request ends with [`RequestError::Invalid`].
+    pub fn ask<A: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> PendingReply<A> {
+        self.send(Request::query(query), |reply| {
+            let invalid = |reason| RequestError::Invalid { reason };
+            let output =
+                reply.output.ok_or_else(|| invalid("the answer is nested too deeply".into()))?;
+            output.parse().map_err(|error| invalid(format!("the answer has another type: {error}")))
+        })
+    }
+
+    /// Returns a client whose requests end after this time at the latest. See [`Request::within`].
+    pub fn within(&self, timeout: Duration) -> Client<M, E> {
+        Client { timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// Returns a client whose queries see all commands that were sent to its node before, even if
+    /// nobody has waited for their replies. See [`Request::after_commands`].
+    pub fn after_commands(&self) -> Client<M, E> {
+        Client { is_after_commands: true, ..self.clone() }
+    }
 
     fn send<T>(
         &self,
@@ -224,12 +254,30 @@ impl<M: StateMachine> Client<M> {
             request = request.within(timeout);
         }
         request.is_after_commands = self.is_after_commands;
-        let pending = self.type_check.clone().and_then(|()| self.node.client_request(request));
+        let pending = self.type_check.clone().and_then(|()| self.node.send(request));
         PendingReply { pending, finish: Some(Box::new(finish)) }
     }
 }
 
-impl<M: Replicated> Client<M> {
+/// The receiver of the requests of a [`Client`]: a [`RaftNode`] or a [`Remote`].
+pub trait Endpoint: Clone {
+    /// Sends a request, like [`RaftNode::client_request`].
+    fn send(&self, request: Request) -> Result<Pending, RequestError>;
+}
+
+impl Endpoint for RaftNode {
+    fn send(&self, request: Request) -> Result<Pending, RequestError> {
+        self.client_request(request)
+    }
+}
+
+impl Endpoint for Remote {
+    fn send(&self, request: Request) -> Result<Pending, RequestError> {
+        self.client_request(request)
+    }
+}
+
+impl<M: Replicated, E: Endpoint> Client<M, E> {
     /// Commits a command and returns the reply of the state machine.
     pub fn command(&self, command: M::Command) -> PendingReply<M::Reply> {
         self.send(command.to_request(Internal(())), decode::<M::Reply>)
@@ -262,13 +310,13 @@ fn decode<T: Codec>(reply: RawReply) -> Result<T, RequestError> {
     Err(RequestError::NoReply { index, reason })
 }
 
-impl<M> Clone for Client<M> {
-    fn clone(&self) -> Client<M> {
+impl<M, E: Clone> Clone for Client<M, E> {
+    fn clone(&self) -> Client<M, E> {
         Client { node: self.node.clone(), type_check: self.type_check.clone(), ..*self }
     }
 }
 
-impl<M> fmt::Debug for Client<M> {
+impl<M, E> fmt::Debug for Client<M, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Client<{}>", type_name::<M>())
     }

@@ -251,7 +251,12 @@ fn postponed_queries_get_their_own_replies_and_the_nearly_expired_ones_come_last
     let lookup = |ticket: u64, millis| {
         let query = StateQuery::Id(ticket.to_string());
         let kind = RequestKind::Read { query, is_local: true };
-        Request { kind, timeout_us: Some(millis * MILLISECOND), is_after_commands: false }
+        Request {
+            kind,
+            timeout_us: Some(millis * MILLISECOND),
+            is_after_commands: false,
+            pinned_since: None,
+        }
     };
     requests.add(1, lookup(1, 100), Time(0));
     requests.add(2, lookup(2, 5_000), Time(0));

@@ -129,3 +129,23 @@ fn a_truncated_command_is_sent_before_the_next_one() {
     cluster.heal();
     assert_eq!(cluster.answer_within(SECOND, next).expect("a reply").index, before + 2);
 }
+
+/// A remote client may have sent the same command to another node, long ago.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_pinned_command_is_not_applied_after_its_id_may_have_been_forgotten() {
+    let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
+    for batch in 0..20 {
+        for number in 10_000 * batch..10_000 * (batch + 1) {
+            cluster.add_request(leader, Request::from(number).id(number.to_string()));
+        }
+        cluster.flush(leader);
+        cluster.wait_for_answers(SECOND);
+    }
+    let mut pinned = Request::from(0).id("0");
+    pinned.pinned_since = std::num::NonZeroU64::new(1);
+    let tickets = [pinned, Request::from("later")].map(|it| cluster.add_request(leader, it));
+    cluster.flush(leader);
+    cluster.wait_for_answers(SECOND);
+    assert_eq!(tickets.map(|it| cluster.answer(it).err()), [Some(RequestError::Unknown), None]);
+}

@@ -151,7 +151,12 @@ fn expired_earlier(session: u64) -> Vec<SessionOutcome> {
 }
 
 fn refused(session: u64, seq: u64, rsm: &ReplicatedState) -> Vec<SessionOutcome> {
-    vec![SessionOutcome::Refused { session: Index(session), seq, index: rsm.applied() }]
+    vec![SessionOutcome::Refused {
+        session: Index(session),
+        seq,
+        index: rsm.applied(),
+        is_late: false,
+    }]
 }
 
 fn replied(session: u64, seq: u64, index: u64, term: u64, value: Value) -> Vec<SessionOutcome> {

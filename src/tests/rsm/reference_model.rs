@@ -225,6 +225,7 @@ impl ReferenceModel {
                 session: name,
                 seq,
                 index: Index(index),
+                is_late: false,
             });
         }
         let known = self.ids.iter().find(|(known, _)| Some(&known[..]) == id);

@@ -17,6 +17,7 @@
 mod forward_window;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::num::NonZeroU64;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -65,6 +66,8 @@ pub(in crate::engine) struct CommandProgress {
     number: u64,
     /// The entry that contains it, if it is before `Commands::accepted_end`.
     index: Index,
+    /// See `Request::pinned_since`.
+    pinned_since: Option<NonZeroU64>,
 }
 
 type PendingCommand<T> = PendingRequest<T, CommandProgress>;
@@ -194,9 +197,10 @@ impl<T> Commands<T> {
         deadline: Deadline,
         buf: CommandBuf,
         id: Option<Box<str>>,
+        pinned_since: Option<NonZeroU64>,
     ) {
         let body = CommandBody::Draft { buf, id };
-        let content = CommandProgress { body, number: self.count, index: Index(0) };
+        let content = CommandProgress { body, number: self.count, index: Index(0), pinned_since };
         self.count += 1;
         self.push(PendingRequest::new(ticket, deadline, content));
     }
@@ -336,10 +340,22 @@ impl<T> Commands<T> {
             SessionOutcome::Replied { reply, .. } => return Some(reply),
             // The command was not applied, and its sequence number is still unused. It is sent again
             // after the timeout, with a higher floor and a newer `since`.
-            SessionOutcome::Refused { session, seq, index } if self.session == Some(session) => {
+            SessionOutcome::Refused { session, seq, index, is_late }
+                if self.session == Some(session) =>
+            {
                 let known_commit = self.known_commit;
                 if let Some(command) = self.slot(seq).and_then(Option::as_mut) {
-                    command.content.update_since(known_commit);
+                    match command.content.pinned_since {
+                        None => command.content.update_since(known_commit),
+                        // Another node may have applied it, under an id that is forgotten.
+                        Some(_) if is_late => {
+                            let ended = self.take(seq).map(|command| command.ticket);
+                            results.extend(ended.map(|it| (it, Err(RequestError::Unknown))));
+                            self.remove_ended();
+                            return None;
+                        }
+                        Some(_) => {}
+                    }
                     if command.content.index == index {
                         self.accepted_end = self.accepted_end.min(seq);
                     }
@@ -637,6 +653,8 @@ impl CommandProgress {
         level_2: Option<Level2>,
         last_replied: u64,
     ) -> Bytes {
+        let pinned = self.pinned_since.map(|index| Index(index.get()));
+        let level_2 = level_2.map(|it| Level2 { since: pinned.unwrap_or(it.since), ..it });
         let bytes = match &mut self.body {
             CommandBody::Draft { buf, id } => {
                 let buf = std::mem::take(buf);

@@ -1,0 +1,193 @@
+//! The program `kontiki`, with which operators set up, watch, change and back up a cluster. It uses
+//! only the public API of the library.
+
+mod files;
+mod members;
+mod output;
+mod requests;
+mod setup;
+mod status;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{CommandFactory, Parser, Subcommand};
+use kontiki::{Config, Remote, Request};
+
+use crate::output::{Outcome, print};
+use crate::requests::Session;
+use crate::status::Condition;
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0  success
+  1  failure: nothing has changed
+  2  invalid arguments
+  3  the outcome is unknown: the request may still take effect
+  4  the check has found a problem";
+
+/// Sets up, watches, changes and backs up a Kontiki cluster.
+#[derive(Parser)]
+#[command(name = "kontiki", version, after_help = EXIT_CODES)]
+struct Arguments {
+    /// The config file of the cluster
+    #[arg(short, long, global = true, env = "KONTIKI_CONFIG", default_value = "cluster.json")]
+    config: PathBuf,
+    /// Seconds to wait [default: request_timeout_ms of the config, or 60 for wait]
+    #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_seconds)]
+    timeout: Option<Duration>,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Show all nodes. Exits with 4 unless all members are ready
+    Status {
+        /// Repeat this every second
+        #[arg(long)]
+        watch: bool,
+        /// Print one line of JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Add a running node as a member, or make a learner a voter
+    Add {
+        name: String,
+        /// HOST:PORT [default: its address in the config]
+        address: Option<String>,
+        /// The node gets the log, but no vote
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Remove a member
+    Remove {
+        name: String,
+        /// Do not ask, even if the cluster then survives fewer failures
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Make a voter the leader
+    Transfer { name: String },
+    /// Wait for a state of one node, or of all members. Exits with 4 after the timeout
+    Wait { condition: Condition, name: Option<String> },
+    /// Print the metrics of one node or of all nodes, for Prometheus
+    Metrics { name: Option<String> },
+    /// Commit a command, and print the reply
+    #[command(name = "command")]
+    Commit {
+        /// The command as JSON, or - to read it from standard input
+        #[arg(allow_negative_numbers = true)]
+        json: String,
+        /// Commit it only once, however often it is sent with this id
+        #[arg(long)]
+        id: Option<String>,
+    },
+    /// Send a linearizable query, and print the answer
+    Query {
+        /// The query as JSON, or - to read it from standard input
+        #[arg(default_value = "null", allow_negative_numbers = true)]
+        json: String,
+        /// Read the state of any node, even without a leader. It can be old
+        #[arg(long)]
+        local: bool,
+    },
+    /// Print the reply to an earlier command with this id
+    Lookup { id: String },
+    /// Compare the states of all members. Exits with 4 if they differ
+    Compare,
+    /// Save the state of the running cluster in a new directory
+    Backup { to: PathBuf },
+    /// Create the directory of the first node of a new cluster from a backup or an export
+    Restore {
+        backup: PathBuf,
+        name: String,
+        /// Accept a copy that lacks the state machine's own storage. You restore that yourself
+        #[arg(long)]
+        without_state: bool,
+    },
+    /// Describe the directories of nodes, or backups. Exits with 4 if a node could not start
+    Inspect {
+        #[arg(required = true)]
+        directories: Vec<PathBuf>,
+        /// Also list all files and entries
+        #[arg(long)]
+        all: bool,
+    },
+    /// Copy the directory of a node with its whole log, also if the cluster has no majority
+    Export {
+        from: PathBuf,
+        to: PathBuf,
+        /// Accept a copy that lacks the state machine's own storage. You copy that yourself
+        #[arg(long)]
+        without_state: bool,
+    },
+    /// Convert the directory of a stopped node from the formats of the first build of 0.1.0
+    Migrate { directory: PathBuf },
+    /// Write a new secret to a file that only its owner can read
+    Keygen { file: PathBuf },
+    /// Check the config file and its secret, without contact with the nodes
+    Check,
+    /// Write a config file and a secret
+    Init {
+        /// The voters [default: three nodes on this host]
+        #[arg(value_name = "NAME=HOST:PORT")]
+        nodes: Vec<String>,
+        /// Where the nodes store their logs, relative to the config file
+        #[arg(long, default_value = "data")]
+        data_dir: String,
+    },
+    /// Print the completions for a shell
+    Completions { shell: clap_complete::Shell },
+}
+
+fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.strip_suffix('s').unwrap_or(text).parse().ok();
+    let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    duration.ok_or("write a number of seconds, such as 2.5")
+}
+
+fn main() -> ExitCode {
+    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn")).init();
+    match run(Arguments::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => failure.report(),
+    }
+}
+
+fn run(Arguments { config: path, timeout, command }: Arguments) -> Outcome {
+    let config = || Config::load(&path);
+    let session = || config().and_then(|config| Session::open(config, timeout));
+    match command {
+        Command::Status { watch, json } => status::show(&session()?.remote, watch, json),
+        Command::Add { name, address, learner } => {
+            members::add(&session()?, &name, address, learner)
+        }
+        Command::Remove { name, yes } => members::remove(&session()?, &name, yes),
+        Command::Transfer { name } => members::transfer(&session()?, &name),
+        Command::Wait { condition, name } => {
+            status::wait(&session()?.remote, condition, name.as_deref(), timeout)
+        }
+        Command::Metrics { name } => status::metrics(&session()?.remote, name.as_deref()),
+        Command::Commit { json, id } => session()?.commit(&json, id),
+        Command::Query { json, local } => session()?.query(&json, local),
+        Command::Lookup { id } => session()?.print_reply(Request::lookup(id)),
+        Command::Compare => session()?.compare(),
+        Command::Backup { to } => files::backup(&Remote::connect(config()?)?, &to),
+        Command::Restore { backup, name, without_state } => {
+            files::restore(&config()?, &backup, &name, without_state)
+        }
+        Command::Inspect { directories, all } => files::inspect(&directories, all),
+        Command::Export { from, to, without_state } => files::export(&from, &to, without_state),
+        Command::Migrate { directory } => print(kontiki::migrate(directory)?),
+        Command::Keygen { file } => setup::keygen(&file),
+        Command::Check => setup::check(&path),
+        Command::Init { nodes, data_dir } => setup::init(&path, &nodes, &data_dir),
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "kontiki", &mut script);
+            output::write(&script)
+        }
+    }
+}

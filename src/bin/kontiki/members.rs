@@ -1,0 +1,73 @@
+//! Changes the members and the leader.
+
+use std::io::{self, IsTerminal};
+
+use kontiki::{MemberStatus, NodeAddress, Request, RequestError};
+
+use crate::output::{Failure, Outcome, print, warn};
+use crate::requests::Session;
+use crate::status::newest;
+
+pub fn add(session: &Session, name: &str, address: Option<String>, is_learner: bool) -> Outcome {
+    let address = address.map(NodeAddress::from).or_else(|| session.config.address(name).cloned());
+    let address =
+        address.ok_or_else(|| format!("{name} is not in the config; also pass its HOST:PORT"))?;
+    let (request, role) = match is_learner {
+        true => (Request::add_learner(name, address), "learner"),
+        false => (Request::add_member(name, address), "voter"),
+    };
+    change(session, request)?;
+    print(format!("{name} is a {role}. Add it to the config file of each node"))
+}
+
+pub fn remove(session: &Session, name: &str, is_confirmed: bool) -> Outcome {
+    if !is_confirmed {
+        let statuses = session.remote.statuses();
+        let members = &newest(&statuses)?.members;
+        let before = spare_voters(members.iter());
+        let after = spare_voters(members.iter().filter(|member| member.name != name));
+        if (0..before).contains(&after) {
+            confirm(&format!(
+                "without {name}, the cluster survives {after} failures instead of {before}"
+            ))?;
+        }
+    }
+    change(session, Request::remove_member(name))?;
+    print(format!(
+        "{name} is removed. Stop it, delete its directory, and remove it from the config files"
+    ))
+}
+
+pub fn transfer(session: &Session, name: &str) -> Outcome {
+    change(session, Request::transfer_leadership(name))?;
+    print(format!("{name} is the leader"))
+}
+
+fn change(session: &Session, request: Request) -> Outcome {
+    match session.send(request) {
+        Err(RequestError::Unknown) => Err(Failure::Unknown(
+            "the change is not complete yet, and may still happen; `kontiki status` shows it"
+                .into(),
+        )),
+        result => Ok(result.map(drop)?),
+    }
+}
+
+/// Returns how many of the voters that are up can fail before the majority is lost.
+fn spare_voters<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> isize {
+    let voters = Vec::from_iter(members.filter(|member| member.is_voter()));
+    let up = voters.iter().filter(|voter| voter.is_up()).count();
+    up as isize - (voters.len() / 2 + 1) as isize
+}
+
+fn confirm(risk: &str) -> Outcome {
+    if !io::stdin().is_terminal() {
+        return Err(format!("{risk}; pass --yes to continue").into());
+    }
+    warn(format!("{risk}. Continue? [y/N]"));
+    let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err("nothing has changed".to_string().into()),
+    }
+}

@@ -1,0 +1,73 @@
+//! Writes and checks config files and secrets.
+
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::path::Path;
+
+use data_encoding::HEXLOWER;
+use kontiki::{Config, NodeAddress, Remote};
+use serde_json::{Map, json};
+
+use crate::output::{self, Outcome, print, table};
+
+const LOCAL_NODES: [&str; 3] =
+    ["node0=127.0.0.1:5565", "node1=127.0.0.1:5566", "node2=127.0.0.1:5567"];
+
+pub fn keygen(path: &Path) -> Outcome {
+    let mut secret = [0; 32];
+    getrandom::fill(&mut secret).map_err(|error| format!("cannot generate a secret: {error}"))?;
+    create(path, &HEXLOWER.encode(&secret), 0o600)?;
+    print(format!("wrote a new secret to {}. Copy it to each node", path.display()))
+}
+
+/// Writes a new file with one text. On Unix, it has this mode from the start.
+fn create(path: &Path, text: &str, mode: u32) -> Result<(), String> {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
+    #[cfg(not(unix))]
+    let _ = mode;
+    let failed = |error| format!("cannot create {}: {error}", path.display());
+    let mut file = options.write(true).create_new(true).open(path).map_err(failed)?;
+    let written = writeln!(file, "{text}").and_then(|()| file.sync_all());
+    written.inspect_err(|_| drop(fs::remove_file(path))).map_err(failed)
+}
+
+pub fn init(path: &Path, nodes: &[String], data_dir: &str) -> Outcome {
+    let defaults = LOCAL_NODES.map(String::from);
+    let mut entries = Map::new();
+    for node in if nodes.is_empty() { &defaults[..] } else { nodes } {
+        let invalid = || format!("{node:?} is invalid; write NAME=HOST:PORT");
+        let (name, address) = node.split_once('=').ok_or_else(invalid)?;
+        let entry = match NodeAddress::from(address) {
+            NodeAddress::Ip(address) => json!({"ip": address.ip(), "port": address.port()}),
+            NodeAddress::Host(host, port @ 1..) => json!({"host": host, "port": port}),
+            _ => return Err(invalid().into()),
+        };
+        if entries.insert(name.to_string(), entry).is_some() {
+            return Err(format!("{name} is listed twice").into());
+        }
+    }
+    let secret = path.with_extension("key");
+    let secret_file = secret.file_name().and_then(|name| name.to_str());
+    let keys = json!({"nodes": entries, "data_dir": data_dir, "secret_file": secret_file});
+    Config::try_from(&keys)?;
+    create(path, &format!("{keys:#}"), 0o644)?;
+    keygen(&secret).inspect_err(|_| drop(fs::remove_file(path)))?;
+    print(format!("wrote the config to {}. Copy it to each node", path.display()))
+}
+
+pub fn check(path: &Path) -> Outcome {
+    let config = Config::load(path)?;
+    // This reads the secret, and sends nothing.
+    Remote::connect(&config)?;
+    let row = |name: &str| {
+        let address = config.address(name).map(NodeAddress::to_string);
+        let log = config.node_dir(name).map_or("in memory".into(), |it| it.display().to_string());
+        vec![name.to_string(), address.unwrap_or_default(), log]
+    };
+    let header = Vec::from(["NODE", "ADDRESS", "LOG"].map(String::from));
+    let rows = Vec::from_iter([header].into_iter().chain(config.names().map(row)));
+    output::write(table(&rows).as_bytes())?;
+    print(format!("{} is valid", path.display()))
+}

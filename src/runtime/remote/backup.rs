@@ -1,0 +1,101 @@
+//! Turns the snapshot of a running node into a directory with which a new cluster can start.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::api::error::Error;
+use crate::raft::log::Log;
+use crate::raft::{HardState, PersistedState};
+use crate::runtime::export::{Export, create_empty, export_state, file_type, temporary_path};
+use crate::storage::OsFiles;
+use crate::types::encoding::snapshot;
+use crate::types::ids::NodeId;
+use crate::types::snapshot::SnapshotMeta;
+use crate::types::snapshot_data::{ReadAt, SnapshotData};
+
+struct SharedFile(Mutex<File>);
+
+impl ReadAt for SharedFile {
+    fn read_exact_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let mut file = self.0.lock();
+        file.seek(SeekFrom::Start(offset))?;
+        file.read_exact(buffer)
+    }
+}
+
+/// Removes a directory when it is dropped.
+struct TemporaryDir {
+    path: PathBuf,
+    /// Keeps another backup from using the directory.
+    lock: Option<OsFiles>,
+}
+
+impl Drop for TemporaryDir {
+    fn drop(&mut self) {
+        self.lock = None;
+        let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+/// A snapshot that is being received. It is stored next to the backup.
+pub(super) struct Download {
+    file: File,
+    checksum: crc32fast::Hasher,
+    pub(super) length: u64,
+    to: PathBuf,
+    dir: TemporaryDir,
+}
+
+impl Download {
+    /// Fails if `to` exists.
+    pub(super) fn start(to: &Path) -> Result<Download, Error> {
+        if to.file_name().is_none() || file_type(to)?.is_some() {
+            let remedy = "pass the path of a new directory";
+            return Err(Error::config(to.display().to_string(), "already exists", remedy));
+        }
+        let path = temporary_path(to, "download");
+        let dir = TemporaryDir { lock: Some(create_empty(&path)?), path };
+        let mut options = File::options();
+        let file = options.read(true).write(true).create_new(true).open(dir.path.join("snapshot"));
+        let file = file.map_err(|source| dir.error(source))?;
+        Ok(Download { file, checksum: crc32fast::Hasher::new(), length: 0, to: to.into(), dir })
+    }
+
+    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.checksum.update(bytes);
+        self.length += bytes.len() as u64;
+        self.file.write_all(bytes).map_err(|source| self.dir.error(source))
+    }
+
+    /// Verifies the snapshot of the node `name`, and writes the backup.
+    pub(super) fn finish(self, id: SnapshotMeta, name: &str) -> Result<Export, Error> {
+        let Download { file, checksum, length, to, dir } = self;
+        let data = SnapshotData::in_file(Arc::new(SharedFile(Mutex::new(file))), 0, length);
+        let opened = snapshot::open(id, data, checksum.finalize()).map_err(|it| dir.error(it))?;
+        let snapshot = opened.map_err(|error| Error::Storage {
+            file: format!("the snapshot of {name}"),
+            offset: 0,
+            problem: format!("it is invalid ({})", error.name()),
+            remedy: "use the version of this program that the cluster runs".to_string(),
+        })?;
+        let node_id = snapshot.members.named(name).and_then(|member| member.node_id);
+        let cluster = Some(snapshot.members.cluster);
+        let state = PersistedState {
+            node_id: node_id.unwrap_or(NodeId(0)),
+            hard: HardState { cluster, term: id.term, voted_for: None },
+            log: Log::with_base(id.index, id.term),
+            snapshot: Some(snapshot),
+        };
+        export_state(state, &dir.path, &to, name)
+    }
+}
+
+impl TemporaryDir {
+    fn error(&self, source: io::Error) -> Error {
+        Error::Io { doing: format!("store the snapshot in {}", self.path.display()), source }
+    }
+}

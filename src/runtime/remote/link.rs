@@ -1,0 +1,175 @@
+//! The transport between one client and one node, and the datagrams of their handshake.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+
+use crate::api::config::Config;
+use crate::api::error::Error;
+use crate::runtime::os_random::random_nonzero;
+use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
+use crate::transport::crypto::DatagramSealer;
+use crate::transport::frame::{FrameWriter, Header};
+use crate::transport::path::DatagramLimits;
+use crate::transport::{Received, Transport};
+use crate::types::ids::{BootId, NodeId, NodeInstance, Time};
+use crate::types::keyring::Keyring;
+use crate::types::membership::versions::PROTOCOL_VERSION;
+use crate::types::network::LEAST_BYTES;
+
+use super::wire::{CLIENTS, Handshake};
+
+/// The settings of all links of one socket.
+#[derive(Clone)]
+pub(in crate::runtime) struct LinkSettings {
+    pub(super) secrets: Option<Keyring>,
+    limits: DatagramLimits,
+    buffer_bytes: usize,
+    election_timeout_us: u64,
+}
+
+impl LinkSettings {
+    pub(in crate::runtime) fn new(
+        config: &Config,
+        secrets: Option<Keyring>,
+        socket: &BoundSocket,
+    ) -> LinkSettings {
+        let settings = config.settings();
+        LinkSettings {
+            secrets,
+            limits: DatagramLimits::of_socket(settings.datagram_bytes, socket.may_fragment),
+            // The rest of the buffer stays free for the members.
+            buffer_bytes: socket.receive_buffer_bytes / 2,
+            election_timeout_us: settings.election_timeout_us.0,
+        }
+    }
+}
+
+/// One end of a connection. Each has a new instance, and therefore keys of its own.
+pub(super) struct Identity {
+    pub(super) instance: NodeInstance,
+    sealer: DatagramSealer,
+}
+
+impl Identity {
+    pub(super) fn new(settings: &LinkSettings) -> Result<Identity, Error> {
+        let (node_id, boot_id) = (NodeId(random_nonzero()?), BootId(random_nonzero()?));
+        let instance = NodeInstance { node_id, boot_id };
+        Ok(Identity { instance, sealer: DatagramSealer::new(settings.secrets.as_ref(), instance) })
+    }
+
+    /// Sends a message of the handshake in a datagram of its own. An error counts as a loss.
+    pub(super) fn send(
+        &mut self,
+        socket: &DatagramSocket,
+        (address, to): (SocketAddr, NodeInstance),
+        message: &Handshake,
+    ) {
+        let mut frame = FrameWriter::new();
+        frame.begin(&header(self.instance, to), LEAST_BYTES, self.sealer.integrity());
+        assert!(frame.push(&message.encode()), "{message:?} does not fit into a datagram");
+        frame.complete(|buffer, start| self.sealer.seal(buffer, start));
+        let _ = socket.send_one(&frame.replace_buffer(Vec::new()), address);
+    }
+
+    /// Returns the sender and the content of a datagram of the handshake, if it is authentic.
+    pub(super) fn open(&mut self, datagram: &mut [u8]) -> Option<(NodeInstance, Handshake)> {
+        let mut frame = self.sealer.open(datagram, []).ok()?;
+        Some((frame.header.from, Handshake::decode(frame.parts.next()?).ok()?))
+    }
+}
+
+fn header(from: NodeInstance, to: NodeInstance) -> Header {
+    Header { version: PROTOCOL_VERSION, cluster: CLIENTS, from, to }
+}
+
+/// A connection after its handshake.
+pub(super) struct Link {
+    transport: Transport,
+    header: Header,
+    pub(super) address: SocketAddr,
+}
+
+impl Link {
+    pub(super) fn new(
+        own: Identity,
+        (address, peer): (SocketAddr, NodeInstance),
+        settings: &LinkSettings,
+    ) -> Link {
+        let LinkSettings { limits, buffer_bytes, election_timeout_us, .. } = *settings;
+        // The own address only matters if both are loopback addresses.
+        let transport = Transport::new(
+            own.instance,
+            address,
+            limits,
+            buffer_bytes,
+            election_timeout_us,
+            own.sealer,
+        );
+        Link { transport, header: header(own.instance, peer), address }
+    }
+
+    pub(super) fn peer(&self) -> NodeInstance {
+        self.header.to
+    }
+
+    /// Returns the messages that a datagram completes, or `None` if it is not from the peer.
+    pub(super) fn receive(&mut self, datagram: &mut [u8], now: Time) -> Option<Vec<Bytes>> {
+        let mut frame = self.transport.open(datagram, [self.header.to]).ok()?;
+        if (frame.header.from, frame.header.to) != (self.header.to, self.header.from) {
+            return None;
+        }
+        let mut messages = Vec::new();
+        while let Some(message) = self.transport.next_message(&mut frame, Some(self.address), now) {
+            messages.extend(message.map(|message| match message {
+                Received::InDatagram(bytes) => Bytes::copy_from_slice(bytes),
+                Received::Reassembled(bytes) => bytes,
+            }));
+        }
+        Some(messages)
+    }
+
+    pub(super) fn send_unordered(&mut self, message: &[u8], now: Time) {
+        self.transport.send_unordered(self.address, self.header, message, false, now);
+    }
+
+    pub(super) fn send_ordered(&mut self, message: Vec<u8>, now: Time) {
+        self.transport.send_ordered(self.address, self.header, Bytes::from(message).into(), now);
+    }
+
+    /// Processes the acknowledgements and timeouts. Must be called before `has_room` and `flush`.
+    pub(super) fn update(&mut self, now: Time) {
+        self.transport.tick(now);
+        self.transport.update(now);
+    }
+
+    /// Returns whether the channel accepts another message.
+    pub(super) fn has_room(&self) -> bool {
+        self.transport.queue_to(self.address).is_none_or(|queue| queue.room > 0)
+    }
+
+    /// Returns the length of the messages in transit, in bytes.
+    pub(super) fn stored_bytes(&self) -> usize {
+        self.transport.stored_bytes().map(|(received, queued)| received + queued).sum()
+    }
+
+    /// Sends the datagrams that are due. They use at most half of the socket's send buffer, because
+    /// the heartbeats of a node share it.
+    pub(super) fn flush(&mut self, socket: &mut DatagramSocket, now: Time) {
+        let (peers, mut batches) = ([(self.address, Some(self.header.to))], Vec::new());
+        self.transport.set_offload(socket.max_group_len() > 1);
+        self.transport.finish(CLIENTS, peers.into_iter(), now, &mut batches);
+        batches.iter_mut().for_each(|batch| batch.has_silent_receiver = true);
+        socket.send(&batches, |to, length, error| {
+            if SendError::of(error) == SendError::TooLong {
+                self.transport.on_send_rejected(to, length, now);
+            }
+        });
+        self.transport.take_path_events();
+    }
+
+    /// Returns when to call `update` and `flush` next.
+    pub(super) fn deadline(&self) -> Time {
+        self.transport.deadline()
+    }
+}

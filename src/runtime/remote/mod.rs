@@ -1,0 +1,317 @@
+//! Clients that are not members: the public type `Remote`, and the thread that serves it in a node.
+//!
+//! ```text
+//!   Remote ─► client ─► connection ─► link ═══ gate ─► server ─► session ─► requests of the node
+//!             (calls)                          (event loop)      (link)
+//! ```
+//!
+//! The protocol never sees a client. Its frames have a cluster id of their own, and use the same
+//! transport and secret as those of the members. `wire` defines the messages.
+//!
+//! A node keeps no state for a client until the client has returned a cookie, and answers with no
+//! more bytes than it has received. Both ends of each connection then have a new random instance,
+//! so replayed datagrams of other connections have no effect.
+
+mod backup;
+mod calls;
+mod client;
+mod connection;
+pub(super) mod gate;
+pub(super) mod link;
+mod server;
+mod session;
+mod wire;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::{self, JoinHandle};
+
+use mio::{Interest, Poll, Waker};
+
+use crate::api::callback_guard::{self, Process};
+use crate::api::client::{Pending, Reply, Request, RequestKind, StateQuery};
+use crate::api::config::Config;
+use crate::api::error::{Error, RequestError};
+use crate::api::status::Status;
+use crate::types::encoding::reader::Reader;
+use crate::types::encoding::snapshot::take_snapshot_meta;
+use crate::types::membership::address::NodeAddress;
+
+use self::backup::Download;
+use self::calls::Calls;
+use self::client::{ClientInput, ClientThread, Inbox};
+use self::link::LinkSettings;
+use self::wire::{CHUNK_BYTES, Call};
+use super::export::Export;
+use super::mailbox::{RequestLimiter, Responder};
+use super::os_random::random_nonzero;
+use super::resources::{SOCKET, bind_all};
+use super::{WAKER, udp};
+
+/// Time that a node may take for the snapshot of a backup, or for a part of it, in microseconds.
+const BACKUP_TIMEOUT_US: u64 = 3_600_000_000;
+/// Number of parts of a snapshot that are requested at the same time.
+const CHUNKS_IN_FLIGHT: usize = 8;
+
+/// A node with its address.
+type Target = (String, NodeAddress);
+
+/// A client of a cluster that is not a member. It has no log and no vote, and needs no entry in the
+/// config file. See the [guide](crate::guide::remote_clients).
+///
+/// It is a cheap handle to a thread and a socket, which end with the last clone.
+///
+/// ```
+/// use kontiki::{Config, RaftNode, Remote, Request};
+///
+/// let config = Config::local(["node0"])?;
+/// let node = RaftNode::new(&config, "node0")?;
+/// node.start()?;
+///
+/// let cluster = Remote::connect(&config)?; // or the path of the config file
+/// cluster.client_request("a value")?.wait()?;
+/// assert_eq!(cluster.client_request(Request::query(&()))?.wait()?.value, "a value");
+/// # Ok::<(), kontiki::BoxError>(())
+/// ```
+#[derive(Clone)]
+pub struct Remote(Arc<Shared>);
+
+struct Shared {
+    config: Config,
+    inbox: Arc<Inbox>,
+    limiter: Arc<RequestLimiter>,
+    process: Process,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Remote {
+    /// Creates a client of the cluster with this config. It contacts the nodes with the first
+    /// request, which waits for them until its timeout.
+    ///
+    /// # Errors
+    ///
+    /// The config or its secret is invalid, or the system has no socket or thread left.
+    pub fn connect<C>(config: C) -> Result<Remote, Error>
+    where
+        C: TryInto<Config>,
+        Error: From<C::Error>,
+    {
+        let config: Config = config.try_into()?;
+        let io = |source: io::Error| Error::Io { doing: "start a remote client".into(), source };
+        let buffer_bytes = config.settings().socket_buffer_bytes;
+        let mut bound = bind_all(0, |address| udp::bind(address, buffer_bytes).map_err(io))?;
+        if !config.settings().segmentation_offload {
+            bound.socket.disable_groups();
+        }
+        let link = LinkSettings::new(&config, config.secrets()?, &bound);
+        let poll = Poll::new().map_err(io)?;
+        poll.registry().register(bound.socket.source(), SOCKET, Interest::READABLE).map_err(io)?;
+        let waker = Waker::new(poll.registry(), WAKER).map_err(io)?;
+        let (queue, inputs) = crossbeam_channel::unbounded();
+        let inbox = Arc::new(Inbox { queue, waker, is_asleep: false.into() });
+        let limiter = Arc::<RequestLimiter>::default();
+        let calls = Calls::new(format!("~{:016x}-", random_nonzero()?), Arc::clone(&limiter));
+        let client = ClientThread::new(config.clone(), link, bound.socket, inbox.clone(), calls);
+        let builder = thread::Builder::new().name("kontiki-remote".to_string());
+        let thread = Some(builder.spawn(move || client.run(poll, &inputs)).map_err(io)?);
+        Ok(Remote(Arc::new(Shared { config, inbox, limiter, process: Process::current(), thread })))
+    }
+
+    /// Sends a request, like [`RaftNode::client_request`](crate::RaftNode::client_request): with the
+    /// same errors, the same order, and each command applied once. A command without a
+    /// [request id](Request::id) gets one that starts with `~`.
+    ///
+    /// # Errors
+    ///
+    /// After an error of this function, nothing was sent.
+    pub fn client_request(&self, request: impl Into<Request>) -> Result<Pending, RequestError> {
+        self.request_at(request.into(), None)
+    }
+
+    fn request_at(&self, request: Request, node: Option<Target>) -> Result<Pending, RequestError> {
+        let settings = self.0.config.settings();
+        let bytes = request.checked_size(settings.max_value_bytes)?;
+        if let RequestKind::Read {
+            query: StateQuery::Function(_) | StateQuery::Condition(_), ..
+        } = request.kind
+        {
+            let reason = "a function cannot be sent to another process".to_string();
+            return Err(RequestError::Invalid { reason });
+        }
+        let timeout_us = request.timeout_us.unwrap_or(settings.request_timeout_us);
+        self.call(Call::Request { request, is_repeated: false }, node, bytes, timeout_us)
+    }
+
+    fn call(
+        &self,
+        call: Call,
+        node: Option<Target>,
+        bytes: usize,
+        timeout_us: u64,
+    ) -> Result<Pending, RequestError> {
+        let Shared { inbox, limiter, process, .. } = &*self.0;
+        if inbox.is_asleep.load(Ordering::SeqCst) && !process.is_current() {
+            return Err(RequestError::Forked);
+        }
+        let (sender, receiver) = oneshot::async_channel();
+        let responder = Responder::acquire(limiter, bytes, sender)?;
+        inbox.send(ClientInput::Call(call, node, responder, timeout_us));
+        Ok(Pending::new(receiver, *process))
+    }
+
+    /// Sends a short call to each of these nodes, and waits for the results.
+    fn ask_each(
+        &self,
+        call: &Call,
+        nodes: Vec<Target>,
+    ) -> Vec<(String, Result<Reply, RequestError>)> {
+        let timeout_us = self.0.config.settings().request_timeout_us;
+        let send =
+            |node: Target| (node.0.clone(), self.call(call.clone(), Some(node), 0, timeout_us));
+        let sent = Vec::from_iter(nodes.into_iter().map(send));
+        sent.into_iter().map(|(name, pending)| (name, pending.and_then(Pending::wait))).collect()
+    }
+
+    /// Returns the status of each node in the config and of each member that these nodes know, or
+    /// why there is none. It needs no leader. Blocks for about 0.6 s if a node does not answer.
+    ///
+    /// A remote status has no [`entry`](Status::entry), and its [`metrics`](Status::metrics) lack
+    /// the counters. Use [`Remote::metrics`] for these.
+    pub fn statuses(&self) -> BTreeMap<String, Result<Status, RequestError>> {
+        self.find_nodes().into_iter().map(|(name, (_, status))| (name, status)).collect()
+    }
+
+    fn find_nodes(&self) -> BTreeMap<String, (NodeAddress, Result<Status, RequestError>)> {
+        let configured = self.0.config.settings().nodes.iter();
+        let mut next =
+            BTreeMap::from_iter(configured.map(|it| (it.name.clone(), it.address.clone())));
+        let mut found = BTreeMap::new();
+        // A node that has not answered is asked again if the cluster knows another address.
+        for _ in 0..2 {
+            let asked = std::mem::take(&mut next);
+            let results = self.ask_each(&Call::Status, Vec::from_iter(asked.clone()));
+            for ((name, result), address) in results.into_iter().zip(asked.into_values()) {
+                let status = result.and_then(|reply| decode_status(&reply, Some(&name)));
+                found.insert(name, (address, status));
+            }
+            let statuses = found.values().filter_map(|(_, status)| status.as_ref().ok());
+            let newest = statuses.max_by_key(|status| status.commit_index);
+            for member in newest.iter().flat_map(|status| &status.members) {
+                let known = found.get(&member.name);
+                if known.is_none_or(|(address, it)| it.is_err() && *address != member.address) {
+                    next.insert(member.name.clone(), member.address.clone());
+                }
+            }
+        }
+        found
+    }
+
+    /// Returns the metrics of the same nodes as [`statuses`](Remote::statuses), each in the text
+    /// format of [`prometheus`](crate::prometheus).
+    pub fn metrics(&self) -> BTreeMap<String, Result<String, RequestError>> {
+        let (mut metrics, mut nodes) = (BTreeMap::new(), Vec::new());
+        for (name, (address, status)) in self.find_nodes() {
+            match status {
+                Ok(_) => nodes.push((name, address)),
+                Err(error) => _ = metrics.insert(name, Err(error)),
+            }
+        }
+        let text = |reply: Reply| String::from_utf8_lossy(reply.bytes()).into_owned();
+        let results = self.ask_each(&Call::Metrics, nodes).into_iter();
+        metrics.extend(results.map(|(name, result)| (name, result.map(text))));
+        metrics
+    }
+
+    /// Writes a backup into the new directory `to`, whose name has no meaning. It contains everything
+    /// that was committed before the call, also if the state machine has its own database. To restore
+    /// it, [`export`](crate::export) it to the directory of a node.
+    ///
+    /// The leader creates a snapshot, as for a new member. `progress` gets the number of bytes that
+    /// have arrived, and their total. The call blocks, and needs twice this disk space for a moment.
+    ///
+    /// # Errors
+    ///
+    /// After an error, `to` has not been created. If the cluster has not delivered the snapshot, the
+    /// source of the [`Error::Io`] contains the [`RequestError`].
+    pub fn backup(
+        &self,
+        to: impl AsRef<Path>,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<Export, Error> {
+        let failed = |error: RequestError| Error::Io {
+            doing: "get a snapshot".to_string(),
+            source: io::Error::other(error),
+        };
+        let mut download = Download::start(to.as_ref())?;
+        let leader = self.find_leader().map_err(failed)?;
+        let call = |call| self.call(call, Some(leader.clone()), 0, BACKUP_TIMEOUT_US);
+        let reply = call(Call::Backup).and_then(Pending::wait).map_err(failed)?;
+        let id = take_snapshot_meta(&mut Reader::over(reply.bytes()));
+        let id = id.map_err(|_| failed(invalid_reply()))?;
+        let mut offsets = (0..id.length).step_by(CHUNK_BYTES as usize);
+        let mut chunks = VecDeque::new();
+        loop {
+            progress(download.length, id.length);
+            let next = offsets.by_ref().take(CHUNKS_IN_FLIGHT - chunks.len());
+            chunks.extend(next.map(|offset| call(Call::Chunk(offset))));
+            let Some(chunk) = chunks.pop_front() else { return download.finish(id, &leader.0) };
+            download.append(chunk.and_then(Pending::wait).map_err(failed)?.bytes())?;
+        }
+    }
+
+    /// Returns the leader, after it has applied everything that was committed before the call.
+    fn find_leader(&self) -> Result<Target, RequestError> {
+        // A lookup is the only linearizable read that calls no state machine.
+        let read = |node| match self.request_at(Request::lookup("~"), node)?.wait() {
+            Ok(_) | Err(RequestError::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error),
+        };
+        read(None)?;
+        let timeout_us = self.0.config.settings().request_timeout_us;
+        let status = decode_status(&self.call(Call::Status, None, 0, timeout_us)?.wait()?, None)?;
+        let leader = status.members.into_iter().find(|it| Some(&it.name) == status.leader.as_ref());
+        let reason = "the leader has just changed".to_string();
+        let leader = leader.map(|it| (it.name, it.address));
+        let leader = leader.ok_or(RequestError::Unavailable { reason })?;
+        read(Some(leader.clone())).map(|()| leader)
+    }
+}
+
+fn decode_status(reply: &Reply, name: Option<&str>) -> Result<Status, RequestError> {
+    let status = Status::from_remote_json(&reply.value).ok_or_else(invalid_reply)?;
+    match name.filter(|name| *name != status.node) {
+        None => Ok(status),
+        Some(name) => {
+            let reason = format!("the node at the address of {name} is {:?}", status.node);
+            Err(RequestError::Unavailable { reason })
+        }
+    }
+}
+
+fn invalid_reply() -> RequestError {
+    RequestError::Unavailable { reason: "the reply of the node is invalid".to_string() }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        if !self.process.is_current() {
+            // The thread does not exist in this process.
+            return std::mem::forget(self.thread.take());
+        }
+        self.inbox.send(ClientInput::Stop);
+        // A waker may drop the last clone in the thread itself.
+        if let Some(thread) = self.thread.take().filter(|_| !callback_guard::inside_node()) {
+            let _ = thread.join();
+        }
+    }
+}
+
+impl fmt::Debug for Remote {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Remote").field(&Vec::from_iter(self.0.config.names())).finish()
+    }
+}

@@ -1,0 +1,35 @@
+//! The program `kontiki` and remote clients, with nodes in processes of their own.
+
+#![cfg(target_os = "linux")]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod files;
+mod linearizability;
+mod procedures;
+mod setup;
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+fn kontiki() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
+    command.env_remove("RUST_LOG").env_remove("KONTIKI_CONFIG").stdin(Stdio::null());
+    command
+}
+
+/// Runs the program in this folder, checks its exit code, and returns all that it has printed.
+#[track_caller]
+fn run_in(folder: &Path, arguments: impl IntoIterator<Item: AsRef<OsStr>>, code: i32) -> String {
+    let ended = kontiki().current_dir(folder).args(arguments).output().expect("the program runs");
+    let output = [ended.stdout, ended.stderr].map(|it| String::from_utf8(it).expect("UTF-8"));
+    assert_eq!(ended.status.code(), Some(code), "{}", output.concat());
+    output.concat()
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "no {part:?} in:\n{text}");
+}
