@@ -42,7 +42,7 @@ const HEADERS: &str = "Connection: close\r\nCache-Control: no-store\r\n\
     Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; \
     script-src 'unsafe-inline'; connect-src 'self'; img-src data:; frame-ancestors 'none'\r\n";
 
-/// What the page shows.
+/// The cluster on the page.
 #[derive(Clone)]
 pub enum Source {
     /// The five nodes of this program.

@@ -40,6 +40,8 @@ const MAX_LOG_BYTES: Limit<u64> = Limit::new(64 * 1024 * 1024, 2_000..=200_000);
 const LARGE_BYTES: Limit<u64> = Limit::new(1024 * 1024, 0..=10_000);
 /// Time after which a warning is logged if a snapshot has not been created and saved.
 const SLOW_SAVE_US: u64 = 30_000_000;
+/// Time after which a postponed snapshot for a backup is due again, in microseconds.
+const POSTPONED_US: u64 = 100_000;
 /// Time until the second attempt if a snapshot failed. It doubles with each attempt, because each
 /// one may fill the disk for a moment.
 const RETRY_US: u64 = 2_000_000;
@@ -422,7 +424,14 @@ impl<T> Engine<T> {
         let is_needed = self.needs_complete_snapshot();
         let is_postponed =
             || self.cluster.is_sending_latest_snapshot(now) && self.snapshotter.can_postpone();
-        let is_due = self.snapshotter.is_due(last, is_needed, now) && !is_postponed();
+        let mut is_due = self.snapshotter.is_due(last, is_needed, now);
+        if is_due && is_postponed() {
+            is_due = false;
+            // `due_at` must not stay in the past.
+            if self.snapshotter.backup_index.is_some() {
+                self.snapshotter.complete_at = now.plus(POSTPONED_US);
+            }
+        }
         let starts_early = self.applier.state().needs_snapshot && self.snapshotter.can_start(last);
         if !is_due && !starts_early || self.is_machine_ahead_of(last) {
             return None;

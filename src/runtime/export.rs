@@ -48,7 +48,8 @@ impl fmt::Display for Export {
 /// Its last part is the name of this node, and it must not exist. Blocks until all data is durable.
 /// On Unix, new directories get the mode 0700, and files 0600.
 ///
-/// - **Backup:** keep the new directory.
+/// - **Backup:** keep the new directory. To restore it for a node with another name, export it again.
+///   [`Remote::backup`](crate::Remote::backup) also saves a state machine's own storage.
 /// - **Restore:** start the node with the new directory, and all others with empty ones. Then add
 ///   them with [`Request::add_member`](crate::Request::add_member).
 /// - **A majority was lost for good:** do the same with the data of a remaining node. If there are

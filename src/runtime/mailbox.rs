@@ -123,15 +123,11 @@ impl RequestLimiter {
         (1 << BYTES_BITS) + u64::from(bytes)
     }
 
-    /// Returns the error for a remote client if half of a limit is in use. The other half belongs to
-    /// the program of the node.
-    pub(crate) fn check_half(&self) -> Result<(), RequestError> {
+    /// Returns whether half of a limit is in use. Remote clients leave the other half to the program
+    /// of the node.
+    pub(crate) fn is_half_full(&self) -> bool {
         let (requests, bytes) = RequestLimiter::decode(self.0.load(Ordering::SeqCst));
-        let limits = [(requests, MAX_PENDING_REQUESTS / 2), (bytes, MAX_PENDING_BYTES / 2)];
-        match limits.into_iter().find(|(used, limit)| used >= limit) {
-            Some((_, limit)) => Err(RequestError::Busy { limit }),
-            None => Ok(()),
-        }
+        requests >= MAX_PENDING_REQUESTS / 2 || bytes >= MAX_PENDING_BYTES / 2
     }
 
     /// Returns the number of pending requests.

@@ -2,6 +2,7 @@
 
 use std::net::UdpSocket;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -13,7 +14,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::forge::SECRET;
-use crate::common::{Cluster, ClusterBuilder, address, ask, ms, until, until_some};
+use crate::common::rng::TestRng;
+use crate::common::{
+    Cluster, ClusterBuilder, address, ask, ms, until, until_some, while_repeating,
+};
 
 /// Accepts only the numbers 0, 1, 2 and so on, in this order.
 #[derive(Default, Serialize, Deserialize)]
@@ -99,6 +103,91 @@ fn commands_are_applied_once_and_in_order_while_the_leaders_stop() {
         });
     }
     assert_eq!(client.ask(&0).wait(), Ok(8_000));
+}
+
+/// Calls `body` with a client whose datagrams to and from `node0` pass a proxy. The proxy loses these
+/// percentages of them.
+fn behind_proxy(cluster: &Cluster, losses: &[AtomicU32; 2], body: impl FnOnce(Remote)) {
+    let (proxy, node) = (UdpSocket::bind(address()).expect("a socket"), cluster.addresses[0]);
+    proxy.set_read_timeout(Some(ms(10))).expect("a timeout");
+    let config = Config::new([("node0", proxy.local_addr().expect("an address"))]);
+    let config = config.and_then(|it| it.with(json!({"request_timeout_ms": 60_000})));
+    let (mut client, mut rng, mut buffer) = (node, TestRng::new(1), vec![0; 65_536]);
+    let forward = || {
+        let Ok((length, from)) = proxy.recv_from(&mut buffer) else { return };
+        let to = if from == node { client } else { node };
+        client = if from == node { client } else { from };
+        if !rng.happens(losses[usize::from(from == node)].load(Ordering::SeqCst)) {
+            let _ = proxy.send_to(&buffer[..length], to);
+        }
+    };
+    while_repeating(forward, || {
+        body(Remote::connect(config.expect("a config")).expect("a client"))
+    });
+}
+
+#[test]
+fn commands_stay_in_order_although_datagrams_are_lost() {
+    let machine = |config: Config| config.state_machine(|_| Sequence::default());
+    let cluster = ClusterBuilder::voters(1).configure(machine).start();
+    behind_proxy(&cluster, &[10, 10].map(AtomicU32::new), |remote| {
+        let client = Client::<Sequence>::remote(&remote);
+        let send = |number| {
+            std::thread::sleep(ms(1));
+            client.command(number)
+        };
+        assert!(Vec::from_iter((0..500).map(send)).into_iter().all(|it| it.wait() == Ok(true)));
+    });
+}
+
+#[test]
+fn a_client_that_stops_reading_delays_neither_commits_nor_stop() {
+    let cluster = ClusterBuilder::voters(1).start();
+    let losses = [0, 0].map(AtomicU32::new);
+    behind_proxy(&cluster, &losses, |remote| {
+        send(&remote, "x".repeat(900_000)).expect("a commit");
+        losses[1].store(100, Ordering::SeqCst);
+        let _queries = Vec::from_iter((0..50).map(|_| remote.client_request(Request::query(&()))));
+        (0..100).for_each(|number| drop(ask(cluster.node(0), number)));
+        let start = std::time::Instant::now();
+        cluster.node(0).stop();
+        assert!(start.elapsed() < ms(9_000), "the node has waited for the idle timeout");
+    });
+}
+
+/// Takes a second for the command 0.
+#[derive(Default, Serialize, Deserialize)]
+struct SlowStart;
+
+impl Replicated for SlowStart {
+    type Command = u64;
+    type Reply = ();
+
+    fn apply(&mut self, number: u64, _: &Entry) -> Result<(), Fatal> {
+        std::thread::sleep(ms(if number == 0 { 1_000 } else { 0 }));
+        Ok(())
+    }
+}
+
+/// If the node refused it, a later command could overtake its repetition at another node.
+#[test]
+fn a_command_waits_while_the_node_has_many_requests() {
+    let machine = |config: Config| config.state_machine(|_| SlowStart);
+    let keys = json!({"request_timeout_ms": 60_000});
+    let cluster = ClusterBuilder::voters(1).keys(keys).configure(machine).start();
+    let remote = connect(&cluster);
+    send(&remote, 1).expect("a commit");
+    let local = Vec::from_iter((0..40_000).map(|number| cluster.node(0).client_request(number)));
+    assert!(send(&remote, 1).expect("a commit").index > 40_000);
+    drop(local);
+}
+
+#[test]
+fn a_command_is_not_sent_while_there_is_no_leader() {
+    let cluster = ClusterBuilder::voters(3).build();
+    cluster.node(0).start().expect("the node starts");
+    let error = send(&connect(&cluster), Request::from(1).within(ms(2_000))).expect_err("an error");
+    assert!(error.is_retryable() && error.to_string().contains("node0 has no leader"), "{error}");
 }
 
 #[test]

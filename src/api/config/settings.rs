@@ -68,7 +68,7 @@ pub(crate) struct ValidatedConfig {
     pub(crate) bootstrap_by_majority: bool,
     /// Whether the node may take part in the creation of a cluster.
     pub(crate) may_bootstrap: bool,
-    /// What remote clients may do. `None`: everything, but without a secret only from loopback.
+    /// The access of remote clients. `None`: all requests, but without a secret only from loopback.
     pub(crate) remote_clients: Option<RemoteAccess>,
 }
 

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use kontiki::{Config, Remote, Request};
+use kontiki::{Config, Request};
 
 use crate::output::{Outcome, print};
 use crate::requests::Session;
@@ -34,7 +34,7 @@ struct Arguments {
     /// The config file of the cluster
     #[arg(short, long, global = true, env = "KONTIKI_CONFIG", default_value = "cluster.json")]
     config: PathBuf,
-    /// Seconds to wait [default: request_timeout_ms of the config, or 60 for wait]
+    /// Seconds to wait for the cluster [default: request_timeout_ms of the config, or 60 for wait]
     #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_seconds)]
     timeout: Option<Duration>,
     #[command(subcommand)]
@@ -80,7 +80,7 @@ enum Command {
         /// The command as JSON, or - to read it from standard input
         #[arg(allow_negative_numbers = true)]
         json: String,
-        /// Commit it only once, however often it is sent with this id
+        /// Commit it only once, as long as the cluster remembers this id (the last 131,072)
         #[arg(long)]
         id: Option<String>,
     },
@@ -174,7 +174,7 @@ fn run(Arguments { config: path, timeout, command }: Arguments) -> Outcome {
         Command::Query { json, local } => session()?.query(&json, local),
         Command::Lookup { id } => session()?.print_reply(Request::lookup(id)),
         Command::Compare => session()?.compare(),
-        Command::Backup { to } => files::backup(&Remote::connect(config()?)?, &to),
+        Command::Backup { to } => files::backup(&session()?.remote, &to),
         Command::Restore { backup, name, without_state } => {
             files::restore(&config()?, &backup, &name, without_state)
         }

@@ -15,16 +15,20 @@ const MAX_INPUT_BYTES: u64 = 64 << 20;
 pub struct Session {
     pub config: Config,
     pub remote: Remote,
-    timeout: Option<Duration>,
 }
 
 impl Session {
     pub fn open(config: Config, timeout: Option<Duration>) -> Result<Session, Error> {
-        Ok(Session { remote: Remote::connect(&config)?, config, timeout })
+        // These are the limits of `request_timeout_ms`.
+        let millis = timeout.map(|timeout| timeout.as_millis().clamp(1, 3_600_000) as u64);
+        let config = millis
+            .map(Duration::from_millis)
+            .into_iter()
+            .try_fold(config, Config::request_timeout)?;
+        Ok(Session { remote: Remote::connect(&config)?, config })
     }
 
     pub fn send(&self, request: Request) -> Result<Reply, RequestError> {
-        let request = self.timeout.into_iter().fold(request, Request::within);
         self.remote.client_request(request)?.wait()
     }
 

@@ -21,8 +21,8 @@ use super::wire::{self, Call};
 
 /// Time for which a command is kept after it has ended with `Unknown`, in microseconds.
 const KEEP_UNKNOWN_US: u64 = 60_000_000;
-/// A node ends a request this much earlier than the client, so that its reason arrives in time. In
-/// microseconds, and at most a tenth of the timeout.
+/// A node ends other requests than commands this much earlier than the client, so that its reason
+/// arrives in time. In microseconds, and at most a tenth of the timeout.
 const MARGIN_US: u64 = 100_000;
 
 /// A call without a result.
@@ -41,7 +41,7 @@ struct OpenCall {
 
 impl OpenCall {
     fn kind(&self) -> Option<&RequestKind> {
-        let Call::Request { request, .. } = &self.call else { return None };
+        let Call::Request(request) = &self.call else { return None };
         Some(&request.kind)
     }
 
@@ -90,7 +90,7 @@ impl Calls {
         deadline: Time,
     ) {
         self.count += 1;
-        if let Call::Request { request, .. } = &mut call
+        if let Call::Request(request) = &mut call
             && let RequestKind::Command { id: id @ None, .. } = &mut request.kind
         {
             *id = Some(format!("{}{:x}", self.id_prefix, self.count).into());
@@ -111,39 +111,39 @@ impl Calls {
         self.open.len() > self.unknown.len()
     }
 
-    /// Returns whether a call waits to be sent to this node, or with `None` to the best one.
-    pub(super) fn has_unsent(&self, node: &Option<String>) -> bool {
-        self.unsent.get(node).is_some_and(|numbers| !numbers.is_empty())
+    /// Returns whether a call can be sent to this node, or with `None` to the best one. A command
+    /// waits for a node with a leader, so that it certainly has no effect if there is none.
+    pub(super) fn has_next(&self, node: &Option<String>, has_leader: bool) -> bool {
+        let next = self.unsent.get(node).and_then(BTreeSet::first);
+        next.is_some_and(|number| has_leader || !self.open[number].is_command())
     }
 
-    /// Appends the next of these calls to a message. Returns `false` if there is none.
+    /// Appends the next of these calls to a message.
     pub(super) fn put_next(
         &mut self,
         node: &Option<String>,
         connection: NodeInstance,
         message: &mut Vec<u8>,
         now: Time,
-    ) -> bool {
+    ) {
         let number = self.unsent.get_mut(node).and_then(BTreeSet::pop_first);
         let Some((number, open)) = number.and_then(|it| Some((it, self.open.get_mut(&it)?))) else {
-            return false;
+            return;
         };
-        let is_repeated_command = open.is_command() && open.attempts > 0;
-        if let Call::Request { request, is_repeated } = &mut open.call {
+        let is_command = open.is_command();
+        if let Call::Request(request) = &mut open.call {
             let left_us = open.deadline.since(now);
-            // The node must not drop a repeated command and then apply later ones.
-            request.timeout_us = Some(match is_repeated_command {
+            // The node must not drop a command and then apply later ones.
+            request.timeout_us = Some(match is_command {
                 true => left_us.saturating_add(KEEP_UNKNOWN_US),
                 false => left_us - MARGIN_US.min(left_us / 10),
             });
             request.pinned_since =
                 request.pinned_since.or(NonZeroU64::new(self.commit_index.max(1)));
-            *is_repeated = is_repeated_command;
         }
         (open.connection, open.attempts) = (Some(connection), open.attempts + 1);
         put_varint(message, number);
         wire::put_call(&open.call, message);
-        true
     }
 
     /// Processes a result. Ignores it if the call has moved to another connection.
@@ -152,7 +152,6 @@ impl Calls {
         connection: NodeInstance,
         number: u64,
         result: RequestResult,
-        now: Time,
     ) {
         let open = self.open.get(&number).filter(|open| open.connection == Some(connection));
         let Some(open) = open else { return };
@@ -165,7 +164,6 @@ impl Calls {
                 }
                 self.end(number, Ok(reply));
             }
-            Err(RequestError::Unknown) if is_command && !is_repeated => self.give_up(number, now),
             Err(RequestError::NoReply { .. }) => self.end(number, result),
             // The error says nothing about the earlier copies.
             Err(_) if is_command && is_repeated => self.end(number, Err(RequestError::Unknown)),
@@ -217,9 +215,6 @@ impl Calls {
     /// Ends a command with `Unknown`, and keeps it if the limits allow this.
     fn give_up(&mut self, number: u64, now: Time) {
         let Some(open) = self.open.get_mut(&number) else { return };
-        if self.unknown.contains(&number) {
-            return;
-        }
         let Ok(counted) = open.responder.count_again(&self.limiter) else {
             return self.end(number, Err(RequestError::Unknown));
         };
@@ -274,17 +269,19 @@ mod tests {
     fn add(calls: &mut Calls, request: Request, deadline: u64) -> oneshot::Receiver<RequestResult> {
         let (sender, receiver) = oneshot::channel();
         let responder = Responder::acquire(&calls.limiter, 1, sender).expect("room");
-        calls.add(Call::Request { request, is_repeated: false }, None, responder, Time(deadline));
+        calls.add(Call::Request(request), None, responder, Time(deadline));
         receiver
     }
 
     /// Returns the number and the pinned index of each call that this node gets.
     fn send(calls: &mut Calls, node: usize) -> Vec<(u64, u64)> {
         let (mut message, mut sent) = (Vec::new(), Vec::new());
-        while calls.put_next(&None, NODES[node], &mut message, Time(0)) {}
+        while calls.has_next(&None, true) {
+            calls.put_next(&None, NODES[node], &mut message, Time(0));
+        }
         let from = &mut Reader::over(&message);
         while let Ok(number) = from.varint() {
-            let Ok(Call::Request { request, .. }) = wire::take_call(from) else { panic!("a call") };
+            let Ok(Call::Request(request)) = wire::take_call(from) else { panic!("a call") };
             sent.push((number, request.pinned_since.map_or(0, NonZeroU64::get)));
         }
         sent
@@ -300,8 +297,8 @@ mod tests {
         calls.commit_index = 9;
         calls.on_left(NODES[0], Some("lost"));
         assert_eq!(send(&mut calls, 1), [(1, 5), (3, 5)]);
-        calls.on_result(NODES[0], 1, Err(RequestError::Stopped), Time(0));
-        calls.on_result(NODES[1], 3, Err(RequestError::Busy { limit: 1 }), Time(0));
+        calls.on_result(NODES[0], 1, Err(RequestError::Stopped));
+        calls.on_result(NODES[1], 3, Err(RequestError::Busy { limit: 1 }));
         let errors = results.map(|result| result.try_recv().ok().and_then(Result::err));
         assert_eq!(errors, [None, Some(RequestError::Unknown), Some(RequestError::Unknown)]);
     }
@@ -315,7 +312,7 @@ mod tests {
             calls.expire(String::new, Time(10));
             assert!(matches!(results[0].try_recv(), Ok(Err(RequestError::Unknown))));
             if has_succeeded {
-                calls.on_result(NODES[0], 2, Ok(RawReply::new(7, 1, None)), Time(20));
+                calls.on_result(NODES[0], 2, Ok(RawReply::new(7, 1, None)));
             }
             calls.on_left(NODES[0], None);
             assert!(send(&mut calls, 1).iter().map(|(number, _)| number).eq(expected));

@@ -163,7 +163,7 @@ impl ClientThread {
             let Some(connection) = connections.find(|it| Some(it.instance) == to) else { return };
             for message in connection.on_datagram(datagram, &self.link, now) {
                 // The calls in an invalid message time out.
-                let _ = on_results(&mut Reader::shared(&message), connection, &mut self.calls, now);
+                let _ = on_results(&mut Reader::shared(&message), connection, &mut self.calls);
             }
         };
         (0..MAX_RECEIVES).all(|_| self.socket.receive(&mut process).unwrap_or(false))
@@ -250,7 +250,7 @@ impl ClientThread {
         let (mut retry_at, mut due) = (Time(u64::MAX), Vec::new());
         for (name, node) in &mut self.nodes {
             node.called_at.take_if(|at| {
-                now.since(*at) > 20 * PING_US && !self.calls.has_unsent(&Some(name.clone()))
+                now.since(*at) > 20 * PING_US && !self.calls.has_next(&Some(name.clone()), true)
             });
             let is_needed = is_searching
                 || node.is_voter
@@ -354,12 +354,15 @@ impl ClientThread {
 
 /// Sends the calls for this node, or with `None` those for the best one, as far as there is room.
 fn send_calls(calls: &mut Calls, node: &Option<String>, connection: &mut Connection, now: Time) {
-    while calls.has_unsent(node) && connection.has_room() {
+    let has_leader =
+        connection.pong.as_ref().is_some_and(|(_, it)| it.standing >= Standing::WithLeader);
+    while calls.has_next(node, has_leader) && connection.has_room() {
         let mut message = connection.start_calls();
         while message.len() < BATCH_BYTES
             && connection.in_flight < MAX_IN_FLIGHT
-            && calls.put_next(node, connection.instance, &mut message, now)
+            && calls.has_next(node, has_leader)
         {
+            calls.put_next(node, connection.instance, &mut message, now);
             connection.in_flight += 1;
         }
         connection.send_calls(message, now);
@@ -370,13 +373,12 @@ fn on_results(
     from: &mut Reader<'_>,
     connection: &mut Connection,
     calls: &mut Calls,
-    now: Time,
 ) -> Result<(), DecodeError> {
     from.u8()?;
     while from.left() > 0 {
         let (number, result) = (from.varint()?, wire::take_result(from)?);
         connection.in_flight = connection.in_flight.saturating_sub(1);
-        calls.on_result(connection.instance, number, result, now);
+        calls.on_result(connection.instance, number, result);
     }
     Ok(())
 }
@@ -384,7 +386,12 @@ fn on_results(
 /// Explains why a call has no result.
 fn describe(nodes: &BTreeMap<String, Node>, current: Option<&str>) -> String {
     if let Some(name) = current {
-        return format!("{name} has not answered in time");
+        let has_leader =
+            nodes.get(name).and_then(Node::standing) >= Some((Standing::WithLeader, 0));
+        return format!(
+            "{name} has {}",
+            if has_leader { "not answered in time" } else { "no leader" }
+        );
     }
     let problems =
         nodes.iter().take(9).map(|(name, node)| match (node.standing(), &node.problem) {

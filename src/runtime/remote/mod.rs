@@ -132,7 +132,11 @@ impl Remote {
         self.request_at(request.into(), None)
     }
 
-    fn request_at(&self, request: Request, node: Option<Target>) -> Result<Pending, RequestError> {
+    fn request_at(
+        &self,
+        mut request: Request,
+        node: Option<Target>,
+    ) -> Result<Pending, RequestError> {
         let settings = self.0.config.settings();
         let bytes = request.checked_size(settings.max_value_bytes)?;
         if let RequestKind::Read {
@@ -142,8 +146,12 @@ impl Remote {
             let reason = "a function cannot be sent to another process".to_string();
             return Err(RequestError::Invalid { reason });
         }
+        if let RequestKind::Read { is_local, .. } = &mut request.kind {
+            // Another node may have answered the earlier commands.
+            *is_local &= !request.is_after_commands;
+        }
         let timeout_us = request.timeout_us.unwrap_or(settings.request_timeout_us);
-        self.call(Call::Request { request, is_repeated: false }, node, bytes, timeout_us)
+        self.call(Call::Request(request), node, bytes, timeout_us)
     }
 
     fn call(

@@ -107,7 +107,7 @@ impl Server {
             }
         } else if let Some(session) = self.sessions.get_mut(&header.to.node_id) {
             let node = NodeAccess { mailbox: &self.mailbox, config: &self.config };
-            if session.on_datagram(datagram, from, node, now) {
+            if session.on_datagram(datagram, from, now) {
                 self.pong.take_if(|(at, _)| now.since(*at) > PONG_AGE_US);
                 let (_, pong) = self.pong.get_or_insert_with(|| (now, pong_of(node).encode()));
                 session.link.send_unordered(pong, now);
@@ -147,12 +147,13 @@ impl Server {
     }
 
     fn flush(&mut self, now: Time) {
-        if self.sessions.values().map(Session::stored_bytes).sum::<usize>() > MAX_STORED_BYTES
+        while self.sessions.values().map(Session::stored_bytes).sum::<usize>() > MAX_STORED_BYTES
             && let Some(largest) = self.sessions.values_mut().max_by_key(|it| it.stored_bytes())
         {
             largest.close();
         }
-        self.sessions.retain(|_, session| session.flush(&mut self.socket, now));
+        let node = NodeAccess { mailbox: &self.mailbox, config: &self.config };
+        self.sessions.retain(|_, session| session.flush(&mut self.socket, node, now));
     }
 }
 
@@ -164,9 +165,11 @@ fn pong_of(node: NodeAccess<'_>) -> Pong {
         _ if status.leader.is_some() => Standing::WithLeader,
         _ => Standing::WithoutLeader,
     };
+    // A node that is far behind knows more than its own log shows.
+    let commit_index = status.commit_index.max(status.applied_index + status.unapplied_commits);
     let voters = status.members.into_iter().filter(|member| member.is_voter());
     let voters = voters.map(|voter| (voter.name, voter.address)).collect();
-    Pong { standing, term: status.term, commit_index: status.commit_index, voters }
+    Pong { standing, term: status.term, commit_index, voters }
 }
 
 #[cfg(test)]
@@ -219,7 +222,7 @@ mod tests {
         let (mut server, mut clients) = server();
         let request = Request::bytes(vec![0; 16 << 20]).id("a");
         let mut message = Vec::new();
-        wire::put_call(&Call::Request { request, is_repeated: false }, &mut message);
+        wire::put_call(&Call::Request(request), &mut message);
         for _ in 0..20 {
             let (identity, Some(Handshake::Welcome(session))) = greet(&mut server, clients.address)
             else {

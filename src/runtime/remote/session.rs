@@ -1,8 +1,8 @@
 //! The node's side of the connection of one client. It turns calls into requests.
 //!
 //! A result is final for the client. If the client should rather try another node, the session
-//! closes instead. It also closes if it would skip a command that the client may send again,
-//! because later commands must not overtake this one.
+//! closes instead. It never skips a valid command, because the client might send this one to another
+//! node after later ones were applied. So calls wait in their order while the node is busy.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -34,6 +34,10 @@ use super::wire::{self, BATCH_BYTES, CHUNK_BYTES, Call, MAX_IN_FLIGHT};
 
 /// A client is disconnected if it is silent for this time, in microseconds.
 const IDLE_TIMEOUT_US: u64 = 10_000_000;
+/// Calls wait while this number of bytes waits for the client.
+const PAUSE_AT_BYTES: usize = 256 << 10;
+/// Time after which a session checks again whether the node has room, in microseconds.
+const BUSY_RETRY_US: u64 = 2_000;
 /// A client is disconnected if more than this number of bytes waits for it.
 const MAX_UNSENT_BYTES: usize = 128 << 20;
 
@@ -68,6 +72,9 @@ pub(super) struct Session {
     wakeups: Sender<ServerInput>,
     /// The number of the next message with calls.
     next_message: u64,
+    /// The calls that have not started, each with its number and its length.
+    queued: VecDeque<(u64, Call, usize)>,
+    queued_bytes: usize,
     waiting: BTreeMap<u64, Waiting>,
     /// Messages with results for which the link has no room yet.
     unsent: VecDeque<Vec<u8>>,
@@ -92,6 +99,8 @@ impl Session {
             link,
             wakeups: wakeups.clone(),
             next_message: 0,
+            queued: VecDeque::new(),
+            queued_bytes: 0,
             waiting: BTreeMap::new(),
             unsent: VecDeque::new(),
             unsent_bytes: 0,
@@ -103,13 +112,7 @@ impl Session {
     }
 
     /// Processes a datagram. Returns whether the client wants a pong.
-    pub(super) fn on_datagram(
-        &mut self,
-        datagram: &mut [u8],
-        from: SocketAddr,
-        node: NodeAccess<'_>,
-        now: Time,
-    ) -> bool {
+    pub(super) fn on_datagram(&mut self, datagram: &mut [u8], from: SocketAddr, now: Time) -> bool {
         let is_from_peer = from == self.link.address;
         let Some(messages) = is_from_peer.then(|| self.link.receive(datagram, now)).flatten()
         else {
@@ -120,14 +123,14 @@ impl Session {
         for message in messages {
             match message.split_first() {
                 Some((&wire::PING, _)) => wants_pong = true,
-                Some((&wire::CALLS, calls)) if self.on_calls(calls, node).is_ok() => {}
+                Some((&wire::CALLS, calls)) if self.on_calls(calls).is_ok() => {}
                 _ => self.close(),
             }
         }
         wants_pong
     }
 
-    fn on_calls(&mut self, calls: &[u8], node: NodeAccess<'_>) -> Result<(), DecodeError> {
+    fn on_calls(&mut self, calls: &[u8]) -> Result<(), DecodeError> {
         let from = &mut Reader::over(calls);
         // The channel can repeat a message, and skips messages after it has given up.
         match from.varint()?.checked_sub(self.next_message) {
@@ -135,14 +138,29 @@ impl Session {
             Some(0) => self.next_message += 1,
             Some(_) => return Err(DecodeError::Malformed),
         }
-        while from.left() > 0 && !self.is_closed {
+        while let before @ 1.. = from.left() {
             let (number, call) = (from.varint()?, wire::take_call(from)?);
-            if self.waiting.len() >= MAX_IN_FLIGHT {
+            if self.queued.len() + self.waiting.len() >= MAX_IN_FLIGHT {
                 return Err(DecodeError::TooLarge);
             }
-            self.on_call(number, call, node);
+            self.queued.push_back((number, call, before - from.left()));
+            self.queued_bytes += before - from.left();
         }
         Ok(())
+    }
+
+    /// Starts the queued calls, as far as the node and the link have room.
+    fn start_calls(&mut self, node: NodeAccess<'_>) {
+        let is_busy =
+            |call: &Call| matches!(call, Call::Request(_)) && node.mailbox.limiter.is_half_full();
+        while !self.is_closed
+            && self.unsent_bytes < PAUSE_AT_BYTES
+            && self.queued.front().is_some_and(|(_, call, _)| !is_busy(call))
+            && let Some((number, call, bytes)) = self.queued.pop_front()
+        {
+            self.queued_bytes -= bytes;
+            self.on_call(number, call, node);
+        }
     }
 
     fn on_call(&mut self, number: u64, call: Call, node: NodeAccess<'_>) {
@@ -154,9 +172,7 @@ impl Session {
                 let reason = r#"the config of the node contains "remote_clients": "status""#;
                 Err(RequestError::Refused { reason: reason.to_string() })
             }
-            Call::Request { request, is_repeated } => {
-                return self.on_request(number, request, is_repeated, node);
-            }
+            Call::Request(request) => return self.on_request(number, request, node),
             Call::Backup => {
                 let (sender, receiver) = oneshot::async_channel();
                 node.mailbox.enqueue(NodeInput::Backup(sender));
@@ -168,21 +184,15 @@ impl Session {
         self.answer(number, &output.map(|output| RawReply::new(0, 0, Some(output))), false);
     }
 
-    fn on_request(
-        &mut self,
-        number: u64,
-        request: Request,
-        is_repeated: bool,
-        node: NodeAccess<'_>,
-    ) {
+    fn on_request(&mut self, number: u64, request: Request, node: NodeAccess<'_>) {
         let is_command = matches!(request.kind, RequestKind::Command { .. });
         let is_change = matches!(request.kind, RequestKind::Change(_));
-        match node.mailbox.limiter.check_half().and_then(|()| node.request(request)) {
+        match node.request(request) {
             Ok(pending) => {
                 self.waiting.insert(number, Waiting::Request { pending, is_command, is_change });
                 self.poll(number, node);
             }
-            Err(error) if is_repeated && error.is_retryable() || !is_change && has_left(node) => {
+            Err(error) if is_command && error.is_retryable() || !is_change && has_left(node) => {
                 self.close();
             }
             Err(error) => self.answer(number, &Err(error), is_command),
@@ -256,8 +266,10 @@ impl Session {
         (self.is_closed, self.due_at) = (true, Time(0));
     }
 
+    /// Returns the length of the stored messages in bytes, or 0 if the next flush drops them.
     pub(super) fn stored_bytes(&self) -> usize {
-        self.unsent_bytes + self.link.stored_bytes()
+        let calls = self.queued_bytes + self.queued.len() * size_of::<(u64, Call, usize)>();
+        if self.is_closed { 0 } else { calls + self.unsent_bytes + self.link.stored_bytes() }
     }
 
     pub(super) fn deadline(&self) -> Time {
@@ -265,11 +277,17 @@ impl Session {
     }
 
     /// Sends what is due. Returns `false` if the session has ended.
-    pub(super) fn flush(&mut self, socket: &mut DatagramSocket, now: Time) -> bool {
+    pub(super) fn flush(
+        &mut self,
+        socket: &mut DatagramSocket,
+        node: NodeAccess<'_>,
+        now: Time,
+    ) -> bool {
         if now < self.due_at {
             return true;
         }
         self.link.update(now);
+        self.start_calls(node);
         while self.link.has_room()
             && let Some(message) = self.unsent.pop_front()
         {
@@ -278,7 +296,9 @@ impl Session {
         }
         self.link.flush(socket, now);
         let idle_at = self.heard_at.plus(IDLE_TIMEOUT_US);
-        self.due_at = self.link.deadline().min(idle_at);
+        let may_start = !self.queued.is_empty() && self.unsent_bytes < PAUSE_AT_BYTES;
+        let retry_at = if may_start { now.plus(BUSY_RETRY_US) } else { idle_at };
+        self.due_at = self.link.deadline().min(retry_at);
         if !self.is_closed && now < idle_at {
             return true;
         }

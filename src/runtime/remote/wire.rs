@@ -141,11 +141,10 @@ impl Pong {
     }
 }
 
-/// What a client asks of a node.
+/// A question or a request of a client.
 #[derive(Clone, Debug)]
 pub(super) enum Call {
-    /// `is_repeated` is true for a command that another connection has carried before.
-    Request { request: Request, is_repeated: bool },
+    Request(Request),
     /// Returns `Status::to_remote_json`.
     Status,
     /// Returns the text for Prometheus as bytes.
@@ -158,7 +157,7 @@ pub(super) enum Call {
 
 /// Appends a call. A request must have a timeout, and must not contain a function.
 pub(super) fn put_call(call: &Call, out: &mut Vec<u8>) {
-    let (request, is_repeated) = match call {
+    let request = match call {
         Call::Status => return out.push(0),
         Call::Metrics => return out.push(1),
         Call::Backup => return out.push(2),
@@ -166,7 +165,7 @@ pub(super) fn put_call(call: &Call, out: &mut Vec<u8>) {
             out.push(3);
             return put_varint(out, *offset);
         }
-        Call::Request { request, is_repeated } => (request, *is_repeated),
+        Call::Request(request) => request,
     };
     let mut start = |kind: u8, flag: bool| {
         out.push(kind);
@@ -176,7 +175,7 @@ pub(super) fn put_call(call: &Call, out: &mut Vec<u8>) {
     };
     match &request.kind {
         RequestKind::Command { buf, id } => {
-            start(4, is_repeated);
+            start(4, false);
             put_bytes(id.as_deref().unwrap_or_default().as_bytes(), out);
             put_bytes(buf.value(), out);
         }
@@ -248,7 +247,7 @@ pub(super) fn take_call(from: &mut Reader<'_>) -> Result<Call, DecodeError> {
     request.timeout_us = Some(timeout_us);
     request.is_after_commands = flags & 2 == 2;
     request.pinned_since = NonZeroU64::new(pinned_since);
-    Ok(Call::Request { request, is_repeated: kind == 4 && flag })
+    Ok(Call::Request(request))
 }
 
 fn take_bytes<'a>(from: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
@@ -354,8 +353,8 @@ mod tests {
         ];
         for request in requests {
             let request = request.within(Duration::from_micros(7)).after_commands();
-            let call = Call::Request { request, is_repeated: false };
-            let Call::Request { request, .. } = decoded(&call) else { panic!("{call:?}") };
+            let call = Call::Request(request);
+            let Call::Request(request) = decoded(&call) else { panic!("{call:?}") };
             assert_eq!((request.timeout_us, request.is_after_commands), (Some(7), true));
             assert!(format!("{call:?}").contains(&format!("{request:?}")), "{call:?}");
         }
@@ -365,7 +364,7 @@ mod tests {
     #[test]
     fn a_command_with_invalid_json_is_invalid() {
         let kind = RequestKind::Command { buf: CommandBuf::new(b"{"), id: Some("a".into()) };
-        let call = Call::Request { request: Request::from_kind(Ok(kind)), is_repeated: false };
+        let call = Call::Request(Request::from_kind(Ok(kind)));
         assert!(format!("{:?}", decoded(&call)).contains("Request::invalid"));
     }
 

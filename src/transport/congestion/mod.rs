@@ -5,9 +5,10 @@
 //!
 //! - **The receiver's buffer.** A burst never exceeds it. The window is at most one buffer for each
 //!   millisecond of the shortest round trip, because a busy receiver may not read for that long.
-//! - **The election timeout.** Heartbeats wait in the same queues as fragments. If a round trip is
-//!   twice as long as allowed, the window is half of what was in flight, and vice versa. The limit
-//!   starts at `MinPipeCwnd`, because the first windows of all paths may enter one queue at once.
+//! - **The election timeout.** Heartbeats wait in the same queues as fragments. If a round trip takes
+//!   twice the allowed time, the limit falls to half of what was in flight. If it takes half of that
+//!   time, the limit rises to twice that amount. It starts at `MinPipeCwnd`, because the first windows
+//!   of all paths may enter one queue at once.
 
 mod bbr;
 mod delivery_rate;
@@ -42,7 +43,7 @@ pub(super) struct Controller {
     buffer_bytes: usize,
     /// The time by which queues may prolong a round trip, in microseconds.
     max_queue_us: u64,
-    /// The window that causes such a queue, according to the last round trip.
+    /// The window that causes such a queue, according to the round trips so far.
     queue_window: f64,
     /// The window of BBR within both limits.
     window: u64,
@@ -155,9 +156,7 @@ impl Controller {
         self.bbr.update_on_ack(&sample, now);
         if let Some(rtt_us) = rtt_us {
             let share = (self.bbr.min_rtt + self.max_queue_us as f64) / rtt_us as f64;
-            // A sender that has not used its window learns nothing against it.
-            let proven =
-                if sample.is_app_limited && share >= 1.0 { self.queue_window } else { 0.0 };
+            let proven = if share < 1.0 { 0.0 } else { self.queue_window };
             self.queue_window = proven.max(share * sample.tx_in_flight as f64);
         }
         self.update_window();
