@@ -56,8 +56,9 @@ use crate::types::ids::NodeId;
 /// If your program calls `fork` without `exec`, for example to become a daemon, create the node
 /// after the fork. Otherwise the new process has a copy of the `RaftNode`, but not its threads. In
 /// the new process, `start` returns an error, and so does `client_request` or its [`Pending`].
-/// `check_committed_entry` returns [`Role::Stopped`], and `stop` does nothing. The node continues
-/// in the original process. Its port and directory remain in use until both processes have ended.
+/// `check_committed_entry` returns [`Role::Stopped`](crate::Role::Stopped), and `stop` does
+/// nothing. The node continues in the original process. Its port and directory remain in use until
+/// both processes have ended.
 #[derive(Clone)]
 pub struct RaftNode {
     inner: Arc<SharedNode>,

@@ -39,8 +39,8 @@ pub(super) fn renamed_error<F: ReadFiles>(files: &F) -> StorageError {
             .to_string(),
         remedy: format!(
             "{START_EMPTY}. If the others have lost the entries, copy this directory, rename the \
-             file to {NODE_FILE:?} in the copy, and export the copy to create a new cluster with \
-             them"
+             file to {NODE_FILE:?} in the copy, and run `kontiki export` on the copy to create a new \
+             cluster with them"
         ),
     }
 }
@@ -84,8 +84,8 @@ pub(super) fn check_contradiction<F: ReadFiles>(
         file: files.describe(""),
         problem: contradiction.to_string(),
         remedy: format!(
-            "{START_EMPTY}. If the others have lost the entries, export this directory to create a \
-             new cluster with them"
+            "{START_EMPTY}. If the others have lost the entries, run `kontiki export` on this \
+             directory to create a new cluster with them"
         ),
     })
 }

@@ -9,7 +9,7 @@ const SECRET_BYTES: usize = 32;
 
 /// Advice for invalid secrets.
 pub(crate) const REMEDY: &str = "write 32 bytes as 64 hexadecimal digits or 44 characters of \
-                                 base64, for example with `head -c 32 /dev/urandom | base64`";
+                                 base64, for example with `kontiki keygen FILE`";
 
 /// Replaces each part of the text that may be a secret, or most of a secret.
 pub(crate) fn redact(text: &str) -> String {

@@ -56,7 +56,7 @@ fn new_node_waits_until_it_is_added_and_then_votes() {
     });
     let reason = rejection_reason(cluster.node(new), json!("never"));
     assert!(reason.contains("waiting for node0, node1, node2"), "{reason}");
-    assert!(reason.contains("ask one of its members to add this node"), "{reason}");
+    assert!(reason.contains("`kontiki add` adds this node"), "{reason}");
     let status = cluster.status_of(new);
     assert!(status.members.is_empty() && !status.is_voter());
     assert_eq!((status.role, status.term, status.leader), (Role::Uninitialized, 0, None));

@@ -183,7 +183,7 @@ fn lose_all_voters(builder: ClusterBuilder, is_durable: bool) -> Cluster {
     }
     for node_index in 0..4 {
         let text = warning(&cluster, node_index, "there is no log on");
-        for part in [&cluster.names[3], "kontiki::export", "local query", "empty log"] {
+        for part in [&cluster.names[3], "kontiki export", "local query", "empty log"] {
             assert!(text.contains(part), "{text}");
         }
     }

@@ -25,6 +25,9 @@ fn init_writes_a_valid_config_and_overwrites_nothing() {
     assert!(config.names().eq(["a", "b", "c"]));
     fs::write(folder.path().join("cluster.key"), "short").expect("a writable file");
     assert_contains(&run(&["check"], 1), "cluster.key");
+    let spaced = r#"{"nodes": {"a ": "127.0.0.1:1"}}"#;
+    fs::write(folder.path().join("cluster.json"), spaced).expect("a writable file");
+    assert_contains(&run(&["check"], 1), "space");
 }
 
 #[test]

@@ -59,6 +59,11 @@ pub fn init(path: &Path, nodes: &[String], data_dir: &str) -> Outcome {
 
 pub fn check(path: &Path) -> Outcome {
     let config = Config::load(path)?;
+    // A node accepts such a name only if it already has data.
+    let has_data = config.names().filter_map(|name| config.node_dir(name)).any(|dir| dir.exists());
+    if let Some(name) = config.names().find(|name| name.trim() != *name && !has_data) {
+        return Err(format!("the name {name:?} starts or ends with a space; remove it").into());
+    }
     // This reads the secret, and sends nothing.
     Remote::connect(&config)?;
     let row = |name: &str| {

@@ -150,7 +150,7 @@ impl Diagnostics {
         let text = format!(
             "there is no log on {}, so the cluster cannot elect a leader. No new cluster is \
              created while its data remains on {}. First check whether a volume is not mounted, \
-             or data_dir is wrong. To keep the data, copy it with kontiki::export and start a new \
+             or data_dir is wrong. To keep the data, copy it with `kontiki export` and start a new \
              cluster with the copy, or save it with a local query if there is no data_dir. To \
              discard the data, restart each node that has it with an empty log",
             lost.escape_debug(),

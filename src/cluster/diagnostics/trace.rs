@@ -111,8 +111,8 @@ impl fmt::Display for BootstrapWait {
             BootstrapWait::ForVoters(names) => {
                 write!(
                     f,
-                    "waiting for {} before bootstrapping the cluster (if it already exists, ask it \
-                     to add this node)",
+                    "waiting for {} before bootstrapping the cluster (if it already exists, \
+                     `kontiki add` adds this node)",
                     names.join(", ")
                 )
             }
@@ -171,7 +171,7 @@ impl fmt::Display for TraceEvent {
             TraceEvent::Leader(None) => write!(f, "knows no leader"),
             TraceEvent::Members(_) => write!(f, "the members changed"),
             TraceEvent::Removed(_) => {
-                write!(f, "is no longer a member of its cluster: stop it, or add it again")
+                write!(f, "is no longer a member of its cluster: stop it, or run `kontiki add`")
             }
             TraceEvent::ConfigDrift(differences) => write!(
                 f,
@@ -184,7 +184,7 @@ impl fmt::Display for TraceEvent {
                 "there is no log on {}, and the other voters are not a majority: this cluster \
                  cannot elect a leader any more, unless an unreachable node knows other members. \
                  First check whether a volume is not mounted there, or data_dir is wrong. \
-                 This node still has its data: if no node leads, copy it with kontiki::export to \
+                 This node still has its data: if no node leads, copy it with `kontiki export` to \
                  start a new cluster, or keep the node running if it has no data_dir. If several \
                  nodes log this, use the newest copy",
                 names.join(", ")
@@ -193,8 +193,8 @@ impl fmt::Display for TraceEvent {
                 f,
                 "the first start of the cluster waits, because there is no answer from {}. Check \
                  that these nodes run, that their addresses are right, and that no firewall drops \
-                 UDP datagrams between the nodes. If the cluster exists already, ask it to add \
-                 this node",
+                 UDP datagrams between the nodes. If the cluster exists already, `kontiki add` \
+                 adds this node",
                 missing.join(", ")
             ),
             TraceEvent::NoMajority(missing) if missing.is_empty() => write!(
@@ -227,7 +227,7 @@ impl fmt::Display for TraceEvent {
                 "{peer} is ignored, because it belongs to another cluster, {cluster}.{} Both \
                  clusters may accept commands, for example if a backup was restored on several \
                  nodes. Keep one cluster: start the nodes of the other one with empty directories \
-                 and a config file that names all nodes, and add them with Request::add_member. If \
+                 and a config file that names all nodes, and add them with `kontiki add`. If \
                  {peer} is not needed here, stop it, or remove it from the members and the config \
                  file",
                 if *is_voter { " This node is not ready while both run." } else { "" }

@@ -323,8 +323,8 @@ fn deadline_error(cluster: &Cluster, missing: &str, deadline: Deadline, now: Tim
     } else {
         match (cluster.bootstrap_wait(now), cluster.raft().leader(), cluster.unapplied_commits()) {
             (Some(BootstrapWait::ForVoters(names)), ..) => format!(
-                "the cluster is not bootstrapped yet, waiting for {} (if it already exists, ask \
-                 one of its members to add this node)",
+                "the cluster is not bootstrapped yet, waiting for {} (if it already exists, \
+                 `kontiki add` adds this node)",
                 names.join(", ")
             ),
             (Some(waiting), ..) => waiting.to_string(),

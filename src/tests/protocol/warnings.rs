@@ -185,12 +185,12 @@ fn each_difference_between_the_config_file_and_the_members_is_logged_once() {
         assert!(matches!(&differences[..], [it] if it.contains(expected)), "{differences:?}");
     };
     assert_eq!(config_drift(|_| {}), [""; 0]);
-    assert_logs(|others| others[0].voter = false, "b is a voter: Request::remove_member(\"b\")");
-    assert_logs(|others| others[2].voter = true, "d is a learner: Request::add_member(\"d\"");
+    assert_logs(|others| others[0].voter = false, "b is a voter: `kontiki remove b`");
+    assert_logs(|others| others[2].voter = true, "d is a learner: `kontiki add d ");
     assert_logs(|others| others[0].address = others[1].address.clone(), "b is a member at");
     assert_logs(|others| others.truncate(2), "is a member, but not in the file");
-    assert_logs(|others| others.push(neighbor(4, 5)), "Request::add_member(\"e\"");
-    assert_logs(|others| others.push(neighbor(4, 3)), "Request::add_learner(\"e\"");
+    assert_logs(|others| others.push(neighbor(4, 5)), "`kontiki add e 127.0.0.1:5`");
+    assert_logs(|others| others.push(neighbor(4, 3)), " --learner`");
 }
 
 /// Found by a review: the node advised to add a member that was removed after its snapshot.
