@@ -561,7 +561,7 @@ fn config_that_differs_from_the_members_is_logged_once() {
     let line = until_some("the warning", || warnings("filed0").get(count_before).cloned());
     for part in [
         "filed9 is not a member: remove it from the file, or add it".to_string(),
-        format!("Request::add_member(\"filed9\", \"{fourth}\")"),
+        format!("`kontiki add filed9 {fourth}`"),
         format!("filed1 is a member at {}, and the file says {elsewhere}", cluster.addresses[1]),
         "nodes that know both addresses use the one at which it answers".to_string(),
         format!("filed2 at {} is a member, but not in the file", cluster.addresses[2]),

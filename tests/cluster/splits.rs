@@ -82,7 +82,7 @@ fn a_backup_that_is_restored_on_all_nodes_makes_them_unready() {
         others.remove(node_index);
         until("the split", || split_from(&cluster, node_index).as_ref() == Some(&others));
         let text = warning(&cluster, node_index, "belongs to another cluster");
-        assert!(text.contains("empty directories") && text.contains("add_member"), "{text}");
+        assert!(text.contains("empty directories") && text.contains("kontiki add"), "{text}");
     }
 
     for node_index in [1, 2] {

@@ -36,6 +36,8 @@ use super::wire::{self, BATCH_BYTES, CHUNK_BYTES, Call, MAX_IN_FLIGHT};
 const IDLE_TIMEOUT_US: u64 = 10_000_000;
 /// Calls wait while this number of bytes waits for the client.
 const PAUSE_AT_BYTES: usize = 256 << 10;
+/// Approximate memory of a queued call without its value, in bytes.
+const CALL_BYTES: usize = 128;
 /// Time after which a session checks again whether the node has room, in microseconds.
 const BUSY_RETRY_US: u64 = 2_000;
 /// A client is disconnected if more than this number of bytes waits for it.
@@ -268,7 +270,7 @@ impl Session {
 
     /// Returns the length of the stored messages in bytes, or 0 if the next flush drops them.
     pub(super) fn stored_bytes(&self) -> usize {
-        let calls = self.queued_bytes + self.queued.len() * size_of::<(u64, Call, usize)>();
+        let calls = self.queued_bytes + self.queued.len() * CALL_BYTES;
         if self.is_closed { 0 } else { calls + self.unsent_bytes + self.link.stored_bytes() }
     }
 
