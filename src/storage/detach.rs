@@ -11,11 +11,11 @@
 //! The entries that replace the members have their own term, which marks the end of the old log.
 //! Every other term except 0 starts with a leader's first entry, which is never a membership.
 
-use std::{io, mem, slice};
+use std::{io, slice};
 
 use crate::api::error::Error;
 use crate::raft::log::Log;
-use crate::raft::{HardState, PersistedState, WriteBatch};
+use crate::raft::{HardState, PersistedState};
 use crate::storage::{self, FileSystem, SnapshotWriter, Wal};
 use crate::types::encoding::snapshot::{self, SnapshotDraft};
 use crate::types::ids::{ClusterId, Index, NodeId, Term};
@@ -24,9 +24,6 @@ use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::{MAX_VOTERS, Member, MemberRole, Membership};
 use crate::types::snapshot::Snapshot;
-
-/// Size of the entries in one write, in bytes. This limits the memory for encoding them.
-const BATCH_BYTES: usize = 16 << 20;
 
 /// Turns the state of a member into that of the only member of a new cluster. Returns `None` if the
 /// node never belonged to a cluster. `ids` are random numbers for the new cluster and the node. The
@@ -158,22 +155,7 @@ fn write_state<F: FileSystem>(files: F, name: &str, state: PersistedState) -> Re
     let (mut wal, _) = Wal::open(files, name, node_id, |_| Ok(()))?;
     let snapshot = snapshot.map(|snapshot| rewrite_snapshot(&wal.snapshot_writer(), &snapshot));
     let install = snapshot.transpose().map_err(|source| Error::Io { doing: doing(), source })?;
-    let mut batch = WriteBatch { hard: Some(hard), install, ..WriteBatch::default() };
-    let mut bytes = 0;
-    for (index, entry) in log.from(log.base_index().next()) {
-        if bytes >= BATCH_BYTES {
-            wal.append(&[mem::take(&mut batch)])?;
-            bytes = 0;
-        }
-        bytes += entry.size_bytes();
-        batch.from.get_or_insert(index);
-        batch.entries.push(entry.clone());
-    }
-    wal.append(&[batch])?;
-    // `mark` records that the first sync was complete. The second sync makes this record durable.
-    wal.sync()?;
-    wal.mark()?;
-    Ok(wal.sync()?)
+    Ok(wal.fill(hard, install, &log)?)
 }
 
 /// Writes a copy of a snapshot. Its bytes contain the current `members` instead of the old ones.

@@ -1,7 +1,8 @@
 //! Writes the WAL: appends records, syncs them and removes old segments.
 
-use std::io;
+use std::{io, mem};
 
+use crate::raft::log::Log;
 use crate::raft::{HardState, PersistedState, WriteBatch};
 use crate::types::ids::{Index, NodeId, Term};
 use crate::types::snapshot::Snapshot;
@@ -21,6 +22,9 @@ use super::snapshot_file::IncomingSnapshot;
 use super::snapshots::{SnapshotStore, SnapshotWriter};
 use super::term_index::TermIndex;
 use super::{node_file, obsolete};
+
+/// Size of the entries in one write of `fill`, in bytes. This limits the memory for encoding.
+const BATCH_BYTES: usize = 16 << 20;
 
 /// Length of a segment, unless one batch of records needs more. Disk space is freed in whole
 /// segments.
@@ -208,6 +212,31 @@ impl<F: FileSystem> Wal<F> {
     /// batch, because the next sync then has to write to three disk locations instead of one.
     pub(crate) fn mark(&mut self) -> Result<(), StorageError> {
         self.unless_failed(|wal| wal.active.mark(&wal.files))
+    }
+
+    /// Writes the whole state of a node into an empty log, and returns when it is durable.
+    pub(super) fn fill(
+        &mut self,
+        hard: HardState,
+        install: Option<Snapshot>,
+        log: &Log,
+    ) -> Result<(), StorageError> {
+        let mut batch = WriteBatch { hard: Some(hard), install, ..WriteBatch::default() };
+        let mut bytes = 0;
+        for (index, entry) in log.from(log.base_index().next()) {
+            if bytes >= BATCH_BYTES {
+                self.append(&[mem::take(&mut batch)])?;
+                bytes = 0;
+            }
+            bytes += entry.size_bytes();
+            batch.from.get_or_insert(index);
+            batch.entries.push(entry.clone());
+        }
+        self.append(&[batch])?;
+        // With a durable mark, later damage to these records is not taken for an unfinished write.
+        self.sync()?;
+        self.mark()?;
+        self.sync()
     }
 
     /// Removes the files that are no longer needed when the log up to `base` is covered by a

@@ -20,12 +20,12 @@ mod record;
 mod snapshot;
 mod state;
 
+use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::{fs, mem};
 
+use crate::raft::HardState;
 use crate::raft::log::Log;
-use crate::raft::{HardState, WriteBatch};
 use crate::types::ids::NodeId;
 
 use self::snapshot::OldSnapshot;
@@ -37,9 +37,6 @@ use super::fs::{FileSystem, ReadFiles, read_whole};
 use super::os_fs::ReadOnlyDir;
 use super::wal::Wal;
 use super::{file_error, recovery};
-
-/// Size of the entries in one write, in bytes. This limits the memory for encoding them.
-const BATCH_BYTES: usize = 16 << 20;
 
 /// The data of a node of the first release.
 pub(crate) struct OldNode {
@@ -131,21 +128,6 @@ impl OldNode {
             encoder.finish()
         };
         let install = snapshot.map(write_snapshot).transpose().doing(doing)?;
-        let mut batch = WriteBatch { hard: Some(hard), install, ..WriteBatch::default() };
-        let mut bytes = 0;
-        for (index, entry) in log.from(log.base_index().next()) {
-            if bytes >= BATCH_BYTES {
-                wal.append(&[mem::take(&mut batch)])?;
-                bytes = 0;
-            }
-            bytes += entry.size_bytes();
-            batch.from.get_or_insert(index);
-            batch.entries.push(entry.clone());
-        }
-        wal.append(&[batch])?;
-        // With a durable mark, later damage to these records is not taken for an unfinished write.
-        wal.sync()?;
-        wal.mark()?;
-        wal.sync()
+        wal.fill(hard, install, &log)
     }
 }
