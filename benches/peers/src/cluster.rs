@@ -28,6 +28,11 @@ pub trait Cluster: Sized + Sync {
 
     fn len(&self) -> usize;
 
+    /// Returns the encoded command with this number, for a value of `size` bytes.
+    fn command(&self, _number: u64, size: usize) -> Bytes {
+        value(size)
+    }
+
     /// Sends a value to a node. The node replies after it has committed and applied the value. If
     /// it rejects the request, the channel is closed.
     fn propose(&self, node: usize, value: Bytes) -> Receiver<()>;
@@ -47,7 +52,7 @@ pub trait Cluster: Sized + Sync {
     fn begin(nodes: usize, compacts: bool, folder: Option<&Path>) -> Outcome<Self> {
         let cluster = Self::start(nodes, compacts, folder)?;
         until("timed out waiting for the first commit", || {
-            cluster.propose(cluster.leader(), value(1)).recv().ok()
+            cluster.propose(cluster.leader(), cluster.command(0, 1)).recv().ok()
         });
         Ok(cluster)
     }
@@ -94,6 +99,8 @@ pub struct RetryingClient<'a, C> {
     cluster: &'a C,
     leader: usize,
     size: usize,
+    /// Number of requests so far.
+    sent: u64,
     strategy: WaitStrategy,
     /// When the client last reported a rejected request.
     warned_at: Option<Instant>,
@@ -101,7 +108,14 @@ pub struct RetryingClient<'a, C> {
 
 impl<'a, C: Cluster> RetryingClient<'a, C> {
     pub fn new(cluster: &'a C, size: usize, strategy: WaitStrategy) -> RetryingClient<'a, C> {
-        RetryingClient { cluster, leader: cluster.leader(), size, strategy, warned_at: None }
+        RetryingClient {
+            cluster,
+            leader: cluster.leader(),
+            size,
+            sent: 0,
+            strategy,
+            warned_at: None,
+        }
     }
 
     fn wait_reply(&self, ticket: Receiver<()>) -> Result<(), RecvError> {
@@ -137,7 +151,8 @@ impl<C: Cluster> Client for RetryingClient<'_, C> {
     type Ticket = Receiver<()>;
 
     fn send(&mut self) -> Receiver<()> {
-        self.cluster.propose(self.leader, value(self.size))
+        self.sent += 1;
+        self.cluster.propose(self.leader, self.cluster.command(self.sent, self.size))
     }
 
     fn wait(&mut self, mut ticket: Receiver<()>) {

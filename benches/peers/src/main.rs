@@ -7,7 +7,8 @@
 //! ```
 //!
 //! `peers hosts NAME PREFIX` is used by the benchmark `network`. Each node then communicates from a
-//! network namespace of its own.
+//! network namespace of its own. `peers hosts openraft/production PREFIX DIR` runs a key-value
+//! store with its files in `DIR`, for `--production`.
 //!
 //! | name | library | between the nodes |
 //! |---|---|---|
@@ -17,12 +18,15 @@
 //! | `raft-rs/udp` | raft, of TiKV | UDP on loopback |
 //! | `etcd` | server processes with logs on disk (`--durable DIR`) | HTTP on loopback |
 //!
-//! Except with `etcd`, all nodes run in this process, and logs and state are in memory. A request is
-//! answered when a majority has it and the leader has applied it. Each library is configured as in
-//! its own documentation and benchmarks. The details are described in the modules.
+//! Except with `etcd`, all nodes of these systems run in this process, and logs and state are in
+//! memory. A request is answered when a majority has it and the leader has applied it. Each library
+//! is configured as in its own documentation and benchmarks. The details are described in the
+//! modules.
 
 mod cluster;
 mod etcd;
+#[path = "../../network/key_value.rs"]
+mod key_value;
 #[allow(dead_code, unused_imports)] // used by the benchmarks of Kontiki
 #[path = "../../speed/measure/mod.rs"]
 mod measure;
@@ -32,6 +36,7 @@ mod raft_rs;
 mod temp_dir;
 mod tests;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use measure::{Options, Test, hosts};
@@ -48,14 +53,20 @@ fn main() -> ExitCode {
 
 fn run() -> cluster::Outcome<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    if let [command, name, prefix] = &args[..]
+    if let [command, name, prefix, rest @ ..] = &args[..]
         && command == "hosts"
     {
         hosts::use_namespaces(prefix);
-        return match name.as_str() {
-            "openraft/tcp" => tests::serve::<openraft::Nodes<openraft::Tcp>>(),
-            "raft-rs/udp" => tests::serve::<raft_rs::Nodes<raft_rs::Udp>>(),
-            _ => Err("the name must be openraft/tcp or raft-rs/udp".into()),
+        return match (name.as_str(), rest) {
+            ("openraft/tcp", []) => tests::serve::<openraft::Nodes<openraft::Tcp>>(None),
+            ("openraft/production", [folder]) => {
+                tests::serve::<openraft::Nodes<openraft::Tcp>>(Some(Path::new(folder)))
+            }
+            ("raft-rs/udp", []) => tests::serve::<raft_rs::Nodes<raft_rs::Udp>>(None),
+            _ => {
+                Err("expected openraft/tcp, raft-rs/udp, or openraft/production with a folder"
+                    .into())
+            }
         };
     }
     let options =

@@ -1,6 +1,7 @@
 //! The measurements, which are the same for all systems.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -29,8 +30,8 @@ pub fn run<C: Cluster>(options: &Options) -> Outcome<()> {
 }
 
 /// Runs the measurements that the benchmark `network` requests.
-pub fn serve<C: Cluster>() -> Outcome<()> {
-    let cluster = C::begin(3, true, None)?;
+pub fn serve<C: Cluster>(folder: Option<&Path>) -> Outcome<()> {
+    let cluster = C::begin(3, true, folder)?;
     let mut strategies = HashMap::new();
     hosts::serve(|k, size, seconds| {
         if size > C::MAX_VALUE_BYTES {

@@ -24,7 +24,29 @@
 //!
 //! The timers are those of `Config::default()`: a heartbeat every 50 ms, and an election after 150
 //! to 300 ms when the lease of the leader has expired.
+//!
+//! # Production
+//!
+//! With a folder, the nodes do the work of `--production` in the benchmark `network`. The client
+//! encodes each command as JSON. Every node decodes it, applies it to the same key-value store as
+//! Kontiki, and produces the reply. Entries and votes count only after `fdatasync`. A snapshot is
+//! the store as JSON in a synced file. The TCP sockets set no buffer sizes, so Linux adjusts them
+//! up to `tcp_rmem` and `tcp_wmem`. The limits `rmem_max` and `wmem_max` do not apply to them.
+//!
+//! The nodes do less than those of Kontiki:
+//!
+//! - They neither encrypt nor authenticate their messages.
+//! - Commands have no request ids, so a repeated command is applied again.
+//! - The leader does not check a command before it appends it.
+//! - A reply is not encoded or stored. The client only learns that its command was applied.
+//! - They never read their files, and cannot recover from them. Entries are read from memory. The
+//!   log file is overwritten in a circle, even if no snapshot covers the old entries yet.
+//! - Snapshots have no checksum, and are not decoded as a check. Only the number of entries
+//!   triggers them, so there are fewer of them with large values.
+//! - All nodes run in one process and share the two threads of the runtime, which also apply the
+//!   commands. Each node has a thread for its log.
 
+mod disk;
 mod memory;
 mod store;
 mod tcp;
@@ -33,7 +55,7 @@ pub use self::memory::Memory;
 pub use self::tcp::Tcp;
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
@@ -47,7 +69,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot::{Sender, channel};
 
 use self::store::{Answer, Log, Machine, Snapshots, Types, Value};
-use crate::cluster::{Cluster, KEPT_ENTRIES, Outcome};
+use crate::cluster::{Cluster, KEPT_ENTRIES, Outcome, value};
+use crate::key_value::Command;
 
 pub type Raft = openraft::Raft<Types, Machine>;
 
@@ -77,6 +100,8 @@ where
 pub struct Nodes<T> {
     config: Arc<Config>,
     transport: T,
+    /// The folder for the files of all nodes. With a folder, the nodes run the key-value store.
+    folder: Option<PathBuf>,
     nodes: Vec<Node>,
     runtime: Arc<Runtime>,
     /// The thread that drives the runtime ends when this sender is dropped.
@@ -91,8 +116,12 @@ struct Node {
 }
 
 impl<T: Transport> Nodes<T> {
+    fn folder_of(&self, node: u64) -> Option<PathBuf> {
+        self.folder.as_ref().map(|folder| folder.join(format!("node{node}")))
+    }
+
     fn run(&self, node: u64, log: Log, snapshots: Snapshots) -> Outcome<Node> {
-        let machine = Machine::new(snapshots.clone());
+        let machine = Machine::new(snapshots.clone(), self.folder_of(node));
         let network = self.transport.of(node);
         let config = self.config.clone();
         let raft = Raft::new(node, config, network, log.clone(), machine);
@@ -106,7 +135,7 @@ impl<T: Transport> Cluster for Nodes<T> {
     const NAME: &'static str = T::NAME;
     const MAX_VALUE_BYTES: usize = 1 << 20;
 
-    fn start(nodes: usize, compacts: bool, _: Option<&Path>) -> Outcome<Nodes<T>> {
+    fn start(nodes: usize, compacts: bool, folder: Option<&Path>) -> Outcome<Nodes<T>> {
         let runtime = Arc::new(T::runtime().enable_all().build()?);
         let (running, ended) = channel::<()>();
         let driver = runtime.clone();
@@ -128,10 +157,12 @@ impl<T: Transport> Cluster for Nodes<T> {
             ..Config::default()
         };
         let config = Arc::new(config.validate()?);
+        let folder = folder.map(Path::to_path_buf);
         let mut cluster =
-            Nodes { config, transport, nodes: Vec::new(), runtime, _running: running };
+            Nodes { config, transport, folder, nodes: Vec::new(), runtime, _running: running };
         for node in 0..nodes as u64 {
-            let started = cluster.run(node, Log::default(), Snapshots::default())?;
+            let log = Log::new(cluster.folder_of(node).as_deref())?;
+            let started = cluster.run(node, log, Snapshots::default())?;
             cluster.nodes.push(started);
         }
         let all: BTreeSet<u64> = (0..nodes as u64).collect();
@@ -141,6 +172,16 @@ impl<T: Transport> Cluster for Nodes<T> {
 
     fn len(&self) -> usize {
         self.nodes.len()
+    }
+
+    fn command(&self, number: u64, size: usize) -> Bytes {
+        if self.folder.is_none() {
+            return value(size);
+        }
+        // The capacity covers the key and the syntax, so the buffer never grows.
+        let mut json = Vec::with_capacity(size + 64);
+        serde_json::to_writer(&mut json, &Command::numbered(number, size)).expect("valid JSON");
+        json.into()
     }
 
     fn propose(&self, node: usize, value: Bytes) -> Receiver<()> {

@@ -1,16 +1,18 @@
-//! The storage of openraft in memory: the log, a state machine that holds the last value, and its
-//! snapshot.
+//! The storage of openraft: the log, a state machine, and its snapshot. Without a folder, all of
+//! them are in memory, and the state is the last value. With a folder, the state is a key-value
+//! store, and the log and the snapshots are also written to files.
 //!
 //! The log is a `VecDeque` with a read-write lock, similar to the map in openraft's own
 //! `benchmarks/minimal`. Entries share the bytes of their values, so reading them does not copy the
-//! values. `append` reports that the entries are flushed before it returns, and openraft appends
-//! queued entries in batches.
+//! values. Without a file, `append` reports that the entries are flushed before it returns.
+//! openraft appends queued entries in batches.
 
 use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
@@ -23,6 +25,10 @@ use openraft::raft::responder::Responder;
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use super::disk::{self, LogFile};
+use crate::key_value::Store;
 
 /// The type configuration: the defaults of openraft, except for the value, the reply, the node data
 /// and the responder.
@@ -31,7 +37,7 @@ pub struct Types;
 
 impl openraft::RaftTypeConfig for Types {
     type D = Value;
-    type R = ();
+    type R = u64;
     type NodeId = u64;
     type Node = ();
     type Term = u64;
@@ -85,8 +91,11 @@ impl<T: OptionalSend + 'static> Responder<Types, T> for Answer {
 }
 
 /// The log. It is shared by all readers and survives a restart of the node.
-#[derive(Clone, Default)]
-pub struct Log(Arc<RwLock<StoredLog>>);
+#[derive(Clone)]
+pub struct Log {
+    stored: Arc<RwLock<StoredLog>>,
+    file: Option<LogFile>,
+}
 
 #[derive(Default)]
 struct StoredLog {
@@ -98,12 +107,27 @@ struct StoredLog {
 }
 
 impl Log {
+    pub fn new(folder: Option<&Path>) -> io::Result<Log> {
+        Ok(Log { stored: Arc::default(), file: folder.map(LogFile::create).transpose()? })
+    }
+
+    fn push(&self, entries: impl IntoIterator<Item = Entry>) {
+        self.write(|state| {
+            for entry in entries {
+                if state.entries.is_empty() {
+                    state.first = entry.index();
+                }
+                state.entries.push_back(entry);
+            }
+        });
+    }
+
     fn read<T>(&self, get: impl FnOnce(&StoredLog) -> T) -> T {
-        get(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        get(&self.stored.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn write<T>(&self, update: impl FnOnce(&mut StoredLog) -> T) -> T {
-        update(&mut self.0.write().unwrap_or_else(PoisonError::into_inner))
+        update(&mut self.stored.write().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -150,7 +174,10 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.write(|state| state.vote = Some(*vote));
-        Ok(())
+        match &self.file {
+            Some(file) => file.save_vote(*vote).await,
+            None => Ok(()),
+        }
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
@@ -158,16 +185,14 @@ impl RaftLogStorage<Types> for Log {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.write(|state| {
-            for entry in entries {
-                if state.entries.is_empty() {
-                    state.first = entry.index();
-                }
-                state.entries.push_back(entry);
-            }
-        });
-        callback.io_completed(Ok(()));
-        Ok(())
+        let Some(file) = &self.file else {
+            self.push(entries);
+            callback.io_completed(Ok(()));
+            return Ok(());
+        };
+        let entries: Vec<Entry> = entries.into_iter().collect();
+        self.push(entries.iter().cloned());
+        file.append(entries, callback)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
@@ -193,18 +218,74 @@ impl RaftLogStorage<Types> for Log {
 pub type Snapshots = Arc<Mutex<Option<Snapshot>>>;
 pub type Snapshot = SnapshotOf<Types, Bytes>;
 
-/// The state machine. It holds the last value.
-#[derive(Clone, Default)]
+/// The replicated state.
+#[derive(Clone)]
+enum State {
+    LastValue(Bytes),
+    /// A key-value store, and the folder for its snapshots.
+    Store(Store, PathBuf),
+}
+
+impl State {
+    /// Applies a command, and returns the reply.
+    fn apply(&mut self, command: Bytes) -> io::Result<u64> {
+        match self {
+            State::LastValue(value) => {
+                *value = command;
+                Ok(0)
+            }
+            State::Store(store, _) => Ok(store.execute(serde_json::from_slice(&command)?)),
+        }
+    }
+
+    /// Returns the content of a snapshot. A store also writes it to a file.
+    async fn save(self, meta: Meta) -> io::Result<Bytes> {
+        match self {
+            State::LastValue(value) => Ok(value),
+            State::Store(store, folder) => {
+                let save = move || {
+                    let json = serde_json::to_vec(&store)?;
+                    disk::save_snapshot(&folder, &meta, &json)?;
+                    Ok(json.into())
+                };
+                spawn_blocking(save).await?
+            }
+        }
+    }
+
+    /// Replaces the state with the content of a snapshot. A store also writes it to a file.
+    async fn install(&mut self, meta: Meta, content: Bytes) -> io::Result<()> {
+        match self {
+            State::LastValue(value) => *value = content,
+            State::Store(store, folder) => {
+                let folder = folder.clone();
+                let load = move || {
+                    disk::save_snapshot(&folder, &meta, &content)?;
+                    io::Result::Ok(serde_json::from_slice(&content)?)
+                };
+                *store = spawn_blocking(load).await??;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The state machine.
+#[derive(Clone)]
 pub struct Machine {
     applied: Option<LogId>,
     membership: StoredMembershipOf<Types>,
-    newest: Bytes,
+    state: State,
     snapshots: Snapshots,
 }
 
 impl Machine {
-    pub fn new(snapshots: Snapshots) -> Machine {
-        Machine { snapshots, ..Machine::default() }
+    pub fn new(snapshots: Snapshots, folder: Option<PathBuf>) -> Machine {
+        let state = match folder {
+            Some(folder) => State::Store(Store::default(), folder),
+            None => State::LastValue(Bytes::new()),
+        };
+        Machine { applied: None, membership: Default::default(), state, snapshots }
     }
 
     fn newest_snapshot(&self) -> std::sync::MutexGuard<'_, Option<Snapshot>> {
@@ -227,18 +308,19 @@ impl RaftStateMachine<Types> for Machine {
         let mut answers = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             self.applied = Some(entry.log_id);
+            let mut reply = 0;
             match entry.payload {
-                EntryPayload::Normal(value) => self.newest = value.0,
+                EntryPayload::Normal(value) => reply = self.state.apply(value.0)?,
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembershipOf::<Types>::new(self.applied, membership);
                 }
                 EntryPayload::Blank => {}
             }
-            answers.extend(responder);
+            answers.extend(responder.map(|responder| (responder, reply)));
         }
         // Answer the oldest request last. The client waits for this reply, so it is woken only once
         // and then finds all replies.
-        answers.into_iter().rev().for_each(|responder| responder.send(()));
+        answers.into_iter().rev().for_each(|(responder, reply)| responder.send(reply));
         Ok(())
     }
 
@@ -247,11 +329,11 @@ impl RaftStateMachine<Types> for Machine {
         self.clone()
     }
 
-    async fn install_snapshot(&mut self, meta: &Meta, newest: Bytes) -> io::Result<()> {
+    async fn install_snapshot(&mut self, meta: &Meta, content: Bytes) -> io::Result<()> {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.newest = newest.clone();
-        *self.newest_snapshot() = Some(Snapshot { meta: meta.clone(), snapshot: newest });
+        self.state.install(meta.clone(), content.clone()).await?;
+        *self.newest_snapshot() = Some(Snapshot { meta: meta.clone(), snapshot: content });
         Ok(())
     }
 
@@ -267,7 +349,9 @@ impl RaftSnapshotBuilder<Types> for Machine {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let meta = Meta { last_log_id: self.applied, last_membership: self.membership.clone() };
-        let snapshot = Snapshot { meta, snapshot: self.newest.clone() };
+        // openraft uses each builder once, so the state needs no second copy.
+        let state = std::mem::replace(&mut self.state, State::LastValue(Bytes::new()));
+        let snapshot = Snapshot { snapshot: state.save(meta.clone()).await?, meta };
         *self.newest_snapshot() = Some(snapshot.clone());
         Ok(snapshot)
     }
