@@ -4,9 +4,11 @@
 //! ```text
 //! cargo bench --bench network                 complete table
 //! cargo bench --bench network -- --quick      quick run
+//! cargo bench --bench network -- --production a key-value store with logs on disk, see below
 //!   --rounds N        number of rounds (default: 5)
 //!   --secs S          duration of each measurement in seconds (default: 2)
 //!   --size N          only the cases with values of this size in bytes
+//!   --k N             only the cases with this number of outstanding requests
 //!   --size N --k N    a single case, with this number of outstanding requests
 //!   --snapshot MB     instead of commits, measures a snapshot of this size and a plain TCP copy
 //!   --baseline FILE   another build of this benchmark, which is measured in turn with this one;
@@ -52,20 +54,47 @@
 //! The column `traffic` contains the bytes that all hosts send per commit, relative to the size of
 //! a value. With large values, it is close to 2 if each follower gets each value once. It is lower
 //! if a follower falls behind, and higher if data is sent again.
+//!
+//! # Production
+//!
+//! By default, the nodes have no state machine, no secret and no disk. With `--production`, they
+//! run a typed key-value store with default settings, a secret, logs on disk below `target/tmp`,
+//! and the socket buffers that Linux grants with its default limits. Each command sets one of 1,000
+//! keys to a string, and the reply is the new version of the key. A second cluster, `kontiki+ids`,
+//! gives each command a request id of the length of a UUID.
+//!
+//! ```text
+//!   --baseline FILE   also measures this build, without and with request ids
+//!   --peers FILE      compares with openraft, which runs the same store with its log on disk;
+//!                     `benches/peers/src/openraft/mod.rs` lists the work that it omits
+//!   --plot FILE       writes the commits per second with values of 64 bytes as SVG; cargo
+//!                     resolves a relative path from the folder `benches`
+//!   --buffer BYTES    replaces the default limit of 212,992 bytes
+//! ```
+//!
+//! The options for rounds, cases and the network, and `--busy`, also apply. The table contains the
+//! medians of the commits per second, of the latencies (50th and 99th percentile), of the CPU time,
+//! and of the ratios of each system to each other system in one round.
 
 #[path = "../speed/busy_cores.rs"]
 mod busy_cores;
 #[path = "../speed/counter.rs"]
 mod counter;
+mod figures;
 #[path = "../speed/floor.rs"]
 mod floor;
+mod key_value;
 #[allow(dead_code, unused_imports)] // used by the other benchmarks
 #[path = "../speed/measure/mod.rs"]
 mod measure;
 mod namespaces;
 mod node;
+mod production;
+mod report;
 mod snapshot;
 mod tcp;
+#[path = "../speed/temp_dir.rs"]
+mod temp_dir;
 mod udp;
 
 use std::error::Error;
@@ -77,8 +106,11 @@ use std::time::Duration;
 use lexopt::prelude::*;
 use serde_json::Value;
 
+use figures::{Figures, median, median_ratio};
 use namespaces::{Conditions, LOSSLESS_PORT, NODES, Network, PORT};
 use node::Settings;
+use report::Report;
+use temp_dir::TempDir;
 
 /// Size of a value in bytes, and number of outstanding requests.
 const CASES: &[(usize, usize)] = &[
@@ -94,6 +126,9 @@ const CASES: &[(usize, usize)] = &[
     (256 << 10, 16),
 ];
 
+const PRODUCTION_CASES: &[(usize, usize)] =
+    &[(64, 1), (64, 64), (64, 1_024), (16 << 10, 1), (16 << 10, 256)];
+
 struct Options {
     rounds: usize,
     seconds: f64,
@@ -102,6 +137,8 @@ struct Options {
     snapshot_mb: Option<usize>,
     baselines: Vec<PathBuf>,
     peers: Option<PathBuf>,
+    production: bool,
+    plot: Option<PathBuf>,
     floor: bool,
     tcp: bool,
     udp: bool,
@@ -111,6 +148,8 @@ struct Options {
     conditions: Conditions,
     /// Number and port of the node to run in this process.
     node: Option<(usize, u16)>,
+    /// Folder for the logs, if the node in this process runs the key-value store.
+    data_dir: Option<PathBuf>,
     /// Prefix of the network namespaces, if this process runs the floor.
     floor_on: Option<String>,
     /// Prefix of the network namespaces, if this process runs the TCP streams.
@@ -128,6 +167,8 @@ fn options() -> Result<Options, lexopt::Error> {
         snapshot_mb: None,
         baselines: Vec::new(),
         peers: None,
+        production: false,
+        plot: None,
         floor: false,
         tcp: false,
         udp: false,
@@ -136,6 +177,7 @@ fn options() -> Result<Options, lexopt::Error> {
         busy: false,
         conditions: Conditions::default(),
         node: None,
+        data_dir: None,
         floor_on: None,
         tcp_on: None,
         udp_on: None,
@@ -152,6 +194,10 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("snapshot") => options.snapshot_mb = Some(args.value()?.parse()?),
             Long("baseline") => options.baselines.push(args.value()?.into()),
             Long("peers") => options.peers = Some(args.value()?.into()),
+            Long("production") => options.production = true,
+            Long("plot") => options.plot = Some(args.value()?.into()),
+            Long("data-dir") => options.data_dir = Some(args.value()?.into()),
+            Long("ids") => options.settings.ids = true,
             Long("floor") => options.floor = true,
             Long("floor-on") => options.floor_on = Some(args.value()?.string()?),
             Long("tcp") => options.tcp = true,
@@ -192,13 +238,43 @@ fn options() -> Result<Options, lexopt::Error> {
     if options.udp && (loss_percent > 0.0 || !delay.is_zero() || megabits.is_some()) {
         return Err("--udp cannot be combined with --loss, --delay or --mbit".into());
     }
+    if options.data_dir.is_none() && options.settings.ids {
+        return Err("unexpected --ids: --production measures without and with request ids".into());
+    }
+    let Settings { machine, on_follower, queries, one_down, .. } = options.settings;
+    let Options { floor, tcp, udp, together, .. } = options;
+    let others = [machine, on_follower, queries, one_down, floor, tcp, udp, together];
+    if options.production && (others.contains(&true) || options.snapshot_mb.is_some()) {
+        return Err("--production cannot be combined with --machine, --inline, --follower, \
+                    --queries, --one-down, --floor, --tcp, --udp, --together or --snapshot"
+            .into());
+    }
+    let has_plotted_size = options.size.is_none_or(|size| size == report::PLOTTED_SIZE);
+    if options.plot.is_some() && !(options.production && has_plotted_size) {
+        return Err("--plot requires --production and the cases with values of 64 bytes".into());
+    }
     Ok(options)
+}
+
+/// Returns the cases that the options select.
+fn cases(options: &Options) -> Vec<(usize, usize)> {
+    if let Some(case) = options.size.zip(options.k) {
+        return vec![case];
+    }
+    let all = if options.production { PRODUCTION_CASES } else { CASES };
+    let is_selected = |case: &(usize, usize)| {
+        options.size.is_none_or(|size| size == case.0) && options.k.is_none_or(|k| k == case.1)
+    };
+    all.iter().copied().filter(is_selected).collect()
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
     let options = options()?;
     if let Some((number, port)) = options.node {
-        return node::run(number, port, options.settings);
+        return match &options.data_dir {
+            Some(data_dir) => production::run(number, port, options.settings, data_dir),
+            None => node::run(number, port, options.settings),
+        };
     }
     if let Some(namespaces) = &options.floor_on {
         return node::run_floor(namespaces);
@@ -223,12 +299,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     if let Some(megabytes) = options.snapshot_mb {
         return measure_snapshot(&options, megabytes);
     }
-    let cases = match (options.size, options.k) {
-        (Some(size), Some(k)) => vec![(size, k)],
-        (Some(size), None) => CASES.iter().copied().filter(|case| case.0 == size).collect(),
-        _ => CASES.to_vec(),
+    let cases = cases(&options);
+    // Declared before the systems, so that it is removed after their processes have ended.
+    let target_tmp = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let logs = options.production.then(|| TempDir::below(target_tmp)).transpose()?;
+    let mut systems = match &logs {
+        Some(logs) => start_production(&network, &options, logs.path())?,
+        None => start_all(&network, &options)?,
     };
-    let mut systems = start_all(&network, &options)?;
     if options.together {
         // Otherwise, a cluster would first measure its round trip behind the queue of the other
         // systems, and would take more of the network in the first round.
@@ -264,6 +342,16 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     eprintln!();
+    if options.production {
+        let systems = systems.iter().map(|system| system.name.as_str()).collect();
+        let report = Report { systems, cases: &cases, figures: &figures };
+        report.print_table();
+        if let Some(file) = &options.plot {
+            std::fs::write(file, report.plot())
+                .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
+        }
+        return Ok(());
+    }
     print_table(&systems, &cases, &figures);
     for (one, other) in [("udp", "tcp"), ("sealed udp", "udp")] {
         print_ratios(&systems, &figures, one, other);
@@ -374,14 +462,50 @@ fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dy
     Ok(systems)
 }
 
-/// The result of one measurement.
-#[derive(Clone, Copy)]
-struct Figures {
-    commits_per_second: f64,
-    /// CPU time of all nodes per commit, in microseconds.
-    cpu_us: f64,
-    /// Number of bytes that all hosts have sent per commit.
-    sent_bytes: f64,
+/// Starts the systems of `--production`. Each has a folder of its own below `logs`.
+fn start_production(
+    network: &Network,
+    options: &Options,
+    logs: &Path,
+) -> Result<Vec<System>, Box<dyn Error>> {
+    let buffer_bytes =
+        options.settings.buffer_bytes.or(Some(production::DEFAULT_SOCKET_LIMIT_BYTES));
+    let mut builds = vec![(report::KONTIKI.to_string(), std::env::current_exe()?)];
+    for (index, program) in options.baselines.iter().enumerate() {
+        let name = if index == 0 { "baseline".into() } else { format!("baseline{}", index + 1) };
+        builds.push((name, program.clone()));
+    }
+    let mut systems = Vec::new();
+    let mut port = LOSSLESS_PORT;
+    for (name, program) in &builds {
+        for (name, ids) in [(name.clone(), false), (format!("{name}+ids"), true)] {
+            port += 1;
+            let settings = Settings { sealed: true, buffer_bytes, ids, ..options.settings };
+            let mut commands = node_commands(network, program, port, settings);
+            for command in &mut commands {
+                command.arg("--data-dir").arg(logs.join(&name));
+            }
+            systems.push(System::spawn(&name, commands)?);
+        }
+    }
+    if let Some(program) = &options.peers {
+        let mut command = Command::new(program);
+        command.args(["hosts", "openraft/production", &network.namespaces()]);
+        command.arg(logs.join(report::OPENRAFT));
+        systems.push(System::spawn(report::OPENRAFT, vec![command])?);
+    }
+    Ok(systems)
+}
+
+/// Returns the commands that start the nodes of a cluster of kontiki.
+fn node_commands(network: &Network, program: &Path, port: u16, settings: Settings) -> Vec<Command> {
+    let node = |number: usize| {
+        let mut command = network.command(number, program);
+        command.args(["--node", &number.to_string(), &port.to_string()]);
+        command.args(settings.args());
+        command
+    };
+    (0..NODES).map(node).collect()
 }
 
 /// The processes of one measured system. They end when their input is closed.
@@ -404,13 +528,7 @@ impl System {
         port: u16,
         settings: Settings,
     ) -> Result<System, Box<dyn Error>> {
-        let node = |number: usize| {
-            let mut command = network.command(number, program);
-            command.args(["--node", &number.to_string(), &port.to_string()]);
-            command.args(settings.args());
-            command
-        };
-        System::spawn(name, (0..NODES).map(node).collect())
+        System::spawn(name, node_commands(network, program, port, settings))
     }
 
     /// Starts the processes of a system. One of them runs the client.
@@ -445,18 +563,23 @@ impl System {
     /// Waits for the end of the measurement. Returns NaN for all figures if the system has no
     /// result.
     fn finish(&mut self, seconds: f64) -> Result<Figures, Box<dyn Error>> {
-        let mut rate = None;
+        let mut of_client = Value::Null;
         for (_, output) in &mut self.nodes {
             let mut line = String::new();
             output.read_line(&mut line)?;
             let result: Value = serde_json::from_str(&line)?;
-            rate = rate.or(result["per_s"].as_f64());
+            if result["per_s"].is_number() {
+                of_client = result;
+            }
         }
-        let commits_per_second = rate.unwrap_or(f64::NAN);
+        let field = |name: &str| of_client[name].as_f64().unwrap_or(f64::NAN);
+        let commits_per_second = field("per_s");
         // The warm-up takes another fifth of the time, and the last requests end afterwards.
         let commits = 1.2 * seconds * commits_per_second + self.outstanding as f64;
         Ok(Figures {
             commits_per_second,
+            p50_us: field("p50_us"),
+            p99_us: field("p99_us"),
             cpu_us: (self.cpu_us() - self.cpu_us_before) / commits,
             sent_bytes: (namespaces::sent_bytes()? - self.sent_bytes_before) as f64 / commits,
         })
@@ -524,16 +647,7 @@ fn print_ratios(systems: &[System], figures: &[Vec<Vec<Figures>>], one: &str, ot
     let Some((one_index, other_index)) = position(one).zip(position(other)) else { return };
     print!("{one} relative to {other}:");
     for case_figures in figures {
-        let rounds: Vec<_> =
-            case_figures[one_index].iter().zip(&case_figures[other_index]).collect();
-        print!(" {:.2}", median(&rounds, |(a, b)| a.commits_per_second / b.commits_per_second));
+        print!(" {:.2}", median_ratio(&case_figures[one_index], &case_figures[other_index]));
     }
     println!();
-}
-
-fn median<T>(figures: &[T], select: impl Fn(&T) -> f64) -> f64 {
-    let mut values: Vec<f64> = figures.iter().map(select).collect();
-    values.sort_by(f64::total_cmp);
-    let middle = values.len() / 2;
-    if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 }
 }

@@ -69,6 +69,8 @@ pub struct Settings {
     pub one_down: bool,
     /// Whether each host has its own link. The first node then becomes the leader.
     pub duplex: bool,
+    /// Whether each command of the key-value store has a request id.
+    pub ids: bool,
 }
 
 impl Settings {
@@ -82,7 +84,10 @@ impl Settings {
         let machine = self.machine.then(|| "--machine".to_string());
         let inline = self.inline.then(|| "--inline".to_string());
         let duplex = self.duplex.then(|| "--duplex".to_string());
-        [sealed, machine, inline, follower, buffer, queries, one_down, duplex].into_iter().flatten()
+        let ids = self.ids.then(|| "--ids".to_string());
+        [sealed, machine, inline, follower, buffer, queries, one_down, duplex, ids]
+            .into_iter()
+            .flatten()
     }
 }
 
@@ -126,7 +131,7 @@ pub fn run(number: usize, port: u16, settings: Settings) -> Result<(), Box<dyn E
 }
 
 /// Waits for a leader that suits the settings, and returns its number.
-fn wait_for_leader(node: &RaftNode, settings: Settings) -> usize {
+pub fn wait_for_leader(node: &RaftNode, settings: Settings) -> usize {
     loop {
         let leader = node.check_committed_entry().leader;
         match (0..NODES).find(|number| leader == Some(name(*number))) {

@@ -61,7 +61,8 @@ fn enter(_: &str) -> io::Result<()> {
 /// Runs the measurements that the benchmark `network` requests: one for each input line, which
 /// contains the number of outstanding requests, the size of a value in bytes and the duration in
 /// seconds. `run` returns `None` if another process has the client, or if the system does not
-/// support values of this size.
+/// support values of this size. Prints a line of JSON with the rate and the latencies for each
+/// measurement.
 pub fn serve(
     mut run: impl FnMut(usize, usize, Duration) -> Option<Sample>,
 ) -> Result<(), Box<dyn Error>> {
@@ -71,7 +72,11 @@ pub fn serve(
         let [k, size, seconds] = fields[..] else { return Err("expected three numbers".into()) };
         let seconds = Duration::from_secs_f64(seconds.parse()?);
         let sample = run(k.parse()?, size.parse()?, seconds);
-        println!("{}", json!({"per_s": sample.map(|sample| sample.per_second())}));
+        let result = sample.map_or(json!({}), |sample| {
+            let us = |percent| sample.percentile(percent).as_secs_f64() * 1e6;
+            json!({"per_s": sample.per_second(), "p50_us": us(50.0), "p99_us": us(99.0)})
+        });
+        println!("{result}");
     }
     Ok(())
 }
