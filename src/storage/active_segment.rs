@@ -121,6 +121,11 @@ impl<File: ReadAt> ActiveSegment<File> {
         Ok(segment)
     }
 
+    /// Returns the length of the file.
+    pub(super) fn len(&self) -> u64 {
+        self.len
+    }
+
     /// Returns the end of the last frame.
     pub(super) fn end(&self) -> SegmentEnd {
         self.end

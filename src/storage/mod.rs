@@ -59,6 +59,12 @@
 //! double the cost of a write. If the last blocks of the log are damaged, records since the last
 //! mark can be lost without an error. `tests::storage::blocks` verifies this limit.
 //!
+//! # Length of a segment
+//!
+//! The space of a segment is reserved when it is created, and its header states the length. A
+//! segment that a start creates has 64 KiB. The successor of a full segment is four times as long,
+//! up to 16 MiB, or as long as its first batch needs. A reader accepts any sequence of lengths.
+//!
 //! # Syncs for a new segment
 //!
 //! The write that starts a segment needs seven syncs. Each step must be durable before the next:

@@ -15,7 +15,7 @@ impl<F: FileSystem> SnapshotStore<F> {
 }
 
 impl<F: FileSystem> Wal<F> {
-    /// Like `open`, with another segment length and without a check.
+    /// Like `open`, with another full length of segments and without a check.
     pub(crate) fn open_sized(
         files: F,
         node_name: &str,

@@ -26,9 +26,17 @@ use super::{node_file, obsolete};
 /// Size of the entries in one write of `fill`, in bytes. This limits the memory for encoding.
 const BATCH_BYTES: usize = 16 << 20;
 
-/// Length of a segment, unless one batch of records needs more. Disk space is freed in whole
-/// segments.
+/// Full length of a segment. Only a batch of records that needs more gets a longer one. Disk space
+/// is freed in whole segments.
 pub(super) const SEGMENT_BYTES: u64 = 16 << 20;
+
+/// Length of a segment that a start creates. The space of a segment is reserved at once, so this is
+/// the size of an idle log.
+const FIRST_SEGMENT_BYTES: u64 = 64 << 10;
+
+/// The successor of a full segment is this many times as long, up to the full length. A smaller
+/// factor would need more new segments, and each of them costs seven syncs.
+const SEGMENT_GROWTH: u64 = 4;
 
 /// Returns the size of the blocks in which snapshots are written.
 fn block_bytes(segment_bytes: u64) -> usize {
@@ -56,6 +64,7 @@ pub(crate) struct Wal<F: FileSystem> {
     hard: HardState,
     terms: TermIndex,
     batch: FrameBatch,
+    /// The full length of a segment.
     segment_bytes: u64,
     /// A snapshot that a leader had sent partially before the node started.
     incoming: Option<IncomingSnapshot<F>>,
@@ -403,8 +412,9 @@ impl<F: FileSystem> Wal<F> {
         let Wal { files, manifest, active, .. } = self;
         let (number, end, last_index) =
             (manifest.newest_segment, active.end(), checkpoint.last_index);
-        let bytes = match FRAMES_AT + need <= frames_end(self.segment_bytes) {
-            true => self.segment_bytes,
+        let grown = (active.len() * SEGMENT_GROWTH).min(self.segment_bytes);
+        let bytes = match FRAMES_AT + need <= frames_end(grown) {
+            true => grown,
             false => segment_len(need),
         };
         *active = ActiveSegment::create(files, manifest, end, checkpoint, bytes)?;
@@ -513,7 +523,8 @@ fn open_active_segment<F: FileSystem>(
     let (last_index, last_term) = (saved.log.last_index(), saved.log.last_term());
     let checkpoint = Checkpoint { hard: saved.hard.clone(), last_index, last_term };
     let end = last_segment.as_ref().map_or(SegmentEnd::default(), |it| it.end);
-    let active = ActiveSegment::create(files, manifest, end, checkpoint, segment_bytes)?;
+    let bytes = FIRST_SEGMENT_BYTES.min(segment_bytes);
+    let active = ActiveSegment::create(files, manifest, end, checkpoint, bytes)?;
     if old_number > 0 {
         free_space_after(files, &file_names::segment(old_number), end.at);
     }

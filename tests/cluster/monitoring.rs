@@ -267,8 +267,8 @@ fn the_only_voter_is_stuck_while_its_disk_is_full() -> Result<(), BoxError> {
     use crate::common::{skipped::skipped, small_disk::SmallDisk, temp_dir::TempDir};
 
     let folder = TempDir::new();
-    // This is enough for one segment of the log, but not for two.
-    let disk = SmallDisk::new(&folder.path().join("disk"), 24);
+    // The values below need 20 MB.
+    let disk = SmallDisk::new(&folder.path().join("disk"), 16);
     let Ok(disk) = disk.inspect_err(|why| skipped(why)) else { return Ok(()) };
     let config = Config::new([("node0", address())])?;
     let node = start_node(&config.with(json!({ "data_dir": disk.outside_path() }))?, "node0");

@@ -294,8 +294,8 @@ fn run_without_logs(scene: &mut Scene, wait: Wait<'_>) {
 #[cfg(target_os = "linux")]
 fn run_with_full_disk(scene: &mut Scene, leader: &str, wait: Wait<'_>) {
     let folder = TempDir::new();
-    // This is enough for one segment of the log, but not for two.
-    let disk = SmallDisk::new(&folder.path().join("disk"), 24).expect("a disk");
+    // The values below need 20 MB.
+    let disk = SmallDisk::new(&folder.path().join("disk"), 16).expect("a disk");
     scene.move_to(&disk);
     scene.transfer_leadership(leader);
     let value = json!("x".repeat(500_000));

@@ -66,6 +66,13 @@ impl SmallDisk {
         self.run("mount", &["-o", &size, &self.at]);
     }
 
+    /// Shrinks the disk, so that it has only this much free space.
+    pub fn leave_free(&self, kilobytes: usize) {
+        let used = "$(df -k --output=used \"$0\" | tail -n 1)";
+        let script = format!("mount -o remount,size=$(({used} + {kilobytes}))k \"$0\"");
+        self.run("sh", &["-c", &script, &self.at]);
+    }
+
     /// Blocks all writes to the disk until the returned value is dropped.
     pub fn hang(&self) -> SuspendedDisk<'_> {
         self.run("fsfreeze", &["-f", &self.at]);

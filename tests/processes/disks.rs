@@ -15,8 +15,10 @@ use crate::common::program::program;
 use crate::common::skipped::skipped;
 use crate::common::small_disk::SmallDisk;
 
-/// Length of a log segment, which is allocated at once.
+/// Full length of a log segment, which is allocated at once.
 const SEGMENT_MB: usize = 16;
+/// Length of a segment that a start creates.
+const FIRST_SEGMENT_KB: usize = 64;
 
 fn node(cluster: &Cluster, name: &'static str, mut command: Command) -> Node {
     Node::spawn(name, command.args(cluster.arguments(name)).env("RUST_LOG", "warn"))
@@ -33,8 +35,8 @@ fn run(cluster: &Cluster, name: &str, mut command: Command) -> Output {
 #[test]
 fn node_with_a_full_disk_continues_when_there_is_space() {
     let cluster = Cluster::new(json!({})).durable();
-    // Enough space for one segment, but not for two.
-    let disk = match SmallDisk::new(&cluster.folder("node2"), SEGMENT_MB * 3 / 2) {
+    // Enough space for the short segments, but not for one of the full length.
+    let disk = match SmallDisk::new(&cluster.folder("node2"), SEGMENT_MB) {
         Ok(disk) => disk,
         Err(why) => return skipped(&why),
     };
@@ -65,7 +67,7 @@ fn node_with_a_full_disk_continues_when_there_is_space() {
             node2.find(searched, |line| line.contains(&arrived) || is_full(line)).is_some()
         });
     };
-    for word in ["create", "node2/log-2", "free some disk space", "tries again"] {
+    for word in ["create", "node2/log-", "free some disk space", "tries again"] {
         assert!(warning.contains(word), "no {word:?} in: {warning}");
     }
     node2.wait_for(0, "the event", |line| {
@@ -95,10 +97,11 @@ fn node_with_a_full_disk_continues_when_there_is_space() {
 #[test]
 fn only_the_first_start_needs_disk_space() {
     let cluster = Cluster::new(json!({})).durable();
-    let disk = match SmallDisk::new(&cluster.folder("node2"), SEGMENT_MB / 2) {
+    let disk = match SmallDisk::new(&cluster.folder("node2"), SEGMENT_MB) {
         Ok(disk) => disk,
         Err(why) => return skipped(&why),
     };
+    disk.leave_free(FIRST_SEGMENT_KB / 2);
     let program = program();
     let mut nodes = [cluster.start("node0"), cluster.start("node1")];
     let ended = run(&cluster, "node2", disk.enter(&program));
@@ -106,7 +109,7 @@ fn only_the_first_start_needs_disk_space() {
     assert_eq!(ended.status.code(), Some(2), "{errors}");
     assert!(errors.contains("node2/log-1") && errors.contains("No space left"), "{errors}");
 
-    disk.resize(SEGMENT_MB * 3 / 2);
+    disk.leave_free(FIRST_SEGMENT_KB * 3 / 2);
     for value in ["\"first\"", "\"second\"", "\"third\""] {
         let mut node2 = node(&cluster, "node2", disk.enter(&program));
         nodes[0].ask(value, "ok ");
@@ -121,7 +124,7 @@ fn only_the_first_start_needs_disk_space() {
 #[test]
 fn node_starts_again_after_disk_space_is_freed() {
     let cluster = Cluster::new(json!({})).durable();
-    let disk = match SmallDisk::new(&cluster.folder("node2"), SEGMENT_MB * 3 / 2) {
+    let disk = match SmallDisk::new(&cluster.folder("node2"), SEGMENT_MB) {
         Ok(disk) => disk,
         Err(why) => return skipped(&why),
     };
@@ -133,6 +136,7 @@ fn node_starts_again_after_disk_space_is_freed() {
     drop(node2);
 
     add_unfinished_write(disk.enter("sh"), &cluster.folder("node2"));
+    disk.leave_free(FIRST_SEGMENT_KB / 2);
     let ended = run(&cluster, "node2", disk.enter(&program));
     let errors = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.code(), Some(2), "{errors}");
@@ -154,7 +158,7 @@ fn node_starts_again_after_disk_space_is_freed() {
 fn node_waits_for_space_to_replace_its_log() {
     let cluster = Cluster::new(json!({})).durable();
     let folder = cluster.folder("node2");
-    let disk = match SmallDisk::new(&folder, SEGMENT_MB * 5 / 2) {
+    let disk = match SmallDisk::new(&folder, SEGMENT_MB) {
         Ok(disk) => disk,
         Err(why) => return skipped(&why),
     };
@@ -172,7 +176,7 @@ fn node_waits_for_space_to_replace_its_log() {
     }
     let restore = "rm \"$0\"/* && cp --sparse=never \"$1\"/* \"$0\"";
     disk.run("sh", &["-c", restore, &disk.at, copy]);
-    disk.resize(SEGMENT_MB * 3 / 2);
+    disk.leave_free(FIRST_SEGMENT_KB / 2);
 
     let mut node2 = node(&cluster, "node2", disk.enter(program()));
     let reason = node2.wait_for(0, "the shortage", |line| {
@@ -285,7 +289,7 @@ fn file_size_limit_is_reported() {
     // The process must ignore SIGXFSZ. The limit is given in blocks of 512 bytes.
     let limited = || {
         let mut shell = Command::new("sh");
-        let blocks = (SEGMENT_MB << 20) / 2 / 512;
+        let blocks = (FIRST_SEGMENT_KB << 10) / 2 / 512;
         let script = format!("trap '' XFSZ; ulimit -f {blocks}; exec \"$0\" \"$@\"");
         shell.args(["-c", &script]).arg(&program);
         shell
@@ -305,7 +309,7 @@ fn file_size_limit_is_reported() {
 
 /// Adds the remains of a write to the log of a stopped node, as after a crash.
 fn add_unfinished_write(mut shell: Command, folder: &Path) {
-    let script = "printf x | dd of=\"$0/log-1\" bs=1 seek=1000000 conv=notrunc status=none";
+    let script = "printf x | dd of=\"$0/log-1\" bs=1 seek=50000 conv=notrunc status=none";
     let done = shell.args(["-c", script]).arg(folder).status().expect("a shell");
     assert!(done.success(), "{done}");
 }

@@ -240,3 +240,39 @@ proptest! {
         }
     }
 }
+
+/// Opens the log with the segment lengths of a real node.
+fn open_full_sized(files: &SimFiles) -> (Wal<SimFiles>, Recovered) {
+    Wal::open(files.clone(), NAME, NODE_ID, |_| Ok(())).expect("the log is valid")
+}
+
+#[test]
+fn an_idle_log_takes_little_space() {
+    let files = SimFiles::new();
+    for term in 1..=20 {
+        let (mut wal, _) = open_full_sized(&files);
+        wal.append(&[vote(term, 0)]).unwrap();
+        wal.sync().unwrap();
+    }
+    let names = files.list().unwrap();
+    let bytes: usize = names.iter().map(|name| files.content(name).unwrap().len()).sum();
+    assert!(bytes < 70 << 10, "{names:?} have {bytes} bytes");
+}
+
+#[test]
+fn the_segments_of_a_busy_log_grow_to_their_full_length_across_restarts() {
+    let files = SimFiles::new();
+    let mut index = 0;
+    for (number, kib) in (1..).zip([64, 256, 1 << 10, 4 << 10, 16 << 10, 16 << 10]) {
+        let (mut wal, recovered) = open_full_sized(&files);
+        assert_eq!(recovered.saved.log.last_index(), Index(index));
+        while recovery::list(&files).unwrap().segments.len() < number {
+            index += 1;
+            // Each entry fills a small part of the current segment.
+            let entries = vec![entry(1, &vec![7; (kib << 10) / 16])];
+            wal.append(&[vote(1, 0), append(index, entries)]).unwrap();
+            wal.sync().unwrap();
+        }
+        assert_eq!(files.content(&format!("log-{number}")).unwrap().len(), kib << 10);
+    }
+}
