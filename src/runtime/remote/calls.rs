@@ -53,10 +53,13 @@ impl OpenCall {
         matches!(self.kind(), Some(RequestKind::Change(_)))
     }
 
+    fn is_write(&self) -> bool {
+        self.is_command() || self.is_change()
+    }
+
     /// Returns `error`, or `Unknown` if the call may have taken effect.
     fn error(&self, error: RequestError) -> RequestError {
-        let may_have_effect = self.attempts > 0 && (self.is_command() || self.is_change());
-        if may_have_effect { RequestError::Unknown } else { error }
+        if self.attempts > 0 && self.is_write() { RequestError::Unknown } else { error }
     }
 }
 
@@ -111,11 +114,11 @@ impl Calls {
         self.open.len() > self.unknown.len()
     }
 
-    /// Returns whether a call can be sent to this node, or with `None` to the best one. A command
-    /// waits for a node with a leader, so that it certainly has no effect if there is none.
+    /// Returns whether a call can be sent to this node, or with `None` to the best one. A command or
+    /// a change waits for a node with a leader, so that it certainly has no effect if there is none.
     pub(super) fn has_next(&self, node: &Option<String>, has_leader: bool) -> bool {
         let next = self.unsent.get(node).and_then(BTreeSet::first);
-        next.is_some_and(|number| has_leader || !self.open[number].is_command())
+        next.is_some_and(|number| has_leader || !self.open[number].is_write())
     }
 
     /// Appends the next of these calls to a message.
@@ -301,6 +304,17 @@ mod tests {
         calls.on_result(NODES[1], 3, Err(RequestError::Busy { limit: 1 }));
         let errors = results.map(|result| result.try_recv().ok().and_then(Result::err));
         assert_eq!(errors, [None, Some(RequestError::Unknown), Some(RequestError::Unknown)]);
+    }
+
+    /// The node that answers first may be the one that the change is about to add.
+    #[test]
+    fn a_change_waits_for_a_node_with_a_leader() {
+        let mut calls = new_calls();
+        let _result = add(&mut calls, Request::remove_member("a"), 1_000);
+        assert_eq!(
+            [false, true].map(|has_leader| calls.has_next(&None, has_leader)),
+            [false, true]
+        );
     }
 
     #[test]
