@@ -240,7 +240,9 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
     }
 
     fn decode(bytes: &[u8]) -> Result<T, BoxError> {
-        Ok(serde_json::from_slice(bytes)?)
+        // `from_slice` checks the UTF-8 of each string by itself, which is slower.
+        Ok(str::from_utf8(bytes)
+            .map_or_else(|_| serde_json::from_slice(bytes), serde_json::from_str)?)
     }
 
     fn to_request(&self, _: Internal) -> Request {

@@ -74,7 +74,7 @@ impl PendingSnapshot {
         let feature_level = members.1.versions.features;
         let mut draft = SnapshotDraft::new(at, members, liveness);
         replica.on_snapshot();
-        replica.encode(draft.head_mut());
+        draft.set_state(replica.encode());
         // If the state machine's own storage were older than a complete snapshot, a restart would
         // restore the whole state.
         let is_persisted = replica.persist()?;

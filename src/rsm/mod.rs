@@ -52,7 +52,7 @@
 //! # Modules
 //!
 //! - `sessions` and `request_ids` detect duplicates, and `value_cache` keeps the values of their
-//!   replies. `limits` contains the limits of all three.
+//!   replies. `limits` contains the limits of all three. `record_queue` stores the ids.
 //! - `snapshot` encodes and decodes the `AgreedState`, and `reply_encoding` its replies. Their
 //!   error is in `corrupt_snapshot`.
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
@@ -61,6 +61,7 @@ mod comparison;
 mod corrupt_snapshot;
 mod limits;
 mod machine_digest;
+mod record_queue;
 mod reply_encoding;
 mod request_ids;
 mod sessions;
@@ -700,11 +701,9 @@ impl ReplicatedState {
         }
     }
 
-    /// Appends a snapshot of the current state to `out`, without that of the state machine.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.reserve(snapshot::size_bytes(&self.state));
-        snapshot::put_state(&self.state, out);
-        out.push(u8::from(self.state_machine.is_some()));
+    /// Returns the pieces of a snapshot of the current state, without that of the state machine.
+    pub fn encode(&self) -> Vec<Bytes> {
+        snapshot::encode(&self.state, self.state_machine.is_some())
     }
 
     /// Returns a view of the current state of the state machine, if there is one. It can be written

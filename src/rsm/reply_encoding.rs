@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU64;
 
+use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::ids::Term;
 
@@ -14,17 +15,23 @@ pub(super) fn take_reply(
     state: &mut AgreedState,
     reader: &mut Reader<'_>,
 ) -> Result<Option<CachedReply>, CorruptSnapshot> {
-    let Some(index) = NonZeroU64::new(reader.varint()?) else {
-        return Ok(None);
-    };
-    let term = Term(reader.varint()?);
-    let value = ValueRef::decode(reader)?;
+    let Some(reply) = read_reply(reader)? else { return Ok(None) };
+    let CachedReply { index, term, value } = reply;
     let newest = state.newest.as_ref().map_or((0, 0), |entry| (entry.index, entry.term));
     ensure(index.get() <= newest.0 && term.0 <= newest.1, || {
         format!("a reply to entry {index} of term {term}, but the newest command is {newest:?}")
     })?;
     ensure(state.values.claim(value), || format!("{value:?} does not exist"))?;
-    Ok(Some(CachedReply { index, term, value }))
+    Ok(Some(reply))
+}
+
+/// Like `take_reply`, but does not use the state.
+#[inline(always)]
+pub(super) fn read_reply(reader: &mut Reader<'_>) -> Result<Option<CachedReply>, DecodeError> {
+    let Some(index) = NonZeroU64::new(reader.varint()?) else {
+        return Ok(None);
+    };
+    Ok(Some(CachedReply { index, term: Term(reader.varint()?), value: ValueRef::decode(reader)? }))
 }
 
 pub(super) fn put_reply(reply: CachedReply, out: &mut Vec<u8>) {

@@ -8,63 +8,57 @@
 //! level 2 on, the table has spare room for half as many ids again. A command is refused if the ids
 //! that were added since it was sent fill this room (`is_late`).
 
-use std::collections::VecDeque;
 use std::hash::{BuildHasher, Hasher, RandomState};
 
+use bytes::Bytes;
 use hashbrown::HashTable;
-use smallvec::SmallVec;
 
 use crate::types::encoding::DecodeError;
-use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
+use crate::types::encoding::reader::{MAX_VARINT_BYTES, Reader, put_bytes, put_varint};
 use crate::types::ids::Index;
 use crate::types::operation::MAX_ID_BYTES;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
-use super::reply_encoding::{put_reply, take_reply};
+use super::record_queue::{Position, RecordQueue};
+use super::reply_encoding::{put_reply, read_reply, take_reply};
 use super::value_cache::ValueCache;
 use super::{AgreedState, CachedReply};
+
+/// Maximum length of an id with its length and its reply, in bytes.
+const MAX_RECORD_BYTES: usize = MAX_ID_BYTES + 4 * MAX_VARINT_BYTES;
 
 /// The remembered request ids.
 pub(super) struct RequestIds {
     max_ids: usize,
-    /// In log order.
-    pub(super) remembered: VecDeque<RememberedId>,
-    /// The number of the first id in `remembered`. All ids are numbered consecutively in log order.
+    /// The ids with their replies, in log order, and encoded as in a snapshot.
+    pub(super) records: RecordQueue,
+    /// The number of the first id in `records`. All ids are numbered consecutively in log order.
     pub(super) first: u64,
-    /// The lowest 32 bits of the number of each id. The table contains nothing else, so that more of
-    /// it fits into the caches of the processor. Never iterated, because its order differs between
-    /// nodes.
-    pub(super) numbers: HashTable<u32>,
+    /// Two generations of hashes with the positions of their ids, the newer one first. Single ids
+    /// are never removed, which would take a cache miss each. The older generation is cleared when
+    /// the newer one has all remembered ids. Never iterated, because the order differs between nodes.
+    tables: [HashTable<(u32, Position)>; 2],
     /// Has a random key, so that clients cannot choose ids that collide.
     hasher: RandomState,
-    /// The total length of the ids. Summing it for each snapshot would read the whole queue.
-    pub(super) id_bytes: usize,
-}
-
-pub(super) struct RememberedId {
-    /// A UUID needs no allocation.
-    pub(super) id: SmallVec<[u8; 36]>,
-    hash: u64,
-    pub(super) reply: CachedReply,
 }
 
 /// A request id with its hash, which is valid only for the `RequestIds` that has computed it.
 #[derive(Clone, Copy)]
 pub(super) struct HashedId<'a> {
     id: &'a str,
-    hash: u64,
+    hash: u32,
 }
 
 impl RequestIds {
     pub fn new(max_ids: usize) -> RequestIds {
-        assert!(u32::try_from(max_ids).is_ok(), "a limit of {max_ids} ids");
+        // The positions in both generations must differ.
+        assert!(max_ids <= 1 << 20, "a limit of {max_ids} ids");
         RequestIds {
             max_ids,
-            remembered: VecDeque::new(),
+            records: RecordQueue::default(),
             first: 0,
-            numbers: HashTable::new(),
+            tables: Default::default(),
             hasher: RandomState::new(),
-            id_bytes: 0,
         }
     }
 
@@ -72,14 +66,22 @@ impl RequestIds {
     pub fn hash<'a>(&self, id: &'a str) -> HashedId<'a> {
         let mut hasher = self.hasher.build_hasher();
         hasher.write(id.as_bytes());
-        HashedId { id, hash: hasher.finish() }
+        HashedId { id, hash: hasher.finish() as u32 }
     }
 
     /// Returns the reply to the command with this id.
     pub fn find(&self, HashedId { id, hash }: HashedId<'_>) -> Option<CachedReply> {
-        let get = |number: &u32| &self.remembered[position(*number, self.first)];
-        let number = self.numbers.find(hash, |number| *get(number).id == *id.as_bytes())?;
-        Some(get(number).reply)
+        let reply_at = |&(other_hash, position): &(u32, Position)| {
+            let record = self.records.get(position).filter(|_| other_hash == hash)?;
+            let (other_id, reply) = read_record(record);
+            (other_id == id.as_bytes()).then_some(reply)
+        };
+        self.tables.iter().find_map(|table| table.iter_hash(widen(hash)).find_map(reply_at))
+    }
+
+    /// Returns the reply to the `n`th of the remembered ids.
+    fn nth_reply(&self, n: usize) -> Option<CachedReply> {
+        self.records.nth(n).map(|record| read_record(record).1)
     }
 
     fn spare_ids(&self) -> usize {
@@ -88,18 +90,17 @@ impl RequestIds {
 
     /// Returns whether the table uses its spare room, which feature level 1 does not allow.
     pub fn uses_spare_room(&self) -> bool {
-        self.remembered.len() > self.max_ids
+        self.records.len() > self.max_ids
     }
 
     /// Returns whether an id may have been forgotten that was among the newest `max_ids` at the
     /// entry `since`, or that was added later.
     pub fn is_late(&self, since: Index) -> bool {
-        let first_spare = self.remembered.len().saturating_sub(self.spare_ids());
-        self.first > 0
-            && self.remembered.get(first_spare).is_some_and(|it| it.reply.index.get() > since.0)
+        let first_spare = self.records.len().saturating_sub(self.spare_ids());
+        self.first > 0 && self.nth_reply(first_spare).is_some_and(|it| it.index.get() > since.0)
     }
 
-    /// Adds a new id. Forgets the oldest one if there would be too many.
+    /// Adds an id for which `find` has failed. Forgets the oldest one if there would be too many.
     pub fn remember(
         &mut self,
         id: HashedId<'_>,
@@ -107,63 +108,38 @@ impl RequestIds {
         may_use_spare_room: bool,
         values: &mut ValueCache,
     ) {
-        assert!(
-            self.find(id).is_none(),
-            "the id {:?} was applied again while it was remembered",
-            id.id
-        );
+        debug_assert!(self.find(id).is_none(), "the id {:?} was applied twice", id.id);
         if self.max_ids == 0 {
             return;
         }
         values.hold(reply.value);
-        // Adding the id first would double the capacity of the queue.
-        let len = self.remembered.len();
+        let len = self.records.len();
         if len == self.max_ids + self.spare_ids() || len == self.max_ids && !may_use_spare_room {
-            values.release(self.forget_oldest().value);
+            values.release(self.nth_reply(0).expect("an id").value);
+            self.records.pop();
+            self.first += 1;
         }
         self.add(id, reply);
     }
 
-    /// Removes the oldest id, and returns its reply.
-    fn forget_oldest(&mut self) -> CachedReply {
-        let oldest = self.remembered.pop_front().expect("an id");
-        let entry =
-            self.numbers.find_entry(oldest.hash, |number| position(*number, self.first) == 0);
-        entry.expect("each id has a number").remove();
-        self.first += 1;
-        self.id_bytes -= oldest.id.len();
-        oldest.reply
-    }
-
     /// Adds an id that is not known yet.
     fn add(&mut self, HashedId { id, hash }: HashedId<'_>, reply: CachedReply) {
-        let number = self.first + self.remembered.len() as u64;
-        let hash_of = |number: &u32| self.remembered[position(*number, self.first)].hash;
-        self.numbers.insert_unique(hash, number as u32, hash_of);
-        self.id_bytes += id.len();
-        if self.remembered.len() == self.max_ids {
-            self.remembered.reserve_exact(self.spare_ids());
+        if self.tables[0].len() == self.max_ids + self.spare_ids() {
+            self.tables.swap(0, 1);
+            self.tables[0].clear();
         }
-        self.remembered.push_back(RememberedId {
-            id: SmallVec::from_slice(id.as_bytes()),
-            hash,
-            reply,
+        let position = self.records.push(MAX_RECORD_BYTES, |out| {
+            put_bytes(id.as_bytes(), out);
+            put_reply(reply, out);
         });
+        self.tables[0].insert_unique(widen(hash), (hash, position), |(hash, _)| widen(*hash));
     }
 
-    /// Encodes the ids for a snapshot.
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    /// Encodes the ids for a snapshot. The returned pieces follow `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
         put_varint(out, self.first);
-        put_varint(out, self.remembered.len() as u64);
-        for remembered in &self.remembered {
-            put_bytes(&remembered.id, out);
-            put_reply(remembered.reply, out);
-        }
-    }
-
-    /// Returns the approximate number of bytes that `encode` writes.
-    pub fn size_bytes(&self) -> usize {
-        self.id_bytes + 16 * self.remembered.len()
+        put_varint(out, self.records.len() as u64);
+        self.records.to_pieces()
     }
 
     /// Decodes the ids. The values of `state` must have been decoded before.
@@ -197,9 +173,17 @@ impl RequestIds {
     }
 }
 
-/// Converts an element of `RequestIds::numbers` to a position in `remembered`.
-fn position(number: u32, first: u64) -> usize {
-    number.wrapping_sub(first as u32) as usize
+/// Decodes the id and the reply at the start of these bytes.
+#[inline(always)]
+pub(super) fn read_record(record: &[u8]) -> (&[u8], CachedReply) {
+    let mut reader = Reader::over(record);
+    let id = reader.length().and_then(|length| reader.take(length)).expect("an encoded id");
+    (id, read_reply(&mut reader).ok().flatten().expect("an encoded reply"))
+}
+
+/// The tables use the lowest and the highest bits of a hash.
+fn widen(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
 }
 
 #[cfg(test)]
@@ -213,8 +197,8 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_ids_are_found_when_their_numbers_exceed_32_bits() {
-        let mut ids = RequestIds { first: u64::from(u32::MAX) - 40, ..RequestIds::new(64) };
+    fn the_newest_ids_are_found_in_both_generations() {
+        let mut ids = RequestIds::new(64);
         let id = |index| "x".repeat(index as usize);
         for newest in 1..=200 {
             ids.remember(ids.hash(&id(newest)), reply(newest), false, &mut ValueCache::new(0));
@@ -223,8 +207,7 @@ mod tests {
                 assert_eq!(ids.find(ids.hash(&id(index))), expected, "{index} after {newest}");
             }
         }
-        assert_eq!((ids.len(), ids.remembered.capacity()), (64, 64));
-        assert_eq!(ids.id_bytes, (137..=200).sum::<usize>());
+        assert_eq!((ids.records.len(), ids.tables.map(|table| table.len())), (64, [8, 96]));
     }
 
     #[test]
@@ -244,7 +227,7 @@ mod tests {
             }
             assert!(!ids.is_late(Index(newest.saturating_sub(3))), "a recent command");
         }
-        assert_eq!((ids.len(), ids.remembered.capacity()), (12, 12));
+        assert_eq!(ids.records.len(), 12);
     }
 
     #[test]

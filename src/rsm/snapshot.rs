@@ -79,18 +79,21 @@ pub(super) fn decode(
     Ok((state, has_machine))
 }
 
-/// Returns the approximate number of bytes that `put_state` writes, to allocate the buffer once.
-pub(super) fn size_bytes(state: &AgreedState) -> usize {
+/// Returns the approximate number of bytes before the ids, to allocate their buffer once.
+fn size_bytes(state: &AgreedState) -> usize {
     let newest =
         state.newest.as_ref().map_or(0, |entry| entry.encoded_value().len() + MAX_ID_BYTES);
-    128 + newest + state.values.size_bytes() + state.sessions.size_bytes() + state.ids.size_bytes()
+    128 + newest + state.values.size_bytes() + state.sessions.size_bytes()
 }
 
 fn needs_level_2(state: &AgreedState) -> bool {
     state.faults.diverged_at.is_some() || state.ids.uses_spare_room()
 }
 
-pub(super) fn put_state(state: &AgreedState, out: &mut Vec<u8>) {
+/// Encodes the replicated state. The pieces with the ids are shared with it.
+pub(super) fn encode(state: &AgreedState, has_machine: bool) -> Vec<Bytes> {
+    let mut head = Vec::with_capacity(size_bytes(state));
+    let out = &mut head;
     let AgreedState {
         applied,
         term,
@@ -114,7 +117,10 @@ pub(super) fn put_state(state: &AgreedState, out: &mut Vec<u8>) {
     put_newest(newest.as_ref(), out);
     values.encode(out);
     sessions.encode(out);
-    ids.encode(out);
+    let mut pieces = ids.encode(out);
+    pieces.insert(0, head.into());
+    pieces.push(vec![u8::from(has_machine)].into());
+    pieces
 }
 
 pub(super) fn take_state(

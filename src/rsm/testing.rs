@@ -7,7 +7,7 @@ use crate::types::encoding::reader::Reader;
 use crate::types::ids::Index;
 use crate::types::membership::versions::FEATURE_LEVEL;
 
-use super::request_ids::RequestIds;
+use super::request_ids::{RequestIds, read_record};
 use super::sessions::Sessions;
 use super::snapshot::take_state;
 use super::value_cache::ValueCache;
@@ -38,8 +38,7 @@ impl ReplicatedState {
 
     /// Returns a snapshot of the current state, followed by that of the state machine.
     pub fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
-        let mut bytes = Vec::new();
-        self.encode(&mut bytes);
+        let mut bytes = self.encode().concat();
         if let Some(view) = self.state_view(FEATURE_LEVEL)? {
             view(&mut bytes)?;
         }
@@ -72,7 +71,7 @@ impl ReplicatedState {
 
     /// Returns the number of remembered request ids.
     pub fn remembered_ids(&self) -> usize {
-        self.state.ids.len()
+        self.state.ids.records.len()
     }
 
     /// Returns the total cost of all cached values in bytes.
@@ -86,15 +85,10 @@ impl ReplicatedState {
 }
 
 impl RequestIds {
-    pub fn len(&self) -> usize {
-        assert_eq!(self.remembered.len(), self.numbers.len());
-        self.remembered.len()
-    }
-
     pub fn digest(&self) -> String {
-        let ids =
-            Vec::from_iter(self.remembered.iter().map(|it| (str::from_utf8(&it.id), it.reply)));
-        format!("{} {ids:?} {}", self.first, self.id_bytes)
+        let records = (0..).map_while(|n| self.records.nth(n)).map(read_record);
+        let ids = Vec::from_iter(records.map(|(id, reply)| (str::from_utf8(id), reply)));
+        format!("{} {ids:?}", self.first)
     }
 }
 

@@ -49,7 +49,8 @@ impl ValueRef {
     }
 
     /// Decodes a reference. `ValueCache::claim` checks that the value exists.
-    pub fn decode(reader: &mut Reader<'_>) -> Result<ValueRef, CorruptSnapshot> {
+    #[inline(always)]
+    pub fn decode(reader: &mut Reader<'_>) -> Result<ValueRef, DecodeError> {
         Ok(match reader.varint()? {
             0 => ValueRef::NULL,
             1 => ValueRef::NOT_KEPT,
@@ -96,7 +97,7 @@ pub(super) struct ValueBlock {
 pub(super) struct CachedValue {
     /// The encoded value. Empty if the slot has no value. Most replies are short, and need no
     /// allocation.
-    pub(super) encoded: SmallVec<[u8; 16]>,
+    pub(super) encoded: SmallVec<[u8; 32]>,
     pub(super) holders: u32,
 }
 
@@ -546,11 +547,11 @@ mod tests {
     #[test]
     fn values_of_any_length_occupy_no_spare_memory() {
         let mut values = ValueCache::new(1 << 20);
-        for length in [14, 15, MAX_SCRATCH_BYTES / 2, 0, 3 * MAX_SCRATCH_BYTES, 1] {
+        for length in [30, 31, MAX_SCRATCH_BYTES / 2, 0, 3 * MAX_SCRATCH_BYTES, 1] {
             let text = "x".repeat(length);
             let value = values.keep(&Output::Json(text.clone().into()));
             assert_eq!(values.output(value), Some(output(text)));
-            assert_eq!(values.get(value.0).unwrap().encoded.capacity(), (length + 2).max(16));
+            assert_eq!(values.get(value.0).unwrap().encoded.capacity(), (length + 2).max(32));
             assert!(values.scratch.capacity() <= MAX_SCRATCH_BYTES);
         }
     }

@@ -23,7 +23,8 @@ const CACHED_BYTES: u64 = 8 << 20;
 #[derive(Default)]
 pub(super) struct Checksums {
     length: u64,
-    whole: crc32fast::Hasher,
+    /// Covers the complete chunks.
+    complete: crc32fast::Hasher,
     complete_chunks: Vec<u32>,
     last_chunk: crc32fast::Hasher,
 }
@@ -41,13 +42,13 @@ impl Checksums {
 
     /// Adds the next bytes of the snapshot.
     pub(super) fn update(&mut self, mut bytes: &[u8]) {
-        self.whole.update(bytes);
         while !bytes.is_empty() {
             let room = CHUNK_BYTES - (self.length % CHUNK_BYTES as u64) as usize;
             let (now, later) = bytes.split_at(room.min(bytes.len()));
             self.last_chunk.update(now);
             self.length += now.len() as u64;
             if now.len() == room {
+                self.complete.combine(&self.last_chunk);
                 self.complete_chunks.push(std::mem::take(&mut self.last_chunk).finalize());
             }
             bytes = later;
@@ -61,7 +62,9 @@ impl Checksums {
 
     /// Returns the checksum of all bytes that were added.
     pub(super) fn whole(&self) -> u32 {
-        self.whole.clone().finalize()
+        let mut whole = self.complete.clone();
+        whole.combine(&self.last_chunk);
+        whole.finalize()
     }
 
     /// Returns the snapshot that starts at position `start` of the file. Reading a part of it fails

@@ -167,7 +167,7 @@ fn rewrite_snapshot<F: FileSystem>(
     let at = (id.index, id.term);
     let mut draft = SnapshotDraft::new(at, (*members_index, members.clone()), liveness.clone());
     let (state, mut machine_state) = snapshot::state(snapshot)?;
-    draft.head_mut().extend_from_slice(&state);
+    draft.set_state(vec![state]);
     if machine_state.is_none() {
         draft.set_incomplete();
     }

@@ -36,7 +36,7 @@ use bytes::Bytes;
 
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::encoding::content;
-use crate::types::encoding::reader::{MAX_VARINT_BYTES, each_varint_byte, put_varint, take_varint};
+use crate::types::encoding::reader::{MAX_VARINT_BYTES, each_varint_byte, take_varint};
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance};
 
 /// Maximum length of a request id in bytes. The minimum is 1.
@@ -53,8 +53,8 @@ const COMPARE: u8 = 8;
 const DIGEST: u8 = 9;
 const CHECKED: u8 = 10;
 
-/// Maximum length of the kind and five varints.
-const MAX_HEAD_BYTES: usize = 1 + 5 * MAX_VARINT_BYTES;
+/// Maximum length of the kind, five numbers and the length of an id.
+const MAX_HEAD_BYTES: usize = 1 + 6 * MAX_VARINT_BYTES;
 
 /// A decoded client entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -217,15 +217,11 @@ pub(crate) fn encode_command(
     };
     let (step, since) = level_2.map_or((0, 0), |fields| (fields.step, fields.since.0));
     let numbers = [session.0, seq, seq - floor, step, since];
-    let head = OperationHeader::new(kind, &numbers[..count]);
+    let mut head = OperationHeader::new(kind, &numbers[..count]);
     let Some(id) = id else { return buf.with_head(head.bytes()) };
     assert!((1..=MAX_ID_BYTES).contains(&id.len()), "the request id has {} bytes", id.len());
-    let mut bytes = Vec::with_capacity(head.len + 2 + id.len() + buf.value().len());
-    bytes.extend_from_slice(head.bytes());
-    put_varint(&mut bytes, id.len() as u64);
-    bytes.extend_from_slice(id.as_bytes());
-    bytes.extend_from_slice(buf.value());
-    Bytes::from(bytes)
+    each_varint_byte(id.len() as u64, |byte| head.push(byte));
+    buf.copy_after(head.bytes(), id.as_bytes())
 }
 
 /// The fields of an operation before its id and its value.

@@ -44,7 +44,7 @@ pub fn make(
     state: &[u8],
 ) -> Snapshot {
     let mut draft = SnapshotDraft::new(at, (members_index, members.clone()), liveness.clone());
-    draft.head_mut().extend_from_slice(state);
+    draft.set_state(vec![state.to_vec().into()]);
     let written = draft.write_to(Vec::new()).and_then(SnapshotEncoder::finish);
     written.expect("writing to memory does not fail")
 }

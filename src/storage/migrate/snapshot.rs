@@ -68,7 +68,9 @@ impl OldSnapshot {
     pub(super) fn draft(&self) -> SnapshotDraft {
         let (members, liveness) = (self.members.clone(), self.liveness.clone());
         let mut draft = SnapshotDraft::new(self.state.at, members, liveness);
-        self.state.put(self.state.machine.is_some(), draft.head_mut());
+        let mut state = Vec::new();
+        self.state.put(self.state.machine.is_some(), &mut state);
+        draft.set_state(vec![state.into()]);
         draft
     }
 }

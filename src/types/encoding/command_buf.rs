@@ -38,6 +38,31 @@ fn next_chunk(min_bytes: usize) -> BytesMut {
     BytesMut::with_capacity(bytes)
 }
 
+/// Copies the parts into one buffer, which is in the chunk of this thread if it is short.
+#[inline]
+fn concat<const N: usize>(parts: [&[u8]; N]) -> BytesMut {
+    let length = parts.iter().map(|part| part.len()).sum();
+    let write = |bytes: &mut BytesMut| parts.iter().for_each(|part| bytes.extend_from_slice(part));
+    let allocate = || {
+        let mut bytes = BytesMut::with_capacity(length);
+        write(&mut bytes);
+        bytes
+    };
+    if length > MAX_SHARED_BYTES {
+        return allocate();
+    }
+    let shared = CHUNK.try_with(|chunk| {
+        let mut chunk = chunk.borrow_mut();
+        if chunk.capacity() < length {
+            *chunk = next_chunk(length);
+        }
+        write(&mut chunk);
+        chunk.split()
+    });
+    // A thread that is ending has no chunk.
+    shared.unwrap_or_else(|_| allocate())
+}
+
 /// The value of a command (`encoding::content`), with free space in front of it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CommandBuf(BytesMut);
@@ -45,40 +70,14 @@ pub(crate) struct CommandBuf(BytesMut);
 impl CommandBuf {
     /// Creates the buffer for an encoded value, such as JSON text.
     pub(crate) fn new(value: &[u8]) -> CommandBuf {
-        CommandBuf::write(&[0; HEADROOM_BYTES], value)
+        CommandBuf(concat([&[0; HEADROOM_BYTES], value]))
     }
 
     /// Creates the buffer for a value that consists of any bytes.
     pub(crate) fn of_bytes(bytes: &[u8]) -> CommandBuf {
         let mut start = [0; HEADROOM_BYTES + 1];
         start[HEADROOM_BYTES] = BYTES_MARK;
-        CommandBuf::write(&start, bytes)
-    }
-
-    fn write(start: &[u8], rest: &[u8]) -> CommandBuf {
-        let length = start.len() + rest.len();
-        let write = |bytes: &mut BytesMut| {
-            bytes.extend_from_slice(start);
-            bytes.extend_from_slice(rest);
-        };
-        let allocate = || {
-            let mut bytes = BytesMut::with_capacity(length);
-            write(&mut bytes);
-            bytes
-        };
-        if length > MAX_SHARED_BYTES {
-            return CommandBuf(allocate());
-        }
-        let shared = CHUNK.try_with(|chunk| {
-            let mut chunk = chunk.borrow_mut();
-            if chunk.capacity() < length {
-                *chunk = next_chunk(length);
-            }
-            write(&mut chunk);
-            chunk.split()
-        });
-        // A thread that is ending has no chunk.
-        CommandBuf(shared.unwrap_or_else(|_| allocate()))
+        CommandBuf(concat([&start, bytes]))
     }
 
     pub(crate) fn value(&self) -> &[u8] {
@@ -105,11 +104,16 @@ impl CommandBuf {
     #[inline]
     pub(crate) fn with_head(mut self, head: &[u8]) -> Bytes {
         let Some(start) = HEADROOM_BYTES.checked_sub(head.len()) else {
-            return [head, self.value()].concat().into();
+            return self.copy_after(head, &[]);
         };
         self.0.advance(start);
         self.0[..head.len()].copy_from_slice(head);
         self.0.freeze()
+    }
+
+    /// Returns a copy of `head`, `id` and the value.
+    pub(crate) fn copy_after(self, head: &[u8], id: &[u8]) -> Bytes {
+        concat([head, id, self.value()]).freeze()
     }
 }
 

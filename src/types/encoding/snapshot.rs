@@ -106,6 +106,8 @@ pub struct SnapshotDraft {
     members: (Index, Membership),
     liveness: LivenessTable,
     head: Vec<u8>,
+    /// The replicated state, which follows `head`.
+    state: Vec<Bytes>,
     is_complete: bool,
 }
 
@@ -128,7 +130,7 @@ impl SnapshotDraft {
         }
         put_membership(&members.1, &mut head);
         put_liveness(&liveness, &mut head);
-        SnapshotDraft { at, members, liveness, head, is_complete: true }
+        SnapshotDraft { at, members, liveness, head, state: Vec::new(), is_complete: true }
     }
 
     /// Returns index and term of the last entry that the snapshot covers.
@@ -136,9 +138,9 @@ impl SnapshotDraft {
         self.at
     }
 
-    /// Returns the buffer to which the replicated state has to be appended.
-    pub fn head_mut(&mut self) -> &mut Vec<u8> {
-        &mut self.head
+    /// Sets the pieces of the replicated state.
+    pub fn set_state(&mut self, pieces: Vec<Bytes>) {
+        self.state = pieces;
     }
 
     /// Records that the user's state machine stores its state itself. Nothing may follow the head.
@@ -149,8 +151,8 @@ impl SnapshotDraft {
     /// Writes the head to `sink`. If the snapshot is complete, the state of the user's state
     /// machine has to follow.
     pub fn write_to<S: SnapshotSink>(mut self, sink: S) -> io::Result<SnapshotEncoder<S>> {
-        let mut head = std::mem::take(&mut self.head);
-        let length = head.len() as u64;
+        let (mut head, state) = (std::mem::take(&mut self.head), std::mem::take(&mut self.state));
+        let length = (head.len() + state.iter().map(Bytes::len).sum::<usize>()) as u64;
         head[0] = VERSION;
         head[1..9].copy_from_slice(&length.to_le_bytes());
         head[9] = self.is_complete.into();
@@ -162,7 +164,9 @@ impl SnapshotDraft {
             fingerprint: XxHash64::default(),
             failure: None,
         };
-        io::Write::write_all(&mut encoder, &head)?;
+        for piece in std::iter::once(head.into()).chain(state) {
+            encoder.append(&piece)?;
+        }
         Ok(encoder)
     }
 }
@@ -422,7 +426,7 @@ mod tests {
         let draft = || {
             let members = (Index(1), members());
             let mut draft = SnapshotDraft::new((Index(300), Term(1)), members, liveness());
-            draft.head_mut().extend_from_slice(b"replicated");
+            draft.set_state(vec!["repli".into(), "cated".into()]);
             draft
         };
         let mut encoder = draft().write_to(Vec::new()).unwrap();
