@@ -108,6 +108,7 @@
 //! - [`Config`] contains the nodes and their settings, your state machine, and callbacks.
 //! - [`Replicated`] is a state machine with your own types, and [`Client`] sends requests to it.
 //!   [`StateMachine`] is the layer below.
+//! - [`shared`] has maps, counters, queues and locks that need no state machine of your own.
 //! - [`Request`] is a command, a query, a lookup or a membership change. [`Pending`] waits for its
 //!   [`Reply`].
 //! - [`Status`] is the status of a node, and [`Event`]s report changes.
@@ -186,6 +187,7 @@ mod engine;
 mod raft;
 mod rsm;
 mod runtime;
+pub mod shared;
 #[cfg(any(test, feature = "sim"))]
 #[cfg_attr(docsrs, doc(cfg(feature = "sim")))]
 pub mod sim;
@@ -195,7 +197,8 @@ mod tests;
 mod transport;
 mod types;
 
-pub use api::client::{Pending, Reply, Request};
+pub use api::client::{Pending, Reply, Request, block_on};
+pub use api::combined::{Combined, Extension};
 pub use api::config::Config;
 #[allow(deprecated)]
 pub use api::deprecated::{Committed, Member, Verdict};
@@ -208,6 +211,7 @@ pub use api::recorder::Histogram;
 pub use api::replicated::{Codec, Fatal, Replicated, Restorable};
 pub use api::state_machine::{StateMachine, StateView};
 pub use api::status::{Liveness, MemberRole, MemberStatus, Role, Status};
+pub use api::watch::{Topic, Watch};
 pub use runtime::export::{Export, export};
 pub use runtime::migrate::{Migration, migrate};
 pub use runtime::node::RaftNode;
@@ -223,6 +227,7 @@ pub use types::membership::address::NodeAddress;
 /// | How do I start a cluster? What is the bootstrap? | [`getting_started`](guide::getting_started) |
 /// | How do I read and write? How do I avoid stale reads, retry a request, or compare and set? | [`requests`](guide::requests) |
 /// | How do I use a cluster from a process that is not a member? | [`remote_clients`](guide::remote_clients) |
+/// | How do I use locks, maps and queues? | [`shared`](guide::shared) |
 /// | How do I replicate my own data structures? | [`state_machines`](guide::state_machines) |
 /// | How do I use a node with tokio or axum? | [`async_runtimes`](guide::async_runtimes) |
 /// | How do I shut down a node without losing requests? | [`shutdown`](guide::shutdown) |
@@ -257,6 +262,10 @@ pub mod guide {
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/remote_clients.md")]
     pub mod remote_clients {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/shared.md")]
+    pub mod shared {}
 
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/state_machines.md")]

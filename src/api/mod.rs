@@ -5,7 +5,7 @@
 //! - `config` reads and validates the settings of a cluster.
 //! - `client` contains requests and their replies, and `error` all errors.
 //! - `state_machine` and `replicated` contain the traits that a program implements, and `entry` the
-//!   entries that it applies.
+//!   entries that it applies. `watch` lets their queries wait, and `combined` joins two of them.
 //! - `status`, `health`, `event` and `metrics` describe a node. `recorder` counts for `metrics`.
 //!   `json` writes statuses and errors as JSON.
 //! - `program_log` passes messages to the logger of the program.
@@ -16,6 +16,7 @@
 
 pub mod callback_guard;
 pub mod client;
+pub mod combined;
 pub mod config;
 pub mod deprecated;
 pub mod entry;
@@ -32,4 +33,5 @@ pub mod state_machine;
 pub mod status;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod testing;
+pub mod watch;
 pub mod yielding;

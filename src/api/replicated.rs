@@ -20,7 +20,9 @@ use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{CommandCheck, StateMachine, StateView, Undecodable};
 use crate::api::status::Liveness;
+use crate::api::watch::{Topic, Watch};
 use crate::types::encoding::content::excerpt;
+use crate::types::encoding::json::encode_exactly;
 use crate::types::encoding::output::Output;
 use crate::types::encoding::shape::{Ordered, inspect};
 use crate::types::encoding::state;
@@ -93,6 +95,17 @@ pub trait Replicated: Restorable + Send + 'static {
         let _ = query;
         let state = self.saved_json(Internal(()));
         Ok(state.map_err(|error| format!("the state cannot be returned as JSON: {error:#}"))?)
+    }
+
+    /// Answers a query of [`Client::watch`](crate::Client::watch), or lets it wait. See [`Watch`].
+    /// By default, answers at once like [`on_query`](Replicated::on_query).
+    fn on_watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        self.on_query(query).map(Watch::Answer)
+    }
+
+    /// Returns the topics that have changed since the last call. See [`Watch`].
+    fn take_changes(&mut self) -> Vec<Topic> {
+        Vec::new()
     }
 
     /// Called when a member goes up or down. See [`StateMachine::on_liveness_change`].
@@ -236,7 +249,7 @@ pub trait Codec: Sized {
 /// Converts the value to JSON.
 impl<T: Serialize + DeserializeOwned> Codec for T {
     fn encode(&self) -> Result<Vec<u8>, BoxError> {
-        Ok(serde_json::to_vec(self)?)
+        Ok(encode_exactly(self, <[u8]>::to_vec)?)
     }
 
     fn decode(bytes: &[u8]) -> Result<T, BoxError> {
@@ -388,7 +401,7 @@ impl<M: Replicated> StateMachine for M {
     }
 
     fn command_check(&self, _: Internal) -> Option<CommandCheck> {
-        Some(|bytes| Ok(decode_command::<M>(bytes).map(drop)?))
+        Some(check_command::<M>)
     }
 
     fn apply_entry(&mut self, entry: &Entry, token: Internal) -> Result<Output, BoxError> {
@@ -415,6 +428,14 @@ impl<M: Replicated> StateMachine for M {
 
     fn try_query(&self, query: &Value, _: Internal) -> Result<Value, BoxError> {
         Replicated::on_query(self, query)
+    }
+
+    fn watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        self.on_watch(query)
+    }
+
+    fn take_changes(&mut self) -> Vec<Topic> {
+        Replicated::take_changes(self)
     }
 
     fn digest(&self) -> Option<u64> {
@@ -447,6 +468,10 @@ impl<M: Replicated> StateMachine for M {
     fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
         Replicated::persist(self, index)
     }
+}
+
+pub(crate) fn check_command<M: Replicated>(bytes: &[u8]) -> Result<(), BoxError> {
+    Ok(decode_command::<M>(bytes).map(drop)?)
 }
 
 fn decode_command<M: Replicated>(bytes: &[u8]) -> Result<M::Command, Undecodable> {

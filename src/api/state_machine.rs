@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
 use crate::api::status::Liveness;
+use crate::api::watch::{Topic, Watch};
 use crate::types::encoding::output::Output;
 
 /// Writes the state of a state machine at one point in time. See [`StateMachine::state_view`].
@@ -161,6 +162,12 @@ pub trait StateMachine: Any + Send {
         (TypeId::of::<Self>(), type_name::<Self>())
     }
 
+    /// Returns the state machines that this one consists of, if their clients can use it.
+    #[doc(hidden)]
+    fn parts(&self, _: sealed::Internal) -> Vec<&dyn Any> {
+        Vec::new()
+    }
+
     /// Called when a member goes up or down
     /// ([`MemberStatus::liveness`](crate::MemberStatus::liveness)). Does nothing by default.
     ///
@@ -252,6 +259,22 @@ pub trait StateMachine: Any + Send {
     /// that was committed before the query was sent. Also called for
     /// [`Request::local`](crate::Request::local), which does not wait for this.
     fn query(&self, query: &Value) -> Value;
+
+    /// Answers a [`Request::watch`](crate::Request::watch), or lets it wait. See [`Watch`]. By
+    /// default, answers at once like [`query`](StateMachine::query).
+    ///
+    /// # Errors
+    ///
+    /// An error ends the request with [`Invalid`](crate::RequestError::Invalid).
+    fn watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        Ok(Watch::Answer(self.query(query)))
+    }
+
+    /// Returns the topics that have changed since the last call. Called after each batch of entries.
+    /// The list is not part of the state. See [`Watch`].
+    fn take_changes(&mut self) -> Vec<Topic> {
+        Vec::new()
+    }
 
     /// Serializes the whole state for [`restore`](StateMachine::restore), in any format.
     ///

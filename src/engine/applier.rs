@@ -398,15 +398,17 @@ fn perform_with<'a>(
     if has_caught_up {
         is_persistent = replica.persist().unwrap_or(false);
     }
+    replica.wake_watches(&mut results.query_results);
     let mut performed_queries = 0;
     for (number, query) in queries.iter() {
-        if !matches!(query, StateQuery::Condition(_)) && !has_time() {
+        if !query.may_wait() && !has_time() {
             break;
         }
         performed_queries += 1;
         let result = match query {
             StateQuery::Json(json) => Some(replica.query(json)),
             StateQuery::Id(id) => Some(replica.lookup(id)),
+            StateQuery::Watch(json) => replica.watch(*number, json),
             StateQuery::Function(reader) | StateQuery::Condition(reader) => {
                 replica.read(&**reader).map(Ok)
             }

@@ -56,6 +56,7 @@
 //! - `snapshot` encodes and decodes the `AgreedState`, and `reply_encoding` its replies. Their
 //!   error is in `corrupt_snapshot`.
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
+//! - `watches` keeps the queries that wait for a change.
 
 mod comparison;
 mod corrupt_snapshot;
@@ -69,6 +70,7 @@ mod snapshot;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod value_cache;
+mod watches;
 
 use std::collections::VecDeque;
 use std::io;
@@ -81,7 +83,7 @@ use log::Level;
 use serde_json::Value;
 
 use crate::api::callback_guard::{Callback, CallbackMonitor};
-use crate::api::client::{RawReply, StateReader};
+use crate::api::client::{RawReply, RequestResult, StateReader};
 use crate::api::config::CommitHook;
 use crate::api::entry::Entry;
 use crate::api::error::{BoxError, RequestError};
@@ -89,6 +91,7 @@ use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{StateMachine, StateView, Undecodable};
 use crate::api::status::Liveness;
+use crate::api::watch::Watch;
 use crate::types::encoding::output::Output;
 use crate::types::encoding::state::at_feature_level;
 use crate::types::ids::{Index, NodeInstance, Term};
@@ -100,6 +103,7 @@ use crate::types::operation::{Command, DigestReport, Operation};
 use self::request_ids::{HashedId, RequestIds};
 use self::sessions::{SeqCheck, Sessions};
 use self::value_cache::{ValueCache, ValueRef};
+use self::watches::Watches;
 
 pub(crate) use comparison::{Comparison, Verdict};
 pub(crate) use limits::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW};
@@ -189,6 +193,9 @@ pub(crate) struct ReplicatedState {
     last_snapshot: (Index, StateFaults),
     /// Whether this node has warned that `persist` does not store its index.
     has_warned_of_persist: bool,
+    watches: Watches,
+    /// Whether a snapshot was restored since the watches were last checked.
+    is_restored: bool,
     limits: ReplyLimits,
 }
 
@@ -330,6 +337,8 @@ impl ReplicatedState {
             unsaved_skip: None,
             last_snapshot: Default::default(),
             has_warned_of_persist: false,
+            watches: Watches::default(),
+            is_restored: false,
             limits: limits.clone(),
         }
     }
@@ -449,6 +458,37 @@ impl ReplicatedState {
             None => self.newest().map_or(Output::Json(Value::Null), Entry::to_output),
         };
         Ok(reply(self.state.applied.0, self.state.term, Some(output)))
+    }
+
+    /// Answers the watch with this number, or keeps it for `wake_watches` as long as the caller
+    /// keeps `query`.
+    pub fn watch(&mut self, number: u64, query: &Arc<[u8]>) -> Option<RequestResult> {
+        let Some(state_machine) = &self.state_machine else { return Some(self.query(query)) };
+        let (index, term) = self.applied_entry();
+        let _call = self.callback_monitor.enter(Callback::Query, index.0);
+        let parsed = serde_json::from_slice(query).map_err(BoxError::from);
+        match parsed.and_then(|query| state_machine.watch(&query)) {
+            Ok(Watch::Answer(answer)) => Some(Ok(reply(index.0, term, Some(Output::Json(answer))))),
+            Ok(Watch::Wait(topic)) => {
+                self.watches.add(topic, number, query);
+                None
+            }
+            Err(error) => Some(Err(RequestError::Invalid { reason: error.to_string() })),
+        }
+    }
+
+    /// Checks the watches whose topics have changed, and adds their answers to `results`.
+    pub fn wake_watches(&mut self, results: &mut Vec<(u64, RequestResult)>) {
+        let Some(state_machine) = &mut self.state_machine else { return };
+        let call = self.callback_monitor.enter(Callback::Query, self.state.applied.0);
+        let mut topics = state_machine.take_changes();
+        drop(call);
+        if std::mem::take(&mut self.is_restored) {
+            topics = self.watches.topics();
+        }
+        for (number, query) in self.watches.take(topics) {
+            results.extend(self.watch(number, &query).map(|result| (number, result)));
+        }
     }
 
     /// Lets a function read the state machine. Returns `None` if the function has no answer yet. The
@@ -824,7 +864,7 @@ impl ReplicatedState {
             (None, true) => return Err(NODE_WITHOUT_MACHINE.into()),
         }
         self.state = state;
-        self.comparison = None;
+        (self.comparison, self.is_restored) = (None, true);
         self.on_snapshot();
         self.report_own_outcomes(outcomes);
         Ok(())

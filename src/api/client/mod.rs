@@ -28,7 +28,7 @@ use crate::types::membership::ConfChange;
 use crate::types::membership::address::NodeAddress;
 use crate::types::operation::MAX_ID_BYTES;
 
-pub use self::pending::Pending;
+pub use self::pending::{Pending, block_on};
 pub use self::reply::Reply;
 pub(crate) use self::reply::{RawReply, RequestResult};
 
@@ -100,6 +100,15 @@ pub(crate) enum StateQuery {
     Function(Arc<dyn StateReader>),
     /// A function that is called after each change of the state, until it returns an answer.
     Condition(Arc<dyn StateReader>),
+    /// A query as JSON that is checked after each change of its topic, until it has an answer.
+    Watch(Arc<[u8]>),
+}
+
+impl StateQuery {
+    /// Returns whether the state machine may have no answer yet.
+    pub(crate) fn may_wait(&self) -> bool {
+        matches!(self, StateQuery::Condition(_) | StateQuery::Watch(_))
+    }
 }
 
 /// A function that reads a state machine, and stores its answer.
@@ -209,6 +218,20 @@ impl Request {
         Request::read(query, true)
     }
 
+    /// Creates a query that waits until [`StateMachine::watch`] has an answer. See
+    /// [`Watch`](crate::Watch) for an example.
+    ///
+    /// It reads the state of one node, like [`local`](Request::local). At its timeout, it ends with
+    /// [`RequestError::Unavailable`]. A linearizable [`query`](Request::query) then shows whether
+    /// nothing has happened, or the node is disconnected.
+    pub fn watch<T: Serialize + ?Sized>(query: &T) -> Request {
+        let read = |json: &[u8]| RequestKind::Read {
+            query: StateQuery::Watch(json.into()),
+            is_local: true,
+        };
+        Request::from_kind(encode(query, read))
+    }
+
     /// Creates a query that calls a function instead of [`StateMachine::query`].
     pub(crate) fn read_with(reader: Arc<dyn StateReader>, is_local: bool) -> Request {
         let query = StateQuery::Function(reader);
@@ -228,9 +251,8 @@ impl Request {
             RequestKind::Command { .. } | RequestKind::Invalid { .. } => {
                 Some(RequestLabel::Command)
             }
-            RequestKind::Read { query: StateQuery::Condition(_), .. } | RequestKind::Compare => {
-                None
-            }
+            RequestKind::Read { query, .. } if query.may_wait() => None,
+            RequestKind::Compare => None,
             RequestKind::Read { .. } => Some(RequestLabel::Read),
             RequestKind::Change(_) => Some(RequestLabel::Change),
         }
@@ -243,6 +265,7 @@ impl Request {
         let bytes = match &self.kind {
             RequestKind::Command { buf, .. } => buf.size_bytes(),
             RequestKind::Read { query: StateQuery::Json(json), .. } => json.len(),
+            RequestKind::Read { query: StateQuery::Watch(json), .. } => json.len(),
             // Functions have no size. Ids, names and addresses have limits of their own.
             RequestKind::Read { .. } | RequestKind::Change(_) | RequestKind::Compare => 0,
             RequestKind::Invalid { reason } => {
@@ -535,6 +558,9 @@ impl fmt::Debug for Request {
             RequestKind::Read { query: StateQuery::Json(json), is_local } => {
                 let name = if *is_local { "local" } else { "query" };
                 write!(f, "Request::{name}({})", String::from_utf8_lossy(json))
+            }
+            RequestKind::Read { query: StateQuery::Watch(json), .. } => {
+                write!(f, "Request::watch({})", String::from_utf8_lossy(json))
             }
             RequestKind::Read { query: StateQuery::Id(id), .. } => {
                 write!(f, "Request::lookup({id:?})")

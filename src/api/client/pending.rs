@@ -238,6 +238,26 @@ impl fmt::Debug for Pending {
     }
 }
 
+/// Blocks until a future is ready. It runs `async` functions that await only requests, without an
+/// async runtime.
+///
+/// # Errors
+///
+/// In a callback of a node, returns [`RequestError::InCallback`] instead of blocking.
+pub fn block_on<F: Future>(future: F) -> Result<F::Output, RequestError> {
+    let (mut future, waker) = (std::pin::pin!(future), thread_waker());
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => return Ok(output),
+            Poll::Pending if callback_guard::inside_node() => {
+                callback_guard::warn_about_wait();
+                return Err(RequestError::InCallback);
+            }
+            Poll::Pending => thread::park(),
+        }
+    }
+}
+
 /// Unparks a waiting thread.
 struct ThreadWaker(Thread);
 

@@ -1,6 +1,6 @@
 //! Creates the state machines of the nodes.
 
-use std::any::TypeId;
+use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -15,12 +15,15 @@ use crate::api::state_machine::sealed::{Internal, IntoStateMachine};
 
 type CreateStateMachine = dyn Fn(&str) -> Result<Box<dyn StateMachine>, BoxError> + Send + Sync;
 
+/// The types of a state machine and of its parts, and the name of its type.
+type MachineType = (Vec<TypeId>, &'static str);
+
 /// The function that creates state machines.
 #[derive(Clone)]
 pub(super) struct StateMachineFactory {
     create: Arc<CreateStateMachine>,
-    /// The type of the last state machine of each node, and the name of this type.
-    machine_types: Arc<Mutex<BTreeMap<String, (TypeId, &'static str)>>>,
+    /// The type of the last state machine of each node.
+    machine_types: Arc<Mutex<BTreeMap<String, MachineType>>>,
     /// The initial state of each node, by name: a snapshot of the first state machine that was
     /// created for the node. `None` if this snapshot has failed.
     initial_states: Arc<Mutex<BTreeMap<String, Option<Vec<u8>>>>>,
@@ -39,8 +42,8 @@ impl StateMachineFactory {
 
     /// Returns the name of the type of this node's state machine if it is not `M`.
     pub(super) fn other_type<M: StateMachine>(&self, node: &str) -> Option<&'static str> {
-        let machine_type = self.machine_types.lock().get(node).copied();
-        machine_type.filter(|(id, _)| *id != TypeId::of::<M>()).map(|(_, name)| name)
+        let types = self.machine_types.lock();
+        types.get(node).filter(|(ids, _)| !ids.contains(&TypeId::of::<M>())).map(|(_, name)| *name)
     }
 
     /// Creates the state machine of a node, which applies the log from the beginning.
@@ -51,8 +54,11 @@ impl StateMachineFactory {
     /// reports which entries it contains (`applied`).
     pub(super) fn create(&self, name: &str) -> Result<Box<dyn StateMachine>, BoxError> {
         let mut state_machine = (self.create)(name)?;
-        let machine_type = state_machine.machine_type(Internal(()));
-        self.machine_types.lock().insert(name.to_string(), machine_type);
+        let (id, type_name) = state_machine.machine_type(Internal(()));
+        let parts = state_machine.parts(Internal(())).into_iter().map(Any::type_id);
+        self.machine_types
+            .lock()
+            .insert(name.to_string(), (parts.chain([id]).collect(), type_name));
         if state_machine.applied() > 0 {
             return Ok(state_machine);
         }

@@ -203,6 +203,10 @@ pub(super) fn put_call(call: &Call, out: &mut Vec<u8>) {
             }
         },
         RequestKind::Compare => start(10, false),
+        RequestKind::Read { query: StateQuery::Watch(json), .. } => {
+            start(11, false);
+            put_bytes(json, out);
+        }
         RequestKind::Read { .. } | RequestKind::Invalid { .. } => {
             unreachable!("`Remote` does not queue {request:?}")
         }
@@ -242,6 +246,11 @@ pub(super) fn take_call(from: &mut Reader<'_>) -> Result<Call, DecodeError> {
         8 => Request::remove_member(take_name(from)?),
         9 => Request::transfer_leadership(take_name(from)?),
         10 => Request::compare_states(),
+        11 => {
+            let json = from.text()?;
+            let query = StateQuery::Watch(json.as_bytes().into());
+            Request::from_kind(check(json).map(|()| RequestKind::Read { query, is_local: true }))
+        }
         _ => return Err(DecodeError::Kind),
     };
     request.timeout_us = Some(timeout_us);

@@ -161,7 +161,7 @@ impl<M: StateMachine> Client<M> {
     ///
     /// The function reads the state of this node. It is called at once, and again when the state has
     /// changed: after one or more commands, a change of a member's liveness, a tick, or a snapshot. It
-    /// must be fast, because it delays all commands.
+    /// must be fast, because it delays all commands. For many waiters, use [`watch`](Client::watch).
     ///
     /// - The state can be old, especially after a restart. If that matters, confirm the answer with a
     ///   command. For example, a lock that is free here may already belong to another node.
@@ -226,12 +226,13 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
     /// [`Replicated::on_query`] or [`StateMachine::query`] answers it. If the answer is not an `A`,
     /// the request ends with [`RequestError::Invalid`].
     pub fn ask<A: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> PendingReply<A> {
-        self.send(Request::query(query), |reply| {
-            let invalid = |reason| RequestError::Invalid { reason };
-            let output =
-                reply.output.ok_or_else(|| invalid("the answer is nested too deeply".into()))?;
-            output.parse().map_err(|error| invalid(format!("the answer has another type: {error}")))
-        })
+        self.send(Request::query(query), |reply| decode_answer(&reply))
+    }
+
+    /// Like [`ask`](Client::ask), for a query that waits until [`Replicated::on_watch`] has an
+    /// answer. See [`Request::watch`].
+    pub fn watch<A: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> PendingReply<A> {
+        self.send(Request::watch(query), |reply| decode_answer(&reply))
     }
 
     /// Returns a client whose requests end after this time at the latest. See [`Request::within`].
@@ -295,6 +296,13 @@ impl<M: Replicated, E: Endpoint> Client<M, E> {
     ) -> PendingReply<M::Reply> {
         self.send(command.to_request(Internal(())).id(id), decode::<M::Reply>)
     }
+}
+
+fn decode_answer<A: DeserializeOwned>(reply: &RawReply) -> Result<A, RequestError> {
+    let invalid = |reason| RequestError::Invalid { reason };
+    let output =
+        reply.output.as_ref().ok_or_else(|| invalid("the answer is nested too deeply".into()))?;
+    output.parse().map_err(|error| invalid(format!("the answer has another type: {error}")))
 }
 
 fn decode<T: Codec>(reply: RawReply) -> Result<T, RequestError> {

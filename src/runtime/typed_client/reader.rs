@@ -16,6 +16,7 @@ use crate::api::callback_guard::{self, drop_without_panic};
 use crate::api::client::StateReader;
 use crate::api::error::RequestError;
 use crate::api::state_machine::StateMachine;
+use crate::api::state_machine::sealed::Internal;
 
 /// A function that reads a state machine of the type `M`, and its answer.
 pub(super) struct TypedReader<M, F, R> {
@@ -79,9 +80,11 @@ where
     R: Send,
 {
     fn read(&self, state_machine: &dyn StateMachine) -> bool {
-        let state_machine: &dyn Any = state_machine;
+        let part =
+            || state_machine.parts(Internal(())).into_iter().find_map(|it| it.downcast_ref());
+        let state = (state_machine as &dyn Any).downcast_ref().or_else(part);
         // Without an answer, the client reports the wrong type.
-        let is_done = state_machine.downcast_ref().is_none_or(|state| self.call(state));
+        let is_done = state.is_none_or(|state| self.call(state));
         if self.is_abandoned() {
             self.clear();
         }

@@ -1,5 +1,6 @@
 //! Conditions that have no answer yet. They are passed to the state machine again with each job
-//! that changes the state, until they are met, expire, or no client waits for them.
+//! that changes the state, until they are met, expire, or no client waits for them. A watch is
+//! passed only once, because the replicated state checks it again itself (`rsm::watches`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +23,8 @@ struct Condition<T> {
 #[derive(Debug)]
 pub(super) struct Conditions<T> {
     by_number: BTreeMap<u64, Condition<T>>,
+    /// Each watch with its query. The replicated state forgets a query that is dropped here.
+    watches: BTreeMap<u64, (ApplyingQuery<T>, Arc<[u8]>)>,
     /// The deadline and the number of each condition.
     deadlines: BTreeSet<(Time, u64)>,
     /// When to remove the conditions for which no client waits any more.
@@ -34,6 +37,7 @@ impl<T> Conditions<T> {
     pub(super) fn new() -> Conditions<T> {
         Conditions {
             by_number: BTreeMap::new(),
+            watches: BTreeMap::new(),
             deadlines: BTreeSet::new(),
             cleanup_at: Time(0),
             checked_at: Index(0),
@@ -41,21 +45,34 @@ impl<T> Conditions<T> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.by_number.is_empty()
+        self.deadlines.is_empty()
     }
 
+    /// Adds a condition or a watch. Returns the content to pass to the state machine.
     pub(super) fn insert(
         &mut self,
         number: u64,
         query: ApplyingQuery<T>,
-        function: Arc<dyn StateReader>,
-    ) {
+        mut content: StateQuery,
+    ) -> StateQuery {
         self.deadlines.insert((query.deadline.at, number));
-        self.by_number.insert(number, Condition { query, function });
+        match &mut content {
+            StateQuery::Condition(function) => {
+                self.by_number.insert(number, Condition { query, function: function.clone() });
+            }
+            StateQuery::Watch(json) => {
+                // A clone of the request may live longer than this watch.
+                *json = Arc::from(&json[..]);
+                self.watches.insert(number, (query, json.clone()));
+            }
+            other => unreachable!("{other:?} cannot wait"),
+        }
+        content
     }
 
     pub(super) fn remove(&mut self, number: u64) -> Option<ApplyingQuery<T>> {
-        let Condition { query, .. } = self.by_number.remove(&number)?;
+        let condition = self.by_number.remove(&number).map(|condition| condition.query);
+        let query = condition.or_else(|| self.watches.remove(&number).map(|(query, _)| query))?;
         self.deadlines.remove(&(query.deadline.at, number));
         Some(query)
     }
@@ -83,10 +100,15 @@ impl<T> Conditions<T> {
     }
 
     /// Removes the abandoned conditions once per interval. Returns whether this was due.
-    pub(super) fn clean_up(&mut self, now: Time) -> bool {
+    pub(super) fn clean_up(&mut self, is_abandoned: fn(&T) -> bool, now: Time) -> bool {
         let is_due = self.cleanup_at <= now;
         if is_due {
             self.remove_abandoned();
+            let abandoned =
+                self.watches.iter().filter(|(_, (query, _))| is_abandoned(&query.ticket));
+            for number in Vec::from_iter(abandoned.map(|(number, _)| *number)) {
+                self.remove(number);
+            }
             self.cleanup_at = now.plus(CLEANUP_INTERVAL_US);
         }
         is_due
@@ -105,6 +127,7 @@ impl<T> Conditions<T> {
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = ApplyingQuery<T>> {
         self.deadlines.clear();
-        std::mem::take(&mut self.by_number).into_values().map(|condition| condition.query)
+        let watches = std::mem::take(&mut self.watches).into_values().map(|(query, _)| query);
+        std::mem::take(&mut self.by_number).into_values().map(|it| it.query).chain(watches)
     }
 }

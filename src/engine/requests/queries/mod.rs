@@ -18,7 +18,7 @@
 //! second (`pace`). Queries that expire in the meantime are dropped, and so are those for which no
 //! client waits any more.
 //!
-//! A condition is a local query that may have no answer yet (`conditions`).
+//! Conditions and watches are local queries that may have no answer yet (`conditions`).
 
 mod conditions;
 
@@ -353,14 +353,12 @@ impl<T> Queries<T> {
 
     /// Moves the new conditions from `local` to `conditions`, and adds them to `ready`.
     fn start_conditions(&mut self, fresh_at: Option<Time>, ready: &mut Vec<(u64, StateQuery)>) {
-        let is_condition =
-            |query: &mut PendingQuery<T>| matches!(query.content, StateQuery::Condition(_));
-        for new in self.local.extract_if(.., is_condition).filter(|new| !is_abandoned(new)) {
-            let StateQuery::Condition(function) = &new.content else { unreachable!() };
+        let may_wait = |query: &mut PendingQuery<T>| query.content.may_wait();
+        for new in self.local.extract_if(.., may_wait).filter(|new| !is_abandoned(new)) {
             let query = ApplyingQuery { ticket: new.ticket, deadline: new.deadline, fresh_at };
             self.last_number += 1;
-            self.conditions.insert(self.last_number, query, function.clone());
-            ready.push((self.last_number, new.content));
+            let content = self.conditions.insert(self.last_number, query, new.content);
+            ready.push((self.last_number, content));
         }
     }
 
@@ -381,7 +379,7 @@ impl<T> Queries<T> {
     /// Removes and returns the queries whose deadlines have passed.
     pub(super) fn take_expired(&mut self, now: Time) -> Vec<ExpiredQuery<T>> {
         let mut expired = Vec::new();
-        if self.conditions.clean_up(now) {
+        if self.conditions.clean_up(self.is_abandoned, now) {
             self.local.retain(|query| !is_abandoned(query));
         }
         while let Some(condition) = self.conditions.take_expired(now) {

@@ -1,0 +1,198 @@
+//! Runs a reusable state machine next to that of the program.
+//!
+//! ```text
+//!   snapshot   MARK | 8 length of the extension's state | its state | the program's state
+//! ```
+
+use std::any::{Any, type_name};
+use std::hash::Hasher;
+use std::io::Read;
+use std::time::Duration;
+
+use serde_json::Value;
+use twox_hash::XxHash64;
+
+use crate::api::entry::Entry;
+use crate::api::error::BoxError;
+use crate::api::replicated::{Replicated, Restorable, check_command};
+use crate::api::state_machine::sealed::Internal;
+use crate::api::state_machine::{CommandCheck, StateMachine, StateView};
+use crate::api::status::Liveness;
+use crate::api::watch::{Topic, Watch};
+use crate::types::encoding::output::Output;
+
+/// The start of a snapshot that contains an extension. Neither JSON nor MessagePack starts like this.
+const MARK: &[u8] = b"\xc1\xc1kontiki.combined.1";
+
+/// A state machine that can share a cluster with another one. See [`Combined`].
+pub trait Extension: Replicated + Default {
+    /// The name of the extension. Each of its commands and queries must be a JSON object with only
+    /// this key. An encoded command starts with `{"NAME":`, without spaces.
+    const NAME: &'static str;
+}
+
+/// The state machine `M` of a program together with an extension `E`, such as
+/// [`Shared`](crate::shared::Shared).
+///
+/// The extension receives the commands and queries with its [name](Extension::NAME), and `M` all
+/// others. A [`Client`](crate::Client) of either type works with the node.
+///
+/// Until its first command, the extension receives no ticks or liveness changes, and snapshots
+/// contain only `M`. So a rolling upgrade can add it to a cluster, if the first command comes after
+/// all nodes have it.
+///
+/// `M` must not store its state itself. If its [`applied`](Replicated::applied) is not 0, the node
+/// fails.
+pub struct Combined<M, E> {
+    main: M,
+    /// `None` before its first command.
+    extension: Option<E>,
+    /// Answers the queries of the extension until then.
+    initial: E,
+}
+
+impl<M: Replicated, E: Extension> Combined<M, E> {
+    /// Adds the extension in its default state.
+    pub fn new(main: M) -> Combined<M, E> {
+        Combined { main, extension: None, initial: E::default() }
+    }
+
+    fn extension(&self) -> &E {
+        self.extension.as_ref().unwrap_or(&self.initial)
+    }
+
+    fn is_for_extension(command: &[u8]) -> bool {
+        let rest = command.strip_prefix(b"{\"").and_then(|it| it.strip_prefix(E::NAME.as_bytes()));
+        rest.is_some_and(|rest| rest.starts_with(b"\":"))
+    }
+
+    fn receiver_of_command(&mut self, entry: &Entry) -> &mut dyn StateMachine {
+        match Self::is_for_extension(entry.bytes()) {
+            true => self.extension.get_or_insert_default(),
+            false => &mut self.main,
+        }
+    }
+
+    fn receiver_of_query(&self, query: &Value) -> &dyn StateMachine {
+        let is_named =
+            query.as_object().is_some_and(|it| it.len() == 1 && it.contains_key(E::NAME));
+        if is_named { self.extension() } else { &self.main }
+    }
+
+    /// A restart would apply entries twice to a state that has stored them.
+    fn check_storage(&self) -> Result<(), BoxError> {
+        match Replicated::applied(&self.main) {
+            0 => Ok(()),
+            _ => Err(format!(
+                "{} stores its state itself, so it cannot be combined with {}",
+                type_name::<M>(),
+                E::NAME
+            )
+            .into()),
+        }
+    }
+}
+
+impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
+    fn apply(&mut self, entry: &Entry) -> Value {
+        self.receiver_of_command(entry).apply(entry)
+    }
+
+    fn apply_entry(&mut self, entry: &Entry, token: Internal) -> Result<Output, BoxError> {
+        self.check_storage()?;
+        self.receiver_of_command(entry).apply_entry(entry, token)
+    }
+
+    fn command_check(&self, _: Internal) -> Option<CommandCheck> {
+        Some(|bytes| match Self::is_for_extension(bytes) {
+            true => check_command::<E>(bytes),
+            false => check_command::<M>(bytes),
+        })
+    }
+
+    fn parts(&self, _: Internal) -> Vec<&dyn Any> {
+        vec![&self.main, self.extension()]
+    }
+
+    fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
+        Replicated::on_liveness_change(&mut self.main, member, liveness);
+        if let Some(extension) = &mut self.extension {
+            Replicated::on_liveness_change(extension, member, liveness);
+        }
+    }
+
+    fn on_tick(&mut self, time: Duration, index: u64) {
+        Replicated::on_tick(&mut self.main, time, index);
+        if let Some(extension) = &mut self.extension {
+            Replicated::on_tick(extension, time, index);
+        }
+    }
+
+    fn query(&self, query: &Value) -> Value {
+        self.receiver_of_query(query).query(query)
+    }
+
+    fn try_query(&self, query: &Value, token: Internal) -> Result<Value, BoxError> {
+        self.receiver_of_query(query).try_query(query, token)
+    }
+
+    fn watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        self.receiver_of_query(query).watch(query)
+    }
+
+    fn take_changes(&mut self) -> Vec<Topic> {
+        let mut changes = Replicated::take_changes(&mut self.main);
+        changes.extend(self.extension.iter_mut().flat_map(Replicated::take_changes));
+        changes
+    }
+
+    fn digest(&self) -> Option<u64> {
+        let main = StateMachine::digest(&self.main)?;
+        let Some(extension) = &self.extension else { return Some(main) };
+        let mut hasher = XxHash64::with_seed(main);
+        match StateMachine::digest(extension) {
+            Some(digest) => hasher.write(&digest.to_le_bytes()),
+            None => hasher.write(&extension.save_snapshot().ok()?),
+        }
+        Some(hasher.finish())
+    }
+
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        let mut snapshot = Vec::new();
+        self.state_view()?(&mut snapshot)?;
+        Ok(snapshot)
+    }
+
+    fn state_view(&self) -> Result<StateView, BoxError> {
+        self.check_storage()?;
+        let main = Restorable::state_view(&self.main)?;
+        let Some(extension) = &self.extension else { return Ok(main) };
+        let extension = Restorable::state_view(extension)?;
+        Ok(Box::new(move |out| {
+            let mut state = Vec::new();
+            extension(&mut state)?;
+            for part in [MARK, &(state.len() as u64).to_le_bytes(), &state] {
+                out.write_all(part)?;
+            }
+            main(out)
+        }))
+    }
+
+    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
+        self.restore_from(&mut snapshot)
+    }
+
+    fn restore_from(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
+        let mut start = Vec::new();
+        snapshot.take(MARK.len() as u64).read_to_end(&mut start)?;
+        self.extension = None;
+        if start == MARK {
+            start.clear();
+            let (mut length, mut state) = ([0; 8], Vec::new());
+            snapshot.read_exact(&mut length)?;
+            snapshot.take(u64::from_le_bytes(length)).read_to_end(&mut state)?;
+            self.extension.insert(E::default()).load_snapshot(&state)?;
+        }
+        self.main.load_snapshot_from(&mut start.chain(snapshot))
+    }
+}

@@ -1,0 +1,225 @@
+//! Sends the commands and queries of the shared structures, from a member or a remote client.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use serde_core::Serialize;
+use serde_core::de::DeserializeOwned;
+
+use crate::{Client, Codec, PendingReply, RaftNode, Remote, RequestError};
+
+use super::error::Error;
+use super::format::{self, Action, Command, Query, Reply, refusal};
+use super::state::Shared;
+
+/// Maximum number of calls that wait at the same time, in a client and its clones.
+pub const MAX_WAITS: usize = 4096;
+
+/// A wait reads the state of one node. After this time, it confirms with a linearizable query that
+/// nothing has happened, because the node may be disconnected.
+pub(super) const ROUND: Duration = Duration::from_secs(3);
+/// The requests of a wait get at least this time, so that an election is not an outage.
+pub(super) const MIN_REQUEST_TIME: Duration = Duration::from_secs(1);
+/// Time for which a command waits for the first tick.
+const FIRST_TICK_TIME: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_millis(50);
+
+#[derive(Clone)]
+enum Endpoint {
+    Member(Client<Shared>),
+    Remote(Client<Shared, Remote>),
+}
+
+/// Evaluates an expression with the client of an endpoint, which has one of two types.
+macro_rules! with_client {
+    ($connection:expr, $client:ident => $expression:expr) => {
+        match &$connection.endpoint {
+            Endpoint::Member(client) => {
+                let $client = $connection.timeout.map_or(client.clone(), |it| client.within(it));
+                $expression
+            }
+            Endpoint::Remote(client) => {
+                let $client = $connection.timeout.map_or(client.clone(), |it| client.within(it));
+                $expression
+            }
+        }
+    };
+}
+
+#[derive(Clone)]
+pub(super) struct Connection {
+    endpoint: Endpoint,
+    /// The limit of each request and each wait. `None`: `request_timeout_ms`, and no limit for waits.
+    timeout: Option<Duration>,
+    /// Number of calls that wait.
+    waits: Arc<AtomicUsize>,
+}
+
+/// A call that waits. It counts towards `MAX_WAITS`.
+pub(super) struct Wait {
+    /// For the requests of the call.
+    pub connection: Connection,
+    ends_at: Option<Instant>,
+}
+
+impl Connection {
+    pub fn member(node: &RaftNode) -> Connection {
+        Connection::new(Endpoint::Member(Client::new(node)))
+    }
+
+    pub fn remote(cluster: &Remote) -> Connection {
+        Connection::new(Endpoint::Remote(Client::remote(cluster)))
+    }
+
+    fn new(endpoint: Endpoint) -> Connection {
+        Connection { endpoint, timeout: None, waits: Arc::default() }
+    }
+
+    pub fn node(&self) -> Option<&RaftNode> {
+        match &self.endpoint {
+            Endpoint::Member(client) => Some(client.node()),
+            Endpoint::Remote(_) => None,
+        }
+    }
+
+    pub fn within(&self, timeout: Option<Duration>) -> Connection {
+        Connection { timeout, ..self.clone() }
+    }
+
+    /// Sends a command once.
+    pub fn send(&self, action: Action) -> PendingReply<Reply> {
+        with_client!(self, client => client.command(Command(action)))
+    }
+
+    /// Commits a command. Returns `None` if it names a session that has ended.
+    pub async fn try_command<T: DeserializeOwned>(
+        &self,
+        action: Action,
+    ) -> Result<Option<T>, Error> {
+        format::check_lengths(&action).map_err(Error::Limit)?;
+        let mut first_refused_at = None;
+        loop {
+            match self.send(action.clone()).await? {
+                Ok(reply) => return serde_json::from_value(reply).map(Some).map_err(invalid_reply),
+                Err((reason, _)) if reason == refusal::OLD_SESSION => return Ok(None),
+                Err((reason, text)) if reason != refusal::NO_TICKS => {
+                    return Err(Error::Limit(text));
+                }
+                Err(_)
+                    if first_refused_at.get_or_insert_with(Instant::now).elapsed()
+                        > FIRST_TICK_TIME =>
+                {
+                    return Err(Error::NoTicks);
+                }
+                Err(_) => self.pause().await?,
+            }
+        }
+    }
+
+    /// Commits a command that names no session.
+    pub async fn command<T: DeserializeOwned>(&self, action: Action) -> Result<T, Error> {
+        self.try_command(action).await?.ok_or_else(|| invalid_reply("it refuses a session"))
+    }
+
+    /// Sends a linearizable query. Returns `None` if it has no answer yet.
+    pub async fn try_ask<T: DeserializeOwned>(&self, query: &Query) -> Result<Option<T>, Error> {
+        let query = query.encode();
+        Ok(with_client!(self, client => client.ask::<Vec<T>>(&query)).await?.pop())
+    }
+
+    /// Sends a linearizable query that never waits.
+    pub async fn ask<T: DeserializeOwned>(&self, query: Query) -> Result<T, Error> {
+        self.try_ask(&query).await?.ok_or_else(|| invalid_reply("it is empty"))
+    }
+
+    /// Lets one node wait for an answer. Returns `None` after this time, also in an outage.
+    pub async fn watch<T: DeserializeOwned>(
+        &self,
+        query: &Query,
+        time: Duration,
+    ) -> Result<Option<T>, Error> {
+        let query = query.encode();
+        match with_client!(self.within(Some(time)), client => client.watch::<(T,)>(&query)).await {
+            Ok((answer,)) => Ok(Some(answer)),
+            Err(RequestError::Unavailable { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Waits for a moment before the next attempt.
+    pub async fn pause(&self) -> Result<(), Error> {
+        self.watch::<()>(&Query::Pause, PAUSE).await.map(drop)
+    }
+
+    pub fn start_wait(&self) -> Result<Wait, Error> {
+        let earlier_waits = self.waits.fetch_add(1, Ordering::Relaxed);
+        let wait = Wait {
+            connection: self.within(self.timeout.map(|timeout| timeout.max(MIN_REQUEST_TIME))),
+            ends_at: self.timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
+        };
+        match earlier_waits < MAX_WAITS {
+            true => Ok(wait),
+            false => {
+                Err(Error::Limit(format!("{MAX_WAITS} calls of this client are already waiting")))
+            }
+        }
+    }
+}
+
+impl Wait {
+    fn time_left(&self) -> Duration {
+        self.ends_at.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()))
+    }
+
+    /// Fails if the time of the call has passed.
+    pub fn check_time(&self) -> Result<(), Error> {
+        if self.time_left().is_zero() { Err(Error::TimedOut) } else { Ok(()) }
+    }
+
+    /// Waits for the answer to a query, for the end of the time, or for an outage.
+    pub async fn until<T: DeserializeOwned>(&self, query: &Query) -> Result<T, Error> {
+        loop {
+            let time = self.time_left().min(ROUND);
+            if !time.is_zero()
+                && let Some(answer) = self.connection.watch(query, time).await?
+            {
+                return Ok(answer);
+            }
+            match self.connection.try_ask(query).await? {
+                Some(answer) => return Ok(answer),
+                None => self.check_time()?,
+            }
+        }
+    }
+}
+
+impl Drop for Wait {
+    fn drop(&mut self) {
+        self.connection.waits.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn invalid_reply(reason: impl std::fmt::Display) -> Error {
+    Error::Value(format!("the reply is not one of the state machine `Shared`: {reason}"))
+}
+
+/// Returns the JSON of a value. Fails if JSON would change it.
+pub(super) fn encode_value<V: Serialize + DeserializeOwned>(value: &V) -> Result<String, Error> {
+    let json = value.encode().and_then(|json| Ok(String::from_utf8(json)?));
+    json.map_err(|error| Error::Value(error.to_string()))
+}
+
+/// `what` names the value in an error.
+pub(super) fn decode_value<V: DeserializeOwned>(
+    json: &str,
+    what: impl FnOnce() -> String,
+) -> Result<V, Error> {
+    serde_json::from_str(json)
+        .map_err(|error| Error::Value(format!("{} has another type: {error}", what())))
+}
+
+/// Rounds up, so that a period never ends early.
+pub(super) fn millis(period: Duration) -> u64 {
+    period.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
+}

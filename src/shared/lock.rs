@@ -1,0 +1,105 @@
+//! The public types `Lock` and `LockGuard`.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::claim::{Claim, Claimer};
+use super::error::Error;
+use super::format::{Query, Target};
+use super::operation::Operation;
+
+/// A lock with a fencing token. It also serves as an election: its owner is the leader.
+///
+/// The cluster takes the lock from an owner that is marked down, or whose lease ends. Such an owner
+/// may still be running. So pass the [`token`](LockGuard::token) with each write to another system,
+/// and let this system refuse tokens below the highest one that it has seen.
+#[derive(Clone)]
+pub struct Lock {
+    claimer: Claimer,
+    name: String,
+}
+
+/// The owner of a [`Lock`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Owner {
+    /// Its fencing token.
+    pub token: u64,
+    /// The name of its node, or `None` if it has a lease.
+    pub member: Option<String>,
+}
+
+impl Lock {
+    pub(super) fn new(claimer: Claimer, name: String) -> Lock {
+        Lock { claimer, name }
+    }
+
+    /// Waits for the lock. Waiters receive it in order, and also exclude other calls of the same
+    /// thread. A waiter whose node is marked down, or whose lease ends, starts again at the end.
+    pub fn acquire(&self) -> Operation<LockGuard> {
+        let Lock { claimer, name } = self.clone();
+        Operation::start(async move {
+            Ok(LockGuard(claimer.acquire(Target { is_lock: true, name }).await?.0))
+        })
+    }
+
+    /// Takes the lock if it is free.
+    pub fn try_acquire(&self) -> Operation<Option<LockGuard>> {
+        let mut lock = self.clone();
+        lock.claimer.connection = lock.claimer.connection.within(Some(Duration::ZERO));
+        let guard = lock.acquire();
+        Operation::start(async move {
+            match guard.await {
+                Err(Error::TimedOut) => Ok(None),
+                result => result.map(Some),
+            }
+        })
+    }
+
+    /// Returns the current owner.
+    pub fn owner(&self) -> Operation<Option<Owner>> {
+        let Lock { claimer, name: lock } = self.clone();
+        Operation::start(async move {
+            let owner: Option<_> = claimer.connection.ask(Query::Owner { lock }).await?;
+            Ok(owner.map(|(token, member)| Owner { token, member }))
+        })
+    }
+}
+
+/// The ownership of a [`Lock`]. Dropping it releases the lock, without blocking.
+#[must_use = "the lock is released when the guard is dropped"]
+pub struct LockGuard(Claim);
+
+impl LockGuard {
+    /// Returns the fencing token. It is greater than that of every earlier owner.
+    pub fn token(&self) -> u64 {
+        self.0.token
+    }
+
+    /// Waits until the lock is lost or released, or cannot be confirmed. Stop the work then, and
+    /// drop the guard.
+    ///
+    /// A member that lacks a quorum notices this within 1.5 s, when another one may already have the
+    /// lock. With a lease, the wait ends a quarter of the lease before the cluster can take the lock.
+    pub fn lost(&self) -> Operation<()> {
+        self.0.lost()
+    }
+
+    /// Releases the lock, and waits until this is committed. Fails with [`Error::Lost`] if the lock
+    /// was lost before.
+    pub fn release(self) -> Operation<()> {
+        Operation::start(self.0.release(false))
+    }
+}
+
+impl fmt::Debug for Lock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Lock").field(&self.name).finish()
+    }
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard").field("token", &self.token()).finish()
+    }
+}

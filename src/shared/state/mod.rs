@@ -1,0 +1,277 @@
+//! The state machine of the shared structures.
+//!
+//! A snapshot is the JSON of `Saved`. `maps` and `claims` own the structures, `timers` their periods,
+//! and `journal` what they have in common.
+
+mod claims;
+mod journal;
+mod maps;
+mod timers;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{BufWriter, Write};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, Restorable};
+use crate::{StateView, Topic, Watch};
+
+use self::claims::{Claims, SavedClaim, SavedJob};
+use self::journal::{Journal, cost};
+use self::maps::{Maps, SavedMap};
+use super::format::{self, Action, Command, Holder, Query, Reply, refusal};
+use super::format::{MAX_CLAIMS, MAX_STATE_BYTES};
+
+/// Maximum number of sessions. It is far more than a cluster has members.
+const MAX_SESSIONS: usize = 4096;
+/// Higher than the revision of any real state, so that no later one overflows.
+const MAX_REVISION: u64 = 1 << 62;
+
+/// The version, and then the revision, whether there was a tick, the sessions, the counters, the
+/// horizon of empty maps, the maps, and the claims and jobs.
+type Saved = (
+    u64,
+    (
+        u64,
+        bool,
+        BTreeMap<String, u64>,
+        BTreeMap<String, i64>,
+        u64,
+        Vec<SavedMap<String>>,
+        (Vec<SavedClaim<String>>, Vec<SavedJob<String>>),
+    ),
+);
+
+/// The state machine that contains all maps, counters, queues and locks of a cluster.
+///
+/// Pass it to [`Config::state_machine`](crate::Config::state_machine) on every node, alone or
+/// [`with`](Shared::with) your own state.
+#[derive(Clone, Default)]
+pub struct Shared {
+    journal: Journal,
+    has_ticks: bool,
+    /// The number of each member's session.
+    sessions: BTreeMap<String, u64>,
+    /// The counters that are not 0.
+    counters: BTreeMap<String, i64>,
+    maps: Maps,
+    claims: Claims,
+}
+
+fn refuse(reason: &str, text: impl Into<String>) -> (String, String) {
+    (reason.to_string(), text.into())
+}
+
+impl Shared {
+    /// Returns a state machine with the shared structures and your own state. Clients of both work
+    /// with its node. [`Combined`] describes the limits, and how to upgrade a cluster to it.
+    pub fn with<M: Replicated>(own: M) -> Combined<M, Shared> {
+        Combined::new(own)
+    }
+
+    fn execute(&mut self, action: Action) -> Reply {
+        format::check_lengths(&action).map_err(|text| refuse(refusal::LIMIT, text))?;
+        Ok(match action {
+            Action::Write { map, key, value, expected, ttl_ms } => {
+                let old = self.maps.get(&map, &key);
+                let is_expected = expected.is_none_or(|it| it == old.map_or(0, |old| old.0));
+                if !is_expected || old.is_none() && value.is_none() {
+                    return Ok(Value::Null);
+                }
+                let cost =
+                    |value: Option<&str>| value.map_or(0, |value| cost(&[&map, &key, value]));
+                self.check_room(cost(value.as_deref()).saturating_sub(cost(old.map(|old| old.1))))?;
+                ttl_ms.map_or(Ok(()), |_| self.check_ticks())?;
+                json!(self.maps.write((&map, &key), value.as_deref(), ttl_ms, &mut self.journal))
+            }
+            Action::Add { counter, amount } => json!(self.add(counter, amount)?),
+            Action::Push { queue, job } => {
+                self.check_room(cost(&[&queue, &job]))?;
+                json!(self.claims.push(queue, &job, &mut self.journal))
+            }
+            Action::Join { member } => {
+                if self.sessions.len() >= MAX_SESSIONS && !self.sessions.contains_key(&member) {
+                    return Err(refuse(refusal::LIMIT, "there are too many members"));
+                }
+                json!(self.sessions.entry(member).or_insert_with(|| self.journal.next_number()))
+            }
+            Action::Claim { id, target, holder } => {
+                self.check_claim(&holder)?;
+                self.claims.add(id, target, holder, &mut self.journal);
+                json!(self.claims.state(id))
+            }
+            Action::Renew { id } => json!(self.claims.renew(id)),
+            Action::Release { id, is_done } => {
+                json!(self.claims.release(id, is_done, &mut self.journal))
+            }
+        })
+    }
+
+    fn add(&mut self, name: String, amount: i64) -> Result<i64, (String, String)> {
+        let old = self.counters.get(&name).copied().unwrap_or(0);
+        let overflow = || refuse(refusal::LIMIT, format!("{old} + {amount} exceeds 64 bits"));
+        let sum = old.checked_add(amount).ok_or_else(overflow)?;
+        let cost = |value| if value == 0 { 0 } else { cost(&[&name]) };
+        self.check_room(cost(sum).saturating_sub(cost(old)))?;
+        self.journal.bytes = self.journal.bytes + cost(sum) - cost(old);
+        match sum {
+            0 => self.counters.remove(&name),
+            _ => self.counters.insert(name, sum),
+        };
+        Ok(sum)
+    }
+
+    fn check_room(&self, bytes: usize) -> Result<(), (String, String)> {
+        if bytes == 0 || self.journal.bytes + bytes <= MAX_STATE_BYTES {
+            return Ok(());
+        }
+        let text =
+            format!("the structures would exceed {MAX_STATE_BYTES} bytes; remove keys or jobs");
+        Err(refuse(refusal::LIMIT, text))
+    }
+
+    fn check_ticks(&self) -> Result<(), (String, String)> {
+        if self.has_ticks { Ok(()) } else { Err(refuse(refusal::NO_TICKS, "")) }
+    }
+
+    fn check_claim(&self, holder: &Holder) -> Result<(), (String, String)> {
+        if self.claims.len() >= MAX_CLAIMS {
+            let text = format!("the locks and queues already have {MAX_CLAIMS} owners and waiters");
+            return Err(refuse(refusal::LIMIT, text));
+        }
+        match holder {
+            Holder::Lease(_) => self.check_ticks(),
+            Holder::Member(name, session) if self.sessions.get(name) == Some(session) => Ok(()),
+            Holder::Member(..) => Err(refuse(refusal::OLD_SESSION, "")),
+        }
+    }
+
+    /// Answers a query. Unless the state `is_current`, the client may know a newer one.
+    fn read(&self, query: Query, is_current: bool) -> Watch {
+        let revision = self.journal.revision;
+        let is_behind = |known: u64| !is_current && known > revision;
+        let answer = match query {
+            Query::Get { map, key } => json!(self.maps.get(&map, &key)),
+            Query::Changes { map, key, after, base } => {
+                let changes = || self.maps.changes((&map, key.as_deref()), (after, base), revision);
+                match (!is_behind(after.max(base))).then(changes).flatten() {
+                    Some(page) => json!(page),
+                    None => return Watch::Wait(maps::topic(&map, key.as_deref())),
+                }
+            }
+            Query::Counter { name } => json!(self.counters.get(&name).unwrap_or(&0)),
+            Query::Length { queue } => json!(self.claims.queue_len(queue)),
+            Query::Owner { lock } => json!(self.claims.owner(lock)),
+            Query::Claim { id, ticket, token } => {
+                let state = self.claims.state(id);
+                let is_same = state.as_ref().is_some_and(|state| state.1 == token);
+                if is_same || is_behind(token.unwrap_or(ticket)) {
+                    return Watch::Wait(claims::topic(id));
+                }
+                json!(state)
+            }
+            Query::Pause => return Watch::Wait(Topic::new(())),
+        };
+        Watch::Answer(Value::Array(vec![answer]))
+    }
+
+    fn write_snapshot(&self, out: impl Write) -> serde_json::Result<()> {
+        let Shared { journal, has_ticks, sessions, counters, maps, claims } = self;
+        let state = (
+            journal.revision,
+            has_ticks,
+            sessions,
+            counters,
+            maps.horizon,
+            maps.save(),
+            claims.save(),
+        );
+        serde_json::to_writer(out, &(format::VERSION, state))
+    }
+}
+
+impl Extension for Shared {
+    const NAME: &'static str = format::NAME;
+}
+
+impl Replicated for Shared {
+    type Command = Command;
+    type Reply = Reply;
+
+    fn apply(&mut self, command: Command, _: &Entry) -> Result<Reply, Fatal> {
+        Ok(self.execute(command.0))
+    }
+
+    fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
+        Ok(match self.read(Query::decode(query)?, true) {
+            Watch::Answer(answer) => answer,
+            Watch::Wait(_) => json!([]),
+        })
+    }
+
+    fn on_watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        Ok(self.read(Query::decode(query)?, false))
+    }
+
+    fn take_changes(&mut self) -> Vec<Topic> {
+        std::mem::take(&mut self.journal.changes)
+    }
+
+    fn on_liveness_change(&mut self, member: &str, _: Liveness) {
+        if self.sessions.remove(member).is_some() {
+            self.claims.end_of_member(member, &mut self.journal);
+        }
+    }
+
+    fn on_tick(&mut self, time: Duration, _: u64) {
+        self.has_ticks = true;
+        let now_ms = time.as_millis() as u64;
+        self.maps.tick(now_ms, &mut self.journal);
+        self.claims.tick(now_ms, &mut self.journal);
+    }
+}
+
+impl Restorable for Shared {
+    fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        let mut snapshot = Vec::new();
+        self.write_snapshot(&mut snapshot)?;
+        Ok(snapshot)
+    }
+
+    /// The copy shares all keys, values and jobs.
+    fn state_view(&self) -> Result<StateView, BoxError> {
+        let copy = self.clone();
+        Ok(Box::new(move |out| {
+            let mut out = BufWriter::new(out);
+            copy.write_snapshot(&mut out)?;
+            Ok(out.flush()?)
+        }))
+    }
+
+    fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        let invalid = |error| format!("the snapshot is not one of {}: {error}", format::NAME);
+        let (version, serde_core::de::IgnoredAny) =
+            serde_json::from_slice(snapshot).map_err(invalid)?;
+        format::check_version(version)?;
+        let (_, state): Saved = serde_json::from_slice(snapshot).map_err(invalid)?;
+        let (revision, has_ticks, sessions, counters, horizon, maps, (claims, jobs)) = state;
+        let bytes = counters.keys().map(|name| cost(&[name])).sum();
+        let mut journal = Journal { revision, bytes, changes: Vec::new() };
+        let maps = Maps::load(horizon, maps, &mut journal);
+        let loaded = maps.zip(Claims::load(claims, jobs, &mut journal));
+        let (maps, claims) = loaded
+            .filter(|_| (1..MAX_REVISION).contains(&revision))
+            .ok_or("the snapshot of the shared structures contains impossible numbers")?;
+        *self = Shared { journal, has_ticks, sessions, counters, maps, claims };
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Shared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Journal { revision, bytes, .. } = self.journal;
+        write!(f, "Shared {{ revision: {revision}, bytes: {bytes}, .. }}")
+    }
+}
