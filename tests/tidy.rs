@@ -159,7 +159,7 @@ fn allowed_folders(folder: &str) -> Vec<String> {
 fn folders_use_only_what_they_declare() {
     let mut forbidden = Vec::new();
     for (module, used) in library_imports() {
-        let Some(folder) = module.first() else { continue };
+        let Some(folder) = module.first().filter(|it| *it != "shared") else { continue };
         let allowed = allowed_folders(folder);
         let others = used.iter().filter(|it| it[0] != *folder && !allowed.contains(&it[0]));
         forbidden.extend(others.map(|it| format!("{} uses {}", module.join("::"), it.join("::"))));
@@ -173,6 +173,15 @@ fn folders_use_only_what_they_declare() {
     assert!(circles.is_empty(), "these folders may use each other: {circles:?}");
 }
 
+/// The items at the root of the crate are public, and its other modules are private.
+#[test]
+fn the_shared_structures_use_only_the_public_api() {
+    let private = PRODUCT_FOLDERS.map(|folder| format!("crate::{folder}"));
+    let mut words = Vec::from_iter(private.iter().map(String::as_str));
+    words.extend(["super::super", "Internal"]);
+    assert_eq!(lines_with("src/shared", &words), [""; 0]);
+}
+
 /// `src` contains `lib.rs` and folders. A product folder contains its unit tests in `mod tests`, and
 /// all other code for tests in `testing.rs`.
 #[test]
@@ -180,8 +189,10 @@ fn product_files_contain_only_the_product_and_its_unit_tests() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for item in fs::read_dir(&source).expect("the folder exists") {
         let name = item.expect("a readable entry").file_name().to_string_lossy().into_owned();
-        let is_known =
-            PRODUCT_FOLDERS.iter().chain(&["bin", "lib.rs", "sim", "tests"]).any(|it| *it == name);
+        let is_known = PRODUCT_FOLDERS
+            .iter()
+            .chain(&["bin", "lib.rs", "shared", "sim", "tests"])
+            .any(|it| *it == name);
         assert!(is_known, "src/{name} belongs into one of the folders");
     }
     let mut found = Vec::new();

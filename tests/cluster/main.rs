@@ -23,6 +23,7 @@ mod released_data;
 mod remote;
 mod requests;
 mod sealed;
+mod shared;
 mod slow_machines;
 mod slow_shutdown;
 mod snapshots;

@@ -275,3 +275,216 @@ impl fmt::Debug for Shared {
         write!(f, "Shared {{ revision: {revision}, bytes: {bytes}, .. }}")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::shared::format::{ClaimState, MAX_VALUE_BYTES, Page, Target};
+
+    fn write(state: &mut Shared, key: &str, value: Option<String>, ttl_ms: Option<u64>) -> Reply {
+        state.execute(Action::Write {
+            map: "m".into(),
+            key: key.into(),
+            value,
+            expected: None,
+            ttl_ms,
+        })
+    }
+
+    fn claim(state: &mut Shared, number: u64, is_lock: bool, holder: Holder) -> Reply {
+        let target = Target { is_lock, name: "a".into() };
+        state.execute(Action::Claim { id: (0, number), target, holder })
+    }
+
+    fn token(state: &Shared, number: u64) -> Option<Option<u64>> {
+        state.claims.state((0, number)).map(|(_, token, _): ClaimState| token)
+    }
+
+    fn restored(state: &Shared) -> Shared {
+        let mut copy = Shared::default();
+        copy.load_snapshot(&state.save_snapshot().unwrap()).unwrap();
+        copy
+    }
+
+    fn tick(state: &mut Shared, ms: u64) {
+        Replicated::on_tick(state, Duration::from_millis(ms), 0);
+    }
+
+    /// Follows a map page by page.
+    #[derive(Default)]
+    struct Watcher {
+        copy: BTreeMap<String, String>,
+        position: (u64, u64),
+    }
+
+    impl Watcher {
+        /// Reads one page. Returns whether it has replaced the copy, and whether more follows.
+        fn read(&mut self, state: &Shared, key: Option<&str>) -> (bool, bool) {
+            let page = state.maps.changes(("m", key), self.position, state.journal.revision);
+            let Some((is_reset, after, base, has_more, items)): Option<Page> = page else {
+                return (false, false);
+            };
+            self.copy.retain(|_, _| !is_reset);
+            for (key, _, value) in items {
+                self.copy.remove(&key);
+                self.copy.extend(value.map(|value| (key, value)));
+            }
+            self.position = (after, base);
+            (is_reset, has_more)
+        }
+    }
+
+    #[test]
+    fn a_watcher_starts_over_when_its_removals_are_forgotten() {
+        let (mut state, mut watchers) = (Shared::default(), [(); 3].map(|()| Watcher::default()));
+        for key in ["stays", "goes"] {
+            write(&mut state, key, Some("1".into()), None).unwrap();
+        }
+        let mut read_all = |state: &Shared| {
+            let keys = [None, Some("stays"), Some("goes")].into_iter();
+            Vec::from_iter(
+                watchers
+                    .iter_mut()
+                    .zip(keys)
+                    .map(|(it, key)| (it.read(state, key).0, it.copy.len())),
+            )
+        };
+        assert_eq!(read_all(&state), [(true, 2), (true, 1), (true, 1)]);
+        write(&mut state, "goes", None, None).unwrap();
+        for key in 0..10_000 {
+            write(&mut state, &key.to_string(), Some("1".into()), None).unwrap();
+            write(&mut state, &key.to_string(), None, None).unwrap();
+        }
+        assert_eq!(read_all(&restored(&state)), [(true, 1), (false, 1), (true, 0)]);
+    }
+
+    #[test]
+    fn a_watcher_follows_writes_between_its_pages() {
+        let (mut state, mut watcher) = (Shared::default(), Watcher::default());
+        let long = || Some("1".repeat(MAX_VALUE_BYTES));
+        (0..10).for_each(|key| drop(write(&mut state, &key.to_string(), long(), None)));
+        assert_eq!((watcher.read(&state, None), watcher.copy.len()), ((true, true), 4));
+        for (key, value) in [("0", None), ("1", Some("2".to_string())), ("9", None)] {
+            write(&mut state, key, value, None).unwrap();
+        }
+        while watcher.read(&state, None) == (false, true) {}
+        assert!(watcher.copy.keys().eq(["1", "2", "3", "4", "5", "6", "7", "8"]));
+        assert_eq!(watcher.copy["1"], "2");
+    }
+
+    #[test]
+    fn a_node_that_is_behind_its_client_lets_a_watch_wait() {
+        let changes = Query::Changes { map: "m".into(), key: None, after: 9, base: 0 };
+        for query in [changes, Query::Claim { id: (0, 1), ticket: 9, token: None }] {
+            assert!(matches!(Shared::default().read(query.clone(), false), Watch::Wait(_)));
+            assert!(matches!(Shared::default().read(query, true), Watch::Answer(_)));
+        }
+    }
+
+    #[test]
+    fn periods_begin_with_the_next_tick() {
+        let mut state = Shared::default();
+        assert_eq!(claim(&mut state, 1, true, Holder::Lease(50)).unwrap_err().0, refusal::NO_TICKS);
+        tick(&mut state, 0);
+        write(&mut state, "key", Some("1".into()), Some(50)).unwrap();
+        claim(&mut state, 1, true, Holder::Lease(50)).unwrap();
+        let mut alive_at = |ms| {
+            tick(&mut state, ms);
+            let alive = (state.maps.get("m", "key").is_some(), token(&state, 1).is_some());
+            state.claims.renew((0, if ms == 1_050 { 1 } else { 0 }));
+            alive
+        };
+        let alive = [1_000, 1_050, 1_051, 1_101, 1_102].map(&mut alive_at);
+        assert_eq!(
+            alive,
+            [(true, true), (true, true), (false, true), (false, true), (false, false)]
+        );
+    }
+
+    #[test]
+    fn a_late_claim_of_a_failed_member_is_refused() {
+        let mut state = Shared::default();
+        let join = |state: &mut Shared, name: &str| {
+            let session = state.execute(Action::Join { member: name.into() }).unwrap();
+            Holder::Member(name.into(), session.as_u64().unwrap())
+        };
+        let (a, b) = (join(&mut state, "a"), join(&mut state, "b"));
+        for (number, holder) in [(1, &a), (2, &a), (3, &b)] {
+            claim(&mut state, number, true, holder.clone()).unwrap();
+        }
+        let first = token(&state, 1);
+        Replicated::on_liveness_change(&mut state, "a", Liveness::new(false, 9));
+        assert_eq!((token(&state, 1), token(&state, 2)), (None, None));
+        assert!(token(&state, 3) > first);
+        join(&mut state, "a");
+        assert_eq!(claim(&mut state, 4, true, a).unwrap_err().0, refusal::OLD_SESSION);
+    }
+
+    #[test]
+    fn a_full_state_can_still_shrink() {
+        let mut state = Shared::default();
+        tick(&mut state, 0);
+        write(&mut state, "key", Some("100".into()), None).unwrap();
+        let push = || Action::Push { queue: "a".into(), job: "1".into() };
+        state.execute(push()).unwrap();
+        state.journal.bytes = MAX_STATE_BYTES;
+        let add = Action::Add { counter: "c".into(), amount: 1 };
+        let longer = write(&mut state, "key", Some("1000".into()), None);
+        for reply in [longer, state.execute(push()), state.execute(add)] {
+            assert!(reply.unwrap_err().1.contains("268435456 bytes"));
+        }
+        write(&mut state, "key", Some("1".into()), None).unwrap();
+        claim(&mut state, 0, false, Holder::Lease(1)).unwrap();
+        state.execute(Action::Release { id: (0, 0), is_done: true }).unwrap();
+        state.execute(push()).unwrap();
+        let mut claims = (1..).map(|number| claim(&mut state, number, true, Holder::Lease(1)));
+        assert_eq!(claims.position(|reply| reply.is_err()), Some(MAX_CLAIMS));
+    }
+
+    fn step(state: &mut Shared, now_ms: u64, (kind, a, b): (u8, u64, u64)) -> Option<Reply> {
+        let (name, id) = ((a % 2).to_string(), (0, a));
+        let session = state.sessions.get(&name).copied().unwrap_or(0);
+        let action = match kind {
+            0 => {
+                tick(state, now_ms);
+                return None;
+            }
+            1 => {
+                Replicated::on_liveness_change(state, &name, Liveness::new(true, 1));
+                return None;
+            }
+            2 => Action::Join { member: name },
+            3 => Action::Add { counter: name, amount: b as i64 - 1 },
+            4 => Action::Push { queue: name, job: b.to_string() },
+            5 => Action::Renew { id },
+            6 => Action::Release { id, is_done: b > 1 },
+            7 | 8 => {
+                let holder =
+                    if b < 2 { Holder::Lease(9) } else { Holder::Member(name.clone(), session) };
+                Action::Claim { id, target: Target { is_lock: kind == 7, name }, holder }
+            }
+            _ => {
+                let (value, ttl_ms) = ((b > 0).then(|| b.to_string()), (b == 3).then_some(9));
+                Action::Write { map: name, key: a.to_string(), value, expected: None, ttl_ms }
+            }
+        };
+        Some(state.execute(action))
+    }
+
+    proptest! {
+        #[test]
+        fn a_restored_state_behaves_like_the_original(
+            steps in prop::collection::vec((0..11_u8, 0..6_u64, 0..4_u64), 0..80),
+        ) {
+            let (mut state, mut copy) = (Shared::default(), Shared::default());
+            for (now_ms, input) in (0..).zip(steps) {
+                copy = restored(&copy);
+                prop_assert_eq!(step(&mut state, now_ms, input), step(&mut copy, now_ms, input));
+                prop_assert_eq!(state.save_snapshot().unwrap(), copy.save_snapshot().unwrap());
+                prop_assert_eq!(state.journal.bytes, copy.journal.bytes);
+            }
+        }
+    }
+}
