@@ -1,0 +1,130 @@
+//! The map and the counter are linearizable for members and remote clients that are killed and
+//! suspended. The test passes each operation to a process, and so observes all events in one order.
+
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use kontiki::RequestError;
+use kontiki::shared::{Error, SharedClient};
+use kontiki::sim::SimRng;
+use serde_json::json;
+
+use crate::checker::{Answer, Operation};
+use crate::common::processes::{Node, TIMEOUT};
+use crate::history::{CallId, History, Object, Outcome};
+use crate::participants::{self, Fault, Participants};
+
+/// Number of answers that each running process must receive before and during each fault.
+const ANSWERS_PER_PHASE: usize = 12;
+
+fn perform(shared: &SharedClient, name: &str, operation: Operation) -> Result<Answer, Error> {
+    let (map, counter) = (shared.map::<u64>("m"), shared.counter(name));
+    Ok(match operation {
+        Operation::Get => Answer::Item(map.get(name).wait()?.map(|it| (it.version, it.value))),
+        Operation::Put { value } => Answer::Written(Some(map.put(name, &value).wait()?)),
+        Operation::CompareAndSet { expected, value } => {
+            Answer::Written(map.compare_and_set(name, expected, &value).wait()?)
+        }
+        Operation::Remove => Answer::Removed(map.remove(name).wait()?),
+        Operation::Add { amount } => Answer::Sum(counter.add(amount).wait()?),
+        Operation::GetSum => Answer::Sum(counter.get().wait()?),
+    })
+}
+
+#[test]
+#[ignore = "a process of another test"]
+fn client() {
+    let Some(shared) = participants::join() else { return };
+    let shared = shared.within(Duration::from_secs(1));
+    for line in io::stdin().lines() {
+        let (object, operation): (Object, _) = serde_json::from_str(&line.unwrap()).unwrap();
+        let outcome = match perform(&shared, &object.to_string(), operation) {
+            Ok(answer) => Outcome::Answered(answer),
+            Err(Error::Request(RequestError::Unknown | RequestError::NoReply { .. })) => {
+                Outcome::Unknown
+            }
+            Err(Error::Request(_)) => Outcome::Refused,
+            Err(error) => panic!("{operation:?} has failed: {error}"),
+        };
+        println!("outcome {}", json!(outcome));
+    }
+}
+
+struct Load {
+    history: History,
+    rng: SimRng,
+    /// The pending call of each process, and the number of its output lines before this call.
+    pending: Vec<Option<(CallId, usize)>>,
+}
+
+impl Load {
+    /// Keeps all processes except `victim` busy, until each has received enough answers.
+    fn run(&mut self, processes: &mut [Node], victim: Option<usize>) {
+        let running = Vec::from_iter((0..processes.len()).filter(|it| Some(*it) != victim));
+        let (mut answers, deadline) = (vec![0; processes.len()], Instant::now() + TIMEOUT);
+        while let Some(&slow) = running.iter().find(|it| answers[**it] < ANSWERS_PER_PHASE) {
+            assert!(
+                Instant::now() < deadline,
+                "too few answers; {}",
+                processes[slow].last_output()
+            );
+            thread::sleep(Duration::from_millis(1));
+            for &number in &running {
+                answers[number] += usize::from(self.collect(number, &processes[number]));
+                self.send(number, &mut processes[number]);
+            }
+        }
+    }
+
+    /// Records the outcome of the pending call if it has one. Returns whether this is an answer.
+    fn collect(&mut self, number: usize, process: &Node) -> bool {
+        let Some((call, from)) = self.pending[number] else { return false };
+        let Some(line) = process.find(from, |it| it.starts_with("outcome ")) else { return false };
+        let outcome = serde_json::from_str(&line["outcome ".len()..]).unwrap();
+        let is_answered = matches!(outcome, Outcome::Answered(_));
+        self.history.on_outcome(call, outcome);
+        self.pending[number] = None;
+        is_answered
+    }
+
+    /// Starts a call unless one is pending.
+    fn send(&mut self, number: usize, process: &mut Node) {
+        self.pending[number].get_or_insert_with(|| {
+            let (object, operation) = match self.rng.permille(400) {
+                true => self.history.choose_read(&mut self.rng),
+                false => self.history.choose_write(&mut self.rng),
+            };
+            let pending = (self.history.on_call(object, operation), process.line_count());
+            process.write_line(&json!([object, operation]).to_string());
+            pending
+        });
+    }
+}
+
+#[test]
+fn the_map_and_the_counter_are_linearizable_while_processes_fail() {
+    let mut participants = Participants::start("linearizable_processes::client");
+    let pending = vec![None; participants.processes.len()];
+    let mut load = Load { history: History::default(), rng: SimRng::new(1), pending };
+    for (fault, victim) in Participants::faults() {
+        load.run(&mut participants.processes, None);
+        participants.inject(fault, victim);
+        load.run(&mut participants.processes, Some(victim));
+        match fault {
+            // The process finds this call when it resumes with an old state.
+            Fault::Suspend => {
+                load.collect(victim, &participants.processes[victim]);
+                load.send(victim, &mut participants.processes[victim]);
+            }
+            Fault::Kill => {
+                let (call, _) = load.pending[victim].take().expect("a pending call");
+                load.history.on_outcome(call, Outcome::Unknown);
+            }
+        }
+        participants.recover(fault, victim);
+    }
+    load.run(&mut participants.processes, None);
+    drop(participants);
+    println!("{} answers, {} open writes", load.history.answers, load.history.open_writes());
+    load.history.check().unwrap_or_else(|error| panic!("{error}"));
+}
