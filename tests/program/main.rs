@@ -9,6 +9,7 @@ mod files;
 mod linearizability;
 mod procedures;
 mod setup;
+mod shared;
 
 use std::ffi::OsStr;
 use std::path::Path;

@@ -1,13 +1,17 @@
-//! The program `kontiki`, with which operators set up, watch, change and back up a cluster. It uses
-//! only the public API of the library.
+//! The program `kontiki`, with which operators set up, watch, change and back up a cluster, and use
+//! its locks and maps. It uses only the public API of the library.
 
 mod files;
+mod lock;
+mod maps;
 mod members;
 mod output;
+mod process;
 mod requests;
 mod setup;
 mod status;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -25,7 +29,13 @@ Exit codes:
   1  failure: nothing has changed
   2  invalid arguments
   3  the outcome is unknown: the request may still take effect
-  4  the check has found a problem";
+  4  the check has found a problem
+The command lock has its own exit codes.";
+
+const WATCH_LINES: &str = r#"Lines:
+  {"key":"a","value":1,"version":7}  the key was set
+  {"key":"a","removed":true}         the key was removed, or has expired
+  {"reset":true}                     forget all keys: the existing ones follow"#;
 
 /// Sets up, watches, changes and backs up a Kontiki cluster.
 #[derive(Parser)]
@@ -34,7 +44,8 @@ struct Arguments {
     /// The config file of the cluster
     #[arg(short, long, global = true, env = "KONTIKI_CONFIG", default_value = "cluster.json")]
     config: PathBuf,
-    /// Seconds to wait for the cluster [default: request_timeout_ms of the config, or 60 for wait]
+    /// Seconds to wait for the cluster [default: request_timeout_ms of the config, 60 for wait, no
+    /// limit for a taken lock]
     #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_seconds)]
     timeout: Option<Duration>,
     #[command(subcommand)]
@@ -95,6 +106,44 @@ enum Command {
     },
     /// Print the reply to an earlier command with this id
     Lookup { id: String },
+    /// Run a command while holding a lock, and end it if the lock is lost
+    #[command(after_help = lock::EXIT_CODES)]
+    Lock {
+        name: String,
+        /// The cluster takes the lock back after this time without contact
+        #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_lease)]
+        lease: Duration,
+        /// The program and its arguments. No shell interprets them
+        #[arg(last = true, required = true)]
+        command: Vec<OsString>,
+    },
+    /// Print a key of a map, or all keys, as lines of JSON. Exits with 4 if the key is missing
+    Get { map: String, key: Option<String> },
+    /// Set a key of a map, and print its version
+    Put {
+        map: String,
+        key: String,
+        /// The value as JSON, or - to read it from standard input
+        #[arg(allow_negative_numbers = true)]
+        json: String,
+        /// Remove the key after this time, unless it is written again. The voters need tick_ms
+        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+        ttl: Option<Duration>,
+        /// Exit with 4 unless the key has this version. 0 means that the key is missing
+        #[arg(long, value_name = "VERSION")]
+        if_version: Option<u64>,
+    },
+    /// Remove a key from a map. Exits with 4 if the key is missing
+    Delete { map: String, key: String },
+    /// Print a map or one of its keys, and then each change, as lines of JSON
+    #[command(after_help = WATCH_LINES)]
+    Watch {
+        map: String,
+        key: Option<String>,
+        /// Print only the changes after this version, if the cluster still knows them
+        #[arg(long, value_name = "VERSION", default_value_t = 0)]
+        since: u64,
+    },
     /// Compare the states of all members. Exits with 4 if they differ
     Compare,
     /// Save the state of the running cluster in a new directory
@@ -148,6 +197,11 @@ fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
     duration.ok_or("write a number of seconds, such as 2.5")
 }
 
+fn parse_lease(text: &str) -> Result<Duration, String> {
+    let lease = Some(parse_seconds(text)?).filter(|lease| *lease >= lock::MIN_LEASE);
+    lease.ok_or_else(|| format!("the minimum is {} seconds", lock::MIN_LEASE.as_secs_f64()))
+}
+
 fn main() -> ExitCode {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn")).init();
     match run(Arguments::parse()) {
@@ -159,6 +213,7 @@ fn main() -> ExitCode {
 fn run(Arguments { config: path, timeout, command }: Arguments) -> Outcome {
     let config = || Config::load(&path);
     let session = || config().and_then(|config| Session::open(config, timeout));
+    let open_map = |name: String| maps::open(&session()?, &name);
     match command {
         Command::Status { watch, json } => status::show(&session()?.remote, watch, json),
         Command::Add { name, address, learner } => {
@@ -173,6 +228,17 @@ fn run(Arguments { config: path, timeout, command }: Arguments) -> Outcome {
         Command::Commit { json, id } => session()?.commit(&json, id),
         Command::Query { json, local } => session()?.query(&json, local),
         Command::Lookup { id } => session()?.print_reply(Request::lookup(id)),
+        Command::Lock { name, lease, command } => {
+            // The timeout limits the wait for the lock, but not its renewals and its release.
+            let session = config().and_then(|config| Session::open(config, None));
+            lock::run(session, &name, lease, timeout, &command)
+        }
+        Command::Get { map, key } => maps::get(&open_map(map)?, key),
+        Command::Put { map, key, json, ttl, if_version } => {
+            maps::put(&open_map(map)?, &key, &json, ttl, if_version)
+        }
+        Command::Delete { map, key } => maps::delete(&open_map(map)?, &key),
+        Command::Watch { map, key, since } => maps::watch(&open_map(map)?, key.as_deref(), since),
         Command::Compare => session()?.compare(),
         Command::Backup { to } => files::backup(&session()?.remote, &to),
         Command::Restore { backup, name, without_state } => {

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
-use kontiki::{Error, RequestError};
+use kontiki::{Error, RequestError, shared};
 
 pub type Outcome = Result<(), Failure>;
 
@@ -13,17 +13,32 @@ pub enum Failure {
     NothingChanged(String),
     Unknown(String),
     ProblemFound(String),
+    /// An exit code of `kontiki lock` or of its command.
+    Exit(u8, Option<String>),
 }
 
 impl Failure {
     pub fn report(self) -> ExitCode {
-        let (code, text) = match self {
-            Failure::NothingChanged(text) => (1, text),
-            Failure::Unknown(text) => (3, text),
-            Failure::ProblemFound(text) => (4, text),
-        };
-        warn(text);
+        let (code, text) = self.into_parts();
+        text.into_iter().for_each(warn);
         ExitCode::from(code)
+    }
+
+    /// Replaces the exit code, unless the failure is an `Exit`.
+    pub fn or_code(self, code: u8) -> Failure {
+        match self {
+            Failure::Exit(..) => self,
+            _ => Failure::Exit(code, self.into_parts().1),
+        }
+    }
+
+    fn into_parts(self) -> (u8, Option<String>) {
+        match self {
+            Failure::NothingChanged(text) => (1, Some(text)),
+            Failure::Unknown(text) => (3, Some(text)),
+            Failure::ProblemFound(text) => (4, Some(text)),
+            Failure::Exit(code, text) => (code, text),
+        }
     }
 }
 
@@ -44,6 +59,15 @@ impl From<RequestError> for Failure {
         match error {
             RequestError::Unknown => Failure::Unknown(error.to_string()),
             RequestError::NoReply { .. } => Failure::ProblemFound(error.to_string()),
+            _ => Failure::NothingChanged(error.to_string()),
+        }
+    }
+}
+
+impl From<shared::Error> for Failure {
+    fn from(error: shared::Error) -> Failure {
+        match error {
+            shared::Error::Request(error) => error.into(),
             _ => Failure::NothingChanged(error.to_string()),
         }
     }

@@ -75,7 +75,7 @@ impl Session {
 }
 
 /// Parses an argument, or standard input for `-`.
-fn parse(json: &str) -> Result<Value, String> {
+pub fn parse(json: &str) -> Result<Value, String> {
     let parsed = match json {
         "-" => serde_json::from_reader(io::stdin().lock().take(MAX_INPUT_BYTES)),
         _ => serde_json::from_str(json),

@@ -1,0 +1,137 @@
+//! Reads, writes and watches the maps of `kontiki::shared`.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::thread;
+use std::time::Duration;
+
+use kontiki::RequestError;
+use kontiki::shared::{Changes, Error, Map, SharedClient, Versioned};
+use serde_json::{Value, json};
+
+use crate::output::{self, Failure, Outcome, print};
+use crate::requests::{Session, parse};
+
+/// Pause of `watch` after a request has failed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Fails unless the cluster has the shared structures. It only reads, because another state machine
+/// might apply a command that it does not know.
+pub fn check_state_machine(shared: &SharedClient) -> Outcome {
+    match shared.lock("kontiki").owner().wait() {
+        Ok(_) => Ok(()),
+        Err(
+            error @ (Error::Value(_)
+            | Error::Request(RequestError::Invalid { .. } | RequestError::NoReply { .. })),
+        ) => Err(format!(
+            "the cluster has no maps and locks: its nodes need the state machine \
+             kontiki::shared::Shared ({error})"
+        )
+        .into()),
+        Err(error) => Err(error.to_string().into()),
+    }
+}
+
+pub fn open(session: &Session, name: &str) -> Result<Map<Value>, Failure> {
+    let shared = SharedClient::remote(&session.remote);
+    check_state_machine(&shared)?;
+    Ok(shared.map(name))
+}
+
+fn item_line(key: &str, item: &Versioned<Value>) -> Value {
+    json!({"key": key, "value": item.value, "version": item.version})
+}
+
+fn missing(key: &str) -> Failure {
+    Failure::ProblemFound(format!("the key {key:?} does not exist"))
+}
+
+pub fn get(map: &Map<Value>, key: Option<String>) -> Outcome {
+    let items = match key {
+        None => map.changes_since(0).wait()?.changed,
+        Some(key) => {
+            let item = map.get(&key).wait()?.ok_or_else(|| missing(&key))?;
+            BTreeMap::from([(key, item)])
+        }
+    };
+    items.iter().try_for_each(|(key, item)| print(item_line(key, item)))
+}
+
+pub fn put(
+    map: &Map<Value>,
+    key: &str,
+    json: &str,
+    ttl: Option<Duration>,
+    if_version: Option<u64>,
+) -> Outcome {
+    let (map, value) = (ttl.map_or(map.clone(), |ttl| map.expiring(ttl)), parse(json)?);
+    let Some(expected) = if_version else { return print(map.put(key, &value).wait()?) };
+    match map.compare_and_set(key, Some(expected).filter(|it| *it > 0), &value).wait()? {
+        Some(version) => print(version),
+        None => Err(Failure::ProblemFound(match expected {
+            0 => format!("the key {key:?} already exists; nothing has changed"),
+            _ => format!("the key {key:?} does not have version {expected}; nothing has changed"),
+        })),
+    }
+}
+
+pub fn delete(map: &Map<Value>, key: &str) -> Outcome {
+    if map.remove(key).wait()? { Ok(()) } else { Err(missing(key)) }
+}
+
+/// Prints changes until standard output is closed. It continues after an outage.
+pub fn watch(map: &Map<Value>, key: Option<&str>, mut version: u64) -> Outcome {
+    #[cfg(unix)]
+    thread::spawn(exit_when_output_is_closed);
+    let mut is_in_outage = false;
+    loop {
+        let changes = match key {
+            Some(key) => map.key_changes_since(key, version),
+            None => map.changes_since(version),
+        };
+        match changes.wait() {
+            Ok(changes) => {
+                (version, is_in_outage) = (changes.version, false);
+                match output::try_write(change_lines(&changes).as_bytes()) {
+                    Ok(()) => {}
+                    Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
+                    Err(error) => return Err(format!("cannot print a change: {error}").into()),
+                }
+            }
+            Err(Error::Request(error))
+                if error.is_retryable() || error == RequestError::Unknown =>
+            {
+                if !std::mem::replace(&mut is_in_outage, true) {
+                    output::warn(format!("{error}; the watch continues when the cluster answers"));
+                }
+                thread::sleep(RETRY_INTERVAL);
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Removals come first, and then the values in the order of their versions. So a reader that
+/// continues with `--since` and the last version that it has read misses nothing.
+fn change_lines(changes: &Changes<Value>) -> String {
+    let reset = changes.is_complete.then(|| json!({"reset": true}));
+    let removed = changes.removed.iter().map(|key| json!({"key": key, "removed": true}));
+    let mut changed = Vec::from_iter(&changes.changed);
+    changed.sort_by_key(|(_, item)| item.version);
+    let changed = changed.into_iter().map(|(key, item)| item_line(key, item));
+    reset.into_iter().chain(removed).chain(changed).map(|line| output::clean(line) + "\n").collect()
+}
+
+/// Without this, `kontiki watch MAP | head -1` would run until the next change.
+#[cfg(unix)]
+fn exit_when_output_is_closed() {
+    use rustix::event::{PollFd, PollFlags, poll};
+
+    let output = std::io::stdout();
+    let mut polled = [PollFd::new(&output, PollFlags::empty())];
+    if rustix::io::retry_on_intr(|| poll(&mut polled, None)).is_ok()
+        && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
+    {
+        std::process::exit(0);
+    }
+}
