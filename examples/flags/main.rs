@@ -7,7 +7,7 @@
 //! curl -X DELETE localhost:8002/flags/dark-mode
 //! ```
 //!
-//! The nodes store the flags in `data/flags`. If the node fails, the program ends with an error, so
+//! The nodes store the flags in `data/flag-map`. If the node fails, the program ends with an error, so
 //! that a supervisor can restart it. After SIGTERM or Ctrl-C, it answers the pending requests, and
 //! then stops the node. `/livez` and `/readyz` are for the probes of Kubernetes or a load balancer.
 //!
@@ -18,39 +18,23 @@
 //! can connect, use a reverse proxy that limits both. Otherwise, a slow client delays the shutdown.
 //! There is no authentication either: even a web page could change the flags, by DNS rebinding.
 
-use std::{collections::BTreeMap, env, future::Future, time::Duration};
+use std::{env, future::Future, time::Duration};
 
 use axum::extract::{Path, State};
 use axum::{Json, Router, http::StatusCode, routing::get};
-use kontiki::{BoxError, Client, Config, Entry, Fatal, Health, RaftNode, Replicated, RequestError};
-use serde::{Deserialize, Serialize};
+use kontiki::shared::{Error, Map, Shared, SharedClient};
+use kontiki::{BoxError, Config, Health, RaftNode, RequestError};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::{net::TcpListener, task::spawn_blocking};
 
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Flags(BTreeMap<String, u8>);
+type Answer<T> = Result<T, (StatusCode, String)>;
 
-#[derive(Serialize, Deserialize)]
-pub(crate) enum Command {
-    Set(String, u8),
-    Remove(String),
-}
-
-impl Replicated for Flags {
-    type Command = Command;
-    type Reply = Option<u8>; // the previous value
-    fn apply(&mut self, command: Command, _: &Entry) -> Result<Option<u8>, Fatal> {
-        Ok(match command {
-            Command::Set(name, percent) => self.0.insert(name, percent),
-            Command::Remove(name) => self.0.remove(&name),
-        })
-    }
-}
-
-type Answer = Result<Json<Option<u8>>, (StatusCode, String)>;
-
-fn answer(result: Result<Option<u8>, RequestError>) -> Answer {
-    result.map(Json).map_err(|error| (status_code(&error), error.to_string()))
+fn answer<T>(result: Result<T, Error>) -> Answer<T> {
+    result.map_err(|error| match &error {
+        Error::Request(cause) => (status_code(cause), error.to_string()),
+        Error::Limit(_) => (StatusCode::BAD_REQUEST, error.to_string()),
+        _ => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+    })
 }
 
 pub(crate) fn status_code(error: &RequestError) -> StatusCode {
@@ -68,27 +52,27 @@ pub(crate) fn status_code(error: &RequestError) -> StatusCode {
     }
 }
 
-async fn read(State(flags): State<Client<Flags>>, Path(name): Path<String>) -> Answer {
-    answer(flags.query(move |flags| flags.0.get(&name).copied()).await)
+async fn read(State(flags): State<Map<u8>>, Path(name): Path<String>) -> Answer<Json<Option<u8>>> {
+    Ok(Json(answer(flags.get(&name).await)?.map(|flag| flag.value)))
 }
 
 async fn set(
-    State(flags): State<Client<Flags>>,
+    State(flags): State<Map<u8>>,
     Path(name): Path<String>,
     Json(percent): Json<u8>,
-) -> Answer {
+) -> Answer<StatusCode> {
     if percent > 100 {
         return Err((StatusCode::UNPROCESSABLE_ENTITY, "the percentage must be 0 to 100".into()));
     }
-    answer(flags.command(Command::Set(name, percent)).await)
+    answer(flags.put(&name, &percent).await).map(|_| StatusCode::NO_CONTENT)
 }
 
-async fn remove(State(flags): State<Client<Flags>>, Path(name): Path<String>) -> Answer {
-    answer(flags.command(Command::Remove(name)).await)
+async fn remove(State(flags): State<Map<u8>>, Path(name): Path<String>) -> Answer<StatusCode> {
+    answer(flags.remove(&name).await).map(|_| StatusCode::NO_CONTENT)
 }
 
-async fn probe(flags: Client<Flags>, is_ok: fn(&Health) -> bool) -> (StatusCode, String) {
-    let health = flags.node().check_committed_entry().health();
+async fn probe(node: RaftNode, is_ok: fn(&Health) -> bool) -> (StatusCode, String) {
+    let health = node.check_committed_entry().health();
     let status = if is_ok(&health) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, health.to_string())
 }
@@ -101,9 +85,10 @@ pub(crate) async fn serve(
 ) -> Result<(), BoxError> {
     let routes = Router::new()
         .route("/flags/{name}", get(read).put(set).delete(remove))
-        .route("/livez", get(|State(flags)| probe(flags, Health::is_alive)))
-        .route("/readyz", get(|State(flags)| probe(flags, Health::is_ready)))
-        .with_state(Client::new(node));
+        .with_state(SharedClient::new(node).map("flags"))
+        .route("/livez", get(|State(node)| probe(node, Health::is_alive)))
+        .route("/readyz", get(|State(node)| probe(node, Health::is_ready)))
+        .with_state(node.clone());
     let server = axum::serve(listener, routes).with_graceful_shutdown(shutdown);
     tokio::select! {
         result = async { server.await } => Ok(result?),
@@ -148,8 +133,8 @@ async fn main() -> Result<(), BoxError> {
 }
 
 fn start_node(name: &str) -> Result<RaftNode, BoxError> {
-    let config = Config::load("cluster.json")?.data_dir("data/flags")?;
-    let node = RaftNode::new(config.state_machine(|_| Flags::default()), name)?;
+    let config = Config::load("cluster.json")?.data_dir("data/flag-map")?;
+    let node = RaftNode::new(config.state_machine(|_| Shared::default()), name)?;
     node.start()?;
     Ok(node)
 }

@@ -1,21 +1,19 @@
-//! Tests the example programs `health`, `structures` and `scheduler` with three nodes, some of
-//! which are stopped.
+//! Tests the example programs `health` and `scheduler` with three nodes, some of which are stopped.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use kontiki::{Client, Config, Entry, Liveness, RaftNode, Replicated, Request, RequestError};
-use serde_json::{Value, json};
+use kontiki::shared::Shared;
+use kontiki::{Client, Config, Entry, Liveness, RaftNode, Replicated, Request};
+use serde_json::Value;
 
 use crate::failure_detector::{JobCommand, Jobs};
-use crate::scheduler::{Schedule, run_jobs};
-use crate::structures::{Command, Leadership, Shared, campaign};
+use crate::scheduler::{is_due, run_jobs};
 
 #[path = "../failure_detector.rs"]
 #[allow(dead_code)] // `main`
@@ -26,9 +24,6 @@ mod health;
 #[path = "../scheduler.rs"]
 #[allow(dead_code)] // `main`
 mod scheduler;
-#[path = "../structures.rs"]
-#[allow(dead_code)] // `main`
-mod structures;
 
 fn clients<M: Replicated + Default>() -> [Client<M>; 3] {
     let names = ["a", "b", "c"];
@@ -53,13 +48,6 @@ fn until_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-fn lock(client: &Client<Shared>) -> Option<u64> {
-    let status = client.node().check_committed_entry();
-    let (name, owner) = ("lock".to_string(), status.node);
-    let command = Command::Lock { name, owner, up_since: status.fencing_token? };
-    client.command(command).wait().expect("committed").as_u64()
-}
-
 /// Makes a node refuse all requests with `Busy` for half a second.
 fn overload<M: Replicated>(client: &Client<M>) {
     let (release, released) = mpsc::channel::<()>();
@@ -74,199 +62,23 @@ fn overload<M: Replicated>(client: &Client<M>) {
 }
 
 #[test]
-fn structures_are_shared_by_all_nodes() {
-    let [a, b, c] = clients::<Shared>();
-    let send = |client: &Client<Shared>, command| client.command(command).wait().expect("a reply");
-    let set = |expected: Value, new: Value| {
-        let key = "color".to_string();
-        Command::CompareAndSet { key, expected, new }
-    };
-    assert_eq!(send(&a, set(json!(null), json!("red"))), true);
-    assert_eq!(send(&b, set(json!(null), json!("blue"))), false);
-    assert_eq!(send(&b, set(json!("red"), json!("blue"))), true);
-    let color = c.query(|shared| shared.map.get("color").cloned()).wait().expect("an answer");
-    assert_eq!(color, Some(json!("blue")));
-
-    for (sum, client) in (1..).zip([&a, &b, &c]) {
-        assert_eq!(send(client, Command::Add("visits".to_string(), 1)), sum);
-        assert_eq!(send(client, Command::Push("jobs".to_string(), json!(sum))), sum);
-    }
-}
-
-/// An item is nested more deeply in the state than in its command.
-#[test]
-fn deeply_nested_values_do_not_prevent_snapshots() {
-    let [a, _b, _c] = clients::<Shared>();
-    for depth in [100, 101, 124, 125, 126] {
-        let value = (0..depth).fold(Value::Null, |inner, _| json!([inner]));
-        let (key, expected, new) = (depth.to_string(), Value::Null, value.clone());
-        let _ = a.command(Command::CompareAndSet { key, expected, new }).wait();
-        let _ = a.command(Command::Push("jobs".to_string(), value)).wait();
-    }
-    let snapshot = a.query(kontiki::StateMachine::snapshot).wait().expect("an answer");
-    snapshot.expect("a snapshot that can be restored");
-    let length = a.command(Command::Push("jobs".to_string(), json!(1))).wait();
-    assert_eq!(length, Ok(json!(2)), "only the first nested item is accepted");
-}
-
-/// Takes an item for this node, and returns it with its token.
-fn take(client: &Client<Shared>) -> Option<(Value, u64)> {
-    let status = client.node().check_committed_entry();
-    let (queue, worker) = ("jobs".to_string(), status.node);
-    let command = Command::Take { queue, worker, up_since: status.fencing_token? };
-    let taken = client.command(command).wait().expect("committed");
-    Some((taken["item"].clone(), taken["token"].as_u64()?))
-}
-
-#[test]
-fn items_of_failed_workers_return_to_the_queue() {
-    let [a, b, _c] = clients::<Shared>();
-    let send = |command| b.command(command).wait().expect("committed");
-    for item in 1..=2 {
-        send(Command::Push("jobs".to_string(), json!(item)));
-    }
-    let (item, first) = until_some("an item", || take(&a));
-    assert_eq!(item, 1);
-    assert_eq!(take(&a), Some((item, first)), "a repeated command lost an item");
-    until_some("the second node to be up", || b.node().check_committed_entry().fencing_token);
-    let (item, second) = take(&b).expect("an item");
-    assert_eq!((item, send(Command::Done(second))), (json!(2), json!(true)));
-    assert_eq!(take(&b), None, "the queue is empty");
-    a.node().stop();
-    let (item, second) = until_some("the item of the failed worker", || take(&b));
-    assert_eq!((item, send(Command::Done(first))), (json!(1), json!(false)));
-    assert_eq!(send(Command::Done(second)), true);
-}
-
-/// After the owner of a lock has failed, another node can take the lock. The token of the former
-/// owner is invalid then.
-#[test]
-fn locks_expire_with_their_owner() {
-    let [a, b, _c] = clients::<Shared>();
-    let first = until_some("a lock of the first node", || lock(&a));
-    assert_eq!(lock(&a), Some(first), "the owner receives the same token again");
-    until_some("the second node to be up", || b.node().check_committed_entry().fencing_token);
-    assert_eq!(lock(&b), None);
-    a.node().stop();
-    let second = until_some("the lock of the failed node", || lock(&b));
-    assert!(second > first);
-    let unlock =
-        |token| b.command(Command::Unlock("lock".to_string(), token)).wait().expect("committed");
-    assert_eq!(unlock(first), false);
-    assert_eq!(unlock(second), true);
-}
-
-#[test]
-fn elections_have_one_winner_at_a_time() {
-    let clients = clients::<Shared>();
-    let wins = Arc::new(Mutex::new(Vec::new()));
-    let threads = clients.clone().map(|client| {
-        let (wins, name) = (Arc::clone(&wins), client.node().check_committed_entry().node);
-        thread::spawn(move || {
-            campaign(&client, "leader", |leadership| {
-                wins.lock().expect("no panic").push((name.clone(), leadership.token));
-                lead(leadership);
-            })
-        })
-    });
-    let winner = |number: usize| {
-        until_some("a winner", || wins.lock().expect("no panic").get(number).cloned())
-    };
-    let (first, token) = winner(0);
-    let node = |name: &str| {
-        let mut nodes = clients.iter().map(Client::node);
-        nodes.find(|node| node.check_committed_entry().node == name).expect("a node")
-    };
-    node(&first).stop();
-    let (second, next_token) = winner(1);
-    assert!(second != first && next_token > token);
-    clients.iter().for_each(|client| client.node().stop());
-    for thread in threads {
-        assert_eq!(thread.join().expect("no panic"), Err(RequestError::Stopped));
-    }
-}
-
-/// Returns when this node no longer leads.
-fn lead(leadership: &Leadership) {
-    while leadership.is_valid() {
-        thread::sleep(Duration::from_millis(5));
-    }
-}
-
-/// Starts a thread that sends each token with which this node wins an election.
-fn campaign_alone(client: &Client<Shared>) -> mpsc::Receiver<u64> {
-    let (client, (wins, winners)) = (client.clone(), mpsc::channel());
-    thread::spawn(move || {
-        campaign(&client, "leader", |leadership| {
-            _ = wins.send(leadership.token);
-            lead(leadership);
-        })
-    });
-    winners
-}
-
-#[test]
-fn leaders_stop_when_they_lose_the_lock() {
-    let [a, b, _c] = clients::<Shared>();
-    let winners = campaign_alone(&a);
-    let first = until_some("a winner", || winners.try_recv().ok());
-    let unlock = Command::Unlock("leader".to_string(), first);
-    assert_eq!(b.command(unlock).wait().expect("committed"), true);
-    until_some("another election", || winners.try_recv().ok());
-}
-
-#[test]
-fn leaders_release_the_lock_when_they_return_or_panic() {
-    let [a, b, _c] = clients::<Shared>();
-    let first = Cell::new(None);
-    let result = catch_unwind(AssertUnwindSafe(|| {
-        campaign(&a, "leader", |leadership| {
-            assert!(first.get().is_none(), "expected panic of the second leadership");
-            first.set(Some(leadership.token));
-        })
-    }));
-    result.expect_err("the second leadership panics");
-    let winners = campaign_alone(&b);
-    assert!(
-        until_some("another leader", || winners.try_recv().ok())
-            > first.get().expect("a first leadership")
-    );
-}
-
-#[test]
-fn overloaded_nodes_continue_to_campaign() {
-    let [a, _b, _c] = clients::<Shared>();
-    overload(&a);
-    let winners = campaign_alone(&a);
-    until_some("a winner", || winners.try_recv().ok());
-}
-
-/// After a restart, the state of a node still contains the lock of the earlier run.
-#[test]
-fn restarted_nodes_lead_only_after_a_new_election() {
-    let [a, _b, _c] = clients::<Shared>();
-    let winners = campaign_alone(&a);
-    let first = until_some("a winner", || winners.try_recv().ok());
-    a.node().stop();
-    a.node().start().expect("the node starts again");
-    let winners = campaign_alone(&a);
-    let second = until_some("a new winner", || winners.try_recv().ok());
-    assert!(second > first, "the node led with the token {second} of its earlier run");
-}
-
-#[test]
 fn overloaded_nodes_do_not_skip_jobs() {
-    let [a, _b, _c] = clients::<Schedule>();
+    let [a, _b, _c] = clients::<Shared>();
     let (runs, done) = mpsc::channel();
     let client = a.clone();
     thread::spawn(move || {
         let day = 24 * 60 * 60;
-        run_jobs(&client, &[("overload", day), ("report", day)], SystemTime::now, |job, _| {
-            if job == "overload" {
-                overload(&client);
-            }
-            _ = runs.send(job.to_string());
-        });
+        run_jobs(
+            client.node(),
+            &[("overload", day), ("report", day)],
+            SystemTime::now,
+            |job, _| {
+                if job == "overload" {
+                    overload(&client);
+                }
+                _ = runs.send(job.to_string());
+            },
+        );
     });
     until_some("the report", || done.try_recv().ok().filter(|job| job == "report"));
 }
@@ -276,16 +88,21 @@ fn overloaded_nodes_do_not_skip_jobs() {
 fn jobs_run_once_per_period_after_a_long_job() {
     const SECONDS: u64 = 2;
     let period = || SystemTime::UNIX_EPOCH.elapsed().expect("a valid clock").as_secs() / SECONDS;
-    let [a, _b, _c] = clients::<Schedule>();
+    let [a, _b, _c] = clients::<Shared>();
     let (runs, done) = mpsc::channel();
     thread::spawn(move || {
-        run_jobs(&a, &[("long", 24 * 60 * 60), ("short", SECONDS)], SystemTime::now, |job, _| {
-            let started = period();
-            match job {
-                "long" => until_some("the next period", || (period() > started).then_some(())),
-                _ => _ = runs.send(started),
-            }
-        });
+        run_jobs(
+            a.node(),
+            &[("long", 24 * 60 * 60), ("short", SECONDS)],
+            SystemTime::now,
+            |job, _| {
+                let started = period();
+                match job {
+                    "long" => until_some("the next period", || (period() > started).then_some(())),
+                    _ => _ = runs.send(started),
+                }
+            },
+        );
     });
     let first = until_some("a run", || done.try_recv().ok());
     let second = until_some("another run", || done.try_recv().ok());
@@ -295,12 +112,12 @@ fn jobs_run_once_per_period_after_a_long_job() {
 /// A small correction of the clock can return to the previous period for a moment.
 #[test]
 fn jobs_run_once_per_period_if_the_clock_is_set_back() {
-    let [a, _b, _c] = clients::<Schedule>();
+    let [a, _b, _c] = clients::<Shared>();
     // Each pass ends with the job "step", whose shorter period makes it run at each of these times.
     let (times, step) = ([990, 1000, 995, 1005], Cell::new(0));
     let now = || SystemTime::UNIX_EPOCH + Duration::from_secs(times[step.get()]);
     let periods = Mutex::new(Vec::new());
-    run_jobs(&a, &[("report", 10), ("step", 1)], now, |job, _| match job {
+    run_jobs(a.node(), &[("report", 10), ("step", 1)], now, |job, _| match job {
         "report" => periods.lock().expect("no panic").push(times[step.get()] / 10),
         _ if step.get() + 1 < times.len() => step.set(step.get() + 1),
         _ => a.node().stop(),
@@ -327,32 +144,20 @@ fn a_job_that_is_added_again_runs_once() {
 /// A run was recorded in a later period, because the clock of a node was wrong.
 #[test]
 fn a_wrong_clock_does_not_block_jobs() {
-    let mut schedule = Schedule::default();
-    schedule.on_liveness_change("a", Liveness::new(true, 1));
-    let mut apply = |command| {
-        let entry = Entry::new(2, 1, &()).expect("a valid entry");
-        schedule.apply(command, &entry).expect("the node continues")
-    };
-    let take_over = scheduler::Command::TakeOver { node: "a".to_string(), up_since: 1 };
-    let token = apply(take_over).expect("the node is up");
-    let mut is_run = |period| {
-        let job = "report".to_string();
-        apply(scheduler::Command::Run { job, period, token }).is_some()
-    };
-    assert!(is_run(7200) && is_run(100), "the correct period is refused");
-    assert!(!is_run(100), "the job runs twice in a period");
-    assert!(!is_run(99), "the job runs again because a clock is slightly slow");
-    assert!(is_run(101), "the next period is refused");
+    assert!(is_due(Some(7200), 100), "the correct period is refused");
+    assert!(!is_due(Some(100), 100), "the job runs twice in a period");
+    assert!(!is_due(Some(100), 99), "the job runs again because a clock is slightly slow");
+    assert!(is_due(Some(100), 101), "the next period is refused");
 }
 
 #[test]
 fn scheduler_commits_nothing_between_runs() {
-    let clients = clients::<Schedule>();
+    let clients = clients::<Shared>();
     let (runs, done) = mpsc::channel();
     for client in clients.clone() {
         let runs = runs.clone();
         thread::spawn(move || {
-            run_jobs(&client, &[("tick", 1)], SystemTime::now, |_, _| {
+            run_jobs(client.node(), &[("tick", 1)], SystemTime::now, |_, _| {
                 _ = runs.send(client.node().check_committed_entry().commit_index);
             });
         });
@@ -366,12 +171,12 @@ fn scheduler_commits_nothing_between_runs() {
 
 #[test]
 fn jobs_run_on_one_node_at_a_time() {
-    let clients = clients::<Schedule>();
+    let clients = clients::<Shared>();
     let runs = Arc::new(Mutex::new(Vec::new()));
     let threads = clients.clone().map(|client| {
         let (runs, name) = (Arc::clone(&runs), client.node().check_committed_entry().node);
         thread::spawn(move || {
-            run_jobs(&client, &[("tick", 1)], SystemTime::now, |job, token| {
+            run_jobs(client.node(), &[("tick", 1)], SystemTime::now, |job, token| {
                 runs.lock().expect("no panic").push((token, name.clone(), job.to_string()));
             });
         })

@@ -8,13 +8,13 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use kontiki::shared::Shared;
 use kontiki::{Client, Config, Entry, Fatal, RaftNode, Replicated, RequestError};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use crate::flags::Flags;
 use crate::temp_dir::TempDir;
 
 #[path = "../main.rs"]
@@ -41,7 +41,7 @@ fn send(address: SocketAddr, request: &str, body: &str) -> (u16, String) {
 fn every_node_reads_and_changes_flags() {
     let names = ["a", "b", "c"];
     let config = Config::local(names).expect("free ports");
-    let config = config.state_machine(|_| Flags::default());
+    let config = config.state_machine(|_| Shared::default());
     let nodes = names.map(|name| RaftNode::new(&config, name).expect("a new node"));
     let runtime = Runtime::new().expect("a runtime");
     let addresses = nodes.each_ref().map(|node| {
@@ -53,17 +53,19 @@ fn every_node_reads_and_changes_flags() {
         address
     });
     let ok = |body: &str| (200, body.to_string());
-    assert_eq!(send(addresses[0], "PUT /flags/dark", "20"), ok("null"));
-    assert_eq!(send(addresses[1], "PUT /flags/dark", "30"), ok("20"));
+    let done = (204, String::new());
+    assert_eq!(send(addresses[0], "PUT /flags/dark", "20"), done);
+    assert_eq!(send(addresses[1], "PUT /flags/dark", "30"), done);
     for address in addresses {
         assert_eq!(send(address, "GET /flags/dark", ""), ok("30"));
         assert_eq!(send(address, "GET /flags/light", ""), ok("null"));
     }
-    assert_eq!(send(addresses[2], "DELETE /flags/dark", ""), ok("30"));
+    assert_eq!(send(addresses[2], "DELETE /flags/dark", ""), done);
     assert_eq!(send(addresses[0], "GET /flags/dark", ""), ok("null"));
     assert_eq!(send(addresses[0], "PUT /flags/dark", "\"all\"").0, 422);
     assert_eq!(send(addresses[0], "PUT /flags/dark", "101").0, 422);
-    assert_eq!(send(addresses[0], "PUT /flags/dark", "100"), ok("null"));
+    assert_eq!(send(addresses[0], "PUT /flags/dark", "100"), done);
+    assert_eq!(send(addresses[0], &format!("PUT /flags/{}", "x".repeat(2000)), "1").0, 400);
     assert_eq!(send(addresses[0], "GET /readyz", ""), ok("ready"));
     nodes.iter().for_each(RaftNode::stop);
     assert_eq!(send(addresses[0], "GET /flags/dark", "").0, 503);
@@ -106,9 +108,10 @@ fn flags_survive_a_restart_of_all_nodes() {
     let port = port.expect("a free port").port();
     let config = format!(r#"{{"nodes": {{"node0": {{"ip": "127.0.0.1", "port": {port}}}}}}}"#);
     fs::write(folder.path().join("cluster.json"), config).expect("a new file");
-    for (request, answer) in [("PUT /flags/dark", "null"), ("GET /flags/dark", "20")] {
+    for (request, status, answer) in [("PUT /flags/dark", 204, ""), ("GET /flags/dark", 200, "20")]
+    {
         let (mut process, address) = run_program(folder.path());
-        assert_eq!(send(address, request, "20"), (200, answer.to_string()), "{request}");
+        assert_eq!(send(address, request, "20"), (status, answer.to_string()), "{request}");
         let id = process.0.id().to_string();
         Command::new("kill").args(["-TERM", &id]).status().expect("kill is installed");
         assert!(process.0.wait().expect("a child process").success(), "no clean shutdown");
