@@ -11,6 +11,7 @@
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::Instant;
 
 use bytes::Bytes;
 use oneshot::Receiver;
@@ -55,6 +56,43 @@ struct StatusResponse {
     #[prost(uint64, tag = "7")]
     applied_index: u64,
 }
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct LeaseGrantRequest {
+    /// In seconds.
+    #[prost(int64, tag = "1")]
+    ttl: i64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct LeaseGrantResponse {
+    #[prost(int64, tag = "2")]
+    id: i64,
+}
+
+/// The numbers of the messages for locks are from `v3lock.proto`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct LockRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    name: Bytes,
+    #[prost(int64, tag = "2")]
+    lease: i64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct LockResponse {
+    #[prost(bytes = "bytes", tag = "2")]
+    key: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct UnlockRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct UnlockResponse {}
 
 pub struct Servers {
     commands: Vec<Command>,
@@ -166,6 +204,35 @@ impl Drop for Servers {
             let _ = process.wait();
         }
     }
+}
+
+/// For each input line `locks SECONDS`, takes and releases a free lock at the leader for this time,
+/// and prints the pairs per second. All locks use one lease, which needs no renewal.
+pub fn serve_locks(folder: &Path) -> Outcome<()> {
+    let servers = Servers::begin(3, true, Some(folder))?;
+    let leader = || servers.channels[servers.leader()].clone();
+    let request = LeaseGrantRequest { ttl: 24 * 60 * 60 };
+    let grant = call(leader(), "/etcdserverpb.Lease/LeaseGrant", request);
+    let LeaseGrantResponse { id: lease } = servers.runtime.block_on(grant)?;
+    for line in std::io::stdin().lines() {
+        let seconds = line?.strip_prefix("locks ").ok_or("expected: locks SECONDS")?.parse()?;
+        // A task avoids a change of threads for each request.
+        let task = servers.runtime.spawn(lock_rate(leader(), lease, seconds));
+        println!("{}", servers.runtime.block_on(task)??);
+    }
+    Ok(())
+}
+
+async fn lock_rate(channel: Channel, lease: i64, seconds: f64) -> Result<f64, Status> {
+    let (start, mut count) = (Instant::now(), 0);
+    while start.elapsed().as_secs_f64() < seconds {
+        let request = LockRequest { name: Bytes::from_static(b"free"), lease };
+        let LockResponse { key } = call(channel.clone(), "/v3lockpb.Lock/Lock", request).await?;
+        let UnlockResponse {} =
+            call(channel.clone(), "/v3lockpb.Lock/Unlock", UnlockRequest { key }).await?;
+        count += 1;
+    }
+    Ok(f64::from(count) / start.elapsed().as_secs_f64())
 }
 
 async fn call<Q, R>(channel: Channel, method: &'static str, request: Q) -> Result<R, Status>

@@ -8,7 +8,8 @@
 //!
 //! `peers hosts NAME PREFIX` is used by the benchmark `network`. Each node then communicates from a
 //! network namespace of its own. `peers hosts openraft/production PREFIX DIR` runs a key-value
-//! store with its files in `DIR`, for `--production`.
+//! store with its files in `DIR`, for `--production`. `peers locks DIR` is used by the benchmark
+//! `locks`, and runs etcd with its files in `DIR`.
 //!
 //! | name | library | between the nodes |
 //! |---|---|---|
@@ -68,6 +69,11 @@ fn run() -> cluster::Outcome<()> {
                     .into())
             }
         };
+    }
+    if let [command, folder] = &args[..]
+        && command == "locks"
+    {
+        return etcd::serve_locks(Path::new(folder));
     }
     let options =
         Options::parse(lexopt::Parser::from_env())?.ok_or("--test and --peer are required")?;

@@ -1,0 +1,233 @@
+//! Measures the locks and watches of `kontiki::shared`: `cargo bench --bench locks`.
+//!
+//! ```text
+//!   --peers FILE    program of `benches/peers`: compares with three servers of etcd, which must be
+//!                   installed
+//!   --rounds N      number of rounds (default: 5)
+//!   --secs S        duration of each measurement in seconds (default: 3)
+//!   --durable DIR   folder for the logs (default: the target folder)
+//! ```
+//!
+//! Three nodes run in processes of their own, on loopback, with their logs on disk. They have the
+//! default settings and `"tick_ms": 100`. The cases take turns, and the tables contain the medians of
+//! the rounds. A ratio is the median of the ratios in each round.
+
+mod member;
+#[path = "../speed/temp_dir.rs"]
+mod temp_dir;
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use kontiki::shared::SharedClient;
+use kontiki::{BoxError, Config, Remote, Request};
+use lexopt::prelude::*;
+use serde_json::{Map, json};
+
+use crate::temp_dir::TempDir;
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+/// The roles of the nodes at the start of each measurement.
+const LEADER: usize = 0;
+const FOLLOWER: usize = 1;
+const WAITER: usize = 2;
+const WATCHERS: f64 = 200.0;
+
+/// A process that answers each line with a number. It ends on drop.
+struct Process {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl Process {
+    fn spawn(command: &mut Command) -> Result<Process, BoxError> {
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut child = child.map_err(|error| format!("cannot start {command:?}: {error}"))?;
+        Ok(Process { output: BufReader::new(child.stdout.take().expect("a pipe")), child })
+    }
+
+    fn send(&mut self, request: &str, number: f64) -> Result<(), BoxError> {
+        Ok(writeln!(self.child.stdin.as_ref().expect("a pipe"), "{request} {number}")?)
+    }
+
+    fn receive(&mut self) -> Result<f64, BoxError> {
+        let mut line = String::new();
+        self.output.read_line(&mut line)?;
+        line.trim().parse().map_err(|_| "a process of the benchmark has failed".into())
+    }
+
+    fn ask(&mut self, request: &str, number: f64) -> Result<f64, BoxError> {
+        self.send(request, number)?;
+        self.receive()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // This closes the input. After a kill, the servers of etcd would continue to run.
+        let _ = self.child.wait();
+    }
+}
+
+struct Cluster {
+    members: Vec<Process>,
+    remote: Remote,
+    file: PathBuf,
+}
+
+impl Cluster {
+    fn start(folder: &Path) -> Result<Cluster, BoxError> {
+        let (local, file) = (Config::local(NAMES)?, folder.join("cluster.json"));
+        let node = |name: &str| (name.into(), json!(local.address(name).map(ToString::to_string)));
+        let nodes = Map::from_iter(NAMES.map(node));
+        drop(local);
+        fs::write(&file, json!({"nodes": nodes, "data_dir": "data", "tick_ms": 100}).to_string())?;
+        let remote = Remote::connect(Config::load(&file)?)?;
+        let mut cluster = Cluster { members: Vec::new(), remote, file };
+        cluster.members = (0..3).map(|node| cluster.spawn(node)).collect::<Result<_, _>>()?;
+        Ok(cluster)
+    }
+
+    fn spawn(&self, node: usize) -> Result<Process, BoxError> {
+        let mut command = Command::new(env::current_exe()?);
+        Process::spawn(command.arg("member").arg(&self.file).arg(NAMES[node]))
+    }
+
+    /// Waits until all members are up, and gives them their roles.
+    fn settle(&mut self) -> Result<(), BoxError> {
+        self.members.iter_mut().try_for_each(|member| member.ask("locks", 0.05).map(drop))?;
+        self.remote.client_request(Request::transfer_leadership(NAMES[LEADER]))?.wait()?;
+        Ok(())
+    }
+
+    /// Kills the owner of a lock. Returns the milliseconds until the waiter has the lock.
+    fn take_over_ms(&mut self, owner: usize, round: usize) -> Result<f64, BoxError> {
+        self.settle()?;
+        self.members[owner].ask("acquire", 0.0)?;
+        self.members[WAITER].send("acquire", 0.0)?;
+        // The kills must fall on different moments between two heartbeats.
+        thread::sleep(Duration::from_millis(500 + round as u64 * 37 % 100));
+        let start = Instant::now();
+        self.members[owner].child.kill()?;
+        self.members[WAITER].receive()?;
+        let took = start.elapsed();
+        self.members[WAITER].ask("release", 0.0)?;
+        self.members[owner].child.wait()?;
+        self.members[owner] = self.spawn(owner)?;
+        Ok(took.as_secs_f64() * 1e3)
+    }
+
+    /// Returns the writes per second, and the microseconds of CPU time of all nodes per write.
+    fn writes(&mut self, watchers: f64, seconds: f64) -> Result<[f64; 2], BoxError> {
+        self.members[LEADER].ask("watch", watchers)?;
+        let (cpu_before, start) = (self.cpu_seconds()?, Instant::now());
+        let count = self.members[LEADER].ask("writes", seconds)?;
+        let rate = count / start.elapsed().as_secs_f64();
+        Ok([rate, (self.cpu_seconds()? - cpu_before) * 1e6 / count])
+    }
+
+    fn cpu_seconds(&mut self) -> Result<f64, BoxError> {
+        self.members.iter_mut().map(|member| member.ask("cpu", 0.0)).sum()
+    }
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+fn print_lock_rates(
+    cluster: &mut Cluster,
+    mut etcd: Option<Process>,
+    rounds: usize,
+    seconds: f64,
+) -> Result<(), BoxError> {
+    let remote = SharedClient::remote(&cluster.remote);
+    let mut rates = Vec::new();
+    for _ in 0..rounds {
+        cluster.settle()?;
+        let mut round = vec![
+            cluster.members[LEADER].ask("locks", seconds)?,
+            cluster.members[FOLLOWER].ask("locks", seconds)?,
+            member::lock_rate(&remote, Duration::from_secs_f64(seconds))?,
+        ];
+        round.extend(etcd.as_mut().map(|etcd| etcd.ask("locks", seconds)).transpose()?);
+        rates.push(round);
+    }
+    println!("uncontended lock and unlock   per second   ratio to etcd");
+    let cases = ["at the leader", "at a follower", "remote client", "etcd, client of the leader"];
+    for (case, name) in cases.iter().enumerate().take(rates[0].len()) {
+        let rate = median(rates.iter().map(|round| round[case]));
+        let ratio = etcd.as_ref().map(|_| median(rates.iter().map(|it| it[case] / it[3])));
+        println!("{name:27} {rate:12.0} {:>15}", ratio.map_or("-".into(), |it| format!("{it:.2}")));
+    }
+    Ok(())
+}
+
+fn print_take_overs(cluster: &mut Cluster, rounds: usize) -> Result<(), BoxError> {
+    println!("\nSIGKILL to the next owner      median ms      longest ms");
+    for (owner, name) in
+        [(FOLLOWER, "the owner is a follower"), (LEADER, "the owner is the leader")]
+    {
+        let times = (0..rounds).map(|round| cluster.take_over_ms(owner, round));
+        let times = times.collect::<Result<Vec<_>, _>>()?;
+        let longest = times.iter().copied().fold(0.0, f64::max);
+        println!("{name:27} {:12.0} {longest:15.0}", median(times.into_iter()));
+    }
+    Ok(())
+}
+
+fn print_writes(cluster: &mut Cluster, rounds: usize, seconds: f64) -> Result<(), BoxError> {
+    let mut results = Vec::new();
+    for _ in 0..rounds {
+        cluster.settle()?;
+        results.push([cluster.writes(0.0, seconds)?, cluster.writes(WATCHERS, seconds)?]);
+    }
+    let title = format!("{} pending writes", member::WINDOW);
+    println!("\n{title:27}   per second   CPU µs/write");
+    for (case, watchers) in [0.0, WATCHERS].into_iter().enumerate() {
+        let [rate, cpu] = [0, 1].map(|at| median(results.iter().map(|round| round[case][at])));
+        println!("{:27} {rate:12.0} {cpu:14.1}", format!("{watchers} idle watchers"));
+    }
+    let [rate, cpu] = [0, 1].map(|at| median(results.iter().map(|it| it[1][at] / it[0][at])));
+    println!("{:27} {rate:12.2} {cpu:14.2}", "ratio");
+    Ok(())
+}
+
+fn main() -> Result<(), BoxError> {
+    if let [_, command, config, name] = &Vec::from_iter(env::args())[..]
+        && command == "member"
+    {
+        return member::run(config, name);
+    }
+    let (mut peers, mut rounds, mut seconds) = (None, 5, 3.0);
+    let mut durable = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
+    let mut args = lexopt::Parser::from_env();
+    while let Some(arg) = args.next()? {
+        match arg {
+            // Cargo passes this argument to each benchmark.
+            Long("bench") => {}
+            Long("peers") => peers = Some(args.value()?),
+            Long("rounds") => rounds = args.value()?.parse()?,
+            Long("secs") => seconds = args.value()?.parse()?,
+            Long("durable") => durable = args.value()?.into(),
+            other => return Err(other.unexpected().into()),
+        }
+    }
+    if rounds == 0 || !(0.01..=3_600.0).contains(&seconds) {
+        return Err("--rounds must be at least 1, and --secs 0.01 to 3600".into());
+    }
+    let folder = TempDir::below(&durable)?;
+    let etcd = peers.map(|it| Process::spawn(Command::new(it).arg("locks").arg(folder.path())));
+    let mut etcd = etcd.transpose()?;
+    // The start of the servers must not slow down the first round.
+    etcd.iter_mut().try_for_each(|etcd| etcd.ask("locks", 0.05).map(drop))?;
+    let mut cluster = Cluster::start(folder.path())?;
+    print_lock_rates(&mut cluster, etcd, rounds, seconds)?;
+    print_take_overs(&mut cluster, rounds)?;
+    print_writes(&mut cluster, rounds, seconds)
+}

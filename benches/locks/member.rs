@@ -1,0 +1,78 @@
+//! A member in a process of its own. It answers each line of its input with one number.
+
+use std::collections::VecDeque;
+use std::io;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kontiki::shared::{Shared, SharedClient};
+use kontiki::{BoxError, Config, RaftNode};
+use rustix::time::{ClockId, clock_gettime};
+
+/// Number of pending writes.
+pub const WINDOW: usize = 64;
+
+pub fn run(config: &str, name: &str) -> Result<(), BoxError> {
+    let node = RaftNode::new(Config::load(config)?.state_machine(|_| Shared::default()), name)?;
+    node.start()?;
+    let shared = SharedClient::new(&node);
+    let (mut guard, mut watchers) = (None, Vec::new());
+    for line in io::stdin().lines() {
+        let line = line?;
+        let (request, number) = line.split_once(' ').ok_or("expected a request and a number")?;
+        let mut answer = 0.0;
+        match request {
+            "locks" => answer = lock_rate(&shared, Duration::from_secs_f64(number.parse()?))?,
+            "writes" => answer = count_writes(&shared, Duration::from_secs_f64(number.parse()?))?,
+            "acquire" => guard = Some(shared.lock("held").acquire().wait()?),
+            "release" => guard.take().ok_or("the lock is not held")?.release().wait()?,
+            "cpu" => {
+                let time = clock_gettime(ClockId::ProcessCPUTime);
+                answer = time.tv_sec as f64 + time.tv_nsec as f64 / 1e9;
+            }
+            // Ends the earlier watchers, and starts this number of new ones.
+            "watch" => {
+                let map = shared.map::<u64>("map");
+                for (key, watcher) in watchers.drain(..).enumerate() {
+                    map.put(&format!("idle{key}"), &0).wait()?;
+                    thread::JoinHandle::join(watcher).expect("no panic");
+                }
+                let version = map.put("start", &0).wait()?;
+                watchers.extend((0..number.parse::<usize>()?).map(|key| {
+                    let change = map.key_changes_since(&format!("idle{key}"), version);
+                    thread::spawn(move || {
+                        assert_eq!(change.wait().map(|it| it.changed.len()), Ok(1))
+                    })
+                }));
+            }
+            _ => return Err(format!("unknown request {request:?}").into()),
+        }
+        println!("{answer}");
+    }
+    Ok(())
+}
+
+/// Takes and releases a free lock for this time. Returns the pairs per second.
+pub fn lock_rate(shared: &SharedClient, time: Duration) -> Result<f64, BoxError> {
+    let (lock, start, mut count) = (shared.lock("free"), Instant::now(), 0);
+    while start.elapsed() < time {
+        lock.acquire().wait()?.release().wait()?;
+        count += 1;
+    }
+    Ok(f64::from(count) / start.elapsed().as_secs_f64())
+}
+
+/// Writes 1,000 keys in turn for this time. Returns the number of writes.
+fn count_writes(shared: &SharedClient, time: Duration) -> Result<f64, BoxError> {
+    let (map, start) = (shared.map::<u64>("map"), Instant::now());
+    let (mut pending, mut count) = (VecDeque::new(), 0);
+    while start.elapsed() < time {
+        pending.push_back(map.put(&format!("key{}", count % 1_000), &count));
+        count += 1;
+        if pending.len() == WINDOW {
+            pending.pop_front().expect("a pending write").wait()?;
+        }
+    }
+    pending.into_iter().try_for_each(|write| write.wait().map(drop))?;
+    Ok(count as f64)
+}
