@@ -42,11 +42,16 @@ impl Claimer {
         Claimer { connection, lease, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Waits for a lock or a job. Returns the claim and the job.
-    pub async fn acquire(&self, target: Target) -> Result<(Claim, Option<String>), Error> {
+    /// Waits for a lock or a job. Returns the claim and the job. Without `may_wait`, the wait times
+    /// out at once.
+    pub async fn acquire(
+        &self,
+        target: Target,
+        may_wait: bool,
+    ) -> Result<(Claim, Option<String>), Error> {
         let wait = self.connection.start_wait()?;
         loop {
-            if let Some(granted) = self.attempt(&target, &wait).await? {
+            if let Some(granted) = self.attempt(&target, may_wait, &wait).await? {
                 return Ok(granted);
             }
         }
@@ -56,6 +61,7 @@ impl Claimer {
     async fn attempt(
         &self,
         target: &Target,
+        may_wait: bool,
         wait: &Wait,
     ) -> Result<Option<(Claim, Option<String>)>, Error> {
         let holder = self.holder(wait).await?;
@@ -73,6 +79,9 @@ impl Claimer {
             let _ = claim.keeper.send(Duty::Renew { connection, id, lease, sent: None });
         }
         if let (ticket, None, _) = state {
+            if !may_wait {
+                return Err(Error::TimedOut);
+            }
             let query = Query::Claim { id, ticket, token: None };
             let Some(granted) = wait.until(&query).await? else { return Ok(None) };
             state = granted;
@@ -107,6 +116,7 @@ impl Claimer {
             if status.fencing_token.is_some() {
                 return Ok(Holder::Member(status.node, session));
             }
+            wait.check_time()?;
             wait.connection.pause().await?;
         }
     }

@@ -18,8 +18,8 @@ pub enum Error {
     Lost,
     /// The request would exceed the limit that the text describes. Nothing has changed.
     Limit(String),
-    /// An expiry or a lease needs the key `tick_ms` in the configs of all voters. Nothing has
-    /// changed.
+    /// An expiry or a lease needs the key `tick_ms` in the configs of all voters, and no tick has
+    /// come within two seconds. Nothing has changed.
     NoTicks,
     /// A value cannot be encoded, or a stored value has another type.
     Value(String),
@@ -36,7 +36,7 @@ impl fmt::Display for Error {
             Error::Limit(reason) | Error::Value(reason) => f.write_str(reason),
             Error::NoTicks => f.write_str(
                 "expiry and leases need the cluster time, which has not started; add \
-                 \"tick_ms\": 100 to the configs of all voters",
+                 \"tick_ms\": 100 to the configs of all voters, or try again after the first tick",
             ),
         }
     }

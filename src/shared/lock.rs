@@ -1,7 +1,6 @@
 //! The public types `Lock` and `LockGuard`.
 
 use std::fmt;
-use std::time::Duration;
 
 use super::claim::{Claim, Claimer};
 use super::error::Error;
@@ -37,17 +36,17 @@ impl Lock {
     /// Waits for the lock. Waiters receive it in order, and also exclude other calls of the same
     /// thread. A waiter whose node is marked down, or whose lease ends, starts again at the end.
     pub fn acquire(&self) -> Operation<LockGuard> {
-        let Lock { claimer, name } = self.clone();
-        Operation::start(async move {
-            Ok(LockGuard(claimer.acquire(Target { is_lock: true, name }).await?.0))
-        })
+        Operation::start(self.clone().claim(true))
+    }
+
+    async fn claim(self, may_wait: bool) -> Result<LockGuard, Error> {
+        let target = Target { is_lock: true, name: self.name };
+        Ok(LockGuard(self.claimer.acquire(target, may_wait).await?.0))
     }
 
     /// Takes the lock if it is free.
     pub fn try_acquire(&self) -> Operation<Option<LockGuard>> {
-        let mut lock = self.clone();
-        lock.claimer.connection = lock.claimer.connection.within(Some(Duration::ZERO));
-        let guard = lock.acquire();
+        let guard = self.clone().claim(false);
         Operation::start(async move {
             match guard.await {
                 Err(Error::TimedOut) => Ok(None),
@@ -80,7 +79,8 @@ impl LockGuard {
     /// drop the guard.
     ///
     /// A member that lacks a quorum notices this within 1.5 s, when another one may already have the
-    /// lock. With a lease, the wait ends a quarter of the lease before the cluster can take the lock.
+    /// lock. An election that takes a second also ends the wait. With a lease, the wait ends a
+    /// quarter of the lease before the cluster can take the lock, unless the machine was suspended.
     pub fn lost(&self) -> Operation<()> {
         self.0.lost()
     }

@@ -6,6 +6,8 @@ use std::task::{Context, Poll, Waker};
 
 use super::error::Error;
 
+type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
 /// The pending result of a call. You can block on it, or await it with any runtime.
 ///
 /// The call has already sent its first request, so a write continues if you drop this value. A wait
@@ -13,7 +15,7 @@ use super::error::Error;
 #[must_use = "the call may have failed"]
 pub struct Operation<T> {
     /// `None` after it has ended.
-    future: Option<Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>>,
+    future: Option<BoxFuture<Result<T, Error>>>,
     /// The result of the first poll.
     early: Option<Box<Result<T, Error>>>,
 }

@@ -52,7 +52,7 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
         let Queue { claimer, name, .. } = self.clone();
         Operation::start(async move {
             let target = Target { is_lock: false, name: name.clone() };
-            let (claim, job) = claimer.acquire(target).await?;
+            let (claim, job) = claimer.acquire(target, true).await?;
             let value = decode_value(&job.unwrap_or_default(), || format!("a job in {name:?}"))?;
             Ok(Job { claim, value })
         })

@@ -184,15 +184,16 @@ impl Claims {
         (claims.collect(), jobs.collect())
     }
 
-    /// Returns `None` if the ids are not unique.
+    /// Returns `None` if the ids or the tickets are not unique.
     pub fn load(
         saved: Vec<SavedClaim<String>>,
         jobs: Vec<SavedJob<String>>,
         journal: &mut Journal,
     ) -> Option<Claims> {
-        let mut claims = Claims::default();
+        let (mut claims, mut tickets) = (Claims::default(), BTreeSet::new());
         for (id, is_lock, name, member, lease, ticket, token, job) in saved {
-            (!claims.by_id.contains_key(&id)).then_some(())?;
+            let is_new = !claims.by_id.contains_key(&id) && tickets.insert(ticket);
+            (is_new && ticket <= journal.revision).then_some(())?;
             journal.bytes += job.as_ref().map_or(0, |(_, job)| cost(&[&name, job]));
             let (target, job) =
                 (Target { is_lock, name }, job.map(|(number, job)| (number, job.into())));

@@ -443,6 +443,18 @@ mod tests {
         assert_eq!(claims.position(|reply| reply.is_err()), Some(MAX_CLAIMS));
     }
 
+    #[test]
+    fn a_snapshot_with_a_duplicate_or_future_ticket_is_refused() {
+        let load = |ticket: u64| {
+            let claim =
+                |number, ticket| json!([[0, number], true, "a", null, null, ticket, null, null]);
+            let snapshot =
+                json!([1, [5, true, {}, {}, 0, [], [[claim(1, 2), claim(2, ticket)], []]]]);
+            Shared::default().load_snapshot(snapshot.to_string().as_bytes()).is_ok()
+        };
+        assert_eq!([2, 3, 6].map(load), [false, true, false]);
+    }
+
     fn step(state: &mut Shared, now_ms: u64, (kind, a, b): (u8, u64, u64)) -> Option<Reply> {
         let (name, id) = ((a % 2).to_string(), (0, a));
         let session = state.sessions.get(&name).copied().unwrap_or(0);
