@@ -5,6 +5,7 @@
 //! ```
 
 use std::any::{Any, type_name};
+use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::io::Read;
 use std::time::Duration;
@@ -61,6 +62,11 @@ impl<M: Replicated, E: Extension> Combined<M, E> {
         self.extension.as_ref().unwrap_or(&self.initial)
     }
 
+    fn active_parts(&mut self) -> impl Iterator<Item = &mut dyn StateMachine> {
+        let extension = self.extension.as_mut().map(|it| it as &mut dyn StateMachine);
+        [&mut self.main as &mut dyn StateMachine].into_iter().chain(extension)
+    }
+
     fn is_for_extension(command: &[u8]) -> bool {
         let rest = command.strip_prefix(b"{\"").and_then(|it| it.strip_prefix(E::NAME.as_bytes()));
         rest.is_some_and(|rest| rest.starts_with(b"\":"))
@@ -115,17 +121,15 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
     }
 
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
-        Replicated::on_liveness_change(&mut self.main, member, liveness);
-        if let Some(extension) = &mut self.extension {
-            Replicated::on_liveness_change(extension, member, liveness);
-        }
+        self.active_parts().for_each(|part| part.on_liveness_change(member, liveness));
+    }
+
+    fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
+        self.active_parts().for_each(|part| part.on_member_tags(member, tags));
     }
 
     fn on_tick(&mut self, time: Duration, index: u64) {
-        Replicated::on_tick(&mut self.main, time, index);
-        if let Some(extension) = &mut self.extension {
-            Replicated::on_tick(extension, time, index);
-        }
+        self.active_parts().for_each(|part| part.on_tick(time, index));
     }
 
     fn query(&self, query: &Value) -> Value {
@@ -141,9 +145,7 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
     }
 
     fn take_changes(&mut self) -> Vec<Topic> {
-        let mut changes = Replicated::take_changes(&mut self.main);
-        changes.extend(self.extension.iter_mut().flat_map(Replicated::take_changes));
-        changes
+        self.active_parts().flat_map(|part| part.take_changes()).collect()
     }
 
     fn digest(&self) -> Option<u64> {

@@ -99,6 +99,18 @@ pub enum Event {
         member: String,
         /// Index of the log entry with the change.
         index: u64,
+        /// The [tags](crate::Config::tags) of the member.
+        tags: BTreeMap<String, String>,
+    },
+    /// A member that came up below feature level 2 has received its tags.
+    #[non_exhaustive]
+    MemberTags {
+        /// Name of the node that reports the change.
+        node: String,
+        /// Name of the member.
+        member: String,
+        /// Its [tags](crate::Config::tags).
+        tags: BTreeMap<String, String>,
     },
     /// The cluster has agreed that a member is down: it did not answer for `failure_timeout_ms`, or
     /// it was restarted, removed or replaced. It can be reported again, like
@@ -166,6 +178,7 @@ impl Event {
             | Event::Leader { node, .. }
             | Event::Members { node, .. }
             | Event::MemberUp { node, .. }
+            | Event::MemberTags { node, .. }
             | Event::MemberDown { node, .. }
             | Event::Snapshot { node, .. }
             | Event::Diverged { node, .. }

@@ -295,6 +295,7 @@ mod tests {
     #[allow(deprecated)]
     fn voter(node_id: u64) -> MemberStatus {
         MemberStatus {
+            tags: Default::default(),
             name: format!("node{node_id}"),
             address: ([127, 0, 0, 1], 1).into(),
             role: MemberRole::Voter,

@@ -4,6 +4,7 @@
 //! Every `Replicated` type is a `StateMachine`. The rest of the library uses only `StateMachine`,
 //! except for `runtime::typed_client`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Read;
 use std::time::Duration;
@@ -111,6 +112,11 @@ pub trait Replicated: Restorable + Send + 'static {
     /// Called when a member goes up or down. See [`StateMachine::on_liveness_change`].
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
         let _ = (member, liveness);
+    }
+
+    /// Called with the tags of a member. See [`StateMachine::on_member_tags`].
+    fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
+        let _ = (member, tags);
     }
 
     /// Called at regular intervals, if the config contains `tick_ms`. See
@@ -415,6 +421,10 @@ impl<M: Replicated> StateMachine for M {
 
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
         Replicated::on_liveness_change(self, member, liveness);
+    }
+
+    fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
+        Replicated::on_member_tags(self, member, tags);
     }
 
     fn on_tick(&mut self, time: Duration, index: u64) {

@@ -1,6 +1,7 @@
 //! The trait `StateMachine`, which users implement.
 
 use std::any::{Any, TypeId, type_name};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Read};
 use std::time::Duration;
@@ -225,6 +226,14 @@ pub trait StateMachine: Any + Send {
     #[deprecated(note = "use `on_liveness_change`")]
     fn verdict(&mut self, member: &str, liveness: Liveness) {
         let _ = (member, liveness);
+    }
+
+    /// Called with the [tags](crate::Config::tags) of a member that has any, just before it is
+    /// reported as up. They last until it is down. If the member came up below feature level 2, the
+    /// call follows later. The rules of [`on_liveness_change`](StateMachine::on_liveness_change)
+    /// apply. Does nothing by default.
+    fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
+        let _ = (member, tags);
     }
 
     /// Called at regular intervals with the *cluster time*, if the config contains `tick_ms`. Does

@@ -1,5 +1,6 @@
 //! The status that a node reports: `Status`, with the `MemberStatus` of each member.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -195,6 +196,8 @@ pub struct MemberStatus {
     /// decided, for example because the member has never been in contact with the cluster. Also
     /// `None` for a moment after this node was started.
     pub liveness: Option<Liveness>,
+    /// Its [tags](crate::Config::tags) while it is up. They are agreed together with `liveness`.
+    pub tags: BTreeMap<String, String>,
     /// Time since this node last received a message from the member. `None` if it has received
     /// nothing since it was started, or if the member was replaced by another node of the same
     /// name. Zero for the node itself.

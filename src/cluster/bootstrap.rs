@@ -210,7 +210,7 @@ impl Bootstrap {
 
     /// Returns a new cluster if this node is ready and responsible for the bootstrap.
     pub fn try_bootstrap(&mut self, cx: &mut Context, now: Time) -> Option<Join> {
-        if cx.raft.hard_state().cluster.is_some() {
+        if cx.raft.hard_state().cluster.is_some() || cx.config.is_worker {
             return None;
         }
         match bootstrap_status(cx, now) {
@@ -428,6 +428,10 @@ fn bootstrap_record(cx: &Context) -> Option<&Membership> {
 pub fn bootstrap_wait(cx: &Context, now: Time) -> Option<BootstrapWait> {
     if cx.raft.hard_state().cluster.is_some() {
         return None;
+    }
+    if let Some(application) = cx.application {
+        let names = cx.config.others.iter().map(|node| node.name.clone());
+        return Some(BootstrapWait::ToJoin(names.collect(), application.refusal));
     }
     match bootstrap_status(cx, now) {
         BootstrapStatus::Here(_) => None,

@@ -1,6 +1,7 @@
 //! The settings of a node in its cluster.
 
 use crate::raft::RaftConfig;
+use crate::types::liveness::Tags;
 use crate::types::membership::versions::SupportedVersions;
 
 use super::peers::PeerConfig;
@@ -30,6 +31,17 @@ pub struct ClusterConfig {
     pub may_bootstrap: bool,
     /// Whether this node has a state machine.
     pub has_machine: bool,
+    /// A leader hands over to a voter with a higher priority.
+    pub priority: u8,
+    pub tags: Tags,
+    /// Whether this node asks to become a learner.
+    pub is_worker: bool,
+    /// Whether this node sends the membership to unknown nodes. Then they must have the secret, or
+    /// be on this host.
+    pub answers_strangers: bool,
+    pub accepts_joins: bool,
+    /// Time after which the leader removes a worker that is down, in microseconds.
+    pub remove_after_us: Option<u64>,
     /// The maximum size of the log after the last applied entry. At the limit, a leader accepts no
     /// proposals.
     pub unapplied: BacklogLimit,

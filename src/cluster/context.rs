@@ -21,7 +21,7 @@ use super::diagnostics::trace::{TraceEvent, TraceLevel, TraceRecord};
 use super::machines::Machines;
 use super::peers::settings::Settings;
 use super::peers::{PeerTable, fingerprint};
-use super::wire::message::{Envelope, Message};
+use super::wire::message::{Envelope, JoinRefusal, Message};
 use super::wire::outbox::{OutboundMessage, Outbox};
 
 /// Time without contact after which a peer may have moved to another address, as a multiple of the
@@ -40,6 +40,14 @@ pub struct Context {
     pub outbox: Outbox,
     /// The reason why this node has stopped.
     pub failure: Option<Failure>,
+    /// Set while this node asks to join (`joins`).
+    pub application: Option<Application>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Application {
+    /// The last refusal.
+    pub refusal: Option<JoinRefusal>,
 }
 
 impl Context {
@@ -55,7 +63,9 @@ impl Context {
         }
         let voters_in_file = fingerprint(config.others.iter().chain([&config.own]));
         let outbox = Outbox::default();
-        let mut cx = Context { config, voters_in_file, raft, peers, outbox, failure: None };
+        let application = config.is_worker.then(Application::default);
+        let mut cx =
+            Context { config, voters_in_file, raft, peers, outbox, failure: None, application };
         cx.update_peers();
         cx
     }
@@ -104,6 +114,12 @@ impl Context {
         let own = self.memberships().at(index);
         index <= self.raft.commit_index()
             || own.is_some_and(|(since, own)| since == index && own.members == committed.members)
+    }
+
+    /// Returns the feature level of the committed membership, or 0 if there is none.
+    pub fn feature_level(&self) -> u32 {
+        let committed = self.memberships().at(self.raft.commit_index());
+        committed.map_or(0, |(_, members)| members.versions.features)
     }
 
     /// Returns the term and index of the last entry in the log.

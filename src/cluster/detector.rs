@@ -48,6 +48,11 @@
 //! `failure_timeout`. When a member restarts, the leader immediately reports it as down, and later
 //! as up by the same rule.
 //!
+//! # Tags
+//!
+//! A member sends its tags to the leader until its own log contains them. The leader reports the
+//! member as up only when it has them.
+//!
 //! # After an election
 //!
 //! The first entry of a term reports the new leader as up. The silence of the previous leader
@@ -64,7 +69,7 @@ use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::liveness::{
     LivenessChange, LivenessEntry, LivenessTable, LivenessTracker, LivenessUpdate, MAX_RELAPSES,
-    MemberLiveness,
+    MemberLiveness, Tags,
 };
 use crate::types::log_entry::Payload;
 use crate::types::membership::{Member, Membership};
@@ -80,6 +85,8 @@ const MIN_PROBE_INTERVAL_US: u64 = 1_000;
 const PROBES_PER_HEARTBEAT: u64 = 6;
 /// Time for which an overdue member is probed, in microseconds.
 const PROBED_FOR_US: u64 = 1_000_000;
+/// Interval at which a member repeats its tags, in microseconds.
+const TAGS_INTERVAL_US: u64 = 100_000;
 
 /// Keeps the liveness table of this node up to date, and runs the failure detector while it leads.
 #[derive(Clone, Debug, Default)]
@@ -89,6 +96,8 @@ pub struct Detector {
     pub(super) leading: Option<FailureDetector>,
     /// Whether the leader has handled its timeouts, and its members have to be assessed.
     is_tick_due: bool,
+    /// When this node may send its tags again.
+    tags_due_at: Time,
 }
 
 /// The agreed liveness of the members.
@@ -167,10 +176,28 @@ impl Detector {
     }
 
     /// If this node is elected, the first entry of its term reports it as up.
-    fn update_first_entry(&self, cx: &mut Context) {
+    pub fn update_first_entry(&self, cx: &mut Context) {
         if cx.config.failure_timeout_us.is_some() {
             let entry = self.liveness.entry_of_new_leader(&cx.config.own.name, cx.raft.me());
-            cx.raft.environment_mut().first_entry = InternalEntry::Liveness(entry);
+            let entry = with_tags(cx, entry).expect("this node knows its own tags");
+            cx.raft.environment_mut().first_entry = entry;
+        }
+    }
+
+    /// Sends the tags of this node to its leader, unless they are agreed or cannot be.
+    pub fn send_tags(&mut self, cx: &mut Context, now: Time) {
+        if cx.config.tags.is_empty() || now < self.tags_due_at || cx.feature_level() == 1 {
+            return;
+        }
+        let has_tags = !self.liveness.table.tags(&cx.config.own.name).is_empty();
+        let can_decode = |leader: &NodeId| {
+            cx.peers.by_node_id(*leader).is_some_and(|it| it.versions.features.newest >= 2)
+        };
+        if let Some(leader) = cx.raft.leader().filter(can_decode)
+            && !(has_tags && self.fencing_token(cx).is_some())
+        {
+            self.tags_due_at = now.plus(TAGS_INTERVAL_US);
+            cx.send(leader, Message::Tags(cx.config.tags.clone()));
         }
     }
 
@@ -299,6 +326,7 @@ impl Detector {
         });
         let voters = members.voters().filter_map(|member| member.node_id);
         let commit_index = cx.raft.commit_index();
+        let may_propose = commit_index >= leader.term_start() && !is_transferring;
         let view = ClusterView {
             members: followers.collect(),
             acked: voters.map(|voter| (voter, leader.acked_seq(voter))).collect(),
@@ -306,7 +334,7 @@ impl Detector {
             quorum_at: leader.quorum_at(cx.raft.conf().expect("a leader has members"), now),
             last_seq: leader.seq(),
             commit_index,
-            may_propose: commit_index >= leader.term_start() && !is_transferring,
+            may_propose,
             heartbeat_at: leader.heartbeat_at(),
         };
         assert!(view.members.len() == leader.progress().len(), "a follower is not a member");
@@ -318,8 +346,20 @@ impl Detector {
         } else if !assessment.probes.is_empty() {
             cx.raft.send_heartbeats(&assessment.probes, now);
         }
-        for (member, entry) in assessment.entries {
-            if let Ok(index) = cx.raft.propose(Payload::Internal(InternalEntry::Liveness(entry))) {
+        let mut entries = assessment.entries;
+        if may_propose && cx.feature_level() >= 2 {
+            let is_busy = |node_id| {
+                entries.iter().any(|(other, _)| *other == node_id)
+                    || detector.has_proposed(node_id, commit_index)
+            };
+            let late =
+                lacking_tags(cx, &self.liveness.table).filter(|(node_id, _)| !is_busy(*node_id));
+            entries.extend(Vec::from_iter(late));
+        }
+        for (member, entry) in entries {
+            if let Some(Ok(index)) =
+                with_tags(cx, entry).map(|it| cx.raft.propose(Payload::Internal(it)))
+            {
                 detector.on_proposed(member, index);
             }
         }
@@ -338,6 +378,35 @@ impl Detector {
             }
         }
     }
+}
+
+/// Returns the tags of a node instance, if this node has them.
+fn known_tags(cx: &Context, instance: NodeInstance) -> Option<&Tags> {
+    if instance == cx.raft.me() {
+        return Some(&cx.config.tags);
+    }
+    cx.peers.by_node_id(instance.node_id).filter(|it| it.verified == Some(instance))?.tags.as_ref()
+}
+
+/// Adds the tags to an entry. Returns `None` if it has to wait for them.
+fn with_tags(cx: &Context, entry: LivenessEntry) -> Option<InternalEntry> {
+    match entry.up && cx.feature_level() >= 2 {
+        true => Some(InternalEntry::of_liveness(entry, known_tags(cx, entry.instance)?)),
+        false => Some(InternalEntry::Liveness(entry)),
+    }
+}
+
+/// Returns the entries for the members that came up without their tags, below feature level 2.
+fn lacking_tags(
+    cx: &Context,
+    table: &LivenessTable,
+) -> impl Iterator<Item = (NodeId, LivenessEntry)> {
+    let untagged = table.iter().filter(|(name, agreed)| agreed.up && table.tags(name).is_empty());
+    untagged.filter_map(|(_, &MemberLiveness { instance, relapses, .. })| {
+        let has_tags = known_tags(cx, instance).is_some_and(|tags| !tags.is_empty());
+        let is_due = has_tags && cx.members()?.is_member(instance.node_id);
+        is_due.then_some((instance.node_id, LivenessEntry { instance, up: true, relapses }))
+    })
 }
 
 /// Announces to the leader that this node stops now. Returns false if no other node leads.
@@ -375,13 +444,8 @@ fn liveness_updates(
     let log = raft.log();
     assert!(before >= log.base_index(), "the entries after {before} are compacted");
     assert!(index <= log.last_index(), "the entries up to {index} are not in the log");
-    log.internal_entries(before, index).filter_map(move |(at, entry)| match entry {
-        InternalEntry::Liveness(liveness) => {
-            let (_, members) = Memberships::of(raft).at(at)?;
-            Some((at, LivenessUpdate::Liveness(*liveness, members)))
-        }
-        InternalEntry::Members(members) => Some((at, LivenessUpdate::Membership(members))),
-        InternalEntry::Empty | InternalEntry::Tick(_) => None,
+    log.internal_entries(before, index).filter_map(move |(at, entry)| {
+        Some((at, entry.liveness_update(|| Some(Memberships::of(raft).at(at)?.1))?))
     })
 }
 
@@ -402,6 +466,8 @@ pub struct FailureDetector {
     probed_at: Option<Time>,
     /// Whether the suspicion of a member waits for confirmation by a majority.
     awaiting_quorum: bool,
+    /// The last entry that adds the tags of the leader itself.
+    own_entry: Index,
 }
 
 /// The health of one member, as seen by the leader.
@@ -507,6 +573,7 @@ impl FailureDetector {
             suspended_at: None,
             probed_at: None,
             awaiting_quorum: false,
+            own_entry: Index(0),
         }
     }
 
@@ -566,7 +633,15 @@ impl FailureDetector {
             assert!(health.proposed.is_none(), "{member} has two uncommitted liveness entries");
             health.proposed = Some(index);
             health.confirming_round = None;
+        } else {
+            self.own_entry = index;
         }
+    }
+
+    /// Returns whether a member, or the leader itself, has an uncommitted liveness entry.
+    fn has_proposed(&self, member: NodeId, commit_index: Index) -> bool {
+        let health = self.members.get(&member);
+        health.map_or(self.own_entry > commit_index, |health| health.proposed.is_some())
     }
 
     /// Returns when the silence of a member started.

@@ -5,6 +5,7 @@
 //! | a client requests it (`members::conf_change`) | chosen by the client | pauses proposals |
 //! | this node stops | the best voter | pauses proposals |
 //! | its state machine hangs or has diverged | the best voter that works | pauses proposals |
+//! | another voter has a higher priority (`priority`) | the best such voter | pauses proposals |
 //! | it has no vote (thesis §4.2.2) | the best voter | steps down |
 //! | its disk hangs (`stalls`) | elected as after a crash | steps down |
 //!
@@ -38,14 +39,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::raft::Raft;
 use crate::raft::message::HeartbeatReply;
 use crate::raft::progress::Progress;
 use crate::types::ids::{Index, NodeId, Time};
+use crate::types::liveness::LivenessTracker;
 use crate::types::membership::Membership;
 
 use super::context::Context;
 use super::members::{HandoverStatus, RequestedTransfer};
+use super::priority::Preference;
 use super::stalls::Problems;
 
 /// Maximum time that a node waits for the next leader before it stops, in microseconds. Usually it
@@ -63,6 +65,7 @@ const MIN_TERM_US: u64 = 30_000_000;
 ///   handover has just asked a voter, a resignation asks the same one, and a requested transfer to
 ///   another voter waits.
 /// - Otherwise a resignation continues a requested transfer. It delays a later one.
+/// - Each other handover ends the one for a priority, like the one for a stalled state machine.
 /// - A requested transfer starts when its target has caught up. Before that, a resignation prefers
 ///   this target only if it has all committed entries.
 #[derive(Clone, Debug, Default)]
@@ -70,6 +73,7 @@ pub struct Handover {
     /// Set if this node is about to stop.
     resignation: Option<Resignation>,
     pub(super) stall: StallHandover,
+    preference: Preference,
     /// The followers whose current instances have reported that their state machines work.
     pub(super) working: BTreeSet<NodeId>,
 }
@@ -77,12 +81,13 @@ pub struct Handover {
 impl Handover {
     /// Returns the state of a leader that was elected now. `is_transfer` is true if the previous
     /// leader has asked for this.
-    pub fn new(raft: &Raft, is_transfer: bool, problems: Problems, now: Time) -> Handover {
+    pub fn new(cx: &Context, is_transfer: bool, problems: Problems, now: Time) -> Handover {
         // A node that is already stalled was chosen for another reason than a stall of the previous
         // leader. It may hand over immediately.
         let has_to_wait = is_transfer && !problems.is_machine_hung;
-        let stall = StallHandover::new(has_to_wait, raft.commit_index(), now);
-        Handover { stall, ..Handover::default() }
+        let stall = StallHandover::new(has_to_wait, cx.raft.commit_index(), now);
+        let holds_until = if is_transfer { now.plus(MIN_TERM_US) } else { now };
+        Handover { stall, preference: Preference::new(cx, holds_until, now), ..Handover::default() }
     }
 
     pub fn status(&self, now: Time) -> HandoverStatus {
@@ -90,9 +95,11 @@ impl Handover {
         HandoverStatus { is_resigning, asked }
     }
 
-    /// Returns whether a resignation or a handover for a stalled state machine pauses proposals.
+    /// Returns whether a handover that no client has requested pauses proposals.
     pub fn is_in_progress(&self) -> bool {
-        self.resignation.is_some() || self.stall.is_in_progress
+        self.resignation.is_some()
+            || self.stall.is_in_progress
+            || self.preference.target().is_some()
     }
 
     /// Returns when to call `drive_resignation` next.
@@ -146,8 +153,9 @@ impl Handover {
         asked.or(requested).or_else(|| self.best_voter(cx, |_, _| true, now))
     }
 
-    /// Returns the voter with the longest log among the suitable ones that have recently replied.
-    /// Among equal logs, it prefers a voter whose state machine works.
+    /// Returns the best of the suitable voters that have recently replied. It has the highest
+    /// priority among those with all committed entries, then the longest log, and then a state
+    /// machine that works.
     fn best_voter(
         &self,
         cx: &Context,
@@ -161,7 +169,16 @@ impl Handover {
             .filter_map(|voter| Some((voter, leader.progress().get(&voter)?)))
             .filter(|(voter, progress)| is_suitable(*voter, progress))
             .max_by_key(|(voter, it)| {
-                (it.match_index(), self.has_working_machine(cx, *voter), it.contact_at)
+                let peer = cx
+                    .peers
+                    .by_node_id(*voter)
+                    .filter(|_| it.match_index() >= cx.raft.commit_index());
+                (
+                    peer.map(|peer| peer.priority),
+                    it.match_index(),
+                    self.has_working_machine(cx, *voter),
+                    it.contact_at,
+                )
             })
             .map(|(voter, _)| voter)
     }
@@ -247,6 +264,54 @@ impl Handover {
             None => stall.end(),
         }
         self.stall = stall;
+    }
+
+    /// Starts or ends the handover to a voter with a higher priority. Called at each heartbeat.
+    pub fn hand_over_by_priority(
+        &mut self,
+        cx: &mut Context,
+        liveness: &LivenessTracker,
+        requested: RequestedTransfer,
+        now: Time,
+    ) {
+        let Some(leader) = cx.raft.leader_state() else { return };
+        let has_other =
+            requested.target.is_some() || self.resignation.is_some() || self.stall.is_in_progress;
+        self.preference.end_if_due(has_other, now);
+        let is_preferred = |voter, it: &Progress| {
+            self.preference.prefers(cx, liveness, voter, now)
+                && self.has_working_machine(cx, voter)
+                && it.match_index() >= self.stall.recent_commit.0
+        };
+        let may_start = !has_other && self.preference.target().is_none();
+        if let Some(voter) = may_start.then(|| self.best_voter(cx, is_preferred, now)).flatten() {
+            let timeout_us =
+                leader.quorum_check().member_timeout_us(voter, &leader.progress()[&voter]);
+            self.preference.start(voter, now.plus(2 * timeout_us));
+            let name = cx.name_of(voter);
+            cx.trace_step(|| format!("hands over to {name}, which has a higher priority"));
+        }
+        self.ask_preferred_voter(cx, requested, now);
+    }
+
+    /// Asks the voter with the higher priority to start an election, as soon as it has the whole log.
+    pub fn ask_preferred_voter(
+        &mut self,
+        cx: &mut Context,
+        requested: RequestedTransfer,
+        now: Time,
+    ) {
+        let is_alone = requested.target.is_none() && self.resignation.is_none();
+        if let Some(voter) =
+            self.preference.target().filter(|it| is_alone && has_whole_log(cx, *it))
+            && let Some(leader) = cx.raft.leader_state()
+            && self.stall.pending_request(now).is_none()
+        {
+            let timeout_us =
+                leader.quorum_check().member_timeout_us(voter, &leader.progress()[&voter]);
+            self.stall.asked = Some((voter, now.plus(timeout_us)));
+            cx.raft.ask_to_lead(voter);
+        }
     }
 
     /// Ends the handover for a stalled state machine, because it has applied another entry.

@@ -30,11 +30,12 @@
 //! | `peers` | which node instance has sent a message, and at which address it is |
 //! | `bootstrap` | when this node creates or joins a cluster |
 //! | `members` | the changes of the membership and of the versions of the cluster |
+//! | `joins` | which workers become learners by themselves, and when they are removed |
 //! | `detector` | which members are up |
 //! | `proposals` | whether the log has room for a command |
 //! | `snapshots` | which snapshot a follower gets |
 //! | `stalls` | whether the disk or the state machine hangs |
-//! | `handover` | when a leader gives up its role, and to which voter |
+//! | `handover` | when a leader gives up its role, and to which voter. It uses `priority` |
 //! | `lost_log` | what happens to a follower that has lost entries, and whether a violation is real |
 //! | `splits` | whether nodes that belong together are in different clusters |
 //! | `machines` | what nodes with and without a state machine may do together |
@@ -48,10 +49,12 @@ mod context;
 pub mod detector;
 pub mod diagnostics;
 mod handover;
+mod joins;
 mod lost_log;
 mod machines;
 pub mod members;
 pub mod peers;
+mod priority;
 pub mod proposals;
 mod snapshots;
 mod splits;
@@ -84,6 +87,7 @@ use self::detector::{Detector, announce_stop};
 use self::diagnostics::Diagnostics;
 use self::diagnostics::trace::{TraceEvent, TraceLevel};
 use self::handover::Handover;
+use self::joins::{Joins, end_application, notify_removed_worker, on_announcement};
 use self::lost_log::LostLog;
 use self::members::removal::Removal;
 use self::members::versions::check_committed_versions;
@@ -116,6 +120,7 @@ pub struct Cluster {
     bootstrap: Bootstrap,
     members: Members,
     removal: Removal,
+    joins: Joins,
     detector: Detector,
     proposals: Proposals,
     snapshots: Snapshots,
@@ -146,6 +151,7 @@ impl Cluster {
             bootstrap: Bootstrap::new(now),
             members: Members::new(&cx),
             removal: Removal::default(),
+            joins: Joins::default(),
             detector: Detector::default(),
             proposals: Proposals::new(&cx),
             snapshots: Snapshots::default(),
@@ -477,7 +483,11 @@ impl Cluster {
         let Envelope { cluster, from, to, message } = envelope;
         let (cx, node_id) = (&mut self.cx, from.node_id);
         match message {
-            Message::Raft(m) => self.on_raft_message(from, m, now)?,
+            Message::Raft(m) => {
+                self.on_raft_message(from, m, now)?;
+                end_application(&mut self.cx);
+                self.detector.send_tags(&mut self.cx, now);
+            }
             Message::Propose(m) => {
                 let is_paused = self.pauses_proposals();
                 self.proposals.on_propose(&mut self.cx, node_id, m, is_paused)?;
@@ -506,6 +516,7 @@ impl Cluster {
                 }
             }
             Message::Stopping => self.detector.on_stopping(from, now),
+            Message::Tags(tags) => cx.peers.set_tags(node_id, tags),
         }
         Ok(())
     }
@@ -537,6 +548,7 @@ impl Cluster {
         now: Time,
     ) -> Result<(), InputError> {
         let cx = &mut self.cx;
+        on_announcement(cx, &self.detector.liveness().table, (cluster, from), hello, now)?;
         let outcome = self.handshake.on_hello(cx, cluster, from, to, hello, now)?;
         if let HelloOutcome::Verified { peer, is_new, .. } = outcome {
             if is_new {
@@ -545,6 +557,10 @@ impl Cluster {
             }
             send_bootstrap_record(cx, peer);
             self.lost_log.resolve_dispute(cx, from.node_id, hello, is_new, now);
+            notify_removed_worker(cx, from, hello);
+            if let Some(refusal) = hello.refusal {
+                self.joins.on_refusal(cx, &hello.name, refusal);
+            }
         }
         let confirms_lost_log = self.lost_log.replaces_lost_log(cx, from.node_id, now);
         answer_hello(cx, from, hello, outcome, confirms_lost_log, self.stalls.resumed_at(), now)?;
@@ -658,8 +674,7 @@ impl Cluster {
             }
             RaftEvent::BecameLeader { previous_leader, is_transfer } => {
                 self.detector.on_became_leader(cx, previous_leader, now);
-                self.handover =
-                    Handover::new(&cx.raft, is_transfer, self.stalls.problems(cx, now), now);
+                self.handover = Handover::new(cx, is_transfer, self.stalls.problems(cx, now), now);
                 self.snapshots.on_became_leader(cx);
             }
             RaftEvent::SteppedDown => {
@@ -669,6 +684,7 @@ impl Cluster {
                 self.snapshots.on_stepped_down();
                 self.lost_log.on_stepped_down();
                 self.members.on_stepped_down(cx);
+                self.joins.on_stepped_down();
             }
             RaftEvent::HeartbeatsSent => self.on_heartbeats_sent(now),
             RaftEvent::LeaderTicked => self.detector.on_leader_ticked(),
@@ -711,11 +727,24 @@ impl Cluster {
             (self.stalls.problems(cx, now), self.members.requested_transfer(cx));
         let blocks_others = self.proposals.is_waiting_for_machine(&cx.raft);
         self.handover.hand_over_if_stalled(cx, problems, blocks_others, requested, now);
+        self.handover.hand_over_by_priority(cx, self.detector.liveness(), requested, now);
         self.members.notify_removed(cx);
         self.lost_log.replace_lost_logs(cx, now);
         self.drive_members(now);
         self.members.raise_versions(&mut self.cx, self.handover.status(now), now);
+        self.change_workers(now);
         self.splits.report_silent_members(&mut self.cx, now);
+    }
+
+    fn change_workers(&mut self, now: Time) {
+        let (cx, handover) = (&mut self.cx, self.handover.status(now));
+        let liveness = &self.detector.liveness().table;
+        self.joins.watch_workers(cx, liveness, now);
+        if self.members.may_change_workers(cx, handover)
+            && let Some(next) = self.joins.next_membership(cx, liveness, now)
+        {
+            self.members.append_members(cx, next, handover);
+        }
     }
 
     fn on_committed(&mut self, before: Index, index: Index, is_conf_new: bool, now: Time) {
@@ -726,6 +755,7 @@ impl Cluster {
         if is_conf_new {
             check_committed_versions(cx);
             self.members.on_members_committed(cx);
+            self.detector.update_first_entry(cx);
             self.removal.trace_removal(cx);
         }
         if cx.raft.must_hand_over() {
@@ -750,6 +780,10 @@ impl Cluster {
     fn tick_peers(&mut self, now: Time) {
         self.try_bootstrap(now);
         let cx = &mut self.cx;
+        if cx.peers.expire_announcements(now) {
+            cx.update_peers();
+        }
+        self.joins.report_silence(cx, now);
         confirm_majority(cx, now);
         update_unlisted(cx);
         self.drive_members(now);
@@ -804,6 +838,8 @@ impl Cluster {
         if self.members.awaits_transfer(cx, handover) {
             self.members.drive_conf_change(cx, handover, now);
             self.handover.drive_resignation(cx, now);
+        } else if self.handover.is_in_progress() {
+            self.handover.ask_preferred_voter(cx, self.members.requested_transfer(cx), now);
         }
     }
 

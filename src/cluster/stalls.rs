@@ -157,7 +157,7 @@ impl Stalls {
         let elections = if self.disk_stalled_for(cx, now).is_some() {
             // This node could not store its own vote.
             Elections::Forbidden
-        } else if self.is_machine_stalled(now) || is_behind {
+        } else if self.is_machine_stalled(now) || is_behind || cx.config.priority == 0 {
             Elections::Postponed
         } else {
             Elections::Allowed

@@ -57,6 +57,11 @@ impl Cluster {
         self.members.agreed(&self.cx)
     }
 
+    /// Returns the feature level of the committed membership, or 0 if there is none.
+    pub fn feature_level(&self) -> u32 {
+        self.cx.feature_level()
+    }
+
     pub fn peers(&self) -> &[Peer] {
         self.cx.peers.peers()
     }

@@ -370,7 +370,9 @@ fn perform_with<'a>(
                         replica.set_program_version(members.versions.program);
                     }
                     InternalEntry::Tick(time_us) => replica.tick(*time_us),
-                    InternalEntry::Empty | InternalEntry::Liveness(_) => {}
+                    InternalEntry::Empty
+                    | InternalEntry::Liveness(_)
+                    | InternalEntry::Tagged(_) => {}
                 }
             }
         }
@@ -584,7 +586,7 @@ mod tests {
         let payloads =
             [open, command(0), internal(), command(1), internal(), command(2), internal()];
         let entries = payloads.map(|payload| LogEntry { term: Term(1), payload });
-        let change = |up, index| LivenessChange { name: "b".to_string(), up, index: Index(index) };
+        let change = |up, index| LivenessChange::new("b", up, Index(index));
         let job = ApplyJob {
             restore: None,
             entries: (1..).map(Index).zip(entries).collect(),

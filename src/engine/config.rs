@@ -56,9 +56,10 @@ impl EngineConfig {
             address: node.address.clone(),
             voter: node.voter,
         };
-        let own = peer_config(settings.node(name)?);
-        let others =
-            settings.nodes.iter().filter(|node| node.name != name).map(peer_config).collect();
+        let node = settings.node(name)?;
+        let own = peer_config(node);
+        let is_other = |node: &&NodeSettings| node.name != name && !config.is_worker(&node.name);
+        let others = settings.nodes.iter().filter(is_other).map(peer_config).collect();
         Ok(EngineConfig {
             cluster: ClusterConfig {
                 own,
@@ -74,6 +75,12 @@ impl EngineConfig {
                 bootstrap_by_majority: settings.bootstrap_by_majority,
                 may_bootstrap: settings.may_bootstrap,
                 has_machine: config.has_state_machine(),
+                priority: node.priority,
+                tags: node.tags.clone(),
+                is_worker: config.is_worker(name),
+                answers_strangers: settings.is_private(),
+                accepts_joins: settings.accept_joins,
+                remove_after_us: settings.remove_after_us,
                 unapplied: BacklogLimit::DEFAULT,
                 raft: RaftConfig {
                     message_bytes: MESSAGE_BYTES.get(),

@@ -187,6 +187,7 @@ impl<'a> EngineStatus<'a> {
                     .liveness()
                     .get(&member.name)
                     .map(|liveness| Liveness { up: liveness.up, index: liveness.index.0 }),
+                tags: self.cluster.liveness().tags(&member.name).clone(),
                 heard_ago: None,
                 suspected: false,
                 lag_entries: None,

@@ -666,10 +666,13 @@ impl ReplicatedState {
             self.state_machine.as_mut().filter(|_| change.index.0 > self.machine_applied_index)
         {
             let _call = self.callback_monitor.enter(Callback::LivenessChange, change.index.0);
-            state_machine.on_liveness_change(
-                &change.name,
-                Liveness { up: change.up, index: change.index.0 },
-            );
+            if !change.tags.is_empty() {
+                state_machine.on_member_tags(&change.name, &change.tags);
+            }
+            if !change.is_only_tags {
+                state_machine
+                    .on_liveness_change(&change.name, Liveness::new(change.up, change.index.0));
+            }
         }
     }
 

@@ -431,7 +431,10 @@ impl<'a> EventLogger<'a> {
         let (node, member, index) =
             (self.mailbox.name.clone(), change.name.clone(), change.index.0);
         self.config.emit(&match change.up {
-            true => Event::MemberUp { node, member, index },
+            true if change.is_only_tags => {
+                Event::MemberTags { node, member, tags: change.tags.clone() }
+            }
+            true => Event::MemberUp { node, member, index, tags: change.tags.clone() },
             false => Event::MemberDown { node, member, index },
         });
     }

@@ -430,6 +430,9 @@ fn entry_text(index: Index, entry: &LogEntry) -> String {
         Payload::Internal(InternalEntry::Liveness(LivenessEntry { instance, up, .. })) => {
             format!("{} is {}", instance.node_id, if *up { "up" } else { "down" })
         }
+        Payload::Internal(InternalEntry::Tagged(up)) => {
+            format!("{} is up, with the tags {:?}", up.0.instance.node_id, up.1)
+        }
         Payload::Internal(InternalEntry::Tick(time_us)) => {
             format!("tick at {:?}", Duration::from_micros(*time_us))
         }

@@ -4,7 +4,7 @@
 //! client. So a new kind needs no change in `raft`.
 
 use crate::types::conf_state::ConfState;
-use crate::types::liveness::LivenessEntry;
+use crate::types::liveness::{LivenessEntry, LivenessUpdate, Tags, tag_bytes};
 use crate::types::membership::Membership;
 
 /// An entry that the protocol itself writes.
@@ -17,11 +17,34 @@ pub enum InternalEntry {
     /// A member went up or down (`liveness`). If the failure detector is enabled, a leader starts
     /// its term with such an entry for itself.
     Liveness(LivenessEntry),
+    /// A member went up, and has tags. It needs feature level 2.
+    Tagged(Box<(LivenessEntry, Tags)>),
     /// The cluster time in microseconds (`engine::ticks`).
     Tick(u64),
 }
 
 impl InternalEntry {
+    /// Returns a liveness entry. It contains the tags if its member is up.
+    pub fn of_liveness(entry: LivenessEntry, tags: &Tags) -> InternalEntry {
+        match entry.up && !tags.is_empty() {
+            true => InternalEntry::Tagged(Box::new((entry, tags.clone()))),
+            false => InternalEntry::Liveness(entry),
+        }
+    }
+
+    /// Returns the effect on the liveness of the members. `members` returns those at this entry.
+    pub fn liveness_update<'a>(
+        &'a self,
+        members: impl FnOnce() -> Option<&'a Membership>,
+    ) -> Option<LivenessUpdate<'a>> {
+        match self {
+            InternalEntry::Liveness(entry) => Some(LivenessUpdate::Liveness(*entry, members()?)),
+            InternalEntry::Tagged(up) => Some(LivenessUpdate::Tagged(up.0, &up.1, members()?)),
+            InternalEntry::Members(members) => Some(LivenessUpdate::Membership(members)),
+            InternalEntry::Empty | InternalEntry::Tick(_) => None,
+        }
+    }
+
     /// Returns the membership that this entry contains.
     pub fn members(&self) -> Option<&Membership> {
         match self {
@@ -49,6 +72,7 @@ impl InternalEntry {
             InternalEntry::Empty => 8,
             InternalEntry::Members(members) => 32 + members.members.len() * 64,
             InternalEntry::Liveness(_) => 32,
+            InternalEntry::Tagged(up) => 32 + 4 * up.1.len() + tag_bytes(&up.1),
             InternalEntry::Tick(_) => 16,
         }
     }

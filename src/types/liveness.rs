@@ -14,6 +14,9 @@
 //! An entry names a node instance. If a member restarts, the next `Up` entry has a new boot id. The
 //! member then counts as down and up, even if the restart was too short to be noticed.
 //!
+//! An `Up` entry can contain the tags of its member, which last until the member is down. Below
+//! feature level 2 it has none. A second `Up` entry then adds them, and keeps the fencing token.
+//!
 //! `detector` decides which entries the leader proposes. This module applies them, with the same
 //! result on all nodes.
 
@@ -25,6 +28,17 @@ use crate::types::membership::Membership;
 /// Maximum number of relapses that are counted. Each relapse doubles the time for which a member
 /// must be reachable before it is up again.
 pub const MAX_RELAPSES: u8 = 5;
+
+/// Maximum total length of the names and values of a member's tags, in bytes.
+pub const MAX_TAG_BYTES: usize = 512;
+
+/// Names and values that describe a running member.
+pub type Tags = BTreeMap<String, String>;
+
+/// Returns the total length of the names and values.
+pub fn tag_bytes(tags: &Tags) -> usize {
+    tags.iter().map(|(name, value)| name.len() + value.len()).sum()
+}
 
 /// The liveness of one member, as the leader writes it into the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -41,6 +55,8 @@ pub struct LivenessEntry {
 pub enum LivenessUpdate<'a> {
     /// A liveness entry, and the membership at its index.
     Liveness(LivenessEntry, &'a Membership),
+    /// The same for an `Up` entry with tags.
+    Tagged(LivenessEntry, &'a Tags, &'a Membership),
     Membership(&'a Membership),
 }
 
@@ -73,18 +89,40 @@ pub struct LivenessChange {
     pub up: bool,
     /// The index of the entry that decided this.
     pub index: Index,
+    /// The tags of a member that is up.
+    pub tags: Tags,
+    /// Whether the member was up before, and has only received its tags.
+    pub is_only_tags: bool,
+}
+
+impl LivenessChange {
+    pub fn new(name: &str, up: bool, index: Index) -> LivenessChange {
+        LivenessChange { name: name.to_string(), up, index, tags: Tags::new(), is_only_tags: false }
+    }
 }
 
 /// The agreed liveness of all members, as of one entry of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LivenessTable {
     members: BTreeMap<String, MemberLiveness>,
+    /// The tags of the members that are up and have any.
+    tags: BTreeMap<String, Tags>,
 }
 
 impl LivenessTable {
     /// Creates the table from its content in a snapshot.
     pub fn new(members: BTreeMap<String, MemberLiveness>) -> LivenessTable {
-        LivenessTable { members }
+        LivenessTable { members, tags: BTreeMap::new() }
+    }
+
+    /// Adds the tags in a snapshot.
+    pub fn with_tags(self, tags: BTreeMap<String, Tags>) -> LivenessTable {
+        LivenessTable { tags, ..self }
+    }
+
+    pub fn tags(&self, name: &str) -> &Tags {
+        static NONE: Tags = Tags::new();
+        self.tags.get(name).unwrap_or(&NONE)
     }
 
     pub fn get(&self, name: &str) -> Option<&MemberLiveness> {
@@ -98,10 +136,23 @@ impl LivenessTable {
 
     /// Applies a committed entry. Returns the changes that it causes.
     pub fn apply(&mut self, index: Index, update: LivenessUpdate<'_>) -> Vec<LivenessChange> {
-        match update {
-            LivenessUpdate::Liveness(entry, members) => self.set_liveness(index, entry, members),
+        let mut changes = match update {
+            LivenessUpdate::Liveness(entry, members)
+            | LivenessUpdate::Tagged(entry, _, members) => self.set_liveness(index, entry, members),
             LivenessUpdate::Membership(members) => self.set_members(index, members),
+        };
+        changes.iter().for_each(|change| drop(self.tags.remove(&change.name)));
+        if let LivenessUpdate::Tagged(entry, tags, members) = update
+            && let Some(member) = members.member(entry.instance.node_id)
+            && !self.tags.contains_key(&member.name)
+        {
+            self.tags.insert(member.name.clone(), tags.clone());
+            let up = changes.pop();
+            let is_only_tags = up.is_none();
+            let up = up.unwrap_or_else(|| LivenessChange::new(&member.name, true, index));
+            changes.push(LivenessChange { tags: tags.clone(), is_only_tags, ..up });
         }
+        changes
     }
 
     fn set_liveness(
@@ -113,7 +164,7 @@ impl LivenessTable {
         let LivenessEntry { instance, up, relapses } = entry;
         // The member was removed or replaced after the leader had appended this entry.
         let Some(member) = members.member(instance.node_id) else { return Vec::new() };
-        let change = |up| LivenessChange { name: member.name.clone(), up, index };
+        let change = |up| LivenessChange::new(&member.name, up, index);
         let before = self.members.get(&member.name).copied();
         check_index(before.as_ref(), index);
         let is_same_node = before.is_none_or(|before| before.instance.node_id == instance.node_id);
@@ -140,7 +191,7 @@ impl LivenessTable {
             }
             if known.up {
                 check_index(Some(known), index);
-                changes.push(LivenessChange { name: name.clone(), up: false, index });
+                changes.push(LivenessChange::new(name, false, index));
                 (known.up, known.index) = (false, index);
             }
             known.instance = NodeInstance {
@@ -161,20 +212,21 @@ impl LivenessTable {
             .members
             .iter()
             .filter(|(name, member)| member.up && !self.members.contains_key(*name))
-            .map(|(name, _)| (name, false, members_index));
+            .map(|(name, _)| LivenessChange::new(name, false, members_index));
         let is_changed = |name: &String, member: &MemberLiveness| {
             let known = before.members.get(name);
             known.is_none_or(|known| (known.up, known.index) != (member.up, member.index))
         };
-        let changed = self
-            .members
-            .iter()
-            .filter(|(name, member)| is_changed(name, member))
-            .map(|(name, member)| (name, member.up, member.index));
-        let mut changes: Vec<LivenessChange> = removed
-            .chain(changed)
-            .map(|(name, up, index)| LivenessChange { name: name.clone(), up, index })
-            .collect();
+        let changed = self.members.iter().filter_map(|(name, member)| {
+            let (tags, is_only_tags) = (self.tags(name), !is_changed(name, member));
+            let change = || LivenessChange::new(name, member.up, member.index);
+            (!is_only_tags || tags != before.tags(name)).then(|| LivenessChange {
+                tags: tags.clone(),
+                is_only_tags,
+                ..change()
+            })
+        });
+        let mut changes: Vec<LivenessChange> = removed.chain(changed).collect();
         changes.sort_by(|a, b| (a.index, &a.name).cmp(&(b.index, &b.name)));
         changes
     }
@@ -232,7 +284,7 @@ impl LivenessTracker {
 
     fn on_changes(&mut self, changes: &[LivenessChange], at: Option<Time>) {
         self.version += changes.len() as u64;
-        for change in changes {
+        for change in changes.iter().filter(|change| !change.is_only_tags) {
             match change.up {
                 true => self.up_since.insert(change.name.clone(), at),
                 false => self.up_since.remove(&change.name),

@@ -25,7 +25,7 @@ mod validate;
 mod values;
 
 use std::any::type_name;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -132,6 +132,8 @@ pub(super) struct SharedConfig {
     commit_hooks: Vec<CommitHook>,
     /// Local addresses of the nodes that do not listen at their address in `nodes`.
     listen: BTreeMap<String, SocketAddr>,
+    /// The nodes of `join_as`. They are learners in `settings`, but other nodes ignore them.
+    workers: BTreeSet<String>,
     event_bus: Arc<EventBus>,
     /// The sockets that reserve the ports of `Config::local`, by the name of the node.
     reserved_ports: Arc<Mutex<BTreeMap<String, UdpSocket>>>,
@@ -526,6 +528,56 @@ impl Config {
         self
     }
 
+    /// Adds a *worker*: a node that is not in the file, and joins the cluster as a learner when it
+    /// starts. The address is the one at which the members reach it. The members need
+    /// `"accept_joins": true`, and one of them must be in this config. See the
+    /// [guide](crate::guide::failure_detector#workers-that-join-by-themselves).
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the name or the address is invalid, or belongs to a node in the config.
+    pub fn join_as(self, name: &str, address: impl Into<SocketAddr>) -> Result<Config, Error> {
+        if self.address(name).is_some() {
+            let (key, problem) = (values::path("nodes.", name, ""), "is in the config");
+            return Err(Error::config(key, problem, "give the worker another name"));
+        }
+        let node = json!({"ip": address.into().to_string(), "role": "learner"});
+        let mut config = self.with_node(name, |_| node)?;
+        Arc::make_mut(&mut config.inner).workers.insert(name.to_string());
+        Ok(config)
+    }
+
+    /// Sets the tags of a node, such as the address of its service, like the key `nodes.*.tags`. All
+    /// nodes see them in [`MemberStatus::tags`](crate::MemberStatus::tags) while this node is up.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if there is no such node, or if names and values exceed 512 bytes.
+    pub fn tags<N: Into<String>, V: Into<String>>(
+        self,
+        name: &str,
+        tags: impl IntoIterator<Item = (N, V)>,
+    ) -> Result<Config, Error> {
+        nodes::check_name_exists(name, &self.inner.settings.nodes, "tags")?;
+        let tags = tags.into_iter().map(|(name, value)| (name.into(), Value::String(value.into())));
+        self.with_node(name, |node| {
+            let mut node = if node.is_object() { node } else { json!({ "ip": node }) };
+            node["tags"] = Value::Object(tags.collect());
+            node
+        })
+    }
+
+    /// Replaces the keys of one node.
+    fn with_node(self, name: &str, change: impl FnOnce(Value) -> Value) -> Result<Config, Error> {
+        let mut nodes = self.inner.keys["nodes"].clone();
+        nodes[name] = change(nodes[name].take());
+        self.with(json!({ "nodes": nodes }))
+    }
+
+    pub(crate) fn is_worker(&self, name: &str) -> bool {
+        self.inner.workers.contains(name)
+    }
+
     /// Creates a channel with the events of all nodes that use this config, a clone of it, or a
     /// config that was derived from it, for example by [`with`](Config::with).
     ///
@@ -678,6 +730,7 @@ impl Config {
             state_machine_factory: None,
             commit_hooks: Vec::new(),
             listen: BTreeMap::new(),
+            workers: BTreeSet::new(),
             event_bus: Arc::default(),
             reserved_ports: Arc::default(),
         };
@@ -787,6 +840,8 @@ impl fmt::Debug for Config {
             bootstrap_by_majority,
             may_bootstrap,
             remote_clients,
+            accept_joins,
+            remove_after_us,
         } = &self.inner.settings;
         let bootstrap = match (may_bootstrap, bootstrap_by_majority) {
             (false, _) => "never",
@@ -818,6 +873,8 @@ impl fmt::Debug for Config {
             .field("datagram_bytes", datagram_bytes)
             .field("segmentation_offload", segmentation_offload)
             .field("remote_clients", remote_clients)
+            .field("accept_joins", accept_joins)
+            .field("remove_after_ms", &remove_after_us.map(|time_us| time_us / 1000))
             .field("socket_buffer_bytes", socket_buffer_bytes)
             .field("busy_poll_us", busy_poll_us)
             .field("inline_apply_ms", &(inline_apply_us / 1000))
@@ -870,6 +927,8 @@ mod tests {
             address: ([127, 0, 0, 1], port).into(),
             listen: None,
             voter: true,
+            priority: 1,
+            tags: BTreeMap::new(),
         };
         assert_eq!(
             settings,
@@ -896,6 +955,8 @@ mod tests {
                 bootstrap_by_majority: false,
                 may_bootstrap: true,
                 remote_clients: None,
+                accept_joins: false,
+                remove_after_us: None,
                 segmentation_offload: true,
                 compare_every_us: None,
                 accept_skipped_until: 0,

@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use crate::api::error::Error;
 use crate::types::encoding::entry::{MAX_HOST_BYTES, MAX_NAME_BYTES};
+use crate::types::liveness::{MAX_TAG_BYTES, Tags, tag_bytes};
 use crate::types::membership::address::{NodeAddress, parse_ip};
-use crate::types::membership::{MAX_MEMBERS, MAX_VOTERS};
+use crate::types::membership::{DEFAULT_PRIORITY, MAX_MEMBERS, MAX_VOTERS};
 use crate::types::network::AddressFamilies;
 
 use super::numbers::whole_number;
@@ -18,7 +19,8 @@ use super::values::{
     type_error,
 };
 
-const NODE_KEYS: [&str; 5] = ["ip", "host", "port", "role", "listen"];
+const NODE_KEYS: [&str; 7] = ["ip", "host", "port", "role", "listen", "priority", "tags"];
+const MAX_PRIORITY: u8 = 100;
 const NODE_REMEDY: &str = "write a node such as {\"ip\": \"127.0.0.1\", \"port\": 5565}";
 const ADDRESS_REMEDY: &str = "write an IP address such as \"127.0.0.1\" or \"::1\", or a host name such as \"node0.example\"";
 const IPV4_REMEDY: &str = "write four numbers from 0 to 255, without leading zeros";
@@ -93,7 +95,8 @@ fn check_node(prefix: &str, name: &str, node: &Value) -> Result<NodeSettings, Er
                     format!("write an address such as \"127.0.0.1:5565\", or {NODE_REMEDY}");
                 return Err(Error::config(key_path(""), problem, remedy));
             }
-            return Ok(NodeSettings { name: name.to_string(), address, listen: None, voter: true });
+            let (name, priority, tags) = (name.to_string(), DEFAULT_PRIORITY, Tags::new());
+            return Ok(NodeSettings { name, address, listen: None, voter: true, priority, tags });
         }
         _ => return Err(type_error(&key_path(""), node, NODE_REMEDY)),
     };
@@ -104,7 +107,40 @@ fn check_node(prefix: &str, name: &str, node: &Value) -> Result<NodeSettings, Er
     let role = one_of(keys.get("role"), &key_path("role"), ["voter", "learner"])?;
     let listen = keys.get("listen").map(|it| check_listen(&key_path("listen"), it, address.port()));
     let listen = listen.transpose()?;
-    Ok(NodeSettings { name: name.to_string(), address, listen, voter: role == "voter" })
+    let priority = keys.get("priority").map(|it| check_priority(&key_path("priority"), it));
+    let priority = priority.transpose()?.unwrap_or(DEFAULT_PRIORITY);
+    let tags = keys.get("tags").map(|it| check_tags(&key_path("tags"), it));
+    let tags = tags.transpose()?.unwrap_or_default();
+    Ok(NodeSettings {
+        name: name.to_string(),
+        address,
+        listen,
+        voter: role == "voter",
+        priority,
+        tags,
+    })
+}
+
+fn check_priority(key_path: &str, value: &Value) -> Result<u8, Error> {
+    let remedy = format!("write a number from 0 to {MAX_PRIORITY}");
+    match whole_number(value).map(u8::try_from) {
+        Some(Ok(priority @ ..=MAX_PRIORITY)) => Ok(priority),
+        Some(_) => Err(Error::config(key_path, format!("{} is out of range", show(value)), remedy)),
+        None => Err(type_error(key_path, value, &remedy)),
+    }
+}
+
+fn check_tags(key_path: &str, value: &Value) -> Result<Tags, Error> {
+    let remedy = r#"write a map of names to texts, such as {"http": "10.0.0.17:8080"}"#;
+    let tags = serde_json::from_value::<Tags>(value.clone()).ok().filter(|it| !it.contains_key(""));
+    let tags = tags.ok_or_else(|| type_error(key_path, value, remedy))?;
+    match tag_bytes(&tags) {
+        ..=MAX_TAG_BYTES => Ok(tags),
+        bytes => {
+            let problem = format!("the names and values have {bytes} bytes");
+            Err(Error::config(key_path, problem, format!("use at most {MAX_TAG_BYTES}")))
+        }
+    }
 }
 
 /// Returns the address in the keys `ip` or `host`, and `port`.

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::api::error::Error;
 use crate::types::keyring::Keyring;
+use crate::types::liveness::Tags;
+use crate::types::membership::DEFAULT_PRIORITY;
 use crate::types::membership::address::NodeAddress;
 
 /// Upper limit of the setting `max_value_bytes`.
@@ -70,6 +72,10 @@ pub(crate) struct ValidatedConfig {
     pub(crate) may_bootstrap: bool,
     /// The access of remote clients. `None`: all requests, but without a secret only from loopback.
     pub(crate) remote_clients: Option<RemoteAccess>,
+    /// Whether workers may become learners by themselves.
+    pub(crate) accept_joins: bool,
+    /// Time after which a worker that is down is removed, in microseconds. `None`: never.
+    pub(crate) remove_after_us: Option<u64>,
 }
 
 /// The requests that a node accepts from remote clients.
@@ -81,6 +87,15 @@ pub(crate) enum RemoteAccess {
 }
 
 impl ValidatedConfig {
+    /// Returns whether each node that can reach these nodes has their secret, or is on their host.
+    pub(crate) fn is_private(&self) -> bool {
+        let is_local = |node: &NodeSettings| {
+            let address = node.listen.or(node.address.socket_addr());
+            address.is_some_and(|address| address.ip().is_loopback())
+        };
+        self.secret.is_some() || self.nodes.iter().all(is_local)
+    }
+
     /// Returns the node with this name, or an error if there is none.
     pub(crate) fn node(&self, name: &str) -> Result<&NodeSettings, Error> {
         let node = self.nodes.iter().find(|node| node.name == name);
@@ -106,6 +121,8 @@ pub(crate) struct NodeSettings {
     pub(crate) listen: Option<SocketAddr>,
     /// `false` if the node is a learner.
     pub(crate) voter: bool,
+    pub(crate) priority: u8,
+    pub(crate) tags: Tags,
 }
 
 impl fmt::Display for NodeSettings {
@@ -113,6 +130,9 @@ impl fmt::Display for NodeSettings {
         write!(f, "{} at {}", self.name, self.address)?;
         if let Some(listen) = self.listen {
             write!(f, " (listens at {listen})")?;
+        }
+        if self.priority != DEFAULT_PRIORITY {
+            write!(f, " (priority {})", self.priority)?;
         }
         if self.voter { Ok(()) } else { f.write_str(" (learner)") }
     }

@@ -24,7 +24,7 @@ use super::settings::{MAX_VALUE_BYTES, RemoteAccess, SecretSource, ValidatedConf
 use super::values::{RawConfig, check_key, integer, is_comment_key, one_of, show, type_error};
 
 /// The keys of a config.
-const KEYS: [&str; 25] = [
+const KEYS: [&str; 27] = [
     "nodes",
     "cluster",
     "program_version",
@@ -50,6 +50,8 @@ const KEYS: [&str; 25] = [
     "inline_apply_ms",
     "bootstrap",
     "remote_clients",
+    "accept_joins",
+    "remove_after_ms",
 ];
 
 /// The deprecated name of the key `bootstrap`. Error messages do not offer it.
@@ -61,6 +63,7 @@ const FAILURE_TIMEOUT_MS: RangeInclusive<u64> = 20..=600_000;
 const REQUEST_TIMEOUT_MS: RangeInclusive<u64> = 1..=3_600_000;
 const TICK_MS: RangeInclusive<u64> = 10..=3_600_000;
 const COMPARE_EVERY_MS: RangeInclusive<u64> = 100..=2_592_000_000;
+const REMOVE_AFTER_MS: RangeInclusive<u64> = 100..=2_592_000_000;
 const SNAPSHOT_EVERY: RangeInclusive<u64> = 1..=1_000_000_000;
 const SNAPSHOT_EVERY_BYTES: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
 const SNAPSHOT_BYTES_PER_SECOND: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
@@ -116,15 +119,9 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
     let max_feature_level = optional("max_feature_level", FEATURE_LEVEL)?.map(|level| level as u32);
     let datagram_bytes = optional("datagram_bytes", DATAGRAM_BYTES)?.map(|bytes| bytes as usize);
     let bootstrap = bootstrap(keys)?;
-    let segmentation_offload = match keys.get("segmentation_offload") {
-        None => true,
-        Some(Value::Bool(is_allowed)) => *is_allowed,
-        Some(text) if text == "true" || text == "false" => text == "true",
-        Some(other) => {
-            return Err(type_error("segmentation_offload", other, "write true or false"));
-        }
-    };
-    Ok(ValidatedConfig {
+    let segmentation_offload = flag(keys, "segmentation_offload", true)?;
+    let remove_after_ms = optional("remove_after_ms", REMOVE_AFTER_MS)?;
+    let settings = ValidatedConfig {
         nodes,
         cluster_name,
         program_version,
@@ -150,7 +147,27 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         bootstrap_by_majority: bootstrap == "majority",
         may_bootstrap: bootstrap != "never",
         remote_clients: remote_clients(keys)?,
-    })
+        accept_joins: flag(keys, "accept_joins", false)?,
+        remove_after_us: remove_after_ms.map(|time_ms| time_ms * 1000),
+    };
+    if settings.accept_joins && !settings.is_private() {
+        let problem = "would let anyone who can reach a node read and change the state";
+        return Err(Error::config(
+            "accept_joins",
+            problem,
+            "add secret_file, or use only loopback addresses",
+        ));
+    }
+    Ok(settings)
+}
+
+fn flag(keys: &RawConfig, key: &str, default: bool) -> Result<bool, Error> {
+    match keys.get(key) {
+        None => Ok(default),
+        Some(Value::Bool(flag)) => Ok(*flag),
+        Some(text) if text == "true" || text == "false" => Ok(text == "true"),
+        Some(other) => Err(type_error(key, other, "write true or false")),
+    }
 }
 
 /// Returns the key that cannot be combined with this one, because both set the same thing.

@@ -86,6 +86,8 @@ fn to_table(statuses: &Statuses) -> String {
     let newest = newest(statuses).ok();
     let header = ["NODE", "ADDRESS", "MEMBER", "ROLE", "TERM", "COMMIT", "APPLIED", "HEALTH"];
     let mut rows = vec![Vec::from(header.map(String::from))];
+    let has_tags = newest.is_some_and(|it| it.members.iter().any(|it| !it.tags.is_empty()));
+    rows[0].extend(has_tags.then(|| "TAGS".to_string()));
     for (name, status) in statuses {
         let member = newest.and_then(|status| status.members.iter().find(|it| it.name == *name));
         let kind = match member {
@@ -105,6 +107,9 @@ fn to_table(statuses: &Statuses) -> String {
             }
             Err(error) => row.extend(["-"; 4].map(String::from).into_iter().chain([reason(error)])),
         }
+        let tags =
+            member.iter().flat_map(|it| &it.tags).map(|(name, value)| format!("{name}={value}"));
+        row.push(Vec::from_iter(tags).join(" "));
         rows.push(row);
     }
     let leader =

@@ -179,7 +179,8 @@ impl Diagnostics {
         }
         let differences = differences(cx, members);
         self.config_check_at = None;
-        if !differences.is_empty() {
+        // The file of a worker needs only one member.
+        if !differences.is_empty() && !cx.config.is_worker {
             cx.trace(TraceLevel::Changes, || TraceEvent::ConfigDrift(differences));
         }
     }
@@ -266,7 +267,8 @@ fn differences(cx: &Context, members: &Membership) -> Vec<String> {
         }
     }
     for member in &members.members {
-        if !file().any(|node| node.name == member.name) {
+        let is_worker = cx.config.accepts_joins && member.role == MemberRole::Learner;
+        if !is_worker && !file().any(|node| node.name == member.name) {
             differences.push(format!(
                 "{} at {} is a member, but not in the file: add it to the file, or remove \
                  it with `kontiki remove {}`",

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::cluster::wire::message::JoinRefusal;
 use crate::types::ids::{ClusterId, Index, NodeId, Term};
 use crate::types::liveness::LivenessChange;
 use crate::types::role::Role;
@@ -72,6 +73,8 @@ pub enum TraceEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::enum_variant_names)] // read as a sentence: waiting for voters
 pub enum BootstrapWait {
+    /// This worker asks these nodes to join, and was last refused for this reason.
+    ToJoin(Vec<String>, Option<JoinRefusal>),
     /// These voters have to answer before the cluster can be bootstrapped.
     ForVoters(Vec<String>),
     /// All voters are ready. The node with this name bootstraps the cluster.
@@ -95,7 +98,8 @@ impl BootstrapWait {
     /// Returns the names of the nodes that this node waits for.
     pub fn names(self) -> Vec<String> {
         match self {
-            BootstrapWait::ForVoters(names)
+            BootstrapWait::ToJoin(names, _)
+            | BootstrapWait::ForVoters(names)
             | BootstrapWait::ForAdmission(names)
             | BootstrapWait::ForExistingCluster(names)
             | BootstrapWait::ForSameMachine(names)
@@ -115,6 +119,10 @@ impl fmt::Display for BootstrapWait {
                      `kontiki add` adds this node)",
                     names.join(", ")
                 )
+            }
+            BootstrapWait::ToJoin(_, Some(refusal)) => write!(f, "cannot join: {refusal}"),
+            BootstrapWait::ToJoin(names, None) => {
+                write!(f, "waiting to join the cluster of {}", names.join(", "))
             }
             BootstrapWait::ForBootstrapNode(name) => {
                 write!(f, "waiting until {name} bootstraps the cluster")
@@ -210,6 +218,9 @@ impl fmt::Display for TraceEvent {
                  UDP datagrams between the nodes",
                 missing.join(", ")
             ),
+            TraceEvent::Liveness(LivenessChange { name, tags, .. }) if !tags.is_empty() => {
+                write!(f, "{name} is up, with the tags {tags:?}")
+            }
             TraceEvent::Liveness(LivenessChange { name, up, .. }) => {
                 write!(f, "{name} is {}", if *up { "up" } else { "down" })
             }

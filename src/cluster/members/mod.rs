@@ -205,6 +205,11 @@ impl Members {
         }
     }
 
+    /// Returns whether the leader may add or remove workers now. Requested changes go first.
+    pub fn may_change_workers(&self, cx: &Context, handover: HandoverStatus) -> bool {
+        self.conf_changes.pending.is_none() && self.may_start_change(cx, handover)
+    }
+
     /// Returns whether this node is the leader and may append a membership now.
     pub fn may_start_change(&self, cx: &Context, handover: HandoverStatus) -> bool {
         cx.raft.may_change_members() && !self.is_transferring(&cx.raft, handover)

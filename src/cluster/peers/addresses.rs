@@ -154,14 +154,13 @@ impl PeerTable {
 
 impl Peer {
     /// Returns the configured addresses of this peer: first the one in the membership, then the one
-    /// in the config file, if it is different.
+    /// in the config file or the one that the peer has stated, if it is different.
     pub(super) fn configured_addresses(&self) -> impl Iterator<Item = &NodeAddress> {
+        let other = self.file_address.as_ref().or(self.announced.as_ref().map(|(it, _)| it));
         // A node that is to be added must answer at the address in the request.
-        let in_file = self
-            .file_address
-            .as_ref()
-            .filter(|file| !self.pending_join && self.member_address.as_ref() != Some(*file));
-        self.member_address.iter().chain(in_file)
+        let other =
+            other.filter(|it| !self.pending_join && self.member_address.as_ref() != Some(*it));
+        self.member_address.iter().chain(other)
     }
 
     /// Returns the possible IP addresses of this peer.
@@ -211,7 +210,8 @@ impl Peer {
     fn may_have_moved(&self, moved_after_us: u64, now: Time) -> bool {
         let restarted = || {
             let node_id = |instance: super::NodeInstance| instance.node_id;
-            self.claimed.is_some() && self.claimed.map(node_id) == self.verified.map(node_id)
+            let is_same_node = self.claimed.map(node_id) == self.verified.map(node_id);
+            self.claimed.is_some() && (is_same_node || self.announced.is_some())
         };
         self.has_several_addresses()
             && (self.is_unconfirmed() || restarted() || self.is_silent(moved_after_us, now))

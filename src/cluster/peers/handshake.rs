@@ -10,6 +10,8 @@ use crate::cluster::wire::message::{Envelope, Hello, Message};
 use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
 use crate::types::ids::{ClusterId, NodeInstance, Time};
+use crate::types::membership::DEFAULT_PRIORITY;
+use crate::types::membership::address::NodeAddress;
 
 use super::former_members::{is_superseded, notify_of_removal, removal_index, removed_notice};
 use super::hints::{
@@ -23,6 +25,8 @@ use super::{ChallengePolicy, HelloOutcome, Peer};
 /// than the number of elections in 20 years. Without it, a single forged message could use up all
 /// terms.
 const MAX_TERM_GAP: u64 = 1 << 32;
+/// With a longer host name, a `Hello` might not fit into the shortest datagram.
+const MAX_ANNOUNCED_HOST_BYTES: usize = 128;
 
 /// The sender of a message, according to the peer table.
 #[derive(Clone, Copy, Debug)]
@@ -218,7 +222,7 @@ pub fn answer_hello(
     if hello.challenge != 0 {
         let challenges_sender = match outcome {
             HelloOutcome::Claims(_) => true,
-            HelloOutcome::Known(_) => hello.members < newest_members_index(cx),
+            HelloOutcome::Known(_) => hello.wants_join || hello.members < newest_members_index(cx),
             HelloOutcome::Verified { .. } | HelloOutcome::Superseded(_) => false,
         };
         for address in cx.peers.addresses(position, now) {
@@ -231,7 +235,7 @@ pub fn answer_hello(
     }
     // The membership may be much longer than a `Hello`. So it is sent only to a peer that has
     // just been verified. Otherwise anyone could have it sent to a forged address.
-    if let Some(index) = removal_index(cx, from.node_id) {
+    if let Some(index) = removal_index(cx, from.node_id).filter(|_| !hello.wants_join) {
         notify_of_removal(cx, from, index);
     } else if is_verified_now && !cx.is_foreign(cx.peers.peers()[position].cluster) {
         send_membership_hint(cx, from.node_id, hello.members);
@@ -277,20 +281,33 @@ fn send_hello(
     answer: u64,
     confirms_lost_log: bool,
 ) {
-    let hello = Hello {
+    let hello = Hello { confirms_lost_log, ..new_hello(cx, to, challenge, answer) };
+    cx.send_to_address(address, to, Message::Hello(hello));
+}
+
+pub fn new_hello(cx: &Context, to: NodeInstance, challenge: u64, answer: u64) -> Hello {
+    let is_uninitialized = cx.raft.hard_state().cluster.is_none();
+    let may_be_unknown = is_uninitialized || cx.config.is_worker && cx.raft.leader().is_none();
+    let own = &cx.config.own.address;
+    let fits = !matches!(own, NodeAddress::Host(host, _) if host.len() > MAX_ANNOUNCED_HOST_BYTES);
+    Hello {
         name: cx.config.own.name.clone(),
         challenge,
         answer,
-        is_uninitialized: cx.raft.hard_state().cluster.is_none(),
+        is_uninitialized,
         members: members_index_for(cx, to.node_id),
         voters: cx.voters_in_file,
         led: cx.raft.elected_in(),
-        confirms_lost_log,
+        confirms_lost_log: false,
         versions: cx.config.versions,
         settings: cx.settings(),
         cluster_name: cx.config.cluster_name.clone(),
-    };
-    cx.send_to_address(address, to, Message::Hello(hello));
+        priority: Some(cx.config.priority).filter(|priority| *priority != DEFAULT_PRIORITY),
+        has_tags: !cx.config.tags.is_empty(),
+        address: (may_be_unknown && fits).then(|| own.clone()),
+        wants_join: cx.application.is_some(),
+        refusal: None,
+    }
 }
 
 /// Lets a leader find the verified nodes that its membership lacks, so that it challenges them.
@@ -302,7 +319,7 @@ pub fn update_unlisted(cx: &mut Context) {
 /// or continued after a suspension at `resumed_at`.
 pub fn challenge_peers(cx: &mut Context, resumed_at: Time, now: Time) {
     let policy = challenge_policy(cx, resumed_at);
-    let is_removed = cx.raft.is_removed();
+    let is_removed = cx.raft.is_removed() && cx.application.is_none();
     for (position, address) in cx.peers.peers_to_challenge(policy, now) {
         // A removed node challenges only peers that may know that it was added again.
         if is_removed && !cx.peers.peers()[position].may_know_of_return() {
@@ -336,6 +353,7 @@ pub fn challenge_policy(cx: &Context, resumed_at: Time) -> ChallengePolicy {
 /// added to the cluster or to be notified of its removal. Returns false after this notice.
 fn is_outside(cx: &Context) -> bool {
     cx.raft.hard_state().cluster.is_none()
+        || cx.application.is_some()
         || lacks_leader(cx) && (!cx.raft.may_campaign() || cx.are_elections_failing())
 }
 

@@ -43,7 +43,8 @@
 //! # Peers
 //!
 //! The peers of a node are the nodes in the config file, the current and former members in the log,
-//! and nodes that a client has asked to add. If the log and the file contain different addresses
+//! nodes that a client has asked to add, and nodes that have just stated their addresses
+//! (`applicants`). If the log and the file contain different addresses
 //! for a name, the node uses the address at which the peer answers (`addresses`). Host names are
 //! resolved while the peer is silent (`host_names`).
 //!
@@ -63,7 +64,7 @@
 //! that it verifies. This voter may not know that it has a vote, or which candidate needs it.
 //!
 //! A node can verify only nodes that its config file, its log or a reachable peer names. It does
-//! not trust an unknown sender, even if this sender needs its vote.
+//! not trust an unknown voter, even if this sender needs its vote.
 //!
 //! # Modules
 //!
@@ -74,6 +75,7 @@
 //! - `settings` and `versions` compare this node with the others.
 
 mod addresses;
+mod applicants;
 mod challenges;
 pub mod former_members;
 pub mod handshake;
@@ -89,11 +91,13 @@ use std::collections::{BTreeMap, VecDeque};
 use ::core::net::SocketAddr;
 
 use crate::types::ids::{ClusterId, Index, NodeId, NodeInstance, Term, Time};
+use crate::types::liveness::Tags;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::{ClusterVersions, SupportedVersions};
-use crate::types::membership::{Member, MemberRole, Membership};
+use crate::types::membership::{DEFAULT_PRIORITY, Member, MemberRole, Membership};
 
 use self::addresses::Challenge;
+use self::applicants::ANNOUNCEMENT_US;
 use self::host_names::HostNames;
 use super::wire::message::{Hello, LogSummary};
 
@@ -139,6 +143,10 @@ pub struct Peer {
     pub(super) file_address: Option<NodeAddress>,
     /// Its address in the membership, or in a request to add it.
     member_address: Option<NodeAddress>,
+    /// The address that it has stated itself, and when this expires.
+    announced: Option<(NodeAddress, Time)>,
+    /// Whether it has asked to join in its last answer, and has not been a member since.
+    wants_join: bool,
     /// Its node id in the membership.
     member_id: Option<NodeId>,
     /// Whether it is or will become a voter, according to the latest known membership. Before the
@@ -167,6 +175,9 @@ pub struct Peer {
     /// Whether it has a state machine. `None` if its release does not state this.
     pub has_machine: Option<bool>,
     pub versions: SupportedVersions,
+    pub priority: u8,
+    /// The tags of the verified instance. `None` while they have not arrived.
+    pub tags: Option<Tags>,
     /// The heartbeat interval of the verified instance, in microseconds. It is not validated.
     pub heartbeat_us: u64,
     /// When the verified instance was last heard.
@@ -453,6 +464,7 @@ impl PeerTable {
         if is_new {
             self.last_event += 1;
             peer.verified_seq = self.last_event;
+            peer.tags = (!hello.has_tags).then(Tags::new);
         }
         peer.answered_seq = challenge.seq;
         let has_moved = peer.address.replace(challenge.address) != Some(challenge.address);
@@ -463,6 +475,11 @@ impl PeerTable {
         peer.heartbeat_us = hello.settings.heartbeat_us;
         peer.forbids_bootstrap = hello.settings.forbids_bootstrap;
         peer.has_machine = hello.settings.has_machine;
+        peer.priority = hello.priority.unwrap_or(DEFAULT_PRIORITY);
+        peer.wants_join = hello.wants_join && peer.member_id != Some(from.node_id);
+        if let Some((_, until)) = peer.announced.as_mut().filter(|_| hello.address.is_some()) {
+            *until = now.plus(ANNOUNCEMENT_US);
+        }
         peer.claimed = None;
         peer.is_challenge_needed = false;
         peer.has_stale_boot_id = false;
@@ -479,6 +496,13 @@ impl PeerTable {
         Some(HelloOutcome::Verified { peer: position, is_new, has_moved })
     }
 
+    /// Records the tags of a verified node.
+    pub fn set_tags(&mut self, node_id: NodeId, tags: Tags) {
+        if let Some(&position) = self.verified.get(&node_id) {
+            self.peers[position].tags = Some(tags);
+        }
+    }
+
     /// Returns the names of the matching peers, in order.
     pub fn names(&self, which: impl Fn(&Peer) -> bool) -> Vec<String> {
         self.peers.iter().filter(|peer| which(peer)).map(|peer| peer.node.name.clone()).collect()
@@ -493,6 +517,8 @@ impl Peer {
             has_host_name: false,
             file_address: None,
             member_address: None,
+            announced: None,
+            wants_join: false,
             member_id: None,
             becomes_voter: node.voter,
             node,
@@ -507,6 +533,8 @@ impl Peer {
             forbids_bootstrap: false,
             has_machine: None,
             versions: SupportedVersions::default(),
+            priority: DEFAULT_PRIORITY,
+            tags: None,
             heartbeat_us: 0,
             heard_at: None,
             active_at: None,
@@ -738,6 +766,7 @@ impl PeerTable {
             let peer = self.peer(&member.name, &member.address);
             peer.becomes_voter = member.role != MemberRole::Learner;
             peer.member_id = member.node_id;
+            peer.wants_join &= peer.verified.map(|instance| instance.node_id) != member.node_id;
             peer.member_address = Some(member.address.clone());
         }
         let introduced: Vec<Member> = self.hints().flat_map(|hint| hint.members.clone()).collect();
@@ -754,6 +783,7 @@ impl PeerTable {
             peer.file_address.is_some()
                 || peer.pending_join
                 || peer.is_removed
+                || peer.announced.is_some()
                 || is_member(&peer.node.name)
         });
         self.update_addresses();

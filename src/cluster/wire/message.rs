@@ -1,14 +1,18 @@
 //! The messages between nodes: those of the Raft algorithm, and those that verify nodes, bootstrap
 //! the cluster and change its members.
 
+use std::fmt;
+
 use bytes::Bytes;
 
 use crate::cluster::peers::settings::Settings;
 use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
 use crate::types::ids::{ClusterId, Index, NodeId, NodeInstance, Term};
+use crate::types::liveness::Tags;
 use crate::types::log_entry::LogEntry;
+use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::SupportedVersions;
-use crate::types::membership::{ConfChange, Membership};
+use crate::types::membership::{ConfChange, MAX_MEMBERS, Membership};
 use crate::types::snapshot::SnapshotMeta;
 
 /// A message with its sender and recipient.
@@ -51,6 +55,8 @@ pub enum Message {
     Removed(RemovedNotice),
     /// Announces to the leader that the sender stops now.
     Stopping,
+    /// The tags of the sender, for the leader. They are too long for a `Hello`.
+    Tags(Tags),
 }
 
 impl Message {
@@ -109,7 +115,8 @@ impl Message {
             | Message::ConfChange(_)
             | Message::ConfChangeReply(_)
             | Message::Removed(_)
-            | Message::Stopping => true,
+            | Message::Stopping
+            | Message::Tags(_) => true,
             Message::Hello(_)
             | Message::Bootstrapped(_)
             | Message::MembershipHint(_)
@@ -205,6 +212,53 @@ pub struct Hello {
     pub settings: Settings,
     /// The name of the cluster in the sender's config.
     pub cluster_name: Option<String>,
+    /// The priority of the sender, unless it is the default.
+    pub priority: Option<u8>,
+    /// Whether the leader has to wait for the `Tags` of the sender before it reports it as up.
+    pub has_tags: bool,
+    /// The address of a sender that the recipient may not know (`joins`).
+    pub address: Option<NodeAddress>,
+    /// Whether the sender asks to become a learner.
+    pub wants_join: bool,
+    /// Why the recipient cannot join.
+    pub refusal: Option<JoinRefusal>,
+}
+
+/// The reason why a worker cannot join. A `Hello` contains its position in `ALL`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum JoinRefusal {
+    NotAccepted,
+    OtherCluster,
+    OldVersion,
+    NameTaken,
+    AddressTaken,
+    Full,
+}
+
+impl JoinRefusal {
+    pub const ALL: [JoinRefusal; 6] = [
+        JoinRefusal::NotAccepted,
+        JoinRefusal::OtherCluster,
+        JoinRefusal::OldVersion,
+        JoinRefusal::NameTaken,
+        JoinRefusal::AddressTaken,
+        JoinRefusal::Full,
+    ];
+}
+
+impl fmt::Display for JoinRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            JoinRefusal::NotAccepted => r#"the config of the members lacks "accept_joins": true"#,
+            JoinRefusal::OtherCluster => {
+                "the config or the log of this node is for another cluster"
+            }
+            JoinRefusal::OldVersion => "the cluster needs a newer program or library",
+            JoinRefusal::NameTaken => "another member has the name of this node",
+            JoinRefusal::AddressTaken => "another member has the address of this node",
+            JoinRefusal::Full => return write!(f, "the cluster already has {MAX_MEMBERS} members"),
+        })
+    }
 }
 
 /// Notifies the recipient that it is no longer a member.

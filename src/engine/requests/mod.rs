@@ -308,8 +308,7 @@ impl<T> PendingRequests<T> {
 /// Returns whether all members understand the operations of feature level 2. The level never
 /// decreases, so this also holds for all entries that are proposed from now on.
 pub(crate) fn has_feature_level_2(cluster: &Cluster) -> bool {
-    let committed = cluster.memberships().at(cluster.raft().commit_index());
-    committed.is_some_and(|(_, members)| members.versions.features >= 2)
+    cluster.feature_level() >= 2
 }
 
 /// Returns the error for a request that has reached its deadline and has had no effect. `missing`

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::types::ids::Index;
-use crate::types::liveness::{LivenessTable, LivenessUpdate};
+use crate::types::liveness::LivenessTable;
 use crate::types::membership::Membership;
 
 use super::{ClusterHistory, Property, PropertyResult, ensure};
@@ -38,13 +38,9 @@ impl ClusterHistory {
                 views.members = Some(Membership::clone(members));
             }
             let Some(members) = &views.members else { continue };
-            let update = match &entry.payload {
-                Payload::Internal(InternalEntry::Members(_)) => LivenessUpdate::Membership(members),
-                Payload::Internal(InternalEntry::Liveness(liveness)) => {
-                    LivenessUpdate::Liveness(*liveness, members)
-                }
-                Payload::Internal(InternalEntry::Empty | InternalEntry::Tick(_))
-                | Payload::Client(_) => continue,
+            let internal = entry.payload.as_internal();
+            let Some(update) = internal.and_then(|it| it.liveness_update(|| Some(members))) else {
+                continue;
             };
             let mut next = views.at(views.reached);
             next.apply(views.reached, update);

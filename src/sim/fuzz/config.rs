@@ -147,6 +147,8 @@ fn check_rules(settings: &ValidatedConfig) {
         remote_clients: _,
         compare_every_us: _,
         accept_skipped_until: _,
+        accept_joins: _,
+        remove_after_us: _,
     } = settings;
     assert!((1..=256).contains(&nodes.len()));
     assert!(nodes.is_sorted_by(|a, b| a.name < b.name), "{nodes:?}");

@@ -181,7 +181,7 @@ fn operations(message: &Message) -> impl Iterator<Item = &Bytes> {
         Payload::Client(bytes) => Some(bytes),
         Payload::Internal(InternalEntry::Empty)
         | Payload::Internal(InternalEntry::Members(_))
-        | Payload::Internal(InternalEntry::Liveness(_))
+        | Payload::Internal(InternalEntry::Liveness(_) | InternalEntry::Tagged(_))
         | Payload::Internal(InternalEntry::Tick(_)) => None,
     });
     operations_in_entries.chain(operations)
@@ -204,7 +204,7 @@ fn memory_of(message: &Message) -> usize {
                 Payload::Internal(InternalEntry::Members(members)) => memory_of_members(members),
                 Payload::Internal(InternalEntry::Empty)
                 | Payload::Client(_)
-                | Payload::Internal(InternalEntry::Liveness(_))
+                | Payload::Internal(InternalEntry::Liveness(_) | InternalEntry::Tagged(_))
                 | Payload::Internal(InternalEntry::Tick(_)) => 0,
             });
             let Entries::Owned(entries) = &append.entries else { panic!("shared entries") };

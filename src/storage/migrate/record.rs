@@ -100,7 +100,7 @@ fn take_entry(reader: &mut Reader<'_>, term_before: Term) -> Result<LogEntry, De
         0 => Payload::Internal(InternalEntry::Empty),
         1 => Payload::Internal(InternalEntry::Members(Box::new(take_membership(reader)?))),
         2 => Payload::Client(take_operation(reader)?),
-        3 => Payload::Internal(InternalEntry::Liveness(take_liveness_entry(reader)?)),
+        3 => Payload::Internal(InternalEntry::Liveness(take_liveness_entry(reader)?.0)),
         _ => return Err(DecodeError::Malformed),
     };
     Ok(LogEntry { term, payload })

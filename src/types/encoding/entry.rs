@@ -10,8 +10,8 @@
 //!                payload 0  Empty
 //!                        1  Members  membership
 //!                        2  Client   n length, bytes
-//!                        3  Liveness  1 head: bit 0 up, bits 1 to 3 number of relapses (0 to 5);
-//!                           8 node id, 8 boot id
+//!                        3  Liveness  1 head: bit 0 up, bits 1 to 3 number of relapses (0 to 5),
+//!                           bit 4 has tags; 8 node id, 8 boot id; tags, if bit 4 is set
 //!                        8  Tick     n time in microseconds
 //!   membership   8 cluster id, n feature level, n program version
 //!                n count, then each member, sorted by name, with unique node ids
@@ -27,6 +27,8 @@
 //!   address      1 kind: 0  4 IPv4 address, 2 port
 //!                        1  16 IPv6 address, 2 port, n flow, n scope
 //!                        2  1 length (1 to 253), host name, 2 port
+//!   tags         n count, then each tag, sorted by name: n length, name, n length, value.
+//!                  Only a member that is up has tags, and only from feature level 2 on
 //!   name         1 length (1 to 64), UTF-8
 //! ```
 
@@ -37,7 +39,7 @@ use bytes::Bytes;
 
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
 use crate::types::internal_entry::InternalEntry;
-use crate::types::liveness::{LivenessEntry, MAX_RELAPSES};
+use crate::types::liveness::{LivenessEntry, MAX_RELAPSES, MAX_TAG_BYTES, Tags, tag_bytes};
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::ClusterVersions;
@@ -47,7 +49,7 @@ use crate::types::membership::{
 };
 
 use super::DecodeError;
-use super::reader::{Reader, put_varint};
+use super::reader::{Reader, put_bytes, put_varint};
 
 /// Maximum length of a member's name in bytes. The minimum is 1.
 pub const MAX_NAME_BYTES: usize = 64;
@@ -63,6 +65,8 @@ const PAYLOAD_TICK: u8 = 8;
 const PAYLOAD_BITS: u8 = 0b1011;
 /// The bit in the head of an entry which indicates that a term follows.
 pub const ENTRY_HAS_TERM: u8 = 0b100;
+
+const LIVENESS_HAS_TAGS: u8 = 0b1_0000;
 
 const MEMBER_IS_VOTER: u8 = 0b001;
 const MEMBER_IS_PROMOTING: u8 = 0b010;
@@ -100,7 +104,9 @@ pub fn put_entry_head<'a>(
         Payload::Internal(InternalEntry::Empty) => PAYLOAD_EMPTY,
         Payload::Internal(InternalEntry::Members(_)) => PAYLOAD_MEMBERS,
         Payload::Client(_) => PAYLOAD_CLIENT,
-        Payload::Internal(InternalEntry::Liveness(_)) => PAYLOAD_LIVENESS,
+        Payload::Internal(InternalEntry::Liveness(_) | InternalEntry::Tagged(_)) => {
+            PAYLOAD_LIVENESS
+        }
         Payload::Internal(InternalEntry::Tick(_)) => PAYLOAD_TICK,
     };
     if entry.term == term_before {
@@ -117,8 +123,9 @@ pub fn put_entry_head<'a>(
             return Some(bytes);
         }
         Payload::Internal(InternalEntry::Liveness(liveness_entry)) => {
-            put_liveness_entry(*liveness_entry, out)
+            put_liveness_entry(*liveness_entry, &Tags::new(), out)
         }
+        Payload::Internal(InternalEntry::Tagged(up)) => put_liveness_entry(up.0, &up.1, out),
         Payload::Internal(InternalEntry::Tick(time_us)) => put_varint(out, *time_us),
     }
     None
@@ -159,7 +166,8 @@ fn take_entry(reader: &mut Reader<'_>, term_before: Term) -> Result<LogEntry, De
         }
         PAYLOAD_CLIENT => Payload::Client(take_operation(reader)?),
         PAYLOAD_LIVENESS => {
-            Payload::Internal(InternalEntry::Liveness(take_liveness_entry(reader)?))
+            let (entry, tags) = take_liveness_entry(reader)?;
+            Payload::Internal(InternalEntry::of_liveness(entry, &tags))
         }
         PAYLOAD_TICK => Payload::Internal(InternalEntry::Tick(reader.varint()?)),
         _ => return Err(DecodeError::Malformed),
@@ -168,23 +176,52 @@ fn take_entry(reader: &mut Reader<'_>, term_before: Term) -> Result<LogEntry, De
 }
 
 /// Appends a liveness entry.
-pub fn put_liveness_entry(liveness_entry: LivenessEntry, out: &mut Vec<u8>) {
+pub fn put_liveness_entry(liveness_entry: LivenessEntry, tags: &Tags, out: &mut Vec<u8>) {
     let LivenessEntry { instance, up, relapses } = liveness_entry;
     assert!(relapses <= MAX_RELAPSES, "{relapses} relapses exceed the limit");
     assert!(instance.node_id.0 != 0, "the liveness of the node id zero");
-    out.push(u8::from(up) | relapses << 1);
+    assert!(up || tags.is_empty(), "a member that is down has tags");
+    out.push(u8::from(up) | relapses << 1 | if tags.is_empty() { 0 } else { LIVENESS_HAS_TAGS });
     put_instance(instance, out);
+    if !tags.is_empty() {
+        put_tags(tags, out);
+    }
 }
 
 /// Decodes a liveness entry.
-pub fn take_liveness_entry(reader: &mut Reader<'_>) -> Result<LivenessEntry, DecodeError> {
+pub fn take_liveness_entry(reader: &mut Reader<'_>) -> Result<(LivenessEntry, Tags), DecodeError> {
     let head = reader.u8()?;
-    let relapses = head >> 1;
+    let (up, has_tags) = (head & 1 == 1, head & LIVENESS_HAS_TAGS != 0);
+    let relapses = (head & !LIVENESS_HAS_TAGS) >> 1;
     let instance = take_instance(reader)?;
-    if relapses > MAX_RELAPSES || instance.node_id.0 == 0 {
+    if relapses > MAX_RELAPSES || instance.node_id.0 == 0 || has_tags && !up {
         return Err(DecodeError::Malformed);
     }
-    Ok(LivenessEntry { instance, up: head & 1 == 1, relapses })
+    let tags = if has_tags { take_tags(reader)? } else { Tags::new() };
+    Ok((LivenessEntry { instance, up, relapses }, tags))
+}
+
+/// Appends tags. Panics if there are none, or if they are too long.
+pub fn put_tags(tags: &Tags, out: &mut Vec<u8>) {
+    assert!(!tags.is_empty() && tag_bytes(tags) <= MAX_TAG_BYTES, "invalid tags: {tags:?}");
+    put_varint(out, tags.len() as u64);
+    for text in tags.iter().flat_map(|(name, value)| [name, value]) {
+        put_bytes(text.as_bytes(), out);
+    }
+}
+
+/// Decodes at least one tag.
+pub fn take_tags(reader: &mut Reader<'_>) -> Result<Tags, DecodeError> {
+    let (mut tags, mut bytes, mut previous) = (Tags::new(), 0, "");
+    for _ in 0..reader.count(MAX_TAG_BYTES)? {
+        let (name, value) = (reader.text()?, reader.text()?);
+        bytes += name.len() + value.len();
+        if name <= std::mem::replace(&mut previous, name) || bytes > MAX_TAG_BYTES {
+            return Err(DecodeError::Malformed);
+        }
+        tags.insert(name.to_string(), value.to_string());
+    }
+    if tags.is_empty() { Err(DecodeError::Malformed) } else { Ok(tags) }
 }
 
 /// Decodes an operation.

@@ -357,6 +357,7 @@ fn put_liveness(liveness: &LivenessTable, out: &mut Vec<u8>) {
         put_varint(out, index.0);
         put_liveness_entry(
             LivenessEntry { instance: *instance, up: *up, relapses: *relapses },
+            liveness.tags(name),
             out,
         );
     }
@@ -366,11 +367,11 @@ fn take_liveness(
     from: &mut Reader<'_>,
     members: &Membership,
 ) -> Result<LivenessTable, DecodeError> {
-    let mut table = BTreeMap::new();
+    let (mut table, mut all_tags) = (BTreeMap::new(), BTreeMap::new());
     for _ in 0..from.count(MAX_MEMBERS)? {
         let name = take_name(from)?;
         let index = Index(from.varint()?);
-        let LivenessEntry { instance, up, relapses } = take_liveness_entry(from)?;
+        let (LivenessEntry { instance, up, relapses }, tags) = take_liveness_entry(from)?;
         let is_sorted =
             table.last_key_value().is_none_or(|(last, _): (&String, _)| last.as_str() < name);
         let node_id = members.named(name).and_then(|member| member.node_id);
@@ -378,8 +379,9 @@ fn take_liveness(
             return Err(DecodeError::Malformed);
         }
         table.insert(name.to_string(), MemberLiveness { instance, up, index, relapses });
+        all_tags.extend((!tags.is_empty()).then(|| (name.to_string(), tags)));
     }
-    Ok(LivenessTable::new(table))
+    Ok(LivenessTable::new(table).with_tags(all_tags))
 }
 
 #[cfg(test)]

@@ -147,6 +147,8 @@ impl ConfChangeHistory {
 
 /// Maximum number of members. Requests to add more are refused.
 pub const MAX_MEMBERS: usize = 256;
+/// The priority of a voter whose config or release states none.
+pub const DEFAULT_PRIORITY: u8 = 1;
 /// Maximum number of former members that are remembered.
 pub const MAX_FORMER: usize = 64;
 /// Maximum number of these with the same name. A node that loses its log at each restart must not

@@ -22,7 +22,8 @@ pub const PROTOCOL_VERSION: u8 = 9;
 /// The version of release 0.1.0. A node also uses it if it does not know the receiver's versions.
 pub const OLDEST_PROTOCOL_VERSION: u8 = 8;
 /// The highest feature level of this build. Level 2 adds the operations 5 to 10 (`operation`), version
-/// 8 of the replicated state (`rsm::snapshot`) and states in MessagePack (`encoding::state`).
+/// 8 of the replicated state (`rsm::snapshot`), states in MessagePack (`encoding::state`) and
+/// the tags of members (`liveness`).
 pub const FEATURE_LEVEL: u32 = 2;
 
 /// Returns whether this build can decode the messages of a protocol version.

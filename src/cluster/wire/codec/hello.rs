@@ -13,15 +13,22 @@
 //!     3  lost log      no content; present if `confirms_lost_log` is true
 //!     4  no bootstrap  no content; present if `forbids_bootstrap` is true
 //!     5  machine       1 whether the sender has a state machine
+//!     6  priority      1 priority
+//!     7  tags          no content; present if `has_tags` is true
+//!     8  address       address
+//!     9  join          no content; present if `wants_join` is true
+//!    10  refusal       1 reason. Unknown reasons are skipped
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
 //! ones have their default values. The format of an existing extension never changes either.
 
 use crate::cluster::peers::settings::Settings;
-use crate::cluster::wire::message::Hello;
+use crate::cluster::wire::message::{Hello, JoinRefusal};
 use crate::types::encoding::DecodeError;
-use crate::types::encoding::entry::{MAX_NAME_BYTES, put_name, take_name, take_term};
+use crate::types::encoding::entry::{
+    MAX_NAME_BYTES, put_address, put_name, take_address, take_name, take_term,
+};
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::membership::versions::{SupportedVersions, VersionRange};
 
@@ -32,6 +39,11 @@ const CLUSTER_NAME: u64 = 2;
 const LOST_LOG: u64 = 3;
 const NO_BOOTSTRAP: u64 = 4;
 const MACHINE: u64 = 5;
+const PRIORITY: u64 = 6;
+const TAGS: u64 = 7;
+const ADDRESS: u64 = 8;
+const JOIN: u64 = 9;
+const REFUSAL: u64 = 10;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -61,12 +73,20 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
     assert!(is_valid, "an invalid cluster name: {:?}", hello.cluster_name);
     let lost_log = hello.confirms_lost_log.then_some(&[][..]);
     let machine = hello.settings.has_machine.map(|has_machine| [u8::from(has_machine)]);
+    let (priority, refusal) = (hello.priority.map(|it| [it]), hello.refusal.map(|it| [it as u8]));
+    let mut address = Vec::new();
+    hello.address.iter().for_each(|it| put_address(it, &mut address));
     let extensions = [
         (SETTINGS, Some(&settings[..])),
         (CLUSTER_NAME, cluster_name),
         (LOST_LOG, lost_log),
         (NO_BOOTSTRAP, hello.settings.forbids_bootstrap.then_some(&[][..])),
         (MACHINE, machine.as_ref().map(|flag| &flag[..])),
+        (PRIORITY, priority.as_ref().map(|byte| &byte[..])),
+        (TAGS, hello.has_tags.then_some(&[][..])),
+        (ADDRESS, hello.address.as_ref().map(|_| &address[..])),
+        (JOIN, hello.wants_join.then_some(&[][..])),
+        (REFUSAL, refusal.as_ref().map(|byte| &byte[..])),
     ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
@@ -105,6 +125,11 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             LOST_LOG => hello.confirms_lost_log = true,
             NO_BOOTSTRAP => hello.settings.forbids_bootstrap = true,
             MACHINE => hello.settings.has_machine = Some(extension.flag()?),
+            PRIORITY => hello.priority = Some(extension.u8()?),
+            TAGS => hello.has_tags = true,
+            ADDRESS => hello.address = Some(take_address(&mut extension)?),
+            JOIN => hello.wants_join = true,
+            REFUSAL => hello.refusal = JoinRefusal::ALL.get(usize::from(extension.u8()?)).copied(),
             _ => continue,
         }
         extension.finish()?;
@@ -195,6 +220,26 @@ mod tests {
             hello.settings.has_machine = Some(has_machine);
             let bytes = encoded(&hello);
             assert!(bytes.ends_with(&[4, 0, 5, 1, u8::from(has_machine)]), "{bytes:?}");
+            assert_eq!(decoded(&bytes), Ok(hello));
+        }
+    }
+
+    #[test]
+    fn priorities_tags_and_joins_are_extensions() {
+        for (code, refusal) in (0..).zip(JoinRefusal::ALL) {
+            let (address, refusal) = (Some(([10, 0, 0, 1], 7).into()), Some(refusal));
+            let hello = Hello {
+                priority: Some(3),
+                has_tags: true,
+                address,
+                wants_join: true,
+                refusal,
+                ..hello()
+            };
+            let bytes = encoded(&hello);
+            assert!(
+                bytes.ends_with(&[6, 1, 3, 7, 0, 8, 7, 0, 10, 0, 0, 1, 7, 0, 9, 0, 10, 1, code])
+            );
             assert_eq!(decoded(&bytes), Ok(hello));
         }
     }

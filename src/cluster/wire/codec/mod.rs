@@ -43,6 +43,7 @@
 //!   24  Stopping
 //!   25  FetchChunk          n term, n seq, 8 follower, snapshot, n offset, n length
 //!   26  FetchChunkReply     8 follower, then as InstallSnapshot
+//!   27  Tags                tags. Only in version 9
 //!
 //!   snapshot     n index, n term, n length, 4 checksum
 //!   permit       n term, n number, n last index
@@ -66,8 +67,8 @@ use crate::raft::message::{
 };
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::entry::{
-    MAX_RESERVED_COUNT, put_address, put_entries, put_membership, put_name, take_address,
-    take_entries, take_membership, take_name, take_operation, take_term,
+    MAX_RESERVED_COUNT, put_address, put_entries, put_membership, put_name, put_tags, take_address,
+    take_entries, take_membership, take_name, take_operation, take_tags, take_term,
 };
 use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::types::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
@@ -112,6 +113,7 @@ const KIND_NEWER_LOG: u8 = 23;
 const KIND_STOPPING: u8 = 24;
 const KIND_FETCH_CHUNK: u8 = 25;
 const KIND_FETCH_CHUNK_REPLY: u8 = 26;
+const KIND_TAGS: u8 = 27;
 
 const CHANGE_ADD: u8 = 0;
 const CHANGE_REMOVE: u8 = 1;
@@ -168,6 +170,10 @@ pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
             put_numbers(KIND_REMOVED, [notice.index.0, notice.commit_term.0], out)
         }
         Message::Stopping => out.push(KIND_STOPPING),
+        Message::Tags(tags) => {
+            out.push(KIND_TAGS);
+            put_tags(tags, out);
+        }
         Message::MembershipHint(hint) => {
             put_numbers(KIND_MEMBERSHIP_HINT, [hint.index.0], out);
             put_membership(&hint.members, out);
@@ -290,6 +296,7 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
             commit_term: take_term(from)?,
         }),
         KIND_STOPPING => Message::Stopping,
+        KIND_TAGS => Message::Tags(take_tags(from)?),
         KIND_CONF_CHANGE => Message::ConfChange(ConfChangeRequest {
             id: from.varint()?,
             permit: take_optional_permit(from)?,

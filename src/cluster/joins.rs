@@ -1,0 +1,213 @@
+//! Lets *workers* join as learners by themselves, and removes them when they stay down.
+//!
+//! ```text
+//!   worker                                      any member
+//!     Hello { address, wants_join }     ──►       makes it a peer for a moment, and challenges it
+//!     Hello { answer }                  ──►       sends the membership
+//!   worker                                      leader, which the worker knows now
+//!     the same two messages             ──►       adds all verified workers in one entry
+//! ```
+//!
+//! Nothing changes before the worker has answered a challenge at its address. So a replayed `Hello`
+//! has no effect, and a wrong address delays no other change. Learners do not affect any majority,
+//! so one entry can add and remove many of them.
+//!
+//! Every uninitialized node states its address. So it also finds the leader through any member if
+//! an operator adds it.
+//!
+//! The leader treats each learner that is not in its config file as a worker. A worker that it
+//! removes does not become a former member, because it would displace former voters. If such a
+//! worker returns, it states its address again, and the leader notifies it of its removal.
+
+use std::collections::BTreeMap;
+
+use crate::types::ids::{ClusterId, NodeId, NodeInstance, Time};
+use crate::types::liveness::LivenessTable;
+use crate::types::membership::address::NodeAddress;
+use crate::types::membership::{MAX_MEMBERS, Member, MemberRole, Membership};
+
+use super::context::Context;
+use super::diagnostics::failure::InputError;
+use super::peers::former_members::notify_of_removal;
+use super::peers::handshake::new_hello;
+use super::wire::message::{Hello, JoinRefusal, Message};
+
+/// Time after which a worker warns that no member answers, in microseconds.
+const SILENCE_WARNING_US: u64 = 3_000_000;
+
+#[derive(Clone, Debug, Default)]
+pub struct Joins {
+    /// Since when this leader has seen each worker down.
+    down_since: BTreeMap<NodeId, Time>,
+    /// The refusals that this worker has logged.
+    logged: Vec<JoinRefusal>,
+    has_logged_silence: bool,
+}
+
+/// The side of a worker.
+impl Joins {
+    /// Records the refusal in a `Hello` that has answered a challenge of this node.
+    pub fn on_refusal(&mut self, cx: &mut Context, from: &str, refusal: JoinRefusal) {
+        let Some(application) = &mut cx.application else { return };
+        application.refusal = Some(refusal);
+        if !self.logged.contains(&refusal) {
+            self.logged.push(refusal);
+            cx.warn(format!("cannot join the cluster of {from}, and keeps asking: {refusal}"));
+        }
+    }
+
+    /// Warns once if no node in the config file answers.
+    pub fn report_silence(&mut self, cx: &mut Context, now: Time) {
+        let since = cx.peers.started_at();
+        if cx.application.is_none() || now.since(since) < SILENCE_WARNING_US {
+            return;
+        }
+        let names = cx.config.others.iter().map(|node| node.name.as_str());
+        let is_unheard = cx.peers.verified_nodes().next().is_none();
+        if is_unheard && !std::mem::replace(&mut self.has_logged_silence, true) {
+            cx.warn(format!(
+                "cannot join, and keeps asking: there is no answer from {}. Check that the cluster \
+                 is bootstrapped, that this node has the same secret, and that the members can \
+                 send UDP datagrams to {}",
+                cx.peers.describe_silent(names, since, now).join(", "),
+                cx.config.own.address
+            ));
+        }
+    }
+}
+
+/// Ends the application of a worker that has a leader. It does not apply again before its next start,
+/// so that it does not undo its removal.
+#[inline]
+pub fn end_application(cx: &mut Context) {
+    if cx.application.is_some() && cx.raft.leader().is_some() && !cx.raft.is_removed() {
+        cx.application = None;
+    }
+}
+
+/// Handles the address in a `Hello`, before its sender is verified. Refuses a worker that cannot
+/// join, and returns an error then.
+pub fn on_announcement(
+    cx: &mut Context,
+    liveness: &LivenessTable,
+    (cluster, from): (ClusterId, NodeInstance),
+    hello: &Hello,
+    now: Time,
+) -> Result<(), InputError> {
+    let address = hello.address.as_ref().filter(|_| cx.config.answers_strangers);
+    let Some((address, members)) = address.zip(cx.members()) else { return Ok(()) };
+    let is_at_home = members.named(&hello.name).is_some_and(|member| member.address == *address);
+    if is_at_home || hello.name.contains(char::is_control) || from.node_id.0 == 0 {
+        return Ok(());
+    }
+    let refusal = refusal(cx, members, liveness, cluster, hello, address);
+    if let Some(refusal) = refusal.filter(|_| hello.wants_join) {
+        if let Some(to) = address.socket_addr().filter(|_| hello.challenge != 0) {
+            let hello = new_hello(cx, from, 0, hello.challenge);
+            cx.send_to_address(to, from, Message::Hello(Hello { refusal: Some(refusal), ..hello }));
+        }
+        return Err(InputError::UnknownSender);
+    }
+    let is_unknown = cx.peers.by_name(&hello.name).is_none() && !cx.is_foreign(cluster);
+    if (hello.wants_join || is_unknown) && cx.peers.announce(&hello.name, address, now) {
+        cx.update_links();
+    }
+    Ok(())
+}
+
+fn refusal(
+    cx: &Context,
+    members: &Membership,
+    liveness: &LivenessTable,
+    cluster: ClusterId,
+    hello: &Hello,
+    address: &NodeAddress,
+) -> Option<JoinRefusal> {
+    let names = cx.config.cluster_name.as_ref().zip(hello.cluster_name.as_ref());
+    let has_name = members.named(&hello.name);
+    let has_address = members.members.iter().find(|member| member.address == *address);
+    let stays = |member: &Member| !is_down_worker(cx, liveness, member);
+    Some(match () {
+        _ if cx.is_foreign(cluster) || names.is_some_and(|(own, other)| own != other) => {
+            JoinRefusal::OtherCluster
+        }
+        _ if !cx.config.accepts_joins => JoinRefusal::NotAccepted,
+        _ if !hello.versions.support(members.versions) => JoinRefusal::OldVersion,
+        _ if has_name.is_some_and(stays) => JoinRefusal::NameTaken,
+        _ if has_address.is_some_and(stays) => JoinRefusal::AddressTaken,
+        _ if has_name.or(has_address).is_none() && members.members.len() >= MAX_MEMBERS => {
+            JoinRefusal::Full
+        }
+        _ => return None,
+    })
+}
+
+fn is_down_worker(cx: &Context, liveness: &LivenessTable, member: &Member) -> bool {
+    let agreed = liveness.get(&member.name);
+    member.role == MemberRole::Learner
+        && agreed.is_some_and(|it| !it.up && Some(it.instance.node_id) == member.node_id)
+        && !cx.config.others.iter().any(|node| node.name == member.name)
+}
+
+/// Notifies a verified worker that has returned after its removal, if this node leads.
+pub fn notify_removed_worker(cx: &mut Context, from: NodeInstance, hello: &Hello) {
+    let is_outsider = hello.address.is_some()
+        && !hello.wants_join
+        && cx.members().is_some_and(|members| !members.is_member(from.node_id))
+        && cx
+            .peers
+            .by_node_id(from.node_id)
+            .is_some_and(|it| !it.is_uninitialized && !it.is_foreign);
+    // The latest membership is committed then.
+    if is_outsider && cx.raft.may_change_members() {
+        notify_of_removal(cx, from, cx.raft.confs().current_index());
+    }
+}
+
+/// The side of the leader.
+impl Joins {
+    pub fn on_stepped_down(&mut self) {
+        self.down_since.clear();
+    }
+
+    /// Records which workers are down. Called at each heartbeat.
+    pub fn watch_workers(&mut self, cx: &Context, liveness: &LivenessTable, now: Time) {
+        let members = cx.members().filter(|_| cx.config.remove_after_us.is_some());
+        let members = members.into_iter().flat_map(|members| &members.members);
+        let down =
+            members.filter(|it| is_down_worker(cx, liveness, it)).filter_map(|it| it.node_id);
+        let since = |node_id| (node_id, self.down_since.get(&node_id).copied().unwrap_or(now));
+        self.down_since = down.map(since).collect();
+    }
+
+    /// Returns the membership with the workers that have applied, and without those that have been
+    /// down for too long. Returns `None` if there are none.
+    pub fn next_membership(
+        &self,
+        cx: &Context,
+        liveness: &LivenessTable,
+        now: Time,
+    ) -> Option<Membership> {
+        let members = cx.members()?;
+        let is_overdue =
+            |since: &Time| cx.config.remove_after_us.is_some_and(|us| now.since(*since) >= us);
+        let mut applicants =
+            cx.peers.applicants(members, now).filter(|_| cx.config.accepts_joins).peekable();
+        if applicants.peek().is_none() && !self.down_since.values().any(is_overdue) {
+            return None;
+        }
+        let mut next = members.clone();
+        next.members.retain(|it| {
+            !it.node_id.and_then(|id| self.down_since.get(&id)).is_some_and(is_overdue)
+        });
+        for worker in applicants {
+            // The worker has answered at this address, so its previous user has gone.
+            let mut with = next.clone();
+            with.members
+                .retain(|it| it.address != worker.address || !is_down_worker(cx, liveness, it));
+            let is_free = with.members.iter().all(|it| it.address != worker.address);
+            next = with.with(worker).filter(|_| is_free).unwrap_or(next);
+        }
+        (next != *members).then_some(next)
+    }
+}

@@ -1,0 +1,76 @@
+//! Decides when a leader tries to hand over to a voter with a higher priority (`handover`).
+//!
+//! Priorities never affect a vote. Each node states its own priority in its `Hello`, so two config
+//! files cannot move the leadership back and forth.
+
+use crate::types::ids::{Index, NodeId, Time};
+use crate::types::liveness::LivenessTracker;
+
+use super::context::Context;
+
+/// Time for which a voter must have been up, and for which a leader must have led, in microseconds.
+/// It limits the changes that an unreliable voter causes. It is also the first pause after a failure.
+const STEADY_US: u64 = 10_000_000;
+/// The pause doubles with each failed attempt, up to this time, in microseconds.
+const MAX_PAUSE_US: u64 = 600_000_000;
+
+/// The attempts of one leader.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Preference {
+    /// No attempt starts before this time.
+    earliest_at: Time,
+    /// Until this time, the transfer that has made this node the leader holds against the voters that
+    /// were up then.
+    holds_until: Time,
+    /// The last index of the log at the election.
+    elected_at: Index,
+    pause_us: u64,
+    /// The voter that is to lead, and the end of the attempt.
+    attempt: Option<(NodeId, Time)>,
+}
+
+impl Preference {
+    /// Returns the state of a leader that was elected now.
+    pub fn new(cx: &Context, holds_until: Time, now: Time) -> Preference {
+        let earliest_at = if cx.config.priority == 0 { now } else { now.plus(STEADY_US) };
+        let elected_at = cx.raft.log().last_index();
+        Preference { earliest_at, holds_until, elected_at, pause_us: STEADY_US, attempt: None }
+    }
+
+    /// Returns the voter of the attempt in progress.
+    pub fn target(&self) -> Option<NodeId> {
+        self.attempt.map(|(voter, _)| voter)
+    }
+
+    /// Returns whether this voter should lead now, as far as its priority and its liveness decide.
+    pub fn prefers(
+        &self,
+        cx: &Context,
+        liveness: &LivenessTracker,
+        voter: NodeId,
+        now: Time,
+    ) -> bool {
+        let peer = cx.peers.by_node_id(voter).filter(|peer| peer.priority > cx.config.priority);
+        let Some(peer) = peer.filter(|_| now >= self.earliest_at) else { return false };
+        let agreed = liveness.table.get(&peer.node.name);
+        let Some(agreed) = agreed.filter(|it| it.up && Some(it.instance) == peer.verified) else {
+            return false;
+        };
+        let is_steady =
+            liveness.up_since(&peer.node.name).is_none_or(|at| now.since(at) >= STEADY_US);
+        (is_steady || cx.config.priority == 0)
+            && (now >= self.holds_until || agreed.index > self.elected_at)
+    }
+
+    pub fn start(&mut self, voter: NodeId, ends_at: Time) {
+        self.attempt = Some((voter, ends_at));
+    }
+
+    /// Ends an attempt that has run out of time, or that another handover replaces.
+    pub fn end_if_due(&mut self, is_replaced: bool, now: Time) {
+        if self.attempt.take_if(|(_, ends_at)| is_replaced || now >= *ends_at).is_some() {
+            self.earliest_at = now.plus(self.pause_us);
+            self.pause_us = (2 * self.pause_us).min(MAX_PAUSE_US);
+        }
+    }
+}
