@@ -1,7 +1,9 @@
 //! Distributes jobs to the workers that are up: `cargo run --example failure_detector` (on Unix).
 //!
-//! This program is the coordinator. It runs three voters, starts three worker processes, adds them
-//! as learners, and adds jobs. It suspends one worker during a job until it is marked down and
+//! This program is the coordinator. It runs three voters, and starts three worker processes with
+//! random names. They join the cluster by themselves, each with its process id as a tag.
+//!
+//! The coordinator adds jobs. It suspends one worker during a job until it is marked down and
 //! another one has repeated the job. Then it resumes the worker, whose result is refused. Finally,
 //! it kills another worker.
 //!
@@ -16,18 +18,19 @@
 //! clocks. The workers ask for jobs, so only a worker that is ready receives one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{SocketAddr, UdpSocket};
+use std::hash::{BuildHasher, RandomState};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::{self, Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
 use kontiki::{BoxError, Client, Config, Entry, Fatal, Liveness, PendingReply, RaftNode};
-use kontiki::{Replicated, Request, RequestError};
+use kontiki::{Replicated, RequestError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const VOTERS: [&str; 3] = ["node0", "node1", "node2"];
-const WORKERS: [&str; 3] = ["worker0", "worker1", "worker2"];
+const WORKERS: usize = 3;
 const JOB_DURATION: Duration = Duration::from_millis(200);
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -35,6 +38,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub(crate) struct Jobs {
     /// The members that are up, each with the index of the entry that marked it up.
     up: BTreeMap<String, u64>,
+    /// The tag `pid` of the workers that are up. A service would publish its address instead.
+    pub(crate) pids: BTreeMap<String, String>,
     open: BTreeSet<u64>,
     /// The workers that have a job.
     assigned: BTreeMap<String, u64>,
@@ -91,10 +96,16 @@ impl Replicated for Jobs {
 
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
         self.open.extend(self.assigned.remove(member));
-        self.up.remove(member);
         if liveness.up {
             self.up.insert(member.to_string(), liveness.index);
+        } else {
+            self.up.remove(member);
+            self.pids.remove(member);
         }
+    }
+
+    fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
+        self.pids.extend(tags.get("pid").map(|pid| (member.to_string(), pid.clone())));
     }
 }
 
@@ -120,16 +131,29 @@ fn repeat<T>(request: impl Fn() -> PendingReply<T>) -> Result<T, RequestError> {
     }
 }
 
+pub(crate) fn random_name() -> String {
+    format!("worker-{:08x}", RandomState::new().hash_one(()) as u32)
+}
+
+/// Starts the node of a worker. The config names only the voters.
+pub(crate) fn join(config: Config, name: &str, port: u16) -> Result<RaftNode, BoxError> {
+    let config = config
+        .join_as(name, (Ipv4Addr::LOCALHOST, port))?
+        .tags(name, [("pid", process::id().to_string())])?
+        .state_machine(|_| Jobs::default());
+    let node = RaftNode::new(config, name)?;
+    node.start()?;
+    Ok(node)
+}
+
 fn work(name: &str, port: &str, cluster: &str) -> Result<(), BoxError> {
     // Exit together with the coordinator, even if it is killed.
     thread::spawn(|| {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
         process::exit(0);
     });
-    let mut file: Value = serde_json::from_str(cluster)?;
-    file["nodes"][name] = json!({"ip": "127.0.0.1", "port": port, "role": "learner"});
-    let node = RaftNode::new(Config::try_from(file)?.state_machine(|_| Jobs::default()), name)?;
-    node.start()?;
+    let config = Config::try_from(serde_json::from_str::<Value>(cluster)?)?;
+    let node = join(config, name, port.parse()?)?;
     let jobs = Client::<Jobs>::new(&node);
     let worker = name.to_string();
     loop {
@@ -173,7 +197,7 @@ impl Drop for Workers {
 
 fn coordinate() -> Result<(), BoxError> {
     // Use ports that are free now.
-    let sockets = [(); VOTERS.len() + WORKERS.len()].map(|()| UdpSocket::bind("127.0.0.1:0"));
+    let sockets = [(); VOTERS.len() + WORKERS].map(|()| UdpSocket::bind("127.0.0.1:0"));
     let addresses = sockets.into_iter().map(|socket| socket?.local_addr());
     let addresses = addresses.collect::<io::Result<Vec<SocketAddr>>>()?;
     let (for_voters, for_workers) = addresses.split_at(VOTERS.len());
@@ -181,50 +205,57 @@ fn coordinate() -> Result<(), BoxError> {
     for (name, at) in VOTERS.iter().zip(for_voters) {
         nodes[name] = json!({"ip": "127.0.0.1", "port": at.port()});
     }
-    let cluster = json!({"nodes": nodes});
+    // With other addresses than loopback, `accept_joins` needs a secret.
+    let cluster = json!({"nodes": nodes, "accept_joins": true, "remove_after_ms": "1m"});
     let config = Config::try_from(&cluster)?.state_machine(|_| Jobs::default());
     let voters = VOTERS.map(|name| RaftNode::new(&config, name).expect("a new node"));
     voters.iter().try_for_each(RaftNode::start)?;
     let mut workers = Workers(Vec::new());
-    for (name, at) in WORKERS.iter().zip(for_workers) {
+    let names = [(); WORKERS].map(|()| random_name());
+    for (name, at) in names.iter().zip(for_workers) {
         let mut worker = Command::new(env::current_exe()?);
         worker.args([name, &*at.port().to_string(), &cluster.to_string()]);
         workers.0.push(worker.stdin(Stdio::piped()).spawn()?);
-        voters[0].client_request(Request::add_learner(*name, *at))?.wait()?;
     }
 
     let jobs = Client::<Jobs>::new(&voters[0]);
-    let are_up = |jobs: &Jobs| WORKERS.iter().all(|worker| jobs.up.contains_key(*worker));
-    jobs.wait_until(move |jobs| are_up(jobs).then_some(())).wait()?;
-    let next_job_of = |worker, first| {
-        let job = move |jobs: &Jobs| jobs.assigned.get(worker).copied().filter(|job| *job >= first);
+    let pids = jobs.wait_until(|jobs| (jobs.pids.len() == WORKERS).then(|| jobs.pids.clone()));
+    for (worker, pid) in pids.wait()? {
+        println!("{worker} has joined with the tag pid={pid}");
+    }
+    let [_, slow, dead] = &names;
+    let next_job_of = |worker: &str, first| {
+        let worker = worker.to_string();
+        let job = move |jobs: &Jobs| jobs.assigned.get(&worker).copied().filter(|it| *it >= first);
         jobs.wait_until(job).wait()
     };
-    let wait_until_down =
-        |worker| jobs.wait_until(move |jobs| (!jobs.up.contains_key(worker)).then_some(())).wait();
+    let wait_until_down = |worker: &str| {
+        let worker = worker.to_string();
+        jobs.wait_until(move |jobs| (!jobs.up.contains_key(&worker)).then_some(())).wait()
+    };
     let repeated_by = |job| jobs.wait_until(move |jobs| jobs.done.get(&job).cloned()).wait();
 
     jobs.command(JobCommand::Add((1..=10).collect())).wait()?;
-    let job = next_job_of("worker1", 1)?;
-    thread::sleep(JOB_DURATION / 3); // now, worker1 is in the middle of the job
+    let job = next_job_of(slow, 1)?;
+    thread::sleep(JOB_DURATION / 3); // now, the worker is in the middle of the job
     let stopped = Instant::now();
     let id = workers.0[1].id().to_string();
     Command::new("kill").args(["-STOP", &id]).status()?;
-    println!("worker1 is suspended during job {job} (kill -STOP)");
-    wait_until_down("worker1")?;
-    println!("worker1 is down after {} ms", stopped.elapsed().as_millis());
+    println!("{slow} is suspended during job {job} (kill -STOP)");
+    wait_until_down(slow)?;
+    println!("{slow} is down after {} ms", stopped.elapsed().as_millis());
     println!("job {job} was repeated by {}", repeated_by(job)?);
     Command::new("kill").args(["-CONT", &id]).status()?;
-    println!("worker1 is resumed (kill -CONT)");
+    println!("{slow} is resumed (kill -CONT)");
 
     jobs.command(JobCommand::Add((11..=20).collect())).wait()?;
-    let job = next_job_of("worker2", 11)?;
+    let job = next_job_of(dead, 11)?;
     thread::sleep(JOB_DURATION / 3);
     let killed = Instant::now();
     workers.0[2].kill()?;
-    println!("worker2 is killed during job {job} (kill -KILL)");
-    wait_until_down("worker2")?;
-    println!("worker2 is down after {} ms", killed.elapsed().as_millis());
+    println!("{dead} is killed during job {job} (kill -KILL)");
+    wait_until_down(dead)?;
+    println!("{dead} is down after {} ms", killed.elapsed().as_millis());
     println!("job {job} was repeated by {}", repeated_by(job)?);
     jobs.wait_until(|jobs| (jobs.done.len() == 20).then_some(())).wait()?;
     println!("all 20 jobs have one valid result each");

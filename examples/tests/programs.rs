@@ -1,18 +1,19 @@
-//! Tests the example programs `health` and `scheduler` with three nodes, some of which are stopped.
+//! Tests the example programs `failure_detector`, `health` and `scheduler` with several nodes, some
+//! of which are stopped.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use kontiki::shared::Shared;
 use kontiki::{Client, Config, Entry, Liveness, RaftNode, Replicated, Request};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::failure_detector::{JobCommand, Jobs};
+use crate::failure_detector::{JobCommand, Jobs, join, random_name};
 use crate::scheduler::{is_due, run_jobs};
 
 #[path = "../failure_detector.rs"]
@@ -139,6 +140,29 @@ fn a_job_that_is_added_again_runs_once() {
     apply(JobCommand::Finish { job: 7, worker: "a".to_string(), up_since: 1 });
     apply(JobCommand::Add(vec![7]));
     assert_eq!(apply(take()), None);
+}
+
+#[test]
+fn workers_with_random_names_join_with_their_tags() {
+    let config = Config::local(["a"]).expect("a free port");
+    let config = config.with(json!({"accept_joins": true})).expect("a valid key");
+    let voter = RaftNode::new(config.clone().state_machine(|_| Jobs::default()), "a");
+    let voter = voter.expect("a new node");
+    voter.start().expect("the node starts");
+    let names = [(); 2].map(|()| random_name());
+    let workers = names.each_ref().map(|name| {
+        let address = UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
+        join(config.clone(), name, address.expect("a free port").port()).expect("the worker starts")
+    });
+    let await_tags_of = |names: &[String]| {
+        let pids = names.iter().map(|name| (name.clone(), std::process::id().to_string()));
+        let expected = BTreeMap::from_iter(pids);
+        let pids = || Client::<Jobs>::new(&voter).local(|jobs| jobs.pids.clone()).wait().ok();
+        until_some(&format!("the tags of {names:?}"), || pids().filter(|it| it.0 == expected));
+    };
+    await_tags_of(&names);
+    workers[1].stop();
+    await_tags_of(&names[..1]);
 }
 
 /// A run was recorded in a later period, because the clock of a node was wrong.
