@@ -44,6 +44,10 @@ impl Cluster {
         self.failure().or(self.lost_log.open.as_ref().map(|dispute| &dispute.failure))
     }
 
+    pub fn config(&self) -> &ClusterConfig {
+        &self.cx.config
+    }
+
     pub fn backlog_limit(&self) -> BacklogLimit {
         self.cx.config.unapplied
     }

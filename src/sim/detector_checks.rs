@@ -69,7 +69,7 @@ fn is_dispensable(world: &SimWorld, node_index: usize) -> bool {
     })
 }
 
-/// Returns whether every running member agrees on the correct liveness and boot id of all members.
+/// Returns whether every running member agrees on the correct liveness, boot id and tags of all members.
 fn all_agree(world: &SimWorld) -> bool {
     let Some(members) = leader(world).and_then(|cluster| cluster.members()) else { return false };
     let mut nodes = (0..world.nodes.len())
@@ -77,12 +77,13 @@ fn all_agree(world: &SimWorld) -> bool {
         .filter_map(|node_index| world.cluster(node_index));
     let is_correct = |cluster: &Cluster, member: &Member| {
         let node_index = world.nodes.iter().position(|node| node.name == member.name);
-        let instance = node_index
-            .and_then(|node_index| world.cluster(node_index))
-            .map(|cluster| cluster.raft().me());
         let liveness = cluster.liveness().get(&member.name);
-        match instance {
-            Some(instance) => liveness.is_some_and(|known| known.up && known.instance == instance),
+        match node_index.and_then(|node_index| world.cluster(node_index)) {
+            Some(node) => {
+                liveness.is_some_and(|known| known.up && known.instance == node.raft().me())
+                    && (cluster.feature_level() < 2
+                        || *cluster.liveness().tags(&member.name) == node.config().tags)
+            }
             None => liveness.is_none_or(|known| !known.up),
         }
     };

@@ -127,6 +127,11 @@ pub struct Faults {
     /// seconds. Unless this is 0, the config files contain host names. They then stay the same when
     /// [addresses change](Faults::address_changes), and only the nodes that move are restarted.
     pub name_service_faults: u32,
+    /// Replaces a [worker](crate::Config::join_as). Unless this is 0, the cluster has up to three
+    /// workers in addition to its other nodes, and all nodes have tags.
+    pub joins: u32,
+    /// Restarts a node with another priority. Unless this is 0, all nodes have random priorities.
+    pub priorities: u32,
 }
 
 /// The kinds of faults that have a weight in [`Faults`].
@@ -158,6 +163,8 @@ pub(super) enum Fault {
     SnapshotErrors,
     Upgrade,
     NameService,
+    Join,
+    Priority,
 }
 
 impl Faults {
@@ -200,6 +207,8 @@ impl Faults {
         snapshot_errors: 0,
         upgrades: 0,
         name_service_faults: 0,
+        joins: 0,
+        priorities: 0,
     };
 
     /// Selects a random combination for this seed. Some seeds have a bad network, some have bad
@@ -250,6 +259,8 @@ impl Faults {
         // Host names matter most if addresses change.
         let has_host_names = rng.permille(if faults.address_changes > 0 { 500 } else { 125 });
         faults.name_service_faults = if has_host_names { 4 } else { 0 };
+        faults.joins = *rng.pick(&[0, 0, 0, 4]);
+        faults.priorities = *rng.pick(&[0, 0, 0, 3]);
         faults
     }
 
@@ -260,7 +271,7 @@ impl Faults {
     }
 
     /// Returns the weight of each fault that can be injected.
-    pub(super) fn weights(&self) -> [(Fault, u32); 26] {
+    pub(super) fn weights(&self) -> [(Fault, u32); 28] {
         [
             (Fault::Partition, self.partitions),
             (Fault::Isolation, self.isolations),
@@ -288,6 +299,8 @@ impl Faults {
             (Fault::SnapshotErrors, self.snapshot_errors),
             (Fault::Upgrade, self.upgrades),
             (Fault::NameService, self.name_service_faults),
+            (Fault::Join, self.joins),
+            (Fault::Priority, self.priorities),
         ]
     }
 }

@@ -18,8 +18,8 @@
 //!
 //! In the first phase, the simulation injects [`Faults`]. Datagrams are lost, duplicated,
 //! reordered, delayed and corrupted. Links become slow, or fail in one or both directions. Nodes
-//! stop, crash during a write, pause, or lose their memory. Clocks jump and disks hang. Clients
-//! send requests to all nodes at the same time.
+//! stop, crash during a write, pause, or lose their memory. Clocks jump and disks hang. Workers
+//! join, and priorities change. Clients send requests to all nodes at the same time.
 //!
 //! In the second phase, all faults have ended, except [`Faults::mtu_changes`] and
 //! [`Faults::unreadable_snapshots`]. The cluster must recover within a limited time: it has one
@@ -256,6 +256,8 @@ impl Simulation {
             voters,
             learners: *rng.pick(&[0, 0, 0, 1, 2]),
             spares: 0,
+            workers: 0,
+            promotes_workers: false,
             allows_majority_memory_loss: false,
             keeps_minority_down: SimRng::new(seed ^ 0xdead).permille(500),
             bootstrap_by_majority: SimRng::new(seed ^ 0xf00d).permille(200),
@@ -541,7 +543,12 @@ impl Simulation {
 
     /// Like [`run`](Self::run), but calls `prepare` before the first event.
     pub(crate) fn run_with(self, prepare: impl FnOnce(&mut SimWorld)) -> Result<Report, Violation> {
-        let Simulation { scenario, mut faults, sink } = self;
+        let Simulation { mut scenario, mut faults, sink } = self;
+        if faults.joins > 0 {
+            scenario.workers =
+                (1 + scenario.seed as usize / 9 % 3).min(MAX_NODES - scenario.size());
+            scenario.promotes_workers = faults.address_changes == 0;
+        }
         if matches!(scenario.load, Load::Own { .. }) {
             faults.upgrades = 0;
         }

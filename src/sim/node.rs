@@ -280,4 +280,8 @@ pub(crate) struct SimNode {
     pub(super) config_has_spares: bool,
     /// Whether the config file of the next start contains the addresses in `config_sites` again.
     pub(super) keeps_config: bool,
+    /// The only other node in the config file of a worker, instead of the shared file.
+    pub(super) only_peer: Option<usize>,
+    /// The priority for the next start.
+    pub(super) priority: u8,
 }

@@ -1,6 +1,7 @@
 //! The parameters of a simulated cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -53,6 +54,10 @@ pub(crate) struct Scenario {
     /// Number of nodes that are not in the config files of the others. They wait until a client
     /// adds them to the cluster.
     pub(crate) spares: usize,
+    /// Number of nodes that are in no config file, and join by themselves. They follow the spares.
+    pub(crate) workers: usize,
+    /// Whether clients also request to add workers.
+    pub(crate) promotes_workers: bool,
     /// Whether one voter more than a minority can lose its log, once per run.
     pub(crate) allows_majority_memory_loss: bool,
     /// Whether the cluster must first recover while some nodes stay down.
@@ -130,7 +135,21 @@ impl Scenario {
 
     /// Returns the number of nodes.
     pub(super) fn size(&self) -> usize {
-        self.voters.saturating_add(self.learners).saturating_add(self.spares)
+        self.voters
+            .saturating_add(self.learners)
+            .saturating_add(self.spares)
+            .saturating_add(self.workers)
+    }
+
+    /// Returns the indexes of the workers.
+    pub(super) fn workers(&self) -> Range<usize> {
+        self.size() - self.workers..self.size()
+    }
+
+    /// Returns the time after which the leader removes a worker that is down, in microseconds.
+    pub(super) fn remove_after_us(&self) -> Option<u64> {
+        [None, Some(100_000), Some(1_000_000)][(self.seed / 3 % 3) as usize]
+            .filter(|_| self.workers > 0)
     }
 
     /// Returns the index of the first node that is not in the first config file.
@@ -139,15 +158,18 @@ impl Scenario {
     }
 
     /// Returns the other nodes in the config file with which a node starts. If `with_spares` is
-    /// false, the file does not contain the spares. The file of a spare always contains all nodes.
+    /// false, the file does not contain the spares. The file of a spare or a worker always does.
     pub(super) fn peers_in_config(
         &self,
         node_index: usize,
         with_spares: bool,
     ) -> impl Iterator<Item = usize> {
         let first_spare = self.first_spare();
-        let count =
-            if node_index < first_spare && !with_spares { first_spare } else { self.size() };
+        let count = if node_index < first_spare && !with_spares {
+            first_spare
+        } else {
+            self.workers().start
+        };
         (0..count).filter(move |other| *other != node_index)
     }
 
@@ -170,7 +192,8 @@ impl Scenario {
             false => Ipv4Addr::new(10, 0, high, low),
         };
         let address = (ip, 7000 + site).into();
-        let learner = (self.voters..self.voters + self.learners).contains(&node_index);
+        let learner = (self.voters..self.voters + self.learners).contains(&node_index)
+            || self.workers().contains(&node_index);
         PeerConfig { name: node_name(node_index), address, voter: !learner }
     }
 }

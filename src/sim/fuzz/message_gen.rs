@@ -164,6 +164,9 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             let permit = Some(with).filter(|_| feed.flag());
             Message::ConfChangeReply(ConfChangeReply { id, permit, outcome })
         }
+        23 if number() % 2 == 1 => {
+            Message::Tags([("tag".to_string(), number().to_string())].into())
+        }
         23 => Message::Stopping,
         20 => Message::LogLost(LogLost { term: Term(number()), index: Index(number()) }),
         _ => {
@@ -250,6 +253,11 @@ pub(super) fn hello(feed: &mut Feed<'_>) -> Message {
         voters,
         led: last_leader_term,
         settings,
+        priority: (voters & 8 == 8).then_some((voters >> 8) as u8),
+        has_tags: voters & 16 == 16,
+        address: (voters & 32 == 32)
+            .then(|| ([127, 0, 0, 1], 7000 + (voters >> 16) as u16 % 8).into()),
+        wants_join: voters & 64 == 64,
         ..Hello::default()
     })
 }

@@ -1,5 +1,6 @@
 //! Injects faults into a simulated cluster, then ends them and checks that the cluster recovers.
 
+mod fleet;
 pub(crate) mod link_faults;
 pub(crate) mod minority_down;
 mod node_faults;
@@ -53,6 +54,9 @@ impl Nemesis {
     pub(crate) fn inject_faults(&mut self, world: &mut SimWorld) -> StepResult {
         upgrades::install_first_versions(world);
         let faults = world.faults.clone();
+        if faults.priorities > 0 {
+            (0..world.nodes.len()).for_each(|node| fleet::choose_priority(world, node));
+        }
         if world.scenario.bootstrap_by_majority {
             self.start_without_some_links(world)?;
         } else if world.scenario.starts_without_faults {
@@ -189,6 +193,8 @@ impl Nemesis {
             Fault::SnapshotErrors => node_faults::fail_snapshots(world, node_index),
             Fault::Upgrade => self.change_version(world, node_index)?,
             Fault::NameService => world.disturb_name_service(node_index),
+            Fault::Join => self.replace_worker(world),
+            Fault::Priority => self.change_priority(world, node_index)?,
         }
         Ok(())
     }
@@ -339,6 +345,8 @@ impl Nemesis {
         await_new_members(world)?;
         check_final_agreement(world, started_at..end)?;
         upgrades::await_newest_version(world)?;
+        fleet::check_joins(world)?;
+        fleet::check_priorities(world)?;
         detector_checks::check_detectors(world)?;
         Ok(Recovery { recovery_us, stopped: false })
     }

@@ -96,6 +96,7 @@ impl SimWorld {
         // When a cluster has grown, each node receives the new config file at its next start.
         let node = &self.nodes[node_index];
         let others = self.scenario.peers_in_config(node_index, node.config_has_spares);
+        let others = others.filter(|_| node.only_peer.is_none()).chain(node.only_peer);
         let others =
             others.map(|other| self.peer_config(other, node.config_sites[other])).collect();
         let own = self.peer_config(node_index, self.sites[node_index]);
@@ -112,11 +113,19 @@ impl SimWorld {
             entries: self.scenario.unapplied.entries.max(self.scenario.size() as u64),
             ..self.scenario.unapplied
         };
+        let has_workers = self.scenario.workers > 0;
+        let tag = has_workers.then(|| ("start".to_string(), node.starts.to_string()));
         EngineConfig {
             cluster: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
                 max_feature_level: is_limited.then_some(1),
+                priority: node.priority,
+                tags: tag.into_iter().collect(),
+                is_worker: self.scenario.workers().contains(&node_index),
+                answers_strangers: has_workers || self.scenario.sealed || self.scenario.loopback,
+                accepts_joins: has_workers,
+                remove_after_us: self.scenario.remove_after_us(),
                 raft: RaftConfig {
                     tail_entries: self.scenario.snapshot_every / 2,
                     snapshot_bytes_per_second: self.scenario.snapshot_bytes_per_second,

@@ -225,6 +225,10 @@ pub(in crate::sim) fn request_addition(world: &mut SimWorld) {
         true => world.rng.between(0, world.nodes.len() as u64 - 1) as usize,
         false => *world.rng.pick(&not_members),
     };
+    // No config file contains a worker, so voters could not find one that has moved.
+    if world.scenario.workers().contains(&node_index) && !world.scenario.promotes_workers {
+        return;
+    }
     let peer = world.peer_config(node_index, world.sites[node_index]);
     let request = match world.rng.permille(250) {
         true => Request::add_learner(peer.name, peer.address),

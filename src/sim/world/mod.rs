@@ -32,6 +32,7 @@ use crate::engine::EngineOutput;
 use crate::sim::checker::{DiskImage, PropertyResult, PropertyViolation};
 use crate::transport::crypto::DatagramSealer;
 use crate::types::ids::{Index, NodeId, NodeInstance};
+use crate::types::membership::DEFAULT_PRIORITY;
 
 use self::members::{ClusterState, cluster_state};
 use self::name_service::NameService;
@@ -186,6 +187,8 @@ impl SimWorld {
             config_sites: (0..scenario.size() as Site).collect(),
             config_has_spares: false,
             keeps_config: false,
+            only_peer: None,
+            priority: DEFAULT_PRIORITY,
         };
         let nodes: Vec<SimNode> =
             (0..scenario.size()).map(|node_index| node(node_index, &mut rng)).collect();

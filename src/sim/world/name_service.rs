@@ -64,7 +64,7 @@ impl SimWorld {
     /// Returns the entry of a node in a config file: its host name, or the address of `site`.
     pub(crate) fn peer_config(&self, node_index: usize, site: Site) -> PeerConfig {
         let peer = self.scenario.peer_config(node_index, site);
-        match self.name_service.is_used {
+        match self.name_service.is_used && !self.scenario.workers().contains(&node_index) {
             true => PeerConfig { address: host_name(node_index), ..peer },
             false => peer,
         }

@@ -79,6 +79,18 @@ fn the_version_rises_during_the_faults_and_stops_an_old_program() {
 }
 
 #[test]
+fn workers_join_and_are_replaced() {
+    let texts = ["is replaced by a new worker", "is up, with the tags", "all faults have ended"];
+    assert_traced(&texts, |seed| small(seed, Faults { joins: 1, ..Faults::NONE }));
+}
+
+#[test]
+fn priorities_move_the_leadership() {
+    let texts = ["gets priority", "which has a higher priority"];
+    assert_traced(&texts, |seed| small(seed, Faults { priorities: 1, ..Faults::NONE }));
+}
+
+#[test]
 fn nodes_find_each_other_after_outdated_answers_of_the_name_service() {
     let faults = Faults { name_service_faults: 2, address_changes: 1, ..Faults::NONE };
     let texts = ["change their addresses", "], which is wrong", "all faults have ended"];

@@ -173,7 +173,7 @@ fn world(seed: u64, faults: Faults) -> SimWorld {
         ..simulation.scenario
     };
     let faults = Faults { memory_losses: 0, disk_rollbacks: 0, address_changes: 0, ..faults };
-    let faults = Faults { upgrades: 0, name_service_faults: 0, ..faults };
+    let faults = Faults { upgrades: 0, name_service_faults: 0, priorities: 0, ..faults };
     SimWorld::new(scenario, faults, Trace::new(None))
 }
 

@@ -67,6 +67,7 @@ fn repeat(mut simulation: Simulation) -> Report {
     (simulation.faults.upgrades, simulation.faults.name_service_faults) = (0, 0);
     (simulation.faults.slow_links, simulation.faults.short_timeout_permille) = (0, 0);
     (simulation.faults.unreadable_snapshots, simulation.faults.snapshot_errors) = (0, 0);
+    (simulation.faults.joins, simulation.faults.priorities) = (0, 0);
     simulation.scenario.has_local_queries = false;
     simulation.scenario.delays_snapshot_parts = false;
     simulation.run().unwrap_or_else(|violation| panic!("{violation}"))
