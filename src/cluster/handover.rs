@@ -79,20 +79,32 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Returns the state of a leader that was elected now. `is_transfer` is true if the previous
-    /// leader has asked for this.
-    pub fn new(cx: &Context, is_transfer: bool, problems: Problems, now: Time) -> Handover {
+    /// Starts a term. `is_transfer` is true if the previous leader has asked for this.
+    pub fn on_became_leader(
+        &mut self,
+        cx: &Context,
+        previous_leader: Option<NodeId>,
+        is_transfer: bool,
+        problems: Problems,
+        now: Time,
+    ) {
         // A node that is already stalled was chosen for another reason than a stall of the previous
         // leader. It may hand over immediately.
         let has_to_wait = is_transfer && !problems.is_machine_hung;
         let stall = StallHandover::new(has_to_wait, cx.raft.commit_index(), now);
         let holds_until = if is_transfer { now.plus(MIN_TERM_US) } else { now };
-        Handover { stall, preference: Preference::new(cx, holds_until, now), ..Handover::default() }
+        let preference = self.preference.for_next_term(cx, previous_leader, holds_until, now);
+        *self = Handover { stall, preference, ..Handover::default() };
+    }
+
+    pub fn on_stepped_down(&mut self, now: Time) {
+        self.preference.end_if_due(true, now);
+        *self = Handover { preference: self.preference, ..Handover::default() };
     }
 
     pub fn status(&self, now: Time) -> HandoverStatus {
         let (is_resigning, asked) = (self.resignation.is_some(), self.stall.pending_request(now));
-        HandoverStatus { is_resigning, asked }
+        HandoverStatus { is_resigning, is_by_priority: self.preference.target().is_some(), asked }
     }
 
     /// Returns whether a handover that no client has requested pauses proposals.

@@ -19,7 +19,7 @@
 //! removes does not become a former member, because it would displace former voters. If such a
 //! worker returns, it states its address again, and the leader notifies it of its removal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::ids::{ClusterId, NodeId, NodeInstance, Time};
 use crate::types::liveness::LivenessTable;
@@ -27,6 +27,7 @@ use crate::types::membership::address::NodeAddress;
 use crate::types::membership::{MAX_MEMBERS, Member, MemberRole, Membership};
 
 use super::context::Context;
+use super::detector::Detector;
 use super::diagnostics::failure::InputError;
 use super::peers::former_members::notify_of_removal;
 use super::peers::handshake::new_hello;
@@ -37,7 +38,7 @@ const SILENCE_WARNING_US: u64 = 3_000_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct Joins {
-    /// Since when this leader has seen each worker down.
+    /// Since when this leader has seen each worker down and silent.
     down_since: BTreeMap<NodeId, Time>,
     /// The refusals that this worker has logged.
     logged: Vec<JoinRefusal>,
@@ -76,13 +77,23 @@ impl Joins {
     }
 }
 
-/// Ends the application of a worker that has a leader. It does not apply again before its next start,
-/// so that it does not undo its removal.
+/// Ends the application of a worker when the cluster has agreed on it. It does not apply again before
+/// its next start, so that it does not undo its removal.
 #[inline]
-pub fn end_application(cx: &mut Context) {
-    if cx.application.is_some() && cx.raft.leader().is_some() && !cx.raft.is_removed() {
-        cx.application = None;
+pub fn end_application(cx: &mut Context, detector: &Detector) {
+    if cx.application.is_none() || cx.raft.leader().is_none() {
+        return;
     }
+    // The log may contain an earlier membership of this node, but no earlier fencing token.
+    let has_joined = match cx.config.failure_timeout_us {
+        Some(_) => detector.fencing_token(cx).is_some(),
+        None => {
+            cx.raft.log().term_at(cx.raft.commit_index()) == Some(cx.raft.term())
+                && cx.raft.confs().current_index() <= cx.raft.commit_index()
+                && cx.members().is_some_and(|members| members.is_member(cx.raft.me().node_id))
+        }
+    };
+    cx.application.take_if(|_| has_joined);
 }
 
 /// Handles the address in a `Hello`, before its sender is verified. Refuses a worker that cannot
@@ -153,7 +164,7 @@ fn is_down_worker(cx: &Context, liveness: &LivenessTable, member: &Member) -> bo
 pub fn notify_removed_worker(cx: &mut Context, from: NodeInstance, hello: &Hello) {
     let is_outsider = hello.address.is_some()
         && !hello.wants_join
-        && cx.members().is_some_and(|members| !members.is_member(from.node_id))
+        && cx.members().is_some_and(|members| members.named(&hello.name).is_none())
         && cx
             .peers
             .by_node_id(from.node_id)
@@ -172,41 +183,46 @@ impl Joins {
 
     /// Records which workers are down. Called at each heartbeat.
     pub fn watch_workers(&mut self, cx: &Context, liveness: &LivenessTable, now: Time) {
-        let members = cx.members().filter(|_| cx.config.remove_after_us.is_some());
+        let members =
+            cx.members().filter(|_| cx.config.accepts_joins || cx.config.remove_after_us.is_some());
         let members = members.into_iter().flat_map(|members| &members.members);
         let down =
             members.filter(|it| is_down_worker(cx, liveness, it)).filter_map(|it| it.node_id);
+        // A worker that has returned is reported as up only after some time.
+        let down = down.filter(|node_id| !cx.raft.is_in_contact(*node_id, now));
         let since = |node_id| (node_id, self.down_since.get(&node_id).copied().unwrap_or(now));
         self.down_since = down.map(since).collect();
     }
 
     /// Returns the membership with the workers that have applied, and without those that have been
-    /// down for too long. Returns `None` if there are none.
-    pub fn next_membership(
-        &self,
-        cx: &Context,
-        liveness: &LivenessTable,
-        now: Time,
-    ) -> Option<Membership> {
+    /// down for too long, or at whose address another node answers. Returns `None` if there are none.
+    pub fn next_membership(&self, cx: &Context, now: Time) -> Option<Membership> {
         let members = cx.members()?;
-        let is_overdue =
-            |since: &Time| cx.config.remove_after_us.is_some_and(|us| now.since(*since) >= us);
-        let mut applicants =
-            cx.peers.applicants(members, now).filter(|_| cx.config.accepts_joins).peekable();
-        if applicants.peek().is_none() && !self.down_since.values().any(is_overdue) {
+        let applicants = cx.peers.applicants(members, now).filter(|_| cx.config.accepts_joins);
+        let applicants = Vec::from_iter(applicants);
+        if applicants.is_empty() && self.down_since.is_empty() {
+            return None;
+        }
+        let is_in_contact =
+            |it: &&Member| it.node_id.is_some_and(|node_id| cx.raft.is_in_contact(node_id, now));
+        let answering = members.members.iter().filter(is_in_contact).chain(&applicants);
+        let in_use = BTreeSet::from_iter(answering.filter_map(|it| it.address.socket_addr()));
+        let has_gone = |member: &Member| {
+            let since = member.node_id.and_then(|node_id| self.down_since.get(&node_id));
+            since.is_some_and(|since| {
+                cx.config.remove_after_us.is_some_and(|us| now.since(*since) >= us)
+                    || member.address.socket_addr().is_some_and(|it| in_use.contains(&it))
+            })
+        };
+        if applicants.is_empty() && !members.members.iter().any(has_gone) {
             return None;
         }
         let mut next = members.clone();
-        next.members.retain(|it| {
-            !it.node_id.and_then(|id| self.down_since.get(&id)).is_some_and(is_overdue)
-        });
+        next.members.retain(|member| !has_gone(member));
+        next.removed.retain(|former| !members.named(&former.name).is_some_and(has_gone));
         for worker in applicants {
-            // The worker has answered at this address, so its previous user has gone.
-            let mut with = next.clone();
-            with.members
-                .retain(|it| it.address != worker.address || !is_down_worker(cx, liveness, it));
-            let is_free = with.members.iter().all(|it| it.address != worker.address);
-            next = with.with(worker).filter(|_| is_free).unwrap_or(next);
+            let is_free = next.members.iter().all(|it| it.address != worker.address);
+            next = next.with(worker).filter(|_| is_free).unwrap_or(next);
         }
         (next != *members).then_some(next)
     }

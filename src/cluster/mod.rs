@@ -485,7 +485,7 @@ impl Cluster {
         match message {
             Message::Raft(m) => {
                 self.on_raft_message(from, m, now)?;
-                end_application(&mut self.cx);
+                end_application(&mut self.cx, &self.detector);
                 self.detector.send_tags(&mut self.cx, now);
             }
             Message::Propose(m) => {
@@ -674,12 +674,14 @@ impl Cluster {
             }
             RaftEvent::BecameLeader { previous_leader, is_transfer } => {
                 self.detector.on_became_leader(cx, previous_leader, now);
-                self.handover = Handover::new(cx, is_transfer, self.stalls.problems(cx, now), now);
+                let (previous, problems) =
+                    (previous_leader.map(|it| it.0), self.stalls.problems(cx, now));
+                self.handover.on_became_leader(cx, previous, is_transfer, problems, now);
                 self.snapshots.on_became_leader(cx);
             }
             RaftEvent::SteppedDown => {
                 self.detector.on_stepped_down();
-                self.handover = Handover::default();
+                self.handover.on_stepped_down(now);
                 self.proposals.on_stepped_down();
                 self.snapshots.on_stepped_down();
                 self.lost_log.on_stepped_down();
@@ -738,10 +740,9 @@ impl Cluster {
 
     fn change_workers(&mut self, now: Time) {
         let (cx, handover) = (&mut self.cx, self.handover.status(now));
-        let liveness = &self.detector.liveness().table;
-        self.joins.watch_workers(cx, liveness, now);
+        self.joins.watch_workers(cx, &self.detector.liveness().table, now);
         if self.members.may_change_workers(cx, handover)
-            && let Some(next) = self.joins.next_membership(cx, liveness, now)
+            && let Some(next) = self.joins.next_membership(cx, now)
         {
             self.members.append_members(cx, next, handover);
         }
@@ -838,7 +839,6 @@ impl Cluster {
         if self.members.awaits_transfer(cx, handover) {
             self.members.drive_conf_change(cx, handover, now);
             self.handover.drive_resignation(cx, now);
-        } else if self.handover.is_in_progress() {
             self.handover.ask_preferred_voter(cx, self.members.requested_transfer(cx), now);
         }
     }

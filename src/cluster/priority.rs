@@ -14,7 +14,7 @@ const STEADY_US: u64 = 10_000_000;
 /// The pause doubles with each failed attempt, up to this time, in microseconds.
 const MAX_PAUSE_US: u64 = 600_000_000;
 
-/// The attempts of one leader.
+/// The attempts of this node.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Preference {
     /// No attempt starts before this time.
@@ -27,14 +27,30 @@ pub struct Preference {
     pause_us: u64,
     /// The voter that is to lead, and the end of the attempt.
     attempt: Option<(NodeId, Time)>,
+    /// The voter of the last attempt.
+    last_voter: Option<NodeId>,
 }
 
 impl Preference {
-    /// Returns the state of a leader that was elected now.
-    pub fn new(cx: &Context, holds_until: Time, now: Time) -> Preference {
+    /// Returns the state of a leader that was elected now. An attempt that has deposed this node
+    /// counts as a failure, unless its voter has led since.
+    pub fn for_next_term(
+        self,
+        cx: &Context,
+        previous_leader: Option<NodeId>,
+        holds_until: Time,
+        now: Time,
+    ) -> Preference {
+        let has_failed = self.last_voter.is_some() && self.last_voter != previous_leader;
+        let old = if has_failed { self } else { Preference::default() };
         let earliest_at = if cx.config.priority == 0 { now } else { now.plus(STEADY_US) };
-        let elected_at = cx.raft.log().last_index();
-        Preference { earliest_at, holds_until, elected_at, pause_us: STEADY_US, attempt: None }
+        Preference {
+            earliest_at: earliest_at.max(old.earliest_at),
+            holds_until,
+            elected_at: cx.raft.log().last_index(),
+            pause_us: old.pause_us.max(STEADY_US),
+            ..old
+        }
     }
 
     /// Returns the voter of the attempt in progress.
@@ -63,10 +79,10 @@ impl Preference {
     }
 
     pub fn start(&mut self, voter: NodeId, ends_at: Time) {
-        self.attempt = Some((voter, ends_at));
+        (self.attempt, self.last_voter) = (Some((voter, ends_at)), Some(voter));
     }
 
-    /// Ends an attempt that has run out of time, or that another handover replaces.
+    /// Ends an attempt that has run out of time, or that another handover or a new term replaces.
     pub fn end_if_due(&mut self, is_replaced: bool, now: Time) {
         if self.attempt.take_if(|(_, ends_at)| is_replaced || now >= *ends_at).is_some() {
             self.earliest_at = now.plus(self.pause_us);

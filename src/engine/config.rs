@@ -78,7 +78,7 @@ impl EngineConfig {
                 priority: node.priority,
                 tags: node.tags.clone(),
                 is_worker: config.is_worker(name),
-                answers_strangers: settings.is_private(),
+                answers_strangers: config.is_private(),
                 accepts_joins: settings.accept_joins,
                 remove_after_us: settings.remove_after_us,
                 unapplied: BacklogLimit::DEFAULT,

@@ -574,6 +574,11 @@ impl Config {
         self.with(json!({ "nodes": nodes }))
     }
 
+    /// Returns whether each node that can reach these nodes has their secret, or is on their host.
+    pub(crate) fn is_private(&self) -> bool {
+        self.inner.settings.is_private(&self.inner.listen)
+    }
+
     pub(crate) fn is_worker(&self, name: &str) -> bool {
         self.inner.workers.contains(name)
     }
@@ -595,6 +600,7 @@ impl Config {
     pub(crate) fn check_names(&self, name: &str) -> Result<(), Error> {
         let nodes = &self.inner.settings.nodes;
         nodes::check_name_exists(name, nodes, "nodes")?;
+        self.inner.settings.check_joins(&self.inner.listen)?;
         self.inner.listen.iter().try_for_each(|(name, address)| {
             nodes::check_name_exists(name, nodes, "listen_at")?;
             nodes::check_listen_address(*address, nodes, "listen_at")
@@ -1205,6 +1211,14 @@ mod tests {
             let text = check(node, listen).unwrap_err().to_string();
             assert!(text.starts_with(&format!("listen_at: {listen}")), "{text}");
         }
+    }
+
+    #[test]
+    fn joins_need_a_secret_if_the_program_listens_on_all_interfaces() {
+        let config = Config::try_from(json!({"nodes": {"a": "127.0.0.1:1"}, "accept_joins": true}));
+        let config = config.unwrap().listen_at("a", "0.0.0.0:1".parse().unwrap());
+        assert!(!config.is_private());
+        assert!(config.check_names("a").unwrap_err().to_string().starts_with("accept_joins"));
     }
 
     #[test]

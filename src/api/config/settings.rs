@@ -1,5 +1,6 @@
 //! The settings of a cluster, as they are after validation.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -88,12 +89,26 @@ pub(crate) enum RemoteAccess {
 
 impl ValidatedConfig {
     /// Returns whether each node that can reach these nodes has their secret, or is on their host.
-    pub(crate) fn is_private(&self) -> bool {
+    /// `listen` has the addresses that the program has set.
+    pub(super) fn is_private(&self, listen: &BTreeMap<String, SocketAddr>) -> bool {
         let is_local = |node: &NodeSettings| {
-            let address = node.listen.or(node.address.socket_addr());
-            address.is_some_and(|address| address.ip().is_loopback())
+            let address = listen.get(&node.name).copied().or(node.listen);
+            address.or(node.address.socket_addr()).is_some_and(|it| it.ip().is_loopback())
         };
         self.secret.is_some() || self.nodes.iter().all(is_local)
+    }
+
+    /// Returns an error if anyone could join.
+    pub(super) fn check_joins(&self, listen: &BTreeMap<String, SocketAddr>) -> Result<(), Error> {
+        if !self.accept_joins || self.is_private(listen) {
+            return Ok(());
+        }
+        let problem = "would let anyone who can reach a node read and change the state";
+        Err(Error::config(
+            "accept_joins",
+            problem,
+            "add secret_file, or use only loopback addresses",
+        ))
     }
 
     /// Returns the node with this name, or an error if there is none.

@@ -150,14 +150,7 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         accept_joins: flag(keys, "accept_joins", false)?,
         remove_after_us: remove_after_ms.map(|time_ms| time_ms * 1000),
     };
-    if settings.accept_joins && !settings.is_private() {
-        let problem = "would let anyone who can reach a node read and change the state";
-        return Err(Error::config(
-            "accept_joins",
-            problem,
-            "add secret_file, or use only loopback addresses",
-        ));
-    }
+    settings.check_joins(&Default::default())?;
     Ok(settings)
 }
 

@@ -53,6 +53,8 @@ pub struct Members {
 pub struct HandoverStatus {
     /// Whether the leader transfers its role because it stops.
     pub is_resigning: bool,
+    /// Whether it transfers its role to a voter with a higher priority.
+    pub is_by_priority: bool,
     /// The voter that it has just asked to lead, and the deadline for its election.
     pub asked: Option<(NodeId, Time)>,
 }
@@ -215,10 +217,11 @@ impl Members {
         cx.raft.may_change_members() && !self.is_transferring(&cx.raft, handover)
     }
 
-    /// Returns whether this leader transfers its leadership for a client, or because it stops. It
-    /// then appends no changes of the members or their liveness either.
+    /// Returns whether this leader transfers its leadership for a client, for a priority, or because
+    /// it stops. It then appends no changes of the members or their liveness either.
     pub fn is_transferring(&self, raft: &Raft, handover: HandoverStatus) -> bool {
-        raft.leads() && (self.has_started_transfer() || handover.is_resigning)
+        raft.leads()
+            && (self.has_started_transfer() || handover.is_resigning || handover.is_by_priority)
     }
 
     /// Returns whether a transfer is requested or in progress.

@@ -142,6 +142,7 @@ impl Handshake {
     ) {
         let reported = &mut self.incompatible;
         if cx.peers.by_name(name).is_some() && !reported.iter().any(|known| known == name) {
+            reported.retain(|name| cx.peers.by_name(name).is_some());
             reported.push(name.to_string());
             cx.warn(format!("ignores {name}, because it {}", reason()));
         }
@@ -171,6 +172,7 @@ impl Handshake {
                  same settings",
                 conflicts.join("; ")
             ));
+            self.different_settings.retain(|name| cx.peers.by_name(name).is_some());
             self.different_settings.push(name);
         }
     }
@@ -287,7 +289,8 @@ fn send_hello(
 
 pub fn new_hello(cx: &Context, to: NodeInstance, challenge: u64, answer: u64) -> Hello {
     let is_uninitialized = cx.raft.hard_state().cluster.is_none();
-    let may_be_unknown = is_uninitialized || cx.config.is_worker && cx.raft.leader().is_none();
+    let may_be_unknown =
+        is_uninitialized || is_applying(cx) || lacks_leader(cx) && !cx.raft.may_campaign();
     let own = &cx.config.own.address;
     let fits = !matches!(own, NodeAddress::Host(host, _) if host.len() > MAX_ANNOUNCED_HOST_BYTES);
     Hello {
@@ -353,8 +356,12 @@ pub fn challenge_policy(cx: &Context, resumed_at: Time) -> ChallengePolicy {
 /// added to the cluster or to be notified of its removal. Returns false after this notice.
 fn is_outside(cx: &Context) -> bool {
     cx.raft.hard_state().cluster.is_none()
-        || cx.application.is_some()
+        || is_applying(cx)
         || lacks_leader(cx) && (!cx.raft.may_campaign() || cx.are_elections_failing())
+}
+
+fn is_applying(cx: &Context) -> bool {
+    cx.application.is_some() && cx.raft.leader().is_none()
 }
 
 fn lacks_leader(cx: &Context) -> bool {

@@ -477,7 +477,11 @@ impl PeerTable {
         peer.has_machine = hello.settings.has_machine;
         peer.priority = hello.priority.unwrap_or(DEFAULT_PRIORITY);
         peer.wants_join = hello.wants_join && peer.member_id != Some(from.node_id);
-        if let Some((_, until)) = peer.announced.as_mut().filter(|_| hello.address.is_some()) {
+        // The address of an earlier node with this name has to expire.
+        if let Some((address, until)) = &mut peer.announced
+            && hello.address.as_ref() == Some(address)
+            && (hello.wants_join || hello.is_uninitialized)
+        {
             *until = now.plus(ANNOUNCEMENT_US);
         }
         peer.claimed = None;
@@ -767,6 +771,8 @@ impl PeerTable {
             peer.becomes_voter = member.role != MemberRole::Learner;
             peer.member_id = member.node_id;
             peer.wants_join &= peer.verified.map(|instance| instance.node_id) != member.node_id;
+            // A successor with this name can then state another address without delay.
+            peer.announced.take_if(|(address, _)| *address == member.address);
             peer.member_address = Some(member.address.clone());
         }
         let introduced: Vec<Member> = self.hints().flat_map(|hint| hint.members.clone()).collect();

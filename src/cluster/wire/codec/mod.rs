@@ -780,7 +780,7 @@ mod tests {
         let refusal = |bytes: &[u8]| decode_message(bytes).unwrap_err();
         assert_eq!(refusal(&[]), DecodeError::TooShort);
         assert_eq!(refusal(&[0]), DecodeError::Kind);
-        assert_eq!(refusal(&[KIND_FETCH_CHUNK_REPLY + 1]), DecodeError::Kind);
+        assert_eq!(refusal(&[KIND_TAGS + 1]), DecodeError::Kind);
         assert_eq!(refusal(&[KIND_READ_INDEX, 0x80, 0]), DecodeError::Varint);
         assert_eq!(refusal(&[KIND_READ_INDEX, 1, 1]), DecodeError::Trailing);
         assert_eq!(refusal(&[KIND_REQUEST_VOTE_REPLY, 1, 2]), DecodeError::Malformed);
