@@ -358,6 +358,54 @@ fn values_out_of_range_are_rejected() {
 }
 
 #[test]
+fn invalid_priorities_and_tags_are_rejected() {
+    let with = |key: &str, value: Value| with_node(json!({"ip": "127.0.0.1:1", key: value}));
+    for bad in [json!(101), json!(256), json!(-1), json!(1.5), json!("high"), json!(null)] {
+        assert_rejected(with("priority", bad), "nodes.node1.priority", &["0 to 100"]);
+    }
+    for bad in [json!("http"), json!(["http"]), json!({"port": 80}), json!({"": "a"})] {
+        assert_rejected(with("tags", bad), "nodes.node1.tags", &["names to texts"]);
+    }
+    let tags = |bytes: usize| with("tags", json!({"a": "x".repeat(bytes - 1)}));
+    assert_rejected(tags(513), "nodes.node1.tags", &["513 bytes", "512"]);
+    for good in [with("priority", json!(0)), with("priority", json!(100)), tags(512)] {
+        Config::try_from(good).unwrap();
+    }
+    let config = Config::try_from(file(json!({}))).unwrap();
+    let long = [("a", "x".repeat(512))];
+    assert_error(config.clone().tags("node1", long), "nodes.node1.tags", &["513 bytes"]);
+    let error = config.tags("node9", [("a", "b")]).unwrap_err().to_string();
+    assert!(error.contains("node9"), "{error}");
+}
+
+#[test]
+fn invalid_settings_for_workers_are_rejected() {
+    assert_rejected(file(json!({"accept_joins": "yes"})), "accept_joins", &["true or false"]);
+    for bad in [json!(99), json!(2_592_000_001_u64), json!("soon")] {
+        assert_rejected(file(json!({"remove_after_ms": bad})), "remove_after_ms", &["100"]);
+    }
+    let mut open = json!({"nodes": {"node0": "192.0.2.1:5565"}, "accept_joins": true});
+    assert_rejected(open.clone(), "accept_joins", &["secret_file", "loopback"]);
+    open["secret"] = json!("0123456789abcdef".repeat(4));
+    Config::try_from(open).unwrap();
+
+    // Both formats of the file.
+    for keys in [file(json!({})), nodes(3)] {
+        let config = Config::try_from(keys).unwrap();
+        let join = |name, port| config.clone().join_as(name, ([127, 0, 0, 1], port));
+        assert_error(join("node1", 1), "nodes.node1", &["another name"]);
+        for (name, port, word) in
+            [("worker", 5565, "node0"), ("worker", 0, "port"), ("", 1, "name")]
+        {
+            let error = join(name, port).unwrap_err().to_string();
+            assert!(error.contains(word), "{error}");
+        }
+        let worker = join("worker", 1).and_then(|it| it.tags("worker", [("a", "b")])).unwrap();
+        assert_eq!(worker.names().count(), 4);
+    }
+}
+
+#[test]
 fn founding_is_the_former_name_of_bootstrap() {
     let has_bootstrap = |config: &Config, value: &str| {
         assert!(format!("{config:?}").contains(&format!("bootstrap: {value:?}")), "{config:?}");

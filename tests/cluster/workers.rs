@@ -1,0 +1,421 @@
+//! Workers that join by themselves, and the tags of members, over real sockets.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use kontiki::{Config, Entry, Event, Fatal, Health, MemberStatus, RaftNode, Replicated, Request};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use crate::common::captured_log::captured_log;
+use crate::common::relay::Relay;
+use crate::common::{Cluster, ClusterBuilder, address, ask, state, until, until_some};
+
+const SECRET: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
+
+type Tags = BTreeMap<String, String>;
+
+/// The last tags that `on_member_tags` has reported for each member.
+#[derive(Default, Serialize, Deserialize)]
+struct Directory(BTreeMap<String, Tags>);
+
+impl Replicated for Directory {
+    type Command = Value;
+    type Reply = ();
+    fn apply(&mut self, _: Value, _: &Entry) -> Result<(), Fatal> {
+        Ok(())
+    }
+    fn on_member_tags(&mut self, member: &str, tags: &Tags) {
+        self.0.insert(member.to_string(), tags.clone());
+    }
+}
+
+fn with_directory(config: Config) -> Config {
+    config.state_machine(|_| Directory::default())
+}
+
+fn http(value: &str) -> Tags {
+    Tags::from([("http".to_string(), value.to_string())])
+}
+
+/// Returns a builder for three voters that accept workers, and have these further keys.
+fn accepting(mut keys: Value) -> ClusterBuilder {
+    keys["accept_joins"] = json!(true);
+    ClusterBuilder::voters(3).keys(keys)
+}
+
+/// Waits until all members are up, and returns the index of a follower.
+fn follower(cluster: &Cluster) -> usize {
+    crate::detector::all_up(cluster);
+    (cluster.wait_leader() + 1) % 3
+}
+
+/// Returns the config of a worker whose file names only the node `known`.
+fn worker_config(cluster: &Cluster, known: usize, name: &str, at: SocketAddr) -> Config {
+    let nodes = json!({ &cluster.names[known]: cluster.address_of(known).to_string() });
+    let config = cluster.configs[known].clone().with(json!({ "nodes": nodes }));
+    config.and_then(|config| config.join_as(name, at)).expect("a valid worker")
+}
+
+fn start(config: Config, name: &str) -> RaftNode {
+    let node = RaftNode::new(config, name).expect("a node");
+    node.start().expect("the node starts");
+    node
+}
+
+fn start_worker(cluster: &Cluster, known: usize, name: &str, at: SocketAddr) -> RaftNode {
+    start(worker_config(cluster, known, name, at), name)
+}
+
+fn member(at: &RaftNode, name: &str) -> Option<MemberStatus> {
+    at.check_committed_entry().members.into_iter().find(|member| member.name == name)
+}
+
+fn names(at: &RaftNode) -> Vec<String> {
+    at.check_committed_entry().members.into_iter().map(|member| member.name).collect()
+}
+
+/// Waits until `node` and all nodes of the cluster report `node` as up. Returns its entry.
+#[track_caller]
+fn wait_up(cluster: &Cluster, node: &RaftNode) -> MemberStatus {
+    let own = node.check_committed_entry();
+    let up_at =
+        |at| member(at, &own.node).filter(|it| it.is_up() && it.node_id == Some(own.node_id));
+    until_some(&format!("{} to be up", own.node), || {
+        up_at(node).filter(|_| cluster.all().all(|at| up_at(at).is_some()))
+    })
+}
+
+#[track_caller]
+fn wait_down(cluster: &Cluster, name: &str) {
+    let is_down = |at| member(at, name).is_some_and(|it| !it.is_up() && it.tags.is_empty());
+    until(&format!("{name} to be down, without tags"), || cluster.all().all(is_down));
+}
+
+#[track_caller]
+fn wait_removed(cluster: &Cluster, name: &str) {
+    until(&format!("the removal of {name}"), || cluster.all().all(|at| member(at, name).is_none()));
+}
+
+/// Waits until the status and the state machine of each node have these tags.
+#[track_caller]
+fn wait_tags<'a>(nodes: impl IntoIterator<Item = &'a RaftNode>, name: &str, tags: &Tags) {
+    for at in nodes {
+        until(&format!("{tags:?} of {name}"), || {
+            member(at, name).is_some_and(|it| it.tags == *tags)
+        });
+        assert_eq!(state(at)[name], json!(tags));
+    }
+}
+
+/// Starts a worker, and verifies that it logs this reason and that the members stay the same.
+#[track_caller]
+fn assert_refused(cluster: &Cluster, config: Config, name: &str, reason: &str) {
+    let members = || {
+        let members = cluster.status_of(cluster.wait_leader()).members.into_iter();
+        Vec::from_iter(members.map(|it| (it.name, it.address, it.role, it.node_id)))
+    };
+    let (before, logged) = (members(), captured_log().len());
+    let worker = start(config, name);
+    until(&format!("{name} to log: {reason}"), || {
+        captured_log()[logged..].iter().any(|(_, it)| it.starts_with(name) && it.contains(reason))
+    });
+    ask(cluster.node(0), json!("after the refusal"));
+    assert_eq!(members(), before);
+    assert!(!worker.check_committed_entry().health().is_ready());
+}
+
+#[test]
+fn a_worker_joins_through_a_follower_and_all_nodes_see_its_tags() {
+    let cluster = accepting(json!({ "secret": SECRET })).configure(with_directory).start();
+    let config = worker_config(&cluster, follower(&cluster), "worker", address());
+    let events = config.events();
+    let worker = start(config.tags("worker", http("a")).expect("valid tags"), "worker");
+    let joined = wait_up(&cluster, &worker);
+    assert_eq!((joined.is_voter(), joined.tags), (false, http("a")));
+    wait_tags(cluster.all().chain([&worker]), "worker", &http("a"));
+    let mut reported = BTreeMap::new();
+    until("an event of each node", || {
+        reported.extend(events.try_iter().filter_map(|event| match event {
+            Event::MemberUp { node, member, tags, .. } if member == "worker" => Some((node, tags)),
+            _ => None,
+        }));
+        reported.len() == 4
+    });
+    assert!(reported.values().all(|tags| *tags == http("a")), "{reported:?}");
+    ask(&worker, json!("from the worker"));
+}
+
+#[test]
+fn workers_that_start_before_the_voters_join_later() {
+    captured_log();
+    let cluster = accepting(json!({})).build();
+    let start = |n: usize| start_worker(&cluster, n % 3, &format!("early{n}"), address());
+    let workers: Vec<RaftNode> = (0..6).map(start).collect();
+    until("a warning that no member answers", || {
+        captured_log().iter().any(|(_, it)| it.starts_with("early0") && it.contains("no answer"))
+    });
+    assert_eq!(workers[0].check_committed_entry().waiting_for, ["node0"]);
+    cluster.all().for_each(|node| node.start().expect("the node starts"));
+    workers.iter().for_each(|worker| drop(wait_up(&cluster, worker)));
+    assert_eq!(cluster.voters(0), cluster.names);
+}
+
+#[test]
+fn tags_last_for_one_start_and_survive_snapshots() {
+    let keys = json!({ "snapshot_every": 20 });
+    let mut cluster = accepting(keys).durable().configure(with_directory).start();
+    let config = worker_config(&cluster, follower(&cluster), "worker", address());
+    let start_with = |tags| start(config.clone().tags("worker", tags).expect("valid"), "worker");
+    let worker = start_with(http("a"));
+    wait_tags(cluster.all(), "worker", &http("a"));
+    drop(worker);
+    wait_down(&cluster, "worker");
+    let worker = start_with(http("b"));
+    wait_tags(cluster.all().chain([&worker]), "worker", &http("b"));
+
+    // One follower restarts from its own snapshot, and a new worker gets that of the leader.
+    let restarted = follower(&cluster);
+    cluster.commit_all(restarted, 1, (0..100).map(|n| json!(n)));
+    until("a snapshot", || snapshot_len(&cluster, restarted) > 0);
+    cluster.drop_node(restarted);
+    cluster.restart(restarted);
+    let late = start_worker(&cluster, restarted, "late", address());
+    wait_tags([cluster.node(restarted), &late], "worker", &http("b"));
+}
+
+/// Returns three voters whose file contains their names as tags.
+fn tagged_voters(keys: Value) -> ClusterBuilder {
+    ClusterBuilder::voters(3).keys(keys).configure(|config| {
+        let node = |name: &str| {
+            let address = config.address(name).expect("an address").to_string();
+            (name.to_string(), json!({"ip": address, "tags": http(name)}))
+        };
+        let nodes: Map<_, _> = config.names().map(node).collect();
+        with_directory(config.with(json!({ "nodes": nodes })).expect("valid tags"))
+    })
+}
+
+#[test]
+fn voters_have_the_tags_in_the_file() {
+    let cluster = tagged_voters(json!({})).start();
+    cluster.names.iter().for_each(|name| wait_tags(cluster.all(), name, &http(name)));
+}
+
+#[test]
+fn tags_follow_with_the_same_fencing_token_at_feature_level_2() {
+    let mut cluster = tagged_voters(json!({ "max_feature_level": 1 })).durable().start();
+    crate::detector::all_up(&cluster);
+    cluster.drop_node(2);
+    wait_down(&cluster, "node2");
+    let raised = cluster.configs[2].clone().with(json!({ "max_feature_level": 2 }));
+    cluster.configs[2] = raised.expect("a valid level");
+    cluster.restart(2);
+    crate::detector::all_up(&cluster);
+    assert!(cluster.status_of(0).members.iter().all(|member| member.tags.is_empty()));
+    let tokens = |cluster: &Cluster| [0, 1, 2].map(|at| cluster.status_of(at).fencing_token);
+    let (before, events) = (tokens(&cluster), cluster.configs[0].events());
+
+    // The limit of the leader counts.
+    ask(cluster.node(0), Request::transfer_leadership("node2"));
+    cluster.names.iter().for_each(|name| wait_tags(cluster.all(), name, &http(name)));
+    assert_eq!(tokens(&cluster), before);
+    let mut late = BTreeMap::new();
+    until("an event with the tags of each member", || {
+        late.extend(events.try_iter().filter_map(|event| match event {
+            Event::MemberTags { node, member, tags, .. } if node == "node1" => Some((member, tags)),
+            _ => None,
+        }));
+        cluster.names.iter().all(|name| late.get(name) == Some(&http(name)))
+    });
+}
+
+#[test]
+fn an_operator_adds_a_voter_whose_file_names_only_a_follower() {
+    let cluster = ClusterBuilder::voters(3).start();
+    let (known, at) = (follower(&cluster), address());
+    let nodes = [(&*cluster.names[known], cluster.address_of(known)), ("node3", at)];
+    let node = start(Config::new(nodes).expect("valid nodes"), "node3");
+    ask(cluster.node(known), Request::add_member("node3", at));
+    wait_up(&cluster, &node);
+    until("node3 to be a voter", || node.check_committed_entry().is_voter());
+}
+
+#[test]
+fn the_name_of_a_voter_or_of_a_running_worker_is_refused() {
+    let cluster = accepting(json!({})).named("taken").start();
+    let known = follower(&cluster);
+    let worker = start_worker(&cluster, known, "twin", address());
+    let before = wait_up(&cluster, &worker).liveness;
+    for name in [&cluster.names[(known + 1) % 3], &cluster.names[(known + 2) % 3], "twin"] {
+        let config = worker_config(&cluster, known, name, address());
+        assert_refused(&cluster, config, name, "another member has the name");
+    }
+    assert_eq!(wait_up(&cluster, &worker).liveness, before);
+}
+
+#[test]
+fn a_worker_is_refused_without_accept_joins() {
+    let cluster = ClusterBuilder::voters(3).start();
+    let config = worker_config(&cluster, follower(&cluster), "uninvited", address());
+    assert_refused(&cluster, config, "uninvited", "accept_joins");
+}
+
+#[test]
+fn a_worker_with_a_wrong_secret_is_refused() {
+    let cluster = accepting(json!({ "secret": SECRET })).start();
+    let config = worker_config(&cluster, follower(&cluster), "stranger", address());
+    let config = config.with(json!({"secret": SECRET.replace('0', "7")})).expect("a valid secret");
+    assert_refused(&cluster, config, "stranger", "the same secret");
+}
+
+#[test]
+fn a_full_cluster_refuses_a_worker() {
+    let mut nodes = Map::from_iter([("node0".to_string(), json!(address().to_string()))]);
+    let learner = |n| (format!("idle{n}"), json!({"ip": address().to_string(), "role": "learner"}));
+    nodes.extend((1..256).map(learner));
+    let at = nodes["node0"].as_str().and_then(|it| it.parse().ok()).expect("an address");
+    let keys = json!({"nodes": nodes, "accept_joins": true});
+    let cluster = ClusterBuilder::voters(1).addresses(vec![at]).keys(keys).start();
+    until("256 members", || cluster.status_of(0).members.len() == 256);
+    ask(cluster.node(0), json!("before"));
+    let config = worker_config(&cluster, 0, "surplus", address());
+    assert_refused(&cluster, config, "surplus", "already has 256 members");
+}
+
+#[test]
+fn replayed_datagrams_do_not_add_a_worker_again() {
+    let addresses = [address(), address(), address()];
+    let relay = Relay::new(addresses.to_vec(), 1);
+    let keys = json!({"accept_joins": true, "secret": SECRET, "remove_after_ms": 100});
+    let config = Config::new([("node0", relay.address_of(0))]).and_then(|it| it.with(keys));
+    let config = config.expect("a valid config").listen_at("node0", addresses[0]);
+    let voter = start(config.clone(), "node0");
+    let join = |name: &str, n: usize| {
+        let config = config.clone().join_as(name, relay.address_of(n)).expect("a valid worker");
+        let worker = start(config.listen_at(name, addresses[n]), name);
+        until("the worker to be up", || member(&voter, name).is_some_and(|it| it.is_up()));
+        worker
+    };
+    relay.start_recording();
+    drop(join("recorded", 1));
+    until("the removal", || names(&voter) == ["node0"]);
+    let mut recorded = relay.stop_recording();
+    recorded.retain(|datagram| datagram.from == 1);
+    assert!(!recorded.is_empty());
+
+    let events = config.events();
+    recorded.iter().for_each(|datagram| relay.inject(0, &datagram.bytes));
+    // The leader receives the greeting of this worker after the replayed ones.
+    let _next = join("next", 2);
+    for event in events.try_iter() {
+        if let Event::Members { node, learners, .. } = event {
+            assert!(node != "node0" || !learners.contains(&"recorded".to_string()));
+        }
+    }
+    assert_eq!(member(&voter, "recorded"), None);
+}
+
+#[test]
+fn only_workers_are_removed_when_they_stay_down() {
+    let mut cluster = accepting(json!({ "remove_after_ms": 300 })).learners(1).start();
+    let stopped = follower(&cluster);
+    let worker = start_worker(&cluster, stopped, "worker", address());
+    wait_up(&cluster, &worker);
+    for node_index in [stopped, 3] {
+        cluster.drop_node(node_index);
+        wait_down(&cluster, &cluster.names[node_index]);
+    }
+    drop(worker);
+    wait_removed(&cluster, "worker");
+    cluster.all().for_each(|node| assert_eq!(names(node), cluster.names));
+}
+
+#[test]
+fn a_worker_that_was_removed_while_down_joins_again_with_its_data() {
+    let cluster = accepting(json!({ "remove_after_ms": 100 })).durable().start();
+    let config = worker_config(&cluster, follower(&cluster), "worker", address());
+    for _ in 0..3 {
+        let worker = start(config.clone(), "worker");
+        wait_up(&cluster, &worker);
+        ask(&worker, json!("joined"));
+        drop(worker);
+        wait_removed(&cluster, "worker");
+    }
+}
+
+#[test]
+fn a_removed_worker_joins_again_only_after_its_next_start() {
+    for is_durable in [false, true] {
+        let cluster = accepting(json!({})).durable_if(is_durable).start();
+        let known = follower(&cluster);
+        let worker = start_worker(&cluster, known, "worker", address());
+        wait_up(&cluster, &worker);
+        ask(cluster.node(0), Request::remove_member("worker"));
+        until("the worker to learn of its removal", || {
+            worker.check_committed_entry().health() == Health::Removed
+        });
+        // The leader would add both workers at the same time.
+        let other = start_worker(&cluster, known, "other", address());
+        wait_up(&cluster, &other);
+        assert_eq!(member(cluster.node(0), "worker"), None);
+        worker.stop();
+        worker.start().expect("the worker restarts");
+        wait_up(&cluster, &worker);
+        ask(&worker, json!("joined again"));
+    }
+}
+
+#[test]
+fn a_new_worker_replaces_a_dead_one_with_its_name_or_address() {
+    let cluster = accepting(json!({})).start();
+    let (known, first, second) = (follower(&cluster), address(), address());
+    for (name, at) in [("a", first), ("a", first), ("a", second), ("b", second), ("a", first)] {
+        let worker = start_worker(&cluster, known, name, at);
+        assert_eq!(wait_up(&cluster, &worker).address, at);
+        ask(&worker, json!(name));
+        let members = worker.check_committed_entry().members;
+        assert_eq!(members.iter().filter(|it| it.name == name || it.address == at).count(), 1);
+        drop(worker);
+        wait_down(&cluster, name);
+    }
+}
+
+/// Returns the length of the longest snapshot file of a node.
+fn snapshot_len(cluster: &Cluster, node_index: usize) -> u64 {
+    let files = std::fs::read_dir(cluster.folder(node_index)).expect("a folder").flatten();
+    let snapshots = files.filter(|file| file.file_name().to_string_lossy().contains("snap"));
+    snapshots.filter_map(|file| Some(file.metadata().ok()?.len())).max().unwrap_or(0)
+}
+
+#[test]
+fn replacing_1000_workers_leaves_members_and_snapshots_bounded() {
+    let keys = json!({"heartbeat_ms": 5, "remove_after_ms": 100, "snapshot_every": 50});
+    let cluster = accepting(keys).durable().start();
+    let nodes = cluster.names.iter().zip(cluster.addresses.iter().copied());
+    let shared = Config::new(nodes).and_then(|it| it.with(json!({ "heartbeat_ms": 5 })));
+    let shared = shared.expect("a valid config");
+    let replace = |workers: std::ops::Range<usize>| {
+        for name in workers.map(|n| format!("worker{n}")) {
+            let config = shared.clone().join_as(&name, address());
+            let config = config.and_then(|it| it.tags(&name, http(&name))).expect("a valid worker");
+            let worker = start(config, &name);
+            until(&format!("{name} to be up"), || {
+                member(&worker, &name).is_some_and(|it| it.is_up())
+            });
+            assert!(names(&worker).len() < 100);
+        }
+        until("the removal of all workers", || names(cluster.node(0)) == cluster.names);
+        let (events, mut snapshots) = (cluster.configs[0].events(), 0);
+        let is_snapshot =
+            |it: &Event| matches!(it, Event::Snapshot { node, .. } if node == "node0");
+        until("three snapshots without workers", || {
+            ask(cluster.node(0), json!(null));
+            snapshots += events.try_iter().filter(is_snapshot).count();
+            snapshots >= 3
+        });
+        snapshot_len(&cluster, 0)
+    };
+    let (early, late) = (replace(0..100), replace(100..1000));
+    assert!(early > 0 && late <= early + 100, "the snapshot grew from {early} to {late} bytes");
+}
