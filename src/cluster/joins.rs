@@ -5,7 +5,7 @@
 //!     Hello { address, wants_join }     ──►       makes it a peer for a moment, and challenges it
 //!     Hello { answer }                  ──►       sends the membership
 //!   worker                                      leader, which the worker knows now
-//!     the same two messages             ──►       adds all verified workers in one entry
+//!     the same two messages             ──►       adds several verified workers in one entry
 //! ```
 //!
 //! Nothing changes before the worker has answered a challenge at its address. So a replayed `Hello`
@@ -36,8 +36,16 @@ use super::wire::message::{Hello, JoinRefusal, Message};
 /// Time after which a worker warns that no member answers, in microseconds.
 const SILENCE_WARNING_US: u64 = 3_000_000;
 
+/// Maximum number of workers in one entry. If hundreds caught up at once, the leader would miss its
+/// heartbeats.
+const MAX_BATCH: usize = 24;
+/// Maximum time for which the next workers wait until these are up or down, in microseconds.
+const MAX_BATCH_US: u64 = 1_000_000;
+
 #[derive(Clone, Debug, Default)]
 pub struct Joins {
+    /// The workers of the last entry that are neither up nor down yet, and when they were added.
+    batch: (Vec<String>, Time),
     /// Since when this leader has seen each worker down and silent.
     down_since: BTreeMap<NodeId, Time>,
     /// The refusals that this worker has logged.
@@ -183,6 +191,9 @@ impl Joins {
 
     /// Records which workers are down. Called at each heartbeat.
     pub fn watch_workers(&mut self, cx: &Context, liveness: &LivenessTable, now: Time) {
+        let is_recent =
+            cx.config.failure_timeout_us.is_some() && now.since(self.batch.1) < MAX_BATCH_US;
+        self.batch.0.retain(|name| is_recent && liveness.get(name).is_none());
         let members =
             cx.members().filter(|_| cx.config.accepts_joins || cx.config.remove_after_us.is_some());
         let members = members.into_iter().flat_map(|members| &members.members);
@@ -196,10 +207,11 @@ impl Joins {
 
     /// Returns the membership with the workers that have applied, and without those that have been
     /// down for too long, or at whose address another node answers. Returns `None` if there are none.
-    pub fn next_membership(&self, cx: &Context, now: Time) -> Option<Membership> {
+    pub fn next_membership(&mut self, cx: &Context, now: Time) -> Option<Membership> {
         let members = cx.members()?;
-        let applicants = cx.peers.applicants(members, now).filter(|_| cx.config.accepts_joins);
-        let applicants = Vec::from_iter(applicants);
+        let applicants = cx.peers.applicants(members, now);
+        let limit = if cx.config.accepts_joins && self.batch.0.is_empty() { MAX_BATCH } else { 0 };
+        let applicants = Vec::from_iter(applicants.take(limit));
         if applicants.is_empty() && self.down_since.is_empty() {
             return None;
         }
@@ -223,6 +235,10 @@ impl Joins {
         for worker in applicants {
             let is_free = next.members.iter().all(|it| it.address != worker.address);
             next = next.with(worker).filter(|_| is_free).unwrap_or(next);
+        }
+        let added = next.members.iter().filter(|member| members.named(&member.name).is_none());
+        if limit > 0 {
+            self.batch = (added.map(|member| member.name.clone()).collect(), now);
         }
         (next != *members).then_some(next)
     }

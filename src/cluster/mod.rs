@@ -485,7 +485,6 @@ impl Cluster {
         match message {
             Message::Raft(m) => {
                 self.on_raft_message(from, m, now)?;
-                end_application(&mut self.cx, &self.detector);
                 self.detector.send_tags(&mut self.cx, now);
             }
             Message::Propose(m) => {
@@ -753,6 +752,7 @@ impl Cluster {
         if let Some(up_since) = self.detector.commit_liveness(cx, before, index, now) {
             self.snapshots.check_machine_index(cx, up_since);
         }
+        end_application(cx, &self.detector);
         if is_conf_new {
             check_committed_versions(cx);
             self.members.on_members_committed(cx);
@@ -773,6 +773,7 @@ impl Cluster {
         if let Some(up_since) = self.detector.restore_liveness(&mut self.cx) {
             self.snapshots.check_machine_index(&mut self.cx, up_since);
         }
+        end_application(&mut self.cx, &self.detector);
         check_committed_versions(&mut self.cx);
     }
 

@@ -7,6 +7,7 @@ use crate::types::ids::{Index, NodeId, Time};
 use crate::types::liveness::LivenessTracker;
 
 use super::context::Context;
+use super::peers::Peer;
 
 /// Time for which a voter must have been up, and for which a leader must have led, in microseconds.
 /// It limits the changes that an unreliable voter causes. It is also the first pause after a failure.
@@ -68,13 +69,20 @@ impl Preference {
     ) -> bool {
         let peer = cx.peers.by_node_id(voter).filter(|peer| peer.priority > cx.config.priority);
         let Some(peer) = peer.filter(|_| now >= self.earliest_at) else { return false };
-        let agreed = liveness.table.get(&peer.node.name);
-        let Some(agreed) = agreed.filter(|it| it.up && Some(it.instance) == peer.verified) else {
-            return false;
+        let up = |peer: &Peer| {
+            liveness
+                .table
+                .get(&peer.node.name)
+                .filter(|it| it.up && Some(it.instance) == peer.verified)
         };
-        let is_steady =
-            liveness.up_since(&peer.node.name).is_none_or(|at| now.since(at) >= STEADY_US);
-        (is_steady || cx.config.priority == 0)
+        let Some(agreed) = up(peer) else { return false };
+        // A still better voter gets time to become steady, because a handover holds for long.
+        let is_better =
+            |it: &Peer| it.priority > peer.priority && it.node.voter && up(it).is_some();
+        let wait_us = if cx.peers.peers().iter().any(is_better) { STEADY_US } else { 0 };
+        let up_since = liveness.up_since(&peer.node.name);
+        let steady_at = up_since.map_or(Time::default(), |at| at.plus(STEADY_US));
+        (cx.config.priority == 0 || now >= steady_at.max(self.earliest_at).plus(wait_us))
             && (now >= self.holds_until || agreed.index > self.elected_at)
     }
 

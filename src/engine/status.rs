@@ -29,6 +29,13 @@ pub(crate) struct MembersVersion {
     is_removed: bool,
 }
 
+impl MembersVersion {
+    /// Returns whether the two lists differ at most in the liveness and the tags of their members.
+    pub(crate) fn has_same_members(self, other: MembersVersion) -> bool {
+        MembersVersion { liveness_changes: other.liveness_changes, ..self } == other
+    }
+}
+
 /// What a leader knows about the replication to a member.
 pub(crate) struct Replication {
     /// Number of entries that the member lacks.
@@ -197,6 +204,23 @@ impl<'a> EngineStatus<'a> {
                 incarnation: None,
                 verdict: None,
             })
+    }
+
+    /// Updates the liveness and the tags in a result of `members`. Only changed tags are copied.
+    pub(crate) fn update_liveness<'m>(self, members: impl Iterator<Item = &'m mut MemberStatus>) {
+        let table = self.cluster.liveness();
+        // Both lists are in order of name.
+        let mut agreed = table.iter().peekable();
+        for member in members {
+            while agreed.next_if(|(name, _)| **name < member.name).is_some() {}
+            let found = agreed.next_if(|(name, _)| **name == member.name);
+            let liveness = found.map(|(_, it)| Liveness { up: it.up, index: it.index.0 });
+            if std::mem::replace(&mut member.liveness, liveness) != liveness
+                || member.tags.is_empty()
+            {
+                member.tags = table.tags(&member.name).clone();
+            }
+        }
     }
 
     /// Returns when this node last heard from a member.

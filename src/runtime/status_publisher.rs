@@ -97,15 +97,18 @@ impl<'a> StatusPublisher<'a> {
         published.heartbeat = status.heartbeat();
         // The members are copied only if they have changed, because each copy allocates their
         // names.
-        if members_changed {
+        let versions = self.members_version.zip(members_version);
+        if members_changed && versions.is_some_and(|(old, new)| old.has_same_members(new)) {
+            status.update_liveness(published.members.iter_mut().map(|member| &mut member.status));
+        } else if members_changed {
             published.members.clear();
             published.members.extend(status.members().map(|status| PublishedMember {
                 status,
                 last_contact: LastContact::Never,
                 suspicion: None,
             }));
-            self.members_version = members_version;
         }
+        self.members_version = members_version;
         published.fencing_token = status.fencing_token().map(|index| index.0);
         let leader = status.leader_name();
         if published.leader.as_deref() != leader || is_new_term {

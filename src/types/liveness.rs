@@ -272,10 +272,16 @@ impl LivenessTracker {
         now: Time,
     ) -> Vec<LivenessChange> {
         let mut changes = Vec::new();
+        let mut updates = updates.peekable();
+        // Hundreds of entries can arrive at once, so none of them causes a scan of the table.
+        if !self.has_caught_up && updates.peek().is_some() {
+            self.has_caught_up = self.table.iter().any(|(_, member)| member.instance == me);
+        }
         for (index, update) in updates {
-            self.has_caught_up |= self.table.iter().any(|(_, member)| member.instance == me);
             let new = self.table.apply(index, update);
             self.on_changes(&new, self.has_caught_up.then_some(now));
+            let is_me = |name| self.table.get(name).is_some_and(|member| member.instance == me);
+            self.has_caught_up = self.has_caught_up || new.iter().any(|change| is_me(&change.name));
             changes.extend(new);
         }
         self.changes.extend_from_slice(&changes);
@@ -290,9 +296,13 @@ impl LivenessTracker {
                 false => self.up_since.remove(&change.name),
             };
         }
-        if !changes.is_empty() {
-            let up = self.table.iter().filter(|(_, member)| member.up).map(|(name, _)| name);
-            assert!(up.eq(self.up_since.keys()), "the changes do not lead to {:?}", self.table);
+        for LivenessChange { name, .. } in changes {
+            let is_up = self.table.get(name).is_some_and(|member| member.up);
+            assert!(
+                is_up == self.up_since.contains_key(name),
+                "the changes do not lead to {:?}",
+                self.table
+            );
         }
     }
 

@@ -28,7 +28,7 @@ fn wait_leads(cluster: &Cluster, node_index: usize) {
 
 #[test]
 fn the_highest_priority_takes_over_and_no_request_fails() {
-    let mut cluster = voters(&[1, 1, 3]).durable().start();
+    let mut cluster = voters(&[1, 2, 3]).durable().start();
     cluster.commit_everywhere(0, json!("before"));
     cluster.drop_node(2);
     cluster.commit_everywhere(0, json!("without node2"));
