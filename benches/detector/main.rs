@@ -26,16 +26,12 @@ struct Options {
     runs: usize,
     virtual_time: Duration,
     learners: usize,
-    workers: Option<usize>: bool,
+    workers: Option<usize>,
 }
 
 fn options() -> Result<Options, lexopt::Error> {
-    let mut options = Options {
-        runs: 50,
-        virtual_time: Duration::from_secs(3600),
-        learners: 100,
-        workers: None,
-    };
+    let mut options =
+        Options { runs: 50, virtual_time: Duration::from_secs(3600), learners: 100, workers: None };
     let mut args = lexopt::Parser::from_env();
     while let Some(arg) = args.next()? {
         match arg {
