@@ -102,7 +102,7 @@ pub enum Event {
         /// The [tags](crate::Config::tags) of the member.
         tags: BTreeMap<String, String>,
     },
-    /// A member that came up below feature level 2 has received its tags.
+    /// A member has received its tags after it came up: below feature level 2, or as the first leader.
     #[non_exhaustive]
     MemberTags {
         /// Name of the node that reports the change.

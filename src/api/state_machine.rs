@@ -229,9 +229,9 @@ pub trait StateMachine: Any + Send {
     }
 
     /// Called with the [tags](crate::Config::tags) of a member that has any, just before it is
-    /// reported as up. They last until it is down. If the member came up below feature level 2, the
-    /// call follows later. The rules of [`on_liveness_change`](StateMachine::on_liveness_change)
-    /// apply. Does nothing by default.
+    /// reported as up. They last until it is down. If the member came up below feature level 2 or as
+    /// the first leader, the call follows later. The rules of
+    /// [`on_liveness_change`](StateMachine::on_liveness_change) apply. Does nothing by default.
     fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
         let _ = (member, tags);
     }

@@ -302,12 +302,12 @@ fn a_watch_is_answered_after_a_snapshot_was_restored() {
     assert_eq!(watch.wait().unwrap().value[0][4][0][0], "key");
 }
 
-/// The files in `tests/released/shared_1` never change.
+/// The files in `tests/shared/format_1` never change.
 #[test]
 fn the_commands_and_snapshots_of_version_1_keep_their_meaning() {
-    let snapshot = include_str!("../released/shared_1/snapshot.json");
+    let snapshot = include_str!("../shared/format_1/snapshot.json");
     let mut state = Shared::default();
-    for line in include_str!("../released/shared_1/commands.txt").lines() {
+    for line in include_str!("../shared/format_1/commands.txt").lines() {
         let Some((command, expected)) = line.split_once(" => ") else {
             let time = Duration::from_millis(line["tick ".len()..].parse().unwrap());
             Replicated::on_tick(&mut state, time, 1);

@@ -311,7 +311,7 @@ impl Membership {
     ///
     /// A former member with a successor of the same name and address is forgotten first, because
     /// the two cannot run at the same time. A former member at another address may still run. Once
-    /// it is forgotten, it can replace its successor. That is harmless if the successor is a learner.
+    /// it is forgotten, it can replace its successor.
     fn add_former(&mut self, new: RemovedMember) {
         let of_name = || self.removed.iter().enumerate().filter(|(_, old)| old.name == new.name);
         if of_name().count() >= MAX_FORMER_OF_A_NAME {
@@ -320,9 +320,7 @@ impl Membership {
             self.removed.remove(oldest);
         } else if self.removed.len() == MAX_FORMER {
             let is_replaced = |old: &RemovedMember| {
-                self.named(&old.name).is_some_and(|member| {
-                    member.address == old.address || member.role == MemberRole::Learner
-                })
+                self.named(&old.name).is_some_and(|member| member.address == old.address)
             };
             let oldest = self.removed.iter().position(is_replaced).unwrap_or(0);
             self.removed.remove(oldest);
