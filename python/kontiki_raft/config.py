@@ -1,0 +1,101 @@
+"""The config of a cluster, and the events of its nodes."""
+
+import json
+import os
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+
+from . import _native, _runtime
+
+ConfigSource: TypeAlias = "Config | str | os.PathLike[str] | Mapping[str, Any]"
+
+
+@dataclass(frozen=True)
+class Event:
+    """A change that `node` reports. Only the fields of its `kind` are set.
+
+    The kinds are `role`, `leader`, `members`, `member_up`, `member_down`, `member_tags`,
+    `snapshot`, `diverged`, `shortage` and `missed`.
+    """
+
+    kind: str
+    node: str
+    member: str | None = None
+    tags: dict[str, str] = field(default_factory=dict)
+    index: int | None = None
+    term: int | None = None
+    role: str | None = None
+    leader: str | None = None
+    voters: list[str] = field(default_factory=list)
+    learners: list[str] = field(default_factory=list)
+    received: bool = False
+    reason: str | None = None
+    count: int = 0
+
+
+class Events:
+    """An iterator that blocks. It keeps 1,024 events, and reports further ones as `missed`."""
+
+    def __init__(self, events: _native.Events, timeout: float | None) -> None:
+        self._events = events
+        self._timeout = float("inf") if timeout is None else timeout
+
+    def __iter__(self) -> "Events":
+        return self
+
+    def __next__(self) -> Event:
+        _runtime.check()
+        end = time.monotonic() + self._timeout
+        while True:
+            left = max(0.0, end - time.monotonic())
+            text = self._events.wait(min(left, _runtime.SLICE_SECONDS))
+            if text:
+                return Event(**json.loads(text))
+            if text == "" or left == 0:
+                raise StopIteration
+
+
+class Config:
+    """A config from a file or a dict. Its methods return changed copies."""
+
+    def __init__(self, source: "ConfigSource | _native.Config") -> None:
+        self._config: _native.Config
+        if isinstance(source, Config):
+            self._config = source._config
+        elif isinstance(source, _native.Config):
+            self._config = source
+        elif isinstance(source, Mapping):
+            self._config = _native.Config.parse(_encode(source))
+        else:
+            self._config = _native.Config.load(os.fspath(source))
+
+    @staticmethod
+    def local(names: Iterable[str]) -> "Config":
+        """Returns a config with free ports on this host, for nodes in one program."""
+        return Config(_native.Config.local(list(names)))
+
+    def replace(self, **keys: object) -> "Config":
+        """Sets keys, such as `data_dir="data"` or `tick_ms=100`."""
+        return Config(self._config.with_keys(_encode(keys)))
+
+    def join_as(self, name: str, address: str) -> "Config":
+        """Adds a worker that joins by itself, at an address such as `"10.0.0.17:5565"`."""
+        return Config(self._config.join_as(name, address))
+
+    def tags(self, name: str, tags: Mapping[str, str]) -> "Config":
+        """Sets the tags of a node, which all members see while it is up."""
+        return Config(self._config.tags(name, dict(tags)))
+
+    def events(self, timeout: float | None = None) -> Events:
+        """Returns the future events of the nodes with this config or a copy of it.
+
+        The iteration ends when there has been no event for `timeout` seconds.
+        """
+        return Events(self._config.events(), timeout)
+
+
+def _encode(keys: Mapping[str, Any]) -> str:
+    plain = {key: os.fspath(it) if isinstance(it, os.PathLike) else it for key, it in keys.items()}
+    return _native.encode(plain, "config")

@@ -1,0 +1,71 @@
+"""The exceptions of the package."""
+
+
+class Error(Exception):
+    """A node cannot be created or started. Also the base of the other errors."""
+
+
+class ConfigError(Error, ValueError):
+    """The config is invalid. The message names the key and a remedy."""
+
+
+class RequestError(Error):
+    """A request has failed. `kind` is the name of the Rust error, such as `"stopped"`."""
+
+    kind = ""
+
+
+class Unavailable(RequestError):
+    """The cluster has not answered in time. The request has no effect, so you can repeat it."""
+
+
+class Unknown(RequestError):
+    """The command may have taken effect. Repeat it only with a request id."""
+
+
+class Busy(RequestError):
+    """The node has too many pending requests."""
+
+
+class Refused(RequestError):
+    """The request is invalid, too large, or not allowed now. It has no effect."""
+
+
+class NotFound(RequestError):
+    """The cluster knows no command with this id."""
+
+
+class Lost(RequestError):
+    """The lock or the job is no longer held."""
+
+
+class Forked(RequestError):
+    """The process was forked after it had created a node or a remote client."""
+
+    kind = "forked"
+
+
+class CommandError(Error):
+    """A command or a query has raised an exception whose class this process has not imported."""
+
+
+class Fatal(BaseException):
+    """Raise it in a state machine to stop this node, for example after an error of its disk."""
+
+
+# The class for each kind of error of the native module. None of them may define `__init__`.
+CLASSES: dict[str, type[Exception]] = {
+    "": RequestError,
+    "busy": Busy,
+    "config": ConfigError,
+    "forked": Forked,
+    "invalid": Refused,
+    "lost": Lost,
+    "node": Error,
+    "not_found": NotFound,
+    "refused": Refused,
+    "timed_out": TimeoutError,
+    "too_large": Refused,
+    "unavailable": Unavailable,
+    "unknown": Unknown,
+}

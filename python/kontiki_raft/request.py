@@ -1,0 +1,89 @@
+"""Requests and their replies."""
+
+import json
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ._native import encode
+
+
+@dataclass(frozen=True)
+class Reply:
+    """The result of a request, and the position in the log that it reflects."""
+
+    index: int
+    term: int
+    value: Any
+
+
+def reply_of(output: tuple[int, int, str]) -> Reply:
+    return Reply(output[0], output[1], json.loads(output[2]))
+
+
+@dataclass(frozen=True)
+class Request:
+    """A request for `client_request`. Create it with one of the static methods."""
+
+    _kind: str
+    _text: str = ""
+    _id: str | None = None
+    _timeout: float | None = None
+    _after_commands: bool = False
+
+    @staticmethod
+    def command(value: object) -> "Request":
+        """Appends a value to the log."""
+        return Request("command", encode(value, "command"))
+
+    @staticmethod
+    def query(value: object = None) -> "Request":
+        """Reads linearizably. Without a state machine, it returns the newest value."""
+        return Request("query", encode(value, "query"))
+
+    @staticmethod
+    def local(value: object = None) -> "Request":
+        """Reads the state of this node, which may be old."""
+        return Request("local", encode(value, "query"))
+
+    @staticmethod
+    def lookup(request_id: str) -> "Request":
+        """Returns the reply to the command with this id."""
+        return Request("lookup", request_id)
+
+    @staticmethod
+    def add_member(name: str, address: str) -> "Request":
+        return Request("add_member", encode([name, address], "member"))
+
+    @staticmethod
+    def add_learner(name: str, address: str) -> "Request":
+        return Request("add_learner", encode([name, address], "member"))
+
+    @staticmethod
+    def remove_member(name: str) -> "Request":
+        return Request("remove_member", name)
+
+    @staticmethod
+    def transfer_leadership(name: str) -> "Request":
+        return Request("transfer_leadership", name)
+
+    @staticmethod
+    def compare_states() -> "Request":
+        return Request("compare_states")
+
+    def id(self, request_id: str) -> "Request":
+        """Gives a command an id. It is then applied once, even if it is sent again."""
+        return replace(self, _id=request_id)
+
+    def within(self, seconds: float) -> "Request":
+        """Replaces `request_timeout_ms` for this request."""
+        return replace(self, _timeout=seconds)
+
+    def after_commands(self) -> "Request":
+        """Lets a query wait for the earlier commands of this node."""
+        return replace(self, _after_commands=True)
+
+
+def fields_of(value: object) -> tuple[str, str, str | None, float | None, bool]:
+    """Returns a request for the native module. Any other value is a command."""
+    request = value if isinstance(value, Request) else Request.command(value)
+    return request._kind, request._text, request._id, request._timeout, request._after_commands

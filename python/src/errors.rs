@@ -1,0 +1,79 @@
+//! Converts the errors of the library to the exceptions in `kontiki_raft.errors`.
+
+use kontiki::{Error, RequestError, shared};
+use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::PyDict;
+
+/// An error that can be created without the GIL.
+#[derive(Clone)]
+pub struct Failure {
+    kind: String,
+    message: String,
+}
+
+impl Failure {
+    pub fn new(kind: &str, message: impl ToString) -> Failure {
+        Failure { kind: kind.to_string(), message: message.to_string() }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        let kind = if matches!(error, Error::Config { .. }) { "config" } else { "node" };
+        Failure::new(kind, format!("{error:#}"))
+    }
+}
+
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Failure {
+        Failure::new(serde_json::json!(error)["kind"].as_str().unwrap_or_default(), error)
+    }
+}
+
+impl From<shared::Error> for Failure {
+    fn from(error: shared::Error) -> Failure {
+        match error {
+            shared::Error::Request(error) => error.into(),
+            shared::Error::TimedOut => Failure::new("timed_out", error),
+            shared::Error::Lost => Failure::new("lost", error),
+            shared::Error::Limit(_) => Failure::new("too_large", error),
+            shared::Error::NoTicks => Failure::new("refused", error),
+            _ => Failure::new("invalid", error),
+        }
+    }
+}
+
+impl From<serde_json::Error> for Failure {
+    fn from(error: serde_json::Error) -> Failure {
+        Failure::new("invalid", error)
+    }
+}
+
+/// Returns the class of each kind. The first call imports them, when the module is loaded.
+pub fn classes(py: Python<'_>) -> PyResult<&Bound<'_, PyDict>> {
+    static CLASSES: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
+    CLASSES.import(py, "kontiki_raft.errors", "CLASSES")
+}
+
+/// This must run no Python code. During the exit, the interpreter can end a daemon thread in any
+/// such code, and unwinding through Rust crashes the process.
+impl From<Failure> for PyErr {
+    fn from(Failure { kind, message }: Failure) -> PyErr {
+        let exception = |py: Python<'_>| {
+            let classes = classes(py)?;
+            let class =
+                classes.get_item(&kind)?.map_or_else(|| classes.as_any().get_item(""), Ok)?;
+            let exception = class.call1((message,))?;
+            exception.setattr("kind", &kind)?;
+            Ok(PyErr::from_value(exception))
+        };
+        Python::attach(exception).unwrap_or_else(|error| error)
+    }
+}
+
+/// Converts a time in seconds.
+pub fn duration(seconds: f64) -> Result<std::time::Duration, Failure> {
+    let invalid = |_| Failure::new("invalid", format!("{seconds} is not a time in seconds"));
+    std::time::Duration::try_from_secs_f64(seconds).map_err(invalid)
+}

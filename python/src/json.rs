@@ -1,0 +1,134 @@
+//! Writes Python values as JSON, and refuses those that `json.loads` would not return unchanged.
+
+use std::collections::HashSet;
+
+use pyo3::exceptions::PyTypeError;
+use pyo3::prelude::*;
+use pyo3::types::{PyBool, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+
+/// serde_json reads at most 128 levels.
+const MAX_DEPTH: usize = 100;
+
+/// Encodes a command, a query or a reply. Tuples become lists. Errors call the value `name`.
+#[pyfunction]
+pub fn encode(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
+    Writer { out: Vec::new(), containers: None }.finish(value, name)
+}
+
+/// Encodes a state. It must contain no tuple, and no list or dict twice.
+#[pyfunction]
+pub fn encode_state(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
+    Writer { out: Vec::new(), containers: Some(HashSet::new()) }.finish(value, name)
+}
+
+struct Writer {
+    out: Vec<u8>,
+    /// The addresses of the lists and dicts so far, if the value is a state.
+    containers: Option<HashSet<usize>>,
+}
+
+struct Refusal {
+    /// The subscripts that lead to the value.
+    path: String,
+    problem: String,
+}
+
+impl Refusal {
+    fn new(problem: impl Into<String>) -> Refusal {
+        Refusal { path: String::new(), problem: problem.into() }
+    }
+
+    fn below(self, key: impl std::fmt::Debug) -> Refusal {
+        Refusal { path: format!("[{key:?}]{}", self.path), ..self }
+    }
+}
+
+impl Writer {
+    fn finish(mut self, value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
+        match self.write(value, 0) {
+            Ok(()) => Ok(String::from_utf8(self.out).expect("JSON is UTF-8")),
+            Err(Refusal { path, problem }) => Err(PyTypeError::new_err(format!(
+                "JSON cannot keep {name}{path}, because it {problem}"
+            ))),
+        }
+    }
+
+    fn write(&mut self, value: &Bound<'_, PyAny>, depth: usize) -> Result<(), Refusal> {
+        if depth > MAX_DEPTH {
+            return Err(Refusal::new(format!("is more than {MAX_DEPTH} levels deep")));
+        }
+        if let Ok(text) = value.cast_exact::<PyString>() {
+            self.write_text(text)
+        } else if value.is_exact_instance_of::<PyInt>() {
+            let number = value.extract::<i64>().map(|it| it.to_string());
+            let number = number.or_else(|_| value.extract::<u64>().map(|it| it.to_string()));
+            self.push(&number.map_err(|_| Refusal::new("has more than 64 bits"))?)
+        } else if let Ok(number) = value.cast_exact::<PyFloat>() {
+            let number = serde_json::Number::from_f64(number.value());
+            self.push(&number.ok_or_else(|| Refusal::new("is not finite"))?.to_string())
+        } else if let Ok(flag) = value.cast_exact::<PyBool>() {
+            self.push(if flag.is_true() { "true" } else { "false" })
+        } else if value.is_none() {
+            self.push("null")
+        } else if let Ok(list) = value.cast_exact::<PyList>() {
+            self.enter(value)?;
+            self.write_list(list.iter(), depth)
+        } else if let (Ok(tuple), None) = (value.cast_exact::<PyTuple>(), &self.containers) {
+            self.write_list(tuple.iter(), depth)
+        } else if let Ok(dict) = value.cast_exact::<PyDict>() {
+            self.enter(value)?;
+            self.write_dict(dict, depth)
+        } else {
+            Err(Refusal::new(format!("has the type {}", type_name(value))))
+        }
+    }
+
+    fn push(&mut self, text: &str) -> Result<(), Refusal> {
+        self.out.extend_from_slice(text.as_bytes());
+        Ok(())
+    }
+
+    fn enter(&mut self, container: &Bound<'_, PyAny>) -> Result<(), Refusal> {
+        match self.containers.as_mut().is_none_or(|it| it.insert(container.as_ptr() as usize)) {
+            true => Ok(()),
+            false => Err(Refusal::new("is the same object as another part of the state")),
+        }
+    }
+
+    fn write_text(&mut self, text: &Bound<'_, PyString>) -> Result<(), Refusal> {
+        let text = text.to_str().map_err(|_| Refusal::new("contains a lone surrogate"))?;
+        serde_json::to_writer(&mut self.out, text).map_err(|error| Refusal::new(error.to_string()))
+    }
+
+    fn write_list<'py>(
+        &mut self,
+        items: impl Iterator<Item = Bound<'py, PyAny>>,
+        depth: usize,
+    ) -> Result<(), Refusal> {
+        self.push("[")?;
+        for (position, item) in items.enumerate() {
+            self.push(if position == 0 { "" } else { "," })?;
+            self.write(&item, depth + 1).map_err(|refusal| refusal.below(position))?;
+        }
+        self.push("]")
+    }
+
+    /// Keeps the order of the keys, because programs can see it.
+    fn write_dict(&mut self, dict: &Bound<'_, PyDict>, depth: usize) -> Result<(), Refusal> {
+        self.push("{")?;
+        for (position, (key, item)) in dict.iter().enumerate() {
+            let Ok(key) = key.cast_exact::<PyString>() else {
+                return Err(Refusal::new(format!("has a key of the type {}", type_name(&key))));
+            };
+            self.push(if position == 0 { "" } else { "," })?;
+            self.write_text(key)?;
+            self.push(":")?;
+            self.write(&item, depth + 1).map_err(|refusal| refusal.below(key.to_string_lossy()))?;
+        }
+        self.push("}")
+    }
+}
+
+fn type_name(value: &Bound<'_, PyAny>) -> String {
+    value.get_type().name().map(|name| name.to_string()).unwrap_or_default()
+}

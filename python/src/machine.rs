@@ -1,0 +1,107 @@
+//! The state machine that calls a Python object (`Driver` in `kontiki_raft.replicated`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kontiki::{BoxError, Codec, Entry, Fatal, Liveness, Replicated, Restorable};
+use pyo3::call::PyCallArgs;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+use serde_json::{Map, Value};
+
+pub struct Machine(Py<PyAny>);
+
+impl Machine {
+    pub fn new(factory: &Py<PyAny>) -> Result<Machine, BoxError> {
+        Python::attach(|py| Ok(Machine(factory.call0(py).map_err(|error| error.to_string())?)))
+    }
+
+    /// Calls a method of the driver. Its exceptions become text, which needs no GIL later.
+    fn call<T: for<'a, 'py> FromPyObject<'a, 'py, Error = PyErr>>(
+        &self,
+        method: &str,
+        arguments: impl for<'py> PyCallArgs<'py>,
+    ) -> Result<T, String> {
+        Python::attach(|py| {
+            let result = self.0.bind(py).call_method1(method, arguments);
+            result.and_then(|it| it.extract()).map_err(|error| error.to_string())
+        })
+    }
+
+    /// Calls a function of the class that has no reply. A panic is the only way to stop the node.
+    fn notify(&self, arguments: impl for<'py> PyCallArgs<'py>) {
+        if let Err(reason) = self.call::<Option<String>>("notify", arguments) {
+            std::panic::resume_unwind(Box::new(reason));
+        }
+    }
+}
+
+/// The JSON text of a list: the name of a method, its arguments, and its keyword arguments.
+pub struct MethodCall(String);
+
+impl Codec for MethodCall {
+    fn encode(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(self.0.clone().into_bytes())
+    }
+
+    /// Also limits the depth, because a `RecursionError` would stop all nodes.
+    fn decode(bytes: &[u8]) -> Result<MethodCall, BoxError> {
+        serde_json::from_slice::<(String, Vec<Value>, Map<String, Value>)>(bytes)?;
+        Ok(MethodCall(String::from_utf8(bytes.to_vec())?))
+    }
+}
+
+/// JSON text, which keeps the order of its keys.
+pub struct Outcome(String);
+
+impl Codec for Outcome {
+    fn encode(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(self.0.clone().into_bytes())
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Outcome, BoxError> {
+        Ok(Outcome(String::from_utf8(bytes.to_vec())?))
+    }
+}
+
+impl Replicated for Machine {
+    type Command = MethodCall;
+    type Reply = Outcome;
+
+    fn apply(&mut self, call: MethodCall, entry: &Entry) -> Result<Outcome, Fatal> {
+        self.call("apply", (call.0, entry.index, entry.term)).map(Outcome).map_err(Fatal::new)
+    }
+
+    /// A query is a string with a `MethodCall`, and its answer one with an `Outcome`.
+    fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
+        let call =
+            query.as_str().ok_or("a Python class answers only the queries of its `Client`")?;
+        Ok(Value::String(self.call("answer", (MethodCall::decode(call.as_bytes())?.0,))?))
+    }
+
+    fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
+        self.notify(("on_liveness_change", member, liveness.up, liveness.index));
+    }
+
+    fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
+        self.notify(("on_member_tags", member, tags));
+    }
+
+    fn on_tick(&mut self, time: Duration, index: u64) {
+        self.notify(("on_tick", time.as_secs_f64(), index));
+    }
+}
+
+impl Restorable for Machine {
+    fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Python::attach(|py| {
+            let saved = self.0.bind(py).call_method0("snapshot").map_err(|it| it.to_string())?;
+            let saved = saved.cast::<PyBytes>().map_err(|_| "`snapshot` must return bytes")?;
+            Ok(saved.as_bytes().to_vec())
+        })
+    }
+
+    fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        Ok(self.call::<Option<String>>("restore", (snapshot,)).map(drop)?)
+    }
+}

@@ -1,0 +1,181 @@
+//! Maps, counters, queues and locks.
+
+use std::sync::Arc;
+
+use kontiki::shared::{self, Changes, Job, LockGuard, Map, Operation, SharedClient, Versioned};
+use parking_lot::Mutex;
+use pyo3::prelude::*;
+use serde_json::{Value, json};
+
+use crate::call::{Call, Output};
+use crate::errors::{Failure, duration};
+use crate::node::{Node, Remote};
+
+fn call<T: Send + 'static>(operation: Operation<T>, output: fn(T) -> Output) -> Call {
+    Call::new(async move { Ok(output(operation.await?)) })
+}
+
+fn text(value: impl Into<Value>) -> Output {
+    Output::Json(value.into().to_string())
+}
+
+fn versioned(found: Versioned<Value>) -> Value {
+    json!([found.value, found.version])
+}
+
+fn changes(changes: Changes<Value>) -> Output {
+    let changed = changes.changed.into_iter().map(|(key, found)| (key, versioned(found)));
+    text(json!([changes.version, changes.is_complete, Value::from_iter(changed), changes.removed]))
+}
+
+#[pyclass(frozen)]
+pub struct Structures(SharedClient);
+
+impl Structures {
+    fn map(&self, name: &str, ttl: Option<f64>) -> Result<Map<Value>, Failure> {
+        let map = self.0.map(name);
+        Ok(ttl.map(duration).transpose()?.map_or_else(|| map.clone(), |ttl| map.expiring(ttl)))
+    }
+}
+
+#[pymethods]
+impl Structures {
+    #[staticmethod]
+    fn of_node(node: &Node) -> Structures {
+        Structures(SharedClient::new(&node.0))
+    }
+
+    #[staticmethod]
+    fn of_remote(remote: &Remote) -> Structures {
+        Structures(SharedClient::remote(&remote.0))
+    }
+
+    fn lease(&self, seconds: f64) -> Result<Structures, Failure> {
+        Ok(Structures(self.0.lease(duration(seconds)?)))
+    }
+
+    fn within(&self, seconds: f64) -> Result<Structures, Failure> {
+        Ok(Structures(self.0.within(duration(seconds)?)))
+    }
+
+    fn get(&self, name: &str, key: &str) -> Call {
+        call(self.0.map(name).get(key), |found| text(found.map(versioned)))
+    }
+
+    fn put(&self, name: &str, key: &str, value: &str, ttl: Option<f64>) -> Result<Call, Failure> {
+        Ok(call(self.map(name, ttl)?.put(key, &serde_json::from_str(value)?), text))
+    }
+
+    fn compare_and_set(
+        &self,
+        name: &str,
+        key: &str,
+        version: Option<u64>,
+        value: &str,
+        ttl: Option<f64>,
+    ) -> Result<Call, Failure> {
+        let value = serde_json::from_str(value)?;
+        Ok(call(self.map(name, ttl)?.compare_and_set(key, version, &value), text))
+    }
+
+    fn remove(&self, name: &str, key: &str, version: Option<u64>) -> Call {
+        let map = self.0.map::<Value>(name);
+        call(version.map_or_else(|| map.remove(key), |it| map.compare_and_remove(key, it)), text)
+    }
+
+    fn changes_since(&self, name: &str, version: u64, key: Option<&str>) -> Call {
+        match key {
+            Some(key) => call(self.0.map(name).key_changes_since(key, version), changes),
+            None => call(self.0.map(name).changes_since(version), changes),
+        }
+    }
+
+    fn add(&self, name: &str, amount: i64) -> Call {
+        call(self.0.counter(name).add(amount), text)
+    }
+
+    fn count(&self, name: &str) -> Call {
+        call(self.0.counter(name).get(), text)
+    }
+
+    fn push(&self, name: &str, job: &str) -> Result<Call, Failure> {
+        Ok(call(self.0.queue::<Value>(name).push(&serde_json::from_str(job)?), text))
+    }
+
+    fn waiting(&self, name: &str) -> Call {
+        call(self.0.queue::<Value>(name).waiting(), text)
+    }
+
+    fn take(&self, name: &str) -> Call {
+        call(self.0.queue(name).take(), |job: Job<Value>| {
+            Claim::output(job.token(), Value::to_string(&job), Held::Job(job))
+        })
+    }
+
+    fn acquire(&self, name: &str) -> Call {
+        call(self.0.lock(name).acquire(), Claim::of_guard)
+    }
+
+    fn try_acquire(&self, name: &str) -> Call {
+        call(self.0.lock(name).try_acquire(), |guard| guard.map_or(text(()), Claim::of_guard))
+    }
+
+    fn owner(&self, name: &str) -> Call {
+        call(self.0.lock(name).owner(), |owner| text(owner.map(|it| json!([it.token, it.member]))))
+    }
+}
+
+enum Held {
+    Lock(LockGuard),
+    Job(Job<Value>),
+}
+
+/// A lock or a job that this process holds.
+#[pyclass(frozen)]
+#[derive(Clone)]
+pub struct Claim {
+    #[pyo3(get)]
+    token: u64,
+    /// The job as JSON text.
+    #[pyo3(get)]
+    job: String,
+    held: Arc<Mutex<Option<Held>>>,
+}
+
+impl Claim {
+    fn output(token: u64, job: String, held: Held) -> Output {
+        Output::Claim(Claim { token, job, held: Arc::new(Mutex::new(Some(held))) })
+    }
+
+    fn of_guard(guard: LockGuard) -> Output {
+        Claim::output(guard.token(), String::new(), Held::Lock(guard))
+    }
+}
+
+#[pymethods]
+impl Claim {
+    fn lost(&self) -> Call {
+        match &*self.held.lock() {
+            Some(Held::Lock(guard)) => call(guard.lost(), text),
+            Some(Held::Job(job)) => call(job.lost(), text),
+            None => Call::new(async { Ok(text(())) }),
+        }
+    }
+
+    /// Releases the lock, or reports the job as done.
+    fn finish(&self) -> Result<Call, Failure> {
+        match self.held.lock().take().ok_or(shared::Error::Lost)? {
+            Held::Lock(guard) => Ok(call(guard.release(), text)),
+            Held::Job(job) => Ok(call(job.done(), text)),
+        }
+    }
+
+    /// Releases the lock, or returns the job to its queue, without waiting.
+    fn abandon(&self) {
+        self.held.lock().take();
+    }
+
+    fn is_held(&self) -> bool {
+        self.held.lock().is_some()
+    }
+}

@@ -1,0 +1,103 @@
+"""The interpreter is busy, is interrupted, exits or forks."""
+
+import signal
+import time
+
+import pytest
+from support import NAMES, Stock
+
+from kontiki_raft import Client, Config, Remote
+
+
+# The second loop never releases the GIL, so its state machine would hang at the first tick.
+@pytest.mark.parametrize(
+    ("loop", "tick_ms"), [("while True: pass", 20), ("any(itertools.repeat(False))", 600_000)]
+)
+def test_an_endless_loop_causes_no_election(cluster_file, spawn, loop, tick_ms):
+    program = """
+        import itertools, logging, sys
+        from kontiki_raft import Config, RaftNode
+        from support import Stock
+        logging.getLogger("kontiki").setLevel(logging.DEBUG)
+        keys = {"inline_apply_ms": 5, "tick_ms": int(sys.argv[4]), "heartbeat_ms": 100}
+        keys["election_timeout_ms"] = [1000, 1500]
+        RaftNode(Config(sys.argv[1]).replace(**keys), sys.argv[2], Stock).start()
+        input()
+        print("busy")
+        exec(sys.argv[3])
+    """
+    children = [spawn(program, cluster_file, name, loop, tick_ms) for name in NAMES]
+    remote = Remote(Config(cluster_file).replace(request_timeout_ms=40_000))
+    Client(remote, Stock).add("nails").wait()
+    before = max(status.term for status in remote.statuses().values())
+    for child in children:
+        print(file=child.stdin, flush=True)
+        assert child.stdout.readline() == "busy\n"
+    time.sleep(4)
+    statuses = remote.statuses().values()
+    assert {status.term for status in statuses} == {before}
+    assert sorted(status.role for status in statuses) == ["follower", "follower", "leader"]
+
+
+def test_ctrl_c_interrupts_a_wait(cluster_file, spawn):
+    program = """
+        import sys
+        from kontiki_raft import RaftNode, Request
+        with RaftNode(sys.argv[1], "node0") as node:
+            pending = node.client_request(Request.query().within(600))
+            print("waiting")
+            pending.wait()
+    """
+    child = spawn(program, cluster_file)
+    assert child.stdout.readline() == "waiting\n"
+    time.sleep(0.2)
+    child.send_signal(signal.SIGINT)
+    assert "KeyboardInterrupt" in child.communicate(timeout=30)[1]
+
+
+def test_an_exit_under_load_without_stop_is_clean(spawn):
+    program = """
+        import contextlib, threading
+        from kontiki_raft import Client, Config, Error, RaftNode
+        from support import NAMES, Stock
+        config = Config.local(NAMES).replace(tick_ms=10, snapshot_every=50)
+        nodes = [RaftNode(config, name, Stock) for name in NAMES]
+        for node in nodes:
+            node.start()
+        def load(stock):
+            while True:
+                with contextlib.suppress(Error):
+                    [stock.add("nails") for _ in range(50)][-1].wait()
+        for node in nodes:
+            threading.Thread(target=load, args=[Client(node)], daemon=True).start()
+        threading.Thread(target=list, args=[config.events()], daemon=True).start()
+        while Client(nodes[0]).add("nails").wait() < 200:
+            pass
+    """
+    for _ in range(5):
+        for child in [spawn(program) for _ in range(4)]:
+            errors = child.communicate(timeout=120)[1]
+            assert child.returncode == 0 and "panic" not in errors, errors
+
+
+def test_calls_in_a_forked_child_raise_and_the_parent_continues(spawn):
+    program = """
+        import os, sys
+        from kontiki_raft import Client, Config, Forked, RaftNode
+        from support import Stock
+        config = Config.local(["a"])
+        node = RaftNode(config, "a", Stock)
+        node.start()
+        stock = Client(node)
+        pending = stock.add("nails")
+        if os.fork() == 0:
+            calls = [node.start, node.stop, node.check_committed_entry, pending.wait]
+            for call in [*calls, stock.everything, lambda: RaftNode(config, "a")]:
+                try:
+                    call()
+                except Forked as error:
+                    print("spawn" in str(error))
+            sys.exit()
+        print(os.wait()[1], stock.add("nails").wait())
+    """
+    assert spawn(program).communicate(timeout=60)[0] == "True\n" * 6 + "0 2\n"

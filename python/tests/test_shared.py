@@ -1,0 +1,106 @@
+import asyncio
+import os
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support import eventually
+
+from kontiki_raft import Config, Lost, RaftNode, Remote, Shared, SharedClient
+
+
+def test_a_map_is_a_mapping_with_versions(start):
+    nodes = start(Shared)
+    flags, other = (SharedClient(node).map("flags") for node in nodes[:2])
+    watcher = other.watch()
+    assert next(watcher).changed == {}
+    flags["beta"] = None
+    version = next(watcher).changed["beta"].version
+    assert (dict(other), len(other), "alpha" in other) == ({"beta": None}, 1, False)
+    assert flags.compare_and_set("beta", None, 1).wait() is None
+    assert flags.compare_and_set("beta", version, [1]).wait() > version
+    assert other.pop("beta") == [1]
+    with pytest.raises(KeyError):
+        del flags["beta"]
+    SharedClient(nodes[0]).map("flags", ttl=0.1)["short"] = 1
+    eventually(lambda: not flags)
+
+
+def test_a_lock_excludes_threads_and_tasks(start):
+    clients = [SharedClient(node) for node in start(Shared)]
+    eventually(clients[0].lock("ready").try_acquire().wait)
+    steps = []
+
+    def work(client):
+        with client.lock("work") as guard:
+            steps.append(guard.token)
+            time.sleep(0.01)
+            steps.append(guard.token)
+
+    async def work_async(lock):
+        async with lock as guard:
+            steps.append(guard.token)
+            await asyncio.sleep(0.01)
+            steps.append(guard.token)
+
+    async def main(lock):
+        await asyncio.gather(*(work_async(lock) for _ in range(3)))
+
+    with ThreadPoolExecutor(6) as pool:
+        list(pool.map(work, clients * 2))
+    asyncio.run(main(clients[0].lock("work")))
+    assert steps == sorted(steps) and len(set(steps)) == 9
+
+
+def test_a_wait_that_times_out_does_not_keep_its_place(start):
+    lock = SharedClient(start(Shared)[0]).lock("work")
+    with lock as guard:
+        assert lock.owner().wait() == (guard.token, "node0")
+        assert lock.try_acquire().wait() is None
+        waiting = lock.acquire()
+        with pytest.raises(TimeoutError):
+            waiting.wait(timeout=0.2)
+    eventually(lambda: lock.owner().wait() is None)
+    with pytest.raises(Lost):
+        guard.release()
+
+
+def test_a_lock_survives_its_guard_and_can_be_left_in_another_thread(start):
+    shared = SharedClient(start(Shared)[0])
+    shared.lock("kept").acquire().wait()
+    lock = shared.lock("moved")
+    with ThreadPoolExecutor() as pool:
+        pool.submit(lock.__enter__).result()
+    lock.__exit__(None, None, None)
+    assert lock.owner().wait() is None
+    assert shared.lock("kept").owner().wait().member == "node0"
+
+
+def test_a_job_returns_to_its_queue_after_an_exception(start):
+    shared = SharedClient(start(Shared)[0])
+    queue = shared.queue("mail")
+    queue.push({"to": "ann"}).wait()
+    with pytest.raises(OSError), queue.take().wait():
+        raise OSError
+    with next(iter(queue)) as job:
+        assert job.value == {"to": "ann"}
+        assert shared.counter("sent").add().wait() == 1
+    assert (queue.waiting().wait(), shared.counter("sent").get().wait()) == (0, 1)
+
+
+def test_python_and_rust_members_share_the_structures(cluster_file):
+    config = Config(cluster_file)
+    rust = subprocess.Popen([os.environ["KONTIKI_RUST_MEMBER"], cluster_file, "node2"])
+    try:
+        with RaftNode(config, "node0", Shared) as node, RaftNode(config, "node1", Shared):
+            squares = SharedClient(Remote(config)).map("squares")
+            with SharedClient(node).lock("squares"):
+                queue = SharedClient(node).queue("numbers")
+                queue.push(12).wait()
+                eventually(lambda: queue.waiting().wait() == 0)
+                assert "12" not in squares
+            eventually(lambda: squares.get("12") == 144)
+    finally:
+        rust.kill()
+        rust.wait()
