@@ -433,12 +433,15 @@ pub fn bootstrap_wait(cx: &Context, now: Time) -> Option<BootstrapWait> {
         let names = cx.config.others.iter().map(|node| node.name.clone());
         return Some(BootstrapWait::ToJoin(names.collect(), application.refusal));
     }
+    let hint = cx.peers.membership_hint();
+    let is_new = hint.is_some_and(|(_, members)| members.named(&cx.config.own.name).is_none());
     match bootstrap_status(cx, now) {
         BootstrapStatus::Here(_) => None,
         BootstrapStatus::By(name) => Some(BootstrapWait::ForBootstrapNode(name)),
         BootstrapStatus::Missing(names)
         | BootstrapStatus::Unsure(names)
         | BootstrapStatus::Without(names) => Some(BootstrapWait::ForVoters(names)),
+        BootstrapStatus::Remembered(names) if is_new => Some(BootstrapWait::ForOperator(names)),
         BootstrapStatus::Remembered(names) => Some(BootstrapWait::ForAdmission(names)),
         BootstrapStatus::Forbidden(names) => Some(BootstrapWait::ForExistingCluster(names)),
         BootstrapStatus::MachinesDiffer(names) => Some(BootstrapWait::ForSameMachine(names)),

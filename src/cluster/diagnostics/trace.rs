@@ -81,6 +81,8 @@ pub enum BootstrapWait {
     ForBootstrapNode(String),
     /// A cluster exists, and these nodes belong to it. Its leader will add this node.
     ForAdmission(Vec<String>),
+    /// The same, but the cluster has no member with the name of this node.
+    ForOperator(Vec<String>),
     /// The cluster cannot be bootstrapped, because config files name different voters.
     ForSameVoters {
         /// The nodes whose files name other voters than the file of this node.
@@ -101,6 +103,7 @@ impl BootstrapWait {
             BootstrapWait::ToJoin(names, _)
             | BootstrapWait::ForVoters(names)
             | BootstrapWait::ForAdmission(names)
+            | BootstrapWait::ForOperator(names)
             | BootstrapWait::ForExistingCluster(names)
             | BootstrapWait::ForSameMachine(names)
             | BootstrapWait::ForSameVoters { names, .. } => names,
@@ -130,6 +133,11 @@ impl fmt::Display for BootstrapWait {
             BootstrapWait::ForAdmission(names) => write!(
                 f,
                 "waiting until the leader adds this node to the cluster of {}",
+                names.join(", ")
+            ),
+            BootstrapWait::ForOperator(names) => write!(
+                f,
+                "waiting for {} to accept it as a new member: `kontiki add` adds this node",
                 names.join(", ")
             ),
             BootstrapWait::ForSameVoters { names, voters } => write!(
