@@ -1,5 +1,6 @@
 //! The state machine that calls a Python object (`Driver` in `kontiki_raft.replicated`).
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -36,6 +37,18 @@ impl Machine {
     }
 }
 
+/// Python creates a thread state each time a foreign thread takes the GIL, which costs more than most
+/// commands. This keeps one for the current thread. It is freed only when the interpreter exits.
+fn keep_thread_state() {
+    thread_local!(static IS_KEPT: Cell<bool> = const { Cell::new(false) });
+    if !IS_KEPT.replace(true) {
+        Python::attach(|_| {
+            // SAFETY: The thread is attached, so this only increments the counter of its state.
+            unsafe { pyo3::ffi::PyGILState_Ensure() };
+        });
+    }
+}
+
 /// The JSON text of a list: the name of a method, its arguments, and its keyword arguments.
 pub struct MethodCall(String);
 
@@ -69,6 +82,7 @@ impl Replicated for Machine {
     type Reply = Outcome;
 
     fn apply(&mut self, call: MethodCall, entry: &Entry) -> Result<Outcome, Fatal> {
+        keep_thread_state();
         self.call("apply", (call.0, entry.index, entry.term)).map(Outcome).map_err(Fatal::new)
     }
 
