@@ -43,7 +43,7 @@ class Replicated:
         """Called on every node when a member goes up or down. `index` is a fencing token."""
 
     def on_member_tags(self, member: str, tags: dict[str, str]) -> None:
-        """Called with the tags of a member that has any, before it is reported as up."""
+        """Called with the tags of a member that has any, usually before it is reported as up."""
 
     def on_tick(self, time: float, index: int) -> None:
         """Called with the cluster time in seconds, if the config has `tick_ms`."""

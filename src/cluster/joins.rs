@@ -36,16 +36,17 @@ use super::wire::message::{Hello, JoinRefusal, Message};
 /// Time after which a worker warns that no member answers, in microseconds.
 const SILENCE_WARNING_US: u64 = 3_000_000;
 
-/// Maximum number of workers in one entry. If hundreds caught up at once, the leader would miss its
-/// heartbeats.
+/// Maximum number of workers in a *batch*, which one entry adds. If hundreds caught up at once, the
+/// leader would miss its heartbeats.
 const MAX_BATCH: usize = 24;
-/// Maximum time for which the next workers wait until these are up or down, in microseconds.
+/// Maximum time for which a batch waits until the previous one is up or down, in microseconds.
 const MAX_BATCH_US: u64 = 1_000_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct Joins {
-    /// The workers of the last entry that are neither up nor down yet, and when they were added.
-    batch: (Vec<String>, Time),
+    /// The workers of the last batch that are neither up nor down yet.
+    batch: Vec<String>,
+    batch_added_at: Time,
     /// Since when this leader has seen each worker down and silent.
     down_since: BTreeMap<NodeId, Time>,
     /// The refusals that this worker has logged.
@@ -192,8 +193,8 @@ impl Joins {
     /// Records which workers are down. Called at each heartbeat.
     pub fn watch_workers(&mut self, cx: &Context, liveness: &LivenessTable, now: Time) {
         let is_recent =
-            cx.config.failure_timeout_us.is_some() && now.since(self.batch.1) < MAX_BATCH_US;
-        self.batch.0.retain(|name| is_recent && liveness.get(name).is_none());
+            cx.config.failure_timeout_us.is_some() && now.since(self.batch_added_at) < MAX_BATCH_US;
+        self.batch.retain(|name| is_recent && liveness.get(name).is_none());
         let members =
             cx.members().filter(|_| cx.config.accepts_joins || cx.config.remove_after_us.is_some());
         let members = members.into_iter().flat_map(|members| &members.members);
@@ -205,12 +206,12 @@ impl Joins {
         self.down_since = down.map(since).collect();
     }
 
-    /// Returns the membership with the workers that have applied, and without those that have been
-    /// down for too long, or at whose address another node answers. Returns `None` if there are none.
+    /// Returns the next membership, or `None` if nothing changes. It adds a batch of workers. It
+    /// removes each worker that has been down for too long, or whose address another node now uses.
     pub fn next_membership(&mut self, cx: &Context, now: Time) -> Option<Membership> {
         let members = cx.members()?;
         let applicants = cx.peers.applicants(members, now);
-        let limit = if cx.config.accepts_joins && self.batch.0.is_empty() { MAX_BATCH } else { 0 };
+        let limit = if cx.config.accepts_joins && self.batch.is_empty() { MAX_BATCH } else { 0 };
         let applicants = Vec::from_iter(applicants.take(limit));
         if applicants.is_empty() && self.down_since.is_empty() {
             return None;
@@ -238,7 +239,8 @@ impl Joins {
         }
         let added = next.members.iter().filter(|member| members.named(&member.name).is_none());
         if limit > 0 {
-            self.batch = (added.map(|member| member.name.clone()).collect(), now);
+            self.batch = added.map(|member| member.name.clone()).collect();
+            self.batch_added_at = now;
         }
         (next != *members).then_some(next)
     }

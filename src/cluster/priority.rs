@@ -20,11 +20,12 @@ const MAX_PAUSE_US: u64 = 600_000_000;
 pub struct Preference {
     /// No attempt starts before this time.
     earliest_at: Time,
-    /// Until this time, the transfer that has made this node the leader holds against the voters that
-    /// were up then.
+    /// After a transfer to this node, it hands over before this time only to a voter that has come
+    /// up since.
     holds_until: Time,
     /// The last index of the log at the election.
     elected_at: Index,
+    /// The pause after the next failed attempt.
     pause_us: u64,
     /// The voter that is to lead, and the end of the attempt.
     attempt: Option<(NodeId, Time)>,

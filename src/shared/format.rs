@@ -53,7 +53,7 @@ pub(super) struct Target {
     pub name: String,
 }
 
-/// What keeps a claim alive.
+/// The member or the lease that keeps a claim alive.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Holder {
     /// `[name, session]`. The claim ends when this member is marked down or up.

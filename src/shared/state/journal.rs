@@ -1,4 +1,4 @@
-//! What all structures record about their changes.
+//! The record of changes that all structures share.
 
 use crate::Topic;
 
