@@ -23,8 +23,8 @@ pub const PROTOCOL_VERSION: u8 = 9;
 pub const OLDEST_PROTOCOL_VERSION: u8 = 8;
 /// The highest feature level of this build. Level 2 adds the operations 5 to 10 (`operation`), version
 /// 8 of the replicated state (`rsm::snapshot`), states in MessagePack (`encoding::state`) and
-/// the tags of members (`liveness`).
-pub const FEATURE_LEVEL: u32 = 2;
+/// the tags of members (`liveness`). Level 3 adds format 2 of the shared structures (`shared`).
+pub const FEATURE_LEVEL: u32 = 3;
 
 /// Returns whether this build can decode the messages of a protocol version.
 pub fn is_supported(protocol_version: u8) -> bool {
