@@ -204,10 +204,22 @@ fn invalid_reply(reason: impl std::fmt::Display) -> Error {
     Error::Value(format!("the reply is not one of the state machine `Shared`: {reason}"))
 }
 
-/// Returns the JSON of a value. Fails if JSON would change it.
+/// Returns the JSON of a value. Fails unless `decode_value` would return the same value.
 pub(super) fn encode_value<V: Serialize + DeserializeOwned>(value: &V) -> Result<String, Error> {
-    let json = value.encode().and_then(|json| Ok(String::from_utf8(json)?));
-    json.map_err(|error| Error::Value(error.to_string()))
+    // A snapshot is compared with its copy. It is text only if JSON keeps the value.
+    if let Ok(Ok(json)) = crate::Restorable::save_snapshot(value).map(String::from_utf8) {
+        return Ok(json);
+    }
+    let json = value.encode().map_err(|error| Error::Value(error.to_string()))?;
+    Err(Error::Value(match V::decode(&json) {
+        Err(error) => format!(
+            "the value cannot be read back from its JSON: {error}; check `skip_serializing_if`, \
+             and use texts as the keys of maps inside `#[serde(tag)]`, `untagged` and `flatten`"
+        ),
+        Ok(_) => "the value would be read back as another value; check untagged enums, and \
+                  replace `skip_deserializing` by `skip`"
+            .to_string(),
+    }))
 }
 
 /// `what` names the value in an error.

@@ -37,4 +37,5 @@ mod transfers;
 mod typed;
 mod typed_checks;
 mod upgrades;
+mod values;
 mod workers;
