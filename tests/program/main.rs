@@ -10,6 +10,7 @@ mod linearizability;
 mod procedures;
 mod setup;
 mod shared;
+mod signals;
 
 use std::ffi::OsStr;
 use std::path::Path;

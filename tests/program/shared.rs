@@ -15,20 +15,20 @@ use crate::common::{address, until, until_some};
 use crate::{assert_contains, kontiki, run_in};
 
 /// Runs until the test creates the file `end`, or deletes its folder.
-const HOLD: &str = "echo > started; while [ -e started ] && [ ! -e end ]; do sleep 0.02; done";
+pub const HOLD: &str = "echo > started; while [ -e started ] && [ ! -e end ]; do sleep 0.02; done";
 
 /// A node in this process, and a folder with its config.
-struct Site {
-    node: RaftNode,
-    folder: TempDir,
+pub struct Site {
+    pub node: RaftNode,
+    pub folder: TempDir,
 }
 
 /// The program in the background. It is killed on drop.
-struct Running(Child);
+pub struct Running(pub Child);
 
 impl Running {
     #[track_caller]
-    fn exit_code(&mut self) -> Option<i32> {
+    pub fn exit_code(&mut self) -> Option<i32> {
         until_some("the end of the program", || self.0.try_wait().expect("a child")).code()
     }
 
@@ -44,7 +44,7 @@ impl Drop for Running {
 }
 
 impl Site {
-    fn new() -> Site {
+    pub fn new() -> Site {
         Site::with(json!({"tick_ms": 20}), |config| config.state_machine(|_| Shared::default()))
     }
 
@@ -60,7 +60,7 @@ impl Site {
     }
 
     #[track_caller]
-    fn run(&self, arguments: &str, code: i32) -> String {
+    pub fn run(&self, arguments: &str, code: i32) -> String {
         run_in(self.folder.path(), arguments.split(' '), code)
     }
 
@@ -69,13 +69,13 @@ impl Site {
         self.run(&format!("put {arguments}"), 0).trim().parse().expect("a version")
     }
 
-    fn command(&self, arguments: &str) -> Command {
+    pub fn command(&self, arguments: &str) -> Command {
         let mut command = kontiki();
         command.current_dir(self.folder.path()).args(arguments.split(' '));
         command
     }
 
-    fn spawn_lock(&self, arguments: &str, script: &str) -> Running {
+    pub fn spawn_lock(&self, arguments: &str, script: &str) -> Running {
         let mut command = self.command(&format!("lock {arguments} -- sh -c"));
         Running(command.arg(script).spawn().expect("the program starts"))
     }
@@ -89,14 +89,14 @@ impl Site {
 
     /// Waits until a file has at least this number of lines, and returns it.
     #[track_caller]
-    fn wait_lines(&self, file: &str, count: usize) -> String {
+    pub fn wait_lines(&self, file: &str, count: usize) -> String {
         until_some(&format!("{count} lines in {file}"), || {
             let text = fs::read_to_string(self.folder.path().join(file)).ok()?;
             (text.matches('\n').count() >= count).then_some(text)
         })
     }
 
-    fn end_command(&self) {
+    pub fn end_command(&self) {
         fs::write(self.folder.path().join("end"), "").expect("a new file");
     }
 }

@@ -230,8 +230,8 @@ fn run(Arguments { config: path, timeout, command }: Arguments) -> Outcome {
         Command::Lookup { id } => session()?.print_reply(Request::lookup(id)),
         Command::Lock { name, lease, command } => {
             // The timeout limits the wait for the lock, but not its renewals and its release.
-            let session = config().and_then(|config| Session::open(config, None));
-            lock::run(session, &name, lease, timeout, &command)
+            let open = || config().and_then(|config| Session::open(config, None));
+            lock::run(open, &name, lease, timeout, &command)
         }
         Command::Get { map, key } => maps::get(&open_map(map)?, key),
         Command::Put { map, key, json, ttl, if_version } => {

@@ -5,7 +5,30 @@ mod other;
 #[cfg(unix)]
 mod unix;
 
+use std::ffi::OsString;
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
 #[cfg(not(unix))]
-pub use self::other::{Process, Signals};
+pub use self::other::{Caller, Job, run_in_holder};
 #[cfg(unix)]
-pub use self::unix::{Process, Signals};
+pub use self::unix::{Caller, Job, run_in_holder};
+use crate::output::{Failure, Outcome};
+
+pub const LOST: u8 = 123;
+pub const TIMED_OUT: u8 = 124;
+pub const FAILED: u8 = 125;
+const CANNOT_START: u8 = 126;
+const NOT_FOUND: u8 = 127;
+
+/// Interval at which the program checks the lock, its processes and its signals.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+pub fn cannot_run(command: &[OsString], error: &io::Error) -> Failure {
+    let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_START };
+    Failure::Exit(code, Some(format!("cannot run {:?}: {error}", command[0])))
+}
+
+pub fn exit_with(code: u8) -> Outcome {
+    if code == 0 { Ok(()) } else { Err(Failure::Exit(code, None)) }
+}

@@ -1,34 +1,38 @@
-//! Systems without signals. The console sends Ctrl-C to the command and to this process.
+//! Systems without signals. One process holds the lock and runs the command. The console sends
+//! Ctrl-C to both.
 
+use std::ffi::OsString;
 use std::io;
 use std::process::{Child, Command};
 
-pub enum Caught {}
+use crate::output::Outcome;
 
-impl Caught {
-    pub fn exit_code(self) -> u8 {
-        match self {}
-    }
+pub fn run_in_holder(_: &[OsString], hold: impl FnOnce(Caller) -> Outcome) -> Outcome {
+    hold(Caller)
 }
 
-pub struct Signals;
+pub struct Caller;
 
-impl Signals {
-    pub fn catch() -> io::Result<Signals> {
-        Ok(Signals)
+impl Caller {
+    pub fn catch_signals(&mut self) -> io::Result<()> {
+        Ok(())
     }
 
-    pub fn take(&mut self) -> Option<Caught> {
+    pub fn interruption(&mut self) -> Option<u8> {
         None
+    }
+
+    pub fn has_died(&self) -> bool {
+        false
     }
 }
 
 /// A command. Its children are not ended with it.
-pub struct Process(Child);
+pub struct Job(Child);
 
-impl Process {
-    pub fn spawn(command: &mut Command) -> io::Result<Process> {
-        command.spawn().map(Process)
+impl Job {
+    pub fn spawn(command: &[OsString], (name, value): (&str, String)) -> io::Result<Job> {
+        Command::new(&command[0]).args(&command[1..]).env(name, value).spawn().map(Job)
     }
 
     /// Returns `None` while the command runs. A code above 255 becomes 255.
@@ -37,13 +41,7 @@ impl Process {
         Some(status?.code().and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX))
     }
 
-    pub fn is_running(&mut self) -> bool {
-        self.exit_code().is_none()
-    }
-
-    pub fn forward(&mut self, caught: Caught) {
-        match caught {}
-    }
+    pub fn pass_signals(&mut self, _: &mut Caller) {}
 
     pub fn terminate(&mut self) {
         self.kill();

@@ -1,0 +1,215 @@
+//! The holder's view of the other processes: the front, and the command with its descendants.
+
+use std::ffi::OsString;
+use std::fs::OpenOptions;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{io, iter, thread};
+
+use rustix::fs::OFlags;
+use rustix::process::{
+    Pid, Signal, getpid, getppid, kill_process, kill_process_group, setsid, test_kill_process_group,
+};
+
+use super::role::Role;
+use super::signals::{CTRL_C_REPORT, Signals, TO_ALL, exit_code_after};
+use super::tree::{self, Process};
+use crate::output;
+use crate::process::POLL_INTERVAL;
+
+/// Time after the end of the command at which the user learns why the program still waits.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
+
+/// The front, and the signals that it passes on.
+pub struct Caller {
+    front: Pid,
+    signals: Option<Signals>,
+}
+
+impl Caller {
+    pub(super) fn new(front: Pid) -> Caller {
+        Caller { front, signals: None }
+    }
+
+    /// From now on, the signals that are passed on no longer end this process.
+    pub fn catch_signals(&mut self) -> io::Result<()> {
+        self.signals = Some(Signals::catch(&[CTRL_C_REPORT])?);
+        Ok(())
+    }
+
+    /// Returns an exit code if the wait for the lock must end.
+    pub fn interruption(&mut self) -> Option<u8> {
+        let signal = iter::from_fn(|| self.next_signal()).find(|it| *it != CTRL_C_REPORT);
+        signal.or(self.has_died().then_some(Signal::KILL)).map(|it| exit_code_after(it.as_raw()))
+    }
+
+    pub fn has_died(&self) -> bool {
+        getppid() != Some(self.front)
+    }
+
+    fn next_signal(&mut self) -> Option<Signal> {
+        Some(self.signals.as_mut()?.take()?.signal)
+    }
+}
+
+/// The command and its descendants.
+pub struct Job {
+    command: Pid,
+    /// The exit code of the command and the time of its end.
+    end: Option<(u8, Instant)>,
+    /// The command's own process group, while it has members.
+    group: Option<Pid>,
+    /// The session in which the command has started. A descendant in another one is a daemon.
+    session: Option<i32>,
+    /// Whether a signal was sent to end the job, or has ended the command. Daemons count then, too.
+    is_interrupted: bool,
+    /// A descendant that has outlived the command. It saves a search at each poll.
+    survivor: Option<Pid>,
+    has_shown_notice: bool,
+}
+
+impl Job {
+    /// Starts the command with one more environment variable, and leaves its session.
+    pub fn spawn(arguments: &[OsString], (name, value): (&str, String)) -> io::Result<Job> {
+        let has_launcher = cfg!(target_os = "linux");
+        let mut command = if has_launcher { Role::Launcher.command() } else { plain(arguments) };
+        command.env(name, value).env_remove(Role::Holder.variable());
+        // On a terminal, the command stays in the shell's job, so that it can read the terminal and
+        // receives Ctrl-C and Ctrl-Z. Otherwise it gets its own group, as with `timeout`.
+        let has_group = !has_terminal();
+        if has_group {
+            command.process_group(0);
+        }
+        tree::adopt_orphans();
+        let session = Process::read(getpid()).map(|it| it.session);
+        let command = Pid::from_child(&command.spawn()?);
+        // This fails only for the leader of a group.
+        let _ = setsid();
+        Ok(Job {
+            command,
+            end: None,
+            group: has_group.then_some(command),
+            session,
+            is_interrupted: false,
+            survivor: None,
+            has_shown_notice: false,
+        })
+    }
+
+    /// Returns `None` while the command or a descendant runs. Afterwards, returns the exit code of
+    /// the command, or 128 + N if the signal N has ended it.
+    pub fn exit_code(&mut self) -> Option<u8> {
+        for (_, status) in iter::from_fn(tree::reap).filter(|(id, _)| *id == self.command) {
+            let code = status.terminating_signal().map(exit_code_after);
+            self.is_interrupted |= code.is_some();
+            let code = code.or(status.exit_status().map(|it| it as u8)).unwrap_or(u8::MAX);
+            self.end.get_or_insert((code, Instant::now()));
+        }
+        let (code, ended_at) = self.end?;
+        // The id of an empty group can be used again.
+        self.group = self.group.filter(|group| test_kill_process_group(*group).is_ok());
+        let counts = |it: &Process| self.is_interrupted || Some(it.session) == self.session;
+        let known = self.survivor.and_then(Process::read).filter(counts);
+        let survivor = known.or_else(|| tree::descendants(&[]).into_iter().find(counts));
+        self.survivor = survivor.map(|it| it.id);
+        let Some(survivor) = self.survivor.or(self.group) else { return Some(code) };
+        if !self.has_shown_notice && ended_at.elapsed() >= NOTICE_DELAY {
+            self.has_shown_notice = true;
+            let text = format!(
+                "the command has ended, waiting for its other processes, such as {survivor}"
+            );
+            // The output can block, and this thread must continue to check the lock.
+            let _ = thread::Builder::new().spawn(|| output::warn(text));
+        }
+        None
+    }
+
+    /// Passes on the signals that have arrived.
+    pub fn pass_signals(&mut self, caller: &mut Caller) {
+        while let Some(signal) = caller.next_signal() {
+            if TO_ALL.contains(&signal) {
+                self.interrupt(signal);
+            } else if signal == CTRL_C_REPORT {
+                // The background processes of a script ignore Ctrl-C.
+                if self.has_shown_notice {
+                    self.terminate();
+                }
+            } else if self.end.is_none() {
+                let _ = kill_process(self.command, signal);
+            }
+        }
+    }
+
+    pub fn terminate(&mut self) {
+        self.interrupt(Signal::TERM);
+    }
+
+    /// Sends SIGKILL, and blocks until all processes have ended.
+    pub fn kill(&mut self) {
+        self.is_interrupted = true;
+        while self.exit_code().is_none() {
+            self.send(&[Signal::KILL]);
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn interrupt(&mut self, signal: Signal) {
+        self.is_interrupted = true;
+        // A stopped process handles a signal only after it has continued.
+        self.send(&[signal, Signal::CONT]);
+    }
+
+    /// Sends each signal once to each process.
+    fn send(&self, signals: &[Signal]) {
+        let descendants = tree::descendants(&[]);
+        let group = self.group.map(Pid::as_raw_pid);
+        let outside_group = descendants.iter().filter(|it| Some(it.group) != group);
+        let mut others = Vec::from_iter(outside_group.map(|it| it.id));
+        // Without a list, only the command is known. It may have left its group.
+        let is_reached = group.is_some() && signals != [Signal::KILL];
+        if descendants.is_empty() && self.end.is_none() && !is_reached {
+            others.push(self.command);
+        }
+        for &signal in signals {
+            let _ = self.group.map(|group| kill_process_group(group, signal));
+            for &id in &others {
+                let _ = kill_process(id, signal);
+            }
+        }
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        // The front cannot distinguish the exit code of a panic from that of the command.
+        if thread::panicking() {
+            self.kill();
+        }
+    }
+}
+
+/// Replaces this process with the command, which the system kills when the holder dies. This still
+/// works if the front dies at the same time. Returns only after a failure.
+pub fn launch(arguments: &[OsString], holder: Pid) -> io::Error {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+    if getppid() != Some(holder) {
+        return io::Error::other("the process that held the lock has died");
+    }
+    plain(arguments).env_remove(Role::Launcher.variable()).exec()
+}
+
+fn plain(arguments: &[OsString]) -> Command {
+    let mut command = Command::new(&arguments[0]);
+    command.args(&arguments[1..]);
+    command
+}
+
+/// Returns whether this process has a controlling terminal, whatever its standard input is.
+pub fn has_terminal() -> bool {
+    // Without the flag, the call waits for the carrier of a serial line.
+    let flags = OFlags::NONBLOCK.bits() as i32;
+    OpenOptions::new().read(true).custom_flags(flags).open("/dev/tty").is_ok()
+}

@@ -1,0 +1,411 @@
+//! `kontiki lock` with signals and job control, on a pseudo-terminal and without one.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitStatus, Stdio};
+
+use kontiki::shared::SharedClient;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+
+use crate::assert_contains;
+use crate::common::{until, until_some};
+use crate::shared::{Running, Site};
+
+/// Writes its process id to the file `$1`. Runs until the test creates `end` or the tests end.
+const WORK: &str = "echo $$ > $1; while [ -e work -a -e $TESTS -a ! -e end ]; do sleep 0.02; done";
+/// A command with descendants that ignore SIGTERM. One has lost its parent and left the session.
+const FAMILY: &str = "(trap '' TERM; setsid sh work orphan & sh work child & wait) &
+    (trap '' TERM; setsid sh work daemon &); . ./work";
+const FAMILY_NAMES: [&str; 4] = ["command", "child", "orphan", "daemon"];
+const CTRL_C: &str = "\x03";
+const CTRL_Z: &str = "\x1a";
+
+/// Returns a site with the scripts `work` and `script`.
+fn site_with(script: &str) -> Site {
+    let site = Site::new();
+    for (name, text) in [("work", WORK), ("script", script)] {
+        fs::write(site.folder.path().join(name), text).expect("a new file");
+    }
+    site
+}
+
+/// Returns a command that ignores no signal, even if the tests run in the background.
+fn with_default_signals(site: &Site) -> Command {
+    let mut command = Command::new("env");
+    command.arg("--default-signal").current_dir(site.folder.path()).stdin(Stdio::null());
+    command.env("KONTIKI", env!("CARGO_BIN_EXE_kontiki"));
+    command.env("TESTS", format!("/proc/{}", std::process::id()));
+    command.env_remove("RUST_LOG").env_remove("KONTIKI_CONFIG");
+    command
+}
+
+/// Runs `script` under the lock, in a session without a terminal.
+fn spawn(site: &Site, lease: u32) -> Running {
+    let mut command = with_default_signals(site);
+    let line = format!("exec \"$KONTIKI\" lock job --lease {lease} -- sh script command");
+    Running(command.args(["setsid", "sh", "-c", &line]).spawn().expect("the program starts"))
+}
+
+/// An interactive shell on a pseudo-terminal, which is closed on drop.
+struct Terminal(Running);
+
+impl Terminal {
+    fn open(site: &Site) -> Terminal {
+        let screen = File::create(site.folder.path().join("screen")).expect("a new file");
+        let mut command = with_default_signals(site);
+        command.args(["script", "-qfc", "exec bash --norc --noediting +o history -i", "/dev/null"]);
+        command.env("SHELL", "/bin/sh").stdin(Stdio::piped()).stdout(screen);
+        Terminal(Running(command.spawn().expect("the program `script` starts")))
+    }
+
+    /// Runs `script` under the lock, in the foreground. The process id is in the file `kontiki`.
+    fn run(site: &Site, before: &str, lease: u32, after: &str) -> Terminal {
+        let mut terminal = Terminal::open(site);
+        terminal.press(&format!(
+            "{before} sh -c 'echo $$ > kontiki; \
+             exec \"$KONTIKI\" lock job --lease {lease} -- sh script command' {after}\n"
+        ));
+        terminal
+    }
+
+    fn press(&mut self, keys: &str) {
+        let keyboard = self.0.0.stdin.as_mut().expect("a pipe");
+        keyboard.write_all(keys.as_bytes()).expect("an open terminal");
+    }
+
+    /// Enters a line, and returns its exit code.
+    #[track_caller]
+    fn exit_code_of(&mut self, site: &Site, line: &str) -> String {
+        let _ = fs::remove_file(site.folder.path().join("code"));
+        self.press(&format!("{line}\necho $? > code\n"));
+        site.wait_lines("code", 1).trim().to_string()
+    }
+}
+
+/// Runs `script` under the lock, and calls `check` with the process id of `kontiki`. It does so
+/// without a terminal, and then with one.
+fn with_and_without_terminal(script: &str, lease: u32, check: impl Fn(&Site, Pid)) {
+    let check = |site: &Site, kontiki| {
+        check(site, kontiki);
+        site.end_command();
+        until("the end of kontiki", || has_ended(kontiki));
+    };
+    let site = site_with(script);
+    let program = spawn(&site, lease);
+    check(&site, Pid::from_child(&program.0));
+    println!("on a terminal:");
+    let site = site_with(script);
+    let _terminal = Terminal::run(&site, "", lease, "");
+    check(&site, pid_in(&site, "kontiki"));
+}
+
+#[track_caller]
+fn pid_in(site: &Site, file: &str) -> Pid {
+    site.wait_lines(file, 1).trim().parse().ok().and_then(Pid::from_raw).expect("a process id")
+}
+
+/// Returns a field of `/proc/PID/stat`. The first one after the name has the number 0.
+fn stat(process: Pid, field: usize) -> Option<String> {
+    let text = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    text.rsplit_once(") ")?.1.split(' ').nth(field).map(str::to_string)
+}
+
+fn has_ended(process: Pid) -> bool {
+    stat(process, 0).is_none_or(|state| state == "Z")
+}
+
+fn is_stopped(process: Pid) -> bool {
+    stat(process, 0).is_some_and(|state| state == "T")
+}
+
+/// Returns the parent of the command, which holds the lock.
+fn holder(site: &Site) -> Pid {
+    let parent = stat(pid_in(site, "command"), 1).and_then(|it| it.parse().ok());
+    parent.and_then(Pid::from_raw).expect("a running command")
+}
+
+#[track_caller]
+fn send(process: Pid, signal: Signal) {
+    kill_process(process, signal).expect("a running process");
+}
+
+#[track_caller]
+fn status(program: &mut Running) -> ExitStatus {
+    until_some("the end of the program", || program.0.try_wait().expect("a child"))
+}
+
+/// Requires that another owner does not get the lock within this number of seconds.
+#[track_caller]
+fn assert_taken(site: &Site, seconds: u32) {
+    site.run(&format!("lock job --timeout {seconds} -- true"), 124);
+}
+
+#[track_caller]
+fn assert_free(site: &Site) {
+    site.run("lock job --timeout 20 -- true", 0);
+}
+
+/// Takes the lock, and requires that these processes have ended by then.
+#[track_caller]
+fn assert_ended_before_next_owner(site: &Site, processes: &[Pid]) {
+    let lock = SharedClient::new(&site.node).lock("job");
+    let _guard = until_some("the lock", || lock.try_acquire().wait().expect("a working cluster"));
+    let running = Vec::from_iter(processes.iter().filter(|it| !has_ended(**it)));
+    assert!(running.is_empty(), "{running:?} of {processes:?} run beside the next owner");
+}
+
+fn family(site: &Site) -> [Pid; 4] {
+    FAMILY_NAMES.map(|name| pid_in(site, name))
+}
+
+#[test]
+fn the_death_of_kontiki_ends_all_processes_before_the_next_owner_starts() {
+    let deaths: [fn(&Site, Pid); 4] = [
+        |_, kontiki| send(kontiki, Signal::KILL),
+        |_, kontiki| send(kontiki, Signal::VTALARM),
+        |_, kontiki| kill_process_group(kontiki, Signal::KILL).expect("a group"),
+        |site, _| send(holder(site), Signal::KILL),
+    ];
+    for death in deaths {
+        with_and_without_terminal(FAMILY, 3, |site, kontiki| {
+            let family = family(site);
+            death(site, kontiki);
+            assert_ended_before_next_owner(site, &family);
+        });
+    }
+}
+
+#[test]
+fn the_command_dies_with_both_processes_of_kontiki() {
+    with_and_without_terminal(WORK, 3, |site, kontiki| {
+        let (command, holder) = (pid_in(site, "command"), holder(site));
+        send(kontiki, Signal::STOP);
+        send(holder, Signal::KILL);
+        send(kontiki, Signal::KILL);
+        assert_ended_before_next_owner(site, &[command]);
+    });
+}
+
+#[test]
+fn a_lost_lock_ends_all_processes_even_if_kontiki_is_stopped() {
+    with_and_without_terminal(FAMILY, 3, |site, kontiki| {
+        let family = family(site);
+        send(kontiki, Signal::STOP);
+        site.node.stop();
+        until("the end of all processes", || family.into_iter().all(has_ended));
+        send(kontiki, Signal::CONT);
+    });
+}
+
+#[test]
+fn the_command_keeps_the_lock_while_a_process_of_kontiki_is_stopped() {
+    with_and_without_terminal(WORK, 3, |site, kontiki| {
+        let holder = holder(site);
+        for signal in [Signal::STOP, Signal::TSTP, Signal::TTOU] {
+            send(holder, signal);
+        }
+        until("the holder to continue", || !is_stopped(holder));
+        assert_taken(site, 1);
+        for signal in [Signal::PIPE, Signal::TSTP, Signal::TTOU, Signal::STOP] {
+            send(kontiki, signal);
+        }
+        kill_process_group(kontiki, Signal::STOP).expect("a group");
+        assert_taken(site, 4);
+        kill_process_group(kontiki, Signal::CONT).expect("a group");
+        site.end_command();
+        assert_free(site);
+    });
+}
+
+#[test]
+fn ctrl_z_stops_the_command_which_keeps_the_lock() {
+    let site = site_with("sh work child; exit 7");
+    let mut terminal = Terminal::run(&site, "", 3, "< /dev/null");
+    let job = ["kontiki", "child"].map(|name| pid_in(&site, name));
+    terminal.press(CTRL_Z);
+    until("the stop of the job", || job.into_iter().all(is_suspended));
+    assert_taken(&site, 4);
+    site.end_command();
+    assert_eq!(terminal.exit_code_of(&site, "fg"), "7");
+    assert_free(&site);
+}
+
+/// Also accepts a shell that waits in `vfork` for its stopped child.
+fn is_suspended(process: Pid) -> bool {
+    stat(process, 0).is_some_and(|state| state == "T" || state == "D")
+}
+
+#[test]
+fn a_stopped_command_that_loses_the_lock_does_not_continue_after_fg() {
+    let site = site_with(FAMILY);
+    let mut terminal = Terminal::run(&site, "stty tostop;", 3, "");
+    let (family, kontiki) = (family(&site), pid_in(&site, "kontiki"));
+    terminal.press(CTRL_Z);
+    until("the stop of the job", || is_stopped(kontiki));
+    site.node.stop();
+    until("the end of all processes", || family.into_iter().all(has_ended));
+    assert_eq!(terminal.exit_code_of(&site, "fg"), "123");
+}
+
+#[test]
+fn the_lock_is_kept_until_the_children_have_cleaned_up() {
+    for prefix in ["", "setsid"] {
+        let child = "trap \"sh work cleaning; exit\" TERM; . ./work";
+        let script = format!("{prefix} sh -c '{child}' sh child; exit");
+        with_and_without_terminal(&script, 600, |site, kontiki| {
+            pid_in(site, "child");
+            send(kontiki, Signal::TERM);
+            let cleaning = pid_in(site, "cleaning");
+            assert_taken(site, 1);
+            site.end_command();
+            assert_ended_before_next_owner(site, &[cleaning]);
+        });
+    }
+}
+
+#[test]
+fn a_background_process_keeps_the_lock_but_a_daemon_does_not() {
+    let site = site_with("setsid sh work daemon & sh work child & exit 7");
+    let mut program = spawn(&site, 600);
+    let [daemon, child] = ["daemon", "child"].map(|name| pid_in(&site, name));
+    assert_taken(&site, 1);
+    send(child, Signal::KILL);
+    assert_eq!(program.exit_code(), Some(7));
+    assert_free(&site);
+    assert!(!has_ended(daemon));
+}
+
+#[test]
+fn each_signal_reaches_the_command_once() {
+    let script = "for name in HUP INT QUIT TERM USR1 USR2 ALRM; do
+        trap \"echo $name >> log\" $name; done; ulimit -c 0; . ./work";
+    let signals = [
+        (Signal::HUP, "HUP"),
+        (Signal::INT, "INT"),
+        (Signal::QUIT, "QUIT"),
+        (Signal::TERM, "TERM"),
+        (Signal::USR1, "USR1"),
+        (Signal::ALARM, "ALRM"),
+    ];
+    with_and_without_terminal(script, 600, |site, kontiki| {
+        pid_in(site, "command");
+        let mut expected = Vec::new();
+        for (signal, name) in signals {
+            for kill in [kill_process, kill_process_group] {
+                kill(kontiki, signal).expect("a running program");
+                expected.push(name);
+                site.wait_lines("log", expected.len());
+                // A duplicate would arrive before this signal.
+                send(kontiki, Signal::USR2);
+                expected.push("USR2");
+                let log = site.wait_lines("log", expected.len());
+                assert_eq!(Vec::from_iter(log.lines()), expected);
+            }
+        }
+        assert_taken(site, 0);
+    });
+}
+
+#[test]
+fn a_command_in_a_pipeline_can_read_the_terminal() {
+    let script = "read piped; read typed < /dev/tty; echo $piped $typed > read
+        echo $$ > command; read more < /dev/tty";
+    let ends: [fn(&mut Terminal, Pid); 2] =
+        [|terminal, _| terminal.press(CTRL_C), |_, kontiki| send(kontiki, Signal::TERM)];
+    for end in ends {
+        let site = site_with(script);
+        let mut terminal = Terminal::run(&site, "echo x |", 600, "");
+        let kontiki = pid_in(&site, "kontiki");
+        terminal.press("secret\n");
+        assert_eq!(site.wait_lines("read", 1), "x secret\n");
+        let command = pid_in(&site, "command");
+        end(&mut terminal, kontiki);
+        assert_ended_before_next_owner(&site, &[command]);
+    }
+}
+
+#[test]
+fn sigterm_ends_a_stopped_command() {
+    with_and_without_terminal("echo $$ > command; kill -STOP $$", 600, |site, kontiki| {
+        let command = pid_in(site, "command");
+        until("the stop of the command", || is_stopped(command));
+        send(kontiki, Signal::TERM);
+        assert_ended_before_next_owner(site, &[command]);
+    });
+}
+
+#[test]
+fn ctrl_c_ends_a_loop_of_the_shell() {
+    let each = "for n in 1 2; do \"$KONTIKI\" lock job --lease 600 -- sh work run$n; done";
+    for line in [format!("{each}\n"), format!("bash -c '{each}'\n")] {
+        let site = site_with("");
+        let mut terminal = Terminal::open(&site);
+        terminal.press(&line);
+        pid_in(&site, "run1");
+        terminal.press(CTRL_C);
+        assert_eq!(terminal.exit_code_of(&site, ""), "130");
+        assert!(!site.folder.path().join("run2").exists());
+        assert_free(&site);
+    }
+}
+
+#[test]
+fn a_second_ctrl_c_ends_the_background_processes_of_a_script() {
+    let site = site_with("sh work child & wait");
+    let mut terminal = Terminal::run(&site, "", 600, "");
+    let child = pid_in(&site, "child");
+    terminal.press(CTRL_C);
+    until("the notice", || site.wait_lines("screen", 1).contains("the command has ended"));
+    assert_taken(&site, 0);
+    terminal.press(CTRL_C);
+    assert_ended_before_next_owner(&site, &[child]);
+}
+
+#[test]
+fn closing_the_terminal_ends_a_running_or_stopped_command() {
+    for is_running in [true, false] {
+        let site = site_with("sh work child; exit");
+        let mut terminal = Terminal::run(&site, "", 600, "");
+        let (child, kontiki) = (pid_in(&site, "child"), pid_in(&site, "kontiki"));
+        if !is_running {
+            terminal.press(CTRL_Z);
+            until("the stop of the job", || is_stopped(kontiki));
+        }
+        drop(terminal);
+        assert_ended_before_next_owner(&site, &[child]);
+    }
+}
+
+#[test]
+fn a_waiter_dies_from_a_signal_and_leaves_the_queue() {
+    let site = site_with(WORK);
+    let lock = SharedClient::new(&site.node).lease(std::time::Duration::from_secs(600)).lock("job");
+    let last_command = || site.node.check_committed_entry().entry.map(|entry| entry.index);
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP, Signal::USR1, Signal::KILL] {
+        let guard = lock.acquire().wait().expect("a free lock");
+        let before = last_command();
+        let mut waiter = spawn(&site, 600);
+        until("the claim", || last_command() > before);
+        let claim = last_command();
+        send(Pid::from_child(&waiter.0), signal);
+        assert_eq!(status(&mut waiter).signal(), Some(signal.as_raw()));
+        if signal == Signal::KILL {
+            until("the release", || last_command() > claim);
+        }
+        guard.release().wait().expect("a held lock");
+        site.run("lock job --timeout 0 -- true", 0);
+    }
+    assert!(!site.folder.path().join("command").exists());
+}
+
+#[test]
+fn the_command_inherits_ignored_signals_and_open_files_and_can_take_another_lock() {
+    let site = site_with("kill -HUP $$; \"$KONTIKI\" lock inner -- env >&5; exit 7");
+    let line = "exec env --ignore-signal=HUP,CHLD \"$KONTIKI\" lock job -- sh script 5> variables";
+    let program = with_default_signals(&site).args(["sh", "-c", line]).spawn();
+    assert_eq!(Running(program.expect("the program starts")).exit_code(), Some(7));
+    let variables = site.wait_lines("variables", 1);
+    assert_contains(&variables, "KONTIKI_LOCK_TOKEN=");
+    assert_eq!(variables.matches("KONTIKI_LOCK_").count(), 1);
+}
