@@ -235,6 +235,23 @@ fn keys_are_written_read_and_deleted() {
 }
 
 #[test]
+fn a_value_that_would_change_is_refused() {
+    let site = Site::new();
+    let deep = "[".repeat(128) + &"]".repeat(128);
+    for (value, cause) in [
+        ("[18446744073709551616]", "18446744073709551616 would become 1.8446744073709552e+19"),
+        ("3.14159265358979323846", "would become 3.141592653589793"),
+        (r#"{"a":1,"b":{"a":2},"\u0061":3}"#, r#"the key "a" twice"#),
+        (&deep, "127 levels"),
+    ] {
+        for command in ["put map key", "command"] {
+            assert_contains(&site.run(&format!("{command} {value}"), 1), cause);
+        }
+    }
+    assert_eq!(site.run("get map", 0), "");
+}
+
+#[test]
 fn watch_prints_each_change_and_continues_from_a_version() {
     let site = Site::new();
     let (reset, removed) = (json!({"reset": true}), json!({"key": "a", "removed": true}));

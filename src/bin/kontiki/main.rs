@@ -2,6 +2,7 @@
 //! its locks and maps. It uses only the public API of the library.
 
 mod files;
+mod input;
 mod lock;
 mod maps;
 mod members;

@@ -9,8 +9,9 @@ use kontiki::RequestError;
 use kontiki::shared::{Changes, Error, Map, SharedClient, Versioned};
 use serde_json::{Value, json};
 
+use crate::input::parse;
 use crate::output::{self, Failure, Outcome, print};
-use crate::requests::{Session, parse};
+use crate::requests::Session;
 
 /// Pause of `watch` after a request has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,15 +1,12 @@
 //! Sends commands and queries.
 
-use std::io::{self, Read};
 use std::time::Duration;
 
 use kontiki::{Config, Error, Remote, Reply, Request, RequestError};
 use serde_json::Value;
 
+use crate::input::parse;
 use crate::output::{self, Failure, Outcome, print};
-
-/// Maximum length of a value on standard input, in bytes. No config allows half as much.
-const MAX_INPUT_BYTES: u64 = 64 << 20;
 
 /// A client with the options of this run.
 pub struct Session {
@@ -72,13 +69,4 @@ impl Session {
             }
         }
     }
-}
-
-/// Parses an argument, or standard input for `-`.
-pub fn parse(json: &str) -> Result<Value, String> {
-    let parsed = match json {
-        "-" => serde_json::from_reader(io::stdin().lock().take(MAX_INPUT_BYTES)),
-        _ => serde_json::from_str(json),
-    };
-    parsed.map_err(|error| format!("the value is not JSON: {error}; write a text as '\"text\"'"))
 }
