@@ -181,7 +181,7 @@ pub fn is_sending_latest_snapshot(cx: &Context, now: Time) -> bool {
     })
 }
 
-/// Answers a leader of release 0.1.0 that searches for the snapshot of its predecessor. After the
+/// Answers a leader of release d434b643 that searches for the snapshot of its predecessor. After the
 /// empty chunk, it sends its own snapshot.
 pub fn on_fetch_chunk(cx: &mut Context, from: NodeId, m: FetchChunk) {
     let FetchChunk { term, seq, follower, id, offset, .. } = m;

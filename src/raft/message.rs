@@ -156,7 +156,7 @@ pub struct Heartbeat {
     pub leader_commit: Index,
     /// Time since the leader had contact with a majority and with the recipient, in microseconds.
     pub quorum_age_us: u64,
-    /// Only release 0.1.0 uses this field. Later ones send 0, and ignore it.
+    /// Only release d434b643 uses this field. Later ones send 0, and ignore it.
     pub keep_from: Index,
 }
 

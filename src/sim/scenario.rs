@@ -116,9 +116,13 @@ impl Scenario {
         self.seed % 4 == 3 && (self.seed / 4 + node_index as u64 + starts).is_multiple_of(2)
     }
 
-    /// Returns whether each node limits the feature level to 1 until its first restart.
-    pub(super) fn starts_at_level_1(&self) -> bool {
-        self.seed % 16 == 15
+    /// Returns the feature level to which each node limits the cluster until its first restart.
+    pub(super) fn first_level_limit(&self) -> Option<u32> {
+        match self.seed % 16 {
+            15 => Some(1),
+            7 => Some(2),
+            _ => None,
+        }
     }
 
     /// Lets sessions expire while commands are pending, both in the log and in snapshots.

@@ -424,7 +424,11 @@ fn entry_text(index: Index, entry: &LogEntry) -> String {
     let payload = match payload {
         Payload::Internal(InternalEntry::Empty) => "empty".to_string(),
         Payload::Internal(InternalEntry::Members(members)) => {
-            format!("members of cluster {}: {}", members.cluster, members_text(members))
+            let (cluster, level) = (members.cluster, members.versions.features);
+            format!(
+                "members of cluster {cluster} at feature level {level}: {}",
+                members_text(members)
+            )
         }
         Payload::Client(bytes) => client_entry_text(bytes),
         Payload::Internal(InternalEntry::Liveness(LivenessEntry { instance, up, .. })) => {

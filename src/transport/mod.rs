@@ -56,7 +56,7 @@ pub use self::channel::{MAX_LONG_BYTES, QueueState};
 pub use self::link::{PartError, PathEvent, Received, Transport};
 pub use crate::types::encoding::DecodeError;
 
-/// The kind bytes with which release 0.1.0 sends parities of fragments, and reports their use.
+/// The kind bytes with which release d434b643 sends parities of fragments, and reports their use.
 const KINDS_OF_PARITIES: [u8; 2] = [0x44, 0x45];
 
 /// One part of a frame.
@@ -72,7 +72,7 @@ pub enum DatagramPart<'a> {
     Probe(u64),
     /// The answer to a probe.
     ProbeAnswer(ProbeAnswer),
-    /// Redundant data of release 0.1.0, which is ignored.
+    /// Redundant data of release d434b643, which is ignored.
     Parity,
 }
 

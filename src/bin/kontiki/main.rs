@@ -173,7 +173,7 @@ enum Command {
         #[arg(long)]
         without_state: bool,
     },
-    /// Convert the directory of a stopped node from the formats of the first build of 0.1.0
+    /// Convert the directory of a stopped node from the formats of the first release (12069e1)
     Migrate { directory: PathBuf },
     /// Write a new secret to a file that only its owner can read
     Keygen { file: PathBuf },

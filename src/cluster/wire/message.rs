@@ -34,7 +34,7 @@ pub enum Message {
     Raft(RaftMessage),
     /// Commands of clients, forwarded to the leader.
     Propose(Propose),
-    /// Requests a chunk of a snapshot that the leader does not have. Only release 0.1.0 sends it.
+    /// Requests a chunk of a snapshot that the leader does not have. Only release d434b643 sends it.
     FetchChunk(FetchChunk),
     FetchChunkReply(FetchChunkReply),
     /// Notifies the recipient that it has lost acknowledged entries. If the leader confirms this,

@@ -106,7 +106,7 @@ impl SimWorld {
             let protocol = &mut defaults.cluster.versions.protocol;
             protocol.newest = protocol.oldest;
         }
-        let is_limited = self.scenario.starts_at_level_1() && node.starts == 1;
+        let max_feature_level = self.scenario.first_level_limit().filter(|_| node.starts == 1);
         let unapplied = BacklogLimit {
             // At the end of the run, every node receives a request at the same time. All of them
             // must be answered quickly.
@@ -119,7 +119,7 @@ impl SimWorld {
             cluster: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
-                max_feature_level: is_limited.then_some(1),
+                max_feature_level,
                 priority: node.priority,
                 tags: tag.into_iter().collect(),
                 is_worker: self.scenario.workers().contains(&node_index),

@@ -63,7 +63,7 @@ impl SimWorld {
         let client = open_request.client;
         let description = self.trace.is_enabled().then(|| open_request.describe());
         let run = (node_index, self.nodes[node_index].starts);
-        let keeps_order = !self.scenario.starts_at_level_1()
+        let keeps_order = self.scenario.first_level_limit() != Some(1)
             || self.cluster(node_index).is_some_and(has_feature_level_2);
         let ticket = self.env.clients.on_sent(open_request, run, keeps_order, self.now);
         if let Some(description) = description {

@@ -3,7 +3,9 @@
 use super::world::{MS, Plan, World};
 use crate::cluster::Failure;
 use crate::cluster::wire::message::{ConfChangeError, ConfChangeOutcome};
-use crate::types::membership::versions::{ClusterVersions, SupportedVersions, VersionRange};
+use crate::types::membership::versions::{
+    ClusterVersions, FEATURE_LEVEL, SupportedVersions, VersionRange,
+};
 use crate::types::role::Role;
 
 /// Returns the versions of a program that supports these feature levels.
@@ -54,6 +56,24 @@ fn versions_rise_when_all_members_support_them() {
     world.run_for(10_000 * MS);
     let after = ClusterVersions { features: 2, program: 4 };
     assert!((0..4).all(|node_index| agreed(&world, node_index) == after));
+}
+
+#[test]
+fn a_new_cluster_starts_at_the_highest_feature_level() {
+    let world = started(Plan::voters(3), &[SupportedVersions::default(); 3]);
+    assert_eq!(agreed(&world, 0).features, FEATURE_LEVEL);
+}
+
+#[test]
+fn a_cluster_of_any_release_rises_through_each_feature_level() {
+    for first in 1..FEATURE_LEVEL {
+        let mut world = started(Plan::voters(3), &[versions((1, first), 0); 3]);
+        (0..3).for_each(|node_index| restart(&mut world, node_index, SupportedVersions::default()));
+        for level in first..FEATURE_LEVEL {
+            world.run_until(12_000 * MS, "the next level", |it| agreed(it, 0).features != level);
+            assert_eq!(agreed(&world, 0).features, level + 1);
+        }
+    }
 }
 
 /// Found by a review: learners have no node id in the bootstrap record, so their versions were

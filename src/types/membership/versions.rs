@@ -19,7 +19,7 @@ use std::fmt;
 
 /// The newest protocol version of this build. Version 9 delivers the messages of a link in order.
 pub const PROTOCOL_VERSION: u8 = 9;
-/// The version of release 0.1.0. A node also uses it if it does not know the receiver's versions.
+/// The version of release d434b643. A node also uses it if it does not know the receiver's versions.
 pub const OLDEST_PROTOCOL_VERSION: u8 = 8;
 /// The highest feature level of this build. Level 2 adds the operations 5 to 10 (`operation`), version
 /// 8 of the replicated state (`rsm::snapshot`), states in MessagePack (`encoding::state`) and

@@ -93,7 +93,7 @@ fn a_forged_rejection_during_a_transfer_proves_no_loss_of_entries() {
     assert!(!is_rejection_accepted(&mut world, FIRST, RECEIVER, term, seq));
 }
 
-/// Otherwise, a leader of release 0.1.0 would wait for up to a minute before it sends its own.
+/// Otherwise, a leader of release d434b643 would wait for up to a minute before it sends its own.
 #[test]
 fn a_request_for_the_snapshot_of_another_leader_gets_an_empty_chunk() {
     let (mut world, id) = half_transferred(3);
