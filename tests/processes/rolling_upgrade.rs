@@ -1,13 +1,12 @@
-//! Upgrades of a cluster from release 0.1.0 while clients send requests. `KONTIKI_PREVIOUS_NODE` is
-//! the example `node` of that release (`.ci/build-release`). Without it, both versions are this
-//! build.
+//! Upgrades of a cluster from each release while clients send requests. `KONTIKI_RELEASES` is the
+//! folder in which `.ci/build-release` has built them. Without it, both versions are this build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::common::processes::{Cluster, NAMES, Node, wait_until};
 use crate::common::program::{has_passed_in_namespace, program};
@@ -19,9 +18,41 @@ const MAX_PAUSE: Duration = Duration::from_secs(3);
 /// Start of the log message with which a leader raises the versions of the cluster.
 const VERSIONS_RISE: &str = "all members support";
 
-fn previous_program() -> PathBuf {
-    env::var_os("KONTIKI_PREVIOUS_NODE").map_or_else(program, PathBuf::from)
+/// The highest feature level of this build.
+const FEATURE_LEVEL: u32 = 3;
+
+#[derive(Clone, Copy)]
+struct Release {
+    commit: &'static str,
+    feature_level: u32,
 }
+
+impl Release {
+    /// Returns its example `node`.
+    fn program(self) -> PathBuf {
+        let releases = env::var_os("KONTIKI_RELEASES").map(PathBuf::from);
+        releases.map_or_else(program, |folder| folder.join(self.commit).join("node"))
+    }
+}
+
+/// Runs each of these functions as a test with each release.
+macro_rules! for_each_release {
+    ($($test:ident),+ $(,)?) => {
+        mod from_d434b643 {
+            $(#[test] fn $test() { super::$test(super::Release { commit: "d434b643", feature_level: 1 }) })+
+        }
+        mod from_86f6c7bd {
+            $(#[test] fn $test() { super::$test(super::Release { commit: "86f6c7bd", feature_level: 2 }) })+
+        }
+    };
+}
+
+for_each_release!(
+    a_rolling_upgrade_loses_nothing_and_does_not_interrupt_clients,
+    with_max_feature_level_all_nodes_can_return_to_the_previous_release,
+    an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader,
+    with_max_feature_level_each_release_restores_the_snapshots_of_the_other,
+);
 
 fn start(cluster: &Cluster, name: &'static str, program: &Path) -> Node {
     let mut command = Command::new(program);
@@ -50,7 +81,7 @@ fn commit_until(node: &mut Node, is_over: impl Fn() -> bool) -> (usize, Duration
     (number, longest)
 }
 
-/// Three nodes that start with the previous release.
+/// Three nodes that start with a release, and with its feature level as `max_feature_level`.
 struct Upgrade {
     nodes: [Node; 3],
     cluster: Cluster,
@@ -58,9 +89,10 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    fn new(keys: Value) -> Upgrade {
+    fn new(release: Release, mut keys: Value) -> Upgrade {
+        keys["max_feature_level"] = json!(release.feature_level);
         let cluster = Cluster::new(keys).durable();
-        let mut nodes = NAMES.map(|name| start(&cluster, name, &previous_program()));
+        let mut nodes = NAMES.map(|name| start(&cluster, name, &release.program()));
         nodes[0].ask(":id first \"first\"", "ok ");
         Upgrade { nodes, cluster, acknowledged: 1 }
     }
@@ -113,17 +145,20 @@ impl Upgrade {
         }
     }
 
-    /// Upgrades all nodes, and waits until the leader has raised the versions of the cluster. A new
-    /// program version makes it do so even if the feature level stays the same.
-    fn upgrade_and_raise_versions(&mut self) {
+    fn edit_config(&self, edit: impl FnOnce(&mut Map<String, Value>) -> Option<Value>) {
         let text = fs::read(&self.cluster.file).expect("the config");
-        let mut config: Value = serde_json::from_slice(&text).expect("JSON");
-        config["program_version"] = json!(1);
-        fs::write(&self.cluster.file, config.to_string()).expect("a writable config");
-        self.replace_all(&program());
-        wait_until("the versions to rise", &self.nodes, || {
-            let is_rise = |line: &str| line.contains(VERSIONS_RISE) && line.contains("version 1");
-            self.nodes.iter().any(|node| node.find(0, is_rise).is_some())
+        let mut config = serde_json::from_slice(&text).expect("JSON");
+        edit(&mut config);
+        fs::write(&self.cluster.file, json!(config).to_string()).expect("a writable config");
+    }
+
+    /// Waits until a leader has raised the cluster to these versions, and commits values with them.
+    fn wait_for_versions(&mut self, feature_level: u32, program_version: u32) {
+        let rise = format!(
+            "{VERSIONS_RISE} feature level {feature_level} and program version {program_version}"
+        );
+        wait_until(&rise, &self.nodes, || {
+            self.nodes.iter().any(|node| node.find(0, |line| line.contains(&rise)).is_some())
         });
         self.acknowledged += commit_until(&mut self.nodes[0], || true).0;
     }
@@ -141,34 +176,38 @@ impl Upgrade {
     }
 }
 
-#[test]
-fn a_rolling_upgrade_loses_nothing_and_does_not_interrupt_clients() {
-    let mut upgrade = Upgrade::new(json!({}));
-    upgrade.upgrade_and_raise_versions();
+fn a_rolling_upgrade_loses_nothing_and_does_not_interrupt_clients(release: Release) {
+    let mut upgrade = Upgrade::new(release, json!({}));
+    upgrade.edit_config(|config| config.remove("max_feature_level"));
+    upgrade.replace_all(&program());
+    for level in release.feature_level + 1..=FEATURE_LEVEL {
+        upgrade.wait_for_versions(level, 0);
+    }
     // Each node reads a log with the entries of both releases.
     upgrade.replace_all(&program());
     upgrade.assert_nothing_is_lost();
 }
 
-#[test]
-fn with_max_feature_level_all_nodes_can_return_to_the_previous_release() {
-    let mut upgrade = Upgrade::new(json!({"max_feature_level": 1}));
-    upgrade.upgrade_and_raise_versions();
-    upgrade.replace_all(&previous_program());
+fn with_max_feature_level_all_nodes_can_return_to_the_previous_release(release: Release) {
+    let mut upgrade = Upgrade::new(release, json!({}));
+    // The rise of the program version shows that the feature level has had the time to rise.
+    upgrade.edit_config(|config| config.insert("program_version".into(), json!(1)));
+    upgrade.replace_all(&program());
+    upgrade.wait_for_versions(release.feature_level, 1);
+    upgrade.replace_all(&release.program());
     upgrade.replace_all(&program());
     upgrade.assert_nothing_is_lost();
 }
 
 /// Covers each mix of the two protocol versions, with a leader of each version.
-#[test]
-fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader() {
+fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader(release: Release) {
     let loss = "iptables -A INPUT -p udp -m statistic --mode random --probability 0.01 -j DROP";
     if has_passed_in_namespace(&format!("ip link set lo up && {loss}")) {
         return;
     }
-    let keys = json!({"max_feature_level": 1, "datagram_bytes": 1200, "snapshot_every": 1_000_000});
-    let mut upgrade = Upgrade::new(keys);
-    for program in [program(), previous_program()] {
+    let keys = json!({"datagram_bytes": 1200, "snapshot_every": 1_000_000});
+    let mut upgrade = Upgrade::new(release, keys);
+    for program in [program(), release.program()] {
         for replaced in 0..NAMES.len() {
             upgrade.replace(replaced, &program, |_| {});
             upgrade.commit_under_each_leader();
@@ -184,11 +223,10 @@ fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader() {
 
 /// A node without a log receives the snapshot of the other release, and a node with a log reads the
 /// snapshot file of the other release.
-#[test]
-fn with_max_feature_level_each_release_restores_the_snapshots_of_the_other() {
-    let mut upgrade = Upgrade::new(json!({"max_feature_level": 1, "snapshot_every": 10}));
+fn with_max_feature_level_each_release_restores_the_snapshots_of_the_other(release: Release) {
+    let mut upgrade = Upgrade::new(release, json!({"snapshot_every": 10}));
     let first = upgrade.nodes[0].ask(":lookup first", "found ");
-    for program in [program(), previous_program()] {
+    for program in [program(), release.program()] {
         // The leader keeps some entries before its snapshot, but not the first ones.
         for _ in 0..5 {
             commit_until(&mut upgrade.nodes[1], || true);

@@ -5,6 +5,8 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+#[path = "../released/0.1.0/commands_86f6c7bd.rs"]
+mod commands_86f6c7bd;
 mod files;
 mod linearizability;
 mod procedures;

@@ -1,0 +1,87 @@
+"""The package keeps the names and the data of release 86f6c7bd."""
+
+import json
+from pathlib import Path
+
+import pytest
+from support import RELEASE, Stock
+
+from kontiki_raft import Client, Config, RaftNode
+
+DATA = Path(__file__).parents[2] / "tests/released/0.1.0/data_86f6c7bd"
+
+# Prints each public name with its parameters or its base classes.
+DESCRIBE = """
+    import importlib, inspect, json, sys
+    sys.path[:0] = sys.argv[1:]
+    modules = "client config errors lite node pending replicated request shared status".split()
+    items = {}
+
+    def describe(path, item):
+        items[path] = {"bases": [], "parameters": []}
+        if inspect.isclass(item):
+            items[path]["bases"] = [it.__name__ for it in item.__mro__ if it.__name__[0] != "_"]
+            for name in [*dir(item), *getattr(item, "__dataclass_fields__", [])]:
+                member = getattr(item, name, None)
+                if name[0] != "_" or name.endswith("__") and inspect.isfunction(member):
+                    describe(f"{path}.{name}", member)
+        elif inspect.isfunction(item):
+            for it in inspect.signature(item).parameters.values():
+                is_optional = it.default is not it.empty
+                items[path]["parameters"].append([it.name, it.kind.name, is_optional])
+
+    package = importlib.import_module("kontiki_raft")
+    for name in package.__all__:
+        items[name] = {"bases": [], "parameters": []}
+    for module in [importlib.import_module(f"kontiki_raft.{name}") for name in modules]:
+        for name, item in vars(module).items():
+            owner = getattr(item, "__module__", None)
+            if name[0] != "_" and str(owner).startswith("kontiki_raft."):
+                # This build may have moved an item, if its former module imports it.
+                if owner == module.__name__ or not sys.argv[1:]:
+                    describe(f"{module.__name__}.{name}", item)
+    print(json.dumps(items))
+"""
+
+
+@pytest.mark.skipif(RELEASE is None, reason="KONTIKI_RELEASES is not set")
+def test_each_public_name_and_parameter_of_the_release_exists(spawn):
+    children = [spawn(DESCRIBE, RELEASE / "python"), spawn(DESCRIBE)]
+    released, current = (json.loads(child.communicate(timeout=60)[0]) for child in children)
+    assert "kontiki_raft.shared.Guard.release" in released
+    assert released.keys() - current.keys() == set()
+    for path, old in released.items():
+        assert set(old["bases"]) <= set(current[path]["bases"]), path
+        parameters = current[path]["parameters"]
+        by_position = [it for it in old["parameters"] if it[1] == "POSITIONAL_OR_KEYWORD"]
+        assert [it[:2] for it in parameters[: len(by_position)]] == [it[:2] for it in by_position]
+        assert {it[0] for it in old["parameters"]} <= {it[0] for it in parameters}, path
+        required = [{it[0] for it in each if not it[2]} for each in [old["parameters"], parameters]]
+        assert required[1] <= required[0], path
+
+
+def create_files(directory, text):
+    """Reads the format of `tests/common/stored_files.rs`."""
+    directory.mkdir()
+    files = {}
+    for first, second in map(str.split, text.splitlines()):
+        if first.isdigit():
+            block = bytes.fromhex(second)
+            next(reversed(files.values()))[int(first) : int(first) + len(block)] = block
+        else:
+            files[first] = bytearray(int(second))
+    for name, content in files.items():
+        (directory / name).write_bytes(content)
+
+
+def test_a_directory_of_the_release_opens_with_failed_and_unknown_commands(tmp_path):
+    """`tests/released/0.1.0/write_python_86f6c7bd.py` describes the data."""
+    create_files(tmp_path / "node0", (DATA / "python.txt").read_text())
+    config = Config.local(["node0"]).replace(data_dir=tmp_path, request_timeout_ms=40_000)
+    for start in [1, 2]:
+        with RaftNode(config, "node0", Stock) as node:
+            for part in ["snapshot", "log"]:
+                assert Client(node, request_id=part).add(part, count=3).wait() == 3
+            assert Client(node).add("new").wait() == start
+            expected = {"snapshot": 2, "padding": 0, "log": 2, "new": start}
+            assert Client(node).everything().wait() == expected
