@@ -18,7 +18,6 @@
 //! clocks. The workers ask for jobs, so only a worker that is ready receives one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, RandomState};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::{self, Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -132,7 +131,7 @@ fn repeat<T>(request: impl Fn() -> PendingReply<T>) -> Result<T, RequestError> {
 }
 
 pub(crate) fn random_name() -> String {
-    format!("worker-{:08x}", RandomState::new().hash_one(()) as u32)
+    format!("worker-{:08x}", getrandom::u32().expect("the system has random numbers"))
 }
 
 /// Starts the node of a worker. The config names only the voters.

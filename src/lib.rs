@@ -212,6 +212,7 @@ pub use api::replicated::{Codec, Fatal, Replicated, Restorable};
 pub use api::state_machine::{StateMachine, StateView};
 pub use api::status::{Liveness, MemberRole, MemberStatus, Role, Status};
 pub use api::watch::{Topic, Watch};
+pub use runtime::clock::monotonic_time;
 pub use runtime::export::{Export, export};
 pub use runtime::migrate::{Migration, migrate};
 pub use runtime::node::RaftNode;

@@ -104,10 +104,15 @@ impl Cluster {
     }
 
     /// Kills the owner of a lock. Returns the milliseconds until the waiter has the lock.
-    fn take_over_ms(&mut self, owner: usize, round: usize) -> Result<f64, BoxError> {
+    fn take_over_ms(
+        &mut self,
+        owner: usize,
+        has_delay: bool,
+        round: usize,
+    ) -> Result<f64, BoxError> {
         self.settle()?;
-        self.members[owner].ask("acquire", 0.0)?;
-        self.members[WAITER].send("acquire", 0.0)?;
+        self.members[owner].ask("acquire", 1.0)?;
+        self.members[WAITER].send("acquire", u8::from(has_delay).into())?;
         // The kills must fall on different moments between two heartbeats.
         thread::sleep(Duration::from_millis(500 + round as u64 * 37 % 100));
         let start = Instant::now();
@@ -170,10 +175,13 @@ fn print_lock_rates(
 
 fn print_take_overs(cluster: &mut Cluster, rounds: usize) -> Result<(), BoxError> {
     println!("\nSIGKILL to the next owner      median ms      longest ms");
-    for (owner, name) in
-        [(FOLLOWER, "the owner is a follower"), (LEADER, "the owner is the leader")]
-    {
-        let times = (0..rounds).map(|round| cluster.take_over_ms(owner, round));
+    for (owner, has_delay, name) in [
+        (FOLLOWER, true, "the owner is a follower"),
+        (LEADER, true, "the owner is the leader"),
+        (FOLLOWER, false, "follower, without the delay"),
+        (LEADER, false, "leader, without the delay"),
+    ] {
+        let times = (0..rounds).map(|round| cluster.take_over_ms(owner, has_delay, round));
         let times = times.collect::<Result<Vec<_>, _>>()?;
         let longest = times.iter().copied().fold(0.0, f64::max);
         println!("{name:27} {:12.0} {longest:15.0}", median(times.into_iter()));

@@ -24,7 +24,11 @@ pub fn run(config: &str, name: &str) -> Result<(), BoxError> {
         match request {
             "locks" => answer = lock_rate(&shared, Duration::from_secs_f64(number.parse()?))?,
             "writes" => answer = count_writes(&shared, Duration::from_secs_f64(number.parse()?))?,
-            "acquire" => guard = Some(shared.lock("held").acquire().wait()?),
+            // The number 0 means without the lock delay.
+            "acquire" => {
+                let client = if number == "0" { &shared.without_lock_delay() } else { &shared };
+                guard = Some(client.lock("held").acquire().wait()?);
+            }
             "release" => guard.take().ok_or("the lock is not held")?.release().wait()?,
             "cpu" => {
                 let time = clock_gettime(ClockId::ProcessCPUTime);

@@ -36,10 +36,19 @@ class Owner(NamedTuple):
 
 
 class SharedClient:
-    """Opens the structures by name. `lease` and `timeout` are in seconds."""
+    """Opens the structures by name. `lease` and `timeout` are in seconds.
+
+    With `lock_delay=False`, a lock can be acquired while its former owner still works. Use this
+    only if each write checks the fencing token.
+    """
 
     def __init__(
-        self, cluster: RaftNode | Remote, lease: float | None = None, timeout: float | None = None
+        self,
+        cluster: RaftNode | Remote,
+        lease: float | None = None,
+        timeout: float | None = None,
+        *,
+        lock_delay: bool = True,
     ) -> None:
         _runtime.check()
         if isinstance(cluster, RaftNode):
@@ -47,7 +56,13 @@ class SharedClient:
         else:
             client = _native.Structures.of_remote(cluster._remote)
         client = client if lease is None else client.lease(lease)
+        client = client if lock_delay else client.without_lock_delay()
         self._client = client if timeout is None else client.within(timeout)
+
+    def flush(self) -> Pending[None]:
+        """Ends when the commands that were sent before have ended, including releases."""
+        _runtime.check()
+        return Pending(self._client.flush(), json.loads)
 
     def map(self, name: str, ttl: float | None = None) -> "Map":
         """With `ttl`, the keys that this object writes expire after so many seconds."""
@@ -176,8 +191,12 @@ class _Claim:
         _runtime.check()
         return self._unchecked
 
+    def is_held(self) -> bool:
+        """Returns whether this process may still rely on it. Never blocks. A loss is final."""
+        return self._claim.is_held()
+
     def lost(self) -> Pending[None]:
-        """Ends when this process may no longer hold it. Stop the work then."""
+        """Ends when `is_held` becomes false. Stop the work then."""
         return Pending(self._claim.lost(), json.loads)
 
     def _finish(self) -> Pending[None]:
@@ -187,7 +206,7 @@ class _Claim:
         return self
 
     def __exit__(self, kind: object, *exception: object) -> None:
-        if kind is None and self._claim.is_held():
+        if kind is None and not self._claim.has_ended():
             self._finish().wait()
         self._claim.abandon()
 
@@ -195,7 +214,7 @@ class _Claim:
         return self
 
     async def __aexit__(self, kind: object, *exception: object) -> None:
-        if kind is None and self._claim.is_held():
+        if kind is None and not self._claim.has_ended():
             await self._finish()
         self._claim.abandon()
 
@@ -218,7 +237,7 @@ class Queue(_Structure):
         return Pending(self._client.push(self.name, encode(job, "job")), json.loads)
 
     def take(self) -> Pending[Job]:
-        return Pending(self._client.take(self.name), Job, is_claim=True)
+        return Pending(self._client.take(self.name), Job, claimer=self._client)
 
     def waiting(self) -> Pending[int]:
         """Returns the number of jobs that nobody has taken."""
@@ -239,10 +258,15 @@ class Guard(_Claim):
     Send its `token` with each write to another system.
     """
 
+    # The size of `_held` at which the next guard removes those that have ended.
+    _prune_at = 0
+
     def __init__(self, claim: _native.Claim) -> None:
         super().__init__(claim)
         # As with `threading.Lock`, the lock stays held if the caller drops the result.
-        _held.difference_update([it for it in list(_held) if not it.is_held()])
+        if len(_held) >= Guard._prune_at:
+            _held.difference_update([it for it in list(_held) if not it.is_held()])
+            Guard._prune_at = 2 * len(_held)
         _held.add(claim)
 
     def release(self) -> Pending[None]:
@@ -258,11 +282,11 @@ class Lock(_Structure):
         self._guards: dict[object, Guard] = {}
 
     def acquire(self) -> Pending[Guard]:
-        return Pending(self._client.acquire(self.name), Guard, is_claim=True)
+        return Pending(self._client.acquire(self.name), Guard, claimer=self._client)
 
     def try_acquire(self) -> Pending[Guard | None]:
         """Returns `None` if the lock has an owner."""
-        return Pending(self._client.try_acquire(self.name), _optional_guard, is_claim=True)
+        return Pending(self._client.try_acquire(self.name), _optional_guard, claimer=self._client)
 
     def owner(self) -> Pending[Owner | None]:
         return Pending(self._client.owner(self.name), _owner)

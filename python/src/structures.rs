@@ -58,6 +58,14 @@ impl Structures {
         Ok(Structures(self.0.within(duration(seconds)?)))
     }
 
+    fn without_lock_delay(&self) -> Structures {
+        Structures(self.0.without_lock_delay())
+    }
+
+    fn flush(&self) -> Call {
+        call(self.0.flush(), text)
+    }
+
     fn get(&self, name: &str, key: &str) -> Call {
         call(self.0.map(name).get(key), |found| text(found.map(versioned)))
     }
@@ -176,6 +184,15 @@ impl Claim {
     }
 
     fn is_held(&self) -> bool {
-        self.held.lock().is_some()
+        match &*self.held.lock() {
+            Some(Held::Lock(guard)) => guard.is_held(),
+            Some(Held::Job(job)) => job.is_held(),
+            None => false,
+        }
+    }
+
+    /// Returns whether `finish` or `abandon` was called.
+    fn has_ended(&self) -> bool {
+        self.held.lock().is_none()
     }
 }

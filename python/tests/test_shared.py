@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 import os
 import subprocess
 import time
@@ -104,3 +105,73 @@ def test_python_and_rust_members_share_the_structures(cluster_file):
     finally:
         rust.kill()
         rust.wait()
+
+
+def test_forked_children_do_not_share_a_claim(start, cluster_file, spawn):
+    shared = SharedClient(start(Shared, Config(cluster_file).replace(tick_ms=50))[0])
+    program = """
+        import os, sys
+        from kontiki_raft import Config, Remote, SharedClient
+        config = Config(sys.argv[1])
+        for _ in range(4):
+            if os.fork() == 0:
+                with SharedClient(Remote(config), lease=60).lock("work") as guard:
+                    os.write(1, f"{guard.token}\\n".encode())
+                    sys.stdin.buffer.raw.read(1)
+                os._exit(0)
+        for _ in range(4):
+            os.wait()
+    """
+    child = spawn(program, cluster_file)
+    tokens = []
+    for _ in range(4):
+        tokens.append(int(child.stdout.readline()))
+        assert shared.lock("work").owner().wait().token == tokens[-1]
+        print(file=child.stdin, flush=True)
+    assert tokens == sorted(set(tokens))
+
+
+def test_short_waits_notice_a_loss_and_the_lost_lock_is_released(start):
+    nodes = start(Shared)
+    lock = SharedClient(nodes[0], lease=2).lock("work")
+    guard = lock.acquire().wait()
+    for node in nodes[1:]:
+        node.stop()
+
+    def is_lost():
+        with contextlib.suppress(TimeoutError):
+            return guard.lost().wait(timeout=0.05) is None
+
+    eventually(is_lost)
+    for node in nodes[1:]:
+        node.start()
+    with lock as successor:
+        assert successor.is_held() and not guard.is_held()
+    with pytest.raises(Lost), guard:
+        pass
+
+
+@pytest.mark.parametrize(
+    "attempt",
+    [
+        "assert lock.try_acquire().wait() is None",
+        "lock.acquire().wait(timeout=1)",
+        "asyncio.run(asyncio.wait_for(lock.acquire(), 1))",
+    ],
+)
+def test_a_process_that_gives_up_and_exits_is_not_queued(start, cluster_file, spawn, attempt):
+    node = start(Shared, Config(cluster_file).replace(tick_ms=50))[0]
+    program = """
+        import asyncio, os, sys
+        from kontiki_raft import Config, Remote, SharedClient
+        lock = SharedClient(Remote(Config(sys.argv[1])), lease=600).lock("work")
+        try:
+            exec(sys.argv[2])
+        except (TimeoutError, asyncio.TimeoutError):
+            pass
+        os._exit(0)
+    """
+    lock = SharedClient(node, lease=600).lock("work")
+    with lock:
+        assert spawn(program, cluster_file, attempt).wait(timeout=60) == 0
+    assert lock.owner().wait() is None

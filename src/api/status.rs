@@ -68,7 +68,7 @@ pub struct Status {
     /// in the network.
     pub quorum_ago: Option<Duration>,
     /// Index of the log entry that marked this node as up after its current start. `None` if there
-    /// is no such entry yet, or if the node has been marked down since.
+    /// is no such entry yet, if the node has been marked down since, or if it is stopping.
     ///
     /// Each assignment of work to this node must contain this fencing token, and the node returns
     /// the token from the assignment with the result. Do not read it when the work is finished: if
@@ -112,6 +112,9 @@ pub struct Status {
     /// ([`Config::program_version`](crate::Config::program_version)). After the start of a program,
     /// this is the version in its last snapshot, or 0, until the node has contact with a majority.
     pub program_version: u32,
+    /// The committed [feature level](crate::guide::operations#upgrades) of the cluster, as far as this
+    /// node knows. 0 if it knows none, and in the status of a remote node of release 0.1.0.
+    pub feature_level: u32,
     /// Number of requests of this node that have not been answered yet.
     pub pending_requests: usize,
     /// Number of entries that are known to be committed, but not applied yet.
@@ -253,7 +256,7 @@ impl MemberStatus {
 /// messages regularly again. A member that was stopped, restarted, removed or replaced is also marked
 /// as down. See [`Status`] and [`on_liveness_change`](crate::StateMachine::on_liveness_change) for
 /// examples.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Eq)]
 #[non_exhaustive]
 pub struct Liveness {
     /// Whether the member is up.
@@ -262,6 +265,7 @@ pub struct Liveness {
     /// the index as a fencing token: work that a member started while it was up at this index is
     /// invalid as soon as there is a newer change for this member.
     pub index: u64,
+    follows_stop: bool,
 }
 
 impl Liveness {
@@ -275,7 +279,33 @@ impl Liveness {
     /// assert_eq!(liveness.index, 7);
     /// ```
     pub fn new(up: bool, index: u64) -> Liveness {
-        Liveness { up, index }
+        Liveness { up, index, follows_stop: false }
+    }
+
+    /// Returns this change with another value of [`follows_stop`](Liveness::follows_stop).
+    pub fn after_stop(self, follows_stop: bool) -> Liveness {
+        Liveness { follows_stop, ..self }
+    }
+
+    /// Returns whether the node that was up before this change has certainly ended: it was stopped,
+    /// or has restarted with its log. Otherwise it may be disconnected, and still work.
+    ///
+    /// Only a state machine learns this, in `on_liveness_change`, and the value is the same on all
+    /// nodes from feature level 3 on. In a [`Status`], it is `false`, so comparisons ignore it.
+    pub fn follows_stop(&self) -> bool {
+        self.follows_stop
+    }
+}
+
+impl PartialEq for Liveness {
+    fn eq(&self, other: &Liveness) -> bool {
+        (self.up, self.index) == (other.up, other.index)
+    }
+}
+
+impl fmt::Debug for Liveness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Liveness").field("up", &self.up).field("index", &self.index).finish()
     }
 }
 

@@ -67,6 +67,7 @@ impl Status {
             heartbeat: Duration::ZERO,
             cluster_name: None,
             program_version: 0,
+            feature_level: 0,
             pending_requests: 0,
             failure: None,
             recorder: Some(Arc::default()),

@@ -39,7 +39,8 @@
 //!
 //! A node that stops announces this to the leader, which reports it as down immediately. If the
 //! node still answers after `failure_timeout`, the announcement is ignored: it may have been
-//! forged.
+//! forged. From feature level 3 on, the entry for a stop or a restart says so, because the next owner
+//! of a lock need not wait for such a member.
 //!
 //! # Returning members
 //!
@@ -335,6 +336,7 @@ impl Detector {
             last_seq: leader.seq(),
             commit_index,
             may_propose,
+            reports_stops: cx.feature_level() >= 3,
             heartbeat_at: leader.heartbeat_at(),
         };
         assert!(view.members.len() == leader.progress().len(), "a follower is not a member");
@@ -405,7 +407,7 @@ fn lacking_tags(
     untagged.filter_map(|(_, &MemberLiveness { instance, relapses, .. })| {
         let has_tags = known_tags(cx, instance).is_some_and(|tags| !tags.is_empty());
         let is_due = has_tags && cx.members()?.is_member(instance.node_id);
-        is_due.then_some((instance.node_id, LivenessEntry { instance, up: true, relapses }))
+        is_due.then_some((instance.node_id, LivenessEntry::new(instance, true, relapses)))
     })
 }
 
@@ -514,6 +516,8 @@ struct ClusterView<'a> {
     pub commit_index: Index,
     /// Whether the leader may append liveness entries.
     pub may_propose: bool,
+    /// Whether these entries may say that a member has stopped, which needs feature level 3.
+    pub reports_stops: bool,
     /// When the leader sends the next heartbeats.
     pub heartbeat_at: Time,
 }
@@ -787,13 +791,14 @@ impl AssessmentInput<'_> {
         let instance = NodeInstance { node_id, boot_id: health.boot_id };
         let may_propose = self.view.may_propose && health.proposed.is_none();
         let is_stopping = health.stopping_at.is_some_and(|at| self.now.since(at) < self.timeout_us);
-        let entry = agreed.map_or(LivenessEntry { instance, up: false, relapses: 0 }, |agreed| {
+        let entry = agreed.map_or(LivenessEntry::new(instance, false, 0), |agreed| {
             agreed.down_entry(member.up_since, self.timeout_us, self.now)
         });
         let down = (node_id, entry);
+        let stopped = (node_id, LivenessEntry { has_stopped: self.view.reports_stops, ..entry });
         if is_stopping {
             let is_reported = agreed.is_some_and(|agreed| !agreed.up);
-            assessment.entries.extend(Some(down).filter(|_| may_propose && !is_reported));
+            assessment.entries.extend(Some(stopped).filter(|_| may_propose && !is_reported));
             return None;
         }
         // A new member that became silent before it was reported as up is reported as down.
@@ -805,12 +810,12 @@ impl AssessmentInput<'_> {
             // The time since its last reply does not count, because the member may have died.
             let is_steady = health.steady_since.is_some_and(|at| contact.at.since(at) >= needed_us);
             if may_propose && is_steady {
-                assessment.entries.push((node_id, LivenessEntry { instance, up: true, relapses }));
+                assessment.entries.push((node_id, LivenessEntry::new(instance, true, relapses)));
             }
             return None;
         }
         if has_answered && entry.instance.boot_id != health.boot_id {
-            assessment.entries.extend(Some(down).filter(|_| may_propose));
+            assessment.entries.extend(Some(stopped).filter(|_| may_propose));
             return None;
         }
         let is_behind =
@@ -873,6 +878,7 @@ mod tests {
             up_since: None,
         };
         let view = ClusterView {
+            reports_stops: true,
             members: vec![member],
             acked: vec![(NodeId(1), u64::MAX), (NodeId(3), 2)],
             majority: 2,
@@ -920,6 +926,7 @@ mod tests {
                     up_since: None,
                 };
                 let view = ClusterView {
+                    reports_stops: true,
                     members: vec![member],
                     acked: vec![(NodeId(1), u64::MAX), (NodeId(3), u64::MAX)],
                     majority: 2,

@@ -586,6 +586,11 @@ impl<T> Engine<T> {
         self.stops_at.is_some()
     }
 
+    /// Returns whether this node is about to stop.
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.stops_at.is_some()
+    }
+
     /// Returns whether this node has resigned and can stop now: it has a successor, has waited long
     /// enough for one, or has failed.
     pub(crate) fn may_stop(&self, now: Time) -> bool {

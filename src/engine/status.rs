@@ -7,6 +7,7 @@ use crate::api::status::{Liveness, MemberStatus, Role};
 use crate::cluster::{Cluster, Failure, ObsoleteLog};
 use crate::types::ids::{Index, NodeId, Term, Time};
 use crate::types::membership::Membership;
+use crate::types::membership::versions::ClusterVersions;
 
 /// A view of a node. It copies nothing, and computes each value on request, because the event loop
 /// needs only a few of them in each iteration.
@@ -112,11 +113,11 @@ impl<'a> EngineStatus<'a> {
         self.cluster.fencing_token()
     }
 
-    /// Returns the committed program version of the cluster.
+    /// Returns the committed feature level and program version of the cluster.
     #[inline]
-    pub(crate) fn program_version(self) -> Option<u32> {
+    pub(crate) fn versions(self) -> Option<ClusterVersions> {
         let (_, members) = self.cluster.memberships().at(self.commit_index())?;
-        Some(members.versions.program)
+        Some(members.versions)
     }
 
     /// Returns the names of the nodes for which the bootstrap waits.
@@ -193,7 +194,7 @@ impl<'a> EngineStatus<'a> {
                     .cluster
                     .liveness()
                     .get(&member.name)
-                    .map(|liveness| Liveness { up: liveness.up, index: liveness.index.0 }),
+                    .map(|liveness| Liveness::new(liveness.up, liveness.index.0)),
                 tags: self.cluster.liveness().tags(&member.name).clone(),
                 heard_ago: None,
                 suspected: false,
@@ -214,7 +215,7 @@ impl<'a> EngineStatus<'a> {
         for member in members {
             while agreed.next_if(|(name, _)| **name < member.name).is_some() {}
             let found = agreed.next_if(|(name, _)| **name == member.name);
-            let liveness = found.map(|(_, it)| Liveness { up: it.up, index: it.index.0 });
+            let liveness = found.map(|(_, it)| Liveness::new(it.up, it.index.0));
             if std::mem::replace(&mut member.liveness, liveness) != liveness
                 || member.tags.is_empty()
             {

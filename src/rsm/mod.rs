@@ -670,8 +670,9 @@ impl ReplicatedState {
                 state_machine.on_member_tags(&change.name, &change.tags);
             }
             if !change.is_only_tags {
+                let liveness = Liveness::new(change.up, change.index.0);
                 state_machine
-                    .on_liveness_change(&change.name, Liveness::new(change.up, change.index.0));
+                    .on_liveness_change(&change.name, liveness.after_stop(change.follows_stop));
             }
         }
     }

@@ -131,6 +131,7 @@ impl NodeAccess<'_> {
             last_index: published.last_index,
             election_in: published.election_at.filter(|_| is_running).map(|at| at.since(now)),
             program_version: published.program_version,
+            feature_level: published.feature_level,
             pending_requests: self.mailbox.limiter.requests(),
             failure: (run_state == RunState::Failed).then(|| self.mailbox.failure_reason()),
             recorder: Some(Arc::clone(&self.mailbox.recorder)),

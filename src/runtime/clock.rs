@@ -1,8 +1,20 @@
 //! The clock of a node. On Linux, Android and macOS, it continues while the machine is suspended.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use crate::types::ids::Time;
+
+/// Returns the time since the first call in this process, on the clock of the nodes.
+///
+/// On Linux, Android and macOS, this clock continues while the machine is suspended, unlike
+/// [`Instant`](std::time::Instant). Use it for the deadline of a right that other machines can take
+/// away, such as a lease.
+pub fn monotonic_time() -> Duration {
+    static ORIGIN: LazyLock<Moment> = LazyLock::new(Moment::now);
+    let origin = *ORIGIN;
+    Moment::now().since(origin)
+}
 
 /// A point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -387,6 +387,8 @@ impl<'a> EventLoop<'a> {
                 }
                 Ok(NodeInput::Hashed(digest)) => self.engine.hashed(digest),
                 Ok(NodeInput::Stop(run)) if run == self.run => {
+                    // The program must lose its locks before the leader learns of the stop.
+                    self.mailbox.published.lock().fencing_token = None;
                     if !self.engine.resign(now) {
                         return Err(StopReason::Stopped);
                     }

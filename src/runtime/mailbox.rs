@@ -245,6 +245,7 @@ pub(crate) struct PublishedStatus {
     pub(crate) election_at: Option<Moment>,
     /// The lowest program version among the members.
     pub(crate) program_version: u32,
+    pub(crate) feature_level: u32,
 }
 
 /// The published status of a member. `heard_ago` and `suspected` are set when it is read.
@@ -324,6 +325,7 @@ impl PublishedStatus {
             last_index: 0,
             election_at: None,
             program_version: 0,
+            feature_level: 0,
         }
     }
 }

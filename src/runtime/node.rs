@@ -295,6 +295,10 @@ impl RaftNode {
         self.inner.access().status()
     }
 
+    pub(crate) fn config(&self) -> &Config {
+        &self.inner.config
+    }
+
     /// Returns an error if the state machine of this node is not an `M`.
     pub(crate) fn check_state_machine<M: StateMachine>(&self) -> Result<(), RequestError> {
         self.inner.config.check_state_machine::<M>(&self.inner.name)

@@ -76,9 +76,10 @@ impl<'a> StatusPublisher<'a> {
         published.machine_busy_at = engine.machine_busy_at().map(moment);
         published.last_index = last_index;
         published.election_at = status.election_at().map(moment);
-        // Programs use new commands when this version has risen, so it must be committed.
-        if let Some(version) = status.program_version() {
-            published.program_version = published.program_version.max(version);
+        // Programs use new commands when a version has risen, so it must be committed.
+        if let Some(versions) = status.versions() {
+            published.program_version = published.program_version.max(versions.program);
+            published.feature_level = published.feature_level.max(versions.features);
         }
         let is_new_term = published.term != status.term().0;
         let force = force || published.role != role || is_new_term;
@@ -109,7 +110,8 @@ impl<'a> StatusPublisher<'a> {
             }));
         }
         self.members_version = members_version;
-        published.fencing_token = status.fencing_token().map(|index| index.0);
+        published.fencing_token =
+            status.fencing_token().filter(|_| !engine.has_resigned()).map(|index| index.0);
         let leader = status.leader_name();
         if published.leader.as_deref() != leader || is_new_term {
             published.leader = leader.map(str::to_string);

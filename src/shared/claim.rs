@@ -1,195 +1,146 @@
-//! The client's side of a claim: waits for a lock or a job, notices its loss, and releases it.
+//! A claim at its client: its one state, the requests that confirm it, and the waits for its loss.
 //!
-//! The commands of a client are applied in order, so a release is never applied before its claim.
+//! The guard, the futures of `lost` and the thread in `keeper` all read this state.
 
-use std::hash::{BuildHasher, RandomState};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::task::{Poll, Waker};
+use std::time::Duration;
 
-use crossbeam_channel::Sender;
 use parking_lot::Mutex;
 
-use super::connection::{Connection, MIN_REQUEST_TIME, ROUND, Wait, millis};
+use crate::{Client, Status, monotonic_time};
+
+use super::connection::Connection;
 use super::error::Error;
-use super::format::{Action, ClaimId, ClaimState, Holder, Query, Target};
-use super::keeper::{self, Duty, Lease};
-use super::operation::Operation;
+use super::format::{Action, ClaimId};
+use super::state::Shared;
+use super::tenure::{Limits, Tenure};
 
-/// Interval at which a member that waits for the loss of a claim confirms that it has a quorum.
-const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Creates the claims of a client.
-#[derive(Clone)]
-pub(super) struct Claimer {
-    pub connection: Connection,
-    /// `None` if the claims last as long as the session of the member.
-    pub lease: Option<Duration>,
-    state: Arc<Mutex<ClaimerState>>,
-}
-
-struct ClaimerState {
-    last_id: ClaimId,
-    session: Option<u64>,
-    /// The queue of the thread, which starts with the first claim.
-    keeper: Option<Sender<Duty>>,
-}
-
-impl Claimer {
-    pub fn new(connection: Connection, lease: Option<Duration>) -> Claimer {
-        // Each `RandomState` has other random keys.
-        let last_id = (RandomState::new().hash_one(()), 0);
-        let state = ClaimerState { last_id, session: None, keeper: None };
-        Claimer { connection, lease, state: Arc::new(Mutex::new(state)) }
-    }
-
-    /// Waits for a lock or a job. Returns the claim and the job. Without `may_wait`, the wait times
-    /// out at once.
-    pub async fn acquire(
-        &self,
-        target: Target,
-        may_wait: bool,
-    ) -> Result<(Claim, Option<String>), Error> {
-        let wait = self.connection.start_wait()?;
-        loop {
-            if let Some(granted) = self.attempt(&target, may_wait, &wait).await? {
-                return Ok(granted);
-            }
-        }
-    }
-
-    /// Returns `None` if the session or the lease has ended meanwhile.
-    async fn attempt(
-        &self,
-        target: &Target,
-        may_wait: bool,
-        wait: &Wait,
-    ) -> Result<Option<(Claim, Option<String>)>, Error> {
-        let holder = self.holder(wait).await?;
-        // If this future is dropped from now on, the claim is released.
-        let mut claim = self.new_claim()?;
-        let (id, sent_at) = (claim.id, Instant::now());
-        let action = Action::Claim { id, target: target.clone(), holder };
-        let Some(mut state) = wait.connection.try_command::<ClaimState>(action).await? else {
-            self.state.lock().session = None;
-            return Ok(None);
-        };
-        claim.lease = self.lease.map(|ttl| Arc::new(Lease::new(ttl, sent_at)));
-        if let Some(lease) = claim.lease.clone() {
-            let connection = claim.connection.clone();
-            let _ = claim.keeper.send(Duty::Renew { connection, id, lease, sent: None });
-        }
-        if let (ticket, None, _) = state {
-            if !may_wait {
-                return Err(Error::TimedOut);
-            }
-            let query = Query::Claim { id, ticket, token: None };
-            let Some(granted) = wait.until(&query).await? else { return Ok(None) };
-            state = granted;
-        }
-        // After a delay, the lease would seem lost at once.
-        if let Some(lease) = claim.lease.as_ref().filter(|it| it.time_left() < it.ttl / 4) {
-            let sent_at = Instant::now();
-            if !wait.connection.command::<bool>(Action::Renew { id }).await? {
-                return wait.check_time().map(|()| None);
-            }
-            lease.on_renewed(sent_at);
-        }
-        (claim.ticket, claim.token) = (state.0, state.1.unwrap_or_default());
-        Ok(Some((claim, state.2)))
-    }
-
-    /// Returns the lease, or waits for a session of the member.
-    async fn holder(&self, wait: &Wait) -> Result<Holder, Error> {
-        let (None, Some(node)) = (self.lease, self.connection.node()) else {
-            return Ok(Holder::Lease(self.lease.map_or(0, millis)));
-        };
-        loop {
-            let known = self.state.lock().session;
-            let join = || Action::Join { member: node.check_committed_entry().node };
-            let session = match known {
-                Some(session) => session,
-                None => wait.connection.command(join()).await?,
-            };
-            // The member is up after the start of the session, so its failure will end the session.
-            let status = node.check_committed_entry();
-            self.state.lock().session = status.fencing_token.map(|_| session);
-            if status.fencing_token.is_some() {
-                return Ok(Holder::Member(status.node, session));
-            }
-            wait.check_time()?;
-            wait.connection.pause().await?;
-        }
-    }
-
-    fn new_claim(&self) -> Result<Claim, Error> {
-        let mut state = self.state.lock();
-        let keeper = state.keeper.clone().map_or_else(keeper::spawn, Ok);
-        let keeper =
-            keeper.map_err(|error| Error::Limit(format!("cannot start a thread: {error}")))?;
-        (state.keeper, state.last_id.1) = (Some(keeper.clone()), state.last_id.1 + 1);
-        Ok(Claim {
-            connection: self.connection.within(None),
-            keeper,
-            id: state.last_id,
-            ticket: 0,
-            token: 0,
-            has_lease: self.lease.is_some(),
-            lease: None,
-            is_released: false,
-        })
-    }
-}
-
-/// A claim that may exist in the cluster. It is released on drop.
 pub(super) struct Claim {
-    connection: Connection,
-    keeper: Sender<Duty>,
-    id: ClaimId,
-    ticket: u64,
-    pub token: u64,
-    has_lease: bool,
-    /// `None` until the cluster has accepted the claim.
-    lease: Option<Arc<Lease>>,
-    is_released: bool,
+    pub id: ClaimId,
+    /// Keeps the node or the remote client running.
+    pub connection: Connection,
+    /// The fencing token of the member whose session keeps the claim alive. `None` for a lease.
+    member_token: Option<u64>,
+    tenure: Mutex<Tenure>,
+    waiters: Mutex<Waiters>,
+}
+
+/// The futures that wait for the loss, by their numbers.
+#[derive(Default)]
+struct Waiters {
+    wakers: BTreeMap<u64, Waker>,
+    last_number: u64,
+}
+
+/// Removes a waker when its future is dropped.
+struct Waiter(Arc<Claim>, u64);
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        let _waker = self.0.waiters.lock().wakers.remove(&self.1);
+    }
 }
 
 impl Claim {
-    /// Ends when the claim has ended, or when the client cannot confirm it any more.
-    pub fn lost(&self) -> Operation<()> {
-        let (connection, lease) = (self.connection.clone(), self.lease.clone());
-        let query = Query::Claim { id: self.id, ticket: self.ticket, token: Some(self.token) };
-        Operation::start(async move {
-            let _wait = connection.start_wait()?;
-            let confirmer = connection.within(Some(MIN_REQUEST_TIME));
-            loop {
-                let time = lease.as_ref().map_or(CONFIRM_INTERVAL, |it| it.time_left().min(ROUND));
-                let is_held = |answer: Result<Option<Option<ClaimState>>, _>| answer == Ok(None);
-                if time.is_zero()
-                    || !is_held(connection.watch(&query, time).await)
-                    || lease.is_none() && !is_held(confirmer.try_ask(&query).await)
-                {
-                    return Ok(());
-                }
-            }
+    /// Creates a claim whose command is about to be sent.
+    pub fn new(
+        connection: Connection,
+        member_token: Option<u64>,
+        limits: Limits,
+    ) -> Result<Claim, Error> {
+        // Forked processes would repeat the numbers of any generator in memory.
+        let random = || {
+            getrandom::u64().map_err(|it| Error::Limit(format!("cannot get a random number: {it}")))
+        };
+        Ok(Claim {
+            id: (random()?, random()?),
+            connection,
+            member_token,
+            tenure: Mutex::new(Tenure::new(limits, monotonic_time())),
+            waiters: Mutex::default(),
         })
     }
 
-    /// Ends the claim. Fails with `Lost` if it has ended before.
-    pub async fn release(mut self, is_done: bool) -> Result<(), Error> {
-        let existed: bool =
-            self.connection.command(Action::Release { id: self.id, is_done }).await?;
-        self.is_released = true;
-        drop(self);
-        if existed { Ok(()) } else { Err(Error::Lost) }
+    pub fn has_lease(&self) -> bool {
+        self.member_token.is_none()
+    }
+
+    /// Calls a function with the state and the time.
+    pub fn update<T>(&self, function: impl FnOnce(&mut Tenure, Duration) -> T) -> T {
+        function(&mut self.tenure.lock(), monotonic_time())
+    }
+
+    /// Ends the claim if its member is stopping or was marked down.
+    pub fn check_member(&self, status: &Status) {
+        if self.member_token.is_some_and(|token| status.fencing_token != Some(token)) {
+            self.update(Tenure::on_ended);
+        }
+    }
+
+    pub fn time_left(&self) -> Duration {
+        if let Some(member) = self.connection.as_member().filter(|_| !self.has_lease()) {
+            self.check_member(&member.node().check_committed_entry());
+        }
+        self.update(Tenure::time_left)
+    }
+
+    /// Waits until the claim is lost or released.
+    pub async fn lost(self: Arc<Self>) {
+        let number = {
+            let mut waiters = self.waiters.lock();
+            waiters.last_number += 1;
+            waiters.last_number
+        };
+        let Waiter(claim, _) = &Waiter(self, number);
+        poll_fn(|context| {
+            let _old = claim.waiters.lock().wakers.insert(number, context.waker().clone());
+            if claim.time_left().is_zero() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await
+    }
+
+    /// Wakes the futures of `lost` unless the claim is held.
+    pub fn wake_if_lost(&self) {
+        if self.update(Tenure::time_left).is_zero() {
+            let wakers = std::mem::take(&mut self.waiters.lock().wakers);
+            wakers.into_values().for_each(Waker::wake);
+        }
+    }
+
+    fn on_reply(&self, exists: bool, sent_at: Duration) {
+        self.update(
+            |it, now| if exists { it.on_confirmed(sent_at, now) } else { it.on_ended(now) },
+        );
     }
 }
 
-impl Drop for Claim {
-    fn drop(&mut self) {
-        self.lease.iter().for_each(|lease| lease.end());
-        if !self.is_released {
-            let _ =
-                self.keeper.send(Duty::release(self.connection.clone(), self.id, self.has_lease));
-        }
+/// Renews the lease of a claim.
+pub(super) async fn renew(connection: Connection, claim: Arc<Claim>) -> Result<(), Error> {
+    let sent_at = monotonic_time();
+    claim.on_reply(connection.command(Action::Renew { id: claim.id }).await?, sent_at);
+    Ok(())
+}
+
+/// Confirms claims of a member with one linearizable read, which writes nothing to the log.
+pub(super) async fn confirm(
+    connection: Connection,
+    member: Client<Shared>,
+    claims: Vec<Arc<Claim>>,
+) -> Result<(), Error> {
+    let (sent_at, ids) = (monotonic_time(), Vec::from_iter(claims.iter().map(|claim| claim.id)));
+    let name = member.node().check_committed_entry().node;
+    let read = move |state: &Shared| {
+        (Vec::from_iter(ids.into_iter().map(|id| state.has_claim(id))), state.lacks_delay(&name))
+    };
+    let (exist, lacks_delay) = member.query(read).await?;
+    claims.iter().zip(exist).for_each(|(claim, exists)| claim.on_reply(exists, sent_at));
+    // A lock can be held since before an upgrade, when the session could not state its delay.
+    let join = connection.join_action(&member.node().check_committed_entry());
+    if lacks_delay && matches!(join, Action::Join { delay_ms: Some(_), .. }) {
+        drop(connection.send(join));
     }
+    Ok(())
 }

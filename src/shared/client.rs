@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use crate::{RaftNode, Remote};
 
-use super::claim::Claimer;
+use super::claimer::Claimer;
 use super::connection::Connection;
 use super::counter::Counter;
 use super::lock::Lock;
 use super::map::Map;
+use super::operation::Operation;
 use super::queue::Queue;
+use super::tenure::default_lease;
 
-/// The lease of a remote client, unless it sets one.
-const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 /// A shorter lease would end before the client can renew it.
 const MIN_LEASE: Duration = Duration::from_millis(100);
 
@@ -27,15 +27,17 @@ const MIN_LEASE: Duration = Duration::from_millis(100);
 pub struct SharedClient(Claimer);
 
 impl SharedClient {
-    /// Creates a client at a member. Its locks and jobs end when the member is marked down.
+    /// Creates a client at a member. Its locks and jobs end when the member is marked down, or
+    /// cannot confirm them in time. The [guide](crate::guide::shared#locks) has the limits.
     pub fn new(node: &RaftNode) -> SharedClient {
         SharedClient(Claimer::new(Connection::member(node), None))
     }
 
     /// Creates a client in a process that is not a member. Its locks and jobs have a
-    /// [lease](SharedClient::lease) of five seconds.
+    /// [lease](SharedClient::lease) of six maximum election timeouts, but at least five seconds.
     pub fn remote(cluster: &Remote) -> SharedClient {
-        SharedClient(Claimer::new(Connection::remote(cluster), Some(DEFAULT_LEASE)))
+        let lease = default_lease(cluster.config().max_election_time());
+        SharedClient(Claimer::new(Connection::remote(cluster), Some(lease)))
     }
 
     /// Returns a client whose locks and jobs end if it cannot renew them for this time, which is at
@@ -48,12 +50,36 @@ impl SharedClient {
         SharedClient(claimer)
     }
 
+    /// Returns the lease of this client's locks and jobs, or `None` at a member without one.
+    pub fn lease_time(&self) -> Option<Duration> {
+        self.0.lease
+    }
+
+    /// Returns a client that uses a lock as soon as its former owner is marked down.
+    ///
+    /// This owner may then still be working. So use this only if each write checks the
+    /// [fencing token](super::LockGuard::token).
+    pub fn without_lock_delay(&self) -> SharedClient {
+        let mut claimer = self.0.clone();
+        claimer.has_lock_delay = false;
+        SharedClient(claimer)
+    }
+
+    /// Waits until the commands that this client has sent have ended, including the releases of
+    /// dropped guards, jobs and waits. Call it before a process exits, so that its locks are free at
+    /// once, and not only after their leases.
+    pub fn flush(&self) -> Operation<()> {
+        let connection = self.0.connection.clone();
+        Operation::start(async move { connection.flush().await })
+    }
+
     /// Returns a client whose requests and waits end after this time. By default, requests end after
     /// `request_timeout_ms`, and waits have no limit.
     ///
     /// A wait ends with [`Error::TimedOut`](super::Error::TimedOut) after the cluster has confirmed
     /// that nothing has happened. In an outage, the confirmation fails with
-    /// [`Error::Request`](super::Error::Request) after the same time again, but at least a second.
+    /// [`Error::Request`](super::Error::Request) after the same time again, but at least a second
+    /// and three election timeouts.
     pub fn within(&self, timeout: Duration) -> SharedClient {
         let mut claimer = self.0.clone();
         claimer.connection = claimer.connection.within(Some(timeout));

@@ -7,20 +7,22 @@ use std::time::{Duration, Instant};
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
-use crate::{Client, Codec, PendingReply, RaftNode, Remote, RequestError};
+use crate::{Client, Codec, Config, PendingReply, RaftNode, Remote, RequestError, Status};
 
 use super::error::Error;
-use super::format::{self, Action, Command, Query, Reply, refusal};
+use super::format::{self, Action, Command, FORMAT_2_LEVEL, Query, Reply, refusal};
 use super::state::Shared;
+use super::tenure::Limits;
 
 /// Maximum number of calls that wait at the same time, in a client and its clones.
 pub const MAX_WAITS: usize = 4096;
 
 /// A wait reads the state of one node. After this time, it confirms with a linearizable query that
 /// nothing has happened, because the node may be disconnected.
-pub(super) const ROUND: Duration = Duration::from_secs(3);
-/// The requests of a wait get at least this time, so that an election is not an outage.
-pub(super) const MIN_REQUEST_TIME: Duration = Duration::from_secs(1);
+const ROUND: Duration = Duration::from_secs(3);
+/// The requests of a wait get at least this time, and three election timeouts, so that an election is
+/// not an outage.
+const MIN_REQUEST_TIME: Duration = Duration::from_secs(1);
 /// Time for which a command waits for the first tick.
 const FIRST_TICK_TIME: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
@@ -54,6 +56,9 @@ pub(super) struct Connection {
     timeout: Option<Duration>,
     /// Number of calls that wait.
     waits: Arc<AtomicUsize>,
+    min_request_time: Duration,
+    /// The limits of claims without a lease.
+    pub member_limits: Limits,
 }
 
 /// A call that waits. It counts towards `MAX_WAITS`.
@@ -65,22 +70,44 @@ pub(super) struct Wait {
 
 impl Connection {
     pub fn member(node: &RaftNode) -> Connection {
-        Connection::new(Endpoint::Member(Client::new(node)))
+        let client = Client::new(node);
+        Connection::new(Endpoint::Member(client.clone()), client.config())
     }
 
     pub fn remote(cluster: &Remote) -> Connection {
-        Connection::new(Endpoint::Remote(Client::remote(cluster)))
+        Connection::new(Endpoint::Remote(Client::remote(cluster)), cluster.config())
     }
 
-    fn new(endpoint: Endpoint) -> Connection {
-        Connection { endpoint, timeout: None, waits: Arc::default() }
-    }
-
-    pub fn node(&self) -> Option<&RaftNode> {
-        match &self.endpoint {
-            Endpoint::Member(client) => Some(client.node()),
-            Endpoint::Remote(_) => None,
+    fn new(endpoint: Endpoint, config: &Config) -> Connection {
+        let election_time = config.max_election_time();
+        Connection {
+            endpoint,
+            timeout: None,
+            waits: Arc::default(),
+            min_request_time: MIN_REQUEST_TIME.max(election_time * 3),
+            member_limits: Limits::of_member(election_time, config.failure_detection_time()),
         }
+    }
+
+    /// Returns the client of the node, unless this is a remote client.
+    pub fn as_member(&self) -> Option<Client<Shared>> {
+        let Endpoint::Member(client) = &self.endpoint else { return None };
+        Some(self.timeout.map_or(client.clone(), |timeout| client.within(timeout)))
+    }
+
+    /// Returns a level that the cluster has reached. It may have a higher one.
+    pub fn feature_level(&self) -> u32 {
+        match &self.endpoint {
+            Endpoint::Member(client) => client.node().check_committed_entry().feature_level,
+            Endpoint::Remote(client) => client.cluster().feature_level(),
+        }
+    }
+
+    /// Returns the command that starts the session of the member with this status.
+    pub fn join_action(&self, status: &Status) -> Action {
+        let delay_ms = millis(self.member_limits.total());
+        let delay_ms = (status.feature_level >= FORMAT_2_LEVEL).then_some(delay_ms);
+        Action::Join { member: status.node.clone(), delay_ms }
     }
 
     pub fn within(&self, timeout: Option<Duration>) -> Connection {
@@ -147,6 +174,13 @@ impl Connection {
         }
     }
 
+    /// Waits until the earlier commands have ended.
+    pub async fn flush(&self) -> Result<(), Error> {
+        let query = Query::Pause.encode();
+        with_client!(self, client => client.after_commands().ask::<Vec<()>>(&query)).await?;
+        Ok(())
+    }
+
     /// Waits for a moment before the next attempt.
     pub async fn pause(&self) -> Result<(), Error> {
         self.watch::<()>(&Query::Pause, PAUSE).await.map(drop)
@@ -155,7 +189,7 @@ impl Connection {
     pub fn start_wait(&self) -> Result<Wait, Error> {
         let earlier_waits = self.waits.fetch_add(1, Ordering::Relaxed);
         let wait = Wait {
-            connection: self.within(self.timeout.map(|timeout| timeout.max(MIN_REQUEST_TIME))),
+            connection: self.within(self.timeout.map(|timeout| timeout.max(self.min_request_time))),
             ends_at: self.timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
         };
         match earlier_waits < MAX_WAITS {
@@ -168,7 +202,7 @@ impl Connection {
 }
 
 impl Wait {
-    fn time_left(&self) -> Duration {
+    pub fn time_left(&self) -> Duration {
         self.ends_at.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()))
     }
 
@@ -200,7 +234,7 @@ impl Drop for Wait {
     }
 }
 
-fn invalid_reply(reason: impl std::fmt::Display) -> Error {
+pub(super) fn invalid_reply(reason: impl std::fmt::Display) -> Error {
     Error::Value(format!("the reply is not one of the state machine `Shared`: {reason}"))
 }
 

@@ -14,7 +14,8 @@ pub enum Error {
     /// The time of [`SharedClient::within`](super::SharedClient::within) has passed. The cluster
     /// works, and has confirmed that the awaited event has not happened.
     TimedOut,
-    /// The client has lost the lock or the job, because its node was marked down or its lease ended.
+    /// The client has lost the lock or the job, because its node was marked down or stopped, or
+    /// because the cluster has not confirmed it in time.
     Lost,
     /// The request would exceed the limit that the text describes. Nothing has changed.
     Limit(String),
@@ -31,7 +32,8 @@ impl fmt::Display for Error {
             Error::Request(error) => error.fmt(f),
             Error::TimedOut => f.write_str("the wait has timed out; the cluster works"),
             Error::Lost => f.write_str(
-                "the lock or the job was lost, because the node was marked down or the lease ended",
+                "the lock or the job was lost, because the node was marked down or stopped, or the \
+                 cluster has not confirmed it in time",
             ),
             Error::Limit(reason) | Error::Value(reason) => f.write_str(reason),
             Error::NoTicks => f.write_str(

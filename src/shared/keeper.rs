@@ -1,107 +1,143 @@
-//! The thread of a client that renews leases, and repeats releases until they are committed.
+//! The thread of a client that confirms its claims, reports their loss, and repeats releases until
+//! they are committed.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender};
-use parking_lot::Mutex;
+use crossbeam_channel::{Receiver, Sender, TryRecvError};
 
-use crate::{PendingReply, RequestError};
+use crate::{RequestError, monotonic_time};
 
+use super::claim::{self, Claim};
 use super::connection::Connection;
-use super::format::{Action, ClaimId, Reply};
+use super::error::Error;
+use super::format::Action;
+use super::operation::Operation;
+use super::tenure::{Step, Tenure};
 
 /// Interval at which the thread checks its duties, while it has any.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The lease of a claim, as far as its client knows.
-pub(super) struct Lease {
-    pub ttl: Duration,
-    /// When the last successful renewal was sent. `None` after the end of the claim.
-    renewed_at: Mutex<Option<Instant>>,
-}
-
-impl Lease {
-    pub fn new(ttl: Duration, sent_at: Instant) -> Lease {
-        Lease { ttl, renewed_at: Mutex::new(Some(sent_at)) }
-    }
-
-    /// Returns for how long the client may rely on the lease. The cluster time never runs faster than
-    /// the clocks, so a quarter of the lease remains afterwards.
-    pub fn time_left(&self) -> Duration {
-        self.age().map_or(Duration::ZERO, |age| (self.ttl / 4 * 3).saturating_sub(age))
-    }
-
-    fn age(&self) -> Option<Duration> {
-        self.renewed_at.lock().map(|at| at.elapsed())
-    }
-
-    pub fn on_renewed(&self, sent_at: Instant) {
-        self.renewed_at.lock().iter_mut().for_each(|at| *at = sent_at.max(*at));
-    }
-
-    pub fn end(&self) {
-        *self.renewed_at.lock() = None;
-    }
-}
-
-/// Work for one claim. Its connection keeps the node or the remote client running.
 pub(super) enum Duty {
-    Renew {
-        connection: Connection,
-        id: ClaimId,
-        lease: Arc<Lease>,
-        sent: Option<(Instant, PendingReply<Reply>)>,
+    /// Keeps a claim until it is released.
+    Keep {
+        claim: Arc<Claim>,
+        renewal: Option<Operation<()>>,
     },
-    /// Without a lease, only a release or the failure of the member ends the claim.
-    Release { connection: Connection, id: ClaimId, has_lease: bool, sent: PendingReply<Reply> },
+    Release {
+        claim: Arc<Claim>,
+        sent: Operation<bool>,
+    },
+    /// Reports when a lock delay has passed, because a cluster without ticks cannot know this.
+    EndDelay {
+        connection: Connection,
+        action: Action,
+        at: Duration,
+    },
 }
 
 impl Duty {
-    /// Sends a release in the calling thread, so that it precedes the thread's later commands.
-    pub fn release(connection: Connection, id: ClaimId, has_lease: bool) -> Duty {
-        let sent = connection.send(Action::Release { id, is_done: false });
-        Duty::Release { connection, id, has_lease, sent }
+    pub fn keep(claim: &Arc<Claim>) -> Duty {
+        Duty::Keep { claim: Arc::clone(claim), renewal: None }
     }
 
-    /// Does what is due. Returns whether the duty continues.
-    fn check(&mut self) -> bool {
-        let poll = |sent: &mut PendingReply<Reply>| {
-            Pin::new(sent).poll(&mut Context::from_waker(Waker::noop()))
-        };
+    /// Sends a release in the calling thread, so that it precedes the thread's later commands.
+    pub fn release(claim: &Arc<Claim>) -> Duty {
+        let (connection, id) = (claim.connection.clone(), claim.id);
+        let release =
+            async move { connection.command(Action::Release { id, is_done: false }).await };
+        Duty::Release { claim: Arc::clone(claim), sent: Operation::start(release) }
+    }
+
+    /// Does what is due, except for the confirmations of members. Returns whether the duty continues.
+    fn check(&mut self, has_client: bool) -> bool {
         match self {
-            Duty::Renew { connection, id, lease, sent } => {
-                let Some(age) = lease.age() else { return false };
-                if let Some((sent_at, pending)) = sent {
-                    match poll(pending) {
-                        Poll::Pending => return true,
-                        Poll::Ready(Ok(Ok(exists))) if exists == true => lease.on_renewed(*sent_at),
-                        Poll::Ready(Err(error)) if may_repeat(&error) => {}
-                        Poll::Ready(_) => lease.end(),
-                    }
-                    *sent = None;
-                } else if age >= lease.ttl / 4 {
-                    *sent = Some((Instant::now(), connection.send(Action::Renew { id: *id })));
+            Duty::Keep { claim, renewal } => {
+                if poll_confirmation(renewal) == Outcome::Failed {
+                    claim.update(Tenure::on_ended);
                 }
-                true
+                let step = claim.update(Tenure::next_step);
+                claim.wake_if_lost();
+                match step {
+                    Step::Confirm if claim.has_lease() && renewal.is_none() => {
+                        let renew = claim::renew(claim.connection.clone(), Arc::clone(claim));
+                        *renewal = Some(Operation::start(renew));
+                    }
+                    Step::Release => *self = Duty::release(claim),
+                    _ => {}
+                }
+                step != Step::Forget
             }
-            Duty::Release { connection, id, has_lease, sent } => match poll(sent) {
+            Duty::Release { claim, sent } => match poll(sent) {
                 Poll::Pending => true,
-                Poll::Ready(Err(error)) if may_repeat(&error) && !*has_lease => {
-                    *sent = connection.send(Action::Release { id: *id, is_done: false });
+                // A lease ends by itself, so it need not keep a dropped client running.
+                Poll::Ready(Err(error))
+                    if may_repeat(&error) && (has_client || !claim.has_lease()) =>
+                {
+                    *self = Duty::release(claim);
                     true
                 }
                 Poll::Ready(_) => false,
             },
+            Duty::EndDelay { at, .. } if monotonic_time() < *at => true,
+            Duty::EndDelay { connection, action, .. } => {
+                // If this command fails, the next owner waits, and sends its own.
+                drop(connection.send(action.clone()));
+                false
+            }
         }
     }
 }
 
-fn may_repeat(error: &RequestError) -> bool {
+#[derive(PartialEq)]
+enum Outcome {
+    Continues,
+    /// A repetition would fail, too.
+    Failed,
+}
+
+/// Removes a confirmation that has ended. It has updated its claims itself.
+fn poll_confirmation(confirmation: &mut Option<Operation<()>>) -> Outcome {
+    let Some(Poll::Ready(result)) = confirmation.as_mut().map(poll) else {
+        return Outcome::Continues;
+    };
+    *confirmation = None;
+    if result.is_err_and(|error| !may_repeat(&error)) {
+        Outcome::Failed
+    } else {
+        Outcome::Continues
+    }
+}
+
+fn poll<T>(operation: &mut Operation<T>) -> Poll<Result<T, Error>> {
+    Pin::new(operation).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+fn may_repeat(error: &Error) -> bool {
+    let Error::Request(error) = error else { return false };
     error.is_retryable() || matches!(error, RequestError::Unknown | RequestError::NoReply { .. })
+}
+
+/// Checks the claims without a lease, which share one confirmation. If it fails, they are lost at
+/// their deadlines.
+fn check_member(duties: &[Duty], confirmation: &mut Option<Operation<()>>) {
+    let claims = duties.iter().filter_map(|duty| match duty {
+        Duty::Keep { claim, .. } if !claim.has_lease() => Some(claim),
+        _ => None,
+    });
+    let Some(connection) = claims.clone().next().map(|claim| &claim.connection) else { return };
+    let Some(member) = connection.as_member() else { return };
+    let status = member.node().check_committed_entry();
+    claims.clone().for_each(|claim| claim.check_member(&status));
+    poll_confirmation(confirmation);
+    let is_due = |claim: &Arc<Claim>| claim.update(Tenure::needs_confirmation);
+    if confirmation.is_none() && claims.clone().any(is_due) {
+        let confirm = claim::confirm(connection.clone(), member, claims.cloned().collect());
+        *confirmation = Some(Operation::start(confirm));
+    }
 }
 
 /// Starts the thread. It ends when all senders are dropped and no duty is left.
@@ -113,11 +149,15 @@ pub(super) fn spawn() -> std::io::Result<Sender<Duty>> {
 
 fn run(queue: &Receiver<Duty>) {
     while let Ok(first) = queue.recv() {
-        let mut duties = vec![first];
+        let (mut duties, mut confirmation) = (vec![first], None);
         while !duties.is_empty() {
             thread::sleep(CHECK_INTERVAL);
             duties.extend(queue.try_iter());
-            duties.retain_mut(Duty::check);
+            let last = queue.try_recv();
+            let has_client = !matches!(last, Err(TryRecvError::Disconnected));
+            duties.extend(last);
+            check_member(&duties, &mut confirmation);
+            duties.retain_mut(|duty| duty.check(has_client));
         }
     }
 }

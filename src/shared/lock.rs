@@ -1,17 +1,19 @@
 //! The public types `Lock` and `LockGuard`.
 
 use std::fmt;
+use std::time::Duration;
 
-use super::claim::{Claim, Claimer};
+use super::claimer::{Claimer, OwnedClaim};
 use super::error::Error;
 use super::format::{Query, Target};
 use super::operation::Operation;
 
 /// A lock with a fencing token. It also serves as an election: its owner is the leader.
 ///
-/// The cluster takes the lock from an owner that is marked down, or whose lease ends. Such an owner
-/// may still be running. So pass the [`token`](LockGuard::token) with each write to another system,
-/// and let this system refuse tokens below the highest one that it has seen.
+/// The cluster takes the lock from an owner that is marked down, or whose lease ends. The guard of
+/// this owner is [lost](LockGuard::is_held) before the next owner receives its guard. But a process
+/// can pause between its check and its write. So pass the [`token`](LockGuard::token) with each write
+/// to another system, and let this system refuse tokens below the highest one that it has seen.
 #[derive(Clone)]
 pub struct Lock {
     claimer: Claimer,
@@ -35,6 +37,10 @@ impl Lock {
 
     /// Waits for the lock. Waiters receive it in order, and also exclude other calls of the same
     /// thread. A waiter whose node is marked down, or whose lease ends, starts again at the end.
+    ///
+    /// If the former owner is a member that was marked down, the call also waits for the
+    /// [lock delay](crate::guide::shared#locks). After [`Error::TimedOut`], the caller has left the
+    /// queue.
     pub fn acquire(&self) -> Operation<LockGuard> {
         Operation::start(self.clone().claim(true))
     }
@@ -44,7 +50,8 @@ impl Lock {
         Ok(LockGuard(self.claimer.acquire(target, may_wait).await?.0))
     }
 
-    /// Takes the lock if it is free.
+    /// Takes the lock if it is free, and never waits for a release. Like [`acquire`](Lock::acquire),
+    /// it waits for the lock delay.
     pub fn try_acquire(&self) -> Operation<Option<LockGuard>> {
         let guard = self.clone().claim(false);
         Operation::start(async move {
@@ -67,7 +74,7 @@ impl Lock {
 
 /// The ownership of a [`Lock`]. Dropping it releases the lock, without blocking.
 #[must_use = "the lock is released when the guard is dropped"]
-pub struct LockGuard(Claim);
+pub struct LockGuard(OwnedClaim);
 
 impl LockGuard {
     /// Returns the fencing token. It is greater than that of every earlier owner.
@@ -75,12 +82,21 @@ impl LockGuard {
         self.0.token
     }
 
-    /// Waits until the lock is lost or released, or cannot be confirmed. Stop the work then, and
-    /// drop the guard.
-    ///
-    /// A member that lacks a quorum notices this within 1.5 s, when another one may already have the
-    /// lock. An election that takes a second also ends the wait. With a lease, the wait ends a
-    /// quarter of the lease before the cluster can take the lock, unless the machine was suspended.
+    /// Returns whether this process may still rely on the lock. Never blocks, and is also correct
+    /// directly after a pause of the process or the machine. Once it is `false`, it stays `false`,
+    /// and the client releases the lock by itself.
+    pub fn is_held(&self) -> bool {
+        !self.time_left().is_zero()
+    }
+
+    /// Returns the time until the lock is lost, unless the cluster confirms it again or the node
+    /// stops. It is zero if the lock is lost. Never blocks.
+    pub fn time_left(&self) -> Duration {
+        self.0.time_left()
+    }
+
+    /// Waits until [`is_held`](LockGuard::is_held) is `false`, or the lock is released. Stop the work
+    /// then, and drop the guard. You can drop the wait, and call this function again.
     pub fn lost(&self) -> Operation<()> {
         self.0.lost()
     }

@@ -26,9 +26,11 @@
 // - `state` is the state machine, and `format` contains its commands and queries.
 // - `client` creates the handles in `map`, `counter`, `lock` and `queue`. They send their requests
 //   through a `connection`, and return an `operation`.
-// - Locks and queues both use a `claim`. The thread in `keeper` renews and releases claims.
+// - Locks and queues both use a `claim`, which the `claimer` acquires. `tenure` makes its decisions
+//   without I/O. The thread in `keeper` confirms and releases claims.
 
 mod claim;
+mod claimer;
 mod client;
 mod connection;
 mod counter;
@@ -40,6 +42,7 @@ mod map;
 mod operation;
 mod queue;
 mod state;
+mod tenure;
 
 pub use self::client::SharedClient;
 pub use self::connection::MAX_WAITS;

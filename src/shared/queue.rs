@@ -7,7 +7,7 @@ use std::ops::Deref;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
-use super::claim::{Claim, Claimer};
+use super::claimer::{Claimer, OwnedClaim};
 use super::connection::{decode_value, encode_value};
 use super::format::{Action, Query, Target};
 use super::operation::Operation;
@@ -63,7 +63,7 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
 /// its queue, without blocking.
 #[must_use = "the job returns to its queue when it is dropped"]
 pub struct Job<J> {
-    claim: Claim,
+    claim: OwnedClaim,
     value: J,
 }
 
@@ -73,14 +73,20 @@ impl<J> Job<J> {
         self.claim.token
     }
 
-    /// Waits until the job is lost or cannot be confirmed, like
-    /// [`LockGuard::lost`](super::LockGuard::lost).
+    /// Returns whether this process still has the job, like
+    /// [`LockGuard::is_held`](super::LockGuard::is_held). Jobs have no delay, so the next worker can
+    /// start before this is `false`.
+    pub fn is_held(&self) -> bool {
+        !self.claim.time_left().is_zero()
+    }
+
+    /// Waits until the job is lost, like [`LockGuard::lost`](super::LockGuard::lost).
     pub fn lost(&self) -> Operation<()> {
         self.claim.lost()
     }
 
-    /// Removes the job from its queue. Fails with [`Error::Lost`](super::Error::Lost) if the job has
-    /// already returned to the queue.
+    /// Removes the job from its queue. Fails with [`Error::Lost`](super::Error::Lost) if the job was
+    /// lost. It returns to the queue then.
     pub fn done(self) -> Operation<()> {
         Operation::start(self.claim.release(true))
     }

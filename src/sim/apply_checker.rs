@@ -586,7 +586,7 @@ mod tests {
         assert_eq!(property(), &APPLIED_ONCE, "3 was skipped");
         other.apply(&entry(7, 7));
         assert_eq!(property(), &APPLIED_ONCE, "7 is not a committed command");
-        let up = |index| status::Liveness { up: true, index };
+        let up = |index| status::Liveness::new(true, index);
         for (index, is_late) in [(7, false), (9, false), (9, false), (8, true)] {
             other.on_liveness_change("node0", up(index));
             assert_eq!(apply_history.lock().take_result().is_err(), is_late, "{index}");

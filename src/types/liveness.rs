@@ -14,6 +14,9 @@
 //! An entry names a node instance. If a member restarts, the next `Up` entry has a new boot id. The
 //! member then counts as down and up, even if the restart was too short to be noticed.
 //!
+//! A change *follows a stop* if the instance that was up before has certainly ended, and is not just
+//! silent: it has announced its stop, or another instance has opened its log.
+//!
 //! An `Up` entry can contain the tags of its member, which last until the member is down. Below
 //! feature level 2 it has none. A second `Up` entry then adds them, and keeps the fencing token.
 //!
@@ -48,6 +51,15 @@ pub struct LivenessEntry {
     pub up: bool,
     /// How often in a row the member went down soon after it had come up.
     pub relapses: u8,
+    /// Whether the instance is down because it has stopped or restarted. Needs feature level 3.
+    pub has_stopped: bool,
+}
+
+impl LivenessEntry {
+    /// Returns an entry that does not report a stop.
+    pub fn new(instance: NodeInstance, up: bool, relapses: u8) -> LivenessEntry {
+        LivenessEntry { instance, up, relapses, has_stopped: false }
+    }
 }
 
 /// A committed entry that can change the liveness of members.
@@ -78,7 +90,7 @@ impl MemberLiveness {
     pub fn down_entry(&self, up_since: Option<Time>, timeout_us: u64, now: Time) -> LivenessEntry {
         let was_up_long = up_since.is_none_or(|at| now.since(at) > timeout_us << MAX_RELAPSES);
         let relapses = if was_up_long { 0 } else { (self.relapses + 1).min(MAX_RELAPSES) };
-        LivenessEntry { instance: self.instance, up: false, relapses }
+        LivenessEntry::new(self.instance, false, relapses)
     }
 }
 
@@ -93,11 +105,14 @@ pub struct LivenessChange {
     pub tags: Tags,
     /// Whether the member was up before, and has only received its tags.
     pub is_only_tags: bool,
+    /// Whether the instance that was up before has certainly ended.
+    pub follows_stop: bool,
 }
 
 impl LivenessChange {
     pub fn new(name: &str, up: bool, index: Index) -> LivenessChange {
-        LivenessChange { name: name.to_string(), up, index, tags: Tags::new(), is_only_tags: false }
+        let (name, tags) = (name.to_string(), Tags::new());
+        LivenessChange { name, up, index, tags, is_only_tags: false, follows_stop: false }
     }
 }
 
@@ -161,11 +176,16 @@ impl LivenessTable {
         entry: LivenessEntry,
         members: &Membership,
     ) -> Vec<LivenessChange> {
-        let LivenessEntry { instance, up, relapses } = entry;
+        let LivenessEntry { instance, up, relapses, has_stopped } = entry;
         // The member was removed or replaced after the leader had appended this entry.
         let Some(member) = members.member(instance.node_id) else { return Vec::new() };
-        let change = |up| LivenessChange::new(&member.name, up, index);
         let before = self.members.get(&member.name).copied();
+        // After a replacement, the boot id is 0. The replaced node may still run elsewhere.
+        let has_restarted =
+            before.is_some_and(|it| ![BootId(0), instance.boot_id].contains(&it.instance.boot_id));
+        let follows_stop = has_stopped || has_restarted;
+        let change =
+            |up| LivenessChange { follows_stop, ..LivenessChange::new(&member.name, up, index) };
         check_index(before.as_ref(), index);
         let is_same_node = before.is_none_or(|before| before.instance.node_id == instance.node_id);
         assert!(is_same_node, "the table has missed the replacement of {}", member.name);
@@ -316,7 +336,7 @@ impl LivenessTracker {
     /// the leader as up.
     pub fn entry_of_new_leader(&self, name: &str, leader: NodeInstance) -> LivenessEntry {
         let relapses = self.table.get(name).map_or(0, |member| member.relapses);
-        LivenessEntry { instance: leader, up: true, relapses }
+        LivenessEntry::new(leader, true, relapses)
     }
 }
 
@@ -338,7 +358,7 @@ mod tests {
 
     fn entry(node_id: u64, boot_id: u64, up: bool) -> LivenessEntry {
         let instance = NodeInstance { node_id: NodeId(node_id), boot_id: BootId(boot_id) };
-        LivenessEntry { instance, up, relapses: 0 }
+        LivenessEntry::new(instance, up, 0)
     }
 
     fn tuples(changes: &[LivenessChange]) -> Vec<(&str, bool, u64)> {

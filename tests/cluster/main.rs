@@ -13,6 +13,7 @@ mod export;
 mod faults;
 mod hostile;
 mod inline_apply;
+mod locks;
 mod members_under_load;
 mod membership;
 mod memory_loss;

@@ -235,8 +235,8 @@ fn a_rolling_upgrade_adds_the_structures_to_an_own_state() {
         let states = ask(cluster.node(0), Request::compare_states().within(ms(2_000)));
         states.value["equal"].as_array().is_some_and(|names| names.len() == 4)
     });
-    let garbage = cluster.node(0).client_request(json!({ "kontiki.shared": [2, "add", []] }));
-    assert!(garbage.unwrap_err().to_string().contains("not version 2"));
+    let garbage = cluster.node(0).client_request(json!({ "kontiki.shared": [3, "add", []] }));
+    assert!(garbage.unwrap_err().to_string().contains("not version 3"));
 }
 
 /// Counts how often its watches are checked.
@@ -326,6 +326,6 @@ fn the_commands_and_snapshots_of_version_1_keep_their_meaning() {
     let mut state = Shared::with(Sum(0));
     state.restore(&combined).unwrap();
     assert_eq!((state.snapshot().unwrap(), state.query(&Value::Null)), (combined, json!(42)));
-    let newer = Shared::default().restore(snapshot.replacen("[1,", "[2,", 1).as_bytes());
-    assert!(newer.unwrap_err().to_string().contains("not version 2"));
+    let newer = Shared::default().restore(snapshot.replacen("[1,", "[3,", 1).as_bytes());
+    assert!(newer.unwrap_err().to_string().contains("not version 3"));
 }

@@ -300,6 +300,16 @@ impl Config {
         self.with(json!({ "failure_timeout_ms": millis(timeout) }))
     }
 
+    /// Returns the maximum of `election_timeout_ms`. A failover usually takes less than this time.
+    pub fn max_election_time(&self) -> Duration {
+        Duration::from_micros(self.settings().election_timeout_us.1)
+    }
+
+    /// Returns `failure_timeout_ms`, the time without an answer after which a member is marked down.
+    pub fn failure_detection_time(&self) -> Duration {
+        Duration::from_micros(self.settings().failure_timeout_us)
+    }
+
     /// Sets the time after which a request ends without a result (the key `request_timeout_ms`).
     /// [`Request::within`](crate::Request::within) sets it for a single request. See
     /// [`data_dir`](Config::data_dir) for an example.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
@@ -45,12 +45,14 @@ pub(super) enum ClientInput {
     Stop,
 }
 
-/// The queue of the client's thread.
+/// The queue of the client's thread, and the values that the thread publishes.
 pub(super) struct Inbox {
     pub(super) queue: Sender<ClientInput>,
     pub(super) waker: Waker,
     /// Whether the thread sleeps or is about to sleep.
     pub(super) is_asleep: AtomicBool,
+    /// See `Remote::feature_level`.
+    pub(super) feature_level: AtomicU32,
 }
 
 impl Inbox {
@@ -225,11 +227,12 @@ impl ClientThread {
         }
     }
 
-    /// Adopts the voters from the pong with the highest commit index.
+    /// Adopts the voters and the feature level from the pong with the highest commit index.
     fn learn_voters(&mut self) {
         let pongs = self.nodes.values().filter_map(|node| node.connection.as_ref()?.pong.as_ref());
         let pongs = pongs.map(|(_, pong)| pong).filter(|it| it.standing >= Standing::WithLeader);
         let Some(newest) = pongs.max_by_key(|pong| pong.commit_index) else { return };
+        self.inbox.feature_level.store(newest.feature_level, Ordering::Relaxed);
         // A restored cluster can have a lower index than the one that this client knows.
         if std::mem::replace(&mut self.voters_index, newest.commit_index) == newest.commit_index {
             return;

@@ -112,13 +112,25 @@ impl Remote {
         poll.registry().register(bound.socket.source(), SOCKET, Interest::READABLE).map_err(io)?;
         let waker = Waker::new(poll.registry(), WAKER).map_err(io)?;
         let (queue, inputs) = crossbeam_channel::unbounded();
-        let inbox = Arc::new(Inbox { queue, waker, is_asleep: false.into() });
+        let inbox =
+            Arc::new(Inbox { queue, waker, is_asleep: false.into(), feature_level: 0.into() });
         let limiter = Arc::<RequestLimiter>::default();
         let calls = Calls::new(format!("~{:016x}-", random_nonzero()?), Arc::clone(&limiter));
         let client = ClientThread::new(config.clone(), link, bound.socket, inbox.clone(), calls);
         let builder = thread::Builder::new().name("kontiki-remote".to_string());
         let thread = Some(builder.spawn(move || client.run(poll, &inputs)).map_err(io)?);
         Ok(Remote(Arc::new(Shared { config, inbox, limiter, process: Process::current(), thread })))
+    }
+
+    /// Returns the config of this client.
+    pub fn config(&self) -> &Config {
+        &self.0.config
+    }
+
+    /// Returns the [feature level](crate::guide::operations#upgrades) that the nodes have last
+    /// reported, without blocking. It is 0 before the first request, and for nodes of release 0.1.0.
+    pub fn feature_level(&self) -> u32 {
+        self.0.inbox.feature_level.load(Ordering::Relaxed)
     }
 
     /// Sends a request, like [`RaftNode::client_request`](crate::RaftNode::client_request): with the

@@ -15,6 +15,7 @@ use crate::api::status::Role;
 use crate::runtime::access::NodeAccess;
 use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::Mailbox;
+use crate::runtime::os_random::random_nonzero;
 use crate::runtime::udp::DatagramSocket;
 use crate::transport::frame::peek_header;
 use crate::types::ids::{NodeId, NodeInstance, Time};
@@ -44,7 +45,9 @@ pub(super) struct Server {
     wakeups: Sender<ServerInput>,
     /// Answers the hellos.
     listener: Identity,
-    cookie_key: RandomState,
+    cookie_hasher: RandomState,
+    /// Part of each cookie, because forked processes have the same keys in `RandomState`.
+    cookie_key: u64,
     /// By the node id of their own instances.
     sessions: BTreeMap<NodeId, Session>,
     /// The encoded pong, and when it was created.
@@ -60,8 +63,20 @@ impl Server {
         wakeups: Sender<ServerInput>,
     ) -> Result<Server, Error> {
         let listener = Identity::new(&link)?;
-        let (cookie_key, sessions, pong) = Default::default();
-        Ok(Server { mailbox, config, link, socket, wakeups, listener, cookie_key, sessions, pong })
+        let cookie_key = random_nonzero()?;
+        let (cookie_hasher, sessions, pong) = Default::default();
+        Ok(Server {
+            mailbox,
+            config,
+            link,
+            socket,
+            wakeups,
+            listener,
+            cookie_hasher,
+            cookie_key,
+            sessions,
+            pong,
+        })
     }
 
     /// Serves the clients until `Stop` arrives. Calls `on_taken` with the length of each datagram.
@@ -124,8 +139,8 @@ impl Server {
         now: Time,
     ) -> Option<Handshake> {
         let period = now.0 / COOKIE_PERIOD_US;
-        let cookies =
-            [period, period.wrapping_sub(1)].map(|it| self.cookie_key.hash_one((client, it)));
+        let cookies = [period, period.wrapping_sub(1)]
+            .map(|it| self.cookie_hasher.hash_one((self.cookie_key, client, it)));
         if !cookies.contains(&cookie) {
             return Some(Handshake::Challenge { cookie: cookies[0] });
         }
@@ -169,7 +184,7 @@ fn pong_of(node: NodeAccess<'_>) -> Pong {
     let commit_index = status.commit_index.max(status.applied_index + status.unapplied_commits);
     let voters = status.members.into_iter().filter(|member| member.is_voter());
     let voters = voters.map(|voter| (voter.name, voter.address)).collect();
-    Pong { standing, term: status.term, commit_index, voters }
+    Pong { standing, term: status.term, commit_index, voters, feature_level: status.feature_level }
 }
 
 #[cfg(test)]

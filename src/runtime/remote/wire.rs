@@ -6,7 +6,8 @@
 //!               3 welcome     8 node id, 8 boot id of the session
 //!               4 refused     1 reason
 //!   unordered   5 ping
-//!               6 pong        1 standing, n term, n commit index, n count, each voter: name, address
+//!               6 pong        1 standing, n term, n commit index, n count, each voter: name, address,
+//!                             n feature level (missing in release 0.1.0)
 //!               7 close
 //!   ordered     8 calls       n number of this message, then each: n number, call
 //!               9 results     each: n number of the call, result
@@ -113,6 +114,8 @@ pub(super) struct Pong {
     pub(super) term: u64,
     pub(super) commit_index: u64,
     pub(super) voters: Vec<(String, NodeAddress)>,
+    /// Comes last, because release 0.1.0 neither sends nor reads it. It is 0 then.
+    pub(super) feature_level: u32,
 }
 
 impl Pong {
@@ -125,6 +128,7 @@ impl Pong {
             put_name(name, &mut out);
             put_address(address, &mut out);
         }
+        put_varint(&mut out, self.feature_level.into());
         out
     }
 
@@ -137,7 +141,9 @@ impl Pong {
         let voters = (0..from.count(MAX_VOTERS)?)
             .map(|_| Ok((take_name(from)?.to_string(), take_address(from)?)))
             .collect::<Result<_, DecodeError>>()?;
-        Ok(Pong { standing, term, commit_index, voters })
+        let feature_level = if from.left() == 0 { 0 } else { from.varint()? };
+        let feature_level = feature_level.try_into().map_err(|_| DecodeError::Malformed)?;
+        Ok(Pong { standing, term, commit_index, voters, feature_level })
     }
 }
 

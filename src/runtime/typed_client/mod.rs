@@ -14,6 +14,7 @@ use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
 use crate::api::client::{Pending, RawReply, Request};
+use crate::api::config::Config;
 use crate::api::error::RequestError;
 use crate::api::replicated::{Codec, Replicated};
 use crate::api::state_machine::StateMachine;
@@ -110,6 +111,11 @@ impl<M: StateMachine> Client<M> {
     /// Returns the node.
     pub fn node(&self) -> &RaftNode {
         &self.node
+    }
+
+    /// Returns the config of the node.
+    pub fn config(&self) -> &Config {
+        self.node.config()
     }
 
     /// Reads the state with this function (a linearizable read). At every node, the function sees
@@ -218,6 +224,13 @@ impl<M: StateMachine> Client<M> {
         let request = Request::read_with(reader.clone(), is_local);
         let waiter = Waiter(reader);
         self.send(request, move |reply| Ok(finish(waiter.take_answer()?, reply.age)))
+    }
+}
+
+impl<M> Client<M, Remote> {
+    /// Returns the remote client.
+    pub fn cluster(&self) -> &Remote {
+        &self.node
     }
 }
 

@@ -56,6 +56,10 @@ impl Claims {
         self.by_id.len()
     }
 
+    pub fn contains(&self, id: ClaimId) -> bool {
+        self.by_id.contains_key(&id)
+    }
+
     pub fn state(&self, id: ClaimId) -> Option<ClaimState> {
         let claim = self.by_id.get(&id)?;
         Some((claim.ticket, claim.token, claim.job.as_ref().map(|(_, job)| job.to_string())))
@@ -128,9 +132,19 @@ impl Claims {
         true
     }
 
+    fn of_member(&self, member: &str) -> impl Iterator<Item = (&ClaimId, &Claim)> {
+        self.by_id.iter().filter(move |(_, claim)| claim.member.as_deref() == Some(member))
+    }
+
+    /// Returns the names of the locks that a member owns.
+    pub fn locks_of_member(&self, member: &str) -> Vec<String> {
+        let owned =
+            self.of_member(member).filter(|(_, it)| it.target.is_lock && it.token.is_some());
+        owned.map(|(_, claim)| claim.target.name.clone()).collect()
+    }
+
     pub fn end_of_member(&mut self, member: &str, journal: &mut Journal) {
-        let own = self.by_id.iter().filter(|(_, claim)| claim.member.as_deref() == Some(member));
-        self.end(own.map(|(id, _)| *id).collect(), journal);
+        self.end(self.of_member(member).map(|(id, _)| *id).collect(), journal);
     }
 
     /// Ends the claims whose leases have ended.

@@ -1,9 +1,16 @@
 //! The state machine of the shared structures.
 //!
-//! A snapshot is the JSON of `Saved`. `maps` and `claims` own the structures, `timers` their periods,
-//! and `journal` what they have in common.
+//! `maps`, `claims` and `delays` own the structures, `timers` their periods, and `journal` what they
+//! have in common. A snapshot is JSON. It has format 1 unless there are delays, so that older nodes
+//! can read it during an upgrade.
+//!
+//! ```text
+//!   format 1   [1, SAVED]
+//!   format 2   [2, SAVED, {"delays": DELAYS}]
+//! ```
 
 mod claims;
+mod delays;
 mod journal;
 mod maps;
 mod timers;
@@ -13,35 +20,34 @@ use std::fmt;
 use std::io::{BufWriter, Write};
 use std::time::Duration;
 
+use serde_core::de::{Deserialize, IgnoredAny};
 use serde_json::{Value, json};
 
 use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, Restorable};
 use crate::{StateView, Topic, Watch};
 
 use self::claims::{Claims, SavedClaim, SavedJob};
+use self::delays::Delays;
 use self::journal::{Journal, cost};
 use self::maps::{Maps, SavedMap};
-use super::format::{self, Action, Command, Holder, Query, Reply, refusal};
-use super::format::{MAX_CLAIMS, MAX_STATE_BYTES};
+use super::format::{self, Action, ClaimId, Command, Holder, LockState, Query, Reply, Target};
+use super::format::{MAX_CLAIMS, MAX_STATE_BYTES, refusal};
 
 /// Maximum number of sessions. It is far more than a cluster has members.
 const MAX_SESSIONS: usize = 4096;
 /// Higher than the revision of any real state, so that no later one overflows.
 const MAX_REVISION: u64 = 1 << 62;
 
-/// The version, and then the revision, whether there was a tick, the sessions, the counters, the
-/// horizon of empty maps, the maps, and the claims and jobs.
+/// The revision, whether there was a tick, the sessions, the counters, the horizon of empty maps, the
+/// maps, and the claims and jobs.
 type Saved = (
     u64,
-    (
-        u64,
-        bool,
-        BTreeMap<String, u64>,
-        BTreeMap<String, i64>,
-        u64,
-        Vec<SavedMap<String>>,
-        (Vec<SavedClaim<String>>, Vec<SavedJob<String>>),
-    ),
+    bool,
+    BTreeMap<String, u64>,
+    BTreeMap<String, i64>,
+    u64,
+    Vec<SavedMap<String>>,
+    (Vec<SavedClaim<String>>, Vec<SavedJob<String>>),
 );
 
 /// The state machine that contains all maps, counters, queues and locks of a cluster.
@@ -58,6 +64,7 @@ pub struct Shared {
     counters: BTreeMap<String, i64>,
     maps: Maps,
     claims: Claims,
+    delays: Delays,
 }
 
 fn refuse(reason: &str, text: impl Into<String>) -> (String, String) {
@@ -69,6 +76,15 @@ impl Shared {
     /// with its node. [`Combined`] describes the limits, and how to upgrade a cluster to it.
     pub fn with<M: Replicated>(own: M) -> Combined<M, Shared> {
         Combined::new(own)
+    }
+
+    pub(super) fn has_claim(&self, id: ClaimId) -> bool {
+        self.claims.contains(id)
+    }
+
+    /// Returns whether a member has a session of format 1.
+    pub(super) fn lacks_delay(&self, member: &str) -> bool {
+        self.sessions.contains_key(member) && !self.delays.has_member(member)
     }
 
     fn execute(&mut self, action: Action) -> Reply {
@@ -91,9 +107,12 @@ impl Shared {
                 self.check_room(cost(&[&queue, &job]))?;
                 json!(self.claims.push(queue, &job, &mut self.journal))
             }
-            Action::Join { member } => {
+            Action::Join { member, delay_ms } => {
                 if self.sessions.len() >= MAX_SESSIONS && !self.sessions.contains_key(&member) {
                     return Err(refuse(refusal::LIMIT, "there are too many members"));
+                }
+                if let Some(delay_ms) = delay_ms {
+                    self.delays.set_of_member(member.clone(), delay_ms);
                 }
                 json!(self.sessions.entry(member).or_insert_with(|| self.journal.next_number()))
             }
@@ -105,6 +124,19 @@ impl Shared {
             Action::Renew { id } => json!(self.claims.renew(id)),
             Action::Release { id, is_done } => {
                 json!(self.claims.release(id, is_done, &mut self.journal))
+            }
+            Action::Lock { id, name, holder, may_wait } => {
+                self.check_claim(&holder)?;
+                let delay_ms = self.delays.of_lock(&name);
+                if may_wait || self.claims.owner(name.clone()).is_none() {
+                    self.claims.add(id, Target { is_lock: true, name }, holder, &mut self.journal);
+                }
+                let encode = |(ticket, token, _)| LockState { ticket, token, delay_ms }.encode();
+                self.claims.state(id).map_or(Value::Null, encode)
+            }
+            Action::EndDelay { lock, token } => {
+                self.delays.end(&lock, token, &mut self.journal);
+                Value::Null
             }
         })
     }
@@ -173,12 +205,19 @@ impl Shared {
                 json!(state)
             }
             Query::Pause => return Watch::Wait(Topic::new(())),
+            Query::Delay { lock, token, known_ms } => {
+                let delay_ms = self.delays.of_lock(&lock);
+                if is_behind(token) || known_ms == Some(delay_ms) {
+                    return Watch::Wait(delays::topic(&lock));
+                }
+                json!(delay_ms)
+            }
         };
         Watch::Answer(Value::Array(vec![answer]))
     }
 
     fn write_snapshot(&self, out: impl Write) -> serde_json::Result<()> {
-        let Shared { journal, has_ticks, sessions, counters, maps, claims } = self;
+        let Shared { journal, has_ticks, sessions, counters, maps, claims, delays } = self;
         let state = (
             journal.revision,
             has_ticks,
@@ -188,7 +227,10 @@ impl Shared {
             maps.save(),
             claims.save(),
         );
-        serde_json::to_writer(out, &(format::VERSION, state))
+        match delays.is_empty() {
+            true => serde_json::to_writer(out, &(1, state)),
+            false => serde_json::to_writer(out, &(2, state, json!({ "delays": delays.save() }))),
+        }
     }
 }
 
@@ -219,9 +261,14 @@ impl Replicated for Shared {
         std::mem::take(&mut self.journal.changes)
     }
 
-    fn on_liveness_change(&mut self, member: &str, _: Liveness) {
+    fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
         if self.sessions.remove(member).is_some() {
+            let locks = self.claims.locks_of_member(member);
+            self.delays.end_session(member, locks, liveness.follows_stop(), &mut self.journal);
             self.claims.end_of_member(member, &mut self.journal);
+        }
+        if liveness.up {
+            self.delays.on_member_up(member, liveness.follows_stop(), &mut self.journal);
         }
     }
 
@@ -230,6 +277,7 @@ impl Replicated for Shared {
         let now_ms = time.as_millis() as u64;
         self.maps.tick(now_ms, &mut self.journal);
         self.claims.tick(now_ms, &mut self.journal);
+        self.delays.tick(now_ms, &mut self.journal);
     }
 }
 
@@ -252,10 +300,18 @@ impl Restorable for Shared {
 
     fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let invalid = |error| format!("the snapshot is not one of {}: {error}", format::NAME);
-        let (version, serde_core::de::IgnoredAny) =
-            serde_json::from_slice(snapshot).map_err(invalid)?;
+        let version = snapshot.strip_prefix(b"[").unwrap_or_default();
+        let version = u64::deserialize(&mut serde_json::Deserializer::from_slice(version));
+        let version = version.map_err(invalid)?;
         format::check_version(version)?;
-        let (_, state): Saved = serde_json::from_slice(snapshot).map_err(invalid)?;
+        let (state, delays): (Saved, _) = if version == 1 {
+            let (IgnoredAny, state) = serde_json::from_slice(snapshot).map_err(invalid)?;
+            (state, Delays::default())
+        } else {
+            let (IgnoredAny, state, mut more) =
+                serde_json::from_slice(snapshot).map_err(invalid)?;
+            (state, Delays::load(format::field(&mut more, "delays")?)?)
+        };
         let (revision, has_ticks, sessions, counters, horizon, maps, (claims, jobs)) = state;
         let bytes = counters.keys().map(|name| cost(&[name])).sum();
         let mut journal = Journal { revision, bytes, changes: Vec::new() };
@@ -264,7 +320,7 @@ impl Restorable for Shared {
         let (maps, claims) = loaded
             .filter(|_| (1..MAX_REVISION).contains(&revision))
             .ok_or("the snapshot of the shared structures contains impossible numbers")?;
-        *self = Shared { journal, has_ticks, sessions, counters, maps, claims };
+        *self = Shared { journal, has_ticks, sessions, counters, maps, claims, delays };
         Ok(())
     }
 }
@@ -281,7 +337,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::shared::format::{ClaimState, MAX_VALUE_BYTES, Page, Target};
+    use crate::shared::format::{ClaimState, MAX_VALUE_BYTES, Page};
 
     fn write(state: &mut Shared, key: &str, value: Option<String>, ttl_ms: Option<u64>) -> Reply {
         state.execute(Action::Write {
@@ -407,7 +463,8 @@ mod tests {
     fn a_late_claim_of_a_failed_member_is_refused() {
         let mut state = Shared::default();
         let join = |state: &mut Shared, name: &str| {
-            let session = state.execute(Action::Join { member: name.into() }).unwrap();
+            let session =
+                state.execute(Action::Join { member: name.into(), delay_ms: None }).unwrap();
             Holder::Member(name.into(), session.as_u64().unwrap())
         };
         let (a, b) = (join(&mut state, "a"), join(&mut state, "b"));
@@ -420,6 +477,70 @@ mod tests {
         assert!(token(&state, 3) > first);
         join(&mut state, "a");
         assert_eq!(claim(&mut state, 4, true, a).unwrap_err().0, refusal::OLD_SESSION);
+    }
+
+    /// Lets a member with a delay claim the lock with the claim of this number.
+    fn join_and_claim(state: &mut Shared, member: &str, number: u64) {
+        let session = state.execute(Action::Join { member: member.into(), delay_ms: Some(900) });
+        let holder = Holder::Member(member.into(), session.unwrap().as_u64().unwrap());
+        claim(state, number, true, holder).unwrap();
+    }
+
+    fn change(state: &mut Shared, member: &str, up: bool, follows_stop: bool) -> u64 {
+        Replicated::on_liveness_change(
+            state,
+            member,
+            Liveness::new(up, 9).after_stop(follows_stop),
+        );
+        restored(state).delays.of_lock(&"a".to_string())
+    }
+
+    #[test]
+    fn a_delay_outlasts_owners_that_have_not_waited_for_it() {
+        let mut state = Shared::default();
+        for (number, member) in (1..).zip(["a", "b", "c", "d"]) {
+            join_and_claim(&mut state, member, number);
+        }
+        let end_delay = |state: &mut Shared, token| {
+            state.execute(Action::EndDelay { lock: "a".into(), token }).unwrap();
+            state.delays.of_lock(&"a".to_string())
+        };
+        let first = token(&state, 1).flatten().unwrap();
+        assert_eq!(change(&mut state, "a", false, false), 900);
+        state.execute(Action::Release { id: (0, 2), is_done: false }).unwrap();
+        assert_eq!(change(&mut state, "c", false, true), 900);
+        assert_eq!(change(&mut state, "c", true, true), 900);
+        let last = token(&state, 4).flatten().unwrap();
+        assert_eq!([first, last].map(|token| end_delay(&mut state, token)), [900, 0]);
+    }
+
+    #[test]
+    fn a_stop_a_restart_and_the_cluster_time_end_a_delay() {
+        let mut state = Shared::default();
+        let mut delays_after = |changes: [(bool, bool); 2]| {
+            join_and_claim(&mut state, "a", 1);
+            changes.map(|(up, follows_stop)| change(&mut state, "a", up, follows_stop))
+        };
+        assert_eq!(delays_after([(false, true), (true, true)]), [50, 0]);
+        assert_eq!(delays_after([(false, false), (true, true)]), [900, 0]);
+        assert_eq!(delays_after([(false, false), (true, false)]), [900, 900]);
+        assert_eq!(change(&mut state, "a", true, true), 900, "it may have been replaced");
+        let mut delay_at = |ms| {
+            tick(&mut state, ms);
+            state.delays.of_lock(&"a".to_string())
+        };
+        assert_eq!([1_000, 1_900, 1_901].map(&mut delay_at), [900, 900, 0]);
+        assert!(state.save_snapshot().unwrap().starts_with(b"[1,"));
+    }
+
+    #[test]
+    fn the_number_of_delays_is_limited() {
+        let (mut delays, mut journal) = (Delays::default(), Journal::default());
+        for names in [0..2, 2..MAX_CLAIMS + 1] {
+            delays.set_of_member("a".into(), 900);
+            delays.end_session("a", names.map(|it| it.to_string()).collect(), false, &mut journal);
+        }
+        assert_eq!(["0", "1"].map(|lock| delays.of_lock(&lock.to_string())), [0, 900]);
     }
 
     #[test]
@@ -464,10 +585,12 @@ mod tests {
                 return None;
             }
             1 => {
-                Replicated::on_liveness_change(state, &name, Liveness::new(true, 1));
+                let liveness = Liveness::new(b == 0, 1).after_stop(a > 3);
+                Replicated::on_liveness_change(state, &name, liveness);
                 return None;
             }
-            2 => Action::Join { member: name },
+            2 => Action::Join { member: name, delay_ms: (b > 0).then_some(b * 9) },
+            11 => Action::EndDelay { lock: name, token: b * 9 },
             3 => Action::Add { counter: name, amount: b as i64 - 1 },
             4 => Action::Push { queue: name, job: b.to_string() },
             5 => Action::Renew { id },
@@ -488,7 +611,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_restored_state_behaves_like_the_original(
-            steps in prop::collection::vec((0..11_u8, 0..6_u64, 0..4_u64), 0..80),
+            steps in prop::collection::vec((0..12_u8, 0..6_u64, 0..4_u64), 0..80),
         ) {
             let (mut state, mut copy) = (Shared::default(), Shared::default());
             for (now_ms, input) in (0..).zip(steps) {

@@ -311,7 +311,7 @@ fn liveness_entry(feed: &mut Feed<'_>, known: &Known) -> LivenessEntry {
         false => NodeId(feed.number(&numbers).max(1)),
     };
     let instance = NodeInstance { node_id, boot_id: BootId(feed.number(&known.numbers)) };
-    LivenessEntry { instance, up: feed.flag(), relapses: feed.below(6) as u8 }
+    LivenessEntry::new(instance, feed.flag(), feed.below(6) as u8)
 }
 
 fn permit(number: &mut impl FnMut() -> u64) -> Permit {

@@ -83,7 +83,7 @@ fn take_liveness(
     let mut table = BTreeMap::new();
     for _ in 0..reader.count(MAX_MEMBERS)? {
         let (name, index) = (take_name(reader)?, Index(reader.varint()?));
-        let LivenessEntry { instance, up, relapses } = take_liveness_entry(reader)?.0;
+        let LivenessEntry { instance, up, relapses, .. } = take_liveness_entry(reader)?.0;
         let node_id = members.named(name).and_then(|member| member.node_id);
         let liveness = MemberLiveness { instance, up, index, relapses };
         let is_new = table.insert(name.to_string(), liveness).is_none();

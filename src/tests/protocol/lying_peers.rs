@@ -92,7 +92,7 @@ impl Attack {
 
     fn entry(&mut self, term: Term) -> LogEntry {
         let instance = NodeInstance { node_id: self.node_id(), boot_id: BootId(self.below(3)) };
-        let liveness = LivenessEntry { instance, up: self.below(2) == 0, relapses: 0 };
+        let liveness = LivenessEntry::new(instance, self.below(2) == 0, 0);
         let payload = match self.below(6) {
             0 => Payload::Internal(InternalEntry::Members(Box::new(self.members()))),
             1 | 2 => Payload::Internal(InternalEntry::Liveness(liveness)),

@@ -40,6 +40,7 @@ fn the_new_node_replaces_the_members_and_keeps_the_commands() {
             instance,
             up: true,
             relapses: 0,
+            has_stopped: false,
         })),
         Payload::Internal(InternalEntry::Members(Box::new(upgraded))),
         Payload::Client(Bytes::from_static(b"two")),

@@ -102,6 +102,7 @@ fn liveness_entry() -> LivenessEntry {
         instance: NodeInstance { node_id: NodeId(2), boot_id: BootId(7) },
         up: true,
         relapses: 3,
+        has_stopped: false,
     }
 }
 

@@ -11,7 +11,8 @@
 //!                        1  Members  membership
 //!                        2  Client   n length, bytes
 //!                        3  Liveness  1 head: bit 0 up, bits 1 to 3 number of relapses (0 to 5),
-//!                           bit 4 has tags; 8 node id, 8 boot id; tags, if bit 4 is set
+//!                           bit 4 has tags, bit 5 has stopped; 8 node id, 8 boot id;
+//!                           tags, if bit 4 is set
 //!                        8  Tick     n time in microseconds
 //!   membership   8 cluster id, n feature level, n program version
 //!                n count, then each member, sorted by name, with unique node ids
@@ -67,6 +68,7 @@ const PAYLOAD_BITS: u8 = 0b1011;
 pub const ENTRY_HAS_TERM: u8 = 0b100;
 
 const LIVENESS_HAS_TAGS: u8 = 0b1_0000;
+const LIVENESS_HAS_STOPPED: u8 = 0b10_0000;
 
 const MEMBER_IS_VOTER: u8 = 0b001;
 const MEMBER_IS_PROMOTING: u8 = 0b010;
@@ -177,11 +179,14 @@ fn take_entry(reader: &mut Reader<'_>, term_before: Term) -> Result<LogEntry, De
 
 /// Appends a liveness entry.
 pub fn put_liveness_entry(liveness_entry: LivenessEntry, tags: &Tags, out: &mut Vec<u8>) {
-    let LivenessEntry { instance, up, relapses } = liveness_entry;
+    let LivenessEntry { instance, up, relapses, has_stopped } = liveness_entry;
     assert!(relapses <= MAX_RELAPSES, "{relapses} relapses exceed the limit");
     assert!(instance.node_id.0 != 0, "the liveness of the node id zero");
     assert!(up || tags.is_empty(), "a member that is down has tags");
-    out.push(u8::from(up) | relapses << 1 | if tags.is_empty() { 0 } else { LIVENESS_HAS_TAGS });
+    assert!(!(up && has_stopped), "a member that has stopped is up");
+    let has_tags = if tags.is_empty() { 0 } else { LIVENESS_HAS_TAGS };
+    let has_stopped = if has_stopped { LIVENESS_HAS_STOPPED } else { 0 };
+    out.push(u8::from(up) | relapses << 1 | has_tags | has_stopped);
     put_instance(instance, out);
     if !tags.is_empty() {
         put_tags(tags, out);
@@ -192,13 +197,14 @@ pub fn put_liveness_entry(liveness_entry: LivenessEntry, tags: &Tags, out: &mut 
 pub fn take_liveness_entry(reader: &mut Reader<'_>) -> Result<(LivenessEntry, Tags), DecodeError> {
     let head = reader.u8()?;
     let (up, has_tags) = (head & 1 == 1, head & LIVENESS_HAS_TAGS != 0);
-    let relapses = (head & !LIVENESS_HAS_TAGS) >> 1;
+    let has_stopped = head & LIVENESS_HAS_STOPPED != 0;
+    let relapses = (head & !(LIVENESS_HAS_TAGS | LIVENESS_HAS_STOPPED)) >> 1;
     let instance = take_instance(reader)?;
-    if relapses > MAX_RELAPSES || instance.node_id.0 == 0 || has_tags && !up {
+    if relapses > MAX_RELAPSES || instance.node_id.0 == 0 || has_tags && !up || has_stopped && up {
         return Err(DecodeError::Malformed);
     }
     let tags = if has_tags { take_tags(reader)? } else { Tags::new() };
-    Ok((LivenessEntry { instance, up, relapses }, tags))
+    Ok((LivenessEntry { instance, up, relapses, has_stopped }, tags))
 }
 
 /// Appends tags. Panics if there are none, or if they are too long.

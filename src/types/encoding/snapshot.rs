@@ -355,11 +355,7 @@ fn put_liveness(liveness: &LivenessTable, out: &mut Vec<u8>) {
     for (name, MemberLiveness { instance, up, index, relapses }) in liveness.iter() {
         put_name(name, out);
         put_varint(out, index.0);
-        put_liveness_entry(
-            LivenessEntry { instance: *instance, up: *up, relapses: *relapses },
-            liveness.tags(name),
-            out,
-        );
+        put_liveness_entry(LivenessEntry::new(*instance, *up, *relapses), liveness.tags(name), out);
     }
 }
 
@@ -371,7 +367,11 @@ fn take_liveness(
     for _ in 0..from.count(MAX_MEMBERS)? {
         let name = take_name(from)?;
         let index = Index(from.varint()?);
-        let (LivenessEntry { instance, up, relapses }, tags) = take_liveness_entry(from)?;
+        let (LivenessEntry { instance, up, relapses, has_stopped: false }, tags) =
+            take_liveness_entry(from)?
+        else {
+            return Err(DecodeError::Malformed);
+        };
         let is_sorted =
             table.last_key_value().is_none_or(|(last, _): (&String, _)| last.as_str() < name);
         let node_id = members.named(name).and_then(|member| member.node_id);

@@ -1,0 +1,254 @@
+//! The state of one claim at its client. It has no thread and no clock: the time and the replies of
+//! the cluster are its inputs.
+//!
+//! ```text
+//!   waiting ─► held until a deadline ─► released
+//!                │   ▲ confirmed           ▲
+//!                └─► lost ─────────────────┘ after the grace period
+//! ```
+//!
+//! The cluster has confirmed a claim at some time after the request was sent. So the deadline counts
+//! from the sending, and a slow reply cannot extend it.
+
+use std::time::Duration;
+
+/// The shortest lock delay. Busy hosts and slow disks add to a failover, whatever the config says.
+const MIN_LOCK_DELAY: Duration = Duration::from_millis(900);
+/// The shortest lease of a remote client that sets none.
+const MIN_DEFAULT_LEASE: Duration = Duration::from_secs(5);
+
+/// The times of a claim. It survives a failover that takes less than `validity - interval`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    /// Time after which the client confirms the claim again.
+    interval: Duration,
+    /// Time for which the owner relies on a confirmation.
+    validity: Duration,
+    /// Time that the owner has afterwards to stop its work.
+    grace: Duration,
+}
+
+impl Limits {
+    /// The cluster time never runs faster than the clocks, so the lease lasts longer than `total`.
+    pub fn of_lease(ttl: Duration) -> Limits {
+        Limits { interval: ttl / 4, validity: ttl / 4 * 3, grace: ttl / 4 }
+    }
+
+    /// The claim survives two rounds of an election, and pauses that are shorter than about the
+    /// failure timeout.
+    pub fn of_member(election_timeout: Duration, failure_timeout: Duration) -> Limits {
+        let ninth = MIN_LOCK_DELAY.max(election_timeout * 3).max(failure_timeout) / 9;
+        Limits { interval: ninth, validity: ninth * 8, grace: ninth }
+    }
+
+    /// Returns the time after a confirmation at which the next owner may start.
+    pub fn total(&self) -> Duration {
+        self.validity + self.grace
+    }
+}
+
+/// Returns a lease that survives three election timeouts. A remote client needs two of them to give
+/// up a silent node.
+pub(super) fn default_lease(election_timeout: Duration) -> Duration {
+    MIN_DEFAULT_LEASE.max(election_timeout * 6)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Phase {
+    /// The deadline has no meaning yet, because nobody relies on the claim.
+    Waiting,
+    Held,
+    Lost {
+        release_at: Duration,
+    },
+    Released,
+}
+
+/// What the client must do for a claim.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Step {
+    Wait,
+    Confirm,
+    /// Send the release of a lost claim. Returned once.
+    Release,
+    /// The claim needs nothing more.
+    Forget,
+}
+
+/// Whether the caller receives a claim that the cluster has granted.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Start {
+    Started,
+    NeedsConfirmation,
+    HasEnded,
+}
+
+#[derive(Debug)]
+pub(super) struct Tenure {
+    limits: Limits,
+    phase: Phase,
+    /// When the last successful confirmation was sent.
+    confirmed_at: Duration,
+}
+
+impl Tenure {
+    /// The command that creates the claim is its first confirmation.
+    pub fn new(limits: Limits, sent_at: Duration) -> Tenure {
+        Tenure { limits, phase: Phase::Waiting, confirmed_at: sent_at }
+    }
+
+    fn deadline(&self) -> Duration {
+        self.confirmed_at.saturating_add(self.limits.validity)
+    }
+
+    fn check_deadline(&mut self, now: Duration) {
+        if self.phase == Phase::Held && now >= self.deadline() {
+            self.on_ended(now);
+        }
+    }
+
+    /// Starts a granted claim, unless it would be lost soon. If the caller has just confirmed it,
+    /// another confirmation would be as slow, so any time that is left is enough.
+    pub fn start(&mut self, is_just_confirmed: bool, now: Duration) -> Start {
+        let needed = if is_just_confirmed { Duration::ZERO } else { self.limits.validity / 2 };
+        match self.phase {
+            Phase::Waiting if self.deadline().saturating_sub(now) > needed => {
+                self.phase = Phase::Held;
+                Start::Started
+            }
+            Phase::Waiting => Start::NeedsConfirmation,
+            _ => Start::HasEnded,
+        }
+    }
+
+    /// Returns for how long the owner may rely on the claim. Once it is zero, it stays zero.
+    pub fn time_left(&mut self, now: Duration) -> Duration {
+        self.check_deadline(now);
+        if self.phase == Phase::Held { self.deadline() - now } else { Duration::ZERO }
+    }
+
+    /// Records that the claim existed at some time after `sent_at`.
+    pub fn on_confirmed(&mut self, sent_at: Duration, now: Duration) {
+        self.check_deadline(now);
+        self.confirmed_at = self.confirmed_at.max(sent_at);
+    }
+
+    /// Records that the claim has ended, or cannot be confirmed. It may still exist in the cluster,
+    /// where a release frees it at once. So the release waits until the owner has stopped its work.
+    pub fn on_ended(&mut self, now: Duration) {
+        if matches!(self.phase, Phase::Waiting | Phase::Held) {
+            self.phase = Phase::Lost { release_at: now.saturating_add(self.limits.grace) };
+        }
+    }
+
+    /// Records that the owner sends the release itself.
+    pub fn on_released(&mut self) {
+        self.phase = Phase::Released;
+    }
+
+    pub fn needs_confirmation(&mut self, now: Duration) -> bool {
+        self.check_deadline(now);
+        let is_due = now.saturating_sub(self.confirmed_at) >= self.limits.interval;
+        is_due && matches!(self.phase, Phase::Waiting | Phase::Held)
+    }
+
+    pub fn next_step(&mut self, now: Duration) -> Step {
+        if self.needs_confirmation(now) {
+            return Step::Confirm;
+        }
+        match self.phase {
+            Phase::Lost { release_at } if now >= release_at => {
+                self.phase = Phase::Released;
+                Step::Release
+            }
+            Phase::Released => Step::Forget,
+            _ => Step::Wait,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    fn held(limits: Limits) -> Tenure {
+        let mut tenure = Tenure::new(limits, ms(0));
+        assert_eq!(tenure.start(false, ms(0)), Start::Started);
+        tenure
+    }
+
+    #[test]
+    fn a_lost_claim_is_not_confirmed_again_and_is_released_after_the_grace_period() {
+        let mut tenure = held(Limits::of_lease(ms(400)));
+        assert_eq!([99, 100].map(|at| tenure.next_step(ms(at))), [Step::Wait, Step::Confirm]);
+        // Nobody has looked at the claim between its deadline and this reply.
+        tenure.on_confirmed(ms(290), ms(300));
+        assert_eq!(tenure.time_left(ms(300)), ms(0));
+        let steps = [399, 400, 401].map(|at| tenure.next_step(ms(at)));
+        assert_eq!(steps, [Step::Wait, Step::Release, Step::Forget]);
+    }
+
+    #[test]
+    fn a_waiter_survives_an_outage_but_needs_a_confirmation_to_start() {
+        let mut tenure = Tenure::new(Limits::of_lease(ms(400)), ms(0));
+        assert_eq!(tenure.next_step(ms(9_000)), Step::Confirm);
+        assert_eq!(tenure.start(true, ms(9_000)), Start::NeedsConfirmation);
+        tenure.on_confirmed(ms(9_000), ms(9_200));
+        assert_eq!(tenure.start(false, ms(9_200)), Start::NeedsConfirmation);
+        assert_eq!(tenure.start(true, ms(9_200)), Start::Started);
+        assert_eq!(tenure.time_left(ms(9_200)), ms(100));
+    }
+
+    proptest! {
+        #[test]
+        fn the_default_limits_survive_two_election_timeouts(
+            election_ms in 3..600_000_u64,
+            failure_ms in 20..600_000_u64,
+        ) {
+            let member = Limits::of_member(ms(election_ms), ms(failure_ms));
+            for limits in [member, Limits::of_lease(default_lease(ms(election_ms)))] {
+                let mut tenure = held(limits);
+                let answered_at = limits.interval + ms(2 * election_ms);
+                tenure.on_confirmed(limits.interval, answered_at);
+                prop_assert!(!tenure.time_left(answered_at).is_zero());
+            }
+        }
+
+        /// The cluster ends the claim at any time, and the next owner starts after `total`, or when
+        /// the release arrives. Requests and replies take any time, and the owner pauses.
+        #[test]
+        fn an_owner_has_lost_its_claim_before_the_next_one_starts(
+            ends_at in 0..3_000_u64,
+            steps in prop::collection::vec((1..150_u64, 0..400_u64, 0..700_u64), 1..200),
+        ) {
+            let limits = Limits::of_member(ms(300), ms(200));
+            let (mut tenure, mut now, mut replies) = (held(limits), ms(0), Vec::new());
+            let (mut next_starts_at, mut was_lost) = (ms(ends_at) + limits.total(), false);
+            for (pause, there, back) in steps {
+                now += ms(pause);
+                for (_, sent_at, exists) in replies.extract_if(.., |(at, _, _)| *at <= now) {
+                    if exists { tenure.on_confirmed(sent_at, now) } else { tenure.on_ended(now) }
+                }
+                let arrives_at = now + ms(there);
+                match tenure.next_step(now) {
+                    Step::Confirm => {
+                        prop_assert!(!was_lost);
+                        replies.push((arrives_at + ms(back), now, arrives_at < ms(ends_at)));
+                    }
+                    Step::Release => next_starts_at = next_starts_at.min(arrives_at),
+                    Step::Wait | Step::Forget => {}
+                }
+                let left = tenure.time_left(now);
+                let is_in_time = now + left + limits.grace <= next_starts_at;
+                prop_assert!(left.is_zero() || !was_lost && is_in_time);
+                was_lost = left.is_zero();
+            }
+        }
+    }
+}
