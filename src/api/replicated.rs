@@ -25,7 +25,6 @@ use crate::api::watch::{Topic, Watch};
 use crate::types::encoding::content::excerpt;
 use crate::types::encoding::json::encode_exactly;
 use crate::types::encoding::output::Output;
-use crate::types::encoding::shape::{Ordered, inspect};
 use crate::types::encoding::state;
 
 /// A state machine with its own types for commands and replies.
@@ -147,6 +146,10 @@ pub trait Replicated: Restorable + Send + 'static {
     /// By default, returns `None`. The node then hashes a state with `Serialize` itself, and ignores
     /// the order in maps and hash sets. Implement this function for other collections whose order
     /// can differ, or to leave out parts of the state.
+    ///
+    /// In the variants of a flattened enum, serde does not distinguish hash sets from lists. So the
+    /// node ignores the order of both there. Below [feature level
+    /// 3](crate::guide::operations#upgrades), it ignores neither.
     fn digest(&self) -> Option<u64> {
         None
     }
@@ -191,7 +194,13 @@ impl fmt::Display for Fatal {
 /// in log messages, and tolerates new fields. Values that JSON would change are errors: NaN,
 /// infinite numbers, `Some(None)`, `Some(())` and `Some(Value::Null)`. [`Request`] describes the
 /// other limits. In a reply, the keys of a map can change their order, so use a list of pairs if it
-/// matters. For another format, implement this trait for a type without these two traits:
+/// matters.
+///
+/// Inside `#[serde(tag)]`, `untagged` and `flatten`, use texts as the keys of maps, because serde
+/// cannot read other keys from JSON there. Such a command is [`Invalid`](crate::RequestError::Invalid),
+/// and such a reply becomes [`NoReply`](crate::RequestError::NoReply).
+///
+/// For another format, implement this trait for a type without these two traits:
 ///
 /// ```
 /// use kontiki::{BoxError, Codec};
@@ -280,10 +289,15 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 /// A state that can be saved and restored.
 ///
 /// All types that implement `Serialize` and `Deserialize` are saved as JSON, or as MessagePack if
-/// JSON cannot represent them: maps with tuples or structs as keys, NaN, or more than 127 levels of
-/// arrays and objects. MessagePack needs [feature level 2](crate::guide::operations#upgrades).
+/// JSON cannot restore them. MessagePack needs [feature level 2](crate::guide::operations#upgrades).
+/// These states need it:
+///
+/// - Maps with tuples or structs as keys, NaN, or more than 127 levels of arrays and objects.
+/// - Maps with numbers as keys inside `#[serde(tag)]`, `untagged` or `flatten`. If such a map first
+///   appears in a state of more than 1 MiB, one snapshot fails, and the next one succeeds.
+///
 /// Implement this trait yourself if the state is stored elsewhere, or if you need another format.
-/// Your type must then not implement both of them.
+/// Your type must then not implement both `Serialize` and `Deserialize`.
 ///
 /// # States that cannot be saved
 ///
@@ -381,7 +395,7 @@ impl<T: Serialize + DeserializeOwned> Restorable for T {
     }
 
     fn saved_digest(&self, _: Internal) -> Option<u64> {
-        inspect(self, Ordered::Lists).ok().map(|shape| shape.digest)
+        state::digest(self)
     }
 }
 

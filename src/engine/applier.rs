@@ -368,6 +368,7 @@ fn perform_with<'a>(
                 match internal {
                     InternalEntry::Members(members) => {
                         replica.set_program_version(members.versions.program);
+                        replica.set_feature_level(members.versions.features);
                     }
                     InternalEntry::Tick(time_us) => replica.tick(*time_us),
                     InternalEntry::Empty
@@ -463,6 +464,7 @@ fn restore(
     restore().map_err(|error: BoxError| {
         format!("cannot restore the state from the snapshot at {index}: {error}")
     })?;
+    replica.set_feature_level(snapshot.members.versions.features);
     match replica.applied_entry() == (index, term) {
         true => Ok(()),
         false => {

@@ -170,6 +170,8 @@ struct CachedReply {
 /// The replicated state together with the local data of this node.
 pub(crate) struct ReplicatedState {
     state: AgreedState,
+    /// The feature level of the cluster at the last applied entry. It comes from the membership.
+    feature_level: u32,
     node_name: String,
     own_instance: NodeInstance,
     /// The sessions that were last reported as `Opened`, newest first, at most `MAX_OWN_SESSIONS`.
@@ -322,6 +324,7 @@ impl ReplicatedState {
     ) -> ReplicatedState {
         ReplicatedState {
             state: AgreedState::new(limits),
+            feature_level: 1,
             node_name: node_name.to_string(),
             own_instance,
             own_sessions: VecDeque::new(),
@@ -422,6 +425,11 @@ impl ReplicatedState {
     /// Sets the lowest program version among the members, according to the last skipped entry.
     pub fn set_program_version(&mut self, program_version: u32) {
         self.state.program_version = program_version;
+    }
+
+    /// Sets the feature level, according to the last skipped entry or the restored snapshot.
+    pub fn set_feature_level(&mut self, feature_level: u32) {
+        self.feature_level = feature_level;
     }
 
     /// Sets the cluster time, according to the last skipped entry, and notifies the state machine.
@@ -770,7 +778,7 @@ impl ReplicatedState {
         let machine = self.state_machine.as_ref().filter(|_| self.check_machine_index().is_ok());
         let Some(machine) = machine else { return Ok(None) };
         let call = self.callback_monitor.enter(Callback::Digest, self.state.applied.0);
-        if let Some(digest) = machine.digest() {
+        if let Some(digest) = at_feature_level(self.feature_level, || machine.digest()) {
             return Ok(Some(MachineDigest::Ready(digest)));
         }
         drop(call);

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
 use crate::common::{Cluster, ClusterBuilder, ask, request_error, until, while_repeating};
+use crate::typed_checks::has_snapshot;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Jobs {
@@ -97,6 +98,59 @@ fn equal_states_with_hash_tables_cause_no_alarm_under_load() {
     );
     cluster.drop_node(2);
     assert_eq!(compare(&cluster, 3), [vec![0, 1, 3], vec![], vec![2]]);
+}
+
+/// Serde copies the fields of a flattened variant, and a hash set becomes a list.
+#[derive(Serialize, Deserialize)]
+struct Project {
+    #[serde(flatten)]
+    phase: Phase,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Phase {
+    Running { jobs: HashSet<u32> },
+}
+
+impl Replicated for Project {
+    type Command = u32;
+    type Reply = ();
+    fn apply(&mut self, count: u32, _: &Entry) -> Result<(), Fatal> {
+        self.phase = Phase::Running { jobs: (0..count).collect() };
+        Ok(())
+    }
+}
+
+fn start_projects(builder: ClusterBuilder) -> Cluster {
+    captured_log();
+    let project = |_: &str| Project { phase: Phase::Running { jobs: HashSet::new() } };
+    let cluster = builder.configure(move |config| config.state_machine(project)).start();
+    cluster.commit_everywhere(0, json!(100));
+    cluster
+}
+
+#[test]
+fn equal_states_with_a_hash_set_in_a_flattened_enum_are_equal() {
+    let keys = json!({"failure_timeout_ms": 2000, "snapshot_every": 10});
+    let mut cluster = start_projects(ClusterBuilder::voters(3).durable().keys(keys));
+    assert_eq!(compare(&cluster, 0)[0], [0, 1, 2]);
+
+    // This node learns the feature level from its snapshot.
+    (0..50).for_each(|_| drop(ask(cluster.node(2), 100)));
+    until("a snapshot", || has_snapshot(&cluster, 2));
+    cluster.drop_node(2);
+    cluster.restart(2);
+    until("the node to be ready", || cluster.status_of(2).has_rejoined());
+    assert_eq!(compare(&cluster, 2)[0], [0, 1, 2]);
+}
+
+/// Nodes of an older release may take part, so the digest must be theirs.
+#[test]
+fn at_feature_level_2_the_error_names_the_flattened_enum() {
+    let keys = json!({"failure_timeout_ms": 2000, "max_feature_level": 2});
+    let cluster = start_projects(ClusterBuilder::voters(3).named("flat").keys(keys));
+    assert_eq!(compare(&cluster, 0)[1], [0, 1, 2]);
+    wait_for_error(&cluster.names[0], "flattened enum");
 }
 
 #[test]

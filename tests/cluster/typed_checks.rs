@@ -90,7 +90,7 @@ fn snapshot_failure(cluster: &Cluster) -> String {
     })
 }
 
-fn has_snapshot(cluster: &Cluster, node: usize) -> bool {
+pub fn has_snapshot(cluster: &Cluster, node: usize) -> bool {
     let files = std::fs::read_dir(cluster.folder(node)).expect("the directory exists");
     let is_snapshot = |name: &str| name.starts_with("snapshot-") && !name.contains('.');
     files.flatten().any(|file| is_snapshot(&file.file_name().to_string_lossy()))

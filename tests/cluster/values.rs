@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, HashSet};
 
 use kontiki::shared::{Error, Shared, SharedClient};
-use kontiki::{Client, Entry, Fatal, RaftNode, Replicated, RequestError};
+use kontiki::{Client, Entry, Fatal, Health, RaftNode, Replicated, RequestError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::common::TIMEOUT;
 use crate::common::single::{single_node_config, start_node};
+use crate::common::{ClusterBuilder, TIMEOUT, ask, until};
+use crate::typed_checks::has_snapshot;
 
 /// Serde buffers the fields of this enum, and then no longer converts the keys of JSON to numbers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -99,4 +100,20 @@ fn such_a_command_is_refused_and_such_a_reply_is_an_error() {
     let unread = client.command((1, None)).wait();
     assert!(matches!(unread, Err(RequestError::NoReply { .. })), "{unread:?}");
     assert_eq!(client.query(|orders| orders.0.clone()).wait(), Ok(vec![order(1)]));
+}
+
+#[test]
+fn such_a_state_is_saved_and_restored() {
+    let builder = ClusterBuilder::voters(1).durable().keys(json!({"snapshot_every": 10}));
+    let mut cluster = builder.configure(|it| it.state_machine(|_| Orders::default())).start();
+    (0..30).for_each(|_| drop(ask(cluster.node(0), json!([2, null]))));
+    until("a snapshot", || {
+        let health = cluster.status_of(0).health();
+        assert!(!matches!(health, Health::SnapshotFailed { .. }), "{health}");
+        has_snapshot(&cluster, 0)
+    });
+    cluster.drop_node(0);
+    cluster.restart(0);
+    let orders = Client::<Orders>::new(cluster.node(0)).query(|orders| orders.0.clone()).wait();
+    assert_eq!(orders, Ok(vec![order(2); 30]));
 }

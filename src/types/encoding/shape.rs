@@ -2,7 +2,7 @@
 //!
 //! JSON changes some values without an error: NaN and `Some(None)` both become `null`. A value
 //! survives a format if the copy that is read back has the same `Shape::digest`. The digest also
-//! compares the states of the nodes, so its algorithm is part of feature level 2.
+//! compares the states of the nodes, so its algorithm is part of the feature level.
 
 use std::any::type_name;
 
@@ -19,6 +19,9 @@ pub(crate) const MAX_NESTING: usize = 512;
 pub(crate) enum Ordered {
     /// All sequences except hash sets, whose order differs between equal values.
     Lists,
+    /// Like `Lists`, but without the sequences that serde has copied, for example from a variant of
+    /// a flattened enum. A copy does not show whether it was a hash set.
+    OriginalLists,
     /// Only tuples. A `Serialize` of the user may write a hash map as a list.
     Tuples,
 }
@@ -31,11 +34,13 @@ pub(crate) struct Shape {
     pub(crate) has_non_finite: bool,
     /// Whether a `Some` contains a value that is written as `null`.
     pub(crate) has_null_in_some: bool,
+    /// Whether a map has a key that is not a text, such as a number.
+    pub(crate) has_non_text_key: bool,
 }
 
 /// Returns the shape of a value. Fails if its `Serialize` fails, or if it is nested too deeply.
 pub(crate) fn inspect<T: Serialize + ?Sized>(value: &T, ordered: Ordered) -> Result<Shape> {
-    let mut inspector = Inspector { shape: Shape::default(), ordered, nesting: 0, in_some: false };
+    let mut inspector = Inspector { shape: Shape::default(), ordered, nesting: 0, last_tag: None };
     value.serialize(&mut inspector)?;
     Ok(inspector.shape)
 }
@@ -83,19 +88,18 @@ struct Inspector {
     shape: Shape,
     ordered: Ordered,
     nesting: usize,
-    /// Whether the next value is the content of a `Some`.
-    in_some: bool,
+    last_tag: Option<Tag>,
 }
 
 impl Inspector {
     fn add(&mut self, tag: Tag, bytes: &[u8]) -> Result<()> {
-        self.in_some = false;
+        self.last_tag = Some(tag);
         self.shape.digest = XxHash64::oneshot(self.shape.digest ^ tag as u64, bytes);
         Ok(())
     }
 
     fn add_null(&mut self, tag: Tag) -> Result<()> {
-        self.shape.has_null_in_some |= self.in_some;
+        self.shape.has_null_in_some |= matches!(self.last_tag, Some(Tag::Some));
         self.add(tag, &[])
     }
 
@@ -208,7 +212,6 @@ impl<'a> Serializer for &'a mut Inspector {
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<()> {
         self.add(Tag::Some, &[])?;
-        self.in_some = true;
         self.add_inner(value)
     }
 
@@ -240,13 +243,21 @@ impl<'a> Serializer for &'a mut Inspector {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Collection<'a>> {
-        self.begin(self.ordered == Ordered::Lists)
+        self.begin(self.ordered != Ordered::Tuples)
     }
 
     /// Serde presents a hash set like a list, so only the name of its type reveals it.
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<()> {
         let is_hashed = || type_name::<I>().split('<').next().is_some_and(|it| it.contains("hash"));
-        let mut collection = self.begin(self.ordered == Ordered::Lists && !is_hashed())?;
+        let is_copy = || {
+            let item = type_name::<I::Item>();
+            item.starts_with("&serde::") && item.ends_with("::Content")
+        };
+        let mut collection = self.begin(match self.ordered {
+            Ordered::Lists => !is_hashed(),
+            Ordered::OriginalLists => !is_hashed() && !is_copy(),
+            Ordered::Tuples => false,
+        })?;
         items.into_iter().try_for_each(|item| collection.add_element(&item))?;
         collection.finish()
     }
@@ -323,7 +334,10 @@ impl ser::SerializeMap for Collection<'_> {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
-        self.inspector.add_inner(key)
+        self.inspector.add_inner(key)?;
+        let is_text = matches!(self.inspector.last_tag, Some(Tag::Text | Tag::Name));
+        self.inspector.shape.has_non_text_key |= !is_text;
+        Ok(())
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
@@ -356,7 +370,37 @@ mod tests {
     #[test]
     fn the_algorithm_does_not_change() {
         let value = (BTreeMap::from([("a", Some(1.5))]), vec![-1_i8], 2_u64, (), true);
-        assert_eq!(digest(value), 10_296_796_646_678_574_339);
+        for ordered in [Ordered::Lists, Ordered::OriginalLists] {
+            assert_eq!(inspect(&value, ordered).unwrap().digest, 10_296_796_646_678_574_339);
+        }
+    }
+
+    #[test]
+    fn the_order_of_a_sequence_that_serde_has_copied_can_be_ignored() {
+        #[derive(Clone, Copy, serde::Serialize)]
+        enum Variant<T> {
+            Struct { items: T },
+            Tuple(u8, T),
+        }
+        #[derive(serde::Serialize)]
+        struct Flattened<T> {
+            #[serde(flatten)]
+            variant: Variant<T>,
+        }
+        #[derive(serde::Serialize)]
+        #[serde(tag = "type")]
+        enum Tagged<T> {
+            Newtype(Variant<T>),
+        }
+        fn digests<T: Serialize + Copy>(items: T, ordered: Ordered) -> [u64; 2] {
+            [Variant::Struct { items }, Variant::Tuple(0, items)].map(|variant| {
+                inspect(&(Flattened { variant }, Tagged::Newtype(variant)), ordered).unwrap().digest
+            })
+        }
+        let of_set = |end| digests(&HashSet::<u32>::from_iter(0..end), Ordered::OriginalLists);
+        assert_eq!(of_set(100), of_set(100));
+        assert_ne!(of_set(100), of_set(99));
+        assert_ne!(digests(&vec![1, 2], Ordered::Lists), digests(&vec![2, 1], Ordered::Lists));
     }
 
     #[test]

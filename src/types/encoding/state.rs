@@ -1,11 +1,18 @@
 //! Saves a state that implements the traits of serde, and verifies that it can be restored.
 //!
-//! A state is JSON if JSON can represent it. Otherwise it is the byte `0xC1`, followed by
+//! A state is JSON if JSON restores it. Otherwise it is the byte `0xC1`, followed by
 //! MessagePack with the names of fields and variants. MessagePack allows any keys in maps, NaN and
 //! deeper nesting. Builds without feature level 2 cannot read it.
+//!
+//! JSON writes a number that is a key as a text. Inside a tagged enum or a flattened field, serde
+//! does not convert it back. Only reading shows this, and the state has changed by then. So a state
+//! with such keys is written in both formats, unless it is large and JSON has never failed for it.
 
+use std::any::type_name;
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
+use parking_lot::Mutex;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 use serde_json::Value;
@@ -19,17 +26,24 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The first byte of a state in MessagePack. JSON never contains this byte.
 const MESSAGE_PACK_MARK: u8 = 0xc1;
 
+/// Maximum length of the JSON of a state that is also written as MessagePack as a precaution, in
+/// bytes. The clients wait meanwhile.
+const MAX_PRECAUTION_BYTES: usize = 1 << 20;
+
+/// The names of the types for which JSON was not sufficient in this process.
+static NEEDS_MESSAGE_PACK: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+
 thread_local! {
     /// The state machines of users can wrap each other, so no argument could pass this to `save`.
-    static IS_ONLY_JSON: Cell<bool> = const { Cell::new(false) };
+    static FEATURE_LEVEL: Cell<u32> = const { Cell::new(u32::MAX) };
 }
 
-/// Calls a function in which `save` uses only the formats of this feature level.
+/// Calls a function in which `save` and `digest` use only the formats of this feature level.
 pub(crate) fn at_feature_level<R>(level: u32, function: impl FnOnce() -> R) -> R {
     // After a panic, the node fails, and this thread saves nothing more.
-    let previous = IS_ONLY_JSON.replace(level < 2);
+    let previous = FEATURE_LEVEL.replace(level);
     let result = function();
-    IS_ONLY_JSON.set(previous);
+    FEATURE_LEVEL.set(previous);
     result
 }
 
@@ -37,17 +51,34 @@ pub(crate) fn at_feature_level<R>(level: u32, function: impl FnOnce() -> R) -> R
 /// the original.
 pub(crate) struct Unverified {
     bytes: Vec<u8>,
+    fallback: Fallback,
     shape: Shape,
+    type_name: &'static str,
     check: fn(&[u8], Shape) -> Result<(), BoxError>,
 }
 
+/// The state in MessagePack, in case that its JSON does not restore it.
+enum Fallback {
+    /// MessagePack would not help, or is not allowed.
+    None,
+    Written(Vec<u8>),
+    /// The state is too large for a precaution.
+    Postponed,
+}
+
 impl Unverified {
-    /// Returns the bytes if they restore the same state.
+    /// Returns bytes that restore the same state.
     pub(crate) fn verify(self) -> Result<Vec<u8>, BoxError> {
-        match (self.check)(&self.bytes, self.shape) {
-            Ok(()) => Ok(self.bytes),
-            Err(error) => Err(format!("the state cannot be read back: {error}").into()),
-        }
+        let checked = |bytes: Vec<u8>| (self.check)(&bytes, self.shape).map(|()| bytes);
+        let result = checked(self.bytes).or_else(|error| match self.fallback {
+            Fallback::None => Err(error),
+            Fallback::Written(bytes) => checked(bytes),
+            Fallback::Postponed => {
+                NEEDS_MESSAGE_PACK.lock().insert(self.type_name);
+                Err(format!("{error}; the next attempt uses MessagePack").into())
+            }
+        });
+        result.map_err(|error| format!("the state cannot be read back: {error}").into())
     }
 }
 
@@ -58,23 +89,46 @@ where
     let write = || {
         // This comes first, because it limits the recursion of the other serializers.
         let shape = inspect(state, Ordered::Tuples)?;
-        let bytes = match IS_ONLY_JSON.get() {
-            true => serde_json::to_vec(state)
-                .map_err(|error| format!("{error}; feature level 2 allows any keys in maps"))?,
-            false if shape.has_non_finite => to_message_pack(state)?,
-            false => json::to_vec(state).or_else(|_| to_message_pack(state))?,
+        let (bytes, fallback) = if FEATURE_LEVEL.get() < 2 {
+            let json = serde_json::to_vec(state)
+                .map_err(|error| format!("{error}; feature level 2 allows any keys in maps"))?;
+            (json, Fallback::None)
+        } else if !shape.has_non_finite
+            && let Ok(json) = json::to_vec(state)
+        {
+            let fallback = fallback(state, shape, json.len());
+            (json, fallback)
+        } else {
+            (to_message_pack(state)?, Fallback::None)
         };
         let check = |bytes: &[u8], shape: Shape| Ok(shape.check_copy(&load::<T>(bytes)?)?);
-        Ok(Unverified { bytes, shape, check })
+        Ok(Unverified { bytes, fallback, shape, type_name: type_name::<T>(), check })
     };
     write().map_err(|error: BoxError| format!("the state cannot be saved: {error}").into())
+}
+
+fn fallback<T: Serialize>(state: &T, shape: Shape, json_bytes: usize) -> Fallback {
+    if !shape.has_non_text_key {
+        return Fallback::None;
+    }
+    if json_bytes > MAX_PRECAUTION_BYTES && !NEEDS_MESSAGE_PACK.lock().contains(type_name::<T>()) {
+        return Fallback::Postponed;
+    }
+    to_message_pack(state).map_or(Fallback::None, Fallback::Written)
 }
 
 pub(crate) fn load<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
     let [MESSAGE_PACK_MARK, rest @ ..] = bytes else {
         return Ok(serde_json::from_slice(bytes)?);
     };
+    NEEDS_MESSAGE_PACK.lock().insert(type_name::<T>());
     Ok(T::deserialize(&mut rmp_serde::Deserializer::from_read_ref(rest).with_human_readable())?)
+}
+
+/// Returns the digest that the nodes compare. Returns `None` if the state cannot be serialized.
+pub(crate) fn digest<T: Serialize>(state: &T) -> Option<u64> {
+    let ordered = if FEATURE_LEVEL.get() < 3 { Ordered::Lists } else { Ordered::OriginalLists };
+    inspect(state, ordered).ok().map(|shape| shape.digest)
 }
 
 /// Returns the state as JSON, for a client without types.
@@ -136,6 +190,45 @@ mod tests {
         needs_message_pack(HashMap::from([((1_u32, 2_u32), "a".to_string())]));
         needs_message_pack(Some(f64::INFINITY));
         needs_message_pack((0..=json::MAX_DEPTH).fold(json!(1), |inner, _| json!([inner])));
+    }
+
+    /// Tests run in one process, so each of them needs a type of its own.
+    #[derive(Serialize, Deserialize, PartialEq, Debug)]
+    #[serde(tag = "type")]
+    enum Tagged<const TEST: u8> {
+        Counts { counts: BTreeMap<u32, u32>, padding: String },
+    }
+
+    fn tagged<const TEST: u8>(padding_bytes: usize) -> Tagged<TEST> {
+        Tagged::Counts { counts: [(1, 2)].into(), padding: "x".repeat(padding_bytes) }
+    }
+
+    #[test]
+    fn keys_that_serde_does_not_convert_back_are_restored_from_message_pack() {
+        #[derive(Serialize, Deserialize, PartialEq, Debug)]
+        struct Flattened {
+            #[serde(flatten)]
+            flags: BTreeMap<String, BTreeMap<bool, u8>>,
+        }
+        #[derive(Serialize, Deserialize, PartialEq, Debug)]
+        #[serde(untagged)]
+        enum Untagged {
+            Map(HashMap<i64, u8>),
+        }
+        needs_message_pack(tagged::<0>(0));
+        needs_message_pack(Flattened { flags: [("a".into(), [(true, 1)].into())].into() });
+        needs_message_pack(Untagged::Map([(-1, 1)].into()));
+    }
+
+    #[test]
+    fn a_large_state_gets_message_pack_after_json_was_not_sufficient_once() {
+        let error = saved(&tagged::<1>(MAX_PRECAUTION_BYTES), 2).unwrap_err();
+        assert!(error.contains("the next attempt uses MessagePack"), "{error}");
+        needs_message_pack(tagged::<1>(MAX_PRECAUTION_BYTES));
+
+        let earlier_snapshot = to_message_pack(&tagged::<2>(0)).unwrap();
+        load::<Tagged<2>>(&earlier_snapshot).unwrap();
+        needs_message_pack(tagged::<2>(MAX_PRECAUTION_BYTES));
     }
 
     #[test]
