@@ -208,7 +208,7 @@ pub use api::event::Event;
 pub use api::health::Health;
 pub use api::metrics::{Metric, MetricValue, prometheus};
 pub use api::recorder::Histogram;
-pub use api::replicated::{Codec, Fatal, Replicated, Restorable};
+pub use api::replicated::{Codec, CommandValidator, Fatal, Replicated, Restorable};
 pub use api::state_machine::{StateMachine, StateView};
 pub use api::status::{Liveness, MemberRole, MemberStatus, Role, Status};
 pub use api::watch::{Topic, Watch};

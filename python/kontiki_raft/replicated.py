@@ -1,5 +1,6 @@
 """State machines that are Python classes."""
 
+import inspect
 import json
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -71,6 +72,13 @@ class Driver:
         self.snapshot, self.restore = state.snapshot, state.restore
         state.snapshot()  # refuses a state that cannot be saved before the node has any data
 
+    def signatures(self) -> dict[str, object]:
+        """Describes the commands, so that the node can check them without the GIL."""
+        cls = type(self._state)
+        names = [name for name in dir(cls) if kind_of(cls, name) == "command"]
+        commands = {name: _signature(getattr(self._state, name)) for name in names}
+        return {"class_name": cls.__name__, "commands": commands}
+
     def apply(self, call: str, index: int, term: int) -> str:
         self._state.log_position = (index, term)
         try:
@@ -92,6 +100,7 @@ class Driver:
     def _run(self, call: str, kind: str) -> str:
         try:
             name, args, kwargs = json.loads(call)
+            # A command fails here only below feature level 3. Older nodes then do the same.
             if kind_of(type(self._state), name) != kind:
                 problem = f"{type(self._state).__name__} has no {kind} {name!r}"
                 logger.error("%s", problem)
@@ -101,3 +110,26 @@ class Driver:
             raise
         except BaseException as error:
             return _outcome.of_exception(error)
+
+
+def _signature(method: Callable[..., object]) -> dict[str, object]:
+    try:
+        # A decorator may take other arguments than the method that it wraps.
+        found = inspect.signature(method, follow_wrapped=False).parameters.values()
+    except (TypeError, ValueError):
+        return {"parameters": [], "has_args": True, "has_kwargs": True}
+    parameters = [
+        {
+            "name": it.name,
+            "by_position": it.kind != it.KEYWORD_ONLY,
+            "by_keyword": it.kind != it.POSITIONAL_ONLY,
+            "is_required": it.default is it.empty,
+        }
+        for it in found
+        if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD)
+    ]
+    return {
+        "parameters": parameters,
+        "has_args": any(it.kind == it.VAR_POSITIONAL for it in found),
+        "has_kwargs": any(it.kind == it.VAR_KEYWORD for it in found),
+    }

@@ -11,6 +11,7 @@ mod json;
 mod machine;
 mod node;
 mod notices;
+mod signatures;
 mod structures;
 
 #[pyo3::pymodule]

@@ -2,19 +2,33 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki::{BoxError, Codec, Entry, Fatal, Liveness, Replicated, Restorable};
+use kontiki::{BoxError, Codec, CommandValidator, Entry, Fatal, Liveness, Replicated, Restorable};
 use pyo3::call::PyCallArgs;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use serde_json::{Map, Value};
 
-pub struct Machine(Py<PyAny>);
+use crate::signatures::Signatures;
+
+pub struct Machine {
+    driver: Py<PyAny>,
+    validator: CommandValidator<MethodCall>,
+}
 
 impl Machine {
     pub fn new(factory: &Py<PyAny>) -> Result<Machine, BoxError> {
-        Python::attach(|py| Ok(Machine(factory.call0(py).map_err(|error| error.to_string())?)))
+        let create = |py: Python<'_>| -> PyResult<Machine> {
+            let driver = factory.call0(py)?;
+            let signatures: Signatures = driver.call_method0(py, "signatures")?.extract(py)?;
+            let validator = Arc::new(move |call: &MethodCall| {
+                Ok(signatures.check(&call.name, call.arguments, &call.keywords)?)
+            });
+            Ok(Machine { driver, validator })
+        };
+        Python::attach(|py| Ok(create(py).map_err(|error| error.to_string())?))
     }
 
     /// Calls a method of the driver. Its exceptions become text, which needs no GIL later.
@@ -24,7 +38,7 @@ impl Machine {
         arguments: impl for<'py> PyCallArgs<'py>,
     ) -> Result<T, String> {
         Python::attach(|py| {
-            let result = self.0.bind(py).call_method1(method, arguments);
+            let result = self.driver.bind(py).call_method1(method, arguments);
             result.and_then(|it| it.extract()).map_err(|error| error.to_string())
         })
     }
@@ -49,18 +63,27 @@ fn keep_thread_state() {
     }
 }
 
-/// The JSON text of a list: the name of a method, its arguments, and its keyword arguments.
-pub struct MethodCall(String);
+pub struct MethodCall {
+    /// A list with the name of a method, its arguments, and its keyword arguments.
+    json: String,
+    name: String,
+    /// Number of arguments without a keyword.
+    arguments: usize,
+    keywords: Vec<String>,
+}
 
 impl Codec for MethodCall {
     fn encode(&self) -> Result<Vec<u8>, BoxError> {
-        Ok(self.0.clone().into_bytes())
+        Ok(self.json.clone().into_bytes())
     }
 
     /// Also limits the depth, because a `RecursionError` would stop all nodes.
     fn decode(bytes: &[u8]) -> Result<MethodCall, BoxError> {
-        serde_json::from_slice::<(String, Vec<Value>, Map<String, Value>)>(bytes)?;
-        Ok(MethodCall(String::from_utf8(bytes.to_vec())?))
+        let (name, args, kwargs): (String, Vec<Value>, Map<String, Value>) =
+            serde_json::from_slice(bytes)?;
+        let json = String::from_utf8(bytes.to_vec())?;
+        let keywords = kwargs.into_iter().map(|(key, _)| key).collect();
+        Ok(MethodCall { json, name, arguments: args.len(), keywords })
     }
 }
 
@@ -83,14 +106,18 @@ impl Replicated for Machine {
 
     fn apply(&mut self, call: MethodCall, entry: &Entry) -> Result<Outcome, Fatal> {
         keep_thread_state();
-        self.call("apply", (call.0, entry.index, entry.term)).map(Outcome).map_err(Fatal::new)
+        self.call("apply", (call.json, entry.index, entry.term)).map(Outcome).map_err(Fatal::new)
+    }
+
+    fn command_validator(&self) -> Option<CommandValidator<MethodCall>> {
+        Some(Arc::clone(&self.validator))
     }
 
     /// A query is a string with a `MethodCall`, and its answer one with an `Outcome`.
     fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
         let call =
             query.as_str().ok_or("a Python class answers only the queries of its `Client`")?;
-        Ok(Value::String(self.call("answer", (MethodCall::decode(call.as_bytes())?.0,))?))
+        Ok(Value::String(self.call("answer", (MethodCall::decode(call.as_bytes())?.json,))?))
     }
 
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
@@ -109,7 +136,8 @@ impl Replicated for Machine {
 impl Restorable for Machine {
     fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
         Python::attach(|py| {
-            let saved = self.0.bind(py).call_method0("snapshot").map_err(|it| it.to_string())?;
+            let saved =
+                self.driver.bind(py).call_method0("snapshot").map_err(|it| it.to_string())?;
             let saved = saved.cast::<PyBytes>().map_err(|_| "`snapshot` must return bytes")?;
             Ok(saved.as_bytes().to_vec())
         })

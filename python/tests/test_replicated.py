@@ -77,8 +77,9 @@ def test_other_commands_cannot_call_methods_or_stop_a_node(start):
     node = start(Stock)[0]
     with pytest.raises(Refused):
         node.client_request({"not": "a call"}).wait()
-    reply = node.client_request(["restore", ["{}"], {}]).wait()
-    assert reply.value[:2] == ["builtins", "AttributeError"]
+    for name in ["restore", "everything"]:
+        with pytest.raises(Refused, match=f'Stock has no command "{name}"'):
+            node.client_request([name, ["{}"], {}]).wait()
     assert Client(node).add("nails").wait() == 1
 
 

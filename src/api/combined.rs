@@ -8,6 +8,7 @@ use std::any::{Any, type_name};
 use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::io::Read;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -15,7 +16,7 @@ use twox_hash::XxHash64;
 
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
-use crate::api::replicated::{Replicated, Restorable, check_command};
+use crate::api::replicated::{Replicated, Restorable};
 use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{CommandCheck, StateMachine, StateView};
 use crate::api::status::Liveness;
@@ -109,11 +110,13 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
         self.receiver_of_command(entry).apply_entry(entry, token)
     }
 
-    fn command_check(&self, _: Internal) -> Option<CommandCheck> {
-        Some(|bytes| match Self::is_for_extension(bytes) {
-            true => check_command::<E>(bytes),
-            false => check_command::<M>(bytes),
-        })
+    fn command_check(&self, token: Internal) -> Option<CommandCheck> {
+        let (main, extension) =
+            (self.main.command_check(token)?, self.initial.command_check(token)?);
+        Some(Arc::new(move |bytes| match Self::is_for_extension(bytes) {
+            true => extension(bytes),
+            false => main(bytes),
+        }))
     }
 
     fn parts(&self, _: Internal) -> Vec<&dyn Any> {

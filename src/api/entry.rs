@@ -26,6 +26,8 @@ pub struct Entry {
     /// Term of the leader that created the entry, starting at 1.
     pub term: u64,
     program_version: u32,
+    /// The feature level of the cluster at this entry, while the entry is applied.
+    feature_level: u32,
     /// The encoded client operation. The id and the value are parts of it.
     payload: Bytes,
     id: ByteRange,
@@ -93,7 +95,7 @@ impl Entry {
         value: Range<usize>,
     ) -> Entry {
         let (id, value) = (ByteRange::new(id), ByteRange::new(value));
-        Entry { index, term, program_version: 0, payload, id, value }
+        Entry { index, term, program_version: 0, feature_level: u32::MAX, payload, id, value }
     }
 
     /// Sets the program version, for tests of a [`StateMachine`](crate::StateMachine).
@@ -106,6 +108,15 @@ impl Entry {
     /// so a state machine can use it to change its behaviour.
     pub fn program_version(&self) -> u32 {
         self.program_version
+    }
+
+    pub(crate) fn with_feature_level(self, feature_level: u32) -> Entry {
+        Entry { feature_level, ..self }
+    }
+
+    /// Returns whether all members ran `Replicated::command_validator` at this point of the log.
+    pub(crate) fn is_validated(&self) -> bool {
+        self.feature_level >= 3
     }
 
     /// Returns the encoded value.

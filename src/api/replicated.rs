@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Read;
+use std::sync::Arc;
 use std::time::Duration;
 
 use log::Level;
@@ -88,6 +89,21 @@ pub trait Replicated: Restorable + Send + 'static {
     /// whole cluster. For an invalid command, return a reply that describes the problem.
     fn apply(&mut self, command: Self::Command, entry: &Entry) -> Result<Self::Reply, Fatal>;
 
+    /// Returns a further check of decoded commands, if their type does not show which of them this
+    /// version of the program knows. An interpreter needs this, for example. By default, there is
+    /// none.
+    ///
+    /// A command that fails the check counts as one that [cannot be
+    /// decoded](crate::guide::state_machines#commands-that-cannot-be-decoded). Below [feature level
+    /// 3](crate::guide::operations#upgrades), such a command still reaches `apply` if it is in the
+    /// log, because older nodes apply it, too.
+    ///
+    /// The check runs in any thread, also in the main thread of the node. It must be fast, and must
+    /// not depend on the state. This function is called for each command, so return a clone.
+    fn command_validator(&self) -> Option<CommandValidator<Self::Command>> {
+        None
+    }
+
     /// Answers a query that arrives as JSON: from [`Client::ask`](crate::Client::ask), from
     /// [`Request::query`], or from the program `kontiki`. By default, the answer is the whole state.
     /// An error ends the request with [`RequestError::Invalid`](crate::RequestError::Invalid).
@@ -154,6 +170,10 @@ pub trait Replicated: Restorable + Send + 'static {
         None
     }
 }
+
+/// Returns an error for a command that the program does not know. See
+/// [`Replicated::command_validator`].
+pub type CommandValidator<C> = Arc<dyn Fn(&C) -> Result<(), BoxError> + Send + Sync>;
 
 /// An error that stops a node. See [`Replicated::apply`].
 ///
@@ -421,11 +441,13 @@ impl<M: Replicated> StateMachine for M {
     }
 
     fn command_check(&self, _: Internal) -> Option<CommandCheck> {
-        Some(check_command::<M>)
+        let validator = self.command_validator();
+        Some(Arc::new(move |bytes| Ok(decode_command::<M>(bytes, validator.as_ref()).map(drop)?)))
     }
 
     fn apply_entry(&mut self, entry: &Entry, token: Internal) -> Result<Output, BoxError> {
-        let command = decode_command::<M>(entry.bytes())?;
+        let validator = self.command_validator().filter(|_| entry.is_validated());
+        let command = decode_command::<M>(entry.bytes(), validator.as_ref())?;
         let reply = Replicated::apply(self, command, entry).map_err(|Fatal(error)| error)?;
         let output = reply.to_output(token);
         Ok(output.unwrap_or_else(|error| {
@@ -494,13 +516,15 @@ impl<M: Replicated> StateMachine for M {
     }
 }
 
-pub(crate) fn check_command<M: Replicated>(bytes: &[u8]) -> Result<(), BoxError> {
-    Ok(decode_command::<M>(bytes).map(drop)?)
-}
-
-fn decode_command<M: Replicated>(bytes: &[u8]) -> Result<M::Command, Undecodable> {
+fn decode_command<M: Replicated>(
+    bytes: &[u8],
+    validator: Option<&CommandValidator<M::Command>>,
+) -> Result<M::Command, Undecodable> {
     // The error may quote any part of the command.
-    M::Command::decode(bytes).map_err(|error| Undecodable(excerpt(&format!("{error:#}"))))
+    let undecodable = |error: BoxError| Undecodable(excerpt(&format!("{error:#}")));
+    let command = M::Command::decode(bytes).map_err(undecodable)?;
+    validator.map_or(Ok(()), |validate| validate(&command)).map_err(undecodable)?;
+    Ok(command)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::any::{Any, TypeId, type_name};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Read};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -18,7 +19,7 @@ use crate::types::encoding::output::Output;
 pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> + Send>;
 
 /// Returns an error if a typed state machine cannot decode this command.
-pub(crate) type CommandCheck = fn(&[u8]) -> Result<(), BoxError>;
+pub(crate) type CommandCheck = Arc<dyn Fn(&[u8]) -> Result<(), BoxError> + Send + Sync>;
 
 /// The error of `StateMachine::apply_entry` for a command that cannot be decoded. The state has not
 /// changed.

@@ -259,13 +259,14 @@ impl AgreedState {
     }
 
     /// Makes the command in the current entry the newest one.
-    fn set_newest(&mut self, payload: &Bytes, command: &Command<'_>) {
+    fn set_newest(&mut self, payload: &Bytes, command: &Command<'_>, feature_level: u32) {
         let payload = payload.clone();
         // Dropping the previous entry first lets the compiler build the new one in its place.
         self.newest = None;
         let (id, value) = (command.id_range.clone(), command.value_range.clone());
         let entry = Entry::from_parts(self.applied.0, self.term.0, payload, id, value);
-        self.newest = Some(entry.with_program_version(self.program_version));
+        let entry = entry.with_program_version(self.program_version);
+        self.newest = Some(entry.with_feature_level(feature_level));
     }
 
     /// Keeps the output of the command that was just applied, and remembers its request id.
@@ -655,7 +656,7 @@ impl ReplicatedState {
             }
             return;
         }
-        self.state.set_newest(payload, command);
+        self.state.set_newest(payload, command, self.feature_level);
         let output = self.call_state_machine(command.is_checked);
         if self.failure.is_some() {
             return;

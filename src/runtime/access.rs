@@ -58,7 +58,7 @@ impl NodeAccess<'_> {
     /// Decodes a command for a typed state machine. Other nodes stop if they cannot decode a checked
     /// command, so garbage must not reach the log.
     fn check_command(&self, buf: &mut CommandBuf) -> Result<(), RequestError> {
-        let Some(check) = *self.mailbox.command_check.read() else { return Ok(()) };
+        let Some(check) = &*self.mailbox.command_check.read() else { return Ok(()) };
         let reason = match catch_unwind(AssertUnwindSafe(|| check(without_mark(buf.value())))) {
             Ok(Ok(())) => {
                 buf.set_checked();

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki::{
-    BoxError, Client, Entry, Fatal, Health, Replicated, Request, RequestError, StateMachine,
+    BoxError, Client, CommandValidator, Entry, Fatal, Health, Replicated, Request, RequestError,
+    StateMachine,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -133,6 +134,40 @@ fn an_old_program_stops_at_a_new_command_and_applies_it_after_its_upgrade() {
     install::<WithDelete>(&mut cluster, 2);
     assert_eq!(state(cluster.node(2)), json!([{"Set": {"key": "a"}}, "Delete"]));
     until("the node to be ready", || cluster.status_of(2).has_rejoined());
+}
+
+/// Counts its commands. It knows the numbers up to `MAX`.
+#[derive(Default, Serialize, Deserialize)]
+struct Interpreter<const MAX: u32>(u32);
+
+impl<const MAX: u32> Replicated for Interpreter<MAX> {
+    type Command = u32;
+    type Reply = ();
+    fn apply(&mut self, _: u32, _: &Entry) -> Result<(), Fatal> {
+        self.0 += 1;
+        Ok(())
+    }
+    fn command_validator(&self) -> Option<CommandValidator<u32>> {
+        Some(Arc::new(|number| if *number <= MAX { Ok(()) } else { Err("too new".into()) }))
+    }
+}
+
+#[test]
+fn a_validator_refuses_commands_and_from_feature_level_3_on_stops_the_node() {
+    for level in [2, 3] {
+        let keys = json!({"max_feature_level": level});
+        let mut cluster = start(&format!("level{level}"), 1, keys, Interpreter::<2>::default);
+        assert!(invalid(cluster.node(0).client_request(3)).contains("too new"));
+        ask(cluster.node(0), 2);
+        let config = cluster.configs[0].clone();
+        cluster.configs[0] = config.state_machine(|_| Interpreter::<1>::default());
+        cluster.drop_node(0);
+        cluster.restart(0);
+        match level {
+            2 => assert_eq!(state(cluster.node(0)), json!(1)),
+            _ => assert!(failure_of(&cluster, 0).contains("too new")),
+        }
+    }
 }
 
 #[test]
