@@ -182,6 +182,13 @@ fn the_shared_structures_use_only_the_public_api() {
     assert_eq!(lines_with("src/shared", &words), [""; 0]);
 }
 
+/// `Instant` stops while the machine is suspended, so an owner would outlast its lease.
+#[test]
+fn the_deadlines_of_claims_do_not_use_instant() {
+    let is_for_timeouts = |line: &String| line.contains("connection.rs");
+    assert!(lines_with("src/shared", &["Instant"]).iter().all(is_for_timeouts));
+}
+
 /// `src` contains `lib.rs` and folders. A product folder contains its unit tests in `mod tests`, and
 /// all other code for tests in `testing.rs`.
 #[test]

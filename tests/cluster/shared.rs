@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kontiki::shared::{Error, MAX_NAME_BYTES, MAX_VALUE_BYTES, MAX_WAITS, Shared, SharedClient};
 use kontiki::{BoxError, Client, Codec, Config, Entry, Fatal, Remote, Replicated, Request};
-use kontiki::{RequestError, StateMachine, Topic, Watch};
+use kontiki::{Liveness, RequestError, StateMachine, Topic, Watch};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -302,22 +302,40 @@ fn a_watch_is_answered_after_a_snapshot_was_restored() {
     assert_eq!(watch.wait().unwrap().value[0][4][0][0], "key");
 }
 
+/// Applies ticks, failures of members and commands, and checks the replies.
+fn replay(script: &str) -> Shared {
+    let mut state = Shared::default();
+    for line in script.lines() {
+        if let Some(millis) = line.strip_prefix("tick ") {
+            Replicated::on_tick(&mut state, Duration::from_millis(millis.parse().unwrap()), 1);
+        } else if let Some(member) = line.strip_prefix("down ") {
+            Replicated::on_liveness_change(&mut state, member, Liveness::new(false, 1));
+        } else {
+            let (command, expected) = line.split_once(" => ").unwrap();
+            let decoded = <Shared as Replicated>::Command::decode(command.as_bytes()).unwrap();
+            assert_eq!(decoded.encode().unwrap(), command.as_bytes());
+            let reply = Replicated::apply(&mut state, decoded, &Entry::new(1, 1, &()).unwrap());
+            assert_eq!(json!(reply.unwrap()).to_string(), expected, "{command}");
+        }
+    }
+    state
+}
+
+#[test]
+fn the_commands_and_snapshots_of_version_2_keep_their_meaning() {
+    let snapshot = include_str!("../shared/format_2/snapshot.json");
+    let mut restored = Shared::default();
+    restored.restore(snapshot.as_bytes()).unwrap();
+    for state in [replay(include_str!("../shared/format_2/commands.txt")), restored] {
+        assert_eq!(String::from_utf8(state.snapshot().unwrap()).unwrap(), snapshot);
+    }
+}
+
 /// The files in `tests/shared/format_1` never change.
 #[test]
 fn the_commands_and_snapshots_of_version_1_keep_their_meaning() {
     let snapshot = include_str!("../shared/format_1/snapshot.json");
-    let mut state = Shared::default();
-    for line in include_str!("../shared/format_1/commands.txt").lines() {
-        let Some((command, expected)) = line.split_once(" => ") else {
-            let time = Duration::from_millis(line["tick ".len()..].parse().unwrap());
-            Replicated::on_tick(&mut state, time, 1);
-            continue;
-        };
-        let decoded = <Shared as Replicated>::Command::decode(command.as_bytes()).unwrap();
-        assert_eq!(decoded.encode().unwrap(), command.as_bytes());
-        let reply = Replicated::apply(&mut state, decoded, &Entry::new(1, 1, &()).unwrap());
-        assert_eq!(json!(reply.unwrap()).to_string(), expected, "{command}");
-    }
+    let state = replay(include_str!("../shared/format_1/commands.txt"));
     assert_eq!(String::from_utf8(state.snapshot().unwrap()).unwrap(), snapshot);
 
     let length = (snapshot.len() as u64).to_le_bytes();
