@@ -22,6 +22,7 @@ mod outages;
 mod persistent_machines;
 mod priorities;
 mod released_data;
+mod released_states;
 mod remote;
 mod requests;
 mod sealed;
