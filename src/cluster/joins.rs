@@ -16,8 +16,12 @@
 //! an operator adds it.
 //!
 //! The leader treats each learner that is not in its config file as a worker. A worker that it
-//! removes does not become a former member, because it would displace former voters. If such a
-//! worker returns, it states its address again, and the leader notifies it of its removal.
+//! removes or replaces by itself does not become a former member, because it would displace former
+//! voters. A worker that an operator removes does.
+//!
+//! A worker without a leader states its address again, with `wants_return`. This counts as
+//! `wants_join` if it is neither a member nor a former member. Other learners that the leader has
+//! removed are notified of their removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,9 +62,10 @@ pub struct Joins {
 impl Joins {
     /// Records the refusal in a `Hello` that has answered a challenge of this node.
     pub fn on_refusal(&mut self, cx: &mut Context, from: &str, refusal: JoinRefusal) {
-        let Some(application) = &mut cx.application else { return };
-        application.refusal = Some(refusal);
-        if !self.logged.contains(&refusal) {
+        if let Some(application) = &mut cx.application {
+            application.refusal = Some(refusal);
+        }
+        if cx.config.is_worker && !self.logged.contains(&refusal) {
             self.logged.push(refusal);
             cx.warn(format!("cannot join the cluster of {from}, and keeps asking: {refusal}"));
         }
@@ -103,6 +108,13 @@ pub fn end_application(cx: &mut Context, detector: &Detector) {
         }
     };
     cx.application.take_if(|_| has_joined);
+}
+
+/// Returns whether a `Hello` comes from a running worker that a leader has removed by itself.
+pub fn may_return(cx: &Context, from: NodeId, hello: &Hello) -> bool {
+    hello.wants_return
+        && cx.config.accepts_joins
+        && cx.members().is_some_and(|it| !it.is_member(from) && !it.was_removed(from))
 }
 
 /// Handles the address in a `Hello`, before its sender is verified. Refuses a worker that cannot
@@ -169,7 +181,8 @@ fn is_down_worker(cx: &Context, liveness: &LivenessTable, member: &Member) -> bo
         && !cx.config.others.iter().any(|node| node.name == member.name)
 }
 
-/// Notifies a verified worker that has returned after its removal, if this node leads.
+/// Notifies a verified learner that has returned after its removal and does not ask to join, if this
+/// node leads.
 pub fn notify_removed_worker(cx: &mut Context, from: NodeInstance, hello: &Hello) {
     let is_outsider = hello.address.is_some()
         && !hello.wants_join
@@ -232,7 +245,6 @@ impl Joins {
         }
         let mut next = members.clone();
         next.members.retain(|member| !has_gone(member));
-        next.removed.retain(|former| !members.named(&former.name).is_some_and(has_gone));
         for worker in applicants {
             let is_free = next.members.iter().all(|it| it.address != worker.address);
             next = next.with(worker).filter(|_| is_free).unwrap_or(next);

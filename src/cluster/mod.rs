@@ -87,7 +87,7 @@ use self::detector::{Detector, announce_stop};
 use self::diagnostics::Diagnostics;
 use self::diagnostics::trace::{TraceEvent, TraceLevel};
 use self::handover::Handover;
-use self::joins::{Joins, end_application, notify_removed_worker, on_announcement};
+use self::joins::{Joins, end_application, may_return, notify_removed_worker, on_announcement};
 use self::lost_log::LostLog;
 use self::members::removal::Removal;
 use self::members::versions::check_committed_versions;
@@ -495,7 +495,10 @@ impl Cluster {
             // This node has not asked for it.
             Message::FetchChunkReply(_) => {}
             Message::LogLost(m) => self.lost_log.on_log_lost(cx, node_id, m, now)?,
-            Message::Hello(m) => self.on_hello(cluster, from, to, &m, now)?,
+            Message::Hello(mut m) => {
+                m.wants_join |= may_return(cx, node_id, &m);
+                self.on_hello(cluster, from, to, &m, now)?;
+            }
             Message::Bootstrapped(m) => {
                 if let Some(join) = on_bootstrapped(cx, cluster, m)? {
                     self.join(join, now);

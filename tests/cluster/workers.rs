@@ -366,6 +366,121 @@ fn a_removed_worker_joins_again_only_after_its_next_start() {
     }
 }
 
+/// One voter with the index 0, and workers that a relay can cut off.
+struct RelayedCluster {
+    voter: RaftNode,
+    relay: Relay,
+    config: Config,
+    addresses: [SocketAddr; 3],
+}
+
+impl RelayedCluster {
+    fn start(remove_after_ms: u64) -> RelayedCluster {
+        let addresses = [address(), address(), address()];
+        let relay = Relay::new(addresses.to_vec(), 1);
+        let keys = json!({"accept_joins": true, "remove_after_ms": remove_after_ms});
+        let config = Config::new([("node0", relay.address_of(0))]).and_then(|it| it.with(keys));
+        let config = config.expect("a valid config").listen_at("node0", addresses[0]);
+        RelayedCluster { voter: start(config.clone(), "node0"), relay, config, addresses }
+    }
+
+    fn join(&self, name: &str, index: usize) -> RaftNode {
+        let config = self.config.clone().join_as(name, self.relay.address_of(index));
+        let config = config.and_then(|it| it.tags(name, http(name))).expect("a valid worker");
+        let worker = start(config.listen_at(name, self.addresses[index]), name);
+        self.wait_up(&worker, 0);
+        worker
+    }
+
+    /// Waits until a worker is up with its tags and a greater fencing token. Returns the token.
+    #[track_caller]
+    fn wait_up(&self, worker: &RaftNode, old_token: u64) -> u64 {
+        until_some("the worker to be up", || {
+            let own = worker.check_committed_entry();
+            let is_listed = member(&self.voter, &own.node).is_some_and(|it| {
+                it.is_up() && it.node_id == Some(own.node_id) && it.tags == http(&own.node)
+            });
+            own.fencing_token.filter(|it| *it > old_token && is_listed && own.health().is_ready())
+        })
+    }
+
+    #[track_caller]
+    fn wait_alone(&self) {
+        until("the removal of all workers", || names(&self.voter) == ["node0"]);
+    }
+}
+
+#[test]
+fn a_worker_that_was_removed_while_cut_off_joins_again_without_a_restart() {
+    let cluster = RelayedCluster::start(100);
+    let worker = cluster.join("worker", 1);
+    let mut token = cluster.wait_up(&worker, 0);
+    for _ in 0..3 {
+        cluster.relay.cut_off(&[1]);
+        cluster.wait_alone();
+        ask(&cluster.voter, json!("missed"));
+        cluster.relay.heal();
+        token = cluster.wait_up(&worker, token);
+        ask(&worker, json!("joined again"));
+    }
+}
+
+#[test]
+fn a_worker_that_an_operator_has_removed_while_cut_off_stays_removed() {
+    let cluster = RelayedCluster::start(3_000);
+    let worker = cluster.join("worker", 1);
+    cluster.relay.cut_off(&[1]);
+    ask(&cluster.voter, Request::remove_member("worker"));
+    // The removal of a successor with the same name must not delete the record.
+    drop(cluster.join("worker", 2));
+    cluster.wait_alone();
+    cluster.relay.heal();
+    until("the notice", || worker.check_committed_entry().health() == Health::Removed);
+    let _other = cluster.join("other", 2);
+    assert_eq!(member(&cluster.voter, "worker"), None);
+}
+
+#[test]
+fn a_worker_whose_name_was_taken_while_cut_off_joins_again_after_its_successor() {
+    captured_log();
+    let cluster = RelayedCluster::start(3_000);
+    let worker = cluster.join("displaced", 1);
+    let token = cluster.wait_up(&worker, 0);
+    cluster.relay.cut_off(&[1]);
+    let successor = cluster.join("displaced", 2);
+    cluster.relay.heal();
+    until("a warning about the name", || {
+        let is_refusal = |it: &str| it.starts_with("displaced") && it.contains("has the name");
+        captured_log().iter().any(|(_, line)| is_refusal(line))
+    });
+    cluster.wait_up(&successor, 0);
+    drop(successor);
+    cluster.wait_up(&worker, token);
+}
+
+#[test]
+fn workers_that_return_at_other_addresses_do_not_displace_a_former_voter() {
+    let mut cluster = accepting(json!({})).durable().start();
+    crate::detector::all_up(&cluster);
+    cluster.drop_node(2);
+    cluster.wait_leader_among(0..2);
+    ask(cluster.node(0), Request::remove_member("node2"));
+    let shared = Config::new([("node0", cluster.address_of(0))]).expect("a valid config");
+    let names = Vec::from_iter((0..10).map(|n| format!("worker{n}")));
+    // The cluster remembers 64 former members.
+    for _ in 0..8 {
+        let join = |name: &String| {
+            start(shared.clone().join_as(name, address()).expect("a valid worker"), name)
+        };
+        let workers = Vec::from_iter(names.iter().map(join));
+        workers.iter().for_each(|worker| drop(wait_up(&cluster, worker)));
+        drop(workers);
+        names.iter().for_each(|name| wait_down(&cluster, name));
+    }
+    cluster.restart(2);
+    until("the notice", || cluster.status_of(2).health() == Health::Removed);
+}
+
 #[test]
 fn a_new_worker_replaces_a_dead_one_with_its_name_or_address() {
     let cluster = accepting(json!({})).start();

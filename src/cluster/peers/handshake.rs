@@ -309,6 +309,7 @@ pub fn new_hello(cx: &Context, to: NodeInstance, challenge: u64, answer: u64) ->
         has_tags: !cx.config.tags.is_empty(),
         address: (may_be_unknown && fits).then(|| own.clone()),
         wants_join: cx.application.is_some(),
+        wants_return: cx.config.is_worker && cx.application.is_none() && may_be_unknown,
         refusal: None,
     }
 }

@@ -32,6 +32,7 @@
 //! only in these cases:
 //!
 //! - The new instance belongs to another cluster.
+//! - The old node id is a worker that asks to join, and the new instance does not vote.
 //! - This node knows no member of this name, and the log of the old node id is empty.
 //! - This node knows no leader, and the old node id may be the leader: its replacement may be
 //!   uncommitted, or a newer membership contains it again.
@@ -885,9 +886,11 @@ impl PeerTable {
         }
         let mut next: Option<Membership> = None;
         for learner in learners {
-            if let Some(with_learner) = next.as_ref().unwrap_or(members).with(learner) {
-                next = Some(with_learner);
-            }
+            let is_worker = self.by_name(&learner.name).is_some_and(|peer| peer.wants_join);
+            let mut before = next.as_ref().unwrap_or(members).clone();
+            // The previous worker does not become a former member (`cluster::joins`).
+            before.members.retain(|member| !is_worker || member.name != learner.name);
+            next = before.with(learner).or(next);
         }
         next
     }

@@ -220,6 +220,9 @@ pub struct Hello {
     pub address: Option<NodeAddress>,
     /// Whether the sender asks to become a learner.
     pub wants_join: bool,
+    /// Whether the sender is a worker that has joined, and asks to become a learner again if the
+    /// leader has removed it by itself.
+    pub wants_return: bool,
     /// Why the recipient cannot join.
     pub refusal: Option<JoinRefusal>,
 }

@@ -258,6 +258,7 @@ pub(super) fn hello(feed: &mut Feed<'_>) -> Message {
         address: (voters & 32 == 32)
             .then(|| ([127, 0, 0, 1], 7000 + (voters >> 16) as u16 % 8).into()),
         wants_join: voters & 64 == 64,
+        wants_return: voters & 128 == 128,
         ..Hello::default()
     })
 }

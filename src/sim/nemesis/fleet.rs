@@ -7,7 +7,7 @@ use super::super::harness::{MILLISECOND as MS, SECOND};
 use super::super::world::{SimWorld, StepResult, members};
 use super::{MAX_RECOVERY_US, Nemesis, max_snapshot_pause_us};
 
-/// A worker that starts joins through any member.
+/// A worker that starts joins through any member. It joins again if the leader removes it.
 pub(crate) const WORKERS_JOIN: Property =
     Property { name: "Workers Join", source: "design goal: one running member is enough" };
 
@@ -15,6 +15,8 @@ pub(crate) const WORKERS_JOIN: Property =
 pub(crate) const PREFERRED_LEADS: Property =
     Property { name: "The Preferred Voter Leads", source: "Raft thesis §3.10" };
 
+/// Time for which a worker is cut off at most. It is longer than `Scenario::remove_after_us`.
+const MAX_CUT_OFF_US: u64 = 3 * SECOND;
 /// Covers the time for which a transfer holds, and the pauses after three failed handovers.
 const MAX_HANDOVER_US: u64 = 120 * SECOND;
 
@@ -46,6 +48,7 @@ pub(super) fn choose_priority(world: &mut SimWorld, node: usize) {
 }
 
 /// Restarts each worker that has no vote, sometimes with an empty log. Its file names only one member.
+/// Then cuts it off until the leader has removed it.
 pub(super) fn check_joins(world: &mut SimWorld) -> StepResult {
     for worker in world.scenario.workers() {
         let Some(members) = world.leader().and_then(|it| world.cluster(it)?.members()) else {
@@ -64,15 +67,28 @@ pub(super) fn check_joins(world: &mut SimWorld) -> StepResult {
             world.nodes[worker].machine_storage = Default::default();
         }
         world.start(worker)?;
-        let limit_us =
-            MAX_RECOVERY_US + max_snapshot_pause_us(world) + world.name_service.max_recovery_us();
-        let has_joined = |world: &SimWorld| members::is_member(world, worker) && world.is_settled();
-        if !world.run_until_true(world.now + limit_us, has_joined)? {
-            let what = format!("not within {} ms:\n{}", limit_us / MS, world.describe());
-            return world.verify(Some(worker), broken(&WORKERS_JOIN, what));
+        await_join(world, worker)?;
+        if world.scenario.remove_after_us().is_some() {
+            world.trace_node(worker, || "is cut off until its removal".to_string());
+            (0..world.nodes.len()).for_each(|other| world.network.disconnect(worker, other));
+            let is_removed = |world: &SimWorld| !members::is_member(world, worker);
+            world.run_until_true(world.now + MAX_CUT_OFF_US, is_removed)?;
+            world.network.restore_all_links();
+            await_join(world, worker)?;
         }
     }
     Ok(())
+}
+
+fn await_join(world: &mut SimWorld, worker: usize) -> StepResult {
+    let limit_us =
+        MAX_RECOVERY_US + max_snapshot_pause_us(world) + world.name_service.max_recovery_us();
+    let has_joined = |world: &SimWorld| members::is_member(world, worker) && world.is_settled();
+    if world.run_until_true(world.now + limit_us, has_joined)? {
+        return Ok(());
+    }
+    let what = format!("not within {} ms:\n{}", limit_us / MS, world.describe());
+    world.verify(Some(worker), broken(&WORKERS_JOIN, what))
 }
 
 pub(super) fn check_priorities(world: &mut SimWorld) -> StepResult {

@@ -18,6 +18,7 @@
 //!     8  address       address
 //!     9  join          no content; present if `wants_join` is true
 //!    10  refusal       1 reason. Unknown reasons are skipped
+//!    11  return        no content; present if `wants_return` is true
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
@@ -44,6 +45,7 @@ const TAGS: u64 = 7;
 const ADDRESS: u64 = 8;
 const JOIN: u64 = 9;
 const REFUSAL: u64 = 10;
+const RETURN: u64 = 11;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -87,6 +89,7 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
         (ADDRESS, hello.address.as_ref().map(|_| &address[..])),
         (JOIN, hello.wants_join.then_some(&[][..])),
         (REFUSAL, refusal.as_ref().map(|byte| &byte[..])),
+        (RETURN, hello.wants_return.then_some(&[][..])),
     ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
@@ -130,6 +133,7 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             ADDRESS => hello.address = Some(take_address(&mut extension)?),
             JOIN => hello.wants_join = true,
             REFUSAL => hello.refusal = JoinRefusal::ALL.get(usize::from(extension.u8()?)).copied(),
+            RETURN => hello.wants_return = true,
             _ => continue,
         }
         extension.finish()?;
@@ -242,6 +246,14 @@ mod tests {
             );
             assert_eq!(decoded(&bytes), Ok(hello));
         }
+    }
+
+    #[test]
+    fn the_return_of_a_worker_is_an_empty_extension() {
+        let returning = Hello { wants_return: true, ..hello() };
+        let bytes = encoded(&returning);
+        assert!(bytes.ends_with(&[11, 0]), "{bytes:?}");
+        assert_eq!(decoded(&bytes), Ok(returning));
     }
 
     /// A later version may add extensions with greater tags.
