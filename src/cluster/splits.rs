@@ -11,6 +11,10 @@
 //! Its messages count only if it has led since its start, or if this cluster has a single voter. So
 //! a leftover node that cannot be elected does not affect a cluster with several voters.
 //!
+//! Clusters with different names ignore each other. Only a `Hello` contains the name, so a node with
+//! a cluster name counts no other message. A leader keeps sending `Hello` messages to a silent member
+//! whose file names other voters.
+//!
 //! A sign expires when it is not repeated, so the node is ready again soon after the cause is gone.
 
 use crate::raft::leader::Leader;
@@ -79,6 +83,7 @@ impl Splits {
     /// Warns if a message shows that an unknown node belongs to another cluster.
     pub fn on_message(&mut self, cx: &mut Context, envelope: &Envelope, now: Time) {
         if cx.is_foreign(envelope.cluster)
+            && may_have_name(&envelope.message, cx.config.cluster_name.as_deref())
             && let Some(members) = cx.members()
             && let Some(text) = self.on_foreign_message(envelope, members, &cx.peers, now)
         {
@@ -169,4 +174,12 @@ impl Splits {
              To prevent this, name all members in its file, or set \"bootstrap\": \"never\""
         ))
     }
+}
+
+/// Returns whether a message may count as one of a cluster with the name in this node's config.
+fn may_have_name(message: &Message, own: Option<&str>) -> bool {
+    own.is_none_or(|own| match message {
+        Message::Hello(hello) => hello.cluster_name.as_deref().is_none_or(|other| other == own),
+        _ => false,
+    })
 }

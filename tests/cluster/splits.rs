@@ -105,7 +105,11 @@ fn grown_cluster(prefix: &str, keys: Value) -> Cluster {
 /// Pitfall: second-cluster.
 #[test]
 fn a_first_node_that_creates_a_second_cluster_is_unready_and_both_sides_warn() {
-    for (prefix, keys) in [("grown", json!({})), ("sealedgrown", json!({ "secret": SECRET }))] {
+    for (prefix, keys) in [
+        ("grown", json!({})),
+        ("sealedgrown", json!({ "secret": SECRET })),
+        ("namedgrown", json!({ "cluster": "shop" })),
+    ] {
         let mut cluster = grown_cluster(prefix, keys);
         restart_empty(&mut cluster, 0);
         until("the split", || split_from(&cluster, 0).is_some());

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use kontiki::{Config, Entry, Event, Fatal, Health, MemberStatus, RaftNode, Replicated, Request};
 use serde::{Deserialize, Serialize};
@@ -479,6 +480,25 @@ fn workers_that_return_at_other_addresses_do_not_displace_a_former_voter() {
     }
     cluster.restart(2);
     until("the notice", || cluster.status_of(2).health() == Health::Removed);
+}
+
+#[test]
+fn a_worker_ignores_a_cluster_with_another_name_that_knows_its_address() {
+    let at = address();
+    let staging = accepting(json!({ "cluster": "staging" })).named("staging").start();
+    let shop = accepting(json!({ "cluster": "shop" })).named("shop").start();
+    let stopped = start_worker(&staging, follower(&staging), "stopped", at);
+    wait_up(&staging, &stopped);
+    drop(stopped);
+    let worker = start_worker(&shop, follower(&shop), "newcomer", at);
+    wait_up(&shop, &worker);
+    // The leader of staging sends heartbeats at once, and greetings after 1.5 s of silence.
+    let since = Instant::now();
+    until("the messages of staging", || {
+        let health = worker.check_committed_entry().health();
+        assert!(!matches!(health, Health::Split { .. }), "{health:?}");
+        since.elapsed() > Duration::from_secs(4)
+    });
 }
 
 #[test]
