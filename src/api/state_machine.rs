@@ -438,6 +438,13 @@ pub trait StateMachine: Any + Send {
     }
 }
 
+/// Returns the name of a state machine's type without its modules, which differ between programs.
+pub(crate) fn kind_of(machine: &dyn StateMachine) -> String {
+    let (_, name) = machine.machine_type(sealed::Internal(()));
+    let paths = name.split_inclusive(|it: char| !it.is_alphanumeric() && !"_:{}".contains(it));
+    paths.filter_map(|path| path.rsplit("::").next()).collect()
+}
+
 /// The types that the function passed to `Config::state_machine` can return. Their trait is sealed,
 /// because this module is private.
 pub(crate) mod sealed {

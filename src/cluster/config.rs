@@ -1,5 +1,8 @@
 //! The settings of a node in its cluster.
 
+use std::fmt;
+use std::sync::Arc;
+
 use crate::raft::RaftConfig;
 use crate::types::liveness::Tags;
 use crate::types::membership::versions::SupportedVersions;
@@ -31,6 +34,10 @@ pub struct ClusterConfig {
     pub may_bootstrap: bool,
     /// Whether this node has a state machine.
     pub has_machine: bool,
+    /// The name of its type, for warnings (`machines`).
+    pub machine_kind: Option<String>,
+    /// Decodes the commands of other nodes while this node leads, if commands have a type.
+    pub decoder: Option<CommandDecoder>,
     /// A leader hands over to a voter with a higher priority.
     pub priority: u8,
     pub tags: Tags,
@@ -46,6 +53,18 @@ pub struct ClusterConfig {
     /// proposals.
     pub unapplied: BacklogLimit,
     pub raft: RaftConfig,
+}
+
+type Decode = dyn Fn(&[u8]) -> Result<(), String> + Send + Sync;
+
+/// A function that returns why the state machine cannot decode the value of a command.
+#[derive(Clone)]
+pub struct CommandDecoder(pub Arc<Decode>);
+
+impl fmt::Debug for CommandDecoder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CommandDecoder")
+    }
 }
 
 /// The size of the backlog at which a leader stops accepting proposals.

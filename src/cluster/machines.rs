@@ -11,6 +11,10 @@
 //!
 //! All nodes still exchange entries. So a learner needs no state machine, and a rolling restart can
 //! add one while no node needs a snapshot.
+//!
+//! A `Hello` also states the *kind* of the state machine, which is the name of its type. Different
+//! kinds cause only a warning, because they can be compatible: a rolling upgrade may rename the type,
+//! or add an extension.
 
 use crate::raft::Raft;
 use crate::raft::message::RaftMessage;
@@ -19,6 +23,7 @@ use crate::types::membership::{Member, Membership};
 
 use super::config::ClusterConfig;
 use super::peers::{Peer, PeerTable};
+use super::wire::message::MAX_KIND_BYTES;
 
 /// Compares this node with its peers.
 #[derive(Clone, Copy)]
@@ -43,12 +48,27 @@ impl<'a> Machines<'a> {
         self.config.has_machine && self.differs(node_id)
     }
 
-    /// Returns the warning about a peer that differs. Learners exchange no snapshots, so two of
-    /// them may differ.
-    pub fn warning(self, peer: &Peer) -> Option<String> {
+    /// Returns the kind of this node's state machine, as far as it fits into a `Hello`.
+    pub fn kind(self) -> Option<&'a str> {
+        let kind = self.config.machine_kind.as_deref()?;
+        (1..=MAX_KIND_BYTES.min(kind.len())).rev().find_map(|length| kind.get(..length))
+    }
+
+    /// Returns the warning about a peer that differs, or has stated another kind. Learners exchange
+    /// no snapshots, so two of them may differ.
+    pub fn warning(self, peer: &Peer, kind: Option<&str>) -> Option<String> {
         let (own, other) = (&self.config.own, &peer.node.name);
-        if !self.differs(peer.verified?.node_id) || !own.voter && !peer.becomes_voter {
+        if !own.voter && !peer.becomes_voter {
             return None;
+        }
+        if !self.differs(peer.verified?.node_id) {
+            let (ours, theirs) = self.kind().zip(kind).filter(|(ours, theirs)| ours != theirs)?;
+            return Some(format!(
+                "{other} has another kind of state machine: this node has {ours}, and {other} has \
+                 {}. This is harmless only while both can decode all commands and snapshots, as \
+                 during a rolling upgrade. Otherwise start all nodes with the same state machine",
+                theirs.escape_debug()
+            ));
         }
         let (with, without) =
             if self.config.has_machine { (&own.name, other) } else { (other, &own.name) };

@@ -106,7 +106,7 @@ use self::stalls::Stalls;
 use self::wire::message::{ConfChangeRequest, Envelope, Hello, Message, Propose};
 use self::wire::outbox::Ready;
 
-pub use self::config::{BacklogLimit, ClusterConfig};
+pub use self::config::{BacklogLimit, ClusterConfig, CommandDecoder};
 pub use self::diagnostics::failure::{Failure, InputError, ObsoleteLog};
 pub use self::peers::handshake::Sender;
 pub use self::peers::hints::summarize_lost_log;

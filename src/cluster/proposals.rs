@@ -11,6 +11,16 @@
 //! After the leader has dropped a command for lack of room, it also drops the next ones of this
 //! node, until the node goes back. Their session would refuse them.
 //!
+//! # Refusals
+//!
+//! A command that the state machine cannot decode would stop all nodes. So the leader decodes each
+//! forwarded command, and appends a *refusal* in its place if this fails (`operation::refusal`). The
+//! session then skips every copy of the command, and accepts the next one. A reply of the leader
+//! would not be final, because another leader may accept a copy.
+//!
+//! Commands of feature level 1 are never refused. They have no order, so a refusal could overtake
+//! earlier commands, and end them.
+//!
 //! # The backlog
 //!
 //! The backlog is the part of the log that the state machine has not applied yet.
@@ -35,7 +45,7 @@
 //! A follower rejects entries only while its state machine has committed entries to apply. So it
 //! never waits for a commit that itself depends on the follower.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -66,6 +76,8 @@ pub struct Proposals {
     dropped: BTreeMap<NodeId, (Index, u64)>,
     /// The session and the sequence number of each node's last repeated command, and its entry.
     repeated: BTreeMap<NodeId, ((Index, u64), Index)>,
+    /// The nodes of whose refused commands this node has warned.
+    refused: BTreeSet<NodeId>,
     /// The index of this leader's last entry with the cluster time, or 0.
     last_tick: Index,
 }
@@ -73,8 +85,8 @@ pub struct Proposals {
 impl Proposals {
     pub fn new(cx: &Context) -> Proposals {
         let backlog = Backlog::new(cx.config.unapplied, &cx.raft);
-        let (duplicate_filter, dropped, repeated, last_tick) = Default::default();
-        Proposals { backlog, duplicate_filter, dropped, repeated, last_tick }
+        let (duplicate_filter, dropped, repeated, refused, last_tick) = Default::default();
+        Proposals { backlog, duplicate_filter, dropped, repeated, refused, last_tick }
     }
 
     pub fn on_stepped_down(&mut self) {
@@ -191,7 +203,8 @@ impl Proposals {
                     Some(index) => index,
                     None => {
                         self.backlog.on_accepted(proposer);
-                        cx.raft.propose(Payload::Client(command))?
+                        let operation = self.refusal(cx, from, &command).unwrap_or(command);
+                        cx.raft.propose(Payload::Client(operation))?
                     }
                 };
                 self.repeated.extend(repeated.map(|command| (from, (command, index))));
@@ -210,6 +223,24 @@ impl Proposals {
         result
     }
 
+    /// Returns the refusal of another node's command if this node cannot decode it. Warns once of
+    /// each node.
+    fn refusal(&mut self, cx: &mut Context, from: NodeId, bytes: &[u8]) -> Option<Bytes> {
+        let decoder = cx.config.decoder.as_ref().filter(|_| from != cx.raft.me().node_id)?;
+        let Operation::Command(command) = Operation::decode(bytes)? else { return None };
+        command.step?;
+        let reason = (decoder.0)(&bytes[command.value_range]).err()?;
+        if self.refused.insert(from) {
+            let name = cx.name_of(from);
+            cx.warn(format!(
+                "refuses a command of {name}, because it cannot decode it: {reason}. The state \
+                 machine of {name} is missing, or of another kind or version. Further refusals for \
+                 {name} are not logged"
+            ));
+        }
+        Some(operation::refusal(command.session, command.seq))
+    }
+
     /// Returns an error if the first of these commands must follow one that was dropped.
     fn check_gap(&self, from: NodeId, m: &Propose) -> Result<(), StepError> {
         if let Some(&(session, seq)) = self.dropped.get(&from)
@@ -226,6 +257,7 @@ impl Proposals {
     pub fn retain_members(&mut self, members: &Membership) {
         self.dropped.retain(|node_id, _| members.is_member(*node_id));
         self.repeated.retain(|node_id, _| members.is_member(*node_id));
+        self.refused.retain(|node_id| members.is_member(*node_id));
     }
 
     /// Returns the entry with this command, if it follows the command's predecessor, and `from`

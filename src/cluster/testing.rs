@@ -20,6 +20,8 @@ impl ClusterConfig {
             bootstrap_by_majority: false,
             may_bootstrap: true,
             has_machine: false,
+            machine_kind: None,
+            decoder: None,
             priority: crate::types::membership::DEFAULT_PRIORITY,
             tags: Default::default(),
             is_worker: false,

@@ -160,6 +160,8 @@ pub(crate) struct AppliedState {
     /// Number of client entries since the last one of this node's session, or `None` if no session
     /// is open.
     pub(crate) session_age: Option<u64>,
+    /// This node's session and its floor.
+    pub(crate) session_floor: Option<(Index, u64)>,
     /// The cluster time of the last tick, in microseconds.
     pub(crate) time_us: u64,
     /// Number of client entries that were ever applied.
@@ -484,6 +486,7 @@ impl ApplyResult {
                 index: replica.applied(),
                 newest: replica.newest().cloned(),
                 session_age: replica.own_session_age(),
+                session_floor: replica.own_floor(),
                 time_us: replica.time_us(),
                 client_entries: replica.client_entries(),
                 faults: replica.faults(),

@@ -75,6 +75,8 @@ impl EngineConfig {
                 bootstrap_by_majority: settings.bootstrap_by_majority,
                 may_bootstrap: settings.may_bootstrap,
                 has_machine: config.has_state_machine(),
+                machine_kind: None,
+                decoder: None,
                 priority: node.priority,
                 tags: node.tags.clone(),
                 is_worker: config.is_worker(name),

@@ -885,6 +885,9 @@ impl<T> Engine<T> {
             }
         }
         self.applier.recycle(result.outcomes);
+        if let Some((session, floor)) = self.applier.state().session_floor {
+            self.requests.on_floor(session, floor);
+        }
         for (number, result) in result.query_results {
             if let Some(result) = self.requests.on_query_result(number, result, now) {
                 unwanted.push(result);

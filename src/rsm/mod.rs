@@ -89,7 +89,7 @@ use crate::api::entry::Entry;
 use crate::api::error::{BoxError, RequestError};
 use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::sealed::Internal;
-use crate::api::state_machine::{StateMachine, StateView, Undecodable};
+use crate::api::state_machine::{StateMachine, StateView, Undecodable, kind_of};
 use crate::api::status::Liveness;
 use crate::api::watch::Watch;
 use crate::types::encoding::output::Output;
@@ -135,6 +135,9 @@ pub(crate) enum SessionOutcome {
         /// Whether its id may have been forgotten.
         is_late: bool,
     },
+    /// A renewal has raised the floor just above a command that was not applied, and never will be.
+    /// If the command is pending, the leader has refused it (`operation::refusal`).
+    Skipped { session: Index, seq: u64 },
     /// The session has expired. Its commands without an earlier `Replied` are not applied any more.
     /// Reported when the session expires, and again for each later command of it.
     Expired {
@@ -364,6 +367,9 @@ impl ReplicatedState {
             Some(Operation::Open(instance)) => self.open(instance, outcomes),
             Some(Operation::Renew { session, floor }) => {
                 let AgreedState { sessions, values, .. } = &mut self.state;
+                let last = floor.checked_sub(1);
+                let skipped = last.filter(|seq| sessions.awaits(session, self.own_instance, *seq));
+                outcomes.extend(skipped.map(|seq| SessionOutcome::Skipped { session, seq }));
                 sessions.renew(session, floor, client_entry, values);
             }
             Some(Operation::Compare) => {
@@ -575,6 +581,12 @@ impl ReplicatedState {
         self.own_sessions.front().and_then(|session| self.session_age(*session))
     }
 
+    /// Returns the last session that this node opened and its floor, if it is live.
+    pub fn own_floor(&self) -> Option<(Index, u64)> {
+        let session = *self.own_sessions.front()?;
+        Some((session, self.state.sessions.floor(session)?))
+    }
+
     /// Opens a session. If this node instance already has a live session, renews and reports that
     /// one: the node may not know that its first `Open` was committed.
     fn open(&mut self, instance: NodeInstance, outcomes: &mut Vec<SessionOutcome>) {
@@ -725,10 +737,12 @@ impl ReplicatedState {
         };
         self.codec_failures += 1;
         if is_checked {
+            let kind = self.state_machine.as_deref().map(kind_of).unwrap_or_default();
             self.failure = Some(format!(
                 "this version of the program cannot decode the command at entry {index}, \
-                 {excerpt}: {reason}. The log is kept. Start the node with a version that can \
-                 decode this command"
+                 {excerpt}: {reason}. Its state machine ({kind}) is of another kind or version \
+                 than that of the node that accepted the command. The log is kept. Start the node \
+                 with a version that can decode this command"
             ));
             return None;
         }
@@ -870,7 +884,8 @@ impl ReplicatedState {
                         return Err(lost_machine_state(self.machine_applied_index).into());
                     };
                     let _call = self.callback_monitor.enter(Callback::Restore, state.applied.0);
-                    machine.restore_from(machine_state)?;
+                    let result = machine.restore_from(machine_state);
+                    result.map_err(|error| explain_restore_error(&**machine, error))?;
                 }
             }
             (Some(_), false) => return Err(SNAPSHOT_WITHOUT_MACHINE.into()),
@@ -900,6 +915,19 @@ impl ReplicatedState {
             outcomes.push(SessionOutcome::Replied { session, seq, reply });
         }
     }
+}
+
+/// Adds the likely cause to the error of a state machine, unless it is an error of the disk.
+fn explain_restore_error(machine: &dyn StateMachine, error: BoxError) -> BoxError {
+    if error.is::<io::Error>() {
+        return error;
+    }
+    let kind = kind_of(machine);
+    format!(
+        "{error}. This node's state machine ({kind}) may be of another kind or version than the \
+         one that saved the snapshot"
+    )
+    .into()
 }
 
 fn lost_machine_state(applied: u64) -> String {

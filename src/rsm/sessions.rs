@@ -228,6 +228,20 @@ impl Sessions {
         self.find(id).map(|position| self.live[position].last_used)
     }
 
+    /// Returns the floor of this session, or `None` if it is not live.
+    pub fn floor(&self, id: Index) -> Option<u64> {
+        self.find(id).map(|position| self.live[position].floor)
+    }
+
+    /// Returns whether this is a session of `instance` in which the command can still be applied.
+    pub fn awaits(&self, id: Index, instance: NodeInstance, seq: u64) -> bool {
+        self.find(id).map(|position| &self.live[position]).is_some_and(|session| {
+            let offset = usize::try_from(seq.saturating_sub(session.floor)).unwrap_or(usize::MAX);
+            let has_reply = session.replies.get(offset).is_some_and(Option::is_some);
+            session.instance == instance && seq >= session.floor && !has_reply
+        })
+    }
+
     /// Returns the live session of `instance`.
     pub fn find_by_instance(&self, instance: NodeInstance) -> Option<Index> {
         self.live.iter().find(|session| session.instance == instance).map(|session| session.id)

@@ -8,6 +8,7 @@ use crate::api::callback_guard;
 use crate::api::client::{Pending, Request, RequestKind};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
+use crate::api::state_machine::CommandCheck;
 use crate::api::status::{MemberStatus, Role, Status};
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::encoding::content::without_mark;
@@ -59,15 +60,9 @@ impl NodeAccess<'_> {
     /// command, so garbage must not reach the log.
     fn check_command(&self, buf: &mut CommandBuf) -> Result<(), RequestError> {
         let Some(check) = &*self.mailbox.command_check.read() else { return Ok(()) };
-        let reason = match catch_unwind(AssertUnwindSafe(|| check(without_mark(buf.value())))) {
-            Ok(Ok(())) => {
-                buf.set_checked();
-                return Ok(());
-            }
-            Ok(Err(error)) => error.to_string(),
-            Err(panic) => {
-                format!("decoding the command panicked: {}", callback_guard::panic_message(&*panic))
-            }
+        let Err(reason) = decode_value(check, buf.value()) else {
+            buf.set_checked();
+            return Ok(());
         };
         self.mailbox.recorder.record_codec_failures(1);
         Err(RequestError::Invalid { reason })
@@ -140,5 +135,16 @@ impl NodeAccess<'_> {
             campaigns_in: None,
         }
         .with_deprecated_fields()
+    }
+}
+
+/// Returns why the state machine cannot decode the value of a command. A panic is an error, too.
+pub(super) fn decode_value(check: &CommandCheck, value: &[u8]) -> Result<(), String> {
+    match catch_unwind(AssertUnwindSafe(|| check(without_mark(value)))) {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(panic) => Err(format!(
+            "decoding the command panicked: {}",
+            callback_guard::panic_message(&*panic)
+        )),
     }
 }

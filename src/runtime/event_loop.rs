@@ -24,7 +24,10 @@ use crate::api::config::Config;
 use crate::api::error::{Error, RequestError};
 use crate::api::recorder::{DatagramLabel, Recorder};
 use crate::api::spin_wait::SpinWait;
+use crate::api::state_machine::kind_of;
+use crate::api::state_machine::sealed::Internal;
 use crate::api::yielding::try_yield;
+use crate::cluster::CommandDecoder;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, SnapshotFailure};
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
@@ -36,6 +39,7 @@ use crate::transport::datagram_batch::DatagramBatch;
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 use crate::types::snapshot::Snapshot;
 
+use super::access::decode_value;
 use super::apply_thread::{ApplyThread, ThreadEnded};
 use super::batching::BatchGatherer;
 use super::disk_thread::{DiskThread, SnapshotTask};
@@ -120,6 +124,8 @@ impl<'a> EventLoop<'a> {
         logger.log_started(&bound_socket);
         logger.log_secrets(secrets.as_ref());
         let commit_hooks = config.commit_hooks();
+        let machine_kind = state_machine.as_deref().map(kind_of);
+        let check = state_machine.as_ref().and_then(|it| it.command_check(Internal(())));
         let has_callbacks = state_machine.is_some() || !commit_hooks.is_empty();
         let rsm =
             ReplicatedState::new(&mailbox.name, instance, state_machine, commit_hooks.to_vec());
@@ -145,6 +151,9 @@ impl<'a> EventLoop<'a> {
             receive_buffer_bytes,
         )?;
         engine_config.cluster.lost_log = lost_log;
+        engine_config.cluster.machine_kind = machine_kind;
+        engine_config.cluster.decoder =
+            check.map(|check| CommandDecoder(Arc::new(move |value| decode_value(&check, value))));
         let mut incoming = None;
         let spawn_disk_thread = |mut wal: Wal<OsFiles>| {
             let snapshot_store = wal.take_snapshot_store();

@@ -169,6 +169,19 @@ pub(crate) fn renew(session: Index, floor: u64) -> Bytes {
     Bytes::copy_from_slice(head.bytes())
 }
 
+/// Encodes the leader's refusal of a command: a renewal that raises the floor above it. All releases
+/// can apply it.
+pub(crate) fn refusal(session: Index, seq: u64) -> Bytes {
+    renew(session, seq.saturating_add(1))
+}
+
+/// Returns the arguments of `refusal`. For a renewal of the session's own node, the result names a
+/// command that has ended.
+pub(crate) fn decode_refusal(bytes: &[u8]) -> Option<(Index, u64)> {
+    let Operation::Renew { session, floor } = Operation::decode(bytes)? else { return None };
+    Some((session, floor.checked_sub(1)?))
+}
+
 /// Encodes the operation that starts a comparison. Its sender recognizes it by these numbers.
 pub(crate) fn compare(boot_id: BootId, number: u64) -> Bytes {
     [&[COMPARE][..], &boot_id.0.to_le_bytes(), &number.to_le_bytes()].concat().into()

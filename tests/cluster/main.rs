@@ -14,6 +14,7 @@ mod faults;
 mod hostile;
 mod inline_apply;
 mod locks;
+mod machine_kinds;
 mod members_under_load;
 mod membership;
 mod memory_loss;

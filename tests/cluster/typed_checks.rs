@@ -128,7 +128,11 @@ fn an_old_program_stops_at_a_new_command_and_applies_it_after_its_upgrade() {
     let mut cluster = start("delete", 3, json!({"snapshot_every": 2}), history::<First>);
     cluster.commit_everywhere(0, json!({"Set": {"key": "a"}}));
     (0..2).for_each(|node| install::<WithDelete>(&mut cluster, node));
-    cluster.wait_leader();
+    // An old leader would refuse the command.
+    until("node 0 to lead", || {
+        let transfer = cluster.node(0).client_request(Request::transfer_leadership("delete0"));
+        transfer.and_then(|pending| pending.wait()).is_ok()
+    });
     ask(cluster.node(0), Request::command(&WithDelete::Delete).id("with an id"));
     assert!(failure_of(&cluster, 2).contains("unknown variant `Delete`"));
     install::<WithDelete>(&mut cluster, 2);

@@ -98,7 +98,7 @@ impl Handshake {
                     cx.trace(TraceLevel::Changes, || event);
                 }
                 if is_new {
-                    on_new_instance(cx, peer, from);
+                    on_new_instance(cx, peer, from, hello);
                     self.incompatible.retain(|name| *name != hello.name);
                 }
                 self.report_different_settings(cx, peer, &hello.settings);
@@ -179,10 +179,10 @@ impl Handshake {
 }
 
 /// Handles the first verification of a node instance.
-fn on_new_instance(cx: &mut Context, position: usize, instance: NodeInstance) {
+fn on_new_instance(cx: &mut Context, position: usize, instance: NodeInstance, hello: &Hello) {
     let peer = &cx.peers.peers()[position];
     if !peer.is_foreign {
-        let warning = cx.machines().warning(peer);
+        let warning = cx.machines().warning(peer, hello.machine_kind.as_deref());
         let (peer, uninitialized) = (peer.node.name.clone(), peer.is_uninitialized);
         cx.trace(TraceLevel::Changes, || TraceEvent::Verified { peer, uninitialized });
         if let Some(text) = warning {
@@ -311,6 +311,7 @@ pub fn new_hello(cx: &Context, to: NodeInstance, challenge: u64, answer: u64) ->
         wants_join: cx.application.is_some(),
         wants_return: cx.config.is_worker && cx.application.is_none() && may_be_unknown,
         refusal: None,
+        machine_kind: cx.machines().kind().map(str::to_string),
     }
 }
 

@@ -225,7 +225,12 @@ pub struct Hello {
     pub wants_return: bool,
     /// Why the recipient cannot join.
     pub refusal: Option<JoinRefusal>,
+    /// The type of the sender's state machine (`machines`). It has at most `MAX_KIND_BYTES`.
+    pub machine_kind: Option<String>,
 }
+
+/// Maximum length of `Hello::machine_kind`. Each `Hello` must fit into the shortest datagram.
+pub const MAX_KIND_BYTES: usize = 40;
 
 /// The reason why a worker cannot join. A `Hello` contains its position in `ALL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

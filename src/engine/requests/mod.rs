@@ -30,7 +30,7 @@ use crate::api::error::RequestError;
 use crate::cluster::Cluster;
 use crate::cluster::diagnostics::trace::BootstrapWait;
 use crate::rsm::SessionOutcome;
-use crate::types::ids::{NodeInstance, Term, Time};
+use crate::types::ids::{Index, NodeInstance, Term, Time};
 
 use self::commands::Commands;
 use self::comparisons::Comparisons;
@@ -268,6 +268,11 @@ impl<T> PendingRequests<T> {
     /// reply if the command has already ended.
     pub(crate) fn on_outcome(&mut self, outcome: SessionOutcome) -> Option<RawReply> {
         self.commands.on_outcome(outcome, &mut self.results)
+    }
+
+    /// Ends the commands below the floor of a session. All earlier outcomes must be processed.
+    pub(crate) fn on_floor(&mut self, session: Index, floor: u64) {
+        self.commands.on_floor(session, floor, &mut self.results);
     }
 
     /// Processes the state machine's reply to a query. Returns it if the query has already ended.

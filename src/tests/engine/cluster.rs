@@ -1,13 +1,13 @@
 //! Clusters of engines with a faulty network, for the tests of the engine.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use crate::api::client::Request;
-use crate::cluster::Cluster;
 use crate::cluster::diagnostics::trace::{TraceEvent, TraceRecord};
 use crate::cluster::peers::PeerConfig;
+use crate::cluster::{Cluster, CommandDecoder};
 use crate::engine::EngineConfig;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::SECOND;
@@ -35,6 +35,8 @@ pub(super) struct FaultyNetwork {
     pub(super) snapshot_every: u64,
     /// Number of entries before a snapshot that stay in the log.
     pub(super) tail_entries: u64,
+    /// The decoders of nodes that are started from now on, by name.
+    pub(super) decoders: BTreeMap<String, CommandDecoder>,
     /// The secrets of nodes that are started from now on.
     pub(super) secrets: Option<Keyring>,
     /// Maximum length of datagrams that arrive.
@@ -67,6 +69,7 @@ impl Network for FaultyNetwork {
             address: SocketAddr::from((Ipv4Addr::new(10, 0, 1, number as u8), 7000)).into(),
             voter: false,
         }));
+        config.cluster.decoder = self.decoders.get(&config.cluster.own.name).cloned();
         config.secrets.clone_from(&self.secrets);
     }
 
@@ -101,6 +104,7 @@ impl FaultyNetwork {
             absent_learners: 0,
             snapshot_every: 10_000,
             tail_entries: 10_000,
+            decoders: BTreeMap::new(),
             secrets: None,
             max_delivered_bytes: usize::MAX,
             max_sent_bytes: usize::MAX,

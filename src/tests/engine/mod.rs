@@ -11,6 +11,7 @@ mod losses;
 mod moves;
 mod order;
 mod paths;
+mod refusals;
 mod sessions;
 mod slow_disk;
 mod slow_paths;

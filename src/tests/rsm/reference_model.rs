@@ -126,7 +126,17 @@ impl ReferenceModel {
         self.now += 1;
         match step {
             TestEntry::Open(instance) => self.open(index, *instance, &mut outcomes),
-            TestEntry::Renew { session, floor } => self.touch(*session, *floor),
+            TestEntry::Renew { session, floor } => {
+                if let Some(live) = self.sessions.get(session)
+                    && live.instance == self.own
+                    && *floor > live.floor
+                    && !live.replies.contains_key(&(floor - 1))
+                {
+                    let (session, seq) = (Index(*session), floor - 1);
+                    outcomes.push(SessionOutcome::Skipped { session, seq });
+                }
+                self.touch(*session, *floor);
+            }
             TestEntry::Command { session, seq, floor, id, json } => {
                 self.touch(*session, *floor);
                 let id = id.as_deref();

@@ -283,7 +283,11 @@ fn errors_of_the_state_machine_are_returned() {
     let mut bytes = snapshot(&after(&[(1, open(2))], &ReplyLimits::default()));
     bytes.truncate(bytes.len() - 1);
     let mut fresh = with_hash_machine(instance(1), &ReplyLimits::default());
-    assert_eq!(refusal(&mut fresh, &bytes), "could not convert slice to array");
+    assert_eq!(
+        refusal(&mut fresh, &bytes),
+        "could not convert slice to array. This node's state machine (HashMachine) may be of \
+         another kind or version than the one that saved the snapshot"
+    );
     assert!(!callback_guard::inside_node());
 }
 

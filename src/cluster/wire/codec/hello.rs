@@ -19,13 +19,14 @@
 //!     9  join          no content; present if `wants_join` is true
 //!    10  refusal       1 reason. Unknown reasons are skipped
 //!    11  return        no content; present if `wants_return` is true
+//!    12  machine kind  UTF-8
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
 //! ones have their default values. The format of an existing extension never changes either.
 
 use crate::cluster::peers::settings::Settings;
-use crate::cluster::wire::message::{Hello, JoinRefusal};
+use crate::cluster::wire::message::{Hello, JoinRefusal, MAX_KIND_BYTES};
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::entry::{
     MAX_NAME_BYTES, put_address, put_name, take_address, take_name, take_term,
@@ -46,6 +47,7 @@ const ADDRESS: u64 = 8;
 const JOIN: u64 = 9;
 const REFUSAL: u64 = 10;
 const RETURN: u64 = 11;
+const MACHINE_KIND: u64 = 12;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -90,6 +92,7 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
         (JOIN, hello.wants_join.then_some(&[][..])),
         (REFUSAL, refusal.as_ref().map(|byte| &byte[..])),
         (RETURN, hello.wants_return.then_some(&[][..])),
+        (MACHINE_KIND, hello.machine_kind.as_ref().map(String::as_bytes)),
     ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
@@ -124,7 +127,7 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
         let mut extension = Reader::over(from.take(length)?);
         match tag {
             SETTINGS => hello.settings = take_settings(&mut extension)?,
-            CLUSTER_NAME => hello.cluster_name = Some(take_cluster_name(&mut extension)?),
+            CLUSTER_NAME => hello.cluster_name = Some(take_text(&mut extension, MAX_NAME_BYTES)?),
             LOST_LOG => hello.confirms_lost_log = true,
             NO_BOOTSTRAP => hello.settings.forbids_bootstrap = true,
             MACHINE => hello.settings.has_machine = Some(extension.flag()?),
@@ -134,6 +137,7 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             JOIN => hello.wants_join = true,
             REFUSAL => hello.refusal = JoinRefusal::ALL.get(usize::from(extension.u8()?)).copied(),
             RETURN => hello.wants_return = true,
+            MACHINE_KIND => hello.machine_kind = Some(take_text(&mut extension, MAX_KIND_BYTES)?),
             _ => continue,
         }
         extension.finish()?;
@@ -159,10 +163,10 @@ fn take_settings(from: &mut Reader<'_>) -> Result<Settings, DecodeError> {
     })
 }
 
-fn take_cluster_name(from: &mut Reader<'_>) -> Result<String, DecodeError> {
+fn take_text(from: &mut Reader<'_>, max_bytes: usize) -> Result<String, DecodeError> {
     let name = from.rest();
     match str::from_utf8(name) {
-        Ok(name) if (1..=MAX_NAME_BYTES).contains(&name.len()) => Ok(name.to_string()),
+        Ok(name) if (1..=max_bytes).contains(&name.len()) => Ok(name.to_string()),
         _ => Err(DecodeError::Malformed),
     }
 }
@@ -254,6 +258,14 @@ mod tests {
         let bytes = encoded(&returning);
         assert!(bytes.ends_with(&[11, 0]), "{bytes:?}");
         assert_eq!(decoded(&bytes), Ok(returning));
+    }
+
+    #[test]
+    fn the_kind_of_the_state_machine_is_an_extension() {
+        let typed = Hello { machine_kind: Some("Sum".to_string()), ..hello() };
+        let bytes = encoded(&typed);
+        assert!(bytes.ends_with(&[12, 3, b'S', b'u', b'm']), "{bytes:?}");
+        assert_eq!(decoded(&bytes), Ok(typed));
     }
 
     /// A later version may add extensions with greater tags.

@@ -13,6 +13,9 @@
 //! Commands are lost if the leader changes, has no room for them, or cannot be reached for long.
 //! The node then goes back to the first missing one, and sends all from there on again: after a
 //! change of the term at once, and otherwise after a timeout.
+//!
+//! If the leader cannot decode a command, the log contains a refusal in its place
+//! (`cluster::proposals`). The command ends with `Invalid` when this node applies the refusal.
 
 mod forward_window;
 
@@ -48,6 +51,9 @@ const RENUMBER_AT_WINDOWS: u64 = 4;
 const OPEN_SESSION: Delivery = Delivery { attempts: 1, ..Delivery::NEW };
 /// Maximum number of commands in a message.
 const MAX_BATCH_LEN: Limit<usize> = Limit::new(4096, 1..=4);
+
+const REFUSED_BY_LEADER: &str = "the leader cannot decode this command, and has refused it: the \
+     state machine of the cluster is of another kind or version than that of this node";
 
 /// The content of a command.
 #[derive(Debug)]
@@ -272,7 +278,8 @@ impl<T> Commands<T> {
         let Some(own_session) = self.session.filter(|_| !self.commands.is_empty()) else { return };
         for (index, entry) in cluster.raft().log().from(from) {
             if let Payload::Client(bytes) = &entry.payload
-                && let Some((session, seq)) = operation::session_and_seq(bytes)
+                && let Some((session, seq)) =
+                    operation::session_and_seq(bytes).or_else(|| operation::decode_refusal(bytes))
                 && session == own_session
             {
                 self.accept(seq, index);
@@ -362,6 +369,11 @@ impl<T> Commands<T> {
                     self.must_renew = true;
                 }
             }
+            SessionOutcome::Skipped { session, seq } if self.session == Some(session) => {
+                let error = || RequestError::Invalid { reason: REFUSED_BY_LEADER.to_string() };
+                results.extend(self.take(seq).map(|command| (command.ticket, Err(error()))));
+                self.remove_ended();
+            }
             SessionOutcome::Expired { session, has_all_replies }
                 if self.session == Some(session) =>
             {
@@ -371,6 +383,22 @@ impl<T> Commands<T> {
             _ => {}
         }
         None
+    }
+
+    /// Ends the commands below the floor of the session, which a refusal has raised. They are never
+    /// applied from now on. A snapshot lacks their replies, so they may have been applied before.
+    pub(super) fn on_floor(
+        &mut self,
+        session: Index,
+        floor: u64,
+        results: &mut Vec<(T, RequestResult)>,
+    ) {
+        if self.session == Some(session) && self.first_seq < floor {
+            for seq in self.first_seq..floor.min(self.next_seq()) {
+                results.extend(self.take(seq).map(|it| (it.ticket, Err(RequestError::Unknown))));
+            }
+            self.remove_ended();
+        }
     }
 
     /// Moves the commands of an expired session to a new one, in the same order.
