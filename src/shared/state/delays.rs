@@ -117,11 +117,12 @@ impl Delays {
         journal.changes.push(topic(lock));
     }
 
+    /// The keys are sorted, so that the snapshot is the same with any features of `serde_json`.
     pub fn save(&self) -> Value {
         let locks = self.by_lock.iter().map(|(lock, Delay { number, member })| {
-            (lock, json!({ "number": number, "member": member, "timer": self.timers.get(lock) }))
+            (lock, json!({ "member": member, "number": number, "timer": self.timers.get(lock) }))
         });
-        json!({ "members": self.by_member, "locks": Value::from_iter(locks) })
+        json!({ "locks": Value::from_iter(locks), "members": self.by_member })
     }
 
     pub fn load(mut saved: Value) -> Result<Delays, BoxError> {
