@@ -26,7 +26,12 @@ DESCRIBE = """
                 if name[0] != "_" or name.endswith("__") and inspect.isfunction(member):
                     describe(f"{path}.{name}", member)
         elif inspect.isfunction(item):
-            for it in inspect.signature(item).parameters.values():
+            parameters = inspect.signature(item).parameters.values()
+            # Only the package can call a function that needs a native object.
+            if any(it.annotation in vars(package._native).values() for it in parameters):
+                del items[path]
+                return
+            for it in parameters:
                 is_optional = it.default is not it.empty
                 items[path]["parameters"].append([it.name, it.kind.name, is_optional])
 
@@ -36,7 +41,8 @@ DESCRIBE = """
     for module in [importlib.import_module(f"kontiki_raft.{name}") for name in modules]:
         for name, item in vars(module).items():
             owner = getattr(item, "__module__", None)
-            if name[0] != "_" and str(owner).startswith("kontiki_raft."):
+            is_public = inspect.isclass(item) and name != "Driver" or name in package.__all__
+            if is_public and name[0] != "_" and str(owner).startswith("kontiki_raft."):
                 # This build may have moved an item, if its former module imports it.
                 if owner == module.__name__ or not sys.argv[1:]:
                     describe(f"{module.__name__}.{name}", item)
