@@ -4,14 +4,14 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use kontiki::shared::Shared;
+use kontiki::shared::{Shared, SharedClient};
 use kontiki::{Config, Entry, Fatal, RaftNode, Replicated};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::temp_dir::TempDir;
-use crate::common::{address, until, until_some};
+use crate::common::{ClusterBuilder, address, ms, until, until_some};
 use crate::{assert_contains, kontiki, run_in};
 
 /// Runs until the test creates the file `end`, or deletes its folder.
@@ -177,6 +177,43 @@ fn a_signal_reaches_the_command_which_keeps_the_lock_until_it_ends() {
     site.end_command();
     assert_eq!(program.exit_code(), Some(9));
     site.run("lock job --timeout 20 -- true", 0);
+}
+
+#[test]
+fn the_default_lease_outlasts_a_failover_with_long_timeouts() {
+    let keys = json!({
+        "tick_ms": 20, "heartbeat_ms": 200, "election_timeout_ms": [2000, 4000],
+        "failure_timeout_ms": 2000, "request_timeout_ms": 30000,
+    });
+    let site = Site::with(keys, |config| config.state_machine(|_| Shared::default()));
+    let mut program = site.spawn_lock("job", HOLD);
+    site.wait_lines("started", 1);
+    // With the election, nothing is committed for at least 4 s, as in the longest failover.
+    site.node.stop();
+    std::thread::sleep(ms(2000));
+    site.node.start().expect("the node starts again");
+    let owner = SharedClient::new(&site.node).lock("job").owner().wait();
+    assert!(owner.expect("a new leader").is_some());
+    site.end_command();
+    assert_eq!(program.exit_code(), Some(0));
+}
+
+#[test]
+fn only_no_delay_takes_the_lock_of_a_failed_member_at_once() {
+    // The delay is three maximum election timeouts.
+    let keys =
+        json!({"tick_ms": 20, "election_timeout_ms": [150, 20000], "failure_timeout_ms": 1000});
+    let builder = ClusterBuilder::voters(1).learners(1).relay(1).keys(keys);
+    let cluster = builder.configure(|config| config.state_machine(|_| Shared::default())).start();
+    let _guard = SharedClient::new(cluster.node(1)).lock("job").acquire().wait().expect("a lock");
+    cluster.relay().cut_off(&[1]);
+    let lock = SharedClient::new(cluster.node(0)).lock("job");
+    until("the failure of the owner", || lock.owner().wait().expect("an answer").is_none());
+    let folder = TempDir::new();
+    let config = json!({"nodes": {"node0": cluster.addresses[0].to_string()}});
+    fs::write(folder.path().join("cluster.json"), config.to_string()).expect("a new file");
+    run_in(folder.path(), "lock job --timeout 3 -- true".split(' '), 124);
+    run_in(folder.path(), "lock job --timeout 20 --no-delay -- true".split(' '), 0);
 }
 
 #[test]

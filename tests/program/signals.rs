@@ -4,12 +4,13 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus, Stdio};
+use std::time::Instant;
 
 use kontiki::shared::SharedClient;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::assert_contains;
-use crate::common::{until, until_some};
+use crate::common::{ms, until, until_some};
 use crate::shared::{Running, Site};
 
 /// Writes its process id to the file `$1`. Runs until the test creates `end` or the tests end.
@@ -18,6 +19,8 @@ const WORK: &str = "echo $$ > $1; while [ -e work -a -e $TESTS -a ! -e end ]; do
 const FAMILY: &str = "(trap '' TERM; setsid sh work orphan & sh work child & wait) &
     (trap '' TERM; setsid sh work daemon &); . ./work";
 const FAMILY_NAMES: [&str; 4] = ["command", "child", "orphan", "daemon"];
+/// In seconds. It is for tests that wait for its end, and still lasts on a busy machine.
+const LEASE: u64 = 6;
 const CTRL_C: &str = "\x03";
 const CTRL_Z: &str = "\x1a";
 
@@ -41,7 +44,7 @@ fn with_default_signals(site: &Site) -> Command {
 }
 
 /// Runs `script` under the lock, in a session without a terminal.
-fn spawn(site: &Site, lease: u32) -> Running {
+fn spawn(site: &Site, lease: u64) -> Running {
     let mut command = with_default_signals(site);
     let line = format!("exec \"$KONTIKI\" lock job --lease {lease} -- sh script command");
     Running(command.args(["setsid", "sh", "-c", &line]).spawn().expect("the program starts"))
@@ -60,7 +63,7 @@ impl Terminal {
     }
 
     /// Runs `script` under the lock, in the foreground. The process id is in the file `kontiki`.
-    fn run(site: &Site, before: &str, lease: u32, after: &str) -> Terminal {
+    fn run(site: &Site, before: &str, lease: u64, after: &str) -> Terminal {
         let mut terminal = Terminal::open(site);
         terminal.press(&format!(
             "{before} sh -c 'echo $$ > kontiki; \
@@ -85,7 +88,7 @@ impl Terminal {
 
 /// Runs `script` under the lock, and calls `check` with the process id of `kontiki`. It does so
 /// without a terminal, and then with one.
-fn with_and_without_terminal(script: &str, lease: u32, check: impl Fn(&Site, Pid)) {
+fn with_and_without_terminal(script: &str, lease: u64, check: impl Fn(&Site, Pid)) {
     let check = |site: &Site, kontiki| {
         check(site, kontiki);
         site.end_command();
@@ -135,15 +138,25 @@ fn status(program: &mut Running) -> ExitStatus {
     until_some("the end of the program", || program.0.try_wait().expect("a child"))
 }
 
+fn is_free(site: &Site) -> bool {
+    let lock = SharedClient::new(&site.node).lock("job");
+    let guard = lock.try_acquire().wait().expect("a working cluster");
+    guard.map(|guard| guard.release().wait()).is_some()
+}
+
 /// Requires that another owner does not get the lock within this number of seconds.
 #[track_caller]
-fn assert_taken(site: &Site, seconds: u32) {
-    site.run(&format!("lock job --timeout {seconds} -- true"), 124);
+fn assert_taken(site: &Site, seconds: u64) {
+    let since = Instant::now();
+    until("the end of the attempts", || {
+        assert!(!is_free(site), "another owner has received the lock");
+        since.elapsed().as_secs() >= seconds
+    });
 }
 
 #[track_caller]
 fn assert_free(site: &Site) {
-    site.run("lock job --timeout 20 -- true", 0);
+    until("the release", || is_free(site));
 }
 
 /// Takes the lock, and requires that these processes have ended by then.
@@ -168,7 +181,7 @@ fn the_death_of_kontiki_ends_all_processes_before_the_next_owner_starts() {
         |site, _| send(holder(site), Signal::KILL),
     ];
     for death in deaths {
-        with_and_without_terminal(FAMILY, 3, |site, kontiki| {
+        with_and_without_terminal(FAMILY, LEASE, |site, kontiki| {
             let family = family(site);
             death(site, kontiki);
             assert_ended_before_next_owner(site, &family);
@@ -178,7 +191,7 @@ fn the_death_of_kontiki_ends_all_processes_before_the_next_owner_starts() {
 
 #[test]
 fn the_command_dies_with_both_processes_of_kontiki() {
-    with_and_without_terminal(WORK, 3, |site, kontiki| {
+    with_and_without_terminal(WORK, LEASE, |site, kontiki| {
         let (command, holder) = (pid_in(site, "command"), holder(site));
         send(kontiki, Signal::STOP);
         send(holder, Signal::KILL);
@@ -189,7 +202,7 @@ fn the_command_dies_with_both_processes_of_kontiki() {
 
 #[test]
 fn a_lost_lock_ends_all_processes_even_if_kontiki_is_stopped() {
-    with_and_without_terminal(FAMILY, 3, |site, kontiki| {
+    with_and_without_terminal(FAMILY, LEASE, |site, kontiki| {
         let family = family(site);
         send(kontiki, Signal::STOP);
         site.node.stop();
@@ -200,19 +213,18 @@ fn a_lost_lock_ends_all_processes_even_if_kontiki_is_stopped() {
 
 #[test]
 fn the_command_keeps_the_lock_while_a_process_of_kontiki_is_stopped() {
-    with_and_without_terminal(WORK, 3, |site, kontiki| {
+    with_and_without_terminal(WORK, LEASE, |site, kontiki| {
         let holder = holder(site);
-        for signal in [Signal::STOP, Signal::TSTP, Signal::TTOU] {
-            send(holder, signal);
-        }
-        until("the holder to continue", || !is_stopped(holder));
-        assert_taken(site, 1);
         for signal in [Signal::PIPE, Signal::TSTP, Signal::TTOU, Signal::STOP] {
             send(kontiki, signal);
         }
         kill_process_group(kontiki, Signal::STOP).expect("a group");
-        assert_taken(site, 4);
+        assert_taken(site, LEASE + 1);
         kill_process_group(kontiki, Signal::CONT).expect("a group");
+        // A holder that stayed stopped would never report the end.
+        for signal in [Signal::TSTP, Signal::TTOU, Signal::STOP] {
+            send(holder, signal);
+        }
         site.end_command();
         assert_free(site);
     });
@@ -221,11 +233,11 @@ fn the_command_keeps_the_lock_while_a_process_of_kontiki_is_stopped() {
 #[test]
 fn ctrl_z_stops_the_command_which_keeps_the_lock() {
     let site = site_with("sh work child; exit 7");
-    let mut terminal = Terminal::run(&site, "", 3, "< /dev/null");
+    let mut terminal = Terminal::run(&site, "", LEASE, "< /dev/null");
     let job = ["kontiki", "child"].map(|name| pid_in(&site, name));
     terminal.press(CTRL_Z);
     until("the stop of the job", || job.into_iter().all(is_suspended));
-    assert_taken(&site, 4);
+    assert_taken(&site, LEASE + 1);
     site.end_command();
     assert_eq!(terminal.exit_code_of(&site, "fg"), "7");
     assert_free(&site);
@@ -239,13 +251,28 @@ fn is_suspended(process: Pid) -> bool {
 #[test]
 fn a_stopped_command_that_loses_the_lock_does_not_continue_after_fg() {
     let site = site_with(FAMILY);
-    let mut terminal = Terminal::run(&site, "stty tostop;", 3, "");
+    let mut terminal = Terminal::run(&site, "stty tostop;", LEASE, "");
     let (family, kontiki) = (family(&site), pid_in(&site, "kontiki"));
     terminal.press(CTRL_Z);
     until("the stop of the job", || is_stopped(kontiki));
     site.node.stop();
     until("the end of all processes", || family.into_iter().all(has_ended));
     assert_eq!(terminal.exit_code_of(&site, "fg"), "123");
+}
+
+/// For the two processes, this is the same as a suspend of the machine.
+#[test]
+fn a_command_gets_no_time_to_clean_up_after_the_end_of_the_lease() {
+    let site = site_with("trap 'echo > terminated' TERM; . ./work");
+    let mut program = spawn(&site, LEASE);
+    let (kontiki, holder) = (Pid::from_child(&program.0), holder(&site));
+    send(kontiki, Signal::STOP);
+    until("the stop of kontiki", || is_stopped(kontiki));
+    send(holder, Signal::STOP);
+    assert_free(&site);
+    send(kontiki, Signal::CONT);
+    assert_eq!(program.exit_code(), Some(123));
+    assert!(!site.folder.path().join("terminated").exists());
 }
 
 #[test]
@@ -380,7 +407,7 @@ fn closing_the_terminal_ends_a_running_or_stopped_command() {
 #[test]
 fn a_waiter_dies_from_a_signal_and_leaves_the_queue() {
     let site = site_with(WORK);
-    let lock = SharedClient::new(&site.node).lease(std::time::Duration::from_secs(600)).lock("job");
+    let lock = SharedClient::new(&site.node).lease(ms(600_000)).lock("job");
     let last_command = || site.node.check_committed_entry().entry.map(|entry| entry.index);
     for signal in [Signal::INT, Signal::TERM, Signal::HUP, Signal::USR1, Signal::KILL] {
         let guard = lock.acquire().wait().expect("a free lock");
@@ -394,7 +421,7 @@ fn a_waiter_dies_from_a_signal_and_leaves_the_queue() {
             until("the release", || last_command() > claim);
         }
         guard.release().wait().expect("a held lock");
-        site.run("lock job --timeout 0 -- true", 0);
+        assert!(is_free(&site), "the waiter is still queued after {signal:?}");
     }
     assert!(!site.folder.path().join("command").exists());
 }

@@ -5,9 +5,10 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
 
-use kontiki::shared::{Error, LockGuard, Operation, SharedClient};
+use kontiki::shared::{Error, LockGuard, SharedClient};
+use kontiki::{Config, monotonic_time};
 
 use crate::maps::check_state_machine;
 use crate::output::{self, Failure, Outcome};
@@ -34,42 +35,49 @@ pub const MIN_LEASE: Duration = Duration::from_millis(500);
 /// Time for a single request, if `--timeout` is shorter or the program is about to fail.
 const SHORT_REQUEST_TIME: Duration = Duration::from_secs(1);
 
-pub fn run(
-    open: impl FnOnce() -> Result<Session, kontiki::Error>,
-    name: &str,
-    lease: Duration,
-    timeout: Option<Duration>,
-    command: &[OsString],
-) -> Outcome {
-    process::run_in_holder(command, |mut caller| {
-        let session = open().map_err(|error| Failure::from(error).or_code(FAILED))?;
-        let shared = SharedClient::remote(&session.remote).lease(lease);
-        let guard =
-            acquire(&shared, name, timeout, &mut caller).map_err(|it| it.or_code(FAILED))?;
-        let ended = supervise(&guard, lease, &mut caller, command).transpose();
-        let lost =
-            |what| Failure::Exit(LOST, Some(format!("the lock {name:?} was lost, and {what}")));
-        let Some(ended) = ended else {
-            // In an outage, the end of the lease releases the lock.
-            let (mut release, since) = (guard.release(), Moment::now());
-            while poll(&mut release).is_pending() && since.elapsed() < SHORT_REQUEST_TIME {
-                thread::sleep(POLL_INTERVAL);
-            }
-            return Err(lost("the command was ended"));
-        };
-        match guard.release().wait() {
-            Ok(()) => {}
-            Err(Error::Lost) => return Err(lost("the command may have run without it")),
-            Err(error) => {
-                output::warn(format!("the lock stays taken until its lease ends: {error}"))
-            }
-        }
-        process::exit_with(ended.map_err(|error| process::cannot_run(command, &error))?)
+/// The arguments of `kontiki lock`.
+pub struct Options {
+    pub name: String,
+    pub lease: Option<Duration>,
+    pub has_delay: bool,
+    /// Limits the wait for the lock, but not its renewals and its release.
+    pub timeout: Option<Duration>,
+    pub command: Vec<OsString>,
+}
+
+pub fn run(config: impl FnOnce() -> Result<Config, kontiki::Error>, options: &Options) -> Outcome {
+    // Only the holder reads the config, because it can come from a pipe.
+    process::run_in_holder(&options.command, |caller| {
+        let session = config().and_then(|config| Session::open(config, None));
+        let session = session.map_err(|error| Failure::from(error).or_code(FAILED))?;
+        let shared = SharedClient::remote(&session.remote);
+        let shared = options.lease.map_or(shared.clone(), |lease| shared.lease(lease));
+        hold(&if options.has_delay { shared } else { shared.without_lock_delay() }, options, caller)
     })
 }
 
-fn poll<T>(operation: &mut Operation<T>) -> Poll<Result<T, Error>> {
-    Pin::new(operation).poll(&mut Context::from_waker(Waker::noop()))
+fn hold(shared: &SharedClient, options: &Options, mut caller: Caller) -> Outcome {
+    let Options { name, timeout, command, .. } = options;
+    let guard = acquire(shared, name, *timeout, &mut caller).map_err(|it| it.or_code(FAILED))?;
+    let lease = shared.lease_time().unwrap_or_default();
+    let lost = |what| Failure::Exit(LOST, Some(format!("the lock {name:?} was lost, and {what}")));
+    let Some(ended) = supervise(&guard, lease, &mut caller, command).transpose() else {
+        abandon(shared, guard);
+        return Err(lost("the command was ended"));
+    };
+    match guard.release().wait() {
+        Ok(()) => {}
+        Err(Error::Lost) => return Err(lost("the command may have run without it")),
+        Err(error) => output::warn(format!("the lock stays taken until its lease ends: {error}")),
+    }
+    process::exit_with(ended.map_err(|error| process::cannot_run(command, &error))?)
+}
+
+/// Drops a guard or a wait, and waits briefly for its release, so that the next owner need not wait
+/// for the end of the lease.
+fn abandon<T>(shared: &SharedClient, claim: T) {
+    drop(claim);
+    let _ = shared.within(SHORT_REQUEST_TIME).flush().wait();
 }
 
 /// Waits for the lock. From then on, signals no longer end this process.
@@ -87,7 +95,7 @@ fn acquire(
         if let Some(code) = caller.interruption() {
             break Failure::Exit(code, None);
         }
-        match poll(&mut acquiring) {
+        match Pin::new(&mut acquiring).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Pending => thread::sleep(POLL_INTERVAL),
             Poll::Ready(Ok(guard)) => return Ok(guard),
             Poll::Ready(Err(Error::TimedOut)) => {
@@ -99,10 +107,7 @@ fn acquire(
             }
         }
     };
-    // The drop leaves the queue of waiters without blocking. One more round trip lets this request
-    // reach the cluster, so that later waiters need not wait for the end of the lease.
-    drop(acquiring);
-    let _ = within(Some(SHORT_REQUEST_TIME)).lock(name).owner().wait();
+    abandon(shared, acquiring);
     Err(failure)
 }
 
@@ -114,18 +119,16 @@ fn supervise(
     caller: &mut Caller,
     command: &[OsString],
 ) -> io::Result<Option<u8>> {
-    let mut held_at = Moment::now();
-    let mut lost = guard.lost();
-    if poll(&mut lost).is_ready() {
-        return Ok(None);
-    }
+    // Returns the time at which the guard counts as lost, or `None` if it is lost.
+    let deadline = || {
+        let (now, left) = (monotonic_time(), guard.time_left());
+        (!left.is_zero()).then(|| now.saturating_add(left))
+    };
+    let Some(mut held_until) = deadline() else { return Ok(None) };
     let mut job = Job::spawn(command, ("KONTIKI_LOCK_TOKEN", guard.token().to_string()))?;
     let is_lost = loop {
-        let now = Moment::now();
-        if poll(&mut lost).is_ready() {
-            break true;
-        }
-        held_at = now;
+        let Some(time) = deadline() else { break true };
+        held_until = time;
         if let Some(code) = job.exit_code() {
             return Ok(Some(code));
         }
@@ -135,9 +138,10 @@ fn supervise(
         job.pass_signals(caller);
         thread::sleep(POLL_INTERVAL);
     };
-    // At `held_at`, a quarter of the lease remained. The command gets half of that to end by itself.
-    // After a suspend, this time is over, and another owner may be running.
-    let has_time = || held_at.elapsed() < lease / 8;
+    // After `held_until`, a quarter of the lease remains. The command gets half of that to end by
+    // itself. After a suspend, this time is over, and another owner may be running.
+    let kill_at = held_until.min(monotonic_time()).saturating_add(lease / 8);
+    let has_time = || monotonic_time() < kill_at;
     if has_time() {
         job.terminate();
     }
@@ -146,19 +150,4 @@ fn supervise(
     }
     job.kill();
     Ok(job.exit_code().filter(|_| !is_lost))
-}
-
-/// A point in time on two clocks. `Instant` can stop while the machine is suspended, and the
-/// system's time can be set back.
-struct Moment(Instant, SystemTime);
-
-impl Moment {
-    fn now() -> Moment {
-        Moment(Instant::now(), SystemTime::now())
-    }
-
-    /// Never returns less than the real time, unless both happen at once.
-    fn elapsed(&self) -> Duration {
-        self.0.elapsed().max(self.1.elapsed().unwrap_or_default())
-    }
 }

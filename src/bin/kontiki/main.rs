@@ -111,9 +111,14 @@ enum Command {
     #[command(after_help = lock::EXIT_CODES)]
     Lock {
         name: String,
-        /// The cluster takes the lock back after this time without contact
-        #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = parse_lease)]
-        lease: Duration,
+        /// The cluster takes the lock back after this time without contact [default: six maximum
+        /// election timeouts, but at least 5]
+        #[arg(long, value_name = "SECONDS", value_parser = parse_lease)]
+        lease: Option<Duration>,
+        /// Start at once after the failure of a member that held the lock. It may still be working,
+        /// so each write must check the fencing token
+        #[arg(long)]
+        no_delay: bool,
         /// The program and its arguments. No shell interprets them
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
@@ -229,11 +234,10 @@ fn run(Arguments { config: path, timeout, command }: Arguments) -> Outcome {
         Command::Commit { json, id } => session()?.commit(&json, id),
         Command::Query { json, local } => session()?.query(&json, local),
         Command::Lookup { id } => session()?.print_reply(Request::lookup(id)),
-        Command::Lock { name, lease, command } => {
-            // The timeout limits the wait for the lock, but not its renewals and its release.
-            let open = || config().and_then(|config| Session::open(config, None));
-            lock::run(open, &name, lease, timeout, &command)
-        }
+        Command::Lock { name, lease, no_delay, command } => lock::run(
+            config,
+            &lock::Options { name, lease, has_delay: !no_delay, timeout, command },
+        ),
         Command::Get { map, key } => maps::get(&open_map(map)?, key),
         Command::Put { map, key, json, ttl, if_version } => {
             maps::put(&open_map(map)?, &key, &json, ttl, if_version)
