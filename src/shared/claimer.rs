@@ -211,9 +211,9 @@ impl OwnedClaim {
             return Ok(());
         }
         let ends_at = monotonic_time().saturating_add(Duration::from_millis(delay_ms));
-        let action = Action::EndDelay { lock: lock.to_string(), token };
-        let connection = self.claim.connection.clone();
-        let _ = self.keeper.send(Duty::EndDelay { connection, action, at: ends_at });
+        let claim = Arc::clone(&self.claim);
+        let _ =
+            self.keeper.send(Duty::EndDelay { claim, lock: lock.to_string(), token, at: ends_at });
         // The watch is the timer. It ends early if the former owner has restarted.
         let mut known_ms = delay_ms;
         while known_ms > 0

@@ -12,7 +12,6 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError};
 use crate::{RequestError, monotonic_time};
 
 use super::claim::{self, Claim};
-use super::connection::Connection;
 use super::error::Error;
 use super::format::Action;
 use super::operation::Operation;
@@ -33,8 +32,9 @@ pub(super) enum Duty {
     },
     /// Reports when a lock delay has passed, because a cluster without ticks cannot know this.
     EndDelay {
-        connection: Connection,
-        action: Action,
+        claim: Arc<Claim>,
+        lock: String,
+        token: u64,
         at: Duration,
     },
 }
@@ -83,9 +83,9 @@ impl Duty {
                 Poll::Ready(_) => false,
             },
             Duty::EndDelay { at, .. } if monotonic_time() < *at => true,
-            Duty::EndDelay { connection, action, .. } => {
+            Duty::EndDelay { claim, lock, token, .. } => {
                 // If this command fails, the next owner waits, and sends its own.
-                drop(connection.send(action.clone()));
+                drop(claim.connection.send(Action::EndDelay { lock: lock.clone(), token: *token }));
                 false
             }
         }
