@@ -292,15 +292,25 @@ fn the_lock_is_kept_until_the_children_have_cleaned_up() {
 }
 
 #[test]
-fn a_background_process_keeps_the_lock_but_a_daemon_does_not() {
+fn a_command_that_ends_by_itself_can_leave_a_server_behind() {
     let site = site_with("setsid sh work daemon & sh work child & exit 7");
     let mut program = spawn(&site, 600);
-    let [daemon, child] = ["daemon", "child"].map(|name| pid_in(&site, name));
-    assert_taken(&site, 1);
-    send(child, Signal::KILL);
+    let servers = ["daemon", "child"].map(|name| pid_in(&site, name));
     assert_eq!(program.exit_code(), Some(7));
     assert_free(&site);
-    assert!(!has_ended(daemon));
+    assert!(!servers.into_iter().any(has_ended));
+}
+
+#[test]
+fn a_script_that_exits_in_its_trap_keeps_the_lock_for_its_child() {
+    let script = "trap 'exit 0' TERM; (trap '' TERM; sh work child) & wait";
+    with_and_without_terminal(script, 600, |site, kontiki| {
+        let child = pid_in(site, "child");
+        kill_process_group(kontiki, Signal::TERM).expect("a running program");
+        assert_taken(site, 2);
+        send(child, Signal::KILL);
+        assert_ended_before_next_owner(site, &[child]);
+    });
 }
 
 #[test]

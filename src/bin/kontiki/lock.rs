@@ -19,9 +19,9 @@ pub const EXIT_CODES: &str = "\
 The command receives the fencing token in KONTIKI_LOCK_TOKEN. The voters need tick_ms.
 Without --timeout, the wait for the lock has no limit as long as the cluster answers.
 
-Signals are passed on to the command. The lock is kept while the command is stopped, and until its
-background processes have ended, except for daemons (setsid). If the lock is lost or kontiki is
-killed, the command and its descendants get SIGTERM, and SIGKILL after an eighth of the lease.
+Signals are passed on to the command. The lock is kept while the command is stopped, and after a
+signal until its background processes have ended. If the lock is lost or kontiki is killed, the
+command and its descendants get SIGTERM, and SIGKILL after an eighth of the lease.
 
 Exit codes, besides that of the command (128 + N after the signal N):
   123  the lock was lost, and the command was ended
@@ -111,7 +111,7 @@ fn acquire(
     Err(failure)
 }
 
-/// Runs the command and its descendants to their end. Returns the exit code, or `None` if the lock
+/// Runs the command to its end. Returns the exit code, or `None` if the lock
 /// was lost.
 fn supervise(
     guard: &LockGuard,

@@ -11,7 +11,7 @@ use signal_hook::low_level::emulate_default_handler;
 
 use super::job::has_terminal;
 use super::role::Role;
-use super::signals::{CTRL_C_REPORT, Signals, exit_code_after};
+use super::signals::{GROUP_REPORT, Signals, TO_ALL, exit_code_after};
 use super::tree;
 use crate::output::{Failure, Outcome};
 use crate::process::{FAILED, LOST, POLL_INTERVAL, exit_with};
@@ -80,10 +80,10 @@ fn run_holder(received: &mut Vec<Signal>) -> io::Result<WaitStatus> {
                 received.push(caught.signal);
             }
             // A second signal would interrupt the cleanup that the first one has started.
-            if caught.is_from_keyboard {
-                send(CTRL_C_REPORT);
-            } else if sent_to_group != Some(caught.signal.as_raw()) {
+            if !caught.is_from_keyboard && sent_to_group != Some(caught.signal.as_raw()) {
                 send(caught.signal);
+            } else if TO_ALL.contains(&caught.signal) {
+                send(GROUP_REPORT);
             }
         }
     }

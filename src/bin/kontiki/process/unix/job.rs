@@ -14,11 +14,13 @@ use rustix::process::{
 };
 
 use super::role::Role;
-use super::signals::{CTRL_C_REPORT, Signals, TO_ALL, exit_code_after};
+use super::signals::{GROUP_REPORT, Signals, TO_ALL, exit_code_after};
 use super::tree::{self, Process};
 use crate::output;
 use crate::process::POLL_INTERVAL;
 
+/// Maximum time that the front needs to report the signal that has caused the end of the command.
+const REPORT_TIME: Duration = Duration::from_millis(500);
 /// Time after the end of the command at which the user learns why the program still waits.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
@@ -35,13 +37,13 @@ impl Caller {
 
     /// From now on, the signals that are passed on no longer end this process.
     pub fn catch_signals(&mut self) -> io::Result<()> {
-        self.signals = Some(Signals::catch(&[CTRL_C_REPORT])?);
+        self.signals = Some(Signals::catch(&[GROUP_REPORT])?);
         Ok(())
     }
 
     /// Returns an exit code if the wait for the lock must end.
     pub fn interruption(&mut self) -> Option<u8> {
-        let signal = iter::from_fn(|| self.next_signal()).find(|it| *it != CTRL_C_REPORT);
+        let signal = iter::from_fn(|| self.next_signal()).find(|it| *it != GROUP_REPORT);
         signal.or(self.has_died().then_some(Signal::KILL)).map(|it| exit_code_after(it.as_raw()))
     }
 
@@ -65,6 +67,8 @@ pub struct Job {
     session: Option<i32>,
     /// Whether a signal was sent to end the job, or has ended the command. Daemons count then, too.
     is_interrupted: bool,
+    /// Whether the front has reported a signal to the whole group.
+    has_group_signal: bool,
     /// A descendant that has outlived the command. It saves a search at each poll.
     survivor: Option<Pid>,
     has_shown_notice: bool,
@@ -93,13 +97,14 @@ impl Job {
             group: has_group.then_some(command),
             session,
             is_interrupted: false,
+            has_group_signal: false,
             survivor: None,
             has_shown_notice: false,
         })
     }
 
-    /// Returns `None` while the command or a descendant runs. Afterwards, returns the exit code of
-    /// the command, or 128 + N if the signal N has ended it.
+    /// Returns `None` while the command runs, and after a signal also while a descendant runs.
+    /// Afterwards, returns the exit code of the command, or 128 + N if the signal N has ended it.
     pub fn exit_code(&mut self) -> Option<u8> {
         for (_, status) in iter::from_fn(tree::reap).filter(|(id, _)| *id == self.command) {
             let code = status.terminating_signal().map(exit_code_after);
@@ -108,6 +113,10 @@ impl Job {
             self.end.get_or_insert((code, Instant::now()));
         }
         let (code, ended_at) = self.end?;
+        // Without a signal, the command has left its background processes on purpose.
+        if !self.is_interrupted && !self.has_group_signal && ended_at.elapsed() >= REPORT_TIME {
+            return Some(code);
+        }
         // The id of an empty group can be used again.
         self.group = self.group.filter(|group| test_kill_process_group(*group).is_ok());
         let counts = |it: &Process| self.is_interrupted || Some(it.session) == self.session;
@@ -131,7 +140,8 @@ impl Job {
         while let Some(signal) = caller.next_signal() {
             if TO_ALL.contains(&signal) {
                 self.interrupt(signal);
-            } else if signal == CTRL_C_REPORT {
+            } else if signal == GROUP_REPORT {
+                self.has_group_signal = true;
                 // The background processes of a script ignore Ctrl-C.
                 if self.has_shown_notice {
                     self.terminate();

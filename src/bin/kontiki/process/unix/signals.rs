@@ -10,8 +10,9 @@ use signal_hook::iterator::exfiltrator::WithOrigin;
 pub const TO_ALL: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 /// These signals have a meaning only for the command, and would end its children.
 pub const TO_COMMAND: [Signal; 3] = [Signal::USR1, Signal::USR2, Signal::ALARM];
-/// The front reports Ctrl-C to the holder with this signal. The command has received it already.
-pub const CTRL_C_REPORT: Signal = Signal::URG;
+/// With this signal, the front reports one in `TO_ALL` that the command has received already, because
+/// it was sent to their whole group, such as Ctrl-C.
+pub const GROUP_REPORT: Signal = Signal::URG;
 
 /// A signal that this process has received.
 pub struct Caught {
