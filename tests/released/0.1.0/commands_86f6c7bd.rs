@@ -74,6 +74,10 @@ impl Site {
         self.finish(&mut self.command(arguments), code)
     }
 
+    fn succeeds(&self, arguments: &str) -> bool {
+        self.command(arguments).output().expect("the program runs").status.success()
+    }
+
     #[track_caller]
     fn json(&self, arguments: &str, code: i32) -> Value {
         serde_json::from_str(&self.run(arguments, code)).expect("JSON")
@@ -181,9 +185,7 @@ fn status_and_members() {
         let mut nodes = site.init(&["a", "b"]);
         site.run("wait rejoined b --timeout 60", 0);
         site.run("wait leader", 0);
-        until("a transfer", || {
-            site.command("transfer a").output().is_ok_and(|it| it.status.success())
-        });
+        until("a transfer", || site.succeeds("transfer a"));
         assert!(site.run("metrics", 0).contains("\nkontiki_ready{node=\"b\""));
         assert!(!site.run("metrics a", 0).contains("\nkontiki_ready{node=\"b\""));
         let mut status = Value::Null;
@@ -207,7 +209,9 @@ fn status_and_members() {
 
         site.run("remove b", 0);
         let address = status["members"][1]["address"].as_str().expect("an address");
-        site.run(&format!("add b {address} --learner"), 0);
+        // The program of the release can send the request to the removed node, which refuses it.
+        until("the learner", || site.succeeds(&format!("add b {address} --learner")));
+        site.run("wait ready b", 0);
         site.run("add b", 0);
         site.run("remove nobody --yes", 1);
         site.run("remove nobody -y", 1);
