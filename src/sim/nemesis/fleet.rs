@@ -69,6 +69,11 @@ pub(super) fn check_joins(world: &mut SimWorld) -> StepResult {
         world.start(worker)?;
         await_join(world, worker)?;
         if world.scenario.remove_after_us().is_some() {
+            // Until it is up, the worker still asks to join as a new one.
+            let is_up = |world: &SimWorld| {
+                world.cluster(worker).is_some_and(|it| it.fencing_token().is_some())
+            };
+            world.run_until_true(world.now + MAX_CUT_OFF_US, is_up)?;
             world.trace_node(worker, || "is cut off until its removal".to_string());
             (0..world.nodes.len()).for_each(|other| world.network.disconnect(worker, other));
             let is_removed = |world: &SimWorld| !members::is_member(world, worker);
