@@ -39,8 +39,8 @@
 //!
 //! A node that stops announces this to the leader, which reports it as down immediately. If the
 //! node still answers after `failure_timeout`, the announcement is ignored: it may have been
-//! forged. From feature level 3 on, the entry for a stop or a restart says so, because the next owner
-//! of a lock need not wait for such a member.
+//! forged. From feature level 3 on, the entry for a stop or a restart has a flag, because the next
+//! owner of a lock need not wait for such a member.
 //!
 //! # Returning members
 //!
@@ -516,7 +516,7 @@ struct ClusterView<'a> {
     pub commit_index: Index,
     /// Whether the leader may append liveness entries.
     pub may_propose: bool,
-    /// Whether these entries may say that a member has stopped, which needs feature level 3.
+    /// Whether these entries may have the flag `has_stopped`, which needs feature level 3.
     pub reports_stops: bool,
     /// When the leader sends the next heartbeats.
     pub heartbeat_at: Time,

@@ -37,7 +37,7 @@ struct ClaimerState {
     keeper: Option<Sender<Duty>>,
 }
 
-/// What the cluster has given to a claim.
+/// The reply for a claim that has received its lock or job.
 struct Grant {
     token: u64,
     job: Option<String>,

@@ -64,7 +64,7 @@ enum Phase {
     Released,
 }
 
-/// What the client must do for a claim.
+/// The next task of the client for a claim.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Step {
     Wait,
@@ -187,7 +187,7 @@ mod tests {
     fn a_lost_claim_is_not_confirmed_again_and_is_released_after_the_grace_period() {
         let mut tenure = held(Limits::of_lease(ms(400)));
         assert_eq!([99, 100].map(|at| tenure.next_step(ms(at))), [Step::Wait, Step::Confirm]);
-        // Nobody has looked at the claim between its deadline and this reply.
+        // This reply is the first input after the deadline.
         tenure.on_confirmed(ms(290), ms(300));
         assert_eq!(tenure.time_left(ms(300)), ms(0));
         let steps = [399, 400, 401].map(|at| tenure.next_step(ms(at)));
