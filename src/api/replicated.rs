@@ -217,8 +217,9 @@ impl fmt::Display for Fatal {
 /// matters.
 ///
 /// Inside `#[serde(tag)]`, `untagged` and `flatten`, use texts as the keys of maps, because serde
-/// cannot read other keys from JSON there. Such a command is [`Invalid`](crate::RequestError::Invalid),
-/// and such a reply becomes [`NoReply`](crate::RequestError::NoReply).
+/// cannot read other keys from JSON there. Such a command is
+/// [`Invalid`](crate::RequestError::Invalid), and such a reply becomes
+/// [`NoReply`](crate::RequestError::NoReply).
 ///
 /// For another format, implement this trait for a type without these two traits:
 ///

@@ -28,7 +28,8 @@ pub struct SharedClient(Claimer);
 
 impl SharedClient {
     /// Creates a client at a member. Its locks and jobs end when the member is marked down, or
-    /// cannot confirm them in time. The [guide](crate::guide::shared#when-an-owner-fails) has the limits.
+    /// cannot confirm them in time. The [guide](crate::guide::shared#when-an-owner-fails) has the
+    /// limits.
     pub fn new(node: &RaftNode) -> SharedClient {
         SharedClient(Claimer::new(Connection::member(node), None))
     }

@@ -7,8 +7,9 @@
 //! ```
 //!
 //! Clients send commands of format 2 only from feature level 3 on, because older nodes would stop.
-//! The variants of format 1 list their arguments in order. A value is a string that contains its JSON, so that
-//! neither its depth nor its numbers affect the state machine. Durations are in milliseconds.
+//! The variants of format 1 list their arguments in order. A value is a string that contains its
+//! JSON, so that neither its depth nor its numbers affect the state machine. Durations are in
+//! milliseconds.
 
 use serde_core::de::DeserializeOwned;
 use serde_json::{Value, from_value, json};

@@ -39,8 +39,8 @@ impl Lock {
     /// thread. A waiter whose node is marked down, or whose lease ends, starts again at the end.
     ///
     /// If the former owner is a member that was marked down, the call also waits for the
-    /// [lock delay](crate::guide::shared#when-an-owner-fails). After [`Error::TimedOut`], the caller has left the
-    /// queue.
+    /// [lock delay](crate::guide::shared#when-an-owner-fails). After [`Error::TimedOut`], the caller
+    /// has left the queue.
     pub fn acquire(&self) -> Operation<LockGuard> {
         Operation::start(self.clone().claim(true))
     }
