@@ -55,9 +55,10 @@ pub struct ClusterConfig {
     pub raft: RaftConfig,
 }
 
-type Decode = dyn Fn(&[u8]) -> Result<(), String> + Send + Sync;
+type Decode = dyn Fn(&[u8]) -> Option<Result<(), String>> + Send + Sync;
 
-/// A function that returns why the state machine cannot decode the value of a command.
+/// A function that returns why the state machine cannot decode the value of a command. It returns
+/// `None` if it has no time now.
 #[derive(Clone)]
 pub struct CommandDecoder(pub Arc<Decode>);
 

@@ -132,7 +132,7 @@ pub fn on_announcement(
     if is_at_home || hello.name.contains(char::is_control) || from.node_id.0 == 0 {
         return Ok(());
     }
-    let refusal = refusal(cx, members, liveness, cluster, hello, address);
+    let refusal = refusal(cx, members, liveness, cluster, hello, address, now);
     if let Some(refusal) = refusal.filter(|_| hello.wants_join) {
         if let Some(to) = address.socket_addr().filter(|_| hello.challenge != 0) {
             let hello = new_hello(cx, from, 0, hello.challenge);
@@ -154,11 +154,14 @@ fn refusal(
     cluster: ClusterId,
     hello: &Hello,
     address: &NodeAddress,
+    now: Time,
 ) -> Option<JoinRefusal> {
     let names = cx.config.cluster_name.as_ref().zip(hello.cluster_name.as_ref());
     let has_name = members.named(&hello.name);
     let has_address = members.members.iter().find(|member| member.address == *address);
-    let stays = |member: &Member| !is_down_worker(cx, liveness, member);
+    // A worker that has just replaced another one is still down. Two would replace each other.
+    let answers = |it: &Member| it.node_id.is_some_and(|id| cx.raft.is_in_contact(id, now));
+    let stays = |member: &Member| !is_down_worker(cx, liveness, member) || answers(member);
     Some(match () {
         _ if cx.is_foreign(cluster) || names.is_some_and(|(own, other)| own != other) => {
             JoinRefusal::OtherCluster

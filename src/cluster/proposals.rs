@@ -202,8 +202,8 @@ impl Proposals {
                 let index = match m.retry.then(|| self.find_copy(cx, from, &command)).flatten() {
                     Some(index) => index,
                     None => {
+                        let operation = self.checked(cx, from, command)?;
                         self.backlog.on_accepted(proposer);
-                        let operation = self.refusal(cx, from, &command).unwrap_or(command);
                         cx.raft.propose(Payload::Client(operation))?
                     }
                 };
@@ -223,13 +223,22 @@ impl Proposals {
         result
     }
 
-    /// Returns the refusal of another node's command if this node cannot decode it. Warns once of
-    /// each node.
-    fn refusal(&mut self, cx: &mut Context, from: NodeId, bytes: &[u8]) -> Option<Bytes> {
-        let decoder = cx.config.decoder.as_ref().filter(|_| from != cx.raft.me().node_id)?;
-        let Operation::Command(command) = Operation::decode(bytes)? else { return None };
-        command.step?;
-        let reason = (decoder.0)(&bytes[command.value_range]).err()?;
+    /// Returns the operation, or its refusal if it is another node's command that this node cannot
+    /// decode. Warns once of each node. Fails like a full log if the decoder has no time.
+    fn checked(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        bytes: Bytes,
+    ) -> Result<Bytes, StepError> {
+        let decoder = cx.config.decoder.as_ref().filter(|_| from != cx.raft.me().node_id);
+        let Some(decoder) = decoder else { return Ok(bytes) };
+        let command = match Operation::decode(&bytes) {
+            Some(Operation::Command(command)) if command.step.is_some() => command,
+            _ => return Ok(bytes),
+        };
+        let result = (decoder.0)(&bytes[command.value_range]).ok_or(StepError::Full)?;
+        let Err(reason) = result else { return Ok(bytes) };
         if self.refused.insert(from) {
             let name = cx.name_of(from);
             cx.warn(format!(
@@ -238,7 +247,7 @@ impl Proposals {
                  {name} are not logged"
             ));
         }
-        Some(operation::refusal(command.session, command.seq))
+        Ok(operation::refusal(command.session, command.seq))
     }
 
     /// Returns an error if the first of these commands must follow one that was dropped.

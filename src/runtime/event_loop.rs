@@ -27,7 +27,6 @@ use crate::api::spin_wait::SpinWait;
 use crate::api::state_machine::kind_of;
 use crate::api::state_machine::sealed::Internal;
 use crate::api::yielding::try_yield;
-use crate::cluster::CommandDecoder;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, SnapshotFailure};
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
@@ -39,10 +38,10 @@ use crate::transport::datagram_batch::DatagramBatch;
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 use crate::types::snapshot::Snapshot;
 
-use super::access::decode_value;
 use super::apply_thread::{ApplyThread, ThreadEnded};
 use super::batching::BatchGatherer;
 use super::disk_thread::{DiskThread, SnapshotTask};
+use super::forwarded_check::ForwardedCheck;
 use super::logging::{self, EventLogger};
 use super::os_random::{random_nonzero, random_seed};
 use super::remote::gate::{Gate, is_from_client};
@@ -82,6 +81,7 @@ pub(super) struct EventLoop<'a> {
     apply_thread: Option<ApplyThread>,
     /// Results that no client waits for any more.
     unwanted_results: Vec<RequestResult>,
+    forwarded_check: ForwardedCheck,
     disk: Option<DiskThread>,
     /// It is closed after the threads above have ended (see `shut_down`).
     socket: DatagramSocket,
@@ -152,8 +152,8 @@ impl<'a> EventLoop<'a> {
         )?;
         engine_config.cluster.lost_log = lost_log;
         engine_config.cluster.machine_kind = machine_kind;
-        engine_config.cluster.decoder =
-            check.map(|check| CommandDecoder(Arc::new(move |value| decode_value(&check, value))));
+        let forwarded_check = ForwardedCheck::default();
+        engine_config.cluster.decoder = check.map(|check| forwarded_check.decoder(check, config));
         let mut incoming = None;
         let spawn_disk_thread = |mut wal: Wal<OsFiles>| {
             let snapshot_store = wal.take_snapshot_store();
@@ -185,6 +185,7 @@ impl<'a> EventLoop<'a> {
             output: EngineOutput::default(),
             apply_thread,
             unwanted_results: Vec::new(),
+            forwarded_check,
             disk,
             logger,
             started_at,
@@ -215,6 +216,7 @@ impl<'a> EventLoop<'a> {
             if let Some(disk) = &self.disk {
                 self.engine.set_log_syncs(disk.log_syncs(), now);
             }
+            self.forwarded_check.on_iteration();
             self.take_datagrams(now);
             self.gate.start_server(&self.socket);
             if let Err(reason) = gatherer.gather(|| self.take_inputs(now), try_yield) {

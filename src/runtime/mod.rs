@@ -13,7 +13,7 @@
 //! | `remote` | clients that are not members, and the thread that serves them |
 //! | `access`, `mailbox` | the path of a request, and the data that a node shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
-//! | `event_loop`, `batching`, `spin_limit` | the main thread |
+//! | `event_loop`, `batching`, `spin_limit`, `forwarded_check` | the main thread |
 //! | `status_publisher`, `logging`, `state_warnings` | the status, log lines and events |
 //! | `apply_thread`, `slow_callbacks`, `stopwatch` | the thread of the state machine |
 //! | `disk_thread`, `resolver`, `task_queue` | the other threads, and the wait for a task |
@@ -27,6 +27,7 @@ pub(crate) mod clock;
 mod disk_thread;
 mod event_loop;
 pub(crate) mod export;
+mod forwarded_check;
 mod logging;
 pub(crate) mod mailbox;
 pub(crate) mod migrate;

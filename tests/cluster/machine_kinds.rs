@@ -1,14 +1,16 @@
 //! Workers whose state machine is of another kind than that of the voters.
 
+use std::thread;
+
 use kontiki::shared::{Shared, SharedClient};
+use kontiki::{BoxError, Codec, Request, RequestError, StateMachine};
 use kontiki::{Client, Config, Entry, Fatal, Health, RaftNode, Replicated};
-use kontiki::{RequestError, StateMachine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
 use crate::common::{Cluster, ClusterBuilder, TIMEOUT, address, ask, request_error, state};
-use crate::common::{until, until_some};
+use crate::common::{ms, until, until_some};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Sum(i64);
@@ -138,4 +140,48 @@ fn a_rolling_upgrade_adds_the_shared_structures() {
         assert_eq!(SharedClient::new(node).counter("new").add(1).wait(), Ok(expected));
     }
     assert_all_ready_with(&cluster, 36);
+}
+
+/// A command that takes 2 ms to decode in the event loop of the node `slow0`.
+struct Slow;
+
+impl Codec for Slow {
+    fn encode(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(b"1".to_vec())
+    }
+
+    fn decode(_: &[u8]) -> Result<Slow, BoxError> {
+        if thread::current().name() == Some("slow0") {
+            thread::sleep(ms(2));
+        }
+        Ok(Slow)
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Count(u64);
+
+impl Replicated for Count {
+    type Command = Slow;
+    type Reply = u64;
+    fn apply(&mut self, _: Slow, _: &Entry) -> Result<u64, Fatal> {
+        self.0 += 1;
+        Ok(self.0)
+    }
+}
+
+#[test]
+fn slow_decoding_of_forwarded_commands_causes_no_election() {
+    let keys = json!({ "election_timeout_ms": [1_000, 1_100], "request_timeout_ms": 120_000 });
+    let cluster = voters("slow", keys, Count::default);
+    (0..3).for_each(|node_index| cluster.wait_voter(node_index));
+    ask(cluster.node(0), Request::transfer_leadership("slow0"));
+    let client = Client::<Count>::new(cluster.node(1));
+    let mut count = client.command(Slow).wait().unwrap();
+    let term = cluster.status_of(1).term;
+    for pending in Vec::from_iter((0..3_000).map(|_| client.command(Slow))) {
+        count += 1;
+        assert_eq!(pending.wait(), Ok(count));
+    }
+    assert_eq!(cluster.status_of(1).term, term);
 }

@@ -554,3 +554,37 @@ fn replacing_1000_workers_leaves_members_and_snapshots_bounded() {
     let (early, late) = (replace(0..100), replace(100..1000));
     assert!(early > 0 && late <= early + 100, "the snapshot grew from {early} to {late} bytes");
 }
+
+#[test]
+fn two_workers_with_one_name_do_not_keep_replacing_each_other() {
+    let voter = ClusterBuilder::voters(1)
+        .keys(json!({ "accept_joins": true, "failure_timeout_ms": 1_000 }));
+    let cluster = voter.start();
+    let is_up = || member(cluster.node(0), "twin").is_some_and(|it| it.is_up());
+    let first = start_worker(&cluster, 0, "twin", address());
+    until("the first worker to be up", is_up);
+    drop(first);
+    until("the first worker to be down", || !is_up());
+    let before = cluster.status_of(0).last_index;
+    let _twins = [(); 2].map(|()| start_worker(&cluster, 0, "twin", address()));
+    until("one of its successors to be up", is_up);
+    assert!(cluster.status_of(0).last_index - before < 10, "{:?}", cluster.status_of(0));
+}
+
+#[test]
+fn a_named_cluster_whose_files_name_one_voter_reports_a_split() {
+    let keys = json!({ "accept_joins": true, "cluster": "shop" });
+    let mut cluster = ClusterBuilder::voters(1).keys(keys).start();
+    let voters = ["second", "third"].map(|name| {
+        let at = address();
+        let node = start_worker(&cluster, 0, name, at);
+        until("the worker to be up", || node.check_committed_entry().fencing_token.is_some());
+        ask(cluster.node(0), Request::add_member(name, at));
+        until("its vote", || node.check_committed_entry().is_voter());
+        node
+    });
+    cluster.drop_node(0);
+    ask(&voters[0], json!("in the first cluster"));
+    cluster.restart(0);
+    until("the split", || matches!(cluster.status_of(0).health(), Health::Split { .. }));
+}

@@ -23,12 +23,13 @@ pub(super) struct Delays {
     /// The delay that each member has stated for its session, in milliseconds.
     by_member: BTreeMap<String, u64>,
     by_lock: BTreeMap<String, Delay>,
-    /// The lengths of the delays. With ticks, they also end without a next owner.
+    /// With ticks, delays also end without a next owner.
     timers: Timers<String>,
 }
 
 #[derive(Clone)]
 struct Delay {
+    length_ms: u64,
     /// Less than the tokens of all owners that have to wait for it.
     number: u64,
     /// The member whose restart ends the delay.
@@ -54,8 +55,8 @@ impl Delays {
     }
 
     /// Returns the delay of a lock in milliseconds, or 0.
-    pub fn of_lock(&self, lock: &String) -> u64 {
-        self.timers.get(lock).map_or(0, |(delay_ms, _)| delay_ms)
+    pub fn of_lock(&self, lock: &str) -> u64 {
+        self.by_lock.get(lock).map_or(0, |delay| delay.length_ms)
     }
 
     /// Ends the session of a member that owns these locks. Must precede their next grants.
@@ -71,9 +72,10 @@ impl Delays {
         for lock in locks {
             // The member may itself have been waiting for an earlier owner.
             let earlier_ms = self.of_lock(&lock);
-            self.timers.set(&lock, Some((delay_ms.max(earlier_ms), None)));
+            self.timers.set(&lock, None);
             let member = (earlier_ms == 0).then(|| member.to_string());
-            self.by_lock.insert(lock, Delay { number: journal.next_number(), member });
+            let (length_ms, number) = (delay_ms.max(earlier_ms), journal.next_number());
+            self.by_lock.insert(lock, Delay { length_ms, number, member });
         }
         // Without ticks, a delay stays until its lock is used again. The oldest ones passed long ago.
         if let Some(excess @ 1..) = self.by_lock.len().checked_sub(MAX_CLAIMS) {
@@ -100,8 +102,16 @@ impl Delays {
         }
     }
 
+    /// A delay begins with its second tick. The former owner can confirm its lock until the end of
+    /// its session is committed, and the first tick can have an earlier time. The leader appends the
+    /// second one only after it has applied the first.
     pub fn tick(&mut self, now_ms: u64, journal: &mut Journal) {
         self.timers.tick(now_ms).iter().for_each(|lock| self.remove(lock, journal));
+        for (lock, delay) in &self.by_lock {
+            if self.timers.get(lock).is_none() {
+                self.timers.set(lock, Some((delay.length_ms, None)));
+            }
+        }
     }
 
     fn remove_if(&mut self, has_ended: impl Fn(&Delay) -> bool, journal: &mut Journal) {
@@ -119,8 +129,9 @@ impl Delays {
 
     /// The keys are sorted, so that the snapshot is the same with any features of `serde_json`.
     pub fn save(&self) -> Value {
-        let locks = self.by_lock.iter().map(|(lock, Delay { number, member })| {
-            (lock, json!({ "member": member, "number": number, "timer": self.timers.get(lock) }))
+        let locks = self.by_lock.iter().map(|(lock, Delay { length_ms, number, member })| {
+            let timer = self.timers.get(lock);
+            (lock, json!({ "length_ms": length_ms, "member": member, "number": number, "timer": timer }))
         });
         json!({ "locks": Value::from_iter(locks), "members": self.by_member })
     }
@@ -128,9 +139,12 @@ impl Delays {
     pub fn load(mut saved: Value) -> Result<Delays, BoxError> {
         let mut delays = Delays { by_member: field(&mut saved, "members")?, ..Delays::default() };
         for (lock, mut it) in field::<BTreeMap<String, Value>>(&mut saved, "locks")? {
-            delays.timers.set(&lock, Some(field(&mut it, "timer")?));
-            let delay =
-                Delay { number: field(&mut it, "number")?, member: field(&mut it, "member")? };
+            delays.timers.set(&lock, field(&mut it, "timer")?);
+            let delay = Delay {
+                length_ms: field(&mut it, "length_ms")?,
+                number: field(&mut it, "number")?,
+                member: field(&mut it, "member")?,
+            };
             delays.by_lock.insert(lock, delay);
         }
         Ok(delays)

@@ -492,7 +492,7 @@ mod tests {
             member,
             Liveness::new(up, 9).after_stop(follows_stop),
         );
-        restored(state).delays.of_lock(&"a".to_string())
+        restored(state).delays.of_lock("a")
     }
 
     #[test]
@@ -503,7 +503,7 @@ mod tests {
         }
         let end_delay = |state: &mut Shared, token| {
             state.execute(Action::EndDelay { lock: "a".into(), token }).unwrap();
-            state.delays.of_lock(&"a".to_string())
+            state.delays.of_lock("a")
         };
         let first = token(&state, 1).flatten().unwrap();
         assert_eq!(change(&mut state, "a", false, false), 900);
@@ -527,9 +527,10 @@ mod tests {
         assert_eq!(change(&mut state, "a", true, true), 900, "it may have been replaced");
         let mut delay_at = |ms| {
             tick(&mut state, ms);
-            state.delays.of_lock(&"a".to_string())
+            state.delays.of_lock("a")
         };
-        assert_eq!([1_000, 1_900, 1_901].map(&mut delay_at), [900, 900, 0]);
+        // The failure of the member may have been committed long after the first tick.
+        assert_eq!([0, 1_000, 1_900, 1_901].map(&mut delay_at), [900, 900, 900, 0]);
         assert!(state.save_snapshot().unwrap().starts_with(b"[1,"));
     }
 
@@ -540,7 +541,7 @@ mod tests {
             delays.set_of_member("a".into(), 900);
             delays.end_session("a", names.map(|it| it.to_string()).collect(), false, &mut journal);
         }
-        assert_eq!(["0", "1"].map(|lock| delays.of_lock(&lock.to_string())), [0, 900]);
+        assert_eq!(["0", "1"].map(|lock| delays.of_lock(lock)), [0, 900]);
     }
 
     #[test]

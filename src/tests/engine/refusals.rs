@@ -12,8 +12,8 @@ use crate::sim::harness::SECOND;
 /// Returns a cluster with a leader. The nodes in `strict` decode only numbers.
 fn start(seed: u64, strict: &[usize], snapshot_every: u64) -> (TestCluster, usize) {
     let only_numbers = |value: &[u8]| match value.iter().all(u8::is_ascii_digit) {
-        true => Ok(()),
-        false => Err("not a number".to_string()),
+        true => Some(Ok(())),
+        false => Some(Err("not a number".to_string())),
     };
     let mut network = FaultyNetwork::new(3, true, seed);
     (network.snapshot_every, network.tail_entries) = (snapshot_every, snapshot_every);
