@@ -151,6 +151,19 @@ fn a_taken_lock_and_an_outage_have_different_exit_codes() {
 }
 
 #[test]
+fn a_signal_ends_the_wait_for_a_release_in_an_outage() {
+    let keys = json!({ "tick_ms": 20, "request_timeout_ms": 600_000 });
+    let site = Site::with(keys, |config| config.state_machine(|_| Shared::default()));
+    let mut program = site.spawn_lock("job --lease 600", HOLD);
+    site.wait_lines("started", 1);
+    site.node.stop();
+    until("the end of the program", || {
+        program.terminate();
+        program.0.try_wait().expect("a child").is_some()
+    });
+}
+
+#[test]
 fn a_lost_lock_ends_the_command_and_its_children() {
     let site = Site::new();
     let stubborn = format!("trap \"\" TERM; echo $$ > grandchild; {HOLD}");

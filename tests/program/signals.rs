@@ -446,3 +446,23 @@ fn the_command_inherits_ignored_signals_and_open_files_and_can_take_another_lock
     assert_contains(&variables, "KONTIKI_LOCK_TOKEN=");
     assert_eq!(variables.matches("KONTIKI_LOCK_").count(), 1);
 }
+
+#[test]
+fn a_signal_to_the_group_reaches_a_descendant_in_another_group() {
+    with_and_without_terminal("timeout 600 sh work child; exit", 600, |site, kontiki| {
+        let child = pid_in(site, "child");
+        kill_process_group(kontiki, Signal::TERM).expect("a running program");
+        assert_ended_before_next_owner(site, &[child]);
+    });
+}
+
+#[test]
+fn a_script_that_traps_its_own_signal_keeps_the_lock_for_its_child() {
+    let site = site_with("trap 'exit 143' TERM; sh work child & . ./work");
+    let _program = spawn(&site, 600);
+    let child = pid_in(&site, "child");
+    send(pid_in(&site, "command"), Signal::TERM);
+    assert_taken(&site, 2);
+    send(child, Signal::KILL);
+    assert_ended_before_next_owner(&site, &[child]);
+}

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
-use kontiki::shared::{Error, LockGuard, SharedClient};
+use kontiki::shared::{Error, LockGuard, Operation, SharedClient};
 use kontiki::{Config, monotonic_time};
 
 use crate::maps::check_state_machine;
@@ -65,12 +65,34 @@ fn hold(shared: &SharedClient, options: &Options, mut caller: Caller) -> Outcome
         abandon(shared, guard);
         return Err(lost("the command was ended"));
     };
-    match guard.release().wait() {
-        Ok(()) => {}
-        Err(Error::Lost) => return Err(lost("the command may have run without it")),
-        Err(error) => output::warn(format!("the lock stays taken until its lease ends: {error}")),
+    match release(guard, &mut caller) {
+        Some(Ok(())) => {}
+        Some(Err(Error::Lost)) => return Err(lost("the command may have run without it")),
+        Some(Err(_)) | None => output::warn(
+            "the cluster has not confirmed the release, so the lock may stay taken until its lease ends",
+        ),
     }
     process::exit_with(ended.map_err(|error| process::cannot_run(command, &error))?)
+}
+
+/// Releases the lock. In an outage, gives up when the lease is nearly over, or soon after a signal.
+fn release(guard: LockGuard, caller: &mut Caller) -> Option<Result<(), Error>> {
+    let mut ends_at = monotonic_time().saturating_add(guard.time_left());
+    let mut release = guard.release();
+    loop {
+        if let Poll::Ready(result) = poll(&mut release) {
+            return Some(result);
+        } else if monotonic_time() >= ends_at {
+            return None;
+        } else if caller.is_impatient() {
+            ends_at = ends_at.min(monotonic_time() + SHORT_REQUEST_TIME);
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn poll<T>(operation: &mut Operation<T>) -> Poll<Result<T, Error>> {
+    Pin::new(operation).poll(&mut Context::from_waker(Waker::noop()))
 }
 
 /// Drops a guard or a wait, and waits briefly for its release, so that the next owner need not wait
@@ -95,7 +117,7 @@ fn acquire(
         if let Some(code) = caller.interruption() {
             break Failure::Exit(code, None);
         }
-        match Pin::new(&mut acquiring).poll(&mut Context::from_waker(Waker::noop())) {
+        match poll(&mut acquiring) {
             Poll::Pending => thread::sleep(POLL_INTERVAL),
             Poll::Ready(Ok(guard)) => return Ok(guard),
             Poll::Ready(Err(Error::TimedOut)) => {

@@ -111,8 +111,8 @@ enum Command {
     #[command(after_help = lock::EXIT_CODES)]
     Lock {
         name: String,
-        /// The cluster takes the lock back after this time without contact [default: six maximum
-        /// election timeouts, but at least 5]
+        /// The cluster takes the lock back after this time without contact, at least 0.5. A failover
+        /// must fit into half of it [default: six maximum election timeouts, but at least 5]
         #[arg(long, value_name = "SECONDS", value_parser = parse_lease)]
         lease: Option<Duration>,
         /// Start at once after the failure of a member that held the lock. It may still be working,

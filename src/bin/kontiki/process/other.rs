@@ -22,6 +22,10 @@ impl Caller {
         None
     }
 
+    pub fn is_impatient(&mut self) -> bool {
+        false
+    }
+
     pub fn has_died(&self) -> bool {
         false
     }

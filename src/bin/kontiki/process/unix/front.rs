@@ -12,7 +12,7 @@ use signal_hook::low_level::emulate_default_handler;
 use super::job::has_terminal;
 use super::role::Role;
 use super::signals::{GROUP_REPORT, Signals, TO_ALL, exit_code_after};
-use super::tree;
+use super::tree::{self, Process};
 use crate::output::{Failure, Outcome};
 use crate::process::{FAILED, LOST, POLL_INTERVAL, exit_with};
 
@@ -21,7 +21,7 @@ pub fn run() -> Outcome {
     let strangers = Vec::from_iter(tree::descendants(&[]).iter().map(|it| it.id));
     tree::adopt_orphans();
     let mut received = Vec::new();
-    let status = run_holder(&mut received).map_err(|error| {
+    let status = run_holder(&strangers, &mut received).map_err(|error| {
         Failure::Exit(FAILED, Some(format!("cannot run the process that holds the lock: {error}")))
     })?;
     let code = match status.terminating_signal() {
@@ -48,7 +48,7 @@ pub fn run() -> Outcome {
 }
 
 /// Runs the holder to its end. Adds the signals that arrive meanwhile to `received`.
-fn run_holder(received: &mut Vec<Signal>) -> io::Result<WaitStatus> {
+fn run_holder(strangers: &[Pid], received: &mut Vec<Signal>) -> io::Result<WaitStatus> {
     // If SIGCHLD stayed ignored, the system would discard the status of each child.
     signal_hook::flag::register(Signal::CHILD.as_raw(), Arc::default())?;
     // Until the holder exists, Ctrl-C must end this process: it would not be passed on.
@@ -84,8 +84,19 @@ fn run_holder(received: &mut Vec<Signal>) -> io::Result<WaitStatus> {
                 send(caught.signal);
             } else if TO_ALL.contains(&caught.signal) {
                 send(GROUP_REPORT);
+                send_outside_group(caught.signal, holder, strangers);
             }
         }
+    }
+}
+
+/// Sends a signal of this process's group to the descendants that have left it, as `timeout` does.
+fn send_outside_group(signal: Signal, holder: Pid, strangers: &[Pid]) {
+    let group = Process::read(getpid()).map(|it| it.group);
+    let descendants = tree::descendants(strangers).into_iter();
+    for process in descendants.filter(|it| Some(it.group) != group && it.id != holder) {
+        // A stopped process handles a signal only after it has continued.
+        let _ = kill_process(process.id, signal).and(kill_process(process.id, Signal::CONT));
     }
 }
 

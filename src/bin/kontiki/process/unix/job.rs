@@ -47,6 +47,11 @@ impl Caller {
         signal.or(self.has_died().then_some(Signal::KILL)).map(|it| exit_code_after(it.as_raw()))
     }
 
+    /// Returns whether any signal has arrived since the last call, or the front has died.
+    pub fn is_impatient(&mut self) -> bool {
+        self.next_signal().is_some() || self.has_died()
+    }
+
     pub fn has_died(&self) -> bool {
         getppid() != Some(self.front)
     }
@@ -65,10 +70,8 @@ pub struct Job {
     group: Option<Pid>,
     /// The session in which the command has started. A descendant in another one is a daemon.
     session: Option<i32>,
-    /// Whether a signal was sent to end the job, or has ended the command. Daemons count then, too.
+    /// Whether the job has received a signal, or one has ended the command. Daemons count then, too.
     is_interrupted: bool,
-    /// Whether the front has reported a signal to the whole group.
-    has_group_signal: bool,
     /// A descendant that has outlived the command. It saves a search at each poll.
     survivor: Option<Pid>,
     has_shown_notice: bool,
@@ -97,7 +100,6 @@ impl Job {
             group: has_group.then_some(command),
             session,
             is_interrupted: false,
-            has_group_signal: false,
             survivor: None,
             has_shown_notice: false,
         })
@@ -108,13 +110,14 @@ impl Job {
     pub fn exit_code(&mut self) -> Option<u8> {
         for (_, status) in iter::from_fn(tree::reap).filter(|(id, _)| *id == self.command) {
             let code = status.terminating_signal().map(exit_code_after);
-            self.is_interrupted |= code.is_some();
             let code = code.or(status.exit_status().map(|it| it as u8)).unwrap_or(u8::MAX);
+            // A script that traps the signal N usually exits with 128 + N, too.
+            self.is_interrupted |= (129..=159).contains(&code);
             self.end.get_or_insert((code, Instant::now()));
         }
         let (code, ended_at) = self.end?;
         // Without a signal, the command has left its background processes on purpose.
-        if !self.is_interrupted && !self.has_group_signal && ended_at.elapsed() >= REPORT_TIME {
+        if !self.is_interrupted && ended_at.elapsed() >= REPORT_TIME {
             return Some(code);
         }
         // The id of an empty group can be used again.
@@ -138,10 +141,10 @@ impl Job {
     /// Passes on the signals that have arrived.
     pub fn pass_signals(&mut self, caller: &mut Caller) {
         while let Some(signal) = caller.next_signal() {
+            self.is_interrupted = true;
             if TO_ALL.contains(&signal) {
                 self.interrupt(signal);
             } else if signal == GROUP_REPORT {
-                self.has_group_signal = true;
                 // The background processes of a script ignore Ctrl-C.
                 if self.has_shown_notice {
                     self.terminate();
