@@ -13,20 +13,20 @@ use serde_json::{Map, Value};
 
 use crate::signatures::Signatures;
 
-pub struct Machine {
+pub struct PythonClass {
     driver: Py<PyAny>,
     validator: CommandValidator<MethodCall>,
 }
 
-impl Machine {
-    pub fn new(factory: &Py<PyAny>) -> Result<Machine, BoxError> {
-        let create = |py: Python<'_>| -> PyResult<Machine> {
+impl PythonClass {
+    pub fn new(factory: &Py<PyAny>) -> Result<PythonClass, BoxError> {
+        let create = |py: Python<'_>| -> PyResult<PythonClass> {
             let driver = factory.call0(py)?;
             let signatures: Signatures = driver.call_method0(py, "signatures")?.extract(py)?;
             let validator = Arc::new(move |call: &MethodCall| {
                 Ok(signatures.check(&call.name, call.arguments, &call.keywords)?)
             });
-            Ok(Machine { driver, validator })
+            Ok(PythonClass { driver, validator })
         };
         Python::attach(|py| Ok(create(py).map_err(|error| error.to_string())?))
     }
@@ -100,7 +100,7 @@ impl Codec for Outcome {
     }
 }
 
-impl Replicated for Machine {
+impl Replicated for PythonClass {
     type Command = MethodCall;
     type Reply = Outcome;
 
@@ -133,7 +133,7 @@ impl Replicated for Machine {
     }
 }
 
-impl Restorable for Machine {
+impl Restorable for PythonClass {
     fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
         Python::attach(|py| {
             let saved =

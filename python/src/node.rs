@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::call::{Call, Output};
 use crate::config::Config;
 use crate::errors::{Failure, duration};
-use crate::machine::Machine;
+use crate::machine::PythonClass;
 
 /// The fields of `kontiki_raft.Request`.
 #[derive(FromPyObject)]
@@ -97,7 +97,7 @@ impl Node {
             // The main thread of the node must never wait for the GIL.
             Some(factory) => config
                 .with(json!({"inline_apply_ms": 0}))?
-                .state_machine(move |_| Machine::new(&factory)),
+                .state_machine(move |_| PythonClass::new(&factory)),
             None if is_shared => config.state_machine(|_| Shared::default()),
             None => config,
         };

@@ -12,6 +12,7 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 ///
 /// The call has already sent its first request, so a write continues if you drop this value. A wait
 /// for a lock, a job or a change makes progress only while you wait for it, and ends if you drop it.
+/// Until then, it can own a lock or a job that it has not returned yet.
 #[must_use = "the call may have failed"]
 pub struct Operation<T> {
     /// `None` after it has ended.

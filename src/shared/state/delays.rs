@@ -15,8 +15,8 @@ use super::journal::Journal;
 use super::timers::Timers;
 
 /// The delay after a member has stopped, in milliseconds. Its guards are lost before the stop, but
-/// other threads of its process must wake up from `lost`.
-const STOP_DELAY_MS: u64 = 50;
+/// other threads of its process must wake up from `lost`, and end their work.
+const STOP_DELAY_MS: u64 = 100;
 
 #[derive(Clone, Default)]
 pub(super) struct Delays {

@@ -521,7 +521,7 @@ mod tests {
             join_and_claim(&mut state, "a", 1);
             changes.map(|(up, follows_stop)| change(&mut state, "a", up, follows_stop))
         };
-        assert_eq!(delays_after([(false, true), (true, true)]), [50, 0]);
+        assert_eq!(delays_after([(false, true), (true, true)]), [100, 0]);
         assert_eq!(delays_after([(false, false), (true, true)]), [900, 0]);
         assert_eq!(delays_after([(false, false), (true, false)]), [900, 900]);
         assert_eq!(change(&mut state, "a", true, true), 900, "it may have been replaced");
