@@ -184,7 +184,7 @@ impl SimWorld {
         let Some(reason) = running.engine.failure() else { return Ok(()) };
         // A state machine can report an error of the disk in its own words.
         let has_failed_reads = self.disks[&self.nodes[node_index].node_id].has_failed_reads();
-        let cannot_restore = reason.ends_with(MachineErrors::TEXT)
+        let cannot_restore = reason.contains(MachineErrors::TEXT)
             || has_failed_reads && running.engine.fatal_error().is_some();
         if !is_too_old && !cannot_restore {
             return Ok(());
