@@ -173,6 +173,8 @@ pub struct Peer {
     pub(super) voters_in_file: u64,
     /// Whether its config forbids the bootstrap.
     pub(super) forbids_bootstrap: bool,
+    /// Whether its config file names no other voter. Stored, because each deadline depends on it.
+    is_only_voter_in_file: bool,
     /// Whether it has a state machine. `None` if its release does not state this.
     pub has_machine: Option<bool>,
     pub versions: SupportedVersions,
@@ -475,6 +477,8 @@ impl PeerTable {
         (peer.voters_in_file, peer.versions) = (hello.voters, hello.versions);
         peer.heartbeat_us = hello.settings.heartbeat_us;
         peer.forbids_bootstrap = hello.settings.forbids_bootstrap;
+        let alone = PeerConfig { voter: true, ..peer.node.clone() };
+        peer.is_only_voter_in_file = hello.voters == fingerprint([&alone].into_iter());
         peer.has_machine = hello.settings.has_machine;
         peer.priority = hello.priority.unwrap_or(DEFAULT_PRIORITY);
         peer.wants_join = hello.wants_join && peer.member_id != Some(from.node_id);
@@ -536,6 +540,7 @@ impl Peer {
             cluster: ClusterId(0),
             voters_in_file: 0,
             forbids_bootstrap: false,
+            is_only_voter_in_file: false,
             has_machine: None,
             versions: SupportedVersions::default(),
             priority: DEFAULT_PRIORITY,
@@ -591,8 +596,7 @@ impl Peer {
     /// Returns whether the config file of the verified instance would let it create a cluster
     /// alone.
     pub fn may_bootstrap_alone(&self) -> bool {
-        let alone = PeerConfig { voter: true, ..self.node.clone() };
-        !self.forbids_bootstrap && self.voters_in_file == fingerprint([&alone].into_iter())
+        !self.forbids_bootstrap && self.is_only_voter_in_file
     }
 
     /// Returns whether an instance uses this name that is not verified yet.
