@@ -4,6 +4,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_channel::oneshot;
+
 use crate::api::callback_guard;
 use crate::api::client::{Pending, Request, RequestKind};
 use crate::api::config::Config;
@@ -46,7 +48,7 @@ impl NodeAccess<'_> {
         if let RequestKind::Command { buf, .. } = &mut request.kind {
             self.check_command(buf)?;
         }
-        let (sender, receiver) = oneshot::async_channel();
+        let (sender, receiver) = oneshot::channel();
         let responder = Responder::acquire(&self.mailbox.limiter, bytes, sender)?;
         // Check again: the request is counted now, so a run that ends waits for it.
         if let Some(error) = self.mailbox.request_error() {

@@ -17,6 +17,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_channel::oneshot;
 use mio::{Events, Poll};
 
 use crate::api::client::RequestResult;
@@ -260,7 +261,7 @@ impl<'a> EventLoop<'a> {
         if self.backups.is_empty() {
             return;
         }
-        self.backups.retain(|(_, sender)| !sender.is_closed());
+        self.backups.retain(|(_, sender)| !sender.is_canceled());
         let min_index = self.backups.first().map(|(index, _)| *index);
         if let Some(result) = self.engine.poll_backup(min_index) {
             let covered = result.as_ref().map_or(Index(u64::MAX), |snapshot| snapshot.id.index);
@@ -651,7 +652,7 @@ mod tests {
         let mut output = EngineOutput::default();
         let mut waiting = Vec::new();
         for number in 0..3 {
-            let (sender, mut receiver) = oneshot::async_channel();
+            let (sender, mut receiver) = oneshot::channel();
             let responder = Responder::acquire(&limiter, 0, sender).expect("there is room");
             let waker = Waker::from(Arc::new(Woken(number, woken.clone())));
             let result = Pin::new(&mut receiver).poll(&mut Context::from_waker(&waker));
@@ -667,7 +668,7 @@ mod tests {
     #[test]
     fn replies_that_no_client_waits_for_are_returned() {
         let mut output = EngineOutput::default();
-        let (sender, receiver) = oneshot::async_channel();
+        let (sender, receiver) = oneshot::channel();
         drop(receiver);
         let responder = Responder::acquire(&Arc::default(), 0, sender).expect("there is room");
         let answer = Err(RequestError::Stopped);
@@ -703,7 +704,7 @@ mod tests {
         let (thread_name, dropped_by) = crossbeam_channel::unbounded();
         let witness = Bytes::from_owner(DropWitness { thread_name, mailbox: Arc::clone(&mailbox) });
         let reply = RawReply::new(1, 1, Some(Output::Bytes(witness)));
-        let responder = Responder::acquire(&Arc::default(), 0, oneshot::async_channel().0).unwrap();
+        let responder = Responder::acquire(&Arc::default(), 0, oneshot::channel().0).unwrap();
         event_loop.output.results.push((responder, Ok(reply)));
         event_loop.run(&mut poll);
         assert_eq!(dropped_by.try_recv().unwrap().as_deref(), Some("a-machine"));
@@ -742,7 +743,7 @@ mod tests {
 
     /// Passes a command to the engine. Its reply appears in `EventLoop::output`.
     fn request_command(event_loop: &mut EventLoop<'_>, now: Time) {
-        let responder = Responder::acquire(&Arc::default(), 0, oneshot::async_channel().0).unwrap();
+        let responder = Responder::acquire(&Arc::default(), 0, oneshot::channel().0).unwrap();
         event_loop.engine.request(responder, Request::from("command"), now);
     }
 
@@ -839,7 +840,7 @@ mod tests {
     fn a_burst_of_requests_is_taken_in_a_few_batches() {
         with_event_loop(|event_loop, _| {
             for _ in 0..4_000 {
-                let responder = Responder::acquire(&Arc::default(), 0, oneshot::async_channel().0);
+                let responder = Responder::acquire(&Arc::default(), 0, oneshot::channel().0);
                 event_loop
                     .mailbox
                     .enqueue(NodeInput::Request(responder.unwrap(), Request::from("x")));
@@ -1185,7 +1186,7 @@ mod tests {
         let (config, poll, mailbox) = single_node();
         let (hook_sender, hook_reports) = crossbeam_channel::unbounded();
         let limiter = Arc::<RequestLimiter>::default();
-        let (sender, _reply) = oneshot::async_channel();
+        let (sender, _reply) = oneshot::channel();
         let responder = Responder::acquire(&limiter, 0, sender).unwrap();
         // The hook waits until the request has ended.
         let config = config.on_commit(move |_, _| {

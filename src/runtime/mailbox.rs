@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
+use futures_channel::oneshot;
 use mio::Waker;
-use oneshot::SendError;
 use parking_lot::{Mutex, RwLock};
 
 use crate::api::callback_guard::{Process, drop_without_panic};
@@ -182,12 +182,12 @@ impl Responder {
         &self,
         limiter: &Arc<RequestLimiter>,
     ) -> Result<Responder, RequestError> {
-        Responder::acquire(limiter, self.bytes as usize, oneshot::async_channel().0)
+        Responder::acquire(limiter, self.bytes as usize, oneshot::channel().0)
     }
 
     /// Returns whether the client has dropped its `Pending`.
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
+        self.sender.as_ref().is_none_or(oneshot::Sender::is_canceled)
     }
 
     /// Sends the answer, or returns it if the `Pending` was dropped. May call a waker of the user.
@@ -198,7 +198,7 @@ impl Responder {
         drop(self);
         // The waker is code of the user. Its panics must not stop the node.
         let sent = catch_unwind(AssertUnwindSafe(|| sender.send(answer)));
-        sent.unwrap_or(Ok(())).map_err(SendError::into_inner)
+        sent.unwrap_or(Ok(()))
     }
 }
 
@@ -553,7 +553,7 @@ mod tests {
     use super::*;
 
     fn acquire(limiter: &Arc<RequestLimiter>, bytes: usize) -> Result<Responder, usize> {
-        let (sender, _) = oneshot::async_channel();
+        let (sender, _) = oneshot::channel();
         Responder::acquire(limiter, bytes, sender).map_err(|error| match error {
             RequestError::Busy { limit } => limit,
             other => panic!("{other}"),
@@ -597,7 +597,7 @@ mod tests {
     #[test]
     fn a_request_is_not_pending_any_more_when_its_answer_arrives() {
         let client = Arc::new(Client(Arc::default(), Mutex::default()));
-        let (sender, mut receiver) = oneshot::async_channel();
+        let (sender, mut receiver) = oneshot::channel();
         let responder = Responder::acquire(&client.0, 0, sender).expect("there is room");
         let waker = Arc::clone(&client).into();
         assert!(Pin::new(&mut receiver).poll(&mut Context::from_waker(&waker)).is_pending());

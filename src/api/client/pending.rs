@@ -7,8 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use oneshot::AsyncReceiver;
-use parking_lot::Mutex;
+use futures_channel::oneshot;
 
 use crate::api::callback_guard::{self, Process};
 use crate::api::error::RequestError;
@@ -70,17 +69,15 @@ pub struct Pending {
 }
 
 enum PendingState {
-    /// The mutex is necessary only because `AsyncReceiver` is not `Sync`. It is never locked,
-    /// because all methods have exclusive access.
-    Waiting(Mutex<AsyncReceiver<RequestResult>>),
+    Waiting(oneshot::Receiver<RequestResult>),
     Answered(RequestResult),
 }
 
 impl Pending {
     /// Creates a pending request whose answer arrives through `receiver`, in `process`. If the
     /// sender is dropped, the result is `Unknown`.
-    pub(crate) fn new(receiver: AsyncReceiver<RequestResult>, process: Process) -> Pending {
-        Pending { state: PendingState::Waiting(Mutex::new(receiver)), process }
+    pub(crate) fn new(receiver: oneshot::Receiver<RequestResult>, process: Process) -> Pending {
+        Pending { state: PendingState::Waiting(receiver), process }
     }
 
     /// Blocks until the answer arrives. See [`Pending`] for an example.
@@ -166,9 +163,9 @@ impl Pending {
         let PendingState::Waiting(receiver) = &mut self.state else {
             return true;
         };
-        let receiver = receiver.get_mut();
-        let is_complete = receiver.has_message() || receiver.is_closed();
-        is_complete && self.poll_answer(&mut Context::from_waker(Waker::noop()))
+        let Some(answer) = receiver.try_recv().transpose() else { return false };
+        self.state = PendingState::Answered(answer.unwrap_or(Err(RequestError::Unknown)));
+        true
     }
 
     /// Returns whether there is an answer. If not, the context's waker is woken when the answer
@@ -177,7 +174,7 @@ impl Pending {
         let PendingState::Waiting(receiver) = &mut self.state else {
             return true;
         };
-        match Pin::new(receiver.get_mut()).poll(context) {
+        match Pin::new(receiver).poll(context) {
             Poll::Ready(answer) => {
                 self.state = PendingState::Answered(answer.unwrap_or(Err(RequestError::Unknown)));
                 true
@@ -302,7 +299,7 @@ mod tests {
     }
 
     fn pending() -> (oneshot::Sender<RequestResult>, Pending) {
-        let (sender, receiver) = oneshot::async_channel();
+        let (sender, receiver) = oneshot::channel();
         (sender, Pending::new(receiver, Process::current()))
     }
 

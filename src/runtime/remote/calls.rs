@@ -255,6 +255,8 @@ impl Calls {
 
 #[cfg(test)]
 mod tests {
+    use futures_channel::oneshot;
+
     use super::*;
     use crate::api::client::{RawReply, Request};
     use crate::types::encoding::reader::Reader;
@@ -302,7 +304,8 @@ mod tests {
         assert_eq!(send(&mut calls, 1), [(1, 5), (3, 5)]);
         calls.on_result(NODES[0], 1, Err(RequestError::Stopped));
         calls.on_result(NODES[1], 3, Err(RequestError::Busy { limit: 1 }));
-        let errors = results.map(|result| result.try_recv().ok().and_then(Result::err));
+        let errors =
+            results.map(|mut result| result.try_recv().ok().flatten().and_then(Result::err));
         assert_eq!(errors, [None, Some(RequestError::Unknown), Some(RequestError::Unknown)]);
     }
 
@@ -321,10 +324,10 @@ mod tests {
     fn an_unknown_command_keeps_its_place_until_a_later_one_succeeds() {
         for (has_succeeded, expected) in [(false, &[1, 2, 3][..]), (true, &[3])] {
             let mut calls = new_calls();
-            let results = [10, 1_000, 1_000].map(|at| add(&mut calls, Request::from(at), at));
+            let mut results = [10, 1_000, 1_000].map(|at| add(&mut calls, Request::from(at), at));
             send(&mut calls, 0);
             calls.expire(String::new, Time(10));
-            assert!(matches!(results[0].try_recv(), Ok(Err(RequestError::Unknown))));
+            assert!(matches!(results[0].try_recv(), Ok(Some(Err(RequestError::Unknown)))));
             if has_succeeded {
                 calls.on_result(NODES[0], 2, Ok(RawReply::new(7, 1, None)));
             }

@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 
+use futures_channel::oneshot;
 use mio::{Interest, Poll, Waker};
 
 use crate::api::callback_guard::{self, Process};
@@ -177,7 +178,7 @@ impl Remote {
         if inbox.is_asleep.load(Ordering::SeqCst) && !process.is_current() {
             return Err(RequestError::Forked);
         }
-        let (sender, receiver) = oneshot::async_channel();
+        let (sender, receiver) = oneshot::channel();
         let responder = Responder::acquire(limiter, bytes, sender)?;
         inbox.send(ClientInput::Call(call, node, responder, timeout_us));
         Ok(Pending::new(receiver, *process))

@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::Bytes;
 use crossbeam_channel::Sender;
+use futures_channel::oneshot;
 
 use crate::api::client::{Pending, RawReply, Request, RequestKind, RequestResult};
 use crate::api::config::RemoteAccess;
@@ -65,7 +66,7 @@ impl Wake for Wakeup {
 /// A call that waits for the node.
 enum Waiting {
     Request { pending: Pending, is_command: bool, is_change: bool },
-    Snapshot(oneshot::AsyncReceiver<Result<Snapshot, String>>),
+    Snapshot(oneshot::Receiver<Result<Snapshot, String>>),
 }
 
 pub(super) struct Session {
@@ -176,7 +177,7 @@ impl Session {
             }
             Call::Request(request) => return self.on_request(number, request, node),
             Call::Backup => {
-                let (sender, receiver) = oneshot::async_channel();
+                let (sender, receiver) = oneshot::channel();
                 node.mailbox.enqueue(NodeInput::Backup(sender));
                 self.waiting.insert(number, Waiting::Snapshot(receiver));
                 return self.poll(number, node);

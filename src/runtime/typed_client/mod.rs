@@ -400,6 +400,8 @@ impl<T> fmt::Debug for PendingReply<T> {
 
 #[cfg(test)]
 mod tests {
+    use futures_channel::oneshot;
+
     use super::*;
     use crate::api::callback_guard::Process;
     use crate::api::error::BoxError;
@@ -431,7 +433,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "after it had returned its answer")]
     fn waiting_for_an_answer_that_was_already_returned_panics() {
-        let (sender, receiver) = oneshot::async_channel();
+        let (sender, receiver) = oneshot::channel();
         sender.send(Ok(RawReply::new(1, 1, None))).unwrap();
         let pending = Ok(Pending::new(receiver, Process::current()));
         let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))) };
