@@ -5,12 +5,14 @@
 //!
 //! - `ids` and `role`: terms, indexes, times, the identity of a node, and its role.
 //! - `log_entry`, `internal_entry` and `operation`: log entries and their contents.
+//! - `command_number`: the request ids that remote clients generate.
 //! - `membership`, `conf_state` and `liveness`: the members, their node ids, and which are up.
 //! - `snapshot` and `snapshot_data`: snapshots and their bytes.
 //! - `encoding`: the formats that datagrams, the log on disk and snapshots have in common.
 //! - `keyring` and `network`: secrets, lengths of datagrams, and address families.
 //! - `limit`, `rng` and `rtt`: limits that tests can lower, random numbers, and round trip times.
 
+pub mod command_number;
 pub mod conf_state;
 pub mod encoding;
 pub mod ids;
