@@ -4,7 +4,7 @@
 //! ```text
 //! file ──► parse ─────────────────┐
 //! serde_json::Value, Deserialize ─┼─► keys ──► validate ──► ValidatedConfig
-//! Config::new(names, addresses) ──┘    ▲
+//! Config::new, from_addresses ────┘    ▲
 //! Config::with(changed keys) ──────────┘
 //! ```
 //!
@@ -12,6 +12,7 @@
 //! again. Clones share their settings until one of them is changed. The event bus is never copied,
 //! so that a channel receives the events of all nodes whose configs have the same origin.
 
+mod addresses;
 mod deserialize;
 mod mistakes;
 mod nodes;
@@ -57,8 +58,9 @@ pub(crate) use self::settings::{
 
 /// The configuration of a cluster: the nodes, their settings, and the state machine.
 ///
-/// Every function that needs a config also accepts a path or a `serde_json::Value`. All keys are
-/// validated when the config is created. Cloning is cheap.
+/// Every function that needs a config also accepts a path or a `serde_json::Value`. A remote client
+/// also accepts a [list of addresses](Config::from_addresses). All keys are validated when the config
+/// is created. Cloning is cheap.
 ///
 /// ```
 /// use kontiki::Config;
@@ -123,7 +125,8 @@ pub struct Config {
 /// The data that all clones of a `Config` share until one of them is changed.
 #[derive(Clone)]
 pub(super) struct SharedConfig {
-    /// The keys from which `settings` was created. `with` replaces some of them.
+    /// The keys from which `settings` was created. `with` replaces some of them. The key `nodes` is
+    /// missing if the config has only addresses.
     pub(super) keys: Map<String, Value>,
     settings: ValidatedConfig,
     /// The version that the program has set. The key `program_version` can only reduce it.
@@ -186,6 +189,36 @@ impl Config {
     ) -> Result<Config, Error> {
         let nodes = nodes.into_iter().map(|(name, address)| (name.into(), address.into()));
         Config::from_full_keys(parse::node_keys(nodes)?, current_dir())
+    }
+
+    /// Creates a config for a [`Remote`](crate::Remote) from the addresses of some nodes: IP addresses
+    /// or host names, with ports. The client learns the names and the other members from them.
+    ///
+    /// In this config, the name of each node is the text of its address, so no node can run with it.
+    /// Set the keys `secret_file` and `cluster` with [`with`](Config::with) if the nodes have them.
+    /// `Config::try_from` and `Remote::connect` accept an array, a slice or a `Vec` of addresses.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Config`] if an address is invalid, has no port or is listed twice, or if there
+    /// are no addresses or more than 256.
+    ///
+    /// ```
+    /// use kontiki::Config;
+    /// use serde_json::json;
+    ///
+    /// let config = Config::from_addresses(["10.0.0.1:5565", "node1.example:5565"])?
+    ///     .with(json!({"secret_file": "cluster.key", "cluster": "orders"}))?;
+    /// assert!(config.names().eq(["10.0.0.1:5565", "node1.example:5565"]));
+    /// # Ok::<(), kontiki::Error>(())
+    /// ```
+    pub fn from_addresses<A: Into<NodeAddress>>(
+        addresses: impl IntoIterator<Item = A>,
+    ) -> Result<Config, Error> {
+        let nodes = addresses::unnamed_nodes(addresses.into_iter().map(Into::into))?;
+        let keys = Map::new();
+        let settings = validate::validate(&keys, Some(&nodes))?;
+        Ok(Config::from_settings(keys, settings))
     }
 
     /// Creates a config for a cluster in this process, for tests and examples. All nodes are voters
@@ -382,7 +415,7 @@ impl Config {
             keys.remove(alternative);
         }
         keys.extend(new_keys.clone());
-        let mut settings = validate::validate(&keys)?;
+        let mut settings = validate::validate(&keys, Some(&self.inner.settings.nodes))?;
         settings.data_dir = match replaces_data_dir {
             true => resolve_path(settings.data_dir, current_dir())?,
             false => self.inner.settings.data_dir.clone(),
@@ -568,6 +601,7 @@ impl Config {
         name: &str,
         tags: impl IntoIterator<Item = (N, V)>,
     ) -> Result<Config, Error> {
+        self.check_has_names()?;
         nodes::check_name_exists(name, &self.inner.settings.nodes, "tags")?;
         let tags = tags.into_iter().map(|(name, value)| (name.into(), Value::String(value.into())));
         self.with_node(name, |node| {
@@ -579,6 +613,7 @@ impl Config {
 
     /// Replaces the keys of one node.
     fn with_node(self, name: &str, change: impl FnOnce(Value) -> Value) -> Result<Config, Error> {
+        self.check_has_names()?;
         let mut nodes = self.inner.keys["nodes"].clone();
         nodes[name] = change(nodes[name].take());
         self.with(json!({ "nodes": nodes }))
@@ -605,9 +640,23 @@ impl Config {
         self.inner.event_bus.subscribe()
     }
 
+    /// Returns an error if the config has only addresses. The names cannot show this, because a file
+    /// may name each node after its address.
+    fn check_has_names(&self) -> Result<(), Error> {
+        if self.inner.keys.contains_key("nodes") {
+            return Ok(());
+        }
+        Err(Error::config(
+            "nodes",
+            "the config has only addresses, which suffice for a remote client, but not for a node",
+            "pass a config with the name of each node, such as the config file of the cluster",
+        ))
+    }
+
     /// Returns an error if there is no node with this name, or if the arguments of `listen_at` do
     /// not suit the nodes.
     pub(crate) fn check_names(&self, name: &str) -> Result<(), Error> {
+        self.check_has_names()?;
         let nodes = &self.inner.settings.nodes;
         nodes::check_name_exists(name, nodes, "nodes")?;
         self.inner.settings.check_joins(&self.inner.listen)?;
@@ -735,10 +784,14 @@ impl Config {
 
     /// Validates keys that contain the key `nodes`. Relative paths are relative to `base_dir`.
     fn from_full_keys(keys: Map<String, Value>, base_dir: &Path) -> Result<Config, Error> {
-        let mut settings = validate::validate(&keys)?;
+        let mut settings = validate::validate(&keys, None)?;
         settings.data_dir = resolve_path(settings.data_dir, base_dir)?;
         settings.secret = resolve_secret(settings.secret, base_dir)?;
         mistakes::check_paths(&keys, &settings)?;
+        Ok(Config::from_settings(keys, settings))
+    }
+
+    fn from_settings(keys: Map<String, Value>, settings: ValidatedConfig) -> Config {
         let inner = SharedConfig {
             keys,
             settings,
@@ -750,7 +803,7 @@ impl Config {
             event_bus: Arc::default(),
             reserved_ports: Arc::default(),
         };
-        Ok(Config { inner: Arc::new(inner) })
+        Config { inner: Arc::new(inner) }
     }
 }
 
@@ -826,6 +879,23 @@ macro_rules! from_path {
 }
 
 from_path!(&str String &String &Path PathBuf &PathBuf);
+
+macro_rules! from_addresses {
+    ($($list:ty $(where const $length:ident)?),*) => {
+        $(
+            /// Creates the config of a remote client, like [`Config::from_addresses`].
+            impl<A: Into<NodeAddress> + Clone $(, const $length: usize)?> TryFrom<$list> for Config {
+                type Error = Error;
+
+                fn try_from(addresses: $list) -> Result<Config, Error> {
+                    Config::from_addresses(addresses.iter().cloned())
+                }
+            }
+        )*
+    };
+}
+
+from_addresses!([A; N] where const N, &[A; N] where const N, &[A], Vec<A>, &Vec<A>);
 
 /// Shows the settings, but not the functions.
 impl fmt::Debug for Config {

@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::api::error::Error;
 use crate::types::membership::address::NodeAddress;
 
+use super::addresses;
 use super::deserialize::read_keys;
 use super::text;
 use super::values::{self, duplicate_error};
@@ -157,6 +158,14 @@ pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
             "the config",
             "a string is taken for a path, but this one looks like JSON",
             "pass a path, or parse the JSON first: serde_json::from_str::<Value>(text)",
+        ));
+    }
+    if !path.exists() && path.to_str().is_some_and(addresses::is_list) {
+        return Err(Error::config(
+            display_path(path),
+            "there is no such file, and a single text is always a path",
+            "pass addresses as a list, such as [\"10.0.0.1:5565\", \"10.0.0.2:5565\"], or with \
+             --nodes to the program kontiki",
         ));
     }
     let mut doing = format!("read the config file {:?}", display_path(path));

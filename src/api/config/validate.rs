@@ -20,7 +20,7 @@ use crate::types::network::{LEAST_BYTES, LOOPBACK_DATAGRAM};
 
 use super::nodes::{check_directories, check_nodes, is_address, is_comment, name_problem};
 use super::numbers;
-use super::settings::{MAX_VALUE_BYTES, RemoteAccess, SecretSource, ValidatedConfig};
+use super::settings::{MAX_VALUE_BYTES, NodeSettings, RemoteAccess, SecretSource, ValidatedConfig};
 use super::values::{RawConfig, check_key, integer, is_comment_key, one_of, show, type_error};
 
 /// The keys of a config.
@@ -75,8 +75,12 @@ const FEATURE_LEVEL: RangeInclusive<u64> = 1..=u32::MAX as u64;
 const DATAGRAM_BYTES: RangeInclusive<u64> = LEAST_BYTES as u64..=LOOPBACK_DATAGRAM as u64;
 const VALUE_BYTES: RangeInclusive<u64> = 1..=MAX_VALUE_BYTES as u64;
 
-/// Validates a config with the key `nodes`. Relative paths stay relative.
-pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
+/// Validates a config. Without the key `nodes`, it has the `default_nodes`. Relative paths stay
+/// relative.
+pub(super) fn validate(
+    keys: &RawConfig,
+    default_nodes: Option<&[NodeSettings]>,
+) -> Result<ValidatedConfig, Error> {
     for key in keys.keys().filter(|key| *key != FORMER_BOOTSTRAP_KEY) {
         check_key(key, "", &KEYS)?;
     }
@@ -85,13 +89,13 @@ pub(super) fn validate(keys: &RawConfig) -> Result<ValidatedConfig, Error> {
         Some(other) => return Err(type_error("nodes", other, "write a map of names to nodes")),
         None => {
             let remedy = "write a map of names to nodes";
-            return Err(Error::config("nodes", "is missing", remedy));
+            default_nodes.ok_or_else(|| Error::config("nodes", "is missing", remedy))?.to_vec()
         }
     };
     let cluster_name = cluster_name(keys)?;
     let data_dir = data_dir(keys)?;
     let secret = secret(keys)?;
-    if data_dir.is_some() {
+    if data_dir.is_some() && keys.contains_key("nodes") {
         check_directories(&nodes)?;
     }
     let heartbeat_ms = integer(keys, "heartbeat_ms", 30, HEARTBEAT_MS)?;
