@@ -5,6 +5,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod addresses;
 #[path = "../released/0.1.0/commands_86f6c7bd.rs"]
 mod commands_86f6c7bd;
 mod files;
@@ -20,14 +21,29 @@ use std::process::{Command, Stdio};
 
 fn kontiki() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kontiki"));
-    command.env_remove("RUST_LOG").env_remove("KONTIKI_CONFIG").stdin(Stdio::null());
+    remove_variables(command.stdin(Stdio::null()));
     command
+}
+
+/// Keeps the program away from the cluster of the user who runs the tests.
+fn remove_variables(command: &mut Command) {
+    for name in
+        ["RUST_LOG", "KONTIKI_CONFIG", "KONTIKI_NODES", "KONTIKI_SECRET_FILE", "KONTIKI_CLUSTER"]
+    {
+        command.env_remove(name);
+    }
 }
 
 /// Runs the program in this folder, checks its exit code, and returns all that it has printed.
 #[track_caller]
 fn run_in(folder: &Path, arguments: impl IntoIterator<Item: AsRef<OsStr>>, code: i32) -> String {
-    let ended = kontiki().current_dir(folder).args(arguments).output().expect("the program runs");
+    finish(kontiki().current_dir(folder).args(arguments), code)
+}
+
+/// Like `run_in`, for a prepared command.
+#[track_caller]
+fn finish(command: &mut Command, code: i32) -> String {
+    let ended = command.output().expect("the program runs");
     let output = [ended.stdout, ended.stderr].map(|it| String::from_utf8(it).expect("UTF-8"));
     assert_eq!(ended.status.code(), Some(code), "{}", output.concat());
     output.concat()

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
+use std::time::Instant;
 
 use kontiki::shared::{Shared, SharedClient};
 use kontiki::{Config, Entry, Fatal, RaftNode, Replicated};
@@ -148,6 +149,38 @@ fn a_taken_lock_and_an_outage_have_different_exit_codes() {
     site.run("lock job --timeout 20 -- true", 0);
     site.node.stop();
     assert!(!site.run("lock job --timeout 0.2 -- true", 125).contains("another owner"));
+}
+
+#[test]
+fn an_outage_during_the_wait_for_a_lock_does_not_double_the_timeout() {
+    let site = Site::new();
+    let _guard = SharedClient::new(&site.node).lock("job").acquire().wait().expect("a lock");
+    let last_command = || site.node.check_committed_entry().entry.map(|entry| entry.index);
+    let before = last_command();
+    let started_at = Instant::now();
+    let mut program = site.spawn_lock("job --timeout 8 --lease 600", "true");
+    until("the claim", || last_command() > before);
+    std::thread::sleep(ms(5500).saturating_sub(started_at.elapsed()));
+    site.node.stop();
+    assert_eq!(program.exit_code(), Some(125));
+    assert!(started_at.elapsed() < ms(12_500), "{:?}", started_at.elapsed());
+}
+
+#[test]
+fn the_requests_of_put_share_the_timeout() {
+    let slow = |config: Config| {
+        let config = config.state_machine(|_| Shared::default());
+        config.on_commit(|_, _| std::thread::sleep(ms(7000)))
+    };
+    let site = Site::with(json!({}), slow);
+    site.node.stop();
+    let started_at = Instant::now();
+    let mut program = Running(site.command("put map key 1 --timeout 6").spawn().expect("a child"));
+    // The first request, which checks the state machine, takes this time.
+    std::thread::sleep(ms(3000));
+    site.node.start().expect("the node starts again");
+    assert_ne!(program.exit_code(), Some(0));
+    assert!(started_at.elapsed() < ms(8500), "{:?}", started_at.elapsed());
 }
 
 #[test]

@@ -39,7 +39,7 @@ fn with_default_signals(site: &Site) -> Command {
     command.arg("--default-signal").current_dir(site.folder.path()).stdin(Stdio::null());
     command.env("KONTIKI", env!("CARGO_BIN_EXE_kontiki"));
     command.env("TESTS", format!("/proc/{}", std::process::id()));
-    command.env_remove("RUST_LOG").env_remove("KONTIKI_CONFIG");
+    crate::remove_variables(&mut command);
     command
 }
 

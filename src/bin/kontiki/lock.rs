@@ -7,13 +7,14 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
+use kontiki::monotonic_time;
 use kontiki::shared::{Error, LockGuard, Operation, SharedClient};
-use kontiki::{Config, monotonic_time};
 
 use crate::maps::check_state_machine;
 use crate::output::{self, Failure, Outcome};
 use crate::process::{self, Caller, FAILED, Job, LOST, POLL_INTERVAL, TIMED_OUT};
-use crate::requests::Session;
+use crate::requests::{SHORT_REQUEST_TIME, Session};
+use crate::target::Target;
 
 pub const EXIT_CODES: &str = "\
 The command receives the fencing token in KONTIKI_LOCK_TOKEN. The voters need tick_ms.
@@ -32,8 +33,6 @@ Exit codes, besides that of the command (128 + N after the signal N):
 
 /// An eighth of it must be enough to end the command, at intervals of `POLL_INTERVAL`.
 pub const MIN_LEASE: Duration = Duration::from_millis(500);
-/// Time for a single request, if `--timeout` is shorter or the program is about to fail.
-const SHORT_REQUEST_TIME: Duration = Duration::from_secs(1);
 
 /// The arguments of `kontiki lock`.
 pub struct Options {
@@ -45,20 +44,26 @@ pub struct Options {
     pub command: Vec<OsString>,
 }
 
-pub fn run(config: impl FnOnce() -> Result<Config, kontiki::Error>, options: &Options) -> Outcome {
+pub fn run(target: &Target, options: &Options) -> Outcome {
     // Only the holder reads the config, because it can come from a pipe.
     process::run_in_holder(&options.command, |caller| {
-        let session = config().and_then(|config| Session::open(config, None));
-        let session = session.map_err(|error| Failure::from(error).or_code(FAILED))?;
+        let session = Session::open(target, None).map_err(|it| it.or_code(FAILED))?;
         let shared = SharedClient::remote(&session.remote);
         let shared = options.lease.map_or(shared.clone(), |lease| shared.lease(lease));
-        hold(&if options.has_delay { shared } else { shared.without_lock_delay() }, options, caller)
+        let shared = if options.has_delay { shared } else { shared.without_lock_delay() };
+        hold(&session, &shared, options, caller)
     })
 }
 
-fn hold(shared: &SharedClient, options: &Options, mut caller: Caller) -> Outcome {
+fn hold(
+    session: &Session,
+    shared: &SharedClient,
+    options: &Options,
+    mut caller: Caller,
+) -> Outcome {
     let Options { name, timeout, command, .. } = options;
-    let guard = acquire(shared, name, *timeout, &mut caller).map_err(|it| it.or_code(FAILED))?;
+    let guard =
+        acquire(session, shared, name, *timeout, &mut caller).map_err(|it| it.or_code(FAILED))?;
     let lease = shared.lease_time().unwrap_or_default();
     let lost = |what| Failure::Exit(LOST, Some(format!("the lock {name:?} was lost, and {what}")));
     let Some(ended) = supervise(&guard, lease, &mut caller, command).transpose() else {
@@ -104,18 +109,35 @@ fn abandon<T>(shared: &SharedClient, claim: T) {
 
 /// Waits for the lock. From then on, signals no longer end this process.
 fn acquire(
+    session: &Session,
     shared: &SharedClient,
     name: &str,
     timeout: Option<Duration>,
     caller: &mut Caller,
 ) -> Result<LockGuard, Failure> {
     let within = |time: Option<Duration>| time.map_or(shared.clone(), |it| shared.within(it));
+    let started_at = monotonic_time();
     check_state_machine(&within(timeout.map(|it| it.max(SHORT_REQUEST_TIME))))?;
     caller.catch_signals().map_err(|error| format!("cannot catch signals: {error}"))?;
-    let mut acquiring = within(timeout).lock(name).acquire();
+    let time_left = || {
+        timeout.map(|timeout| timeout.saturating_sub(monotonic_time().saturating_sub(started_at)))
+    };
+    let mut acquiring = within(time_left()).lock(name).acquire();
+    // After the timeout, the client confirms that the lock is taken, and leaves the queue. In an
+    // outage, each of these requests would take the whole timeout again. Short reads detect this.
+    let probe_time = SHORT_REQUEST_TIME.max(session.remote.config().max_election_time());
+    let mut probe = None;
     let failure = loop {
         if let Some(code) = caller.interruption() {
             break Failure::Exit(code, None);
+        }
+        if time_left() == Some(Duration::ZERO) {
+            let read = probe.get_or_insert_with(|| shared.within(probe_time).lock(name).owner());
+            match poll(read) {
+                Poll::Pending => {}
+                Poll::Ready(Ok(_)) => probe = None,
+                Poll::Ready(Err(error)) => return Err(cannot_take(name, &error)),
+            }
         }
         match poll(&mut acquiring) {
             Poll::Pending => thread::sleep(POLL_INTERVAL),
@@ -124,13 +146,15 @@ fn acquire(
                 let text = format!("timed out: the lock {name:?} has another owner");
                 break Failure::Exit(TIMED_OUT, Some(text));
             }
-            Poll::Ready(Err(error)) => {
-                break format!("cannot take the lock {name:?}: {error}").into();
-            }
+            Poll::Ready(Err(error)) => break cannot_take(name, &error),
         }
     };
     abandon(shared, acquiring);
     Err(failure)
+}
+
+fn cannot_take(name: &str, error: &Error) -> Failure {
+    format!("cannot take the lock {name:?}: {error}").into()
 }
 
 /// Runs the command to its end. Returns the exit code, or `None` if the lock

@@ -11,13 +11,14 @@ mod process;
 mod requests;
 mod setup;
 mod status;
+mod target;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use kontiki::{Config, Request};
 
 use crate::output::{Outcome, print};
@@ -42,9 +43,8 @@ const WATCH_LINES: &str = r#"Lines:
 #[derive(Parser)]
 #[command(name = "kontiki", version, after_help = EXIT_CODES)]
 struct Arguments {
-    /// The config file of the cluster
-    #[arg(short, long, global = true, env = "KONTIKI_CONFIG", default_value = "cluster.json")]
-    config: PathBuf,
+    #[command(flatten)]
+    flags: target::Flags,
     /// Seconds to wait for the cluster [default: request_timeout_ms of the config, 60 for wait, no
     /// limit for a taken lock]
     #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_seconds)]
@@ -67,7 +67,7 @@ enum Command {
     /// Add a running node as a member, or make a learner a voter
     Add {
         name: String,
-        /// HOST:PORT [default: its address in the config]
+        /// HOST:PORT [default: its address in the config file]
         address: Option<String>,
         /// The node gets the log, but no vote
         #[arg(long)]
@@ -209,17 +209,18 @@ fn parse_lease(text: &str) -> Result<Duration, String> {
 }
 
 fn main() -> ExitCode {
-    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("warn")).init();
-    match run(Arguments::parse()) {
+    output::print_log_lines();
+    let matches = Arguments::command().get_matches();
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match run(arguments, &matches) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
 }
 
-fn run(Arguments { config: path, timeout, command }: Arguments) -> Outcome {
-    let config = || Config::load(&path);
-    let session = || config().and_then(|config| Session::open(config, timeout));
-    let open_map = |name: String| maps::open(&session()?, &name);
+fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -> Outcome {
+    let file = || flags.file(matches);
+    let session = || Session::open(&flags.target(matches)?, timeout);
     match command {
         Command::Status { watch, json } => status::show(&session()?.remote, watch, json),
         Command::Add { name, address, learner } => {
@@ -235,26 +236,28 @@ fn run(Arguments { config: path, timeout, command }: Arguments) -> Outcome {
         Command::Query { json, local } => session()?.query(&json, local),
         Command::Lookup { id } => session()?.print_reply(Request::lookup(id)),
         Command::Lock { name, lease, no_delay, command } => lock::run(
-            config,
+            &flags.target(matches)?,
             &lock::Options { name, lease, has_delay: !no_delay, timeout, command },
         ),
-        Command::Get { map, key } => maps::get(&open_map(map)?, key),
+        Command::Get { map, key } => maps::get(&session()?, &map, key),
         Command::Put { map, key, json, ttl, if_version } => {
-            maps::put(&open_map(map)?, &key, &json, ttl, if_version)
+            // The timeout starts after standard input has ended.
+            let value = input::parse(&json)?;
+            maps::put(&session()?, &map, &key, &value, ttl, if_version)
         }
-        Command::Delete { map, key } => maps::delete(&open_map(map)?, &key),
-        Command::Watch { map, key, since } => maps::watch(&open_map(map)?, key.as_deref(), since),
+        Command::Delete { map, key } => maps::delete(&session()?, &map, &key),
+        Command::Watch { map, key, since } => maps::watch(&session()?, &map, key.as_deref(), since),
         Command::Compare => session()?.compare(),
         Command::Backup { to } => files::backup(&session()?.remote, &to),
         Command::Restore { backup, name, without_state } => {
-            files::restore(&config()?, &backup, &name, without_state)
+            files::restore(&Config::load(file()?)?, &backup, &name, without_state)
         }
         Command::Inspect { directories, all } => files::inspect(&directories, all),
         Command::Export { from, to, without_state } => files::export(&from, &to, without_state),
         Command::Migrate { directory } => print(kontiki::migrate(directory)?),
-        Command::Keygen { file } => setup::keygen(&file),
-        Command::Check => setup::check(&path),
-        Command::Init { nodes, data_dir } => setup::init(&path, &nodes, &data_dir),
+        Command::Keygen { file: path } => setup::keygen(&path),
+        Command::Check => setup::check(&file()?),
+        Command::Init { nodes, data_dir } => setup::init(&file()?, &nodes, &data_dir),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "kontiki", &mut script);

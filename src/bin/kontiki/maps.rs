@@ -9,7 +9,6 @@ use kontiki::RequestError;
 use kontiki::shared::{Changes, Error, Map, SharedClient, Versioned};
 use serde_json::{Value, json};
 
-use crate::input::parse;
 use crate::output::{self, Failure, Outcome, print};
 use crate::requests::Session;
 
@@ -33,10 +32,11 @@ pub fn check_state_machine(shared: &SharedClient) -> Outcome {
     }
 }
 
-pub fn open(session: &Session, name: &str) -> Result<Map<Value>, Failure> {
+/// Returns a map whose requests get the time that the check has left.
+fn open(session: &Session, name: &str) -> Result<Map<Value>, Failure> {
     let shared = SharedClient::remote(&session.remote);
     check_state_machine(&shared)?;
-    Ok(shared.map(name))
+    Ok(session.time_left().map_or(shared.clone(), |time| shared.within(time)).map(name))
 }
 
 fn item_line(key: &str, item: &Versioned<Value>) -> Value {
@@ -47,7 +47,8 @@ fn missing(key: &str) -> Failure {
     Failure::ProblemFound(format!("the key {key:?} does not exist"))
 }
 
-pub fn get(map: &Map<Value>, key: Option<String>) -> Outcome {
+pub fn get(session: &Session, map: &str, key: Option<String>) -> Outcome {
+    let map = open(session, map)?;
     let items = match key {
         None => map.changes_since(0).wait()?.changed,
         Some(key) => {
@@ -59,15 +60,17 @@ pub fn get(map: &Map<Value>, key: Option<String>) -> Outcome {
 }
 
 pub fn put(
-    map: &Map<Value>,
+    session: &Session,
+    map: &str,
     key: &str,
-    json: &str,
+    value: &Value,
     ttl: Option<Duration>,
     if_version: Option<u64>,
 ) -> Outcome {
-    let (map, value) = (ttl.map_or(map.clone(), |ttl| map.expiring(ttl)), parse(json)?);
-    let Some(expected) = if_version else { return print(map.put(key, &value).wait()?) };
-    match map.compare_and_set(key, Some(expected).filter(|it| *it > 0), &value).wait()? {
+    let map = open(session, map)?;
+    let map = ttl.map_or(map.clone(), |ttl| map.expiring(ttl));
+    let Some(expected) = if_version else { return print(map.put(key, value).wait()?) };
+    match map.compare_and_set(key, Some(expected).filter(|it| *it > 0), value).wait()? {
         Some(version) => print(version),
         None => Err(Failure::ProblemFound(match expected {
             0 => format!("the key {key:?} already exists; nothing has changed"),
@@ -76,12 +79,15 @@ pub fn put(
     }
 }
 
-pub fn delete(map: &Map<Value>, key: &str) -> Outcome {
-    if map.remove(key).wait()? { Ok(()) } else { Err(missing(key)) }
+pub fn delete(session: &Session, map: &str, key: &str) -> Outcome {
+    if open(session, map)?.remove(key).wait()? { Ok(()) } else { Err(missing(key)) }
 }
 
 /// Prints changes until standard output is closed. It continues after an outage.
-pub fn watch(map: &Map<Value>, key: Option<&str>, mut version: u64) -> Outcome {
+pub fn watch(session: &Session, map: &str, key: Option<&str>, mut version: u64) -> Outcome {
+    let shared = SharedClient::remote(&session.remote);
+    check_state_machine(&shared)?;
+    let map = shared.map(map);
     #[cfg(unix)]
     thread::spawn(exit_when_output_is_closed);
     let mut is_in_outage = false;

@@ -9,9 +9,9 @@ use crate::requests::Session;
 use crate::status::newest;
 
 pub fn add(session: &Session, name: &str, address: Option<String>, is_learner: bool) -> Outcome {
-    let address = address.map(NodeAddress::from).or_else(|| session.config.address(name).cloned());
-    let address =
-        address.ok_or_else(|| format!("{name} is not in the config; also pass its HOST:PORT"))?;
+    let address = address.map(NodeAddress::from).or_else(|| session.address(name));
+    let address = address
+        .ok_or_else(|| format!("{name} is not in a config file; also pass its HOST:PORT"))?;
     let (request, role) = match is_learner {
         true => (Request::add_learner(name, address), "learner"),
         false => (Request::add_member(name, address), "voter"),

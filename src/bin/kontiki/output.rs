@@ -11,6 +11,7 @@ pub type Outcome = Result<(), Failure>;
 /// Why a command has not succeeded. Each variant has its own exit code.
 pub enum Failure {
     NothingChanged(String),
+    InvalidArguments(String),
     Unknown(String),
     ProblemFound(String),
     /// An exit code of `kontiki lock` or of its command.
@@ -35,6 +36,7 @@ impl Failure {
     fn into_parts(self) -> (u8, Option<String>) {
         match self {
             Failure::NothingChanged(text) => (1, Some(text)),
+            Failure::InvalidArguments(text) => (2, Some(text)),
             Failure::Unknown(text) => (3, Some(text)),
             Failure::ProblemFound(text) => (4, Some(text)),
             Failure::Exit(code, text) => (code, text),
@@ -92,6 +94,14 @@ pub fn print(line: impl Display) -> Outcome {
 /// Prints one line to standard error.
 pub fn warn(line: impl Display) {
     let _ = writeln!(io::stderr(), "kontiki: {}", clean(line));
+}
+
+/// Prints the warnings of the library to standard error, like those of the program. They also appear
+/// if `RUST_LOG` names only the modules of other programs.
+pub fn print_log_lines() {
+    let mut logger = env_logger::Builder::new();
+    logger.format(|out, record| writeln!(out, "kontiki: {}", clean(record.args())));
+    logger.filter_level(log::LevelFilter::Warn).parse_default_env().init();
 }
 
 /// Writes to standard output. A closed pipe is no failure: `kontiki inspect DIR | head`.

@@ -1,28 +1,50 @@
 //! Sends commands and queries.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use kontiki::{Config, Error, Remote, Reply, Request, RequestError};
+use kontiki::{Config, NodeAddress, Remote, Reply, Request, RequestError};
 use serde_json::Value;
 
 use crate::input::parse;
 use crate::output::{self, Failure, Outcome, print};
+use crate::target::Target;
+
+/// Time for a single request, if little remains of `--timeout` or the program is about to fail.
+pub const SHORT_REQUEST_TIME: Duration = Duration::from_secs(1);
 
 /// A client with the options of this run.
 pub struct Session {
-    pub config: Config,
     pub remote: Remote,
+    has_file: bool,
+    timeout: Option<Duration>,
+    opened_at: Instant,
 }
 
 impl Session {
-    pub fn open(config: Config, timeout: Option<Duration>) -> Result<Session, Error> {
+    pub fn open(target: &Target, timeout: Option<Duration>) -> Result<Session, Failure> {
         // These are the limits of `request_timeout_ms`.
         let millis = timeout.map(|timeout| timeout.as_millis().clamp(1, 3_600_000) as u64);
-        let config = millis
-            .map(Duration::from_millis)
-            .into_iter()
-            .try_fold(config, Config::request_timeout)?;
-        Ok(Session { remote: Remote::connect(&config)?, config })
+        let timeout = millis.map(Duration::from_millis);
+        let config = timeout.into_iter().try_fold(target.load()?, Config::request_timeout)?;
+        let has_file = matches!(target, Target::File(_));
+        Ok(Session {
+            remote: Remote::connect(config)?,
+            has_file,
+            timeout,
+            opened_at: Instant::now(),
+        })
+    }
+
+    /// Returns the address of a node in the config file.
+    pub fn address(&self, name: &str) -> Option<NodeAddress> {
+        self.remote.config().address(name).filter(|_| self.has_file).cloned()
+    }
+
+    /// Returns what remains of `--timeout` for a further request. The request gets a short time in any
+    /// case, because a command that times out has an unknown outcome.
+    pub fn time_left(&self) -> Option<Duration> {
+        let timeout = self.timeout?;
+        Some(timeout.saturating_sub(self.opened_at.elapsed()).max(timeout.min(SHORT_REQUEST_TIME)))
     }
 
     pub fn send(&self, request: Request) -> Result<Reply, RequestError> {
