@@ -1,4 +1,4 @@
-//! The limits of sessions, request ids and cached replies.
+//! The limits of sessions, request ids, remote clients and cached replies.
 
 use crate::types::limit::Limit;
 
@@ -15,6 +15,16 @@ const MAX_SESSIONS: usize = 1024;
 
 /// Minimum number of request ids that are remembered (`request_ids`). Part of the format.
 const MAX_IDS: usize = 131_072;
+
+/// Maximum number of remote clients that are remembered (`clients`). Part of the format.
+const MAX_CLIENTS: usize = 32_768;
+
+/// Maximum number of cached replies of one remote client. A client cannot have more pending
+/// commands. Part of the format.
+const MAX_REPLIES_PER_CLIENT: usize = 65_536;
+
+/// Maximum number of cached replies of all remote clients. Part of the format.
+const MAX_CLIENT_REPLIES: usize = 262_144;
 
 /// Maximum total size of the values of cached replies, in bytes. Part of the format.
 const MAX_KEPT_BYTES: usize = 64 << 20;
@@ -38,6 +48,12 @@ pub(crate) struct ReplyLimits {
     pub max_replies: usize,
     /// See `MAX_IDS`.
     pub max_ids: usize,
+    /// See `MAX_CLIENTS`.
+    pub max_clients: usize,
+    /// See `MAX_REPLIES_PER_CLIENT`.
+    pub max_replies_per_client: usize,
+    /// See `MAX_CLIENT_REPLIES`.
+    pub max_client_replies: usize,
     /// See `MAX_KEPT_BYTES`.
     pub max_kept_bytes: usize,
 }
@@ -50,6 +66,9 @@ impl Default for ReplyLimits {
             window: 2 * SESSION_WINDOW.get(),
             max_replies: MAX_REPLIES,
             max_ids: MAX_IDS,
+            max_clients: MAX_CLIENTS,
+            max_replies_per_client: MAX_REPLIES_PER_CLIENT,
+            max_client_replies: MAX_CLIENT_REPLIES,
             max_kept_bytes: MAX_KEPT_BYTES,
         }
     }

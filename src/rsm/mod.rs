@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!                                ┌── sessions: applied sequence numbers
+//!                                ├── clients: applied numbers of remote clients
 //!  committed entry ─► operation ─┼── ids: applied request ids
 //!   (index, term)                └── new command ─► state machine ─► value
 //!                                                                      │
@@ -14,6 +15,9 @@
 //! number in the session and by the request id, if the caller gave one. The decision is made when
 //! the committed entry is applied, and depends on nothing but the log. All nodes that applied the
 //! same log therefore have the same `AgreedState`, and a new leader needs no data from the old one.
+//!
+//! A remote client can change its node, so it generates an id for each command that has none. From
+//! feature level 3 on, these ids have their own table (`clients`), and displace no ids of users.
 //!
 //! # Expiry
 //!
@@ -30,6 +34,10 @@
 //! way. So a command with an id carries an index that was committed while it was pending, and is
 //! refused if it arrives too long after that (`request_ids`). If the request is still pending, its
 //! node sends it again with a newer index.
+//!
+//! A remote client never changes this index. If a command with a generated id is late, or is an old
+//! copy whose reply was dropped, the floor of its session rises above it. Its node then ends it with
+//! `Unknown`, and the next command of the session does not wait for it.
 //!
 //! # Local data
 //!
@@ -51,13 +59,14 @@
 //!
 //! # Modules
 //!
-//! - `sessions` and `request_ids` detect duplicates, and `value_cache` keeps the values of their
-//!   replies. `limits` contains the limits of all three. `record_queue` stores the ids.
+//! - `sessions`, `request_ids` and `clients` detect duplicates, and `value_cache` keeps the values
+//!   of their replies. `limits` contains their limits. `record_queue` stores the ids.
 //! - `snapshot` encodes and decodes the `AgreedState`, and `reply_encoding` its replies. Their
 //!   error is in `corrupt_snapshot`.
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
 //! - `watches` keeps the queries that wait for a change.
 
+mod clients;
 mod comparison;
 mod corrupt_snapshot;
 mod limits;
@@ -92,6 +101,7 @@ use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{StateMachine, StateView, Undecodable, kind_of};
 use crate::api::status::Liveness;
 use crate::api::watch::Watch;
+use crate::types::command_number::CommandNumber;
 use crate::types::encoding::output::Output;
 use crate::types::encoding::state::at_feature_level;
 use crate::types::ids::{Index, NodeInstance, Term};
@@ -100,6 +110,7 @@ use crate::types::liveness::LivenessChange;
 use crate::types::membership::versions::FEATURE_LEVEL;
 use crate::types::operation::{Command, DigestReport, Operation};
 
+use self::clients::{CLIENTS_LEVEL, Clients, NumberCheck};
 use self::request_ids::{HashedId, RequestIds};
 use self::sessions::{SeqCheck, Sessions};
 use self::value_cache::{ValueCache, ValueRef};
@@ -170,6 +181,26 @@ struct CachedReply {
     value: ValueRef,
 }
 
+/// The table that remembers a new command, and its key there.
+#[derive(Clone, Copy)]
+enum CommandKey<'a> {
+    /// Only its session remembers it.
+    None,
+    Id(HashedId<'a>),
+    Number(CommandNumber),
+}
+
+/// The result of checking the request id of a command.
+enum IdCheck<'a> {
+    New(CommandKey<'a>),
+    /// A command with this id was applied.
+    Replied(CachedReply),
+    /// The id may have been forgotten. The node can repeat the command with a newer index.
+    Late,
+    /// The command of a remote client may have been applied, and cannot be applied from now on.
+    Stale,
+}
+
 /// The replicated state together with the local data of this node.
 pub(crate) struct ReplicatedState {
     state: AgreedState,
@@ -230,6 +261,7 @@ struct AgreedState {
     newest: Option<Entry>,
     sessions: Sessions,
     ids: RequestIds,
+    clients: Clients,
     values: ValueCache,
 }
 
@@ -245,6 +277,7 @@ impl AgreedState {
             newest: None,
             sessions: Sessions::new(limits),
             ids: RequestIds::new(limits.max_ids),
+            clients: Clients::new(limits),
             values: ValueCache::new(limits.max_kept_bytes),
         }
     }
@@ -272,10 +305,54 @@ impl AgreedState {
         self.newest = Some(entry.with_feature_level(feature_level));
     }
 
+    /// Decides by its request id whether the command in the current entry is applied.
+    #[inline(always)]
+    fn check_id<'a>(&mut self, command: &Command<'a>, feature_level: u32) -> IdCheck<'a> {
+        let Some(id) = command.id else { return IdCheck::New(CommandKey::None) };
+        if feature_level >= CLIENTS_LEVEL
+            && let Some(number) = CommandNumber::parse(id)
+        {
+            return self.check_number(id, number, command.since);
+        }
+        let id = self.ids.hash(id);
+        match self.ids.find(id) {
+            Some(cached) => IdCheck::Replied(cached),
+            None if command.since.is_some_and(|since| self.ids.is_late(since)) => IdCheck::Late,
+            None => IdCheck::New(CommandKey::Id(id)),
+        }
+    }
+
+    /// Like `check_id`, for a generated id.
+    fn check_number(
+        &mut self,
+        id: &str,
+        number: CommandNumber,
+        since: Option<Index>,
+    ) -> IdCheck<'static> {
+        let new = IdCheck::New(CommandKey::Number(number));
+        // A command that was sent before the first use of `clients` may be in `ids`. This is also
+        // possible if its client is known, because a delayed earlier command may have added it.
+        let first_use = self.clients.mark_used(self.applied);
+        let is_older = since.is_none_or(|since| since < first_use);
+        let is_stale = match self.clients.check(number) {
+            NumberCheck::Follows if !is_older => return new,
+            NumberCheck::Follows => false,
+            NumberCheck::Replied(cached) => return IdCheck::Replied(cached),
+            NumberCheck::Stale => true,
+            NumberCheck::UnknownClient => since.is_some_and(|since| self.clients.is_late(since)),
+        };
+        match self.ids.find(self.ids.hash(id)) {
+            Some(cached) => IdCheck::Replied(cached),
+            None if is_stale => IdCheck::Stale,
+            None if is_older && since.is_some_and(|it| self.ids.is_late(it)) => IdCheck::Stale,
+            None => new,
+        }
+    }
+
     /// Keeps the output of the command that was just applied, and remembers its request id.
     fn cache_reply(
         &mut self,
-        id: Option<HashedId<'_>>,
+        key: CommandKey<'_>,
         has_since: bool,
         output: Option<&Output>,
     ) -> CachedReply {
@@ -284,8 +361,10 @@ impl AgreedState {
             term: self.term,
             value: output.map_or(ValueRef::NOT_KEPT, |output| self.values.keep(output)),
         };
-        if let Some(id) = id {
-            self.ids.remember(id, cached, has_since, &mut self.values);
+        match key {
+            CommandKey::None => {}
+            CommandKey::Id(id) => self.ids.remember(id, cached, has_since, &mut self.values),
+            CommandKey::Number(number) => self.clients.remember(number, cached, &mut self.values),
         }
         cached
     }
@@ -523,10 +602,14 @@ impl ReplicatedState {
         self.failure.as_deref()
     }
 
-    /// Returns the reply to the command with this request id, if it is among the last `MAX_IDS`
-    /// ids.
+    /// Returns the reply to the command with this request id, if it is still remembered.
     pub fn lookup(&self, id: &str) -> Result<RawReply, RequestError> {
-        match self.state.ids.find(self.state.ids.hash(id)) {
+        let AgreedState { ids, clients, .. } = &self.state;
+        let cached = match CommandNumber::parse(id).map(|number| clients.check(number)) {
+            Some(NumberCheck::Replied(cached)) => Some(cached),
+            _ => ids.find(ids.hash(id)),
+        };
+        match cached {
             Some(cached) => Ok(self.state.reply(cached)),
             None => Err(RequestError::NotFound { id: id.to_string() }),
         }
@@ -653,28 +736,32 @@ impl ReplicatedState {
             }
         }
         let replied = |reply| SessionOutcome::Replied { session, seq, reply };
-        let id = command.id.map(|id| self.state.ids.hash(id));
-        if let Some(cached) = id.and_then(|id| self.state.ids.find(id)) {
-            self.state.values.hold(cached.value);
-            self.state.sessions.store_reply(slot, seq, cached);
-            if is_own {
-                outcomes.push(replied(self.state.reply(cached)));
+        let key = match self.state.check_id(command, self.feature_level) {
+            IdCheck::New(key) => key,
+            IdCheck::Replied(cached) => {
+                self.state.values.hold(cached.value);
+                self.state.sessions.store_reply(slot, seq, cached);
+                if is_own {
+                    outcomes.push(replied(self.state.reply(cached)));
+                }
+                return;
             }
-            return;
-        }
-        if command.since.is_some_and(|since| self.state.ids.is_late(since)) {
-            if is_own {
-                outcomes.push(SessionOutcome::Refused { session, seq, index, is_late: true });
+            IdCheck::Late => {
+                if is_own {
+                    outcomes.push(SessionOutcome::Refused { session, seq, index, is_late: true });
+                }
+                return;
             }
-            return;
-        }
+            // The node ends the command when it sees the new floor (`own_floor`).
+            IdCheck::Stale => return self.state.sessions.skip(slot, seq, &mut self.state.values),
+        };
         self.state.set_newest(payload, command, self.feature_level);
         let output = self.call_state_machine(command.is_checked);
         if self.failure.is_some() {
             return;
         }
         self.call_commit_hooks();
-        let cached = self.state.cache_reply(id, command.since.is_some(), output.as_ref());
+        let cached = self.state.cache_reply(key, command.since.is_some(), output.as_ref());
         self.state.sessions.store_reply(slot, seq, cached);
         if is_own {
             outcomes.push(replied(reply(cached.index.get(), cached.term, output)));

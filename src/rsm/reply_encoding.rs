@@ -1,4 +1,4 @@
-//! The encoding of a cached reply in a snapshot. Sessions and request ids both contain replies.
+//! The encoding of a cached reply in a snapshot. Sessions, request ids and clients contain replies.
 
 use std::num::NonZeroU64;
 

@@ -2,7 +2,8 @@
 //!
 //! The newest `max_ids` ids are remembered. A later command with the same id receives the reply to
 //! the first one, and does not make the id newer. Commands without an id do not count, so they never
-//! displace an id that a client may still repeat.
+//! displace an id that a client may still repeat. From feature level 3 on, neither do the ids that
+//! remote clients generate (`clients`).
 //!
 //! A command needs time to reach the log, and its id may be forgotten meanwhile. So from feature
 //! level 2 on, the table has spare room for half as many ids again. A command is refused if the ids

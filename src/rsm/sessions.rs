@@ -203,6 +203,12 @@ impl Sessions {
         self.reply_slots += session.replies.len() - old_len;
     }
 
+    /// Ends a new command without a reply, by raising the floor above it. The session then skips
+    /// its copies, and accepts its successor.
+    pub fn skip(&mut self, slot: SessionSlot, seq: u64, values: &mut ValueCache) {
+        self.reply_slots -= self.live[slot.0].raise_floor(seq.saturating_add(1), values);
+    }
+
     /// Closes the sessions that have expired at client entry `now` and returns their ids.
     pub fn expire(&mut self, now: u64, values: &mut ValueCache) -> Vec<Index> {
         let mut closed = Vec::new();

@@ -1,16 +1,17 @@
 //! Encodes and decodes the replicated state, which replaces the log in a snapshot (Raft §7).
-//! Sessions and request ids are included. Without them, commands that are repeated after a snapshot
-//! would be applied again (thesis §6.3). The state machine encodes its own state (`state_view`), or
-//! stores it itself (`persist`).
+//! Sessions, request ids and clients are included. Without them, commands that are repeated after a
+//! snapshot would be applied again (thesis §6.3). The state machine encodes its own state
+//! (`state_view`), or stores it itself (`persist`).
 //!
 //! `n` is a varint (`encoding::reader`). A digit is the size of a field in bytes; numbers are
 //! little endian.
 //!
 //! ```text
-//!   1 version (8 if the state has diverged or the ids use their spare room, otherwise 7)
+//!   1 version  9 if the table of clients was used. Otherwise, 8 if the state has diverged or
+//!              the ids use their spare room. Otherwise, 7
 //!   n applied, n its term, n program version, n cluster time in microseconds
 //!   n client entries, n number of the last one that was skipped (0: none)
-//!   only in version 8: n index of the comparison in which the state has diverged (0: none)
+//!   from version 8 on: n index of the comparison in which the state has diverged (0: none)
 //!   newest     n index (0: no command yet, and no further fields), n term, n program version,
 //!              n length (0: no id), id, n length, value
 //!   values     n number of the first, n count of numbers, then the values and gaps in order:
@@ -19,6 +20,10 @@
 //!   sessions   n count, then each session ordered by id:
 //!              n id, 8 node_id, 8 boot_id, n last client entry that used it, n floor,
 //!              n slots, then for each slot from the floor on: 0 if it is free, or a reply
+//!   clients    only in version 9: n first entry that used the table, n last entry of all
+//!              forgotten clients (0: none), n count, then each client ordered by id:
+//!              8 id, n last sequence number, n its entry, n count of replies,
+//!              then for each one in order: n sequence number, reply
 //!   ids        n number of the first, n count, then each id in log order:
 //!              n length, id, reply
 //!   1 machine  1 if the node has a state machine. Its state is stored separately
@@ -52,13 +57,16 @@ use crate::types::encoding::{DecodeError, content};
 use crate::types::ids::{Index, Term};
 use crate::types::operation::MAX_ID_BYTES;
 
+use super::clients::Clients;
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::request_ids::RequestIds;
 use super::sessions::Sessions;
 use super::value_cache::ValueCache;
 use super::{AgreedState, ReplyLimits};
 
-const VERSION: u8 = 8;
+const VERSION: u8 = 9;
+/// The newest version that feature level 2 can produce.
+const VERSION_OF_LEVEL_2: u8 = 8;
 /// The version of all states that feature level 1 can produce.
 const VERSION_OF_LEVEL_1: u8 = 7;
 /// The oldest version that can be read.
@@ -83,11 +91,19 @@ pub(super) fn decode(
 fn size_bytes(state: &AgreedState) -> usize {
     let newest =
         state.newest.as_ref().map_or(0, |entry| entry.encoded_value().len() + MAX_ID_BYTES);
-    128 + newest + state.values.size_bytes() + state.sessions.size_bytes()
+    let tables = state.sessions.size_bytes() + state.clients.size_bytes();
+    128 + newest + state.values.size_bytes() + tables
 }
 
-fn needs_level_2(state: &AgreedState) -> bool {
-    state.faults.diverged_at.is_some() || state.ids.uses_spare_room()
+/// Returns the oldest version that can contain this state.
+fn version_of(state: &AgreedState) -> u8 {
+    if state.clients.is_used() {
+        VERSION
+    } else if state.faults.diverged_at.is_some() || state.ids.uses_spare_room() {
+        VERSION_OF_LEVEL_2
+    } else {
+        VERSION_OF_LEVEL_1
+    }
 }
 
 /// Encodes the replicated state. The pieces with the ids are shared with it.
@@ -104,11 +120,13 @@ pub(super) fn encode(state: &AgreedState, has_machine: bool) -> Vec<Bytes> {
         newest,
         sessions,
         ids,
+        clients,
         values,
     } = state;
-    let needs_level_2 = needs_level_2(state);
-    out.push(if needs_level_2 { VERSION } else { VERSION_OF_LEVEL_1 });
-    let diverged_at = needs_level_2.then(|| faults.diverged_at.unwrap_or_default().0);
+    let version = version_of(state);
+    out.push(version);
+    let has_level_2 = version >= VERSION_OF_LEVEL_2;
+    let diverged_at = has_level_2.then(|| faults.diverged_at.unwrap_or_default().0);
     let (program_version, skipped_until) = (u64::from(*program_version), faults.skipped_until);
     let numbers = [applied.0, term.0, program_version, *time_us, *client_entries, skipped_until];
     for number in numbers.into_iter().chain(diverged_at) {
@@ -117,6 +135,7 @@ pub(super) fn encode(state: &AgreedState, has_machine: bool) -> Vec<Bytes> {
     put_newest(newest.as_ref(), out);
     values.encode(out);
     sessions.encode(out);
+    clients.encode(out);
     let mut pieces = ids.encode(out);
     pieces.insert(0, head.into());
     pieces.push(vec![u8::from(has_machine)].into());
@@ -131,7 +150,7 @@ pub(super) fn take_state(
     if !(VERSION_WITHOUT_GAPS..=VERSION).contains(&version) {
         return Err(DecodeError::Version.into());
     }
-    let has_gaps = version > VERSION_WITHOUT_GAPS;
+    let (has_gaps, has_level_2) = (version > VERSION_WITHOUT_GAPS, version >= VERSION_OF_LEVEL_2);
     let mut state = AgreedState::new(limits);
     state.applied = Index(reader.varint()?);
     state.term = Term(reader.varint()?);
@@ -139,7 +158,7 @@ pub(super) fn take_state(
     state.time_us = reader.varint()?;
     state.client_entries = reader.varint()?;
     state.faults.skipped_until = reader.varint()?;
-    if version == VERSION {
+    if has_level_2 {
         state.faults.diverged_at = Some(Index(reader.varint()?)).filter(|index| index.0 > 0);
     }
     let AgreedState { applied, term, client_entries, faults, .. } = state;
@@ -154,11 +173,14 @@ pub(super) fn take_state(
         )
     })?;
     state.newest = take_newest(reader, applied, term)?;
-    // Sessions and ids refer to values, so the values come first.
+    // All replies refer to values, so the values come first.
     state.values = ValueCache::decode(reader, has_gaps, client_entries, limits.max_kept_bytes)?;
     state.sessions = Sessions::decode(reader, &mut state, limits)?;
-    state.ids = RequestIds::decode(reader, &mut state, limits.max_ids, version == VERSION)?;
-    ensure(needs_level_2(&state) == (version == VERSION), || {
+    if version == VERSION {
+        state.clients = Clients::decode(reader, &mut state, limits)?;
+    }
+    state.ids = RequestIds::decode(reader, &mut state, limits.max_ids, has_level_2)?;
+    ensure(version_of(&state) == version.max(VERSION_OF_LEVEL_1), || {
         format!("version {version} is not necessary")
     })?;
     state.values.check_holders()?;

@@ -26,10 +26,11 @@ impl ReplicatedState {
             newest,
             sessions,
             ids,
+            clients,
             values,
         } = &self.state;
         format!(
-            "{applied} {term} {program_version} {time_us} {client_entries} {faults:?} {newest:?}\n{}\n{}\n{}",
+            "{applied} {term} {program_version} {time_us} {client_entries} {faults:?} {newest:?}\n{}\n{}\n{clients:?}\n{}",
             sessions.digest(),
             ids.digest(),
             values.digest()

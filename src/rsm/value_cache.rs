@@ -1,10 +1,10 @@
 //! The values of cached replies, in log order. They are encoded like the values of clients
 //! (`encoding::content`). The reason why there is no reply is stored as a text after the byte 1.
 //!
-//! A value is held by each session and request id whose reply contains it, and is removed with its
-//! last holder. If the total size exceeds the limit, the oldest values are removed first, and their
-//! replies are returned without a value. `Null`, the value of every reply without a state machine,
-//! needs no memory.
+//! A value is held by each session, request id and client whose reply contains it, and is removed
+//! with its last holder. If the total size exceeds the limit, the oldest values are removed first,
+//! and their replies are returned without a value. `Null`, the value of every reply without a state
+//! machine, needs no memory.
 
 use std::collections::VecDeque;
 

@@ -20,8 +20,10 @@ use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{StateMachine, StateView, Undecodable};
 use crate::api::status;
 use crate::sim::checker::{Property, PropertyResult, broken, ensure};
+use crate::types::command_number::CommandNumber;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance, Term};
+use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::operation::{Command, Operation};
 
@@ -76,6 +78,9 @@ pub(super) struct ApplyHistory {
     commands: BTreeSet<(Index, u64)>,
     /// Ids of the committed commands.
     ids: BTreeSet<String>,
+    /// The last sequence number that was applied for each remote client, from feature level 3 on.
+    clients: BTreeMap<u64, u64>,
+    feature_level: u32,
     /// Floor of each session: the lowest sequence number for which its client still waits.
     floors: BTreeMap<Index, u64>,
     /// The live sessions, each with its node instance and the last client entry that used it.
@@ -122,10 +127,13 @@ const REPEATED_QUERIES: usize = 24;
 impl ApplyHistory {
     /// Processes newly committed entries, and determines which commands must be applied. A command
     /// must be applied if it is the first one with its session and sequence number, is not below
-    /// the floor of a live session, is in its turn, and is the first one with its id.
+    /// the floor of a live session, is in its turn, and has a new id.
     pub(super) fn committed(&mut self, entries: &[(LogEntry, Term)], session_span: u64) {
         for (entry, _) in entries.iter().skip(self.processed) {
             self.processed += 1;
+            if let Payload::Internal(InternalEntry::Members(members)) = &entry.payload {
+                self.feature_level = members.versions.features;
+            }
             let Payload::Client(bytes) = &entry.payload else { continue };
             self.sessions.retain(|_, (_, used)| self.client_entries - *used <= session_span);
             self.client_entries += 1;
@@ -143,7 +151,7 @@ impl ApplyHistory {
                     let is_new = command.seq >= floor
                         && self.is_in_turn(&command, floor.max(command.floor))
                         && self.commands.insert((command.session, command.seq));
-                    if is_new && command.id.is_none_or(|id| self.ids.insert(id.to_string())) {
+                    if is_new && command.id.is_none_or(|id| self.add_id(id)) {
                         self.expected.insert(self.processed as u64);
                     }
                 }
@@ -154,6 +162,16 @@ impl ApplyHistory {
                 _ => {}
             }
         }
+    }
+
+    /// Returns whether an id is new. From feature level 3 on, a generated id must also follow the
+    /// last one of its client.
+    fn add_id(&mut self, id: &str) -> bool {
+        let number = CommandNumber::parse(id).filter(|_| self.feature_level >= 3);
+        let is_new = number.is_none_or(|it| self.clients.get(&it.client) < Some(&it.seq))
+            && self.ids.insert(id.to_string());
+        self.clients.extend(number.filter(|_| is_new).map(|it| (it.client, it.seq)));
+        is_new
     }
 
     /// Returns whether a command follows its predecessor, unless that is below the floor, and no

@@ -12,6 +12,7 @@ mod moves;
 mod order;
 mod paths;
 mod refusals;
+mod remote_commands;
 mod sessions;
 mod slow_disk;
 mod slow_paths;

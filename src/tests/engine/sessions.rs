@@ -15,10 +15,10 @@ use super::cluster::{FaultyNetwork, TRIP};
 use super::*;
 
 /// The indexes at which the nodes have applied each value.
-type AppliedAt = Arc<Mutex<BTreeMap<u64, BTreeSet<u64>>>>;
+pub(super) type AppliedAt = Arc<Mutex<BTreeMap<u64, BTreeSet<u64>>>>;
 
 /// Starts three nodes with these limits and a short log.
-fn with_limits(limits: &ReplyLimits, seed: u64) -> (TestCluster, AppliedAt) {
+pub(super) fn with_limits(limits: &ReplyLimits, seed: u64) -> (TestCluster, AppliedAt) {
     let mut network = FaultyNetwork::new(3, false, seed);
     (network.snapshot_every, network.tail_entries) = (20, 5);
     let (mut cluster, applied_at) = (TestCluster::new(3, seed, network), AppliedAt::default());

@@ -1,5 +1,6 @@
 //! Tests of the replicated state, one rule each.
 
+mod clients;
 mod order;
 mod reference_model;
 mod sessions;

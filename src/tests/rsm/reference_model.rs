@@ -305,6 +305,7 @@ pub(super) fn limits() -> impl Strategy<Value = ReplyLimits> {
             max_replies: replies,
             max_ids,
             max_kept_bytes: kept_bytes,
+            ..ReplyLimits::default()
         },
     )
 }

@@ -25,6 +25,14 @@ struct SessionFields {
     reply_slots: Vec<ReplyFields>,
 }
 
+#[derive(Clone)]
+struct ClientFields {
+    id: u64,
+    /// The sequence number and the entry of the last command.
+    last: (u64, u64),
+    replies: Vec<(u64, ReplyFields)>,
+}
+
 /// The fields of a snapshot.
 #[derive(Clone)]
 struct SnapshotFields {
@@ -35,11 +43,15 @@ struct SnapshotFields {
     time_us: u64,
     client_entries: u64,
     skipped_until: u64,
-    /// Only in version 8.
+    /// From version 8 on.
     diverged_at: u64,
     newest: Option<NewestFields>,
     values: (u64, Vec<Vec<u8>>),
     sessions: Vec<SessionFields>,
+    /// These three are only in version 9.
+    first_use: u64,
+    forgotten_until: u64,
+    clients: Vec<ClientFields>,
     ids: (u64, Vec<(Vec<u8>, ReplyFields)>),
     machine: (u8, Vec<u8>),
 }
@@ -60,7 +72,7 @@ impl SnapshotFields {
         };
         numbers(&mut out, &[self.applied, self.term, self.program_version, self.time_us]);
         numbers(&mut out, &[self.client_entries, self.skipped_until]);
-        if self.version == 8 {
+        if self.version >= 8 {
             numbers(&mut out, &[self.diverged_at]);
         }
         match &self.newest {
@@ -86,6 +98,17 @@ impl SnapshotFields {
             numbers(&mut out, &[*last_used, *floor, reply_slots.len() as u64]);
             reply_slots.iter().for_each(|slot| reply(&mut out, *slot));
         }
+        if self.version == 9 {
+            numbers(&mut out, &[self.first_use, self.forgotten_until, self.clients.len() as u64]);
+            for ClientFields { id, last, replies } in &self.clients {
+                out.extend_from_slice(&id.to_le_bytes());
+                numbers(&mut out, &[last.0, last.1, replies.len() as u64]);
+                for (seq, first) in replies {
+                    put_varint(&mut out, *seq);
+                    reply(&mut out, *first);
+                }
+            }
+        }
         numbers(&mut out, &[self.ids.0, self.ids.1.len() as u64]);
         for (id, first) in &self.ids.1 {
             text(&mut out, id);
@@ -104,6 +127,9 @@ fn limits() -> ReplyLimits {
         window: 16,
         max_replies: 12,
         max_ids: 6,
+        max_clients: 3,
+        max_replies_per_client: 2,
+        max_client_replies: 3,
         max_kept_bytes: 4 * 32,
     }
 }
@@ -133,6 +159,9 @@ fn fields() -> SnapshotFields {
             },
             SessionFields { id: 2, instance: (1, 2), last_used: 7, floor: 7, reply_slots },
         ],
+        first_use: 0,
+        forgotten_until: 0,
+        clients: vec![],
         ids: (0, vec![(b"a".to_vec(), first), (b"b".to_vec(), null)]),
         machine: (1, (((4 + 5) * 31 + 5 + 3) * 31 + 8u64).to_le_bytes().to_vec()),
     }
@@ -216,8 +245,12 @@ fn states_that_a_log_can_produce_are_accepted() {
 
 /// Checks the error of each case: description, expected part of the text, change.
 fn check(cases: &[(&str, &str, Change)]) {
+    check_changes_of(&fields(), cases);
+}
+
+fn check_changes_of(valid: &SnapshotFields, cases: &[(&str, &str, Change)]) {
     for (what, expected, change) in cases {
-        let mut fields = fields();
+        let mut fields = valid.clone();
         change(&mut fields);
         let text = refusal(&mut with_hash_machine(instance(1), &limits()), &fields.bytes());
         assert!(text.contains(expected), "{what}: {text}");
@@ -390,4 +423,85 @@ fn impossible_ids_are_refused() {
             fields.ids.1 = (1..8).map(|at| (vec![b'a' + at as u8], (at, 2, 0))).collect();
         }),
     ]);
+}
+
+/// The snapshot after the log of `the_encoding_of_clients_matches_the_documented_format`.
+fn fields_with_clients() -> SnapshotFields {
+    let null = |index| (index, 1, 0);
+    let reply_slots = vec![null(7)];
+    SnapshotFields {
+        version: 9,
+        applied: 7,
+        term: 1,
+        program_version: 0,
+        time_us: 0,
+        client_entries: 7,
+        newest: Some((7, 1, 0, b"~0000000000000004-9".to_vec(), b"0".to_vec())),
+        values: (1, vec![]),
+        sessions: vec![SessionFields {
+            id: 1,
+            instance: (1, 1),
+            last_used: 7,
+            floor: 7,
+            reply_slots,
+        }],
+        first_use: 2,
+        forgotten_until: 3,
+        clients: vec![
+            ClientFields { id: 3, last: (6, 6), replies: vec![(6, null(6))] },
+            ClientFields { id: 4, last: (9, 7), replies: vec![(5, null(5)), (9, null(7))] },
+        ],
+        ids: (0, vec![]),
+        machine: (1, (2..=7).fold(0u64, |total, index| total * 31 + index).to_le_bytes().to_vec()),
+        ..fields()
+    }
+}
+
+#[test]
+fn the_encoding_of_clients_matches_the_documented_format() {
+    for (level, version) in [(2, 7), (3, 9)] {
+        let mut rsm = with_hash_machine(instance(1), &limits());
+        rsm.set_feature_level(level);
+        step(&mut rsm, 1, &open(1));
+        assert_eq!(snapshot(&rsm)[0], 7, "the table was not used");
+        for (seq, end) in (2..).zip(["1-1", "2-1", "3-1", "4-5", "3-6-4", "4-9"]) {
+            let id = Some(format!("~000000000000000{end}"));
+            step(&mut rsm, 1, &TestEntry::Command { session: 1, seq, floor: seq, id, json: 0 });
+        }
+        assert_eq!(snapshot(&rsm)[0], version);
+        assert_eq!(snapshot(&rsm) == fields_with_clients().bytes(), level == 3);
+    }
+}
+
+#[test]
+fn impossible_clients_are_refused() {
+    let valid = fields_with_clients();
+    let mut rsm = with_hash_machine(instance(1), &limits());
+    rsm.restore_bytes(&valid.bytes(), &mut Vec::new()).expect("a valid snapshot");
+    let cases: [(&str, &str, Change); 19] = [
+        ("never used", "from entry 0", |it| it.first_use = 0),
+        ("first used by a future entry", "from entry 8", |it| it.first_use = 8),
+        ("forgotten before the first use", "until entry 1", |it| it.forgotten_until = 1),
+        ("forgotten after the newest command", "until entry 8", |it| it.forgotten_until = 8),
+        ("older than a forgotten one", "at entry 6", |it| it.forgotten_until = 6),
+        ("out of order", "0003 with", |it| it.clients.swap(0, 1)),
+        ("duplicate client", "0003 with command 9", |it| it.clients[1].id = 3),
+        ("a future command", "at entry 8", |it| {
+            (it.clients[0].last, it.clients[0].replies) = ((6, 8), vec![]);
+        }),
+        ("a reply before the first use", "command 9", |it| it.clients[1].replies[0].1.0 = 1),
+        ("numbers out of order", "command 9", |it| it.clients[1].replies[0].0 = 9),
+        ("entries out of order", "command 9", |it| it.clients[1].replies[0].1.0 = 7),
+        ("no last reply", "command 9", |it| it.clients[1].replies.truncate(1)),
+        ("a reply after the last command", "command 8", |it| it.clients[1].last.0 = 8),
+        ("a shared entry", "two clients", |it| it.clients[1].replies[0].1.0 = 6),
+        ("a free slot", "malformed", |it| it.clients[1].replies[0].1 = FREE),
+        ("a missing value", "does not exist", |it| it.clients[1].replies[0].1.2 = 2),
+        ("too many", "too_many", |it| it.clients.extend(it.clients.clone())),
+        ("too many replies of one", "too_many", |it| {
+            it.clients[0].replies = vec![(6, (6, 1, 0)); 3]
+        }),
+        ("too many replies", "too_many", |it| it.clients[0].replies.insert(0, (1, (4, 1, 0)))),
+    ];
+    check_changes_of(&valid, &cases);
 }

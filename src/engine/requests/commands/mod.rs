@@ -385,8 +385,9 @@ impl<T> Commands<T> {
         None
     }
 
-    /// Ends the commands below the floor of the session, which a refusal has raised. They are never
-    /// applied from now on. A snapshot lacks their replies, so they may have been applied before.
+    /// Ends the commands below the floor of the session, which a refusal or a stale command of a
+    /// remote client has raised. They are never applied from now on, but may have been applied
+    /// before: in another session, or in a snapshot that lacks their replies.
     pub(super) fn on_floor(
         &mut self,
         session: Index,
