@@ -28,6 +28,7 @@
 //   through a `connection`, and return an `operation`.
 // - Locks and queues both use a `claim`, which the `claimer` acquires. `tenure` makes its decisions
 //   without I/O. The thread in `keeper` confirms and releases claims.
+// - `tests` runs `state` and `tenure` with faults. It mirrors the steps of `claimer` and `keeper`.
 
 mod claim;
 mod claimer;
@@ -43,6 +44,8 @@ mod operation;
 mod queue;
 mod state;
 mod tenure;
+#[cfg(test)]
+mod tests;
 
 pub use self::client::SharedClient;
 pub use self::connection::MAX_WAITS;

@@ -83,7 +83,7 @@ pub(super) enum Start {
     HasEnded,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Tenure {
     limits: Limits,
     phase: Phase,
