@@ -2,7 +2,6 @@
 
 use std::net::UdpSocket;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -14,10 +13,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::forge::SECRET;
-use crate::common::rng::TestRng;
-use crate::common::{
-    Cluster, ClusterBuilder, address, ask, ms, until, until_some, while_repeating,
-};
+use crate::common::proxy::{Path, Proxy};
+use crate::common::{Cluster, ClusterBuilder, address, ask, ms, until, until_some};
 
 /// Accepts only the numbers 0, 1, 2 and so on, in this order.
 #[derive(Default, Serialize, Deserialize)]
@@ -105,54 +102,38 @@ fn commands_are_applied_once_and_in_order_while_the_leaders_stop() {
     assert_eq!(client.ask(&0).wait(), Ok(8_000));
 }
 
-/// Calls `body` with a client whose datagrams to and from `node0` pass a proxy. The proxy loses these
-/// percentages of them.
-fn behind_proxy(cluster: &Cluster, losses: &[AtomicU32; 2], body: impl FnOnce(Remote)) {
-    let (proxy, node) = (UdpSocket::bind(address()).expect("a socket"), cluster.addresses[0]);
-    proxy.set_read_timeout(Some(ms(10))).expect("a timeout");
-    let config = Config::new([("node0", proxy.local_addr().expect("an address"))]);
-    let config = config.and_then(|it| it.with(json!({"request_timeout_ms": 60_000})));
-    let (mut client, mut rng, mut buffer) = (node, TestRng::new(1), vec![0; 65_536]);
-    let forward = || {
-        let Ok((length, from)) = proxy.recv_from(&mut buffer) else { return };
-        let to = if from == node { client } else { node };
-        client = if from == node { client } else { from };
-        if !rng.happens(losses[usize::from(from == node)].load(Ordering::SeqCst)) {
-            let _ = proxy.send_to(&buffer[..length], to);
-        }
-    };
-    while_repeating(forward, || {
-        body(Remote::connect(config.expect("a config")).expect("a client"))
-    });
+/// Returns a proxy for the nodes, and a client whose datagrams pass it.
+fn behind_proxy(cluster: &Cluster) -> (Proxy, Remote) {
+    let proxy = Proxy::new(&cluster.addresses);
+    let config = proxy.config(cluster).with(json!({"request_timeout_ms": 60_000}));
+    (proxy, Remote::connect(config.expect("a config")).expect("a client"))
 }
 
 #[test]
 fn commands_stay_in_order_although_datagrams_are_lost() {
     let machine = |config: Config| config.state_machine(|_| Sequence::default());
-    let cluster = ClusterBuilder::voters(1).configure(machine).start();
-    behind_proxy(&cluster, &[10, 10].map(AtomicU32::new), |remote| {
-        let client = Client::<Sequence>::remote(&remote);
-        let send = |number| {
-            std::thread::sleep(ms(1));
-            client.command(number)
-        };
-        assert!(Vec::from_iter((0..500).map(send)).into_iter().all(|it| it.wait() == Ok(true)));
-    });
+    let cluster = ClusterBuilder::voters(1).configure(machine).relay(1).start();
+    let (proxy, remote) = behind_proxy(&cluster);
+    proxy.set_paths(Path::with_loss(10), Path::with_loss(10));
+    let client = Client::<Sequence>::remote(&remote);
+    let send = |number| {
+        std::thread::sleep(ms(1));
+        client.command(number)
+    };
+    assert!(Vec::from_iter((0..500).map(send)).into_iter().all(|it| it.wait() == Ok(true)));
 }
 
 #[test]
 fn a_client_that_stops_reading_delays_neither_commits_nor_stop() {
-    let cluster = ClusterBuilder::voters(1).start();
-    let losses = [0, 0].map(AtomicU32::new);
-    behind_proxy(&cluster, &losses, |remote| {
-        send(&remote, "x".repeat(900_000)).expect("a commit");
-        losses[1].store(100, Ordering::SeqCst);
-        let _queries = Vec::from_iter((0..50).map(|_| remote.client_request(Request::query(&()))));
-        (0..100).for_each(|number| drop(ask(cluster.node(0), number)));
-        let start = std::time::Instant::now();
-        cluster.node(0).stop();
-        assert!(start.elapsed() < ms(9_000), "the node has waited for the idle timeout");
-    });
+    let cluster = ClusterBuilder::voters(1).relay(1).start();
+    let (proxy, remote) = behind_proxy(&cluster);
+    send(&remote, "x".repeat(900_000)).expect("a commit");
+    proxy.set_paths(Path::default(), Path::with_loss(100));
+    let _queries = Vec::from_iter((0..50).map(|_| remote.client_request(Request::query(&()))));
+    (0..100).for_each(|number| drop(ask(cluster.node(0), number)));
+    let start = std::time::Instant::now();
+    cluster.node(0).stop();
+    assert!(start.elapsed() < ms(9_000), "the node has waited for the idle timeout");
 }
 
 /// Takes a second for the command 0.

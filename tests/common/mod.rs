@@ -1,6 +1,6 @@
 //! Helpers for tests over real sockets: unique addresses, polling with a deadline, requests, and
-//! clusters in this process. The submodules contain a relay that simulates network faults, clients
-//! that generate load, clusters of processes, and smaller helpers.
+//! clusters in this process. The submodules contain a relay and a proxy that simulate network
+//! faults, clients that generate load, clusters of processes, and smaller helpers.
 
 // Each test file uses only a part of this module.
 #![allow(dead_code)]
@@ -12,6 +12,7 @@ pub mod machine;
 #[cfg(target_os = "linux")]
 pub mod processes;
 pub mod program;
+pub mod proxy;
 pub mod relay;
 pub mod rng;
 pub mod secret_variants;

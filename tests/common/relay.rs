@@ -202,7 +202,7 @@ impl Drop for Relay {
     }
 }
 
-fn socket(address: SocketAddr) -> UdpSocket {
+pub(super) fn socket(address: SocketAddr) -> UdpSocket {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))
         .expect("a socket");
     socket.set_nonblocking(true).expect("a socket that does not block");
