@@ -16,6 +16,7 @@ mod membership_processes;
 mod memory;
 mod multi_process;
 mod rolling_upgrade;
+mod rolling_upgrade_clients;
 mod sigkill;
 mod slow_calls;
 mod small_loopback;
