@@ -185,6 +185,7 @@ mod api;
 mod cluster;
 mod engine;
 mod raft;
+mod remote;
 mod rsm;
 mod runtime;
 pub mod shared;
@@ -203,7 +204,7 @@ pub use api::config::Config;
 #[allow(deprecated)]
 pub use api::deprecated::{Committed, Member, Verdict};
 pub use api::entry::Entry;
-pub use api::error::{BoxError, Error, RequestError};
+pub use api::error::{BoxError, CloseError, Error, RequestError};
 pub use api::event::Event;
 pub use api::health::Health;
 pub use api::metrics::{Metric, MetricValue, prometheus};

@@ -117,6 +117,10 @@ fn protocol_is_deterministic() {
         found.retain(|line| !line.ends_with("use std::sync::Arc;"));
         assert!(found.is_empty(), "{module} is not deterministic:\n{}", found.join("\n"));
     }
+    let mut found = lines_with("src/remote", &impure);
+    let values = ["use std::net::SocketAddr;", "use std::time::Duration;"];
+    found.retain(|line| !values.iter().any(|value| line.ends_with(value)));
+    assert!(found.is_empty(), "remote is not deterministic:\n{}", found.join("\n"));
 }
 
 /// The Raft algorithm identifies other nodes only by their node ids. Entries and snapshots also
@@ -142,8 +146,18 @@ fn only_one_module_calls_the_logger() {
 }
 
 /// The folders of `src` that contain the product.
-const PRODUCT_FOLDERS: [&str; 9] =
-    ["api", "cluster", "engine", "raft", "rsm", "runtime", "storage", "transport", "types"];
+const PRODUCT_FOLDERS: [&str; 10] = [
+    "api",
+    "cluster",
+    "engine",
+    "raft",
+    "remote",
+    "rsm",
+    "runtime",
+    "storage",
+    "transport",
+    "types",
+];
 
 /// Returns the folders that the line "May use" in the `mod.rs` of a folder names.
 fn allowed_folders(folder: &str) -> Vec<String> {

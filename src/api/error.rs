@@ -342,6 +342,42 @@ impl fmt::Debug for RequestError {
     }
 }
 
+/// The reason with which a removed node refuses requests. Remote clients of all releases get this
+/// text, and recognize it.
+pub(crate) const NODE_WAS_REMOVED: &str = "this node was removed from its cluster";
+
+/// The commands of a [`Remote`](crate::Remote) that have failed although nobody waited for them, or
+/// that were still pending when it was [closed](crate::Remote::close).
+#[derive(Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CloseError {
+    /// Number of commands that were not committed, and never will be.
+    pub failed: usize,
+    /// Number of commands that may have been committed, or may still be.
+    pub unknown: usize,
+    /// Why the last of them has failed.
+    pub reason: String,
+}
+
+impl fmt::Display for CloseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let CloseError { failed, unknown, reason } = self;
+        write!(
+            f,
+            "the client has given up commands ({failed} not committed, {unknown} with an unknown outcome): {reason}"
+        )
+    }
+}
+
+impl std::error::Error for CloseError {}
+
+/// Writes the readable text.
+impl fmt::Debug for CloseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
 /// Repeats a system call that was interrupted by a signal. The standard library does this when it
 /// opens, reads or writes a file, but not for most other calls.
 pub(crate) fn retry_interrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {

@@ -51,7 +51,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use crate::api::client::{Request, RequestResult, StateQuery};
 use crate::api::config::MAX_VALUE_BYTES;
 use crate::api::entry::Entry;
-use crate::api::error::RequestError;
+use crate::api::error::{NODE_WAS_REMOVED, RequestError};
 use crate::cluster::diagnostics::trace::{TraceLevel, TraceRecord};
 use crate::cluster::wire::codec;
 use crate::cluster::wire::encoder::MessageEncoder;
@@ -424,7 +424,7 @@ impl<T> Engine<T> {
         } else if let Some(reason) = self.failure() {
             self.requests.end_all(&RequestError::Failed { reason });
         } else if self.cluster.raft().is_removed() {
-            let reason = "this node was removed from its cluster".to_string();
+            let reason = NODE_WAS_REMOVED.to_string();
             self.requests.end_all(&RequestError::Refused { reason });
         }
         self.requests.take_results(&mut output.results);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::api::status::{Liveness, MemberStatus, Role};
 use crate::cluster::{Cluster, Failure, ObsoleteLog};
-use crate::types::ids::{Index, NodeId, Term, Time};
+use crate::types::ids::{ClusterId, Index, NodeId, Term, Time};
 use crate::types::membership::Membership;
 use crate::types::membership::versions::ClusterVersions;
 
@@ -52,6 +52,11 @@ impl<'a> EngineStatus<'a> {
 
     pub(crate) fn node_id(self) -> NodeId {
         self.cluster.raft().me().node_id
+    }
+
+    #[inline]
+    pub(crate) fn cluster_id(self) -> Option<ClusterId> {
+        self.cluster.raft().hard_state().cluster
     }
 
     #[inline]

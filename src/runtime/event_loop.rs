@@ -46,7 +46,7 @@ use super::forwarded_check::ForwardedCheck;
 use super::logging::{self, EventLogger};
 use super::os_random::{random_nonzero, random_seed};
 use super::remote::gate::{Gate, is_from_client};
-use super::remote::link::LinkSettings;
+use super::remote::network::link_settings;
 use super::resolver::Resolver;
 use super::resources::{NodeResources, SOCKET, check_machine_index};
 use super::spin_limit::SpinLimit;
@@ -142,7 +142,7 @@ impl<'a> EventLoop<'a> {
             (Applier::here(rsm), None)
         };
         let BoundSocket { may_fragment, receive_buffer_bytes, .. } = bound_socket;
-        let link = LinkSettings::new(config, secrets.clone(), &bound_socket);
+        let link = link_settings(config, secrets.clone(), &bound_socket);
         let gate = Gate::new(mailbox, config, link);
         let mut engine_config = EngineConfig::for_node(
             config,

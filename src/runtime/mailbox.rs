@@ -27,7 +27,7 @@ use crate::api::status::{MemberStatus, Role};
 use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure, StateFaults};
 use crate::raft::PersistedState;
 use crate::runtime::clock::Moment;
-use crate::types::ids::{NodeId, Time, WriteNumber};
+use crate::types::ids::{ClusterId, NodeId, Time, WriteNumber};
 use crate::types::membership::address::NodeAddress;
 use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
@@ -123,11 +123,10 @@ impl RequestLimiter {
         (1 << BYTES_BITS) + u64::from(bytes)
     }
 
-    /// Returns whether half of a limit is in use. Remote clients leave the other half to the program
-    /// of the node.
-    pub(crate) fn is_half_full(&self) -> bool {
+    /// Returns whether less than this number of eighths of each limit is in use.
+    pub(crate) fn is_below_eighths(&self, eighths: usize) -> bool {
         let (requests, bytes) = RequestLimiter::decode(self.0.load(Ordering::SeqCst));
-        requests >= MAX_PENDING_REQUESTS / 2 || bytes >= MAX_PENDING_BYTES / 2
+        requests < MAX_PENDING_REQUESTS / 8 * eighths && bytes < MAX_PENDING_BYTES / 8 * eighths
     }
 
     /// Returns the number of pending requests.
@@ -177,14 +176,6 @@ impl Responder {
         Ok(responder)
     }
 
-    /// Returns a responder without a client, which counts like this one.
-    pub(crate) fn count_again(
-        &self,
-        limiter: &Arc<RequestLimiter>,
-    ) -> Result<Responder, RequestError> {
-        Responder::acquire(limiter, self.bytes as usize, oneshot::channel().0)
-    }
-
     /// Returns whether the client has dropped its `Pending`.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.sender.as_ref().is_none_or(oneshot::Sender::is_canceled)
@@ -218,6 +209,7 @@ pub(crate) struct PublishedStatus {
     pub(crate) entry: Option<Entry>,
     pub(crate) members: Vec<PublishedMember>,
     pub(crate) node_id: u64,
+    pub(crate) cluster: Option<ClusterId>,
     pub(crate) fencing_token: Option<u64>,
     pub(crate) quorum_at: Option<Moment>,
     /// Expected interval between the heartbeats of the leader.
@@ -306,6 +298,7 @@ impl PublishedStatus {
             entry: None,
             members: Vec::new(),
             node_id: 0,
+            cluster: None,
             fencing_token: None,
             quorum_at: None,
             heartbeat: Duration::ZERO,

@@ -1,7 +1,7 @@
 //! The public node and its client, and everything that needs the operating system: threads, sockets
 //! and the clock.
 //!
-//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`.
+//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`, `remote`.
 //!
 //! The main thread of a node waits for the start and then runs the event loop. Disk writes, the
 //! user's state machine and name lookups have their own threads.
@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `node`, `typed_client`, `export` | `RaftNode`, `Client` and `export` |
 //! | `migrate` | the conversion of a directory of the first release |
-//! | `remote` | clients that are not members, and the thread that serves them |
+//! | `remote` | `Remote`, its thread, and the thread that serves it in a node |
 //! | `access`, `mailbox` | the path of a request, and the data that a node shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
 //! | `event_loop`, `batching`, `spin_limit`, `forwarded_check` | the main thread |

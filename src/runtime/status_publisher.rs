@@ -95,6 +95,7 @@ impl<'a> StatusPublisher<'a> {
         published.role = role;
         published.term = status.term().0;
         published.node_id = status.node_id().0;
+        published.cluster = status.cluster_id();
         published.heartbeat = status.heartbeat();
         // The members are copied only if they have changed, because each copy allocates their
         // names.

@@ -20,8 +20,11 @@ use super::tenure::{Limits, Tenure};
 
 pub(super) struct Claim {
     pub id: ClaimId,
-    /// Keeps the node or the remote client running.
+    /// Keeps a node running, but not a remote client.
     pub connection: Connection,
+    /// `Connection::cluster_changes` at the start. A restored cluster can have an earlier state of
+    /// the claim, such as a wait or another job.
+    cluster_changes: u64,
     /// The fencing token of the member whose session keeps the claim alive. `None` for a lease.
     member_token: Option<u64>,
     tenure: Mutex<Tenure>,
@@ -57,6 +60,7 @@ impl Claim {
         };
         Ok(Claim {
             id: (random()?, random()?),
+            cluster_changes: connection.cluster_changes(),
             connection,
             member_token,
             tenure: Mutex::new(Tenure::new(limits, monotonic_time())),
@@ -70,7 +74,11 @@ impl Claim {
 
     /// Calls a function with the state and the time.
     pub fn update<T>(&self, function: impl FnOnce(&mut Tenure, Duration) -> T) -> T {
-        function(&mut self.tenure.lock(), monotonic_time())
+        let (mut tenure, now) = (self.tenure.lock(), monotonic_time());
+        if self.connection.cluster_changes() != self.cluster_changes {
+            tenure.on_ended(now);
+        }
+        function(&mut tenure, now)
     }
 
     /// Ends the claim if its member is stopping or was marked down.
@@ -117,10 +125,10 @@ impl Claim {
     }
 }
 
-/// Renews the lease of a claim.
+/// Renews the lease of a claim. It does not wait behind the client's other requests.
 pub(super) async fn renew(connection: Connection, claim: Arc<Claim>) -> Result<(), Error> {
     let sent_at = monotonic_time();
-    claim.on_reply(connection.command(Action::Renew { id: claim.id }).await?, sent_at);
+    claim.on_reply(connection.urgent().command(Action::Renew { id: claim.id }).await?, sent_at);
     Ok(())
 }
 

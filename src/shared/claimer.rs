@@ -170,14 +170,22 @@ impl Claimer {
             keeper.map_err(|error| Error::Limit(format!("cannot start a thread: {error}")))?;
         state.keeper = Some(keeper.clone());
         let limits = self.lease.map_or(self.connection.member_limits, Limits::of_lease);
-        let claim = Arc::new(Claim::new(self.connection.within(None), member_token, limits)?);
-        Ok(OwnedClaim { claim, keeper, token: 0, is_gone: false })
+        let claim = Arc::new(Claim::new(self.connection.for_keeper(), member_token, limits)?);
+        Ok(OwnedClaim {
+            claim,
+            connection: self.connection.within(None),
+            keeper,
+            token: 0,
+            is_gone: false,
+        })
     }
 }
 
 /// A claim that may exist in the cluster. It is released on drop.
 pub(super) struct OwnedClaim {
     claim: Arc<Claim>,
+    /// Keeps a remote client running until the release is sent.
+    connection: Connection,
     keeper: Sender<Duty>,
     pub token: u64,
     /// Whether the cluster has confirmed that the claim does not exist.
@@ -262,7 +270,7 @@ impl OwnedClaim {
     /// Ends the claim. Fails with `Lost` if it was lost before. Its job is not done then, because
     /// the worker may have stopped for this reason.
     pub async fn release(mut self, is_done: bool) -> Result<(), Error> {
-        let connection = self.claim.connection.clone();
+        let connection = self.connection.clone();
         let was_held =
             !self.time_left().is_zero() && self.send_release(&connection, is_done).await?;
         if was_held { Ok(()) } else { Err(Error::Lost) }

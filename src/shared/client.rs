@@ -21,8 +21,9 @@ const MIN_LEASE: Duration = Duration::from_millis(100);
 /// [`Shared`](super::Shared).
 ///
 /// It is a cheap handle, which keeps its node or its remote client running. So do the structures,
-/// guards and jobs, until their release is committed. A structure exists as soon as it is used, and
-/// each kind has its own names.
+/// guards and jobs. Dropping the last of them [closes](Remote::close) a remote client, which waits
+/// for its writes and releases. A structure exists as soon as it is used, and each kind has its own
+/// names.
 #[derive(Clone)]
 pub struct SharedClient(Claimer);
 

@@ -95,6 +95,32 @@ impl Connection {
         Some(self.timeout.map_or(client.clone(), |timeout| client.within(timeout)))
     }
 
+    /// Returns a connection for a claim: it has no timeout of its own, and does not keep a remote
+    /// client running. So the last handle of the program closes the client, and waits for releases.
+    pub fn for_keeper(&self) -> Connection {
+        let endpoint = match &self.endpoint {
+            Endpoint::Remote(client) => Endpoint::Remote(Client::remote(&client.cluster().weak())),
+            member => member.clone(),
+        };
+        Connection { endpoint, timeout: None, ..self.clone() }
+    }
+
+    /// Returns a connection whose requests overtake the other ones of a remote client.
+    pub fn urgent(mut self) -> Connection {
+        if let Endpoint::Remote(client) = &mut self.endpoint {
+            *client = client.urgent();
+        }
+        self
+    }
+
+    /// Returns a number that changes when a remote client follows a restore.
+    pub fn cluster_changes(&self) -> u64 {
+        match &self.endpoint {
+            Endpoint::Member(_) => 0,
+            Endpoint::Remote(client) => client.cluster().cluster_changes(),
+        }
+    }
+
     /// Returns a level that the cluster has reached. It may have a higher one.
     pub fn feature_level(&self) -> u32 {
         match &self.endpoint {
@@ -214,16 +240,23 @@ impl Wait {
     /// Waits for the answer to a query, for the end of the time, or for an outage.
     pub async fn until<T: DeserializeOwned>(&self, query: &Query) -> Result<T, Error> {
         loop {
-            let time = self.time_left().min(ROUND);
-            if !time.is_zero()
-                && let Some(answer) = self.connection.watch(query, time).await?
-            {
+            if let Some(answer) = self.round(query).await? {
                 return Ok(answer);
             }
-            match self.connection.try_ask(query).await? {
-                Some(answer) => return Ok(answer),
-                None => self.check_time()?,
-            }
+        }
+    }
+
+    /// Like `until`, but returns `None` after a few seconds without an answer.
+    pub async fn round<T: DeserializeOwned>(&self, query: &Query) -> Result<Option<T>, Error> {
+        let time = self.time_left().min(ROUND);
+        if !time.is_zero()
+            && let Some(answer) = self.connection.watch(query, time).await?
+        {
+            return Ok(Some(answer));
+        }
+        match self.connection.try_ask(query).await? {
+            None => self.check_time().map(|()| None),
+            answer => Ok(answer),
         }
     }
 }

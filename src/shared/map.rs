@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
-use super::connection::{Connection, decode_value, encode_value, millis};
+use super::connection::{Connection, Wait, decode_value, encode_value, millis};
 use super::error::Error;
 use super::format::{Action, Page, Query};
 use super::operation::Operation;
@@ -145,14 +145,36 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
         Operation::start(self.clone().changes(Some(key.to_string()), version))
     }
 
-    async fn changes(self, key: Option<String>, since: u64) -> Result<Changes<V>, Error> {
+    async fn changes(self, key: Option<String>, mut since: u64) -> Result<Changes<V>, Error> {
         let wait = self.connection.start_wait()?;
+        loop {
+            let cluster_changes = self.connection.cluster_changes();
+            let changes = self.try_changes(&wait, key.as_ref(), since).await;
+            if self.connection.cluster_changes() != cluster_changes {
+                // The versions of a restored cluster stand for other writes.
+                since = 0;
+            } else if let Some(changes) = changes? {
+                return Ok(changes);
+            }
+        }
+    }
+
+    /// Returns `None` if nothing has changed for a few seconds.
+    async fn try_changes(
+        &self,
+        wait: &Wait,
+        key: Option<&String>,
+        since: u64,
+    ) -> Result<Option<Changes<V>>, Error> {
         let query =
-            |after, base| Query::Changes { map: self.name.clone(), key: key.clone(), after, base };
-        let mut page: Option<Page> = Some(match since {
-            0 => wait.connection.ask(query(0, 0)).await?,
-            _ => wait.until(&query(since, 0)).await?,
-        });
+            |after, base| Query::Changes { map: self.name.clone(), key: key.cloned(), after, base };
+        let mut page: Option<Page> = match since {
+            0 => Some(wait.connection.ask(query(0, 0)).await?),
+            _ => wait.round(&query(since, 0)).await?,
+        };
+        if page.is_none() {
+            return Ok(None);
+        }
         let (mut version, mut is_complete, mut items) = (since, false, BTreeMap::new());
         while let Some((is_reset, after, base, has_more, part)) = page.take() {
             if is_reset {
@@ -173,7 +195,7 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
                 (_, None) => _ = removed.insert(key),
             }
         }
-        Ok(Changes { version, is_complete, changed, removed })
+        Ok(Some(Changes { version, is_complete, changed, removed }))
     }
 
     fn decode(&self, key: &str, version: u64, json: &str) -> Result<Versioned<V>, Error> {

@@ -21,7 +21,6 @@ pub(crate) struct CommandNumber {
 
 const MAX_DIGITS: usize = 16;
 
-#[allow(dead_code)]
 impl CommandNumber {
     /// Returns the number in a generated id, or `None` for any other id.
     #[inline]

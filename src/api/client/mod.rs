@@ -69,6 +69,8 @@ pub struct Request {
     pub(crate) timeout_us: Option<u64>,
     /// Whether a query waits for the earlier commands of its node.
     pub(crate) is_after_commands: bool,
+    /// Whether it overtakes the other requests of a remote client.
+    pub(crate) is_urgent: bool,
     /// For a command that other nodes may get, too: an index that was committed before the first of
     /// them got it. The command ends if its id may have been forgotten since then.
     pub(crate) pinned_since: Option<NonZeroU64>,
@@ -526,13 +528,29 @@ impl Request {
         self
     }
 
+    /// Lets a command or a query of a [`Remote`](crate::Remote) overtake the client's other requests
+    /// and their replies. Use it for short requests with a deadline, such as the renewal of a lease.
+    ///
+    /// Urgent commands keep their order among themselves. Other requests, queries with
+    /// [`after_commands`](Request::after_commands), and requests of a member ignore this option.
+    pub fn urgent(mut self) -> Request {
+        self.is_urgent = true;
+        self
+    }
+
     fn from_change(change: Result<ConfChange, String>) -> Request {
         Request::from_kind(change.map(Box::new).map(RequestKind::Change))
     }
 
     pub(crate) fn from_kind(kind: Result<RequestKind, String>) -> Request {
         let kind = kind.unwrap_or_else(|reason| RequestKind::Invalid { reason });
-        Request { kind, timeout_us: None, is_after_commands: false, pinned_since: None }
+        Request {
+            kind,
+            timeout_us: None,
+            is_after_commands: false,
+            is_urgent: false,
+            pinned_since: None,
+        }
     }
 }
 

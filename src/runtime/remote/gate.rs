@@ -8,15 +8,16 @@ use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, Sender};
 
-use crate::api::config::{Config, RemoteAccess};
+use crate::api::config::Config;
+use crate::remote::link::LinkSettings;
+use crate::remote::server::{Server, ServerConfig};
+use crate::remote::wire::CLIENTS;
 use crate::runtime::mailbox::Mailbox;
+use crate::runtime::os_random::random_seed;
 use crate::runtime::udp::DatagramSocket;
 use crate::transport::frame::peek_header;
 
-use super::link::LinkSettings;
-use super::server::Server;
-use super::session::ServerInput;
-use super::wire::CLIENTS;
+use super::server_thread::{self, NodeHost, ServerInput};
 
 /// Maximum size of the datagrams that wait for the server, in bytes. Further ones are dropped.
 const MAX_QUEUED_BYTES: usize = 8 << 20;
@@ -33,7 +34,7 @@ pub(in crate::runtime) fn is_from_client(datagram: &[u8]) -> bool {
 pub(in crate::runtime) struct Gate {
     mailbox: Arc<Mailbox>,
     config: Config,
-    link: LinkSettings,
+    server: ServerConfig,
     inputs: (Sender<ServerInput>, Receiver<ServerInput>),
     queued_bytes: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
@@ -45,10 +46,12 @@ impl Gate {
         config: &Config,
         link: LinkSettings,
     ) -> Gate {
+        let settings = config.settings();
+        let cluster_name = settings.cluster_name.clone().unwrap_or_default();
         Gate {
             mailbox: Arc::clone(mailbox),
             config: config.clone(),
-            link,
+            server: ServerConfig { cluster_name, access: settings.remote_clients, link },
             inputs: crossbeam_channel::unbounded(),
             queued_bytes: Arc::default(),
             thread: None,
@@ -57,9 +60,8 @@ impl Gate {
 
     /// Queues a datagram, unless this address is not served or the queue is full.
     pub(in crate::runtime) fn pass(&mut self, datagram: &[u8], from: SocketAddr) {
-        let access = self.config.settings().remote_clients;
         let bytes = datagram.len() + OVERHEAD_BYTES;
-        if is_served(access, self.link.secrets.is_some(), from)
+        if self.server.serves(from)
             && self.queued_bytes.load(Ordering::Relaxed) + bytes <= MAX_QUEUED_BYTES
         {
             self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -76,22 +78,15 @@ impl Gate {
     }
 
     fn spawn(&self, socket: &DatagramSocket) -> Option<JoinHandle<()>> {
-        let (mailbox, config, link) =
-            (self.mailbox.clone(), self.config.clone(), self.link.clone());
         let (sender, inputs) = self.inputs.clone();
-        let server = Server::new(mailbox, config, link, socket.sender().ok()?, sender).ok()?;
+        let server = Server::new(self.server.clone(), random_seed().ok()?);
+        let host = NodeHost::new(Arc::clone(&self.mailbox), self.config.clone(), sender);
+        let socket = socket.sender().ok()?;
         let queued_bytes = Arc::clone(&self.queued_bytes);
         let on_taken =
             move |bytes| _ = queued_bytes.fetch_sub(bytes + OVERHEAD_BYTES, Ordering::Relaxed);
         let builder = thread::Builder::new().name(format!("{}-clients", self.mailbox.name));
-        builder.spawn(move || server.run(&inputs, on_taken)).ok()
-    }
-}
-
-fn is_served(access: Option<RemoteAccess>, has_secret: bool, from: SocketAddr) -> bool {
-    match access {
-        Some(access) => access != RemoteAccess::None,
-        None => has_secret || from.ip().to_canonical().is_loopback(),
+        builder.spawn(move || server_thread::run((server, host), socket, &inputs, on_taken)).ok()
     }
 }
 
@@ -101,22 +96,5 @@ impl Drop for Gate {
             let _ = self.inputs.0.send(ServerInput::Stop);
             let _ = thread.join();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn without_a_secret_or_the_key_only_loopback_is_served() {
-        let served = |access, has_secret| {
-            ["127.0.0.2:1", "[::ffff:127.0.0.1]:1", "10.0.0.1:1"]
-                .map(|from| is_served(access, has_secret, from.parse().expect("an address")))
-        };
-        assert_eq!(served(None, false), [true, true, false]);
-        assert_eq!(served(None, true), [true; 3]);
-        assert_eq!(served(Some(RemoteAccess::Status), false), [true; 3]);
-        assert_eq!(served(Some(RemoteAccess::None), true), [false; 3]);
     }
 }

@@ -1,70 +1,49 @@
-//! Clients that are not members: the public type `Remote`, and the thread that serves it in a node.
+//! The threads and sockets of remote clients, and the public type `Remote`. The folder `remote` makes
+//! the decisions.
 //!
 //! ```text
-//!   Remote ─► client ─► connection ─► link ═══ gate ─► server ─► session ─► requests of the node
-//!             (calls)                          (event loop)      (link)
+//!   Remote ─► client_thread ═══ event loop ─► gate ─► server_thread ─► requests of the node
 //! ```
-//!
-//! The protocol never sees a client. Its frames have a cluster id of their own, and use the same
-//! transport and secret as those of the members. `wire` defines the messages.
-//!
-//! A node keeps no state for a client until the client has returned a cookie, and answers with no
-//! more bytes than it has received. Both ends of each connection then have a new random instance,
-//! so replayed datagrams of other connections have no effect.
 
 mod backup;
-mod calls;
-mod client;
-mod connection;
+mod client_thread;
 pub(super) mod gate;
-pub(super) mod link;
-mod server;
-mod session;
-mod wire;
+mod handle;
+pub(super) mod network;
+mod server_thread;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
-use futures_channel::oneshot;
-use mio::{Interest, Poll, Waker};
-
-use crate::api::callback_guard::{self, Process};
 use crate::api::client::{Pending, Reply, Request, RequestKind, StateQuery};
 use crate::api::config::Config;
-use crate::api::error::{Error, RequestError};
+use crate::api::error::{CloseError, Error, RequestError};
 use crate::api::status::Status;
+use crate::remote::call::Call;
+use crate::remote::client::Target;
+use crate::remote::wire::CHUNK_BYTES;
 use crate::types::encoding::reader::Reader;
 use crate::types::encoding::snapshot::take_snapshot_meta;
 use crate::types::membership::address::NodeAddress;
 
 use self::backup::Download;
-use self::calls::Calls;
-use self::client::{ClientInput, ClientThread, Inbox};
-use self::link::LinkSettings;
-use self::wire::{CHUNK_BYTES, Call};
+use self::handle::{Handle, Owner};
 use super::export::Export;
-use super::mailbox::{RequestLimiter, Responder};
-use super::os_random::random_nonzero;
-use super::resources::{SOCKET, bind_all};
-use super::{WAKER, udp};
 
 /// Time that a node may take for the snapshot of a backup, or for a part of it, in microseconds.
 const BACKUP_TIMEOUT_US: u64 = 3_600_000_000;
 /// Number of parts of a snapshot that are requested at the same time.
 const CHUNKS_IN_FLIGHT: usize = 8;
 
-/// A node with its address.
-type Target = (String, NodeAddress);
-
 /// A client of a cluster that is not a member. It has no log and no vote, and needs no entry in the
 /// config file. See the [guide](crate::guide::remote_clients).
 ///
-/// It is a cheap handle to a thread and a socket, which end with the last clone.
+/// It is a cheap handle to a thread and a socket. Dropping the last clone [closes](Remote::close) the
+/// client: it blocks for up to 3 s while commands are pending, and logs a warning if it gives any up.
 ///
 /// ```
 /// use kontiki::{Config, RaftNode, Remote, Request};
@@ -79,19 +58,16 @@ type Target = (String, NodeAddress);
 /// # Ok::<(), kontiki::BoxError>(())
 /// ```
 #[derive(Clone)]
-pub struct Remote(Arc<Shared>);
-
-struct Shared {
-    config: Config,
-    inbox: Arc<Inbox>,
-    limiter: Arc<RequestLimiter>,
-    process: Process,
-    thread: Option<JoinHandle<()>>,
+pub struct Remote {
+    handle: Arc<Handle>,
+    /// `None` in a weak handle.
+    _owner: Option<Arc<Owner>>,
 }
 
 impl Remote {
     /// Creates a client of the cluster with this config. It contacts the nodes with the first
-    /// request, which waits for them until its timeout.
+    /// request, which waits for them until its timeout. In place of a config or its path, it accepts
+    /// a list of [addresses](Config::from_addresses).
     ///
     /// # Errors
     ///
@@ -101,37 +77,55 @@ impl Remote {
         C: TryInto<Config>,
         Error: From<C::Error>,
     {
-        let config: Config = config.try_into()?;
-        let io = |source: io::Error| Error::Io { doing: "start a remote client".into(), source };
-        let buffer_bytes = config.settings().socket_buffer_bytes;
-        let mut bound = bind_all(0, |address| udp::bind(address, buffer_bytes).map_err(io))?;
-        if !config.settings().segmentation_offload {
-            bound.socket.disable_groups();
-        }
-        let link = LinkSettings::new(&config, config.secrets()?, &bound);
-        let poll = Poll::new().map_err(io)?;
-        poll.registry().register(bound.socket.source(), SOCKET, Interest::READABLE).map_err(io)?;
-        let waker = Waker::new(poll.registry(), WAKER).map_err(io)?;
-        let (queue, inputs) = crossbeam_channel::unbounded();
-        let inbox =
-            Arc::new(Inbox { queue, waker, is_asleep: false.into(), feature_level: 0.into() });
-        let limiter = Arc::<RequestLimiter>::default();
-        let calls = Calls::new(format!("~{:016x}-", random_nonzero()?), Arc::clone(&limiter));
-        let client = ClientThread::new(config.clone(), link, bound.socket, inbox.clone(), calls);
-        let builder = thread::Builder::new().name("kontiki-remote".to_string());
-        let thread = Some(builder.spawn(move || client.run(poll, &inputs)).map_err(io)?);
-        Ok(Remote(Arc::new(Shared { config, inbox, limiter, process: Process::current(), thread })))
+        let handle = Arc::new(Handle::start(config.try_into()?)?);
+        Ok(Remote { _owner: Some(Arc::new(Owner(Arc::clone(&handle)))), handle })
+    }
+
+    /// Blocks until the cluster answers a linearizable read, which needs a leader and a majority.
+    ///
+    /// # Errors
+    ///
+    /// After `limit`, [`Unavailable`](RequestError::Unavailable) names the nodes that are missing.
+    pub fn wait_ready(&self, limit: Duration) -> Result<(), RequestError> {
+        self.read_at(None, limit)
+    }
+
+    /// Ends the client and all its clones. It refuses new requests with
+    /// [`Stopped`](RequestError::Stopped), and blocks until the pending commands have ended, but at
+    /// most for `limit`. These include the releases of dropped guards and jobs. Later calls return
+    /// `Ok`, and can shorten the wait of the first one.
+    ///
+    /// # Errors
+    ///
+    /// The error counts the commands that have failed during the call, and all earlier failures that
+    /// nobody has waited for. In a callback of a node, the call cannot block. It returns an error
+    /// without counts, and the client logs them later.
+    pub fn close(&self, limit: Duration) -> Result<(), CloseError> {
+        self.handle.close(limit, true)
+    }
+
+    /// Returns a handle that does not keep the client running. Give it to a background thread, so that
+    /// the end of `main` still closes the client. Afterwards its requests fail with
+    /// [`Stopped`](RequestError::Stopped).
+    pub fn weak(&self) -> Remote {
+        Remote { handle: Arc::clone(&self.handle), _owner: None }
+    }
+
+    /// Returns how often the client has [changed to another cluster](crate::guide::remote_clients#the-choice-of-the-cluster),
+    /// without blocking. After a change, indexes and versions from before have no meaning.
+    pub fn cluster_changes(&self) -> u64 {
+        self.handle.cluster_changes()
     }
 
     /// Returns the config of this client.
     pub fn config(&self) -> &Config {
-        &self.0.config
+        &self.handle.config
     }
 
     /// Returns the [feature level](crate::guide::operations#upgrades) that the nodes have last
     /// reported, without blocking. It is 0 before the first request, and for nodes of release 0.1.0.
     pub fn feature_level(&self) -> u32 {
-        self.0.inbox.feature_level.load(Ordering::Relaxed)
+        self.handle.feature_level()
     }
 
     /// Sends a request, like [`RaftNode::client_request`](crate::RaftNode::client_request): with the
@@ -150,7 +144,7 @@ impl Remote {
         mut request: Request,
         node: Option<Target>,
     ) -> Result<Pending, RequestError> {
-        let settings = self.0.config.settings();
+        let settings = self.handle.config.settings();
         let bytes = request.checked_size(settings.max_value_bytes)?;
         if let RequestKind::Read {
             query: StateQuery::Function(_) | StateQuery::Condition(_), ..
@@ -164,24 +158,7 @@ impl Remote {
             *is_local &= !request.is_after_commands;
         }
         let timeout_us = request.timeout_us.unwrap_or(settings.request_timeout_us);
-        self.call(Call::Request(request), node, bytes, timeout_us)
-    }
-
-    fn call(
-        &self,
-        call: Call,
-        node: Option<Target>,
-        bytes: usize,
-        timeout_us: u64,
-    ) -> Result<Pending, RequestError> {
-        let Shared { inbox, limiter, process, .. } = &*self.0;
-        if inbox.is_asleep.load(Ordering::SeqCst) && !process.is_current() {
-            return Err(RequestError::Forked);
-        }
-        let (sender, receiver) = oneshot::channel();
-        let responder = Responder::acquire(limiter, bytes, sender)?;
-        inbox.send(ClientInput::Call(call, node, responder, timeout_us));
-        Ok(Pending::new(receiver, *process))
+        self.handle.call(Call::Request(request), node, bytes, timeout_us)
     }
 
     /// Sends a short call to each of these nodes, and waits for the results.
@@ -190,9 +167,10 @@ impl Remote {
         call: &Call,
         nodes: Vec<Target>,
     ) -> Vec<(String, Result<Reply, RequestError>)> {
-        let timeout_us = self.0.config.settings().request_timeout_us;
-        let send =
-            |node: Target| (node.0.clone(), self.call(call.clone(), Some(node), 0, timeout_us));
+        let timeout_us = self.handle.config.settings().request_timeout_us;
+        let send = |node: Target| {
+            (node.0.clone(), self.handle.call(call.clone(), Some(node), 0, timeout_us))
+        };
         let sent = Vec::from_iter(nodes.into_iter().map(send));
         sent.into_iter().map(|(name, pending)| (name, pending.and_then(Pending::wait))).collect()
     }
@@ -207,7 +185,7 @@ impl Remote {
     }
 
     fn find_nodes(&self) -> BTreeMap<String, (NodeAddress, Result<Status, RequestError>)> {
-        let configured = self.0.config.settings().nodes.iter();
+        let configured = self.handle.config.settings().nodes.iter();
         let mut next =
             BTreeMap::from_iter(configured.map(|it| (it.name.clone(), it.address.clone())));
         let mut found = BTreeMap::new();
@@ -216,15 +194,19 @@ impl Remote {
             let asked = std::mem::take(&mut next);
             let results = self.ask_each(&Call::Status, Vec::from_iter(asked.clone()));
             for ((name, result), address) in results.into_iter().zip(asked.into_values()) {
-                let status = result.and_then(|reply| decode_status(&reply, Some(&name)));
-                found.insert(name, (address, status));
+                let known_name = Some(name.as_str()).filter(|name| *name != address.to_string());
+                let status = result.and_then(|reply| decode_status(&reply, known_name));
+                found.insert(status.as_ref().map_or(name, |it| it.node.clone()), (address, status));
             }
             let statuses = found.values().filter_map(|(_, status)| status.as_ref().ok());
             let newest = statuses.max_by_key(|status| status.commit_index);
-            for member in newest.iter().flat_map(|status| &status.members) {
+            for member in newest.map(|status| status.members.clone()).unwrap_or_default() {
+                if let Some(unnamed) = found.remove(&member.address.to_string()) {
+                    found.entry(member.name.clone()).or_insert(unnamed);
+                }
                 let known = found.get(&member.name);
                 if known.is_none_or(|(address, it)| it.is_err() && *address != member.address) {
-                    next.insert(member.name.clone(), member.address.clone());
+                    next.insert(member.name, member.address);
                 }
             }
         }
@@ -269,7 +251,7 @@ impl Remote {
         };
         let mut download = Download::start(to.as_ref())?;
         let leader = self.find_leader().map_err(failed)?;
-        let call = |call| self.call(call, Some(leader.clone()), 0, BACKUP_TIMEOUT_US);
+        let call = |call| self.handle.call(call, Some(leader.clone()), 0, BACKUP_TIMEOUT_US);
         let reply = call(Call::Backup).and_then(Pending::wait).map_err(failed)?;
         let id = take_snapshot_meta(&mut Reader::over(reply.bytes()));
         let id = id.map_err(|_| failed(invalid_reply()))?;
@@ -284,16 +266,22 @@ impl Remote {
         }
     }
 
-    /// Returns the leader, after it has applied everything that was committed before the call.
-    fn find_leader(&self) -> Result<Target, RequestError> {
+    /// Waits until this node, or the best one, has applied everything that was committed before.
+    fn read_at(&self, node: Option<Target>, limit: Duration) -> Result<(), RequestError> {
         // A lookup is the only linearizable read that calls no state machine.
-        let read = |node| match self.request_at(Request::lookup("~"), node)?.wait() {
+        match self.request_at(Request::lookup("~").within(limit), node)?.wait() {
             Ok(_) | Err(RequestError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
-        };
+        }
+    }
+
+    /// Returns the leader, after it has applied everything that was committed before the call.
+    fn find_leader(&self) -> Result<Target, RequestError> {
+        let timeout_us = self.handle.config.settings().request_timeout_us;
+        let read = |node| self.read_at(node, Duration::from_micros(timeout_us));
         read(None)?;
-        let timeout_us = self.0.config.settings().request_timeout_us;
-        let status = decode_status(&self.call(Call::Status, None, 0, timeout_us)?.wait()?, None)?;
+        let status =
+            decode_status(&self.handle.call(Call::Status, None, 0, timeout_us)?.wait()?, None)?;
         let leader = status.members.into_iter().find(|it| Some(&it.name) == status.leader.as_ref());
         let reason = "the leader has just changed".to_string();
         let leader = leader.map(|it| (it.name, it.address));
@@ -317,22 +305,8 @@ fn invalid_reply() -> RequestError {
     RequestError::Unavailable { reason: "the reply of the node is invalid".to_string() }
 }
 
-impl Drop for Shared {
-    fn drop(&mut self) {
-        if !self.process.is_current() {
-            // The thread does not exist in this process.
-            return std::mem::forget(self.thread.take());
-        }
-        self.inbox.send(ClientInput::Stop);
-        // A waker may drop the last clone in the thread itself.
-        if let Some(thread) = self.thread.take().filter(|_| !callback_guard::inside_node()) {
-            let _ = thread.join();
-        }
-    }
-}
-
 impl fmt::Debug for Remote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Remote").field(&Vec::from_iter(self.0.config.names())).finish()
+        f.debug_tuple("Remote").field(&Vec::from_iter(self.handle.config.names())).finish()
     }
 }

@@ -80,6 +80,7 @@ pub struct Client<M, E = RaftNode> {
     type_check: Result<(), RequestError>,
     timeout: Option<Duration>,
     is_after_commands: bool,
+    is_urgent: bool,
     state_machine: PhantomData<fn(M)>,
 }
 
@@ -92,6 +93,7 @@ impl<M: StateMachine> Client<M> {
             type_check: node.check_state_machine::<M>(),
             timeout: None,
             is_after_commands: false,
+            is_urgent: false,
             state_machine: PhantomData,
         }
     }
@@ -104,6 +106,7 @@ impl<M: StateMachine> Client<M> {
             type_check: Ok(()),
             timeout: None,
             is_after_commands: false,
+            is_urgent: false,
             state_machine: PhantomData,
         }
     }
@@ -259,6 +262,12 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
         Client { is_after_commands: true, ..self.clone() }
     }
 
+    /// Returns a client whose requests overtake the others of its [`Remote`]. See
+    /// [`Request::urgent`].
+    pub fn urgent(&self) -> Client<M, E> {
+        Client { is_urgent: true, ..self.clone() }
+    }
+
     fn send<T>(
         &self,
         mut request: Request,
@@ -267,7 +276,7 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
         if let Some(timeout) = self.timeout {
             request = request.within(timeout);
         }
-        request.is_after_commands = self.is_after_commands;
+        (request.is_after_commands, request.is_urgent) = (self.is_after_commands, self.is_urgent);
         let pending = self.type_check.clone().and_then(|()| self.node.send(request));
         PendingReply { pending, finish: Some(Box::new(finish)) }
     }

@@ -255,6 +255,7 @@ fn postponed_queries_get_their_own_replies_and_the_nearly_expired_ones_come_last
             kind,
             timeout_us: Some(millis * MILLISECOND),
             is_after_commands: false,
+            is_urgent: false,
             pinned_since: None,
         }
     };

@@ -4,11 +4,8 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use crate::api::config::Config;
-use crate::api::error::Error;
-use crate::runtime::os_random::random_nonzero;
-use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
 use crate::transport::crypto::DatagramSealer;
+use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::frame::{FrameWriter, Header};
 use crate::transport::path::DatagramLimits;
 use crate::transport::{Received, Transport};
@@ -16,33 +13,30 @@ use crate::types::ids::{BootId, NodeId, NodeInstance, Time};
 use crate::types::keyring::Keyring;
 use crate::types::membership::versions::PROTOCOL_VERSION;
 use crate::types::network::LEAST_BYTES;
+use crate::types::rng::SecureRng;
 
 use super::wire::{CLIENTS, Handshake};
 
-/// The settings of all links of one socket.
-#[derive(Clone)]
-pub(in crate::runtime) struct LinkSettings {
-    pub(super) secrets: Option<Keyring>,
-    limits: DatagramLimits,
-    buffer_bytes: usize,
-    election_timeout_us: u64,
+/// Takes the datagrams of a client or a server. A datagram that cannot be sent counts as lost.
+pub(crate) trait Network {
+    fn send_datagram(&mut self, datagram: &[u8], to: SocketAddr);
+
+    /// Calls `on_too_long` with the length of each datagram that the system refuses for its length.
+    fn send_batches(&mut self, batches: &[DatagramBatch], on_too_long: impl FnMut(usize));
+
+    /// Returns whether the system sends datagrams in groups.
+    fn has_offload(&self) -> bool;
 }
 
-impl LinkSettings {
-    pub(in crate::runtime) fn new(
-        config: &Config,
-        secrets: Option<Keyring>,
-        socket: &BoundSocket,
-    ) -> LinkSettings {
-        let settings = config.settings();
-        LinkSettings {
-            secrets,
-            limits: DatagramLimits::of_socket(settings.datagram_bytes, socket.may_fragment),
-            // The rest of the buffer stays free for the members.
-            buffer_bytes: socket.receive_buffer_bytes / 2,
-            election_timeout_us: settings.election_timeout_us.0,
-        }
-    }
+/// The settings of all links of one socket.
+#[derive(Clone)]
+pub(crate) struct LinkSettings {
+    pub(crate) secrets: Option<Keyring>,
+    pub(crate) limits: DatagramLimits,
+    /// The part of the socket's receive buffer that a link may fill, in bytes.
+    pub(crate) buffer_bytes: usize,
+    /// The shortest election timeout, which limits the queues in the network. In microseconds.
+    pub(crate) election_timeout_us: u64,
 }
 
 /// One end of a connection. Each has a new instance, and therefore keys of its own.
@@ -52,16 +46,16 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    pub(super) fn new(settings: &LinkSettings) -> Result<Identity, Error> {
-        let (node_id, boot_id) = (NodeId(random_nonzero()?), BootId(random_nonzero()?));
+    pub(super) fn new(settings: &LinkSettings, rng: &mut SecureRng) -> Identity {
+        let (node_id, boot_id) = (NodeId(rng.next_nonzero()), BootId(rng.next_nonzero()));
         let instance = NodeInstance { node_id, boot_id };
-        Ok(Identity { instance, sealer: DatagramSealer::new(settings.secrets.as_ref(), instance) })
+        Identity { instance, sealer: DatagramSealer::new(settings.secrets.as_ref(), instance) }
     }
 
-    /// Sends a message of the handshake in a datagram of its own. An error counts as a loss.
+    /// Sends a message of the handshake in a datagram of its own.
     pub(super) fn send(
         &mut self,
-        socket: &DatagramSocket,
+        network: &mut impl Network,
         (address, to): (SocketAddr, NodeInstance),
         message: &Handshake,
     ) {
@@ -69,7 +63,7 @@ impl Identity {
         frame.begin(&header(self.instance, to), LEAST_BYTES, self.sealer.integrity());
         assert!(frame.push(&message.encode()), "{message:?} does not fit into a datagram");
         frame.complete(|buffer, start| self.sealer.seal(buffer, start));
-        let _ = socket.send_one(&frame.replace_buffer(Vec::new()), address);
+        network.send_datagram(&frame.replace_buffer(Vec::new()), address);
     }
 
     /// Returns the sender and the content of a datagram of the handshake, if it is authentic.
@@ -155,15 +149,13 @@ impl Link {
 
     /// Sends the datagrams that are due. They use at most half of the socket's send buffer, because
     /// the heartbeats of a node share it.
-    pub(super) fn flush(&mut self, socket: &mut DatagramSocket, now: Time) {
+    pub(super) fn flush(&mut self, network: &mut impl Network, now: Time) {
         let (peers, mut batches) = ([(self.address, Some(self.header.to))], Vec::new());
-        self.transport.set_offload(socket.max_group_len() > 1);
+        self.transport.set_offload(network.has_offload());
         self.transport.finish(CLIENTS, peers.into_iter(), now, &mut batches);
         batches.iter_mut().for_each(|batch| batch.has_silent_receiver = true);
-        socket.send(&batches, |to, length, error| {
-            if SendError::of(error) == SendError::TooLong {
-                self.transport.on_send_rejected(to, length, now);
-            }
+        network.send_batches(&batches, |length| {
+            self.transport.on_send_rejected(self.address, length, now)
         });
         self.transport.take_path_events();
     }

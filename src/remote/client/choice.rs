@@ -1,0 +1,180 @@
+//! Decides which cluster a client uses, if the nodes of its file belong to different ones.
+//!
+//! A node that has lost its disk can lead a second cluster, in which all writes would be lost. A
+//! restored cluster looks the same, so the numbers decide. The first rule that applies counts:
+//!
+//! 1. The client keeps a cluster that has had a majority, if it has a leader and reports no split.
+//! 2. It uses the cluster of more than half of the voters in its file.
+//! 3. It keeps a cluster of which any node answers.
+//! 4. After all these voters have answered or are unreachable, it uses the cluster with the most of
+//!    them, unless this cluster reports a split.
+//!
+//! A node of release 0.1.0 does not name its cluster. It counts for each one that reports no split.
+
+use crate::remote::wire::{Pong, Standing};
+use crate::types::ids::ClusterId;
+
+/// The last pong of a node.
+#[derive(Clone, Copy)]
+pub(super) struct Answer<'a> {
+    pub(super) pong: &'a Pong,
+    /// Whether the node is a voter in the client's file.
+    pub(super) counts: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// More answers are needed.
+    #[default]
+    Open,
+    /// `None` stands for the nodes that name no cluster.
+    Use(Option<ClusterId>),
+    /// No cluster is safe to use.
+    Split,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Choice {
+    verdict: Verdict,
+    /// The last cluster that the client has used.
+    cluster: Option<ClusterId>,
+    has_had_majority: bool,
+}
+
+fn cluster_of(pong: &Pong) -> Option<ClusterId> {
+    pong.details.as_ref()?.cluster
+}
+
+pub(super) fn is_split(pong: &Pong) -> bool {
+    pong.details.as_ref().is_some_and(|details| details.is_split)
+}
+
+impl Choice {
+    pub(super) fn verdict(&self) -> Verdict {
+        self.verdict
+    }
+
+    /// Returns whether the node with this pong may get calls.
+    pub(super) fn accepts(&self, pong: &Pong) -> bool {
+        let Verdict::Use(cluster) = self.verdict else { return false };
+        pong.standing > Standing::Removed && (pong.details.is_none() || cluster_of(pong) == cluster)
+    }
+
+    /// Returns whether this pong makes the answers of the other nodes unnecessary.
+    pub(super) fn is_confirmed_by(&self, pong: &Pong) -> bool {
+        self.has_had_majority && self.accepts(pong) && pong.has_leader() && !is_split(pong)
+    }
+
+    /// Decides again. The file has this number of `voters`, and `is_complete` is whether each has
+    /// answered or is unreachable. Returns whether the client has changed from one cluster to another.
+    pub(super) fn update<'a>(
+        &mut self,
+        answers: impl Iterator<Item = Answer<'a>> + Clone,
+        voters: usize,
+        is_complete: bool,
+    ) -> bool {
+        let answers = answers.filter(|it| it.pong.standing > Standing::Removed);
+        let of = |cluster| answers.clone().filter(move |it| cluster_of(it.pong) == Some(cluster));
+        let own = || self.cluster.into_iter().flat_map(of);
+        if own().any(|it| self.is_confirmed_by(it.pong)) {
+            return false;
+        }
+        let old = answers.clone().filter(|it| it.pong.details.is_none());
+        let old_votes = old.clone().filter(|it| it.counts).count();
+        let reports_split = |cluster| of(cluster).any(|it| is_split(it.pong));
+        let votes = |cluster: Option<ClusterId>| match cluster {
+            Some(id) if reports_split(id) => of(id).filter(|it| it.counts).count(),
+            Some(id) => of(id).filter(|it| it.counts).count() + old_votes,
+            None => old_votes,
+        };
+        let named = answers.clone().filter_map(|it| cluster_of(it.pong));
+        let has_unnamed = old.clone().next().is_some() && named.clone().all(reports_split);
+        let candidates = named.map(Some).chain(has_unnamed.then_some(None));
+        let best = candidates.clone().max_by_key(|it| (votes(*it), *it == self.cluster));
+        let has_majority = best.is_some_and(|best| 2 * votes(best) > voters);
+        self.verdict = match best {
+            Some(best) if has_majority => Verdict::Use(best),
+            _ if own().next().is_some() => Verdict::Use(self.cluster),
+            _ if !is_complete => Verdict::Open,
+            None => Verdict::Use(None),
+            Some(best) if best.is_some_and(reports_split) => Verdict::Split,
+            Some(best) if candidates.clone().any(|it| it != best && votes(it) == votes(best)) => {
+                Verdict::Split
+            }
+            Some(best) => Verdict::Use(best),
+        };
+        let Verdict::Use(cluster) = self.verdict else { return false };
+        let has_changed = self.cluster.zip(cluster).is_some_and(|(old, new)| old != new);
+        self.cluster = cluster.or(self.cluster);
+        self.has_had_majority = has_majority || self.has_had_majority && !has_changed;
+        has_changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::remote::wire::Details;
+
+    /// Each word is a voter of the file: the number of its cluster, with `!` if it reports a split.
+    /// `0` has no cluster, `old` runs release 0.1.0, `-` is unreachable and `?` has not answered yet.
+    fn update(choice: &mut Choice, nodes: &str) -> (Verdict, bool) {
+        let pong = |word: &str| {
+            let details = word.trim_end_matches('!').parse().ok().map(|id| Details {
+                feature_level: 3,
+                cluster: (id > 0).then_some(ClusterId(id)),
+                is_split: word.ends_with('!'),
+                name: String::new(),
+            });
+            let standing = if word == "0" { Standing::WithoutLeader } else { Standing::WithLeader };
+            Pong { standing, term: 1, commit_index: 1, voters: Vec::new(), details }
+        };
+        let pongs = Vec::from_iter(nodes.split(' ').filter(|it| !"-?".contains(it)).map(pong));
+        let answers = pongs.iter().map(|pong| Answer { pong, counts: true });
+        let has_changed = choice.update(answers, nodes.split(' ').count(), !nodes.contains('?'));
+        (choice.verdict, has_changed)
+    }
+
+    fn uses(id: u64) -> Verdict {
+        Verdict::Use(Some(ClusterId(id)))
+    }
+
+    #[test]
+    fn a_new_client_uses_the_cluster_of_most_nodes_and_no_minority_with_a_split() {
+        for (nodes, verdict) in [
+            ("1 ? ?", Verdict::Open),
+            ("1 1 ?", uses(1)),
+            ("2! 1 1", uses(1)),
+            ("2! 1! 1!", uses(1)),
+            ("2! - -", Verdict::Split),
+            ("2 1 -", Verdict::Split),
+            ("2 1 1 - -", uses(1)),
+            ("2 0 -", uses(2)),
+            ("2!", uses(2)),
+            ("0 0 -", Verdict::Use(None)),
+            ("1 old ?", uses(1)),
+            ("2! old old", Verdict::Use(None)),
+            ("old - -", Verdict::Use(None)),
+        ] {
+            assert_eq!(update(&mut Choice::default(), nodes), (verdict, false), "{nodes}");
+        }
+    }
+
+    #[test]
+    fn a_client_follows_a_restore_but_no_second_cluster() {
+        for (first, then, verdict, has_changed) in [
+            ("1 1 1", "2 ? ?", Verdict::Open, false),
+            ("1 1 1", "2 - -", uses(2), true),
+            ("1 1 1", "2! - -", Verdict::Split, false),
+            ("1 1 1", "2 1! -", uses(1), false),
+            ("1 1 1", "2 2 1", uses(1), false),
+            ("1 1 1", "2! 2! 1!", uses(2), true),
+            ("2 - -", "2 1 1", uses(1), true),
+            ("old old old", "1 old old", uses(1), false),
+        ] {
+            let mut choice = Choice::default();
+            update(&mut choice, first);
+            assert_eq!(update(&mut choice, then), (verdict, has_changed), "{first}, then {then}");
+        }
+    }
+}

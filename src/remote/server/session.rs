@@ -1,0 +1,319 @@
+//! The node's side of the connection of one client. It passes the calls to the node, and returns one
+//! result for each.
+//!
+//! A result is final for the client. If the client should rather try another node, the session
+//! closes instead. It never skips a valid command, because the client might send this one to another
+//! node after later ones were applied. So calls wait in their lanes while the node is busy.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddr;
+
+use crate::api::client::RequestResult;
+use crate::api::error::RequestError;
+use crate::remote::call::{Call, Lane, Lanes};
+use crate::remote::link::{Link, Network};
+use crate::remote::wire::{self, MAX_IN_FLIGHT, MessageKind, Pong};
+use crate::types::encoding::DecodeError;
+use crate::types::encoding::reader::Reader;
+use crate::types::ids::{NodeId, NodeInstance, Time};
+
+use super::outbox::Outbox;
+
+/// A client is disconnected if it is silent for this time, in microseconds.
+const IDLE_TIMEOUT_US: u64 = 10_000_000;
+/// Calls wait while this number of bytes waits for the client.
+const PAUSE_AT_BYTES: usize = 256 << 10;
+/// A client is disconnected if more than this number of bytes waits for it.
+const MAX_UNSENT_BYTES: usize = 128 << 20;
+/// Approximate memory of a queued call without its value, in bytes.
+const CALL_BYTES: usize = 128;
+/// Queries wait while the replies of the started ones are expected to have this length, in bytes. A
+/// short query can have a long reply, and the node creates all replies at once.
+const MAX_EXPECTED_BYTES: usize = 16 << 20;
+/// The least and the first expected length of a reply, in bytes.
+const EXPECTED_BYTES: (usize, usize) = (16 << 10, 1 << 20);
+
+/// Identifies a call that the host has started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Ticket {
+    pub(crate) session: NodeId,
+    number: u64,
+    lane: Lane,
+    is_write: bool,
+}
+
+impl Ticket {
+    /// Returns whether it belongs to a command. These usually end in the order of their starts.
+    pub(crate) fn is_command(self) -> bool {
+        self.is_write && self.lane != Lane::Change
+    }
+}
+
+/// The node that a server serves.
+pub(crate) trait Host {
+    fn pong(&self) -> Pong;
+
+    /// Returns whether the node has stopped, has failed or was removed.
+    fn has_left(&self) -> bool;
+
+    /// Returns whether the node has room for more calls of this lane.
+    fn has_room(&self, lane: Lane) -> bool;
+
+    /// Starts a call, and returns its result if it has one already. Otherwise, the host passes it to
+    /// `Server::on_result` later. A request gets the same checks as one of the node's own program.
+    fn start(&mut self, ticket: Ticket, call: Call) -> Option<RequestResult>;
+
+    /// Drops a started read. Its result is ignored.
+    fn cancel(&mut self, ticket: Ticket);
+
+    /// Frees what the host keeps for a session that has ended.
+    fn on_closed(&mut self, session: NodeId);
+}
+
+/// A call that has not started.
+struct Queued {
+    number: u64,
+    call: Call,
+    bytes: usize,
+}
+
+pub(super) struct Session {
+    pub(super) instance: NodeInstance,
+    pub(super) link: Link,
+    /// Whether the client may only read the status and the metrics.
+    is_limited: bool,
+    /// The number of the next message with calls.
+    next_message: u64,
+    queued: Lanes<VecDeque<Queued>>,
+    queued_bytes: usize,
+    /// The numbers of the started reads.
+    reads: Lanes<BTreeSet<u64>>,
+    /// Number of started commands and changes.
+    writes: usize,
+    /// The longest one of the recent replies to queries, in bytes.
+    expected_bytes: usize,
+    urgent_results: Outbox,
+    results: Outbox,
+    heard_at: Time,
+    is_closed: bool,
+}
+
+impl Session {
+    pub(super) fn new(instance: NodeInstance, link: Link, is_limited: bool, now: Time) -> Session {
+        Session {
+            instance,
+            link,
+            is_limited,
+            next_message: 0,
+            queued: Lanes::default(),
+            queued_bytes: 0,
+            reads: Lanes::default(),
+            writes: 0,
+            expected_bytes: EXPECTED_BYTES.1,
+            urgent_results: Outbox::default(),
+            results: Outbox::default(),
+            heard_at: now,
+            is_closed: false,
+        }
+    }
+
+    fn ticket(&self, number: u64, lane: Lane, is_write: bool) -> Ticket {
+        Ticket { session: self.instance.node_id, number, lane, is_write }
+    }
+
+    /// Returns the number of calls without a result.
+    pub(super) fn open_calls(&self) -> usize {
+        let of_lane = |lane: Lane| self.queued[lane].len() + self.reads[lane].len();
+        self.writes + Lane::ALL.into_iter().map(of_lane).sum::<usize>()
+    }
+
+    /// Processes a datagram. Returns whether the client wants a pong.
+    pub(super) fn on_datagram(
+        &mut self,
+        datagram: &mut [u8],
+        from: SocketAddr,
+        host: &mut impl Host,
+        now: Time,
+    ) -> bool {
+        let is_from_peer = from == self.link.address;
+        let Some(messages) = is_from_peer.then(|| self.link.receive(datagram, now)).flatten()
+        else {
+            return false;
+        };
+        self.heard_at = now;
+        let mut wants_pong = false;
+        for message in messages {
+            let from = &mut Reader::over(&message);
+            match MessageKind::take(from) {
+                Ok(MessageKind::Ping) => wants_pong = true,
+                Ok(MessageKind::Calls) if self.on_calls(from, host).is_ok() => {}
+                _ => self.close(),
+            }
+        }
+        wants_pong
+    }
+
+    fn on_calls(&mut self, from: &mut Reader<'_>, host: &mut impl Host) -> Result<(), DecodeError> {
+        // The channel can repeat a message, and skips messages after it has given up.
+        match from.varint()?.checked_sub(self.next_message) {
+            None => return Ok(()),
+            Some(0) => self.next_message += 1,
+            Some(_) => return Err(DecodeError::Malformed),
+        }
+        let mut open_calls = self.open_calls();
+        while let before @ 1.. = from.left() {
+            let number = from.varint()?;
+            let Some(call) = wire::take_call(from)? else {
+                self.cancel(number, host);
+                continue;
+            };
+            open_calls += 1;
+            if open_calls > MAX_IN_FLIGHT {
+                return Err(DecodeError::TooLarge);
+            }
+            // Such a read changes to its own lane when the earlier commands have started.
+            let lane = if call.follows_commands() { Lane::Command } else { call.lane() };
+            let bytes = before - from.left() + CALL_BYTES;
+            self.queued[lane].push_back(Queued { number, call, bytes });
+            self.queued_bytes += bytes;
+        }
+        Ok(())
+    }
+
+    /// Ends a read, unless it has a result already.
+    fn cancel(&mut self, number: u64, host: &mut impl Host) {
+        if let Some(lane) = Lane::ALL.into_iter().find(|lane| self.reads[*lane].remove(&number)) {
+            host.cancel(self.ticket(number, lane, false));
+        } else {
+            let remove = |queue: &mut VecDeque<Queued>| {
+                queue
+                    .remove(queue.iter().position(|it| it.number == number && !it.call.is_write())?)
+            };
+            let Some(removed) = self.queued.0.iter_mut().rev().find_map(remove) else { return };
+            self.queued_bytes -= removed.bytes;
+        }
+        self.answer(self.ticket(number, Lane::Watch, false), &Err(RequestError::Stopped));
+    }
+
+    /// Returns whether the next call of a lane waits only for room in the node.
+    pub(super) fn can_start(&self, lane: Lane) -> bool {
+        let results = if lane.overtakes() { &self.urgent_results } else { &self.results };
+        let expected_bytes = self.reads[lane].len() * self.expected_bytes;
+        !self.is_closed
+            && !self.queued[lane].is_empty()
+            && results.bytes() < PAUSE_AT_BYTES
+            && (lane == Lane::Watch || expected_bytes < MAX_EXPECTED_BYTES)
+    }
+
+    /// Starts at most `count` calls of a lane.
+    pub(super) fn start_calls(&mut self, lane: Lane, count: usize, host: &mut impl Host) {
+        for _ in 0..count {
+            let may_start = self.can_start(lane) && host.has_room(lane);
+            let Some(next) = may_start.then(|| self.queued[lane].pop_front()).flatten() else {
+                return;
+            };
+            match next.call.lane() {
+                own if own != lane => self.queued[own].push_back(next),
+                _ => {
+                    self.queued_bytes -= next.bytes;
+                    self.start(
+                        self.ticket(next.number, lane, next.call.is_write()),
+                        next.call,
+                        host,
+                    );
+                }
+            }
+        }
+    }
+
+    fn start(&mut self, ticket: Ticket, call: Call, host: &mut impl Host) {
+        if self.is_limited && ticket.lane != Lane::Report {
+            let reason = r#"the config of the node contains "remote_clients": "status""#;
+            return self.answer(ticket, &Err(RequestError::Refused { reason: reason.to_string() }));
+        }
+        if ticket.is_write {
+            self.writes += 1;
+        } else if !self.reads[ticket.lane].insert(ticket.number) {
+            // A client of release 0.1.0 uses the same number if a call returns to this node.
+            return;
+        }
+        match host.start(ticket, call) {
+            Some(Err(error)) if ticket.is_command() && error.is_retryable() => self.close(),
+            Some(result) => self.on_result(ticket, &result, host),
+            None => {}
+        }
+    }
+
+    pub(super) fn on_result(&mut self, ticket: Ticket, result: &RequestResult, host: &impl Host) {
+        if ticket.is_write {
+            self.writes -= 1;
+        } else if !self.reads[ticket.lane].remove(&ticket.number) {
+            return;
+        }
+        // A client cannot repeat a change without knowing that it had no effect.
+        if result.is_err() && ticket.lane != Lane::Change && host.has_left() {
+            return self.close();
+        }
+        self.answer(ticket, result);
+    }
+
+    fn answer(&mut self, ticket: Ticket, result: &RequestResult) {
+        if self.is_closed {
+            return;
+        }
+        let results =
+            if ticket.lane.overtakes() { &mut self.urgent_results } else { &mut self.results };
+        let bytes = results.push(ticket.number, result, ticket.is_command());
+        self.is_closed |= results.bytes() > MAX_UNSENT_BYTES;
+        if !ticket.is_write && ticket.lane != Lane::Watch {
+            let decayed = self.expected_bytes - self.expected_bytes / 16;
+            self.expected_bytes = bytes.max(decayed).max(EXPECTED_BYTES.0);
+        }
+    }
+
+    /// Ends the session with the next flush.
+    pub(super) fn close(&mut self) {
+        self.is_closed = true;
+    }
+
+    /// Returns the length of the stored messages in bytes, or 0 if the next flush drops them.
+    pub(super) fn stored_bytes(&self) -> usize {
+        let results = self.results.bytes() + self.urgent_results.bytes();
+        if self.is_closed { 0 } else { self.queued_bytes + results + self.link.stored_bytes() }
+    }
+
+    /// Returns the number of started watches, or 0 if the next flush cancels them.
+    pub(super) fn watches(&self) -> usize {
+        if self.is_closed { 0 } else { self.reads[Lane::Watch].len() }
+    }
+
+    /// Sends what is due. Returns when to call it next, or `None` if the session has ended.
+    pub(super) fn flush(
+        &mut self,
+        host: &mut impl Host,
+        network: &mut impl Network,
+        now: Time,
+    ) -> Option<Time> {
+        self.link.update(now);
+        while self.link.has_room()
+            && let Some(message) = self.urgent_results.pop().or_else(|| self.results.pop())
+        {
+            self.link.send_ordered(message, now);
+        }
+        self.link.flush(network, now);
+        let idle_at = self.heard_at.plus(IDLE_TIMEOUT_US);
+        if !self.is_closed && now < idle_at {
+            return Some(self.link.deadline().min(idle_at));
+        }
+        self.close();
+        self.link.send_unordered(&[MessageKind::Close as u8], now);
+        self.link.flush(network, now);
+        for lane in Lane::ALL {
+            self.reads[lane]
+                .iter()
+                .for_each(|number| host.cancel(self.ticket(*number, lane, false)));
+        }
+        host.on_closed(self.instance.node_id);
+        None
+    }
+}
