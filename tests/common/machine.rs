@@ -1,8 +1,9 @@
-//! A state machine that counts each value, to detect lost and repeated commands.
+//! State machines that count commands, to detect lost and repeated ones.
 
 use std::collections::BTreeMap;
 
-use kontiki::{BoxError, Entry, StateMachine};
+use kontiki::{BoxError, Entry, Fatal, Replicated, StateMachine, Topic, Watch};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// Counts how often each value was applied. The key is the JSON text of the value, or of its field
@@ -48,5 +49,39 @@ impl StateMachine for Tally {
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         (self.counts, self.applied) = serde_json::from_slice(snapshot)?;
         Ok(())
+    }
+}
+
+/// Counts its commands. A watch waits for a count, and a query returns a text of a given length.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Count {
+    count: u64,
+    #[serde(skip)]
+    changes: Vec<Topic>,
+}
+
+impl Replicated for Count {
+    type Command = ();
+    type Reply = u64;
+
+    fn apply(&mut self, (): (), _: &Entry) -> Result<u64, Fatal> {
+        self.count += 1;
+        self.changes.push(Topic::new(self.count));
+        Ok(self.count)
+    }
+
+    fn on_query(&self, length: &Value) -> Result<Value, BoxError> {
+        Ok("x".repeat(length.as_u64().ok_or("not a length")? as usize).into())
+    }
+
+    fn on_watch(&self, count: &Value) -> Result<Watch, BoxError> {
+        Ok(match count.as_u64().ok_or("not a count")? {
+            count if count <= self.count => Watch::Answer(count.into()),
+            count => Watch::Wait(Topic::new(count)),
+        })
+    }
+
+    fn take_changes(&mut self) -> Vec<Topic> {
+        std::mem::take(&mut self.changes)
     }
 }

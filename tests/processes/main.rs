@@ -15,6 +15,7 @@ mod large_state;
 mod membership_processes;
 mod memory;
 mod multi_process;
+mod remote_scripts;
 mod rolling_upgrade;
 mod rolling_upgrade_clients;
 mod sigkill;
