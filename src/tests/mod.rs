@@ -5,6 +5,7 @@
 mod engine;
 mod explore;
 mod protocol;
+mod remote;
 mod rsm;
 mod runtime;
 mod sim;

@@ -98,7 +98,7 @@ impl Remote {
     /// # Errors
     ///
     /// The error counts the commands that have failed during the call, and all earlier failures that
-    /// nobody has waited for. In a callback of a node, the call cannot block. It returns an error
+    /// nobody has waited for, except for [urgent](Request::urgent) ones. In a callback of a node, the call cannot block. It returns an error
     /// without counts, and the client logs them later.
     pub fn close(&self, limit: Duration) -> Result<(), CloseError> {
         self.handle.close(limit, true)

@@ -1,0 +1,101 @@
+//! The limits of a node for its clients.
+
+use crate::api::config::RemoteAccess;
+use crate::types::keyring::Keyring;
+
+use super::*;
+
+#[test]
+fn without_a_secret_or_the_key_only_loopback_is_served() {
+    let served = |access, has_secret: bool| {
+        let link = LinkSettings { secrets: has_secret.then(test_keyring), ..link() };
+        let config = ServerConfig { cluster_name: String::new(), access, link };
+        ["127.0.0.2:1", "[::ffff:127.0.0.1]:1", "10.0.0.1:1"]
+            .map(|from| config.serves(from.parse().expect("an address")))
+    };
+    assert_eq!(served(None, false), [true, true, false]);
+    assert_eq!(served(None, true), [true; 3]);
+    assert_eq!(served(Some(RemoteAccess::Status), false), [true; 3]);
+    assert_eq!(served(Some(RemoteAccess::None), true), [false; 3]);
+}
+
+fn test_keyring() -> Keyring {
+    let config = crate::Config::new([("a", "127.0.0.1:1")]).expect("a config");
+    let config = config.with(serde_json::json!({ "secret": "0123456789abcdef".repeat(4) }));
+    config.expect("a config").secrets().expect("a valid secret").expect("a secret")
+}
+
+#[test]
+fn the_reads_of_a_silent_client_end_after_the_idle_time() {
+    let mut world = World::new(1);
+    let _calls = [Request::watch(&()), Request::from(1)].map(|it| world.request(it, HOUR));
+    world.run(SECOND);
+    world.clients.clear();
+    world.run(9 * SECOND);
+    assert_eq!(world.nodes[0].requests().count(), 2);
+    world.run(2 * SECOND);
+    assert_eq!((world.nodes[0].requests().count(), world.nodes[0].values().len()), (1, 1));
+}
+
+#[test]
+fn clients_take_turns_while_the_node_is_busy() {
+    let mut world = World::new(1);
+    world.nodes[0].host.room = 100;
+    let _calls = Vec::from_iter((0..5_000).map(|_| world.request(1, HOUR)));
+    world.run(SECOND);
+    let other = world.add_client();
+    let _call = world.call(other, Call::Request(Request::from(2)), None, HOUR);
+    world.run(SECOND);
+    assert_eq!(world.nodes[0].values(), ["1"; 100]);
+    world.nodes[0].answer_all(&reply(0));
+    world.run(10 * MS);
+    assert!(world.nodes[0].values().contains(&"2".to_string()));
+}
+
+#[test]
+fn a_read_after_commands_waits_behind_them_but_a_status_does_not() {
+    let mut world = World::new(1);
+    world.nodes[0].host.room = 1;
+    let requests = [Request::from(1), Request::from(2), Request::query(&()).after_commands()];
+    let _calls =
+        (requests.map(|it| world.request(it, HOUR)), world.call(0, Call::Status, None, HOUR));
+    let mut lanes = Vec::new();
+    for _ in 0..3 {
+        world.run(SECOND);
+        lanes.extend(world.nodes[0].host.started.iter().map(|(_, call)| call.lane()));
+        world.nodes[0].answer_all(&reply(0));
+    }
+    world.run(SECOND);
+    lanes.extend(world.nodes[0].host.started.iter().map(|(_, call)| call.lane()));
+    assert_eq!(lanes, [Lane::Report, Lane::Command, Lane::Command, Lane::Query]);
+}
+
+#[test]
+fn the_watches_of_all_clients_leave_room_for_commands() {
+    let mut world = World::new(1);
+    world.nodes[0].host.room = 32_768;
+    (0..4).for_each(|_| _ = world.add_client());
+    let watch =
+        |number: usize| world.call(number % 5, Call::Request(Request::watch(&())), None, HOUR);
+    let _watches = Vec::from_iter((0..35_000).map(watch));
+    world.run(SECOND);
+    let _command = world.request(1, HOUR);
+    world.run(SECOND);
+    assert_eq!(world.nodes[0].values(), ["1"]);
+    assert!((24_576..24_700).contains(&world.nodes[0].requests().count()));
+}
+
+/// The node would otherwise create thousands of long replies at once.
+#[test]
+fn few_queries_start_at_once_unless_their_replies_are_short() {
+    for (reply_bytes, expected) in [(1 << 20, 16), (10, 1_024)] {
+        let mut world = World::new(1);
+        let _calls = Vec::from_iter((0..3_000).map(|_| world.request(Request::query(&()), HOUR)));
+        for _ in 0..if expected > 16 { 4 } else { 1 } {
+            world.run(SECOND);
+            world.nodes[0].answer_all(&reply(reply_bytes));
+        }
+        world.run(2 * SECOND);
+        assert_eq!(world.nodes[0].requests().count(), expected);
+    }
+}
