@@ -3,11 +3,12 @@
 use std::fs;
 use std::process::Command;
 
+use kontiki::Health;
 use kontiki::shared::Shared;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::common::temp_dir::TempDir;
-use crate::common::{Cluster, ClusterBuilder, address};
+use crate::common::{Cluster, ClusterBuilder, address, port, until};
 use crate::{assert_contains, finish, kontiki, run_in};
 
 /// A cluster with a name and a secret, and a folder that has the secret, but no config.
@@ -22,7 +23,8 @@ impl Site {
         run_in(folder.path(), ["keygen", "key"], 0);
         let secret_file = folder.path().join("key");
         let keys = json!({"tick_ms": 20, "cluster": "orders", "secret_file": secret_file});
-        let builder = ClusterBuilder::voters(3).keys(keys);
+        let addresses = vec![address(), ([127, 0, 0, 1], port()).into(), address()];
+        let builder = ClusterBuilder::voters(3).addresses(addresses).keys(keys);
         let cluster = builder.configure(|it| it.state_machine(|_| Shared::default())).start();
         Site { cluster, folder }
     }
@@ -58,6 +60,62 @@ fn requests_need_only_addresses_in_flags_or_variables() {
     assert_contains(&finish(get.env("KONTIKI_CLUSTER", "orders"), 0), "\"value\":1");
     site.run("delete map key", 0);
     finish(&mut get, 4);
+}
+
+#[test]
+fn statuses_and_membership_changes_use_the_real_names() {
+    let mut site = Site::new();
+    site.run("wait rejoined", 0);
+    site.run("wait ready node1", 0);
+    let status: Value = serde_json::from_str(&site.run("status --json", 0)).expect("JSON");
+    assert!(status.as_object().expect("a map").keys().eq(["node0", "node1", "node2"]), "{status}");
+    assert_eq!(site.run("metrics", 0).matches("\nkontiki_ready{").count(), 3);
+    assert_eq!(site.run("metrics node1", 0).matches("\nkontiki_ready{").count(), 1);
+    site.run("transfer node2", 0);
+    assert_contains(&site.run("remove node1", 1), "survives 0 failures instead of 1");
+
+    let new = site.cluster.new_member();
+    assert_contains(&site.run("add node3", 1), "HOST:PORT");
+    assert_contains(&site.run(&format!("add {}", site.cluster.addresses[0]), 1), "HOST:PORT");
+    site.run(&format!("add node3 {}", site.cluster.addresses[new]), 0);
+    site.run("wait rejoined", 0);
+
+    // A silent node has one row, although only the other nodes know its name.
+    site.cluster.drop_node(0);
+    let status: Value = serde_json::Deserializer::from_str(&site.run("status --json", 4))
+        .into_iter()
+        .find_map(Result::ok)
+        .expect("JSON");
+    assert!(status.as_object().expect("a map").keys().eq(&site.cluster.names), "{status}");
+    site.run("remove node0 --yes", 0);
+}
+
+#[test]
+fn a_split_is_one_warning_that_changes_neither_the_output_nor_the_exit_code() {
+    let builder = ClusterBuilder::voters(3).durable();
+    let mut cluster = builder.configure(|it| it.state_machine(|_| Shared::default())).start();
+    let nodes = Vec::from_iter(cluster.addresses.iter().map(ToString::to_string)).join(",");
+    let run = |arguments: &str| {
+        let mut command = kontiki();
+        command.env("RUST_LOG", "other_program=debug").args(["--nodes", &nodes]);
+        command.args(arguments.split(' ')).output().expect("the program runs")
+    };
+    assert!(run("wait rejoined").status.success());
+    assert_eq!(run("put map key 1").stderr, b"");
+    // A restored node is a cluster of its own.
+    cluster.drop_node(0);
+    let (folder, old) = (cluster.folder(0), cluster.folder(0).with_extension("old"));
+    fs::rename(&folder, &old).expect("a directory");
+    kontiki::export(old, folder).expect("an export");
+    cluster.restart(0);
+    until("the split", || {
+        cluster.all().all(|it| matches!(it.check_committed_entry().health(), Health::Split { .. }))
+    });
+    let ended = run("get map key");
+    let errors = String::from_utf8_lossy(&ended.stderr);
+    assert_eq!((ended.status.code(), errors.lines().count()), (Some(0), 1), "{errors}");
+    assert!(errors.starts_with("kontiki: ") && errors.contains("split"), "{errors}");
+    assert_eq!(serde_json::from_slice::<Value>(&ended.stdout).expect("only JSON")["value"], 1);
 }
 
 #[test]

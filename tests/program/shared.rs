@@ -197,6 +197,20 @@ fn a_signal_ends_the_wait_for_a_release_in_an_outage() {
 }
 
 #[test]
+fn a_release_that_the_program_gives_up_is_one_warning() {
+    let site = Site::new();
+    let errors = File::create(site.folder.path().join("errors")).expect("a new file");
+    let mut command = site.command("lock job --lease 2 -- sh -c");
+    let mut program = Running(command.arg(HOLD).stderr(errors).spawn().expect("a child"));
+    site.wait_lines("started", 1);
+    site.node.stop();
+    assert_eq!(program.exit_code(), Some(123));
+    let errors = site.wait_lines("errors", 1);
+    assert_eq!(errors.matches("kontiki: ").count(), 2, "{errors}");
+    assert_contains(&errors, "has not confirmed the release");
+}
+
+#[test]
 fn a_lost_lock_ends_the_command_and_its_children() {
     let site = Site::new();
     let stubborn = format!("trap \"\" TERM; echo $$ > grandchild; {HOLD}");

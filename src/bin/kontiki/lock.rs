@@ -33,6 +33,8 @@ Exit codes, besides that of the command (128 + N after the signal N):
 
 /// An eighth of it must be enough to end the command, at intervals of `POLL_INTERVAL`.
 pub const MIN_LEASE: Duration = Duration::from_millis(500);
+const UNCONFIRMED_RELEASE: &str =
+    "the cluster has not confirmed the release, so the lock may stay taken until its lease ends";
 
 /// The arguments of `kontiki lock`.
 pub struct Options {
@@ -67,15 +69,13 @@ fn hold(
     let lease = shared.lease_time().unwrap_or_default();
     let lost = |what| Failure::Exit(LOST, Some(format!("the lock {name:?} was lost, and {what}")));
     let Some(ended) = supervise(&guard, lease, &mut caller, command).transpose() else {
-        abandon(shared, guard);
+        abandon(session, guard, SHORT_REQUEST_TIME);
         return Err(lost("the command was ended"));
     };
     match release(guard, &mut caller) {
         Some(Ok(())) => {}
         Some(Err(Error::Lost)) => return Err(lost("the command may have run without it")),
-        Some(Err(_)) | None => output::warn(
-            "the cluster has not confirmed the release, so the lock may stay taken until its lease ends",
-        ),
+        Some(Err(_)) | None => output::warn(UNCONFIRMED_RELEASE),
     }
     process::exit_with(ended.map_err(|error| process::cannot_run(command, &error))?)
 }
@@ -100,11 +100,13 @@ fn poll<T>(operation: &mut Operation<T>) -> Poll<Result<T, Error>> {
     Pin::new(operation).poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// Drops a guard or a wait, and waits briefly for its release, so that the next owner need not wait
-/// for the end of the lease.
-fn abandon<T>(shared: &SharedClient, claim: T) {
+/// Drops a guard or a wait, and ends the client. It waits for the release for at most `limit`, so that
+/// the next owner need not wait for the end of the lease.
+fn abandon<T>(session: &Session, claim: T, limit: Duration) {
     drop(claim);
-    let _ = shared.within(SHORT_REQUEST_TIME).flush().wait();
+    if session.remote.close(limit).is_err() {
+        output::warn(UNCONFIRMED_RELEASE);
+    }
 }
 
 /// Waits for the lock. From then on, signals no longer end this process.
@@ -126,7 +128,7 @@ fn acquire(
     // After the timeout, the client confirms that the lock is taken, and leaves the queue. In an
     // outage, each of these requests would take the whole timeout again. Short reads detect this.
     let probe_time = SHORT_REQUEST_TIME.max(session.remote.config().max_election_time());
-    let mut probe = None;
+    let (mut probe, mut release_time) = (None, SHORT_REQUEST_TIME);
     let failure = loop {
         if let Some(code) = caller.interruption() {
             break Failure::Exit(code, None);
@@ -136,7 +138,10 @@ fn acquire(
             match poll(read) {
                 Poll::Pending => {}
                 Poll::Ready(Ok(_)) => probe = None,
-                Poll::Ready(Err(error)) => return Err(cannot_take(name, &error)),
+                Poll::Ready(Err(error)) => {
+                    release_time = Duration::ZERO;
+                    break cannot_take(name, &error);
+                }
             }
         }
         match poll(&mut acquiring) {
@@ -149,7 +154,7 @@ fn acquire(
             Poll::Ready(Err(error)) => break cannot_take(name, &error),
         }
     };
-    abandon(shared, acquiring);
+    abandon(session, acquiring, release_time);
     Err(failure)
 }
 

@@ -92,3 +92,11 @@ impl Session {
         }
     }
 }
+
+/// Each command of the program waits for its requests, and reports their failure. Otherwise the client
+/// would wait for them again, and log a second warning.
+impl Drop for Session {
+    fn drop(&mut self) {
+        let _ = self.remote.close(Duration::ZERO);
+    }
+}
