@@ -7,6 +7,7 @@ from .client import Client
 from .config import Config, Event, Events
 from .errors import (
     Busy,
+    CloseError,
     CommandError,
     ConfigError,
     Error,
@@ -29,6 +30,7 @@ from .status import Entry, Member, Status
 __all__ = [
     "Busy",
     "Client",
+    "CloseError",
     "CommandError",
     "Config",
     "ConfigError",

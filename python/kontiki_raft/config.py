@@ -3,13 +3,13 @@
 import json
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from . import _native, _runtime
 
-ConfigSource: TypeAlias = "Config | str | os.PathLike[str] | Mapping[str, Any]"
+ConfigSource: TypeAlias = "Config | str | os.PathLike[str] | Mapping[str, Any] | Sequence[str]"
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,10 @@ class Events:
 
 
 class Config:
-    """A config from a file or a dict. Its methods return changed copies."""
+    """A config from a file or a dict. Its methods return changed copies.
+
+    For a `Remote`, a list of addresses such as `["10.0.0.1:5565"]` is enough.
+    """
 
     def __init__(self, source: "ConfigSource | _native.Config") -> None:
         self._config: _native.Config
@@ -68,6 +71,10 @@ class Config:
             self._config = source
         elif isinstance(source, Mapping):
             self._config = _native.Config.parse(_encode(source))
+        elif isinstance(source, Sequence) and not isinstance(source, str | bytes):
+            if not all(isinstance(address, str) for address in source):
+                raise TypeError('each address must be a text such as "10.0.0.1:5565"')
+            self._config = _native.Config.from_addresses(list(source))
         else:
             self._config = _native.Config.load(os.fspath(source))
 

@@ -45,6 +45,17 @@ class Forked(RequestError):
     kind = "forked"
 
 
+class CloseError(Error):
+    """A remote client has ended, and some commands that nobody has waited for have not succeeded.
+
+    `failed` commands have no effect. `unknown` commands may have one.
+    """
+
+    failed = 0
+    unknown = 0
+    reason = ""
+
+
 class CommandError(Error):
     """A command or a query has raised an exception whose class this process has not imported."""
 

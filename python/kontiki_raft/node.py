@@ -1,14 +1,19 @@
 """Nodes, and clients of a cluster that are not members."""
 
+import contextlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from . import _native, _runtime
 from .config import Config, ConfigSource
+from .errors import CloseError
 from .pending import Pending
 from .replicated import Driver, Replicated
 from .request import Reply, fields_of, reply_of
 from .status import Status, status_of
+
+# Time for which `close` and the end of a `with` block wait for commands.
+CLOSE_SECONDS = 10.0
 
 
 class Shared:
@@ -56,6 +61,10 @@ class RaftNode:
         _runtime.check()
         return status_of(json.loads(self._node.status()))
 
+    def _flush(self, seconds: float) -> Callable[[], object]:
+        """Returns a function that waits until the earlier commands of this node have ended."""
+        return Pending(self._node.flush(seconds), str).wait
+
     def __enter__(self) -> "RaftNode":
         self.start()
         return self
@@ -75,10 +84,13 @@ def _factory(state: Callable[[], object]) -> Callable[[], Driver]:
 
 
 class Remote:
-    """A client in a process that is not a member. It needs the config of the cluster."""
+    """A client in a process that is not a member. `with` and `async with` close it at the end.
+
+    It needs the config of the cluster, or a list with the addresses of some nodes.
+    """
 
     def __init__(self, config: ConfigSource) -> None:
-        _runtime.begin()
+        _runtime.begin_remote()
         self._remote = _native.Remote(Config(config)._config)
 
     def client_request(self, request: object) -> Pending[Reply]:
@@ -91,3 +103,76 @@ class Remote:
         _runtime.check()
         statuses = json.loads(self._remote.statuses())
         return {name: status and status_of(status) for name, status in statuses.items()}
+
+    def ready(self, timeout: float) -> Pending[None]:
+        """Ends when the cluster answers a linearizable read, or with `Unavailable`."""
+        _runtime.check()
+        return Pending(self._remote.ready(timeout), json.loads)
+
+    def wait_ready(self, timeout: float) -> None:
+        """Blocks until the cluster answers. Raises `Unavailable` after `timeout` seconds."""
+        self.ready(timeout).wait()
+
+    def close(self, timeout: float = CLOSE_SECONDS) -> None:
+        """Refuses new requests, and waits for pending commands and releases.
+
+        Raises `CloseError` if some remain after `timeout` seconds, or have failed unnoticed.
+        """
+        closing = self._close(timeout)
+        with self._giving_up_if_interrupted(closing):
+            closing.wait()
+
+    async def aclose(self, timeout: float = CLOSE_SECONDS) -> None:
+        """Like `close`, without blocking the event loop."""
+        closing = self._close(timeout)
+        with self._giving_up_if_interrupted(closing):
+            await closing
+
+    def _close(self, timeout: float) -> Pending[None]:
+        _runtime.check()
+        return Pending(self._remote.close(timeout), _raise_close_error)
+
+    @contextlib.contextmanager
+    def _giving_up_if_interrupted(self, closing: Pending[None]) -> Iterator[None]:
+        """Ends the client at once after Ctrl-C or a cancellation, and logs what remains."""
+        try:
+            yield
+        except CloseError:
+            raise
+        except BaseException as interruption:
+            for call in [self._close(0), closing]:  # either one can get the report
+                with _keeping_exception(interruption):
+                    call.wait()
+            raise
+
+    def __enter__(self) -> "Remote":
+        return self
+
+    def __exit__(self, kind: object, *exception: object) -> None:
+        with _keeping_exception(kind):
+            self.close(CLOSE_SECONDS if kind is None else _runtime.EXIT_SECONDS)
+
+    async def __aenter__(self) -> "Remote":
+        return self
+
+    async def __aexit__(self, kind: object, *exception: object) -> None:
+        with _keeping_exception(kind):
+            await self.aclose(CLOSE_SECONDS if kind is None else _runtime.EXIT_SECONDS)
+
+
+def _raise_close_error(text: str) -> None:
+    if fields := json.loads(text):
+        error = CloseError(fields[0])
+        error.failed, error.unknown, error.reason = fields[1:]
+        raise error
+
+
+@contextlib.contextmanager
+def _keeping_exception(exception: object) -> Iterator[None]:
+    """Logs a `CloseError` that would replace another exception."""
+    try:
+        yield
+    except CloseError as error:
+        if exception is None:
+            raise
+        _runtime.logger.warning("%s", error)

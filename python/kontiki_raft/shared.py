@@ -13,8 +13,6 @@ from .pending import Pending
 
 C = TypeVar("C", bound="_Claim")
 
-_held: set[_native.Claim] = set()
-
 
 class Versioned(NamedTuple):
     value: Any
@@ -258,16 +256,16 @@ class Guard(_Claim):
     Send its `token` with each write to another system.
     """
 
-    # The size of `_held` at which the next guard removes those that have ended.
+    # The size of `_runtime.held` at which the next guard removes those that have ended.
     _prune_at = 0
 
     def __init__(self, claim: _native.Claim) -> None:
         super().__init__(claim)
-        # As with `threading.Lock`, the lock stays held if the caller drops the result.
-        if len(_held) >= Guard._prune_at:
-            _held.difference_update([it for it in list(_held) if not it.is_held()])
-            Guard._prune_at = 2 * len(_held)
-        _held.add(claim)
+        held = _runtime.held
+        if len(held) >= Guard._prune_at:
+            held.difference_update([it for it in list(held) if not it.is_held()])
+            Guard._prune_at = 2 * len(held)
+        held.add(claim)
 
     def release(self) -> Pending[None]:
         return self._finish()

@@ -7,11 +7,13 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Instant;
 
+use futures_channel::oneshot;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 
 use crate::errors::{Failure, duration};
 use crate::notices::notify;
+use crate::remote::KeepOpen;
 use crate::structures::Claim;
 
 /// The result of a call.
@@ -53,11 +55,29 @@ impl Wake for Sleepers {
 pub struct Call {
     state: Mutex<State>,
     sleepers: Arc<Sleepers>,
+    _keep_open: KeepOpen,
 }
 
 impl Call {
     pub fn new(future: impl Future<Output = Result<Output, Failure>> + Send + 'static) -> Call {
-        Call { state: Mutex::new(State::Running(Box::pin(future))), sleepers: Arc::default() }
+        let state = Mutex::new(State::Running(Box::pin(future)));
+        Call { state, sleepers: Arc::default(), _keep_open: KeepOpen::default() }
+    }
+
+    /// Runs a function that blocks in a new thread, so that Ctrl-C can end the wait for it.
+    pub fn in_thread(
+        function: impl FnOnce() -> Result<Output, Failure> + Send + 'static,
+    ) -> Result<Call, Failure> {
+        let (sender, receiver) = oneshot::channel();
+        let builder = thread::Builder::new().name("kontiki-call".to_string());
+        let started = builder.spawn(move || drop(sender.send(function())));
+        started.map_err(|error| Failure::new("node", format!("cannot start a thread: {error}")))?;
+        Ok(Call::new(async { receiver.await.map_err(|error| Failure::new("node", error))? }))
+    }
+
+    /// Keeps a remote client open for as long as this call exists.
+    pub fn keeping(self, client: &KeepOpen) -> Call {
+        Call { _keep_open: client.clone(), ..self }
     }
 
     fn result(&self) -> Option<Result<Output, Failure>> {

@@ -27,6 +27,11 @@ impl Config {
     }
 
     #[staticmethod]
+    fn from_addresses(addresses: Vec<String>) -> Result<Config, Failure> {
+        Ok(Config(kontiki::Config::from_addresses(addresses)?))
+    }
+
+    #[staticmethod]
     fn local(names: Vec<String>) -> Result<Config, Failure> {
         Ok(Config(kontiki::Config::local(names)?))
     }

@@ -11,6 +11,7 @@ mod json;
 mod machine;
 mod node;
 mod notices;
+mod remote;
 mod signatures;
 mod structures;
 
@@ -25,9 +26,11 @@ mod _native {
     #[pymodule_export]
     use crate::json::{encode, encode_state};
     #[pymodule_export]
-    use crate::node::{Node, Remote};
+    use crate::node::Node;
     #[pymodule_export]
     use crate::notices::{notify, set_log_level, take_notices};
+    #[pymodule_export]
+    use crate::remote::{Remote, begin_exit, close_remotes};
     #[pymodule_export]
     use crate::structures::{Claim, Structures};
 

@@ -1,9 +1,9 @@
-//! Nodes, remote clients and their requests.
+//! Nodes and requests.
 
-use std::collections::BTreeMap;
+use std::time::Duration;
 
 use kontiki::shared::Shared;
-use kontiki::{Pending, RaftNode, RequestError, Status};
+use kontiki::{Client, Pending, RaftNode, RequestError, StateMachine, Status};
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ use crate::machine::PythonClass;
 pub struct Request(String, String, Option<String>, Option<f64>, bool);
 
 impl Request {
-    fn build(self) -> Result<kontiki::Request, Failure> {
+    pub fn build(self) -> Result<kontiki::Request, Failure> {
         use kontiki::Request as Built;
         let Request(kind, text, id, timeout, after_commands) = self;
         let value = || serde_json::from_str::<Value>(&text);
@@ -47,7 +47,7 @@ impl Request {
     }
 }
 
-fn call(pending: Result<Pending, RequestError>) -> Result<Call, Failure> {
+pub fn call(pending: Result<Pending, RequestError>) -> Result<Call, Failure> {
     let pending = pending?;
     Ok(Call::new(async move {
         let reply = pending.await?;
@@ -63,7 +63,7 @@ fn call(pending: Result<Pending, RequestError>) -> Result<Call, Failure> {
     }))
 }
 
-fn status_json(status: Status) -> Value {
+pub fn status_json(status: Status) -> Value {
     let mut json = json!(status);
     json["entry"] = json!(
         status.entry.map(|it| json!({"index": it.index, "term": it.term, "value": it.value()}))
@@ -72,7 +72,13 @@ fn status_json(status: Status) -> Value {
 }
 
 #[pyclass(frozen)]
-pub struct Node(pub RaftNode);
+pub struct Node(pub RaftNode, Machine);
+
+enum Machine {
+    Class,
+    Shared,
+    NewestValue,
+}
 
 /// The node waits for its state machine, which may wait for the GIL.
 impl Drop for Node {
@@ -93,15 +99,16 @@ impl Node {
         is_shared: bool,
     ) -> Result<Node, Failure> {
         let config = config.0.clone();
-        let config = match factory {
+        let (config, machine) = match factory {
             // The main thread of the node must never wait for the GIL.
-            Some(factory) => config
-                .with(json!({"inline_apply_ms": 0}))?
-                .state_machine(move |_| PythonClass::new(&factory)),
-            None if is_shared => config.state_machine(|_| Shared::default()),
-            None => config,
+            Some(factory) => {
+                let config = config.with(json!({"inline_apply_ms": 0}))?;
+                (config.state_machine(move |_| PythonClass::new(&factory)), Machine::Class)
+            }
+            None if is_shared => (config.state_machine(|_| Shared::default()), Machine::Shared),
+            None => (config, Machine::NewestValue),
         };
-        Ok(Node(py.detach(|| RaftNode::new(config, name))?))
+        Ok(Node(py.detach(|| RaftNode::new(config, name))?, machine))
     }
 
     fn start(&self, py: Python<'_>) -> Result<(), Failure> {
@@ -116,29 +123,25 @@ impl Node {
         call(self.0.client_request(request.build()?))
     }
 
+    /// Ends when the earlier commands have ended. Without any, it needs no other node.
+    fn flush(&self, seconds: f64) -> Result<Call, Failure> {
+        let limit = duration(seconds)?;
+        match self.1 {
+            Machine::Class => Ok(flush::<PythonClass>(&self.0, limit)),
+            Machine::Shared => Ok(flush::<Shared>(&self.0, limit)),
+            Machine::NewestValue => {
+                let read = kontiki::Request::local(&()).after_commands().within(limit);
+                call(self.0.client_request(read))
+            }
+        }
+    }
+
     fn status(&self) -> String {
         status_json(self.0.check_committed_entry()).to_string()
     }
 }
 
-#[pyclass(frozen)]
-pub struct Remote(pub kontiki::Remote);
-
-#[pymethods]
-impl Remote {
-    #[new]
-    fn new(py: Python<'_>, config: &Config) -> Result<Remote, Failure> {
-        Ok(Remote(py.detach(|| kontiki::Remote::connect(&config.0))?))
-    }
-
-    fn send(&self, request: Request) -> Result<Call, Failure> {
-        call(self.0.client_request(request.build()?))
-    }
-
-    /// Returns the status of each node, or `null` if it does not answer.
-    fn statuses(&self, py: Python<'_>) -> String {
-        let statuses = py.detach(|| self.0.statuses()).into_iter();
-        json!(BTreeMap::from_iter(statuses.map(|(name, it)| (name, it.ok().map(status_json)))))
-            .to_string()
-    }
+fn flush<M: StateMachine>(node: &RaftNode, limit: Duration) -> Call {
+    let read = Client::<M>::new(node).within(limit).after_commands().local(|_| ());
+    Call::new(async move { Ok(read.await.map(|_| Output::Json("null".to_string()))?) })
 }

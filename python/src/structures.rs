@@ -9,10 +9,15 @@ use serde_json::{Value, json};
 
 use crate::call::{Call, Output};
 use crate::errors::{Failure, duration};
-use crate::node::{Node, Remote};
+use crate::node::Node;
+use crate::remote::{KeepOpen, Remote};
 
-fn call<T: Send + 'static>(operation: Operation<T>, output: fn(T) -> Output) -> Call {
-    Call::new(async move { Ok(output(operation.await?)) })
+fn call<T: Send + 'static>(
+    client: &KeepOpen,
+    operation: Operation<T>,
+    output: impl FnOnce(T) -> Output + Send + 'static,
+) -> Call {
+    Call::new(async move { Ok(output(operation.await?)) }).keeping(client)
 }
 
 fn text(value: impl Into<Value>) -> Output {
@@ -29,7 +34,7 @@ fn changes(changes: Changes<Value>) -> Output {
 }
 
 #[pyclass(frozen)]
-pub struct Structures(SharedClient);
+pub struct Structures(SharedClient, KeepOpen);
 
 impl Structures {
     fn map(&self, name: &str, ttl: Option<f64>) -> Result<Map<Value>, Failure> {
@@ -42,36 +47,36 @@ impl Structures {
 impl Structures {
     #[staticmethod]
     fn of_node(node: &Node) -> Structures {
-        Structures(SharedClient::new(&node.0))
+        Structures(SharedClient::new(&node.0), KeepOpen::default())
     }
 
     #[staticmethod]
     fn of_remote(remote: &Remote) -> Structures {
-        Structures(SharedClient::remote(&remote.0))
+        Structures(SharedClient::remote(&remote.0), remote.1.clone())
     }
 
     fn lease(&self, seconds: f64) -> Result<Structures, Failure> {
-        Ok(Structures(self.0.lease(duration(seconds)?)))
+        Ok(Structures(self.0.lease(duration(seconds)?), self.1.clone()))
     }
 
     fn within(&self, seconds: f64) -> Result<Structures, Failure> {
-        Ok(Structures(self.0.within(duration(seconds)?)))
+        Ok(Structures(self.0.within(duration(seconds)?), self.1.clone()))
     }
 
     fn without_lock_delay(&self) -> Structures {
-        Structures(self.0.without_lock_delay())
+        Structures(self.0.without_lock_delay(), self.1.clone())
     }
 
     fn flush(&self) -> Call {
-        call(self.0.flush(), text)
+        call(&self.1, self.0.flush(), text)
     }
 
     fn get(&self, name: &str, key: &str) -> Call {
-        call(self.0.map(name).get(key), |found| text(found.map(versioned)))
+        call(&self.1, self.0.map(name).get(key), |found| text(found.map(versioned)))
     }
 
     fn put(&self, name: &str, key: &str, value: &str, ttl: Option<f64>) -> Result<Call, Failure> {
-        Ok(call(self.map(name, ttl)?.put(key, &serde_json::from_str(value)?), text))
+        Ok(call(&self.1, self.map(name, ttl)?.put(key, &serde_json::from_str(value)?), text))
     }
 
     fn compare_and_set(
@@ -83,53 +88,64 @@ impl Structures {
         ttl: Option<f64>,
     ) -> Result<Call, Failure> {
         let value = serde_json::from_str(value)?;
-        Ok(call(self.map(name, ttl)?.compare_and_set(key, version, &value), text))
+        Ok(call(&self.1, self.map(name, ttl)?.compare_and_set(key, version, &value), text))
     }
 
     fn remove(&self, name: &str, key: &str, version: Option<u64>) -> Call {
         let map = self.0.map::<Value>(name);
-        call(version.map_or_else(|| map.remove(key), |it| map.compare_and_remove(key, it)), text)
+        call(
+            &self.1,
+            version.map_or_else(|| map.remove(key), |it| map.compare_and_remove(key, it)),
+            text,
+        )
     }
 
     fn changes_since(&self, name: &str, version: u64, key: Option<&str>) -> Call {
         match key {
-            Some(key) => call(self.0.map(name).key_changes_since(key, version), changes),
-            None => call(self.0.map(name).changes_since(version), changes),
+            Some(key) => call(&self.1, self.0.map(name).key_changes_since(key, version), changes),
+            None => call(&self.1, self.0.map(name).changes_since(version), changes),
         }
     }
 
     fn add(&self, name: &str, amount: i64) -> Call {
-        call(self.0.counter(name).add(amount), text)
+        call(&self.1, self.0.counter(name).add(amount), text)
     }
 
     fn count(&self, name: &str) -> Call {
-        call(self.0.counter(name).get(), text)
+        call(&self.1, self.0.counter(name).get(), text)
     }
 
     fn push(&self, name: &str, job: &str) -> Result<Call, Failure> {
-        Ok(call(self.0.queue::<Value>(name).push(&serde_json::from_str(job)?), text))
+        Ok(call(&self.1, self.0.queue::<Value>(name).push(&serde_json::from_str(job)?), text))
     }
 
     fn waiting(&self, name: &str) -> Call {
-        call(self.0.queue::<Value>(name).waiting(), text)
+        call(&self.1, self.0.queue::<Value>(name).waiting(), text)
     }
 
     fn take(&self, name: &str) -> Call {
-        call(self.0.queue(name).take(), |job: Job<Value>| {
-            Claim::output(job.token(), Value::to_string(&job), Held::Job(job))
+        let client = self.1.clone();
+        call(&self.1, self.0.queue(name).take(), |job: Job<Value>| {
+            Claim::output(job.token(), Value::to_string(&job), Held::Job(job), client)
         })
     }
 
     fn acquire(&self, name: &str) -> Call {
-        call(self.0.lock(name).acquire(), Claim::of_guard)
+        let client = self.1.clone();
+        call(&self.1, self.0.lock(name).acquire(), |guard| Claim::of_guard(guard, client))
     }
 
     fn try_acquire(&self, name: &str) -> Call {
-        call(self.0.lock(name).try_acquire(), |guard| guard.map_or(text(()), Claim::of_guard))
+        let client = self.1.clone();
+        call(&self.1, self.0.lock(name).try_acquire(), |guard| {
+            guard.map_or(text(()), |guard| Claim::of_guard(guard, client))
+        })
     }
 
     fn owner(&self, name: &str) -> Call {
-        call(self.0.lock(name).owner(), |owner| text(owner.map(|it| json!([it.token, it.member]))))
+        call(&self.1, self.0.lock(name).owner(), |owner| {
+            text(owner.map(|it| json!([it.token, it.member])))
+        })
     }
 }
 
@@ -147,16 +163,16 @@ pub struct Claim {
     /// The job as JSON text.
     #[pyo3(get)]
     job: String,
-    held: Arc<Mutex<Option<Held>>>,
+    held: Arc<Mutex<Option<(Held, KeepOpen)>>>,
 }
 
 impl Claim {
-    fn output(token: u64, job: String, held: Held) -> Output {
-        Output::Claim(Claim { token, job, held: Arc::new(Mutex::new(Some(held))) })
+    fn output(token: u64, job: String, held: Held, client: KeepOpen) -> Output {
+        Output::Claim(Claim { token, job, held: Arc::new(Mutex::new(Some((held, client)))) })
     }
 
-    fn of_guard(guard: LockGuard) -> Output {
-        Claim::output(guard.token(), String::new(), Held::Lock(guard))
+    fn of_guard(guard: LockGuard, client: KeepOpen) -> Output {
+        Claim::output(guard.token(), String::new(), Held::Lock(guard), client)
     }
 }
 
@@ -164,8 +180,8 @@ impl Claim {
 impl Claim {
     fn lost(&self) -> Call {
         match &*self.held.lock() {
-            Some(Held::Lock(guard)) => call(guard.lost(), text),
-            Some(Held::Job(job)) => call(job.lost(), text),
+            Some((Held::Lock(guard), client)) => call(client, guard.lost(), text),
+            Some((Held::Job(job), client)) => call(client, job.lost(), text),
             None => Call::new(async { Ok(text(())) }),
         }
     }
@@ -173,8 +189,8 @@ impl Claim {
     /// Releases the lock, or reports the job as done.
     fn finish(&self) -> Result<Call, Failure> {
         match self.held.lock().take().ok_or(shared::Error::Lost)? {
-            Held::Lock(guard) => Ok(call(guard.release(), text)),
-            Held::Job(job) => Ok(call(job.done(), text)),
+            (Held::Lock(guard), client) => Ok(call(&client, guard.release(), text)),
+            (Held::Job(job), client) => Ok(call(&client, job.done(), text)),
         }
     }
 
@@ -185,8 +201,8 @@ impl Claim {
 
     fn is_held(&self) -> bool {
         match &*self.held.lock() {
-            Some(Held::Lock(guard)) => guard.is_held(),
-            Some(Held::Job(job)) => job.is_held(),
+            Some((Held::Lock(guard), _)) => guard.is_held(),
+            Some((Held::Job(job), _)) => job.is_held(),
             None => false,
         }
     }

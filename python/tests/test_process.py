@@ -6,7 +6,7 @@ import time
 import pytest
 from support import NAMES, Stock
 
-from kontiki_raft import Client, Config, Remote
+from kontiki_raft import Client, Config, RaftNode, Remote, Request, Shared, SharedClient
 
 
 # The second loop never releases the GIL, so its state machine would hang at the first tick.
@@ -101,3 +101,41 @@ def test_calls_in_a_forked_child_raise_and_the_parent_continues(spawn):
         print(os.wait()[1], stock.add("nails").wait())
     """
     assert spawn(program).communicate(timeout=60)[0] == "True\n" * 6 + "0 2\n"
+
+
+MEMBER = """
+    import sys
+    from kontiki_raft import Client, RaftNode, Shared, SharedClient
+    from support import Stock
+    node = RaftNode(sys.argv[1], "node2", eval(sys.argv[2]))
+    node.start()
+    for number in range(int(sys.argv[4])):
+        exec(sys.argv[3])
+"""
+SENDERS = {
+    "Stock": "Client(node).add('nails')",
+    "Shared": "SharedClient(node).counter('nails').add()",
+    "None": "node.client_request(number + 1)",
+}
+
+
+@pytest.mark.parametrize("state", SENDERS)
+def test_the_exit_waits_for_the_commands_of_a_node(cluster_file, spawn, state):
+    machine = {"Stock": Stock, "Shared": Shared, "None": None}[state]
+    with RaftNode(cluster_file, "node0", machine) as node, RaftNode(cluster_file, "node1", machine):
+        errors = spawn(MEMBER, cluster_file, state, SENDERS[state], 100).communicate(timeout=60)[1]
+        assert "gives up" not in errors
+        read = {
+            "Stock": lambda: Client(node).add("nails", 0).wait(),
+            "Shared": lambda: SharedClient(node).counter("nails").get().wait(),
+            "None": lambda: node.client_request(Request.query()).wait().value,
+        }
+        assert read[state]() == 100
+
+
+@pytest.mark.parametrize("state", SENDERS)
+def test_a_node_without_a_majority_warns_at_the_exit_if_it_has_commands(cluster_file, spawn, state):
+    for count in [0, 1]:
+        child = spawn(MEMBER, cluster_file, state, SENDERS[state], count)
+        errors = child.communicate(timeout=60)[1]
+        assert (child.returncode, errors.count("gives up")) == (0, count), errors
