@@ -239,7 +239,12 @@ impl<T> Connection<T> {
         let interval_us = |connection: &Connection<T>| {
             let is_new = connection.overdue_us(now) < IDLE_PING_US;
             let is_waiting = connection.silent_since.is_some() && (is_new || connection.is_open());
-            if is_needed || is_waiting { PING_US } else { IDLE_PING_US }
+            match (is_needed, is_waiting) {
+                (true, _) => PING_US,
+                // Otherwise the pings of many idle clients could keep a late node from catching up.
+                (false, true) => (connection.overdue_us(now) / 2).clamp(PING_US, IDLE_PING_US),
+                (false, false) => IDLE_PING_US,
+            }
         };
         let is_due = self.pinged_at.is_none_or(|at| now.since(at) >= interval_us(self));
         if is_due {

@@ -23,6 +23,14 @@ use super::server_thread::{self, NodeHost, ServerInput};
 const MAX_QUEUED_BYTES: usize = 8 << 20;
 /// The memory that a queued datagram takes besides its content, in bytes.
 const OVERHEAD_BYTES: usize = 128;
+/// Maximum number of datagrams that wait. Behind more pings, clients would give up before they get
+/// their answers, and then fill the queue with hellos.
+const MAX_QUEUED_DATAGRAMS: usize = 4_096;
+
+/// Returns the part of `MAX_QUEUED_BYTES` that a datagram of this length takes.
+fn queued_size(length: usize) -> usize {
+    (length + OVERHEAD_BYTES).max(MAX_QUEUED_BYTES / MAX_QUEUED_DATAGRAMS)
+}
 
 #[inline]
 pub(in crate::runtime) fn is_from_client(datagram: &[u8]) -> bool {
@@ -60,7 +68,7 @@ impl Gate {
 
     /// Queues a datagram, unless this address is not served or the queue is full.
     pub(in crate::runtime) fn pass(&mut self, datagram: &[u8], from: SocketAddr) {
-        let bytes = datagram.len() + OVERHEAD_BYTES;
+        let bytes = queued_size(datagram.len());
         if self.server.serves(from)
             && self.queued_bytes.load(Ordering::Relaxed) + bytes <= MAX_QUEUED_BYTES
         {
@@ -84,7 +92,7 @@ impl Gate {
         let socket = socket.sender().ok()?;
         let queued_bytes = Arc::clone(&self.queued_bytes);
         let on_taken =
-            move |bytes| _ = queued_bytes.fetch_sub(bytes + OVERHEAD_BYTES, Ordering::Relaxed);
+            move |bytes| _ = queued_bytes.fetch_sub(queued_size(bytes), Ordering::Relaxed);
         let builder = thread::Builder::new().name(format!("{}-clients", self.mailbox.name));
         builder.spawn(move || server_thread::run((server, host), socket, &inputs, on_taken)).ok()
     }
