@@ -12,6 +12,7 @@ mod floods;
 mod forks;
 mod large_cluster;
 mod large_state;
+mod many_clients;
 mod membership_processes;
 mod memory;
 mod multi_process;
