@@ -209,8 +209,13 @@ fn status_and_members() {
 
         site.run("remove b", 0);
         let address = status["members"][1]["address"].as_str().expect("an address");
-        // The program of the release can send the request to the removed node, which refuses it.
-        until("the learner", || site.succeeds(&format!("add b {address} --learner")));
+        let add = format!("add b {address} --learner");
+        if site.program.as_os_str() == env!("CARGO_BIN_EXE_kontiki") {
+            site.run(&add, 0);
+        } else {
+            // The program of the release can send the request to the removed node, which refuses it.
+            until("the learner", || site.succeeds(&add));
+        }
         site.run("wait ready b", 0);
         site.run("add b", 0);
         site.run("remove nobody --yes", 1);
