@@ -95,6 +95,10 @@ impl Choice {
         self.verdict = match best {
             Some(best) if has_majority => Verdict::Use(best),
             _ if own().next().is_some() => Verdict::Use(self.cluster),
+            // The client has closed its connections to former voters because of this pong.
+            _ if !is_complete && old.clone().any(|it| self.is_confirmed_by(it.pong)) => {
+                self.verdict
+            }
             _ if !is_complete => Verdict::Open,
             None => Verdict::Use(None),
             Some(best) if best.is_some_and(reports_split) => Verdict::Split,
@@ -171,6 +175,8 @@ mod tests {
             ("1 1 1", "2! 2! 1!", uses(2), true),
             ("2 - -", "2 1 1", uses(1), true),
             ("old old old", "1 old old", uses(1), false),
+            ("old old", "old ?", Verdict::Use(None), false),
+            ("1 1", "old ?", uses(1), false),
         ] {
             let mut choice = Choice::default();
             update(&mut choice, first);
