@@ -19,6 +19,7 @@ use crate::api::error::BoxError;
 use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{StateMachine, StateView, Undecodable};
 use crate::api::status;
+use crate::api::watch::{Topic, Watch};
 use crate::sim::checker::{Property, PropertyResult, broken, ensure};
 use crate::types::command_number::CommandNumber;
 use crate::types::encoding::output::Output;
@@ -27,7 +28,7 @@ use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::operation::{Command, Operation};
 
-use super::scenario::SimMachineFactory;
+use super::scenario::{Scenario, SimMachineFactory};
 use super::trace::shortened;
 
 /// The state machine applies each new client command exactly once, and no other entry. Commands and
@@ -78,8 +79,12 @@ pub(super) struct ApplyHistory {
     commands: BTreeSet<(Index, u64)>,
     /// Ids of the committed commands.
     ids: BTreeSet<String>,
-    /// The last sequence number that was applied for each remote client, from feature level 3 on.
-    clients: BTreeMap<u64, u64>,
+    /// The sequence number and the index of the last command of each remembered remote client, from
+    /// feature level 3 on.
+    clients: BTreeMap<u64, (u64, usize)>,
+    max_clients: usize,
+    /// The index of the newest command of all forgotten clients.
+    forgotten_until: usize,
     feature_level: u32,
     /// Floor of each session: the lowest sequence number for which its client still waits.
     floors: BTreeMap<Index, u64>,
@@ -125,6 +130,10 @@ const OWN_SAVE_INTERVAL: u64 = 7;
 const REPEATED_QUERIES: usize = 24;
 
 impl ApplyHistory {
+    pub(super) fn new(scenario: &Scenario) -> ApplyHistory {
+        ApplyHistory { max_clients: scenario.reply_limits().max_clients, ..ApplyHistory::default() }
+    }
+
     /// Processes newly committed entries, and determines which commands must be applied. A command
     /// must be applied if it is the first one with its session and sequence number, is not below
     /// the floor of a live session, is in its turn, and has a new id.
@@ -151,7 +160,7 @@ impl ApplyHistory {
                     let is_new = command.seq >= floor
                         && self.is_in_turn(&command, floor.max(command.floor))
                         && self.commands.insert((command.session, command.seq));
-                    if is_new && command.id.is_none_or(|id| self.add_id(id)) {
+                    if is_new && command.id.is_none_or(|id| self.add_id(id, command.since)) {
                         self.expected.insert(self.processed as u64);
                     }
                 }
@@ -165,12 +174,22 @@ impl ApplyHistory {
     }
 
     /// Returns whether an id is new. From feature level 3 on, a generated id must also follow the
-    /// last one of its client.
-    fn add_id(&mut self, id: &str) -> bool {
+    /// last one of its client, or be sent after the last commands of all forgotten clients.
+    fn add_id(&mut self, id: &str, since: Option<Index>) -> bool {
         let number = CommandNumber::parse(id).filter(|_| self.feature_level >= 3);
-        let is_new = number.is_none_or(|it| self.clients.get(&it.client) < Some(&it.seq))
-            && self.ids.insert(id.to_string());
-        self.clients.extend(number.filter(|_| is_new).map(|it| (it.client, it.seq)));
+        let follows = |number: CommandNumber| match self.clients.get(&number.client) {
+            Some((last, _)) => number.seq > *last,
+            None => since.is_none_or(|since| since.0 as usize >= self.forgotten_until),
+        };
+        let is_new = number.is_none_or(follows) && self.ids.insert(id.to_string());
+        let applied = number.filter(|_| is_new);
+        self.clients.extend(applied.map(|it| (it.client, (it.seq, self.processed))));
+        if self.clients.len() > self.max_clients {
+            let mut indexes = Vec::from_iter(self.clients.values().map(|(_, index)| *index));
+            indexes.sort_unstable_by(|a, b| b.cmp(a));
+            self.forgotten_until = indexes[self.max_clients.div_ceil(2)];
+            self.clients.retain(|_, (_, index)| *index > self.forgotten_until);
+        }
         is_new
     }
 
@@ -494,6 +513,14 @@ impl StateMachine for RecordingStateMachine {
         let result = apply_history.check_answer(&self.node, self.last, query, &answer);
         apply_history.record(result);
         answer
+    }
+
+    fn watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        self.machine.watch(query)
+    }
+
+    fn take_changes(&mut self) -> Vec<Topic> {
+        self.machine.take_changes()
     }
 
     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {

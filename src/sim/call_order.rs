@@ -1,4 +1,4 @@
-//! Checks that the commands of a node are applied in the order in which it received them.
+//! Checks that the commands of a node or a remote client are applied in the order of their calls.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::sim::checker::{Property, PropertyResult, ensure};
 pub(crate) const CALL_ORDER: Property =
     Property { name: "Order Of Calls", source: "design goal: one node's commands stay in order" };
 
-/// A node, and the number of its start.
+/// A node and the number of its start, or a remote client and the number of its process and lane.
 pub(super) type NodeRun = (usize, u64);
 
 /// A command without a request id, or a query that waits for such commands.

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::api::client::{Reply, Request, RequestKind};
 use crate::api::entry::Entry;
 use crate::api::error::RequestError;
+use crate::remote::call::Call as RemoteCall;
 use crate::sim::checker::{Property, PropertyResult, PropertyViolation, broken, ensure};
 use crate::types::ids::Term;
 use crate::types::internal_entry::InternalEntry;
@@ -55,6 +56,10 @@ enum OperationKind {
     LocalQuery,
     /// A wait until the entry with this index is applied.
     Condition(u64),
+    /// A wait until a cell has another value than this one.
+    Watch(Option<u64>),
+    /// A question of a remote client to one node.
+    Status,
     Lookup,
     /// A membership change or a leadership transfer.
     ConfChange,
@@ -90,6 +95,8 @@ impl OpenRequest {
             (OperationKind::Query, _) => format!("query {json}"),
             (OperationKind::LocalQuery, _) => format!("local query {json}"),
             (OperationKind::Condition(index), _) => format!("wait for entry {index}"),
+            (OperationKind::Watch(_), _) => format!("watch {json}"),
+            (OperationKind::Status, _) => "status".to_string(),
             (OperationKind::Lookup, id) => format!("lookup {}", id.as_deref().unwrap_or_default()),
             (OperationKind::ConfChange, _) => self.json.clone(),
         }
@@ -171,6 +178,11 @@ impl SimClients {
         self.open.iter()
     }
 
+    /// Returns when a pending request was sent.
+    pub(super) fn sent_at(&self, ticket: u64) -> Option<u64> {
+        self.open.get(&ticket).map(|request| request.sent_at)
+    }
+
     /// Returns the pending conditions of this node.
     pub(super) fn conditions(&self, node: usize) -> impl Iterator<Item = HasApplied> {
         self.open.values().filter_map(move |request| match request.kind {
@@ -212,6 +224,35 @@ impl SimClients {
                 }]
             }
         }
+    }
+
+    /// Like `next`, for a remote client. It cannot send conditions, but has other kinds of calls.
+    pub(super) fn next_remote(&mut self, scenario: &Scenario) -> Vec<(RemoteCall, OpenRequest)> {
+        let mut requests = self.next(scenario);
+        requests.retain(|(_, open)| !matches!(open.kind, OperationKind::Condition(_)));
+        if matches!(self.load, Load::Cells) && scenario.has_conditions && self.rng.permille(60) {
+            requests.insert(0, self.watch());
+        }
+        let mut calls = Vec::new();
+        if self.rng.permille(20) {
+            let open = open_request(OperationKind::Status, String::new(), None, None);
+            calls.push((RemoteCall::Status, open));
+        }
+        for (request, open) in requests {
+            let request = if self.rng.permille(100) { request.urgent() } else { request };
+            calls.push((RemoteCall::Request(request), open));
+        }
+        calls
+    }
+
+    /// Returns a wait for the change of a shared cell, or of one that never changes.
+    fn watch(&mut self) -> (Request, OpenRequest) {
+        let epoch = self.request_count / REQUESTS_PER_EPOCH;
+        let cell = format!("cell{epoch}-{}", self.rng.between(0, 3));
+        let known = self.known_values.get(&cell).copied().flatten();
+        let query = json!(["get", cell, known]);
+        let open = open_request(OperationKind::Watch(known), query.to_string(), None, None);
+        (Request::watch(&query).within(Duration::from_secs(1)), open)
     }
 
     /// Returns requests that every node of a healthy cluster must answer: a command and, if the
@@ -475,14 +516,12 @@ impl SimClients {
     fn cell_answer(&self, request: &OpenRequest, reply: &Reply) -> CellAnswer {
         let value = reply.value.as_u64();
         match (request.kind, &self.load) {
-            (OperationKind::Query | OperationKind::LocalQuery | OperationKind::Condition(_), _) => {
-                CellAnswer::Value(value)
-            }
             (OperationKind::Command, Load::Newest) => CellAnswer::Done,
             (OperationKind::Command, _) if request.id.is_none() => CellAnswer::Was(value),
             (OperationKind::Command | OperationKind::Lookup | OperationKind::ConfChange, _) => {
                 CellAnswer::Settled { index: reply.index, previous: value }
             }
+            _ => CellAnswer::Value(value),
         }
     }
 
@@ -588,7 +627,12 @@ fn check_acknowledged(
     committed: &[(LogEntry, Term)],
 ) -> PropertyResult {
     match request.kind {
-        OperationKind::Query | OperationKind::LocalQuery => return Ok(()),
+        OperationKind::Query | OperationKind::LocalQuery | OperationKind::Status => return Ok(()),
+        OperationKind::Watch(known) => {
+            return ensure(&CONDITIONS_ARE_ANSWERED, reply.value.as_u64() != known, || {
+                format!("{} ended without a change", request.describe())
+            });
+        }
         OperationKind::Condition(index) => {
             return ensure(&CONDITIONS_ARE_ANSWERED, reply.index >= index, || {
                 format!("the wait for entry {index} ended after entry {}", reply.index)

@@ -132,6 +132,10 @@ pub struct Faults {
     pub joins: u32,
     /// Restarts a node with another priority. Unless this is 0, all nodes have random priorities.
     pub priorities: u32,
+    /// Cuts off, delays, suspends or kills a [remote client](super::Simulation::remote_clients), or
+    /// makes a node too busy for them. A suspension can last 13 s, even if all other faults end. Unless
+    /// this is 0, remote clients also abandon some reads.
+    pub remote_client_faults: u32,
 }
 
 /// The kinds of faults that have a weight in [`Faults`].
@@ -165,6 +169,7 @@ pub(super) enum Fault {
     NameService,
     Join,
     Priority,
+    RemoteClient,
 }
 
 impl Faults {
@@ -209,6 +214,7 @@ impl Faults {
         name_service_faults: 0,
         joins: 0,
         priorities: 0,
+        remote_client_faults: 0,
     };
 
     /// Selects a random combination for this seed. Some seeds have a bad network, some have bad
@@ -261,6 +267,7 @@ impl Faults {
         faults.name_service_faults = if has_host_names { 4 } else { 0 };
         faults.joins = *rng.pick(&[0, 0, 0, 4]);
         faults.priorities = *rng.pick(&[0, 0, 0, 3]);
+        faults.remote_client_faults = *rng.pick(&[0, 6, 12, 24]);
         faults
     }
 
@@ -271,7 +278,7 @@ impl Faults {
     }
 
     /// Returns the weight of each fault that can be injected.
-    pub(super) fn weights(&self) -> [(Fault, u32); 28] {
+    pub(super) fn weights(&self) -> [(Fault, u32); 29] {
         [
             (Fault::Partition, self.partitions),
             (Fault::Isolation, self.isolations),
@@ -301,6 +308,7 @@ impl Faults {
             (Fault::NameService, self.name_service_faults),
             (Fault::Join, self.joins),
             (Fault::Priority, self.priorities),
+            (Fault::RemoteClient, self.remote_client_faults),
         ]
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! `["put", cell, number]` and `["swap", cell, expected, number]` return the previous value of the
 //! cell. A swap changes the cell only if it contains the expected value. The query `["get", cell]`
-//! returns the value. Any further elements of the array only make the command longer.
+//! returns the value, and the watch `["get", cell, known]` does so when the value is another one.
+//! Any further elements of the array only make the command longer.
 //!
 //! The state can also contain a long text that never changes, so that snapshots are long.
 
@@ -14,6 +15,7 @@ use serde_json::Value;
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
 use crate::api::state_machine::StateMachine;
+use crate::api::watch::{Topic, Watch};
 
 #[derive(Debug, Default)]
 pub(super) struct KvMachine {
@@ -49,6 +51,15 @@ impl StateMachine for KvMachine {
     fn query(&self, query: &Value) -> Value {
         let cell = query[1].as_str().unwrap_or_default();
         self.cells.get(cell).cloned().unwrap_or(Value::Null)
+    }
+
+    fn watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        let value = self.query(query);
+        Ok(if value == query[2] { Watch::Wait(Topic::new(())) } else { Watch::Answer(value) })
+    }
+
+    fn take_changes(&mut self) -> Vec<Topic> {
+        vec![Topic::new(())]
     }
 
     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {

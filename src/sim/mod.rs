@@ -19,7 +19,9 @@
 //! In the first phase, the simulation injects [`Faults`]. Datagrams are lost, duplicated,
 //! reordered, delayed and corrupted. Links become slow, or fail in one or both directions. Nodes
 //! stop, crash during a write, pause, or lose their memory. Clocks jump and disks hang. Workers
-//! join, and priorities change. Clients send requests to all nodes at the same time.
+//! join, and priorities change. Clients send requests to all nodes at the same time. In some runs,
+//! a part of them are [remote clients](Simulation::remote_clients), which are cut off, suspended and
+//! killed.
 //!
 //! In the second phase, all faults have ended, except [`Faults::mtu_changes`] and
 //! [`Faults::unreadable_snapshots`]. The cluster must recover within a limited time: it has one
@@ -36,9 +38,10 @@
 //! - A node votes at most once per term.
 //! - A node sends no message that depends on a write which is not durable yet.
 //! - Each command is applied exactly once, with the same result on every node.
-//! - The commands of each node are applied in the order of their calls.
+//! - The commands of each node and each remote client are applied in the order of their calls.
 //! - Acknowledged commands are committed.
 //! - Queues are bounded.
+//! - Each call of a remote client ends by its deadline, and leaves nothing behind at either end.
 //! - A wait for a condition ends when the condition is met.
 //! - All nodes agree on the program version of each entry. A node stops if its program is too old.
 //! - Every snapshot of your state machine succeeds.
@@ -103,7 +106,7 @@
 //!   larger one does not arrive in time.
 //!
 //! <!--
-//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`.
+//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`, `remote`.
 //! -->
 
 // The text above is public, so the list of the modules is a plain comment.
@@ -111,7 +114,7 @@
 // - `harness` runs nodes in virtual time, for `world` (whole nodes) and `engine_cluster` (engines
 //   without disks).
 // - `node`, `disk`, `sim_fs`, `clock`, `network`, `bottleneck`, `clients`, `conditions` and
-//   `kv_machine` replace the surroundings of an engine.
+//   `kv_machine` replace the surroundings of an engine, and `remote_process` those of `remote`.
 // - `scenario`, `faults`, `nemesis` and `rng` decide what happens in a run. `trace` and `report`
 //   record it.
 // - `checker`, `apply_checker`, `call_order`, `detector_checks` and `linearizability` check the
@@ -141,6 +144,7 @@ pub mod linearizability;
 pub(crate) mod nemesis;
 pub(crate) mod network;
 pub(crate) mod node;
+pub(crate) mod remote_process;
 mod report;
 mod rng;
 pub(crate) mod scenario;
@@ -268,6 +272,7 @@ impl Simulation {
             starts_without_faults: rng.permille(700),
             request_timeout_us: *rng.pick(&[1_000_000, 3_000_000, 10_000_000]),
             clients: rng.between(1, 8) as usize,
+            remote_clients: None,
             max_client_pause_us: *rng.pick(&[2_000, 20_000, 100_000]),
             load: if rng.permille(200) { Load::Newest } else { Load::Cells },
             snapshot_every: *rng.pick(&[4, 20, 100, 10_000]),
@@ -462,6 +467,22 @@ impl Simulation {
         self
     }
 
+    /// Sets how many of the [clients](Self::clients) are [remote clients](crate::Remote). Their
+    /// datagrams pass the simulated network, and they have [faults](Faults::remote_client_faults) of
+    /// their own.
+    ///
+    /// By default, two of five seeds have up to four. If you test your own state machine, there are
+    /// none by default, because they give each command a [request id](crate::Entry::id).
+    ///
+    /// ```
+    /// kontiki::sim::Simulation::new(7).clients(2).remote_clients(1).run()?;
+    /// # Ok::<(), kontiki::sim::Violation>(())
+    /// ```
+    pub fn remote_clients(mut self, clients: usize) -> Simulation {
+        self.scenario.remote_clients = Some(clients);
+        self
+    }
+
     /// Runs your state machine on the nodes. `make` creates the state machine of the node with the
     /// given name, as in [`Config::state_machine`](crate::Config::state_machine). `commands`
     /// generates the commands that the clients send: JSON values, or the commands of a
@@ -525,9 +546,14 @@ impl Simulation {
         let disks = if disks { "disks" } else { "no disks" };
         let encrypted = if sealed { "encrypted " } else { "" };
         let datagrams = if loopback { "loopback datagrams" } else { "network datagrams" };
+        let remote = match self.scenario.remote_client_count() {
+            0 => String::new(),
+            count => format!(" ({count} remote)"),
+        };
         format!(
             "{voters} voters, {learners} learners, {spares} spares, {disks}, {machines}\
-             {encrypted}{datagrams}, {clients} clients, a snapshot every {snapshot_every} entries"
+             {encrypted}{datagrams}, {clients} clients{remote}, a snapshot every {snapshot_every} \
+             entries"
         )
     }
 
@@ -568,6 +594,7 @@ impl Simulation {
 }
 
 fn run(world: &mut SimWorld) -> Result<Report, Box<Violation>> {
+    world.start_remote_clients();
     let mut nemesis = Nemesis::new(world);
     nemesis.inject_faults(world)?;
     let recovery = nemesis.end_faults_and_recover(world)?;

@@ -34,13 +34,13 @@ const CONTACT: Property = Property {
 };
 
 /// A node sleeps until the next deadline or input.
-const SLEEP: Property = Property {
+pub(super) const SLEEP: Property = Property {
     name: "Idle Nodes Sleep",
     source: "design goal: an idle node needs no processor time",
 };
 /// Maximum number of successive steps without an input or a sleep. A node needs several such steps
 /// to apply many entries.
-const MAX_STEPS_WITHOUT_SLEEP: u32 = 1_000;
+pub(super) const MAX_STEPS_WITHOUT_SLEEP: u32 = 1_000;
 
 /// An input that waits for the next step of the node.
 pub(super) enum NodeEvent {

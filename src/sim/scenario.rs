@@ -10,6 +10,7 @@ use crate::api::client::Request;
 use crate::api::state_machine::StateMachine;
 use crate::cluster::BacklogLimit;
 use crate::cluster::peers::PeerConfig;
+use crate::rsm::ReplyLimits;
 use crate::types::keyring::Keyring;
 
 use super::SimRng;
@@ -94,6 +95,8 @@ pub(crate) struct Scenario {
     /// Maximum length of the leader's log after the last applied entry.
     pub(crate) unapplied: BacklogLimit,
     pub(crate) clients: usize,
+    /// How many of the clients are remote ones. `None`: the seed decides.
+    pub(crate) remote_clients: Option<usize>,
     /// Maximum pause of a client between two requests.
     pub(crate) max_client_pause_us: u64,
     pub(crate) load: Load,
@@ -122,6 +125,27 @@ impl Scenario {
             15 => Some(1),
             7 => Some(2),
             _ => None,
+        }
+    }
+
+    /// Returns how many of the clients are remote ones.
+    pub(crate) fn remote_client_count(&self) -> usize {
+        let of_seed = *SimRng::new(self.seed ^ 0x4e30_7e00).pick(&[0, 0, 0, 0, 0, 0, 1, 2, 3, 4]);
+        let default = if matches!(self.load, Load::Own { .. }) { 0 } else { of_seed };
+        self.remote_clients.unwrap_or(default).min(self.clients)
+    }
+
+    /// Returns the limits of the replies that the nodes remember. With some seeds, they soon forget
+    /// remote clients and their replies.
+    pub(super) fn reply_limits(&self) -> ReplyLimits {
+        let usual = ReplyLimits { session_span: self.session_span, ..Default::default() };
+        let mut rng = SimRng::new(self.seed ^ 0x7ab1_e000);
+        let mut choose = |usual: usize, low: usize| *rng.pick(&[usual, usual, usual, low]);
+        ReplyLimits {
+            max_clients: choose(usual.max_clients, 3),
+            max_replies_per_client: choose(usual.max_replies_per_client, 4),
+            max_client_replies: choose(usual.max_client_replies, 8),
+            ..usual
         }
     }
 

@@ -4,6 +4,7 @@ mod fleet;
 pub(crate) mod link_faults;
 pub(crate) mod minority_down;
 mod node_faults;
+pub(crate) mod remote_clients;
 mod upgrades;
 
 use std::ops::Range;
@@ -136,6 +137,9 @@ impl Nemesis {
 
     /// Injects one fault, unless the selected node is stopped.
     fn inject_fault(&mut self, world: &mut SimWorld) -> StepResult {
+        if world.remotes.is_empty() {
+            world.faults.remote_client_faults = 0;
+        }
         let Some(fault) = world.rng.pick_weighted(&world.faults.weights()) else { return Ok(()) };
         // Faults of the leader have the greatest effect, and faults of a stopped node have none.
         // Transfers of snapshots are short, and would rarely be interrupted otherwise.
@@ -195,6 +199,7 @@ impl Nemesis {
             Fault::NameService => world.disturb_name_service(node_index),
             Fault::Join => self.replace_worker(world),
             Fault::Priority => self.change_priority(world, node_index)?,
+            Fault::RemoteClient => remote_clients::inject_fault(world, node_index)?,
         }
         Ok(())
     }
@@ -285,7 +290,8 @@ impl Nemesis {
             + world.scenario.request_timeout_us
             + max_snapshot_pause_us(world)
             + world.name_service.max_recovery_us();
-        let quiet_at = world.now.max(world.network.queues_empty_at) + max_delay_us;
+        let quiet_at =
+            world.now.max(world.network.queues_empty_at).max(world.remotes_quiet_at) + max_delay_us;
         if world.scenario.keeps_minority_down && world.injected_faults > 0 {
             minority_down::stop_minority(world, may_crash)?;
         }
@@ -315,14 +321,14 @@ impl Nemesis {
         }
         // A change whose outcome was unknown can take effect after the recovery. A new member has
         // to catch up, and the limit for the recovery applies to this.
-        let await_new_members = |world: &mut SimWorld| {
+        let await_new_members = |world: &mut SimWorld, end| {
             if members::leader_members_index(world).is_some_and(|at| Some(at) != members_index) {
                 world.run_until_true(end, SimWorld::is_settled)?;
             }
             StepResult::Ok(())
         };
         for attempt in 1.. {
-            await_new_members(world)?;
+            await_new_members(world, end)?;
             let failed = world.clients.refused + world.clients.unknown;
             for node_index in 0..world.nodes.len() {
                 if !members::is_member(world, node_index) {
@@ -342,12 +348,16 @@ impl Nemesis {
                 return Err(recovery_violation(world, what, MAX_ANSWER_US));
             }
         }
-        await_new_members(world)?;
+        let probed_at = world.now;
+        remote_clients::check_clients(world)?;
+        let end = end + (world.now - probed_at);
+        await_new_members(world, end)?;
         check_final_agreement(world, started_at..end)?;
         upgrades::await_newest_version(world)?;
         fleet::check_joins(world)?;
         fleet::check_priorities(world)?;
         detector_checks::check_detectors(world)?;
+        remote_clients::check_sessions_end(world)?;
         Ok(Recovery { recovery_us, stopped: false })
     }
 }
@@ -432,6 +442,7 @@ pub(crate) fn end_faults(world: &mut SimWorld) {
     world.network.remove_delays();
     world.stop_flapping();
     world.name_service.end_faults();
+    remote_clients::end_faults(world);
     let now = world.now;
     for node in &mut world.nodes {
         node.clock_rate = TRUE_RATE;

@@ -8,7 +8,7 @@ use crate::cluster::BacklogLimit;
 use crate::cluster::ClusterConfig;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, Persistence};
 use crate::raft::{PersistedState, RaftConfig};
-use crate::rsm::{ReplicatedState, ReplyLimits};
+use crate::rsm::ReplicatedState;
 use crate::types::ids::NodeInstance;
 
 use super::super::apply_checker::{MachineErrors, RecordingStateMachine};
@@ -47,7 +47,7 @@ impl SimWorld {
             .make
             .as_ref()
             .map(|make| self.recording_state_machine(node_index, make, errors.clone()));
-        let limits = ReplyLimits { session_span: self.scenario.session_span, ..Default::default() };
+        let limits = self.scenario.reply_limits();
         let name = &self.nodes[node_index].name;
         let rsm = ReplicatedState::with_limits(name, instance, machine, Vec::new(), &limits);
         let (applier, apply_thread) = match self.make.is_some() {
@@ -217,6 +217,7 @@ impl SimWorld {
         for (ticket, answer) in output.results {
             self.on_answer(node_index, ticket, answer)?;
         }
+        self.stop_server(node_index)?;
         Ok(saved)
     }
 
@@ -225,6 +226,7 @@ impl SimWorld {
         let Some(running) = self.nodes[node_index].running.take() else { return };
         let pending_writes = running.pending_writes.len();
         self.crash_disk(node_index, &running);
+        self.servers.remove(&node_index);
         self.env.trace.mark([self.now, 3, node_index as u64, pending_writes as u64]);
         let unanswered = self.clients.on_crash(node_index);
         let requests = unanswered.len();

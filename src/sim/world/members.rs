@@ -245,8 +245,11 @@ pub(in crate::sim) fn request_with_member(world: &mut SimWorld, request: fn(Stri
     send_conf_change(world, request(name));
 }
 
-/// Sends the request to a running node.
+/// Sends the request to a running node, or to a remote client.
 fn send_conf_change(world: &mut SimWorld, request: Request) {
+    if world.sends_remote_change(&request) {
+        return;
+    }
     let running: Vec<usize> =
         (0..world.nodes.len()).filter(|node_index| world.running(*node_index).is_some()).collect();
     if running.is_empty() {

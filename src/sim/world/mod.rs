@@ -18,6 +18,8 @@ mod disks;
 mod lifecycle;
 pub(crate) mod members;
 mod name_service;
+pub(crate) mod remote_clients;
+mod remote_servers;
 mod requests;
 mod step;
 pub(crate) mod versions;
@@ -36,6 +38,7 @@ use crate::types::membership::DEFAULT_PRIORITY;
 
 use self::members::{ClusterState, cluster_state};
 use self::name_service::NameService;
+use self::remote_clients::ClientEvent;
 use self::versions::Versions;
 use super::apply_checker::ApplyHistory;
 use super::clients::SimClients;
@@ -46,6 +49,7 @@ use super::harness::{Environment, Harness};
 use super::kv_machine::KvMachine;
 use super::network::SimNetwork;
 use super::node::{NodeEvent, RunningNode, SimNode};
+use super::remote_process::{ClientProcess, FIRST_HOST_TICKET, ServerThread};
 use super::report::Violation;
 use super::rng::SimRng;
 use super::scenario::{self, Load, Scenario, SimMachineFactory, Site};
@@ -60,6 +64,8 @@ pub(crate) enum WorldEvent {
     WorkDone { node: usize, start: u64, work: NodeWork },
     LookupDone { node: usize, start: u64, host: usize, sites: Vec<Site> },
     ClientRequest(usize),
+    RemoteClient(usize, ClientEvent),
+    ServerStep(usize),
     LinkFlap { from: usize, to: usize, open: bool, repeats: u64 },
 }
 
@@ -103,6 +109,14 @@ pub(crate) struct Simulator {
     pub(super) restored_disks: BTreeMap<NodeId, Index>,
     pub(crate) network: SimNetwork,
     pub(crate) clients: SimClients,
+    /// The process of each remote client, and the number of such processes so far.
+    pub(super) remotes: Vec<ClientProcess>,
+    remote_starts: u64,
+    /// No remote client is suspended after this time, and no distance delays a datagram beyond it.
+    pub(super) remotes_quiet_at: u64,
+    /// The servers for remote clients, by their nodes.
+    pub(super) servers: BTreeMap<usize, ServerThread>,
+    last_host_ticket: u64,
     pub(super) versions: Versions,
     pub(super) name_service: NameService,
     pub(super) trace: Trace,
@@ -162,6 +176,8 @@ impl Environment for Simulator {
                 world.on_lookup_done(node, start, host, &sites)
             }
             WorldEvent::ClientRequest(client) => world.send_client_requests(client),
+            WorldEvent::RemoteClient(client, event) => return world.on_remote_event(client, event),
+            WorldEvent::ServerStep(node) => return world.run_server_step(node),
             WorldEvent::LinkFlap { from, to, open, repeats } => {
                 world.flap_link(from, to, open, repeats)
             }
@@ -211,6 +227,11 @@ impl SimWorld {
             restored_disks: BTreeMap::new(),
             network: SimNetwork::new(rng.branch()),
             clients: SimClients::new(scenario.load.clone(), rng.branch()),
+            remotes: Vec::new(),
+            remote_starts: 0,
+            remotes_quiet_at: 0,
+            servers: BTreeMap::new(),
+            last_host_ticket: FIRST_HOST_TICKET,
             versions: Versions::new(nodes.len()),
             name_service: NameService::new(&faults),
             trace,
@@ -218,7 +239,9 @@ impl SimWorld {
             resumed_snapshots: 0,
             torn_snapshots: 0,
             injected_faults: 0,
-            apply_history: make.as_ref().map(|_| Arc::default()),
+            apply_history: make
+                .as_ref()
+                .map(|_| Arc::new(Mutex::new(ApplyHistory::new(&scenario)))),
             make,
             output: EngineOutput::default(),
             datagram_sealers: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! Resolves the host names of the simulated nodes. The answers can be late, empty or outdated.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use crate::cluster::peers::PeerConfig;
 use crate::types::membership::address::NodeAddress;
@@ -87,12 +88,43 @@ impl SimWorld {
 
     /// Starts a lookup, unless the node is already resolving this name, as `Resolver` does.
     pub(super) fn start_lookup(&mut self, node: usize, name: &NodeAddress) {
-        let host = (0..self.nodes.len()).find(|host| host_name(*host) == *name);
-        let host = host.expect("each host name belongs to a node");
+        let host = self.node_named(name);
         let Some(running) = &mut self.nodes[node].running else { return };
         if !running.lookups.insert(host) {
             return;
         }
+        let (sites, delay_us) = self.look_up(node, host);
+        let (due, start) = (self.now + delay_us, self.nodes[node].starts);
+        self.schedule(due, WorldEvent::LookupDone { node, start, host, sites });
+    }
+
+    /// Returns the addresses that a process on the host of `node` gets for a name, and after how many
+    /// microseconds.
+    pub(super) fn resolve_for(
+        &mut self,
+        node: usize,
+        name: &NodeAddress,
+    ) -> (Vec<SocketAddr>, u64) {
+        if let Some(address) = name.socket_addr() {
+            return (vec![address], 0);
+        }
+        let host = self.node_named(name);
+        let (sites, delay_us) = self.look_up(node, host);
+        (self.addresses(host, &sites), delay_us)
+    }
+
+    fn node_named(&self, name: &NodeAddress) -> usize {
+        let host = (0..self.nodes.len()).find(|host| host_name(*host) == *name);
+        host.expect("each host name belongs to a node")
+    }
+
+    fn addresses(&self, host: usize, sites: &[Site]) -> Vec<SocketAddr> {
+        let address = |site: &Site| self.scenario.peer_config(host, *site).address.socket_addr();
+        sites.iter().filter_map(address).collect()
+    }
+
+    /// Returns the sites that `node` gets for the name of `host`, and after how many microseconds.
+    fn look_up(&mut self, node: usize, host: usize) -> (Vec<Site>, u64) {
         let current = self.sites[host];
         let fault = self.env.name_service.faults.get(&node).filter(|(_, end, _)| *end > self.now);
         let (sites, max_us) = match fault {
@@ -102,14 +134,12 @@ impl SimWorld {
             Some((NameFault::Outdated, _, old)) => (vec![old[host]], 2 * MS),
             Some((NameFault::Ambiguous, _, old)) => (vec![old[host], current], 2 * MS),
         };
-        let (due, start) = (self.now + self.rng.between(0, max_us), self.nodes[node].starts);
-        self.schedule(due, WorldEvent::LookupDone { node, start, host, sites });
+        (sites, self.rng.between(0, max_us))
     }
 
     /// Passes the result of a lookup to a node, unless the node has been restarted since.
     pub(super) fn on_lookup_done(&mut self, node: usize, start: u64, host: usize, sites: &[Site]) {
-        let address = |site: &Site| self.scenario.peer_config(host, *site).address.socket_addr();
-        let found: Vec<_> = sites.iter().filter_map(address).collect();
+        let found = self.addresses(host, sites);
         let is_current = self.nodes[node].starts == start;
         let Some(running) = self.nodes[node].running.as_mut().filter(|_| is_current) else {
             return;

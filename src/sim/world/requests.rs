@@ -9,6 +9,7 @@ use crate::engine::requests::has_feature_level_2;
 use super::super::clients::OpenRequest;
 use super::super::clock::TRUE_RATE;
 use super::super::node::NodeEvent;
+use super::super::remote_process::FIRST_HOST_TICKET;
 use super::super::rng::micros;
 use super::{SimWorld, StepResult, WorldEvent};
 
@@ -24,6 +25,9 @@ impl SimWorld {
 
     /// Sends the next requests of a client to one of the running nodes.
     pub(super) fn send_client_requests(&mut self, client: usize) {
+        if client < self.remotes.len() {
+            return self.send_remote_calls(client);
+        }
         let running: Vec<usize> = (0..self.nodes.len())
             .filter(|node_index| self.running(*node_index).is_some())
             .collect();
@@ -79,28 +83,50 @@ impl SimWorld {
         ticket
     }
 
-    /// Checks the answer to a request. Its client then continues.
+    /// Passes an answer of a node to its client, or to the server that has sent the request.
     pub(super) fn on_answer(
         &mut self,
         node_index: usize,
         ticket: u64,
         answer: RequestResult,
     ) -> StepResult {
+        if ticket < FIRST_HOST_TICKET {
+            return self.record_answer(node_index, ticket, answer);
+        }
+        self.answer_server(node_index, ticket, answer);
+        Ok(())
+    }
+
+    /// Checks the answer of a node or a remote client to a request. Its client then continues.
+    pub(super) fn record_answer(
+        &mut self,
+        endpoint: usize,
+        ticket: u64,
+        answer: RequestResult,
+    ) -> StepResult {
+        let remote = endpoint.checked_sub(self.nodes.len());
         let answer = answer.map(RawReply::decode);
+        // An age does not include the way to a remote client.
+        let aged_at = remote.and_then(|_| self.clients.sent_at(ticket)).unwrap_or(self.now);
         let age = answer.as_ref().ok().and_then(|reply| reply.age);
-        let fresh_at = age.map_or(0, |age| self.now.saturating_sub(self.max_true_age_us(age)));
+        let fresh_at = age.map_or(0, |age| aged_at.saturating_sub(self.max_true_age_us(age)));
         let committed = self.history.committed_entries();
         let request = self.env.clients.on_answer(ticket, &answer, committed, fresh_at, self.now);
-        let request = request.map_err(|violation| self.violation(Some(node_index), violation))?;
+        let node_index = remote.is_none().then_some(endpoint);
+        let request = request.map_err(|violation| self.violation(node_index, violation))?;
         self.env.trace.mark([self.now, 4, ticket, answer.as_ref().map_or(0, |reply| reply.index)]);
-        self.trace_node(node_index, || match &answer {
+        let line = || match &answer {
             Ok(reply) => {
                 format!("answered request {ticket}: {} index={}", reply.value, reply.index)
             }
             Err(error) => format!("answered request {ticket}: {error}"),
-        });
+        };
+        match remote {
+            Some(client) => self.trace_remote(client, line),
+            None => self.trace_node(endpoint, line),
+        }
         #[cfg(test)]
-        self.failed_requests.extend(answer.err().map(|error| (ticket, (node_index, error))));
+        self.failed_requests.extend(answer.err().map(|error| (ticket, (endpoint, error))));
         request.client.into_iter().for_each(|client| self.schedule_client(client));
         Ok(())
     }

@@ -33,7 +33,7 @@ fn assert_traced(texts: &[&'static str], make: impl Fn(u64) -> Simulation) {
 /// Returns a simulation with three nodes and one client.
 fn small(seed: u64, faults: Faults) -> Simulation {
     let simulation = Simulation::new(seed).voters(3).learners(0).spares(0).clients(1);
-    simulation.faults(faults).fault_phase(Duration::from_secs(3))
+    simulation.remote_clients(0).faults(faults).fault_phase(Duration::from_secs(3))
 }
 
 /// Returns a simulation in which nodes often need a snapshot, and receive it slowly.
@@ -82,6 +82,26 @@ fn the_version_rises_during_the_faults_and_stops_an_old_program() {
 fn workers_join_and_are_replaced() {
     let texts = ["is replaced by a new worker", "is up, with the tags", "all faults have ended"];
     assert_traced(&texts, |seed| small(seed, Faults { joins: 1, ..Faults::NONE }));
+}
+
+#[test]
+fn remote_clients_repeat_commands_and_cancel_reads() {
+    let (interval, max_write) = (Duration::from_millis(100), Duration::from_millis(20));
+    let faults = Faults { remote_client_faults: 1, interval, max_write, ..Faults::NONE };
+    let make = |seed| {
+        let mut simulation = small(seed, faults.clone()).load(Load::Cells).disks(true);
+        simulation.scenario.max_client_pause_us = 50_000;
+        simulation.clients(2).remote_clients(2)
+    };
+    assert_traced(&["is cut off", "answers a repeated remote command with its first reply"], make);
+    assert_traced(&["abandons request", "cancels a remote read"], make);
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn nodes_end_the_sessions_of_remote_clients_with_writes_in_flight() {
+    let make = |seed| Simulation::new(seed).remote_clients(2);
+    assert_traced(&["with writes in flight", "all faults have ended"], make);
 }
 
 #[test]

@@ -27,6 +27,15 @@ fn all_properties_hold_with_lowered_limits() {
     run_on_all_cores(seeds(150), |seed| with_lowered_limits(seed, || either_kind(seed).run()));
 }
 
+/// All clients are remote ones, and their windows are small.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+fn all_properties_hold_for_remote_clients_with_lowered_limits() {
+    run_on_all_cores(seeds(60), |seed| {
+        with_lowered_limits(seed, || either_kind(seed).clients(3).remote_clients(3).run())
+    });
+}
+
 #[test]
 fn lowered_limits_change_a_run_reproducibly() {
     let run = || {

@@ -69,6 +69,7 @@ fn repeat(mut simulation: Simulation) -> Report {
     (simulation.faults.unreadable_snapshots, simulation.faults.snapshot_errors) = (0, 0);
     (simulation.faults.joins, simulation.faults.priorities) = (0, 0);
     simulation.scenario.has_local_queries = false;
+    simulation.scenario.remote_clients = Some(0);
     simulation.scenario.delays_snapshot_parts = false;
     simulation.run().unwrap_or_else(|violation| panic!("{violation}"))
 }
@@ -389,7 +390,10 @@ fn a_member_that_is_added_during_the_last_requests_may_catch_up() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_removed_node_may_campaign_until_its_name_is_resolved() {
-    Simulation::of_members(56_115_904).run().unwrap_or_else(|violation| panic!("{violation}"));
+    Simulation::of_members(56_115_904)
+        .remote_clients(0)
+        .run()
+        .unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 /// This seed gave a false alarm. The check of the failure detector stopped a joining member just
@@ -397,7 +401,10 @@ fn a_removed_node_may_campaign_until_its_name_is_resolved() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
 fn a_single_voter_needs_the_member_that_it_promotes() {
-    Simulation::new(76_005_850).run().unwrap_or_else(|violation| panic!("{violation}"));
+    Simulation::new(76_005_850)
+        .remote_clients(0)
+        .run()
+        .unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 /// Pitfall changed-addresses: nodes restart at other addresses. All of them can move at once or
