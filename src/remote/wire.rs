@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::api::client::{RawReply, Request, RequestKind, RequestResult, StateQuery};
+use crate::api::client::{RawReply, Request, RequestKind, RequestResult, StateQuery, check_id};
 use crate::api::error::RequestError;
 use crate::api::status::Role;
 use crate::types::command_number::CommandNumber;
@@ -295,11 +295,11 @@ pub(super) fn put_call(call: &Call, number: Option<CommandNumber>, out: &mut Vec
         put_varint(out, request.pinned_since.map_or(0, NonZeroU64::get));
     };
     match &request.kind {
-        RequestKind::Command { buf, id } => {
+        RequestKind::Command { buf } => {
             start(CallKind::Command, false);
             match number {
                 Some(number) => put_number(number, out),
-                None => put_bytes(id.as_deref().unwrap_or_default().as_bytes(), out),
+                None => put_bytes(buf.id(), out),
             }
             put_bytes(buf.value(), out);
         }
@@ -377,8 +377,8 @@ fn take_request(kind: CallKind, from: &mut Reader<'_>) -> Result<Request, Decode
                 Content::Json(json) => check(json),
                 Content::Bytes(_) => Ok(()),
             };
-            let command = |()| RequestKind::Command { buf: CommandBuf::new(value), id: None };
-            Request::from_kind(checked.map(command)).id(id)
+            let command = |()| RequestKind::Command { buf: CommandBuf::with_id(id, value) };
+            Request::from_kind(checked.and_then(|()| check_id(id)).map(command))
         }
         CallKind::Query => {
             let json = from.text()?;
@@ -461,7 +461,10 @@ pub(super) fn take_result(from: &mut Reader<'_>) -> Result<RequestResult, Decode
     let output = match kind {
         OutputKind::NotKept if length == 0 => None,
         OutputKind::NotKept => return Err(DecodeError::Malformed),
-        OutputKind::Json => Output::from_stored(from.take(length)?),
+        OutputKind::Json => match from.take(length)? {
+            b"null" => Some(Output::Json(Value::Null)),
+            json => Output::from_stored(json),
+        },
         OutputKind::Bytes => Some(Output::Bytes(from.take_shared(length)?)),
         OutputKind::Error => {
             Some(Output::Error(String::from_utf8_lossy(from.take(length)?).into_owned()))
@@ -535,7 +538,7 @@ mod tests {
     /// The other nodes do not check a command again.
     #[test]
     fn a_command_with_invalid_json_is_invalid() {
-        let kind = RequestKind::Command { buf: CommandBuf::new(b"{"), id: Some("a".into()) };
+        let kind = RequestKind::Command { buf: CommandBuf::with_id("a", b"{") };
         let call = Call::Request(Request::from_kind(Ok(kind)));
         assert!(format!("{:?}", decoded(&call)).contains("Request::invalid"));
     }

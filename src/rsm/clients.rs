@@ -107,7 +107,7 @@ impl Clients {
         (client.last_seq, client.last_index) = (number.seq, Index(reply.index.get()));
         values.hold(reply.value);
         // Dropping first keeps a full ring buffer from doubling its capacity.
-        let mut count = client.replies.partition_point(|(seq, _)| *seq < number.floor);
+        let mut count = client.replies.iter().take_while(|(seq, _)| *seq < number.floor).count();
         count = count.max(usize::from(client.replies.len() == self.max_replies_per_client));
         client.drop_replies(count, values);
         client.replies.push_back((number.seq, reply));

@@ -210,11 +210,10 @@ pub(crate) struct Level2 {
     pub since: Index,
 }
 
-/// Encodes a command. Without a request id, the value is usually not copied.
+/// Encodes a command. The value is usually not copied.
 #[inline]
 pub(crate) fn encode_command(
     buf: CommandBuf,
-    id: Option<&str>,
     session: Index,
     seq: u64,
     floor: u64,
@@ -222,7 +221,8 @@ pub(crate) fn encode_command(
 ) -> Bytes {
     assert!(!buf.value().is_empty(), "a command has no value");
     assert!(floor <= seq, "floor {floor} is above the sequence number {seq}");
-    let (kind, count) = match (id, level_2) {
+    let id_bytes = Some(buf.id().len()).filter(|bytes| *bytes > 0);
+    let (kind, count) = match (id_bytes, level_2) {
         (None, None) => (COMMAND, 3),
         (Some(_), None) => (COMMAND_WITH_ID, 3),
         (None, Some(_)) => (if buf.is_checked() { CHECKED } else { ORDERED }, 4),
@@ -231,10 +231,11 @@ pub(crate) fn encode_command(
     let (step, since) = level_2.map_or((0, 0), |fields| (fields.step, fields.since.0));
     let numbers = [session.0, seq, seq - floor, step, since];
     let mut head = OperationHeader::new(kind, &numbers[..count]);
-    let Some(id) = id else { return buf.with_head(head.bytes()) };
-    assert!((1..=MAX_ID_BYTES).contains(&id.len()), "the request id has {} bytes", id.len());
-    each_varint_byte(id.len() as u64, |byte| head.push(byte));
-    buf.copy_after(head.bytes(), id.as_bytes())
+    if let Some(id_bytes) = id_bytes {
+        assert!(id_bytes <= MAX_ID_BYTES, "the request id has {id_bytes} bytes");
+        each_varint_byte(id_bytes as u64, |byte| head.push(byte));
+    }
+    buf.with_head(head.bytes())
 }
 
 /// The fields of an operation before its id and its value.
@@ -326,9 +327,11 @@ impl Command<'_> {
         self.step.filter(|step| *step > 0).map(|step| self.seq - step)
     }
 
-    /// Returns a copy of the value. `bytes` is the encoded operation.
+    /// Returns a copy of the value and the id. `bytes` is the encoded operation.
     pub fn to_buf(&self, bytes: &[u8]) -> CommandBuf {
-        let mut buf = CommandBuf::new(&bytes[self.value_range.clone()]);
+        let value = &bytes[self.value_range.clone()];
+        let mut buf =
+            self.id.map_or_else(|| CommandBuf::new(value), |id| CommandBuf::with_id(id, value));
         if self.is_checked {
             buf.set_checked();
         }
@@ -370,9 +373,14 @@ mod tests {
     fn operations_of_feature_level_2_have_the_documented_format() {
         let mut checked = buf("7");
         checked.set_checked();
-        let encode = |buf: &CommandBuf, id, since: Option<Index>| {
+        let encode = |buf: &CommandBuf, id: Option<&str>, since: Option<Index>| {
             let level_2 = since.map(|since| Level2 { step: 1, since });
-            encode_command(buf.clone(), id, Index(1), 2, 2, level_2)
+            let mut copy =
+                id.map_or_else(|| buf.clone(), |id| CommandBuf::with_id(id, buf.value()));
+            if buf.is_checked() {
+                copy.set_checked();
+            }
+            encode_command(copy, Index(1), 2, 2, level_2)
         };
         let report = DigestReport {
             index: Index(4),

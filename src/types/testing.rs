@@ -74,7 +74,8 @@ pub(crate) fn command(
     seq: u64,
     floor: u64,
 ) -> Bytes {
-    encode_command(buf, id, session, seq, floor, None)
+    let with_id = id.map(|id| CommandBuf::with_id(id, buf.value()));
+    encode_command(with_id.unwrap_or(buf), session, seq, floor, None)
 }
 
 /// Panics if the bytes are a valid operation that has another encoding.
@@ -90,7 +91,7 @@ pub(crate) fn check_unique_encoding(bytes: &[u8]) {
             let (buf, since) = (found.to_buf(bytes), found.since.unwrap_or_default());
             assert_eq!(found.id.map(str::as_bytes).unwrap_or_default(), &bytes[found.id_range]);
             let level_2 = found.step.map(|step| Level2 { step, since });
-            encode_command(buf, found.id, found.session, found.seq, found.floor, level_2)
+            encode_command(buf, found.session, found.seq, found.floor, level_2)
         }
         Some(Operation::Compare) => {
             let (boot_id, number) = decode_compare(bytes).expect("it is a comparison");

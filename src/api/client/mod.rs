@@ -80,7 +80,7 @@ pub struct Request {
 #[derive(Clone)]
 pub(crate) enum RequestKind {
     /// An encoded value to commit, and the request id.
-    Command { buf: CommandBuf, id: Option<Box<str>> },
+    Command { buf: CommandBuf },
     /// Reads the state. If `is_local`, this node answers without contact with the leader.
     Read { query: StateQuery, is_local: bool },
     /// A membership change or a leadership transfer.
@@ -149,15 +149,13 @@ impl Request {
     /// );
     /// ```
     pub fn command<T: Serialize + ?Sized>(value: &T) -> Request {
-        Request::from_kind(
-            encode(value, CommandBuf::new).map(|buf| RequestKind::Command { buf, id: None }),
-        )
+        Request::from_kind(encode(value, CommandBuf::new).map(|buf| RequestKind::Command { buf }))
     }
 
     /// Like `command`, for a type that the state machine decodes again.
     pub(crate) fn exact_command<T: Serialize + DeserializeOwned>(value: &T) -> Request {
         let buf = encode_exactly(value, CommandBuf::new);
-        Request::from_kind(buf.map(|buf| RequestKind::Command { buf, id: None }))
+        Request::from_kind(buf.map(|buf| RequestKind::Command { buf }))
     }
 
     /// Creates a command from arbitrary bytes, for large or binary data. JSON would need up to four
@@ -181,7 +179,7 @@ impl Request {
     /// ```
     pub fn bytes(bytes: impl AsRef<[u8]>) -> Request {
         let buf = CommandBuf::of_bytes(bytes.as_ref());
-        Request::from_kind(Ok(RequestKind::Command { buf, id: None }))
+        Request::from_kind(Ok(RequestKind::Command { buf }))
     }
 
     /// Creates a query, which calls the `query` function of the state machine. A query is a
@@ -462,8 +460,8 @@ impl Request {
     pub fn id(mut self, id: impl Into<String>) -> Request {
         let id = id.into();
         let reason = match (&mut self.kind, check_id(&id)) {
-            (RequestKind::Command { id: slot, .. }, Ok(())) => {
-                *slot = Some(id.into());
+            (RequestKind::Command { buf }, Ok(())) => {
+                *buf = CommandBuf::with_id(&id, buf.value());
                 return self;
             }
             (RequestKind::Command { .. }, Err(reason)) => reason,
@@ -565,13 +563,16 @@ impl<T: Serialize> From<T> for Request {
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
-            RequestKind::Command { buf, id } => {
+            RequestKind::Command { buf } => {
                 match Content::decode(buf.value()) {
                     Some(content @ Content::Bytes(_)) => write!(f, "Request::bytes({content})")?,
                     Some(json) => write!(f, "Request::command({json})")?,
                     None => f.write_str("Request::command()")?,
                 }
-                id.iter().try_for_each(|id| write!(f, ".id({id:?})"))
+                match buf.id() {
+                    [] => Ok(()),
+                    id => write!(f, ".id({:?})", String::from_utf8_lossy(id)),
+                }
             }
             RequestKind::Read { query: StateQuery::Json(json), is_local } => {
                 let name = if *is_local { "local" } else { "query" };
@@ -605,7 +606,7 @@ impl fmt::Debug for Request {
     }
 }
 
-fn check_id(id: &str) -> Result<(), String> {
+pub(crate) fn check_id(id: &str) -> Result<(), String> {
     match id.len() {
         0 => Err("the id is empty; it must have 1 to 256 bytes".to_string()),
         1..=MAX_ID_BYTES => Ok(()),
@@ -737,7 +738,9 @@ mod tests {
     #[test]
     fn only_commands_accept_ids_and_ids_have_1_to_256_bytes() {
         let id_of = |request: Request| match request.kind {
-            RequestKind::Command { id, .. } => id.map(String::from),
+            RequestKind::Command { buf } => {
+                String::from_utf8(buf.id().to_vec()).ok().filter(|id| !id.is_empty())
+            }
             _ => panic!("not a command"),
         };
         let longest = "ä".repeat(128);

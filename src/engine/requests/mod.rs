@@ -162,8 +162,8 @@ impl<T> PendingRequests<T> {
         let timeout_us = request.timeout_us.unwrap_or(self.timeout_us);
         let deadline = Deadline { at: now.plus(timeout_us), timeout_us };
         match request.kind {
-            RequestKind::Command { buf, id } => {
-                self.commands.add(ticket, deadline, buf, id, request.pinned_since);
+            RequestKind::Command { buf } => {
+                self.commands.add(ticket, deadline, buf, request.pinned_since);
             }
             RequestKind::Read { query, is_local } if request.is_after_commands => {
                 self.queries.add_after(self.commands.count(), ticket, deadline, query, is_local);

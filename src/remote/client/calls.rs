@@ -38,7 +38,7 @@ pub(super) struct Stamp {
     pub(super) commit_index: u64,
 }
 
-/// A call without a result.
+/// A call without a result. It is kept in a box, because each place would copy it several times.
 #[derive(Debug)]
 pub(super) struct OpenCall<T> {
     /// Its position among all calls of the client.
@@ -81,15 +81,18 @@ impl<T> OpenCall<T> {
         if let Call::Request(request) = &mut self.call {
             let left_us = self.deadline.since(now);
             request.timeout_us = Some(left_us - MARGIN_US.min(left_us / 10));
-            if let RequestKind::Command { id, .. } = &request.kind {
+            if let RequestKind::Command { buf } = &request.kind {
                 // The node must not drop a command and then apply later ones.
                 request.timeout_us = Some(left_us.saturating_add(KEEP_UNKNOWN_US));
                 if self.attempts == 0 {
                     request.pinned_since = NonZeroU64::new(stamp.commit_index.max(1));
                     // The numbers of one client must rise, so each lane counts as another client.
                     let client = stamp.client ^ u64::from(lane == Lane::Urgent);
-                    self.number =
-                        id.is_none().then_some(CommandNumber { client, seq: self.seq, floor });
+                    self.number = buf.id().is_empty().then_some(CommandNumber {
+                        client,
+                        seq: self.seq,
+                        floor,
+                    });
                 }
             }
         }
@@ -140,7 +143,7 @@ impl<T> OpenCall<T> {
 
 /// The calls that wait for a connection. Each lane is ordered by `seq`.
 #[derive(Debug)]
-pub(super) struct Waiting<T>(Lanes<VecDeque<OpenCall<T>>>);
+pub(super) struct Waiting<T>(Lanes<VecDeque<Box<OpenCall<T>>>>);
 
 impl<T> Default for Waiting<T> {
     fn default() -> Waiting<T> {
@@ -150,12 +153,12 @@ impl<T> Default for Waiting<T> {
 
 impl<T> Waiting<T> {
     /// Adds a call that is newer than all others.
-    pub(super) fn push(&mut self, call: OpenCall<T>) {
+    pub(super) fn push(&mut self, call: Box<OpenCall<T>>) {
         self.0[call.call.lane()].push_back(call);
     }
 
     /// Returns calls to their places.
-    pub(super) fn put_back(&mut self, calls: Vec<OpenCall<T>>) {
+    pub(super) fn put_back(&mut self, calls: Vec<Box<OpenCall<T>>>) {
         if !calls.is_empty() {
             calls.into_iter().rev().for_each(|call| self.0[call.call.lane()].push_front(call));
             self.0.0.iter_mut().for_each(|lane| lane.make_contiguous().sort_by_key(|it| it.seq));
@@ -181,16 +184,16 @@ impl<T> Waiting<T> {
         Lane::ALL.into_iter().filter_map(rank).min().map(|(_, _, lane)| lane)
     }
 
-    pub(super) fn pop(&mut self, lane: Lane) -> Option<OpenCall<T>> {
+    pub(super) fn pop(&mut self, lane: Lane) -> Option<Box<OpenCall<T>>> {
         self.0[lane].pop_front()
     }
 
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut OpenCall<T>) -> bool) {
-        self.0.0.iter_mut().for_each(|lane| lane.retain_mut(&mut keep));
+        self.0.0.iter_mut().for_each(|lane| lane.retain_mut(|call| keep(call)));
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &OpenCall<T>> {
-        self.0.0.iter().flatten()
+        self.0.0.iter().flatten().map(Box::as_ref)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -107,7 +107,7 @@ impl<T> Connection<T> {
         &mut self,
         datagram: &mut [u8],
         settings: &LinkSettings,
-        mut on_result: impl FnMut(OpenCall<T>, RequestResult),
+        mut on_result: impl FnMut(Box<OpenCall<T>>, RequestResult),
         now: Time,
     ) -> bool {
         let Stage::Open(link) = &mut self.stage else {
@@ -129,7 +129,7 @@ impl<T> Connection<T> {
     fn on_message(
         &mut self,
         message: &Bytes,
-        on_result: &mut impl FnMut(OpenCall<T>, RequestResult),
+        on_result: &mut impl FnMut(Box<OpenCall<T>>, RequestResult),
         now: Time,
     ) -> Result<(), DecodeError> {
         let from = &mut Reader::shared(message);
@@ -271,7 +271,7 @@ impl<T> Connection<T> {
     }
 
     /// Lets the node forget this client, and returns the unanswered calls.
-    pub(super) fn close(mut self, network: &mut impl Network, now: Time) -> Vec<OpenCall<T>> {
+    pub(super) fn close(mut self, network: &mut impl Network, now: Time) -> Vec<Box<OpenCall<T>>> {
         if let Stage::Open(mut link) = self.stage {
             link.send_unordered(&[MessageKind::Close as u8], now);
             link.flush(network, now);

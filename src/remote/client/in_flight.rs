@@ -23,7 +23,7 @@ const MAX_BYTES: usize = 32 << 20;
 
 #[derive(Debug)]
 struct Sent<T> {
-    open: OpenCall<T>,
+    open: Box<OpenCall<T>>,
     bytes: usize,
 }
 
@@ -74,13 +74,13 @@ impl<T> InFlight<T> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &OpenCall<T>> {
-        self.open.0.iter().flat_map(BTreeMap::values).map(|sent| &sent.open)
+        self.open.0.iter().flat_map(BTreeMap::values).map(|sent| &*sent.open)
     }
 
     /// Appends a call to a message. The earlier commands of its lane must be here, or have ended.
     pub(super) fn put(
         &mut self,
-        (lane, mut open): (Lane, OpenCall<T>),
+        (lane, mut open): (Lane, Box<OpenCall<T>>),
         stamp: Stamp,
         message: &mut Vec<u8>,
         now: Time,
@@ -108,7 +108,7 @@ impl<T> InFlight<T> {
     }
 
     /// Frees the room of a call that has its result. Returns the call unless it was withdrawn.
-    pub(super) fn on_result(&mut self, number: u64, is_ok: bool) -> Option<OpenCall<T>> {
+    pub(super) fn on_result(&mut self, number: u64, is_ok: bool) -> Option<Box<OpenCall<T>>> {
         let found = Lane::ALL.into_iter().find_map(|it| Some((it, self.open[it].remove(&number)?)));
         let Some((lane, Sent { open, bytes })) = found else {
             self.withdrawn.0.iter_mut().for_each(|lane| _ = lane.remove(&number));
@@ -133,7 +133,7 @@ impl<T> InFlight<T> {
     pub(super) fn withdraw(
         &mut self,
         mut selects: impl FnMut(&mut OpenCall<T>) -> bool,
-    ) -> Vec<OpenCall<T>> {
+    ) -> Vec<Box<OpenCall<T>>> {
         let mut calls = Vec::new();
         for lane in Lane::ALL {
             let open = self.open[lane].iter_mut();

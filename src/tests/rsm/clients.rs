@@ -43,9 +43,9 @@ impl Node {
     /// Commits a copy of the command. Returns the index in its reply, if it gets one.
     fn commit(&mut self, sent: &Sent) -> Option<u64> {
         self.seq += 1;
-        let (buf, level_2) = (CommandBuf::new(b"3"), Some(Level2 { step: 0, since: sent.since }));
-        let (id, seq) = (Some(&*sent.id), self.seq);
-        let bytes = operation::encode_command(buf, id, Index(1), seq, seq, level_2);
+        let (buf, seq) = (CommandBuf::with_id(&sent.id, b"3"), self.seq);
+        let level_2 = Some(Level2 { step: 0, since: sent.since });
+        let bytes = operation::encode_command(buf, Index(1), seq, seq, level_2);
         let mut outcomes = Vec::new();
         self.rsm.apply(self.rsm.applied().next(), Term(1), &bytes, &mut outcomes);
         match outcomes.pop() {

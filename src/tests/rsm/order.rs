@@ -10,7 +10,7 @@ fn apply(commands: &[(u64, u64, u64)]) -> (Vec<u64>, Vec<u64>) {
     step(&mut rsm, 1, &open(1));
     for &(seq, floor, step) in commands {
         let (buf, level_2) = (CommandBuf::new(b"1"), Some(Level2 { step, since: Index(1) }));
-        let bytes = operation::encode_command(buf, None, Index(1), seq, floor, level_2);
+        let bytes = operation::encode_command(buf, Index(1), seq, floor, level_2);
         rsm.apply(rsm.applied().next(), Term(1), &bytes, &mut outcomes);
     }
     let (mut replied, mut refused) = (Vec::new(), Vec::new());

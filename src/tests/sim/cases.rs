@@ -282,7 +282,7 @@ fn reverses_commands(mut message: Message) -> Option<Message> {
         for bytes in &mut propose.operations {
             if let Some(Operation::Command(old)) = Operation::decode(bytes) {
                 let buf = old.to_buf(bytes);
-                *bytes = encode_command(buf, old.id, old.session, old.seq, old.floor, None);
+                *bytes = encode_command(buf, old.session, old.seq, old.floor, None);
             }
         }
     }

@@ -1,15 +1,17 @@
 //! Buffers for commands, with the value and with free space in front of it.
 //!
 //! A client's thread writes the value of a command once. The node later writes the fields in front
-//! of the value (`operation`) into the free space, and the buffer becomes the log entry. A command
-//! with a request id is copied. Short commands of a thread share chunks of memory, because
+//! of the value (`operation`) into the free space, and the buffer becomes the log entry. A request
+//! id is between the free space and the value. Short commands of a thread share chunks of memory, because
 //! allocating a chunk costs as much as allocating a single command. A chunk is freed together with
 //! its last command. This works well because the log frees these commands at about the same time.
 //!
 //! The first chunk of a thread fits only its first command, and each further one is twice as long.
 //! Otherwise, each command of a short-lived thread would keep a long chunk in memory.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
+use std::ops::Range;
+use std::thread::LocalKey;
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -18,29 +20,39 @@ use super::content::{BYTES_MARK, without_mark};
 /// Number of free bytes in front of the value. If the head of the operation is longer, which is
 /// rare, head and value are copied.
 const HEADROOM_BYTES: usize = 16;
+/// The same in front of a request id, whose head has more fields.
+const ID_HEADROOM_BYTES: usize = 20;
 /// Maximum length of a shared chunk in bytes.
 const CHUNK_BYTES: usize = 32 * 1024;
 /// Longer commands have their own memory.
 const MAX_SHARED_BYTES: usize = 4096;
 
+/// The unused part of a thread's current chunk.
+#[derive(Default)]
+struct Chunk {
+    rest: BytesMut,
+    /// The whole length of the chunk, in bytes.
+    bytes: usize,
+}
+
 thread_local! {
-    /// The unused part of the thread's current chunk.
-    static CHUNK: RefCell<BytesMut> = RefCell::new(BytesMut::new());
-    /// The whole length of the thread's current chunk, in bytes.
-    static LAST_CHUNK_BYTES: Cell<usize> = const { Cell::new(0) };
+    static CHUNK: RefCell<Chunk> = RefCell::default();
+    /// For commands with an id. The buffers from which they were copied must not stay in memory.
+    static ID_CHUNK: RefCell<Chunk> = RefCell::default();
 }
 
-/// Allocates the next chunk of this thread, with at least `min_bytes` bytes.
-#[cold]
-fn next_chunk(min_bytes: usize) -> BytesMut {
-    let bytes = (2 * LAST_CHUNK_BYTES.get()).clamp(min_bytes, CHUNK_BYTES);
-    LAST_CHUNK_BYTES.set(bytes);
-    BytesMut::with_capacity(bytes)
+impl Chunk {
+    /// Allocates the next chunk, with at least `min_bytes` bytes.
+    #[cold]
+    fn renew(&mut self, min_bytes: usize) {
+        self.bytes = (2 * self.bytes).clamp(min_bytes, CHUNK_BYTES);
+        self.rest = BytesMut::with_capacity(self.bytes);
+    }
 }
 
-/// Copies the parts into one buffer, which is in the chunk of this thread if it is short.
+/// Copies the parts into one buffer, which is in this chunk of the thread if it is short.
 #[inline]
-fn concat<const N: usize>(parts: [&[u8]; N]) -> BytesMut {
+fn concat<const N: usize>(chunk: &'static LocalKey<RefCell<Chunk>>, parts: [&[u8]; N]) -> BytesMut {
     let length = parts.iter().map(|part| part.len()).sum();
     let write = |bytes: &mut BytesMut| parts.iter().for_each(|part| bytes.extend_from_slice(part));
     let allocate = || {
@@ -51,41 +63,65 @@ fn concat<const N: usize>(parts: [&[u8]; N]) -> BytesMut {
     if length > MAX_SHARED_BYTES {
         return allocate();
     }
-    let shared = CHUNK.try_with(|chunk| {
+    let shared = chunk.try_with(|chunk| {
         let mut chunk = chunk.borrow_mut();
-        if chunk.capacity() < length {
-            *chunk = next_chunk(length);
+        if chunk.rest.capacity() < length {
+            chunk.renew(length);
         }
-        write(&mut chunk);
-        chunk.split()
+        write(&mut chunk.rest);
+        chunk.rest.split()
     });
     // A thread that is ending has no chunk.
     shared.unwrap_or_else(|_| allocate())
 }
 
-/// The value of a command (`encoding::content`), with free space in front of it.
+/// The value of a command (`encoding::content`) and its request id, with free space in front of them.
+/// So that requests stay small, the free space starts with the flag `is_checked` and the length of
+/// the id.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CommandBuf(BytesMut);
 
 impl CommandBuf {
     /// Creates the buffer for an encoded value, such as JSON text.
     pub(crate) fn new(value: &[u8]) -> CommandBuf {
-        CommandBuf(concat([&[0; HEADROOM_BYTES], value]))
+        CommandBuf(concat(&CHUNK, [&[0; HEADROOM_BYTES], value]))
     }
 
     /// Creates the buffer for a value that consists of any bytes.
     pub(crate) fn of_bytes(bytes: &[u8]) -> CommandBuf {
         let mut start = [0; HEADROOM_BYTES + 1];
         start[HEADROOM_BYTES] = BYTES_MARK;
-        CommandBuf(concat([&start, bytes]))
+        CommandBuf(concat(&CHUNK, [&start, bytes]))
     }
 
+    /// Creates the buffer for an encoded value with a request id of 1 to `MAX_ID_BYTES` bytes.
+    pub(crate) fn with_id(id: &str, value: &[u8]) -> CommandBuf {
+        let mut start = [0; ID_HEADROOM_BYTES];
+        start[1..3].copy_from_slice(&u16::try_from(id.len()).expect("a short id").to_le_bytes());
+        CommandBuf(concat(&ID_CHUNK, [&start, id.as_bytes(), value]))
+    }
+
+    /// Returns the position of the id, which is empty without one.
+    #[inline]
+    fn id_range(&self) -> Range<usize> {
+        match usize::from(u16::from_le_bytes([self.0[1], self.0[2]])) {
+            0 => HEADROOM_BYTES..HEADROOM_BYTES,
+            length => ID_HEADROOM_BYTES..ID_HEADROOM_BYTES + length,
+        }
+    }
+
+    /// Returns the UTF-8 of the request id, or no bytes if there is none.
+    #[inline]
+    pub(crate) fn id(&self) -> &[u8] {
+        &self.0[self.id_range()]
+    }
+
+    #[inline]
     pub(crate) fn value(&self) -> &[u8] {
-        &self.0[HEADROOM_BYTES..]
+        &self.0[self.id_range().end..]
     }
 
-    /// Records that the state machine of this node can decode the value. The free space contains
-    /// this flag, so that requests stay small.
+    /// Records that the state machine of this node can decode the value.
     pub(crate) fn set_checked(&mut self) {
         self.0[0] = 1;
     }
@@ -99,21 +135,17 @@ impl CommandBuf {
         without_mark(self.value()).len()
     }
 
-    /// Writes `head` in front of the value and returns both. Copies them only if there is not
-    /// enough space.
+    /// Writes `head` in front of the id and the value, and returns all three. Copies them only if
+    /// there is not enough space.
     #[inline]
     pub(crate) fn with_head(mut self, head: &[u8]) -> Bytes {
-        let Some(start) = HEADROOM_BYTES.checked_sub(head.len()) else {
-            return self.copy_after(head, &[]);
+        let headroom = self.id_range().start;
+        let Some(start) = headroom.checked_sub(head.len()) else {
+            return concat(&CHUNK, [head, &self.0[headroom..]]).freeze();
         };
         self.0.advance(start);
         self.0[..head.len()].copy_from_slice(head);
         self.0.freeze()
-    }
-
-    /// Returns a copy of `head`, `id` and the value.
-    pub(crate) fn copy_after(self, head: &[u8], id: &[u8]) -> Bytes {
-        concat([head, id, self.value()]).freeze()
     }
 }
 
@@ -135,6 +167,19 @@ mod tests {
     }
 
     #[test]
+    fn an_id_is_between_the_head_and_the_value() {
+        for (id, head) in [("a".to_string(), 20), ("b".repeat(256), 21)] {
+            let buf = CommandBuf::with_id(&id, b"[1]");
+            assert_eq!(
+                (buf.id(), buf.value(), buf.is_checked()),
+                (id.as_bytes(), &b"[1]"[..], false)
+            );
+            let head = vec![7; head];
+            assert_eq!(buf.with_head(&head), [&head, id.as_bytes(), b"[1]"].concat());
+        }
+    }
+
+    #[test]
     fn long_values_are_not_copied() {
         let buf = CommandBuf::new(&[b'1'; 2 * MAX_SHARED_BYTES]);
         let value_at = buf.value().as_ptr();
@@ -145,7 +190,7 @@ mod tests {
     fn short_values_share_memory() {
         // Let the chunks grow to their maximum length, and start with a new one.
         (0..10_000).for_each(|_| drop(CommandBuf::new(b"1")));
-        CHUNK.take();
+        CHUNK.with_borrow_mut(|chunk| chunk.rest = BytesMut::new());
         let commands: Vec<CommandBuf> =
             (0..20_000).map(|n| CommandBuf::new(n.to_string().as_bytes())).collect();
         let follows = |pair: &&[CommandBuf]| pair[0].0.as_ptr_range().end == pair[1].0.as_ptr();
@@ -164,7 +209,7 @@ mod tests {
             let mut used_bytes = 0;
             for _ in 0..100 {
                 used_bytes += CommandBuf::new(b"[1]").0.len();
-                let unused_bytes = CHUNK.with_borrow(BytesMut::capacity);
+                let unused_bytes = CHUNK.with_borrow(|chunk| chunk.rest.capacity());
                 assert!(unused_bytes <= used_bytes, "{unused_bytes} unused, {used_bytes} used");
             }
         };

@@ -59,7 +59,7 @@ const REFUSED_BY_LEADER: &str = "the leader cannot decode this command, and has 
 #[derive(Debug)]
 enum CommandBody {
     /// Not encoded yet, because the command was never sent.
-    Draft { buf: CommandBuf, id: Option<Box<str>> },
+    Draft { buf: CommandBuf },
     /// Encoded. Repetitions use the same bytes, by which the leader recognizes them.
     Encoded(Bytes),
 }
@@ -202,10 +202,9 @@ impl<T> Commands<T> {
         ticket: T,
         deadline: Deadline,
         buf: CommandBuf,
-        id: Option<Box<str>>,
         pinned_since: Option<NonZeroU64>,
     ) {
-        let body = CommandBody::Draft { buf, id };
+        let body = CommandBody::Draft { buf };
         let content = CommandProgress { body, number: self.count, index: Index(0), pinned_since };
         self.count += 1;
         self.push(PendingRequest::new(ticket, deadline, content));
@@ -413,9 +412,8 @@ impl<T> Commands<T> {
             match &command.content.body {
                 CommandBody::Encoded(bytes) if has_all_replies => {
                     // The command was not applied, and all nodes skip its remaining copies.
-                    let old = decode_command(bytes);
-                    let (buf, id) = (old.to_buf(bytes), old.id.map(Box::from));
-                    command.content.body = CommandBody::Draft { buf, id };
+                    let buf = decode_command(bytes).to_buf(bytes);
+                    command.content.body = CommandBody::Draft { buf };
                     command.may_have_taken_effect = false;
                     self.push(command);
                 }
@@ -685,9 +683,9 @@ impl CommandProgress {
         let pinned = self.pinned_since.map(|index| Index(index.get()));
         let level_2 = level_2.map(|it| Level2 { since: pinned.unwrap_or(it.since), ..it });
         let bytes = match &mut self.body {
-            CommandBody::Draft { buf, id } => {
+            CommandBody::Draft { buf } => {
                 let buf = std::mem::take(buf);
-                operation::encode_command(buf, id.as_deref(), session, seq, floor, level_2)
+                operation::encode_command(buf, session, seq, floor, level_2)
             }
             CommandBody::Encoded(bytes) => {
                 let old = decode_command(bytes);
@@ -695,7 +693,7 @@ impl CommandProgress {
                 if !is_unapplied || old.step == level_2.map(|fields| fields.step) {
                     return bytes.clone();
                 }
-                operation::encode_command(old.to_buf(bytes), old.id, session, seq, floor, level_2)
+                operation::encode_command(old.to_buf(bytes), session, seq, floor, level_2)
             }
         };
         self.body = CommandBody::Encoded(bytes.clone());
@@ -706,9 +704,9 @@ impl CommandProgress {
     fn update_since(&mut self, since: Index) {
         let CommandBody::Encoded(bytes) = &mut self.body else { return };
         let old = decode_command(bytes);
-        if let Command { session, seq, floor, id, step: Some(step), since: Some(_), .. } = old {
+        if let Command { session, seq, floor, step: Some(step), since: Some(_), .. } = old {
             let level_2 = Some(Level2 { step, since });
-            *bytes = operation::encode_command(old.to_buf(bytes), id, session, seq, floor, level_2);
+            *bytes = operation::encode_command(old.to_buf(bytes), session, seq, floor, level_2);
         }
     }
 }
