@@ -119,8 +119,9 @@ fn check_limits(client_count: usize) {
         assert_eq!(clients[0].command(()).wait(), Ok(count));
     }
 
-    // The replies have four times the size that the node stores for all clients.
-    deaf.ask::<String>(&1).wait().unwrap();
+    // The replies have four times the size that the node stores for all clients. After short
+    // replies, the node starts the most queries at once.
+    (0..100).for_each(|_| drop(deaf.ask::<String>(&1).wait().unwrap()));
     proxy.set_paths(Path::default(), Path::with_loss(100));
     let _replies = Vec::from_iter((0..1_024).map(|_| deaf.ask::<String>(&(1 << 20))));
     count += clients.len() as u64;

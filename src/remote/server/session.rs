@@ -30,8 +30,10 @@ const CALL_BYTES: usize = 128;
 /// Queries wait while the replies of the started ones are expected to have this length, in bytes. A
 /// short query can have a long reply, and the node creates all replies at once.
 const MAX_EXPECTED_BYTES: usize = 16 << 20;
-/// The least and the first expected length of a reply, in bytes.
-const EXPECTED_BYTES: (usize, usize) = (16 << 10, 1 << 20);
+/// The expected length of a reply before the first one, in bytes.
+const FIRST_EXPECTED_BYTES: usize = 1 << 20;
+/// Maximum number of started queries. It limits the memory if long replies follow short ones.
+const MAX_QUERIES: usize = 256;
 
 /// Identifies a call that the host has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,7 +111,7 @@ impl Session {
             queued_bytes: 0,
             reads: Lanes::default(),
             writes: 0,
-            expected_bytes: EXPECTED_BYTES.1,
+            expected_bytes: FIRST_EXPECTED_BYTES,
             urgent_results: Outbox::default(),
             results: Outbox::default(),
             heard_at: now,
@@ -267,7 +269,7 @@ impl Session {
         self.is_closed |= results.bytes() > MAX_UNSENT_BYTES;
         if !ticket.is_write && ticket.lane != Lane::Watch {
             let decayed = self.expected_bytes - self.expected_bytes / 16;
-            self.expected_bytes = bytes.max(decayed).max(EXPECTED_BYTES.0);
+            self.expected_bytes = bytes.max(decayed).max(MAX_EXPECTED_BYTES / MAX_QUERIES);
         }
     }
 

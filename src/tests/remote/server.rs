@@ -88,7 +88,7 @@ fn the_watches_of_all_clients_leave_room_for_commands() {
 /// The node would otherwise create thousands of long replies at once.
 #[test]
 fn few_queries_start_at_once_unless_their_replies_are_short() {
-    for (reply_bytes, expected) in [(1 << 20, 16), (10, 1_024)] {
+    for (reply_bytes, expected) in [(1 << 20, 16), (10, 256)] {
         let mut world = World::new(1);
         let _calls = Vec::from_iter((0..3_000).map(|_| world.request(Request::query(&()), HOUR)));
         for _ in 0..if expected > 16 { 4 } else { 1 } {
