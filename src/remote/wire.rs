@@ -39,6 +39,7 @@ use crate::types::encoding::json::check_json;
 use crate::types::encoding::output::Output;
 use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::types::limit::Limit;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::{ConfChange, MAX_VOTERS};
 
@@ -49,9 +50,9 @@ pub(crate) const CLIENTS: ClusterId = ClusterId(u64::MAX);
 /// Maximum number of clients of a node.
 pub(super) const MAX_CLIENTS: usize = 1_024;
 /// Maximum number of unanswered calls on one connection.
-pub(super) const MAX_IN_FLIGHT: usize = 8_192;
+pub(super) const MAX_IN_FLIGHT: Limit<usize> = Limit::new(8_192, 16..=32);
 /// A message gets no further calls or results when it has this length, in bytes.
-pub(super) const BATCH_BYTES: usize = 32 << 10;
+pub(super) const BATCH_BYTES: Limit<usize> = Limit::new(32 << 10, 16..=200);
 /// Maximum length of the part of a snapshot that one call returns, in bytes.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
 /// Maximum length of the value in a result, in bytes.

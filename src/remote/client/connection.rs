@@ -217,7 +217,7 @@ impl<T> Connection<T> {
             if can_cancel {
                 self.calls.put_cancels(&mut message);
             }
-            while message.len() < BATCH_BYTES
+            while message.len() < BATCH_BYTES.get()
                 && let Some(lane) = next_lane(waiting, &self.calls)
                 && let Some(call) = waiting.pop(lane)
             {

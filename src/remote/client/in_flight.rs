@@ -10,16 +10,21 @@ use crate::remote::call::{Lane, Lanes};
 use crate::remote::wire::{self, MAX_IN_FLIGHT};
 use crate::types::encoding::reader::put_varint;
 use crate::types::ids::Time;
+use crate::types::limit::Limit;
 
 use super::calls::{OpenCall, Stamp};
 
-/// Number of calls in flight that only the overtaking lanes may use.
-const URGENT_ROOM: usize = 128;
-/// Maximum number of watches in flight. They can last for hours, so commands need room of their own.
-pub(super) const MAX_WATCHES: usize = MAX_IN_FLIGHT - 1_024;
+/// Only the overtaking lanes may use one in this number of the calls in flight.
+const URGENT_SHARE: usize = 64;
 /// Calls wait while those in flight have this length, in bytes. Otherwise a slow node would have to
 /// disconnect a fast client.
-const MAX_BYTES: usize = 32 << 20;
+const MAX_BYTES: Limit<usize> = Limit::new(32 << 20, 1..=5_000);
+
+/// Returns the maximum number of watches in flight. They can last for hours, so commands need room of
+/// their own.
+pub(super) fn max_watches() -> usize {
+    MAX_IN_FLIGHT.get() - MAX_IN_FLIGHT.get().div_ceil(8)
+}
 
 #[derive(Debug)]
 struct Sent<T> {
@@ -57,15 +62,18 @@ impl<T> InFlight<T> {
 
     pub(super) fn has_room(&self, lane: Lane) -> bool {
         match lane {
-            Lane::Report | Lane::Urgent => self.len() < MAX_IN_FLIGHT,
-            Lane::Watch if self.len_of(lane) >= MAX_WATCHES => false,
-            _ => self.len() < MAX_IN_FLIGHT - URGENT_ROOM && self.bytes < MAX_BYTES,
+            Lane::Report | Lane::Urgent => self.len() < MAX_IN_FLIGHT.get(),
+            Lane::Watch if self.len_of(lane) >= max_watches() => false,
+            _ => {
+                self.len() < MAX_IN_FLIGHT.get() - MAX_IN_FLIGHT.get().div_ceil(URGENT_SHARE)
+                    && self.bytes < MAX_BYTES.get()
+            }
         }
     }
 
     /// Returns whether most of the room for watches belongs to withdrawn ones.
     pub(super) fn is_clogged(&self) -> bool {
-        self.withdrawn[Lane::Watch].len() > MAX_WATCHES / 2
+        self.withdrawn[Lane::Watch].len() > max_watches() / 2
     }
 
     /// Returns whether a call should end soon, which a watch need not.

@@ -21,7 +21,7 @@ impl Outbox {
 
     /// Adds a result, and returns its length.
     pub(super) fn push(&mut self, number: u64, result: &RequestResult, is_command: bool) -> usize {
-        if self.messages.back().is_none_or(|message| message.len() >= BATCH_BYTES) {
+        if self.messages.back().is_none_or(|message| message.len() >= BATCH_BYTES.get()) {
             self.messages.push_back(vec![MessageKind::Results as u8]);
             self.bytes += 1;
         }

@@ -16,24 +16,25 @@ use crate::remote::wire::{self, MAX_IN_FLIGHT, MessageKind, Pong};
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::Reader;
 use crate::types::ids::{NodeId, NodeInstance, Time};
+use crate::types::limit::Limit;
 
 use super::outbox::Outbox;
 
 /// A client is disconnected if it is silent for this time, in microseconds.
 const IDLE_TIMEOUT_US: u64 = 10_000_000;
 /// Calls wait while this number of bytes waits for the client.
-const PAUSE_AT_BYTES: usize = 256 << 10;
+const PAUSE_AT_BYTES: Limit<usize> = Limit::new(256 << 10, 1..=100);
 /// A client is disconnected if more than this number of bytes waits for it.
 const MAX_UNSENT_BYTES: usize = 128 << 20;
 /// Approximate memory of a queued call without its value, in bytes.
 const CALL_BYTES: usize = 128;
 /// Queries wait while the replies of the started ones are expected to have this length, in bytes. A
 /// short query can have a long reply, and the node creates all replies at once.
-const MAX_EXPECTED_BYTES: usize = 16 << 20;
+const MAX_EXPECTED_BYTES: Limit<usize> = Limit::new(16 << 20, 1..=50_000);
 /// The expected length of a reply before the first one, in bytes.
 const FIRST_EXPECTED_BYTES: usize = 1 << 20;
 /// Maximum number of started queries. It limits the memory if long replies follow short ones.
-const MAX_QUERIES: usize = 256;
+const MAX_QUERIES: Limit<usize> = Limit::new(256, 1..=4);
 
 /// Identifies a call that the host has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -170,7 +171,7 @@ impl Session {
                 continue;
             };
             open_calls += 1;
-            if open_calls > MAX_IN_FLIGHT {
+            if open_calls > MAX_IN_FLIGHT.get() {
                 return Err(DecodeError::TooLarge);
             }
             // Such a read changes to its own lane when the earlier commands have started.
@@ -203,8 +204,8 @@ impl Session {
         let expected_bytes = self.reads[lane].len() * self.expected_bytes;
         !self.is_closed
             && !self.queued[lane].is_empty()
-            && results.bytes() < PAUSE_AT_BYTES
-            && (lane == Lane::Watch || expected_bytes < MAX_EXPECTED_BYTES)
+            && results.bytes() < PAUSE_AT_BYTES.get()
+            && (lane == Lane::Watch || expected_bytes < MAX_EXPECTED_BYTES.get())
     }
 
     /// Starts at most `count` calls of a lane.
@@ -269,7 +270,7 @@ impl Session {
         self.is_closed |= results.bytes() > MAX_UNSENT_BYTES;
         if !ticket.is_write && ticket.lane != Lane::Watch {
             let decayed = self.expected_bytes - self.expected_bytes / 16;
-            self.expected_bytes = bytes.max(decayed).max(MAX_EXPECTED_BYTES / MAX_QUERIES);
+            self.expected_bytes = bytes.max(decayed).max(MAX_EXPECTED_BYTES.get() / MAX_QUERIES.get());
         }
     }
 
