@@ -15,6 +15,7 @@ use crate::cluster::wire::message::Message;
 use crate::engine::EngineOutput;
 use crate::raft::message::{AppendOutcome, PreVote, RaftMessage, RequestVote};
 use crate::sim::checker::{self, Property, durability, log_safety, read_safety};
+use crate::sim::remote_process::FIRST_HOST_TICKET;
 use crate::sim::scenario::Load;
 use crate::sim::testing::{
     BuggyStateMachine, MemberCounter, SimBug, change_sent_messages, no_deduplication, output_bug,
@@ -48,7 +49,7 @@ impl Case {
         for seed in 0..SEEDS {
             let fault_phase = Duration::from_secs(3);
             let simulation = Simulation::new(seed).voters(3).fault_phase(fault_phase).clients(4);
-            let found = (self.setup)(simulation).run_with(|world| {
+            let found = (self.setup)(simulation.remote_clients(0)).run_with(|world| {
                 world.history.thorough_every = 4;
                 match (self.bug)() {
                     SimBug::Config(adjust) => world.adjust_config = adjust,
@@ -88,6 +89,8 @@ fn each_property_detects_its_bug() {
         &conditions::CONDITIONS_ARE_ANSWERED,
         &nemesis::HEALS,
         &nemesis::minority_down::MAJORITY_SUFFICES,
+        &nemesis::remote_clients::NOTHING_REMAINS,
+        &nemesis::remote_clients::REMOTE_CLIENTS_RECOVER,
         &detector_checks::ACCURATE,
         &detector_checks::COMPLETE,
         &apply_checker::APPLIED_ONCE,
@@ -269,6 +272,10 @@ fn raft_cases() -> Vec<Case> {
     ]
 }
 
+fn with_remote_clients(simulation: Simulation) -> Simulation {
+    simulation.remote_clients(2)
+}
+
 fn with_local_queries(simulation: Simulation) -> Simulation {
     let mut simulation = with_cells_and_elections(simulation);
     simulation.scenario.has_local_queries = true;
@@ -377,6 +384,15 @@ fn answer_cases() -> Vec<Case> {
                 let first = output.results.first().map(|(ticket, _)| *ticket);
                 output.results.extend(first.map(|ticket| (ticket, Err(RequestError::Unknown))));
             })
+        }),
+        // The servers get no results from their nodes.
+        case(&nemesis::remote_clients::REMOTE_CLIENTS_RECOVER, with_remote_clients, || {
+            output_bug(|output| output.results.retain(|(ticket, _)| *ticket < FIRST_HOST_TICKET))
+        }),
+        // They do not get the first results.
+        case(&nemesis::remote_clients::NOTHING_REMAINS, with_remote_clients, || {
+            let lost = FIRST_HOST_TICKET..FIRST_HOST_TICKET + 5;
+            output_bug(move |output| output.results.retain(|(ticket, _)| !lost.contains(ticket)))
         }),
         // Every reply states that the cell is or was empty.
         case(&clients::LINEARIZABLE, with_cells, || {
