@@ -70,6 +70,12 @@ impl<T> OpenCall<T> {
         self.attempts > 0 && self.call.is_write()
     }
 
+    /// Returns whether another node may get the call after it was sent. A change could take effect
+    /// twice.
+    pub(super) fn can_move(&self) -> bool {
+        !self.names_node && self.call.lane() != Lane::Change
+    }
+
     /// Records that a node has refused the only copy of the call.
     pub(super) fn on_refused(&mut self) {
         self.attempts = 0;

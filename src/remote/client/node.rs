@@ -7,12 +7,16 @@ use crate::remote::wire::Pong;
 use crate::types::ids::Time;
 use crate::types::membership::address::NodeAddress;
 
-use super::calls::Waiting;
+use super::calls::{OpenCall, Waiting};
 use super::connection::{Connection, End, PING_US};
 
 /// Time after which a node is asked again that has refused the client, or whose name has no address.
 /// In microseconds.
 const REFUSAL_PAUSE_US: u64 = 5 * PING_US;
+
+/// Time for which the client stays with a node that has no leader and may be the wrong one, in
+/// microseconds.
+const MAX_DOUBT_US: u64 = 3_000_000;
 
 pub(super) struct Node<T> {
     /// The text of its address, until the client learns the name of a node that has none in its file.
@@ -30,6 +34,8 @@ pub(super) struct Node<T> {
     pub(super) called_at: Option<Time>,
     pub(super) waiting_since: Time,
     attempts: Attempts,
+    /// See `may_be_elsewhere`.
+    doubted_since: Option<Time>,
 }
 
 /// The attempts since the last open connection.
@@ -60,6 +66,7 @@ impl<T> Node<T> {
             called_at: None,
             waiting_since: Time(0),
             attempts: Attempts::default(),
+            doubted_since: None,
         }
     }
 
@@ -106,6 +113,24 @@ impl<T> Node<T> {
             self.attempts.silent_since = Some(now);
             self.attempts.next_at = self.attempts.next_at.max(now.plus(max_silence_us));
         }
+    }
+
+    /// Returns whether to look for the node at its next address. An outdated address can belong to
+    /// another node. If that one has no leader, its answers would keep the client from the cluster.
+    pub(super) fn may_be_elsewhere(&mut self, now: Time) -> bool {
+        let has_one_address = self.learned.is_none()
+            && self.configured.as_ref().is_some_and(|it| it.socket_addr().is_some());
+        let is_doubtful = |pong: &Pong| {
+            !pong.has_leader() && pong.details.as_ref().is_none_or(|it| it.name != self.name)
+        };
+        if has_one_address || !self.pong().is_some_and(is_doubtful) {
+            self.doubted_since = None;
+            return false;
+        }
+        let is_due = now.since(*self.doubted_since.get_or_insert(now)) > MAX_DOUBT_US
+            && self.connection.iter().flat_map(|it| it.calls.iter()).all(OpenCall::can_move);
+        self.attempts.turn = self.attempts.turn.wrapping_add(u32::from(is_due));
+        is_due
     }
 
     /// Records the end of the connection, which the caller has removed.

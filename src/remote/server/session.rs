@@ -270,7 +270,8 @@ impl Session {
         self.is_closed |= results.bytes() > MAX_UNSENT_BYTES;
         if !ticket.is_write && ticket.lane != Lane::Watch {
             let decayed = self.expected_bytes - self.expected_bytes / 16;
-            self.expected_bytes = bytes.max(decayed).max(MAX_EXPECTED_BYTES.get() / MAX_QUERIES.get());
+            self.expected_bytes =
+                bytes.max(decayed).max(MAX_EXPECTED_BYTES.get() / MAX_QUERIES.get());
         }
     }
 

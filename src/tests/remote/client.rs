@@ -2,6 +2,7 @@
 
 use crate::api::error::{NODE_WAS_REMOVED, RequestError};
 use crate::types::command_number::CommandNumber;
+use crate::types::membership::address::NodeAddress;
 
 use super::*;
 
@@ -37,6 +38,19 @@ fn the_calls_leave_a_node_that_has_lost_its_leader() {
     world.nodes[0].host.pong.standing = Standing::WithoutLeader;
     world.run(SECOND);
     assert_eq!(world.nodes[1].values(), ["1"]);
+}
+
+#[test]
+fn a_name_is_resolved_again_if_a_removed_node_answers_at_its_address() {
+    let mut world = World::new(2);
+    world.nodes[1].host.pong.standing = Standing::Removed;
+    world.resolved = vec![node_address(1)];
+    let client = world.add_client_of([("node0".into(), NodeAddress::Host("host".into(), 1))]);
+    let _call = world.call(client, Call::Request(1.into()), None, HOUR);
+    world.run(SECOND);
+    world.resolved = vec![node_address(0)];
+    world.run(5 * SECOND);
+    assert_eq!(world.nodes[0].values(), ["1"]);
 }
 
 /// The node that answers first may be the one that the change is about to add.
