@@ -16,7 +16,7 @@ use crate::remote::client::{RemoteClient, Target};
 use crate::remote::link::Network;
 use crate::remote::server::{Host, Server, Ticket};
 use crate::remote::wire::{Details, Pong, Standing};
-use crate::sim::checker::{PropertyResult, ensure};
+use crate::sim::checker::{Property, PropertyResult, broken, ensure};
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::testing::datagrams;
 use crate::types::encoding::output::Output;
@@ -26,8 +26,14 @@ use crate::types::membership::address::NodeAddress;
 use super::clock::Clock;
 use super::node::{MAX_STEPS_WITHOUT_SLEEP, SLEEP};
 
-/// The tickets with which hosts pass requests to their engines start here. Those of the simulated
-/// clients are lower.
+/// After all calls have ended, neither end stores anything for them. A node forgets a dead client.
+pub(crate) const NOTHING_REMAINS: Property = Property {
+    name: "Nothing Remains",
+    source: "design goal: the calls of remote clients leak no memory and no room",
+};
+
+/// The first ticket with which a host passes a request to its engine. The simulated clients have
+/// lower tickets.
 pub(crate) const FIRST_HOST_TICKET: u64 = 1 << 62;
 /// Maximum number of inputs that wait for a thread. Further datagrams are lost.
 const MAX_INPUTS: usize = 2_000;
@@ -139,12 +145,20 @@ pub(super) enum ServerInput {
     Answered(u64, RequestResult),
 }
 
+/// A call that a host has passed to its engine.
+pub(super) struct StartedCall {
+    ticket: Ticket,
+    is_write: bool,
+    /// The commit index at its start.
+    commit_index: u64,
+}
+
 /// The server of a running node. It starts with the first datagram of a client.
 pub(super) struct ServerThread {
     pub(super) server: Server,
     pub(super) thread: SimThread<ServerInput>,
-    /// The started calls by their tickets in the engine, each with the commit index at its start.
-    pub(super) calls: BTreeMap<u64, (Ticket, u64)>,
+    /// The started calls by their tickets in the engine.
+    pub(super) calls: BTreeMap<u64, StartedCall>,
     /// The time that the node's clock showed in the last step.
     pub(super) time: Time,
     /// The node has no room for calls before this virtual time.
@@ -162,18 +176,21 @@ pub(super) struct SimHost<'a> {
     /// Whether its pongs are those of release 0.1.0.
     pub(super) is_old: bool,
     pub(super) is_busy: bool,
-    pub(super) calls: &'a mut BTreeMap<u64, (Ticket, u64)>,
+    pub(super) calls: &'a mut BTreeMap<u64, StartedCall>,
     pub(super) last_ticket: &'a mut u64,
     /// The requests for the engine.
     pub(super) requests: Vec<(u64, Request)>,
     /// The lines for the trace.
     pub(super) notes: Vec<&'static str>,
+    pub(super) result: PropertyResult,
 }
 
 impl SimHost<'_> {
     /// Passes a result of the engine to the server, unless the call was cancelled.
     pub(super) fn on_answer(&mut self, server: &mut Server, number: u64, result: &RequestResult) {
-        let Some((ticket, commit_index)) = self.calls.remove(&number) else { return };
+        let Some(StartedCall { ticket, commit_index, .. }) = self.calls.remove(&number) else {
+            return;
+        };
         if ticket.is_command() && result.as_ref().is_ok_and(|reply| reply.index <= commit_index) {
             self.notes.push("answers a repeated remote command with its first reply");
         }
@@ -212,6 +229,7 @@ impl Host for SimHost<'_> {
     }
 
     fn start(&mut self, ticket: Ticket, call: Call) -> Option<RequestResult> {
+        let is_write = call.is_write();
         let Call::Request(request) = call else {
             return Some(Ok(RawReply::new(0, 0, Some(Output::Json(Value::from(self.name))))));
         };
@@ -219,19 +237,25 @@ impl Host for SimHost<'_> {
             return Some(Err(RequestError::Stopped));
         }
         *self.last_ticket += 1;
-        self.calls.insert(*self.last_ticket, (ticket, self.commit_index));
+        let commit_index = self.commit_index;
+        self.calls.insert(*self.last_ticket, StartedCall { ticket, is_write, commit_index });
         self.requests.push((*self.last_ticket, request));
         None
     }
 
     fn cancel(&mut self, ticket: Ticket) {
-        self.calls.retain(|_, (other, _)| *other != ticket);
+        self.calls.retain(|_, call| call.ticket != ticket);
         self.notes.push("cancels a remote read");
     }
 
     fn on_closed(&mut self, session: NodeId) {
-        let has_calls = self.calls.values().any(|(ticket, _)| ticket.session == session);
-        self.notes.push(match has_calls {
+        let calls = || self.calls.values().filter(|call| call.ticket.session == session);
+        // The node would answer most of these reads soon, so the final check could miss them.
+        if calls().any(|call| !call.is_write) {
+            let what = "a session has ended without cancelling its reads".to_string();
+            self.result = broken(&NOTHING_REMAINS, what);
+        }
+        self.notes.push(match calls().next().is_some() {
             true => "ends the session of a remote client with writes in flight",
             false => "ends the session of a remote client",
         });

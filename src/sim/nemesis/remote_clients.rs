@@ -7,18 +7,13 @@ use crate::remote::call::Call;
 use crate::sim::checker::{Property, broken};
 
 use super::super::harness::{MILLISECOND as MS, SECOND};
+use super::super::remote_process::NOTHING_REMAINS;
 use super::super::world::{SimWorld, StepResult, members};
 
 /// After the faults, each client that has a member in its config file gets answers.
 pub(crate) const REMOTE_CLIENTS_RECOVER: Property = Property {
     name: "Remote Clients Recover",
     source: "design goal: a remote client finds the members and the leader by itself",
-};
-
-/// After all calls have ended, neither end stores anything for them. A node forgets a dead client.
-pub(crate) const NOTHING_REMAINS: Property = Property {
-    name: "Nothing Remains",
-    source: "design goal: the calls of remote clients leak no memory and no room",
 };
 
 /// The longest additional delay between a client and the nodes, in microseconds.

@@ -56,7 +56,7 @@ pub(crate) enum ClientEvent {
         name: NodeAddress,
         found: Vec<SocketAddr>,
     },
-    /// Nobody waits for the read with this ticket any more.
+    /// The caller drops the read with this ticket.
     Abandon(u64),
     /// The call with this ticket must have ended.
     Deadline(u64),

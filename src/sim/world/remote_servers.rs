@@ -104,6 +104,7 @@ impl SimWorld {
             last_ticket: &mut env.last_host_ticket,
             requests: Vec::new(),
             notes: Vec::new(),
+            result: Ok(()),
         };
         let mut sent = SentDatagrams::default();
         for input in thread.inputs.drain(..) {
@@ -120,7 +121,7 @@ impl SimWorld {
         }
         let deadline = server.flush(&mut host, &mut sent, *time);
         let sleeps = thread.check_sleep("its server", deadline, *time);
-        let SimHost { requests, notes, .. } = host;
+        let SimHost { requests, notes, result, .. } = host;
         if let Some(running) = &mut node.running {
             for (ticket, request) in requests {
                 running.enqueue(NodeEvent::Request(ticket, request), now);
@@ -130,6 +131,6 @@ impl SimWorld {
         }
         notes.into_iter().for_each(|note| self.trace_node(node_index, || note.to_string()));
         sent.0.into_iter().for_each(|(to, bytes)| self.send_to_client(node_index, to, &bytes));
-        self.verify(Some(node_index), sleeps)
+        self.verify(Some(node_index), result.and(sleeps))
     }
 }

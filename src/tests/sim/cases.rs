@@ -15,7 +15,7 @@ use crate::cluster::wire::message::Message;
 use crate::engine::EngineOutput;
 use crate::raft::message::{AppendOutcome, PreVote, RaftMessage, RequestVote};
 use crate::sim::checker::{self, Property, durability, log_safety, read_safety};
-use crate::sim::remote_process::FIRST_HOST_TICKET;
+use crate::sim::remote_process::{FIRST_HOST_TICKET, NOTHING_REMAINS};
 use crate::sim::scenario::Load;
 use crate::sim::testing::{
     BuggyStateMachine, MemberCounter, SimBug, change_sent_messages, no_deduplication, output_bug,
@@ -89,7 +89,7 @@ fn each_property_detects_its_bug() {
         &conditions::CONDITIONS_ARE_ANSWERED,
         &nemesis::HEALS,
         &nemesis::minority_down::MAJORITY_SUFFICES,
-        &nemesis::remote_clients::NOTHING_REMAINS,
+        &NOTHING_REMAINS,
         &nemesis::remote_clients::REMOTE_CLIENTS_RECOVER,
         &detector_checks::ACCURATE,
         &detector_checks::COMPLETE,
@@ -390,7 +390,7 @@ fn answer_cases() -> Vec<Case> {
             output_bug(|output| output.results.retain(|(ticket, _)| *ticket < FIRST_HOST_TICKET))
         }),
         // They do not get the first results.
-        case(&nemesis::remote_clients::NOTHING_REMAINS, with_remote_clients, || {
+        case(&NOTHING_REMAINS, with_remote_clients, || {
             let lost = FIRST_HOST_TICKET..FIRST_HOST_TICKET + 5;
             output_bug(move |output| output.results.retain(|(ticket, _)| !lost.contains(ticket)))
         }),
