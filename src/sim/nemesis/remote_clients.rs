@@ -20,8 +20,9 @@ pub(crate) const REMOTE_CLIENTS_RECOVER: Property = Property {
 const MAX_DISTANCE_US: u64 = 700 * MS;
 /// The timeout of a probe. A client can try several outdated addresses, each for up to 4.8 s.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time for which a command is stored after it has timed out, in microseconds.
-const MAX_STORED_US: u64 = 62 * SECOND;
+/// Maximum time for which a command is stored after it has timed out, in microseconds. The client may
+/// repeat it for a minute, and a node without a leader keeps a copy for a minute more.
+const MAX_STORED_US: u64 = 122 * SECOND;
 /// Maximum time for which a node keeps the session of a silent client, in microseconds.
 const MAX_SILENT_US: u64 = 10 * SECOND + 100 * MS;
 
@@ -104,8 +105,12 @@ pub(super) fn end_faults(world: &mut SimWorld) {
 /// Checks that each client of a healthy cluster works and then stores nothing. Then closes them all.
 pub(super) fn check_clients(world: &mut SimWorld) -> StepResult {
     (0..world.remotes.len()).try_for_each(|client| probe(world, client))?;
-    if !world.run_until_true(world.now + MAX_STORED_US, |world| leftover(world).is_none())? {
-        return world.verify(None, broken(&NOTHING_REMAINS, leftover(world).unwrap_or_default()));
+    if !world
+        .run_until_true(world.now + MAX_STORED_US, |world| leftovers(world).next().is_none())?
+    {
+        let what =
+            format!("{}:\n{}", Vec::from_iter(leftovers(world)).join(", "), world.describe());
+        return world.verify(None, broken(&NOTHING_REMAINS, what));
     }
     // A new client sends nothing before its first call.
     (0..world.remotes.len()).try_for_each(|client| world.close_remote(client, &[]))
@@ -138,20 +143,19 @@ fn probe(world: &mut SimWorld, client: usize) -> StepResult {
     world.verify(None, broken(&REMOTE_CLIENTS_RECOVER, what))
 }
 
-/// Describes something that a client or a node stores for calls, if there is anything.
-fn leftover(world: &SimWorld) -> Option<String> {
-    let at_client = world.remotes.iter().enumerate().find_map(|(client, process)| {
+/// Describes all that the clients and the nodes store for calls.
+fn leftovers(world: &SimWorld) -> impl Iterator<Item = String> {
+    let at_clients = world.remotes.iter().enumerate().filter_map(|(client, process)| {
         let count = process.client.stored_calls();
         (count > 0).then(|| format!("remote{client} stores {count} calls"))
     });
-    at_client.or_else(|| {
-        world.servers.iter().find_map(|(node, thread)| {
-            let stored = thread.server.stored().into_iter();
-            let (what, count) =
-                stored.chain([("started calls", thread.calls.len())]).find(|it| it.1 > 0)?;
-            Some(format!("the server of node{node} has {count} {what}"))
-        })
-    })
+    at_clients.chain(world.servers.iter().flat_map(|(node, thread)| {
+        let stored =
+            thread.server.stored().into_iter().chain([("started calls", thread.calls.len())]);
+        stored
+            .filter(|it| it.1 > 0)
+            .map(move |(what, count)| format!("node{node} has {count} {what}"))
+    }))
 }
 
 /// Checks that the nodes forget all clients, after `check_clients` has closed those that were not
