@@ -12,8 +12,9 @@
 //! a leftover node that cannot be elected does not affect a cluster with several voters.
 //!
 //! Clusters with different names ignore each other. Only a `Hello` contains the name, so a node with
-//! a cluster name counts no other message. A leader keeps sending `Hello` messages to a silent member
-//! whose file names other voters.
+//! a cluster name counts no other message. With a secret, a node can open no other one. So a leader
+//! with either keeps sending `Hello` messages to each silent voter, and any leader does so to a silent
+//! member whose file names other voters.
 //!
 //! A sign expires when it is not repeated, so the node is ready again soon after the cause is gone.
 

@@ -132,6 +132,18 @@ fn a_first_node_that_creates_a_second_cluster_is_unready_and_both_sides_warn() {
 
 /// The operator wants two clusters, and follows the other advice.
 #[test]
+fn a_split_is_noticed_with_a_secret_although_the_file_has_changed() {
+    let keys = json!({"secret": crate::common::forge::SECRET});
+    let mut cluster = voters(3, "changed").keys(keys).durable().start();
+    let follower = (cluster.wait_leader() + 1) % 3;
+    cluster.commit_everywhere(follower, json!(1));
+    let nodes = json!({&cluster.names[follower]: cluster.addresses[follower].to_string()});
+    set_keys(&mut cluster, follower, json!({ "nodes": nodes }));
+    restart_empty(&mut cluster, follower);
+    until_some("the split", || split_from(&cluster, follower));
+}
+
+#[test]
 fn a_node_is_ready_again_when_the_other_cluster_has_removed_it() {
     let mut cluster = grown_cluster("parted", json!({}));
     restart_empty(&mut cluster, 0);

@@ -62,6 +62,8 @@ pub struct ChallengePolicy {
     pub leads: bool,
     /// Whether it has a host name. Its IP address may then have changed since a member verified it.
     pub has_host_name: bool,
+    /// Whether it has a secret or a cluster name. Another cluster then notices only its `Hello`.
+    pub is_hidden: bool,
     /// The fingerprint of the voters in its config file.
     pub voters_in_file: u64,
     /// Since when it counts as having no leader: one election timeout after its last contact with a

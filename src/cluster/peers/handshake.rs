@@ -348,6 +348,7 @@ pub fn challenge_policy(cx: &Context, resumed_at: Time) -> ChallengePolicy {
         votes: cx.members().map_or(cx.config.own.voter, |members| members.is_voter(me)),
         leads: cx.raft.leads(),
         has_host_name: cx.config.own.address.socket_addr().is_none(),
+        is_hidden: cx.config.has_secret || cx.config.cluster_name.is_some(),
         voters_in_file: cx.voters_in_file,
         leaderless_since: resumed_at.max(timed_out_at.unwrap_or_default()),
     }
