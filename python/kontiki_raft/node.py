@@ -104,6 +104,11 @@ class Remote:
         statuses = json.loads(self._remote.statuses())
         return {name: status and status_of(status) for name, status in statuses.items()}
 
+    @property
+    def cluster_changes(self) -> int:
+        """How often the client has followed a restore. Earlier versions have no meaning then."""
+        return self._remote.cluster_changes()
+
     def ready(self, timeout: float) -> Pending[None]:
         """Ends when the cluster answers a linearizable read, or with `Unavailable`."""
         _runtime.check()

@@ -94,6 +94,11 @@ fn close_all() {
     CLIENT_ENDED.wait_while(&mut CLIENTS.lock(), remains);
 }
 
+/// Converts a timeout, which may be infinite.
+fn limit(seconds: f64) -> Result<Duration, Failure> {
+    duration(seconds.clamp(f64::MIN, u32::MAX.into()))
+}
+
 #[pyclass(frozen)]
 pub struct Remote(pub kontiki::Remote, pub KeepOpen);
 
@@ -121,15 +126,19 @@ impl Remote {
             .to_string()
     }
 
+    fn cluster_changes(&self) -> u64 {
+        self.0.cluster_changes()
+    }
+
     fn ready(&self, seconds: f64) -> Result<Call, Failure> {
-        let (remote, limit) = (self.0.clone(), duration(seconds)?);
+        let (remote, limit) = (self.0.clone(), limit(seconds)?);
         let wait = move || Ok(remote.wait_ready(limit).map(|()| Output::Json("null".into()))?);
         Ok(Call::in_thread(wait)?.keeping(&self.1))
     }
 
     /// The result is `null`, or the text and the fields of the error.
     fn close(&self, seconds: f64) -> Result<Call, Failure> {
-        let (remote, limit) = (self.0.clone(), duration(seconds)?);
+        let (remote, limit) = (self.0.clone(), limit(seconds)?);
         let close = move || {
             let error = remote.close(limit).err();
             let error = error.map(|it| json!([it.to_string(), it.failed, it.unknown, it.reason]));

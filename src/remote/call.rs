@@ -28,12 +28,21 @@ pub(crate) enum Lane {
     Command,
     Change,
     Query,
+    /// Local queries, which a node also answers while the others wait for a leader.
+    Local,
     Watch,
 }
 
 impl Lane {
-    pub(crate) const ALL: [Lane; 6] =
-        [Lane::Report, Lane::Urgent, Lane::Command, Lane::Change, Lane::Query, Lane::Watch];
+    pub(crate) const ALL: [Lane; 7] = [
+        Lane::Report,
+        Lane::Urgent,
+        Lane::Command,
+        Lane::Change,
+        Lane::Query,
+        Lane::Local,
+        Lane::Watch,
+    ];
 
     /// Returns whether its calls and results are sent before those of the other lanes.
     pub(crate) fn overtakes(self) -> bool {
@@ -71,6 +80,7 @@ impl Call {
             RequestKind::Read { query: StateQuery::Watch(_), .. } => Lane::Watch,
             _ if request.is_urgent && !self.follows_commands() => Lane::Urgent,
             RequestKind::Command { .. } => Lane::Command,
+            RequestKind::Read { is_local: true, .. } => Lane::Local,
             _ => Lane::Query,
         }
     }

@@ -82,6 +82,8 @@ pub(super) struct Link {
     transport: Transport,
     header: Header,
     pub(super) address: SocketAddr,
+    /// The shortest smoothed round trip time so far, in microseconds.
+    min_round_trip_us: u64,
 }
 
 impl Link {
@@ -100,7 +102,7 @@ impl Link {
             election_timeout_us,
             own.sealer,
         );
-        Link { transport, header: header(own.instance, peer), address }
+        Link { transport, header: header(own.instance, peer), address, min_round_trip_us: u64::MAX }
     }
 
     pub(super) fn peer(&self) -> NodeInstance {
@@ -135,6 +137,14 @@ impl Link {
     pub(super) fn update(&mut self, now: Time) {
         self.transport.tick(now);
         self.transport.update(now);
+        // The election timeout says nothing about the path of a client. With its limit for queues,
+        // the window would grow by a tenth in a round trip of 700 ms, instead of doubling.
+        if let Some(queue) = self.transport.queue_to(self.address)
+            && (1..self.min_round_trip_us).contains(&queue.round_trip_us)
+        {
+            self.min_round_trip_us = queue.round_trip_us;
+            self.transport.allow_queues(queue.round_trip_us);
+        }
     }
 
     /// Returns whether the channel accepts another message.

@@ -12,7 +12,7 @@
 //!   ordered     8 calls       n number of this message, then each: n number, call
 //!               9 results     each: n number of the call, result
 //!
-//!   details     n feature level, 8 cluster id or 0, 1 whether it reports a split, name of the node
+//!   details     n feature level, 8 cluster id or 0, 1 reports a split, 1 is restored, name of the node
 //!   call        1 kind, then for a request: n timeout, 1 flags, n pinned index, its fields
 //!   result      0, error as JSON | 1, n index, n term, n age + 1 or 0, 1 kind of output, output
 //! ```
@@ -225,6 +225,8 @@ pub(crate) struct Details {
     pub(crate) cluster: Option<ClusterId>,
     /// Whether the node reports `Health::Split`.
     pub(crate) is_split: bool,
+    /// Whether its log shows that the cluster was created from a backup.
+    pub(crate) is_restored: bool,
     pub(crate) name: String,
 }
 
@@ -242,10 +244,11 @@ impl Pong {
             put_name(name, &mut out);
             put_address(address, &mut out);
         }
-        if let Some(Details { feature_level, cluster, is_split, name }) = &self.details {
+        if let Some(Details { feature_level, cluster, is_split, is_restored, name }) = &self.details
+        {
             put_varint(&mut out, (*feature_level).into());
             out.extend(cluster.map_or(0, |id| id.0).to_le_bytes());
-            out.push(u8::from(*is_split));
+            out.extend([*is_split, *is_restored].map(u8::from));
             put_name(name, &mut out);
         }
         out
@@ -264,6 +267,7 @@ impl Pong {
                 feature_level: from.varint()?.try_into().map_err(|_| DecodeError::Malformed)?,
                 cluster: Some(ClusterId(from.u64()?)).filter(|id| id.0 != 0),
                 is_split: from.flag()?,
+                is_restored: from.flag()?,
                 name: take_name(from)?.to_string(),
             }),
         };
@@ -528,7 +532,10 @@ mod tests {
     #[test]
     fn a_pong_arrives_with_and_without_its_details() {
         let (cluster, name) = (Some(ClusterId(9)), "a".to_string());
-        for details in [None, Some(Details { feature_level: 3, cluster, is_split: true, name })] {
+        for details in [
+            None,
+            Some(Details { feature_level: 3, cluster, is_split: true, is_restored: false, name }),
+        ] {
             let voters = vec![("b".to_string(), NodeAddress::from("host:1"))];
             let pong =
                 Pong { standing: Standing::Leader, term: 2, commit_index: 7, voters, details };

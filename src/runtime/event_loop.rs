@@ -34,7 +34,7 @@ use crate::rsm::ReplicatedState;
 use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::{DelayedWork, Mailbox, NodeInput, Responder, RunInput};
 use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
-use crate::storage::{Contradiction, OsFiles, Wal};
+use crate::storage::{Contradiction, OsFiles, Wal, detach};
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 use crate::types::snapshot::Snapshot;
@@ -143,7 +143,8 @@ impl<'a> EventLoop<'a> {
         };
         let BoundSocket { may_fragment, receive_buffer_bytes, .. } = bound_socket;
         let link = link_settings(config, secrets.clone(), &bound_socket);
-        let gate = Gate::new(mailbox, config, link);
+        let gate =
+            Gate::new(mailbox, config, link, saved.as_ref().is_some_and(detach::is_restored));
         let mut engine_config = EngineConfig::for_node(
             config,
             &mailbox.name,

@@ -27,6 +27,8 @@ pub(super) struct Claim {
     cluster_changes: u64,
     /// The fencing token of the member whose session keeps the claim alive. `None` for a lease.
     member_token: Option<u64>,
+    /// A forked child does not own the claim of its parent.
+    process_id: u32,
     tenure: Mutex<Tenure>,
     waiters: Mutex<Waiters>,
 }
@@ -63,6 +65,7 @@ impl Claim {
             cluster_changes: connection.cluster_changes(),
             connection,
             member_token,
+            process_id: std::process::id(),
             tenure: Mutex::new(Tenure::new(limits, monotonic_time())),
             waiters: Mutex::default(),
         })
@@ -89,6 +92,9 @@ impl Claim {
     }
 
     pub fn time_left(&self) -> Duration {
+        if self.process_id != std::process::id() {
+            return Duration::ZERO;
+        }
         if let Some(member) = self.connection.as_member().filter(|_| !self.has_lease()) {
             self.check_member(&member.node().check_committed_entry());
         }

@@ -282,23 +282,25 @@ impl OwnedClaim {
         connection: &Connection,
         is_done: bool,
     ) -> Result<bool, Error> {
-        self.mark_released();
+        self.start_release();
         let release = Action::Release { id: self.claim.id, is_done };
         let existed = !self.is_gone && connection.command(release).await?;
         self.is_gone = true;
         Ok(existed)
     }
 
-    fn mark_released(&self) {
-        self.claim.update(|tenure, _| Tenure::on_released(tenure));
+    fn start_release(&self) {
+        self.claim.update(Tenure::on_releasing);
         self.claim.wake_if_lost();
     }
 }
 
 impl Drop for OwnedClaim {
     fn drop(&mut self) {
-        self.mark_released();
-        if !self.is_gone {
+        self.start_release();
+        if self.is_gone {
+            self.claim.update(|tenure, _| tenure.on_released());
+        } else {
             let _ = self.keeper.send(Duty::release(&self.claim));
         }
     }

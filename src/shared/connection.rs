@@ -95,6 +95,11 @@ impl Connection {
         Some(self.timeout.map_or(client.clone(), |timeout| client.within(timeout)))
     }
 
+    pub fn as_remote(&self) -> Option<&Remote> {
+        let Endpoint::Remote(client) = &self.endpoint else { return None };
+        Some(client.cluster())
+    }
+
     /// Returns a connection for a claim: it has no timeout of its own, and does not keep a remote
     /// client running. So the last handle of the program closes the client, and waits for releases.
     pub fn for_keeper(&self) -> Connection {
@@ -115,10 +120,7 @@ impl Connection {
 
     /// Returns a number that changes when a remote client follows a restore.
     pub fn cluster_changes(&self) -> u64 {
-        match &self.endpoint {
-            Endpoint::Member(_) => 0,
-            Endpoint::Remote(client) => client.cluster().cluster_changes(),
-        }
+        self.as_remote().map_or(0, Remote::cluster_changes)
     }
 
     /// Returns a level that the cluster has reached. It may have a higher one.

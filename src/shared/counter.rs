@@ -21,7 +21,9 @@ impl Counter {
     /// Adds an amount, and returns the sum. An overflow is an error, and changes nothing.
     pub fn add(&self, amount: i64) -> Operation<i64> {
         let Counter { connection, name: counter } = self.clone();
-        Operation::start(async move { connection.command(Action::Add { counter, amount }).await })
+        Operation::start_write(self.connection.as_remote(), async move {
+            connection.command(Action::Add { counter, amount }).await
+        })
     }
 
     /// Returns the value.

@@ -80,12 +80,16 @@ impl Duty {
                     *self = Duty::release(claim);
                     true
                 }
-                Poll::Ready(_) => false,
+                Poll::Ready(_) => {
+                    claim.update(|tenure, _| tenure.on_released());
+                    false
+                }
             },
             Duty::EndDelay { at, .. } if monotonic_time() < *at => true,
             Duty::EndDelay { claim, lock, token, .. } => {
                 // If this command fails, the next owner waits, and sends its own.
-                drop(claim.connection.send(Action::EndDelay { lock: lock.clone(), token: *token }));
+                let end = Action::EndDelay { lock: lock.clone(), token: *token };
+                drop(claim.connection.clone().urgent().send(end));
                 false
             }
         }

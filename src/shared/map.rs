@@ -90,7 +90,7 @@ impl<V> Map<V> {
         finish: fn(Option<u64>) -> T,
     ) -> Operation<T> {
         let (Map { connection, name: map, ttl_ms, .. }, key) = (self.clone(), key.to_string());
-        Operation::start(async move {
+        Operation::start_write(self.connection.as_remote(), async move {
             let value = value?;
             let ttl_ms = ttl_ms.filter(|_| value.is_some());
             connection

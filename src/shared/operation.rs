@@ -4,6 +4,8 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
+use crate::Remote;
+
 use super::error::Error;
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -19,15 +21,29 @@ pub struct Operation<T> {
     future: Option<BoxFuture<Result<T, Error>>>,
     /// The result of the first poll.
     early: Option<Box<Result<T, Error>>>,
+    /// The client that reports an error in `early` if nobody reads it.
+    reporter: Option<Remote>,
 }
 
 impl<T> Operation<T> {
     pub(super) fn start(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Self {
         let mut future = Box::pin(future);
         match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(result) => Operation { future: None, early: Some(Box::new(result)) },
-            Poll::Pending => Operation { future: Some(future), early: None },
+            Poll::Ready(result) => {
+                Operation { future: None, early: Some(Box::new(result)), reporter: None }
+            }
+            Poll::Pending => Operation { future: Some(future), early: None, reporter: None },
         }
+    }
+
+    /// Starts a write. If it fails at once and is dropped, the `close` of this client reports it.
+    pub(super) fn start_write(
+        client: Option<&Remote>,
+        future: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> Self {
+        let mut operation = Operation::start(future);
+        operation.reporter = client.filter(|_| operation.early.is_some()).map(Remote::weak);
+        operation
     }
 
     /// Blocks until the call ends. In a callback of a node, returns an error instead of blocking.
@@ -50,6 +66,14 @@ impl<T> Future for Operation<T> {
         }
         let future = self.future.as_mut().expect("the operation has already returned its result");
         future.as_mut().poll(context)
+    }
+}
+
+impl<T> Drop for Operation<T> {
+    fn drop(&mut self) {
+        if let (Some(client), Some(Err(error))) = (&self.reporter, self.early.as_deref()) {
+            client.report_failure(error);
+        }
     }
 }
 

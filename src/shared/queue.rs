@@ -39,7 +39,7 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     /// Appends a job.
     pub fn push(&self, job: &J) -> Operation<()> {
         let (Queue { claimer, name: queue, .. }, job) = (self.clone(), encode_value(job));
-        Operation::start(async move {
+        Operation::start_write(self.claimer.connection.as_remote(), async move {
             claimer.connection.command::<u64>(Action::Push { queue, job: job? }).await.map(drop)
         })
     }

@@ -2,9 +2,9 @@
 //! the cluster are its inputs.
 //!
 //! ```text
-//!   waiting ─► held until a deadline ─► released
-//!                │   ▲ confirmed           ▲
-//!                └─► lost ─────────────────┘ after the grace period
+//!   waiting ─► held until a deadline ─► releasing ─► released
+//!                │   ▲ confirmed                        ▲
+//!                └─► lost ──────────────────────────────┘ after the grace period
 //! ```
 //!
 //! The cluster has confirmed a claim at some time after the request was sent. So the deadline counts
@@ -61,6 +61,8 @@ enum Phase {
     Lost {
         release_at: Duration,
     },
+    /// The release waits behind the last writes of the owner, so the confirmations continue.
+    Releasing,
     Released,
 }
 
@@ -136,12 +138,23 @@ impl Tenure {
     /// Records that the claim has ended, or cannot be confirmed. It may still exist in the cluster,
     /// where a release frees it at once. So the release waits until the owner has stopped its work.
     pub fn on_ended(&mut self, now: Duration) {
-        if matches!(self.phase, Phase::Waiting | Phase::Held) {
-            self.phase = Phase::Lost { release_at: now.saturating_add(self.limits.grace) };
-        }
+        self.phase = match self.phase {
+            Phase::Waiting | Phase::Held => {
+                Phase::Lost { release_at: now.saturating_add(self.limits.grace) }
+            }
+            Phase::Releasing => Phase::Released,
+            phase => phase,
+        };
     }
 
     /// Records that the owner sends the release itself.
+    pub fn on_releasing(&mut self, now: Duration) {
+        self.check_deadline(now);
+        let was_held = matches!(self.phase, Phase::Held | Phase::Releasing);
+        self.phase = if was_held { Phase::Releasing } else { Phase::Released };
+    }
+
+    /// Records that the release has its result, or that the client has given it up.
     pub fn on_released(&mut self) {
         self.phase = Phase::Released;
     }
@@ -149,7 +162,7 @@ impl Tenure {
     pub fn needs_confirmation(&mut self, now: Duration) -> bool {
         self.check_deadline(now);
         let is_due = now.saturating_sub(self.confirmed_at) >= self.limits.interval;
-        is_due && matches!(self.phase, Phase::Waiting | Phase::Held)
+        is_due && matches!(self.phase, Phase::Waiting | Phase::Held | Phase::Releasing)
     }
 
     pub fn next_step(&mut self, now: Duration) -> Step {

@@ -214,6 +214,7 @@ impl Host for SimHost<'_> {
             details: (!self.is_old).then(|| Details {
                 feature_level: status.versions().map_or(0, |versions| versions.features),
                 cluster: status.cluster_id(),
+                is_restored: false,
                 is_split: !status.split_from(self.time).is_empty(),
                 name: self.name.to_string(),
             }),

@@ -98,6 +98,15 @@ pub(crate) fn last_entry(state: &PersistedState) -> (Index, Term) {
     (index, state.log.term_at(index).expect("the log reaches back to this entry"))
 }
 
+/// Returns whether the log contains the start of a cluster that was created from an export.
+pub(crate) fn is_restored(state: &PersistedState) -> bool {
+    let log = &state.log;
+    log.from(log.base_index().next()).any(|(index, entry)| {
+        let starts_term = log.term_at(index.previous()).is_some_and(|term| term < entry.term);
+        starts_term && matches!(entry.payload, Payload::Internal(InternalEntry::Members(_)))
+    })
+}
+
 /// Returns the memberships that replace all old members by the new one. As in any cluster, each of
 /// them changes at most one voter (thesis §4.1).
 fn replacements(old: &Membership, cluster: ClusterId, new: &Member) -> Vec<Membership> {

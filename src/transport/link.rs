@@ -139,6 +139,12 @@ impl Transport {
         self.has_offload = has_offload;
     }
 
+    /// Lets the existing links cause queues of this time, if it is longer than their usual limit.
+    pub fn allow_queues(&mut self, queue_us: u64) {
+        let max_queue_us = self.max_queue_us.max(queue_us);
+        self.links.iter_mut().for_each(|link| link.sender.set_max_queue_us(max_queue_us));
+    }
+
     /// Returns the position of the link to this address, if there is one.
     pub(super) fn find_link(&self, address: SocketAddr) -> Option<usize> {
         self.links.iter().position(|link| link.writer.address == address)

@@ -2,7 +2,8 @@
 
 use std::thread;
 
-use kontiki::{Pending, Remote, RequestError};
+use kontiki::shared::SharedClient;
+use kontiki::{Client, Entry, Fatal, Pending, Remote, Replicated, RequestError};
 use serde_json::json;
 
 use crate::common::proxy::{Path, Proxy};
@@ -62,6 +63,32 @@ fn close_reports_a_command_that_has_failed_unnoticed() {
     let error = remote.close(TIMEOUT).unwrap_err();
     assert_eq!((error.failed, error.unknown), (1, 0), "{error}");
     assert_eq!(state(cluster.node(0))["entries"], 1);
+}
+
+#[test]
+fn close_reports_dropped_writes_that_were_never_queued() {
+    let (_cluster, _proxy, remote) = connect();
+    let (queue, typed) =
+        (SharedClient::remote(&remote).queue("jobs"), Client::<Text>::remote(&remote));
+    // The first exceeds `max_value_bytes`, and the second the limit of a job.
+    for text in [200, 300_000].map(|bytes| "x".repeat(bytes)) {
+        drop((queue.push(&text), typed.command(text.clone())));
+        assert!(queue.push(&text).wait().is_err() && typed.command(text).wait().is_err());
+    }
+    let error = remote.close(TIMEOUT).unwrap_err();
+    assert_eq!((error.failed, error.unknown), (4, 0), "{error}");
+}
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Text;
+
+impl Replicated for Text {
+    type Command = String;
+    type Reply = ();
+
+    fn apply(&mut self, _: String, _: &Entry) -> Result<(), Fatal> {
+        Ok(())
+    }
 }
 
 #[test]

@@ -23,11 +23,8 @@ fn behind(path: Path, keys: Value) -> (Cluster, Proxy, Remote) {
 
 /// Calls `transfer` with a value of 200 kB while its client owns a lock, on a path of 8 Mbit/s.
 fn assert_keeps_its_lock(transfer: impl FnOnce(&Map<String>, &String)) {
-    let path = Path { bits_per_second: Some(8_000_000), ..Path::with_delay(ms(10)) };
-    let keys = json!({"tick_ms": 100, "datagram_bytes": 1_200, "request_timeout_ms": 60_000});
-    let (cluster, _proxy, remote) = behind(path, keys);
-    let (owner, rival) = (SharedClient::remote(&remote), SharedClient::new(cluster.node(0)));
-    let value = "x".repeat(200_000);
+    let (cluster, _proxy, owner, value) = narrow();
+    let rival = SharedClient::new(cluster.node(0));
     rival.map("map").put("key", &value).wait().unwrap();
     let guard = owner.lock("lock").acquire().wait().unwrap();
     transfer(&owner.map("map"), &value);
@@ -53,6 +50,23 @@ fn renewals_overtake_the_large_replies_for_their_client() {
             assert!(get.wait().unwrap().is_some_and(|it| it.value == *value));
         }
     });
+}
+
+/// Returns a cluster with a client on a path of 8 Mbit/s, and a value of 200 kB.
+fn narrow() -> (Cluster, Proxy, SharedClient, String) {
+    let path = Path { bits_per_second: Some(8_000_000), ..Path::with_delay(ms(10)) };
+    let keys = json!({"tick_ms": 100, "datagram_bytes": 1_200, "request_timeout_ms": 60_000});
+    let (cluster, proxy, remote) = behind(path, keys);
+    (cluster, proxy, SharedClient::remote(&remote), "x".repeat(200_000))
+}
+
+#[test]
+fn a_lease_lasts_while_its_release_waits_behind_large_commands() {
+    let (_cluster, _proxy, owner, value) = narrow();
+    owner.queue("jobs").push(&1).wait().unwrap();
+    let job = owner.queue::<u32>("jobs").take().wait().unwrap();
+    (0..40).for_each(|_| drop(owner.map("map").put("key", &value)));
+    assert_eq!(job.done().wait(), Ok(()));
 }
 
 #[test]

@@ -528,6 +528,7 @@ impl Request {
 
     /// Lets a command or a query of a [`Remote`](crate::Remote) overtake the client's other requests
     /// and their replies. Use it for short requests with a deadline, such as the renewal of a lease.
+    /// [`Remote::close`](crate::Remote::close) does not wait for it.
     ///
     /// Urgent commands keep their order among themselves. Other requests, queries with
     /// [`after_commands`](Request::after_commands), and requests of a member ignore this option.

@@ -34,11 +34,14 @@ pub fn newest(statuses: &Statuses) -> Result<&Status, String> {
     answered.max_by_key(|it| (it.commit_index, it.role == Role::Leader)).ok_or_else(|| {
         let reasons =
             Vec::from_iter(statuses.values().filter_map(|it| it.as_ref().err()).map(reason));
-        format!(
-            "{}. Check that the nodes run, and that their configs have the same secret and allow \
-             remote_clients from this address",
-            reasons.join(", ")
-        )
+        let (text, is_silent) = (reasons.join(", "), |it: &String| it.contains("does not answer"));
+        match reasons.iter().any(is_silent) {
+            true => format!(
+                "{text}. Check that the nodes run, and that their configs have the same secret and \
+                 allow remote_clients from this address"
+            ),
+            false => text,
+        }
     })
 }
 

@@ -179,8 +179,8 @@ impl<T> Waiting<T> {
         has_room: impl Fn(Lane) -> bool,
     ) -> Option<Lane> {
         let follows_command = |open: &OpenCall<T>| {
-            open.call.follows_commands()
-                && self.0[Lane::Command].front().is_some_and(|command| command.seq < open.seq)
+            let is_earlier = |lane| self.0[lane].front().is_some_and(|it| it.seq < open.seq);
+            open.call.follows_commands() && (is_earlier(Lane::Command) || is_earlier(Lane::Urgent))
         };
         let rank = |lane: Lane| {
             let open = self.0[lane].front()?;

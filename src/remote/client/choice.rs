@@ -1,13 +1,14 @@
 //! Decides which cluster a client uses, if the nodes of its file belong to different ones.
 //!
 //! A node that has lost its disk can lead a second cluster, in which all writes would be lost. A
-//! restored cluster looks the same, so the numbers decide. The first rule that applies counts:
+//! restore also starts with one node. The first rule that applies counts:
 //!
 //! 1. The client keeps a cluster that has had a majority, if it has a leader and reports no split.
-//! 2. It uses the cluster of more than half of the voters in its file.
+//! 2. It uses the cluster of more than half of the voters.
 //! 3. It keeps a cluster of which any node answers.
 //! 4. After all these voters have answered or are unreachable, it uses the cluster with the most of
-//!    them, unless this cluster reports a split.
+//!    them, unless this cluster reports a split. A running client also requires a restored cluster,
+//!    because its own one may only pause.
 //!
 //! A node of release 0.1.0 does not name its cluster. It counts for each one that reports no split.
 
@@ -18,7 +19,7 @@ use crate::types::ids::ClusterId;
 #[derive(Clone, Copy)]
 pub(super) struct Answer<'a> {
     pub(super) pong: &'a Pong,
-    /// Whether the node is a voter in the client's file.
+    /// Whether the node is one of the voters that decide.
     pub(super) counts: bool,
 }
 
@@ -49,9 +50,17 @@ pub(super) fn is_split(pong: &Pong) -> bool {
     pong.details.as_ref().is_some_and(|details| details.is_split)
 }
 
+pub(super) fn is_restored(pong: &Pong) -> bool {
+    pong.details.as_ref().is_some_and(|details| details.is_restored)
+}
+
 impl Choice {
     pub(super) fn verdict(&self) -> Verdict {
         self.verdict
+    }
+
+    pub(super) fn has_had_majority(&self) -> bool {
+        self.has_had_majority
     }
 
     /// Returns whether the node with this pong may get calls.
@@ -60,12 +69,17 @@ impl Choice {
         pong.standing > Standing::Removed && (pong.details.is_none() || cluster_of(pong) == cluster)
     }
 
+    /// Returns whether a pong names another cluster than the last one that the client has used.
+    pub(super) fn is_foreign(&self, pong: &Pong) -> bool {
+        self.cluster.zip(cluster_of(pong)).is_some_and(|(own, other)| own != other)
+    }
+
     /// Returns whether this pong makes the answers of the other nodes unnecessary.
     pub(super) fn is_confirmed_by(&self, pong: &Pong) -> bool {
         self.has_had_majority && self.accepts(pong) && pong.has_leader() && !is_split(pong)
     }
 
-    /// Decides again. The file has this number of `voters`, and `is_complete` is whether each has
+    /// Decides again. This number of `voters` decides, and `is_complete` is whether each has
     /// answered or is unreachable. Returns whether the client has changed from one cluster to another.
     pub(super) fn update<'a>(
         &mut self,
@@ -102,6 +116,9 @@ impl Choice {
             _ if !is_complete => Verdict::Open,
             None => Verdict::Use(None),
             Some(best) if best.is_some_and(reports_split) => Verdict::Split,
+            Some(Some(id)) if self.cluster.is_some() && !of(id).any(|it| is_restored(it.pong)) => {
+                Verdict::Split
+            }
             Some(best) if candidates.clone().any(|it| it != best && votes(it) == votes(best)) => {
                 Verdict::Split
             }
@@ -120,14 +137,15 @@ mod tests {
     use super::*;
     use crate::remote::wire::Details;
 
-    /// Each word is a voter of the file: the number of its cluster, with `!` if it reports a split.
+    /// Each word is a voter of the file: the number of its cluster, with `r` if it is restored, and `!` if it reports a split.
     /// `0` has no cluster, `old` runs release 0.1.0, `-` is unreachable and `?` has not answered yet.
     fn update(choice: &mut Choice, nodes: &str) -> (Verdict, bool) {
         let pong = |word: &str| {
-            let details = word.trim_end_matches('!').parse().ok().map(|id| Details {
+            let details = word.trim_end_matches(['!', 'r']).parse().ok().map(|id| Details {
                 feature_level: 3,
                 cluster: (id > 0).then_some(ClusterId(id)),
                 is_split: word.ends_with('!'),
+                is_restored: word.contains('r'),
                 name: String::new(),
             });
             let standing = if word == "0" { Standing::WithoutLeader } else { Standing::WithLeader };
@@ -168,8 +186,10 @@ mod tests {
     fn a_client_follows_a_restore_but_no_second_cluster() {
         for (first, then, verdict, has_changed) in [
             ("1 1 1", "2 ? ?", Verdict::Open, false),
-            ("1 1 1", "2 - -", uses(2), true),
-            ("1 1 1", "2! - -", Verdict::Split, false),
+            ("1 1 1", "2r - -", uses(2), true),
+            ("1 1 1", "2 - -", Verdict::Split, false),
+            ("1 1 1", "2 2 -", uses(2), true),
+            ("1 1 1", "2r! - -", Verdict::Split, false),
             ("1 1 1", "2 1! -", uses(1), false),
             ("1 1 1", "2 2 1", uses(1), false),
             ("1 1 1", "2! 2! 1!", uses(2), true),

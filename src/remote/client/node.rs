@@ -1,71 +1,71 @@
-//! A node that the client knows: its addresses, and the attempts to connect to it.
+//! One address at which the client expects a node, and the attempts to connect to it.
 
+use std::fmt;
 use std::net::SocketAddr;
 
-use crate::remote::link::Identity;
+use crate::remote::link::{Identity, LinkSettings, Network};
 use crate::remote::wire::Pong;
-use crate::types::ids::Time;
+use crate::types::ids::{NodeInstance, Time};
 use crate::types::membership::address::NodeAddress;
 
 use super::calls::{OpenCall, Waiting};
-use super::connection::{Connection, End, PING_US};
+use super::connection::{Connection, PING_US, ping_interval_us};
+use super::greeting::{Greeting, Progress};
 
 /// Time after which a node is asked again that has refused the client, or whose name has no address.
 /// In microseconds.
 const REFUSAL_PAUSE_US: u64 = 5 * PING_US;
-
+/// Time after which a name is resolved again whose addresses do not answer, in microseconds.
+const RESOLVE_US: u64 = 10 * PING_US;
 /// Time for which the client stays with a node that has no leader and may be the wrong one, in
 /// microseconds.
 const MAX_DOUBT_US: u64 = 3_000_000;
+/// Maximum number of socket addresses of one name. The client greets all of them at once.
+const MAX_GREETINGS: usize = 16;
 
 pub(super) struct Node<T> {
-    /// The text of its address, until the client learns the name of a node that has none in its file.
-    pub(super) name: String,
-    /// Its addresses in the config file and in the cluster. The attempts use them in turn.
-    pub(super) configured: Option<NodeAddress>,
-    pub(super) learned: Option<NodeAddress>,
+    pub(super) address: NodeAddress,
+    /// Its name according to the file or the cluster, or else to its first answer.
+    pub(super) expected_name: Option<String>,
+    /// Whether the address is in the client's file, and whether it belongs to a voter there.
+    pub(super) is_configured: bool,
     pub(super) is_configured_voter: bool,
-    /// Whether it is a voter according to the cluster.
-    pub(super) is_voter: bool,
     pub(super) connection: Option<Connection<T>>,
     /// The waiting calls that only this node can answer.
     pub(super) calls: Waiting<T>,
     /// When a call last named this node, and when `calls` last stopped being empty.
     pub(super) called_at: Option<Time>,
     pub(super) waiting_since: Time,
-    attempts: Attempts,
-    /// See `may_be_elsewhere`.
+    search: Search,
+    /// See `may_have_moved`.
     doubted_since: Option<Time>,
 }
 
-/// The attempts since the last open connection.
+/// The attempts since the last connection.
 #[derive(Default)]
-struct Attempts {
-    count: u32,
-    /// The address of the last attempt. The next connection starts with it.
-    turn: u32,
-    /// The host name that is being resolved.
-    resolving: Option<NodeAddress>,
-    next_at: Time,
-    /// When the first attempt started, or the node has last answered.
+struct Search {
+    greetings: Vec<Greeting>,
+    is_resolving: bool,
+    resolve_at: Time,
+    /// When the search has started, or the node has last answered.
     silent_since: Option<Time>,
-    end: Option<String>,
-    is_refused: bool,
+    /// The rest of a sentence about the last refusal, or about the end of the last connection.
+    refusal: Option<String>,
+    loss: Option<&'static str>,
 }
 
 impl<T> Node<T> {
-    pub(super) fn new(name: String) -> Node<T> {
+    pub(super) fn new(address: NodeAddress) -> Node<T> {
         Node {
-            name,
-            configured: None,
-            learned: None,
+            address,
+            expected_name: None,
+            is_configured: false,
             is_configured_voter: false,
-            is_voter: false,
             connection: None,
             calls: Waiting::default(),
             called_at: None,
             waiting_since: Time(0),
-            attempts: Attempts::default(),
+            search: Search::default(),
             doubted_since: None,
         }
     }
@@ -74,127 +74,177 @@ impl<T> Node<T> {
         self.connection.as_ref()?.pong()
     }
 
-    pub(super) fn is_open(&self) -> bool {
-        self.connection.as_ref().is_some_and(Connection::is_open)
+    /// Returns the name in its pong, or else the expected one.
+    pub(super) fn name(&self) -> Option<&str> {
+        let details = self.pong().and_then(|pong| pong.details.as_ref());
+        details.map(|it| it.name.as_str()).or(self.expected_name.as_deref())
     }
 
-    /// Returns whether the node has refused the client, or has not answered any attempt for this time.
+    /// Returns whether the node has refused the client, or has not answered any hello for this time.
     pub(super) fn is_unreachable(&self, patience_us: u64, now: Time) -> bool {
-        let is_silent = self.attempts.silent_since.is_some_and(|at| now.since(at) > patience_us);
-        !self.is_open() && (self.attempts.is_refused || is_silent)
-    }
-
-    /// Returns a sentence about a node without a pong.
-    pub(super) fn problem(&self) -> String {
-        match (&self.attempts.end, &self.connection) {
-            (Some(end), _) if self.attempts.is_refused => format!("{} {end}", self.name),
-            (_, Some(it)) if it.is_open() || it.is_challenged() => {
-                format!("{} has answered too slowly to complete the handshake", self.name)
-            }
-            (_, Some(it)) if self.name != it.address.to_string() => {
-                format!("{} does not answer at {}", self.name, it.address)
-            }
-            (Some(end), _) => format!("{} {end}", self.name),
-            (None, _) => format!("{} does not answer", self.name),
-        }
+        self.search.refusal.is_some()
+            || self.search.silent_since.is_some_and(|at| now.since(at) > patience_us)
     }
 
     /// Returns whether the node has given no sign of life, so that its secret may be another one.
     pub(super) fn is_silent(&self) -> bool {
-        let has_answered = |it: &Connection<T>| it.is_open() || it.is_challenged();
-        !self.attempts.is_refused && !self.connection.as_ref().is_some_and(has_answered)
+        self.connection.is_none()
+            && self.search.refusal.is_none()
+            && !self.search.greetings.iter().any(Greeting::is_challenged)
     }
 
-    /// Records a datagram of the node.
-    pub(super) fn on_answer(&mut self, max_silence_us: u64, now: Time) {
-        if self.is_open() {
-            self.attempts = Attempts { turn: self.attempts.turn, ..Attempts::default() };
-        } else {
-            self.attempts.silent_since = Some(now);
-            self.attempts.next_at = self.attempts.next_at.max(now.plus(max_silence_us));
+    /// Explains why a call for this node has no result.
+    pub(super) fn problem(&self) -> String {
+        let Search { refusal, loss, greetings, .. } = &self.search;
+        match (self.pong(), refusal, loss) {
+            (Some(pong), ..) if pong.has_leader() => format!("{self} has not answered in time"),
+            (Some(_), ..) => format!("{self} has no leader"),
+            (_, Some(refusal), _) => format!("{self} {refusal}"),
+            _ if !self.is_silent() => format!("{self} has only begun to answer"),
+            (.., Some(loss)) if greetings.is_empty() => format!("{self} {loss}"),
+            _ if self.name().is_some() => format!("{self} does not answer at {}", self.address),
+            _ => format!("{self} does not answer"),
         }
     }
 
-    /// Returns whether to look for the node at its next address. An outdated address can belong to
-    /// another node. If that one has no leader, its answers would keep the client from the cluster.
-    pub(super) fn may_be_elsewhere(&mut self, now: Time) -> bool {
-        let has_one_address = self.learned.is_none()
-            && self.configured.as_ref().is_some_and(|it| it.socket_addr().is_some());
-        let is_doubtful = |pong: &Pong| {
-            !pong.has_leader() && pong.details.as_ref().is_none_or(|it| it.name != self.name)
-        };
-        if has_one_address || !self.pong().is_some_and(is_doubtful) {
-            self.doubted_since = None;
+    /// Processes a datagram if it belongs to a handshake with this node. Returns whether it does.
+    pub(super) fn on_handshake(
+        &mut self,
+        (datagram, to): (&mut [u8], NodeInstance),
+        settings: &LinkSettings,
+        now: Time,
+    ) -> bool {
+        let greetings = &mut self.search.greetings;
+        let Some(position) = greetings.iter().position(|it| it.instance() == to) else {
             return false;
-        }
-        let is_due = now.since(*self.doubted_since.get_or_insert(now)) > MAX_DOUBT_US
-            && self.connection.iter().flat_map(|it| it.calls.iter()).all(OpenCall::can_move);
-        self.attempts.turn = self.attempts.turn.wrapping_add(u32::from(is_due));
-        is_due
-    }
-
-    /// Records the end of the connection, which the caller has removed.
-    pub(super) fn on_ended(&mut self, end: End, now: Time) {
-        match end {
-            End::Refused(reason) => self.on_refused(reason.to_string(), now),
-            End::Lost(reason) => {
-                self.attempts.end = Some(reason.to_string());
-                self.attempts.next_at = now.plus(PING_US);
+        };
+        match greetings[position].on_datagram(datagram) {
+            Some(Progress::Challenged) => self.search.silent_since = Some(now),
+            Some(Progress::Welcomed(session)) => {
+                self.connection = Some(greetings.remove(position).open(session, settings, now));
+                self.stop_search();
             }
+            Some(Progress::Refused(reason)) => {
+                greetings.remove(position);
+                self.on_refused(reason, now);
+            }
+            None => {}
         }
+        true
     }
 
     fn on_refused(&mut self, reason: String, now: Time) {
-        (self.attempts.end, self.attempts.is_refused) = (Some(reason), true);
-        self.attempts.next_at = now.plus(REFUSAL_PAUSE_US);
+        (self.search.refusal, self.search.resolve_at) = (Some(reason), now.plus(REFUSAL_PAUSE_US));
     }
 
-    /// Records that the client does not need the node any more.
-    pub(super) fn stop_attempts(&mut self) {
-        self.attempts = Attempts { turn: self.attempts.turn, ..Attempts::default() };
+    /// Returns whether the last attempt has just ended with a refusal.
+    pub(super) fn has_refused(&self, since: Time) -> bool {
+        let Search { refusal, greetings, is_resolving, resolve_at, .. } = &self.search;
+        refusal.is_some()
+            && greetings.is_empty()
+            && !is_resolving
+            && *resolve_at >= since.plus(REFUSAL_PAUSE_US)
     }
 
-    /// Returns when `start_attempt` is due.
-    pub(super) fn next_attempt_at(&self) -> Option<Time> {
-        (!self.is_open() && self.attempts.resolving.is_none()).then_some(self.attempts.next_at)
+    /// Returns whether to resolve the name again. Its former address can belong to another node. If
+    /// that one has no leader, its answers would keep the client from the cluster.
+    fn may_have_moved(&mut self, now: Time) -> bool {
+        let is_doubtful = |pong: &Pong| {
+            let name = pong.details.as_ref().map(|details| &details.name);
+            !pong.has_leader() && name.is_none_or(|it| Some(it) != self.expected_name.as_ref())
+        };
+        if self.address.socket_addr().is_some() || !self.pong().is_some_and(is_doubtful) {
+            self.doubted_since = None;
+            return false;
+        }
+        now.since(*self.doubted_since.get_or_insert(now)) > MAX_DOUBT_US
+            && self.connection.iter().flat_map(|it| it.calls.iter()).all(OpenCall::can_move)
     }
 
-    /// Returns the address to resolve. Each attempt gets more time, for a path with a long round trip.
-    pub(super) fn start_attempt(&mut self, max_silence_us: u64, now: Time) -> Option<NodeAddress> {
-        let attempts = &mut self.attempts;
-        attempts.turn = attempts.turn.wrapping_add(u32::from(attempts.count > 0));
-        attempts.next_at = now.plus(max_silence_us << attempts.count.min(3));
-        attempts.count = attempts.count.saturating_add(1);
-        attempts.silent_since.get_or_insert(now);
-        let mut addresses = [&self.configured, &self.learned];
-        addresses.rotate_left(attempts.turn as usize % 2);
-        attempts.resolving = addresses.into_iter().flatten().next().cloned();
-        attempts.resolving.clone()
+    /// Processes the timeouts of the connection. If it has ended, returns its unanswered calls.
+    pub(super) fn update(
+        &mut self,
+        network: &mut impl Network,
+        max_silence_us: u64,
+        now: Time,
+    ) -> Option<Vec<Box<OpenCall<T>>>> {
+        if self.expected_name.is_none() {
+            self.expected_name = self.name().map(str::to_string);
+        }
+        let loss = self.connection.as_mut()?.update(max_silence_us, now);
+        let loss = loss.or_else(|| self.may_have_moved(now).then_some("has no leader"))?;
+        (self.search.loss, self.search.resolve_at) = (Some(loss), now.plus(PING_US));
+        self.connection.take().map(|connection| connection.close(network, now))
     }
 
-    /// Continues the attempt that waits for this name. Returns `false` if the attempt has failed.
+    pub(super) fn stop_search(&mut self) {
+        self.search = Search::default();
+    }
+
+    /// Returns when `start_lookup` is due.
+    pub(super) fn lookup_at(&self) -> Option<Time> {
+        (self.connection.is_none() && !self.search.is_resolving).then_some(self.search.resolve_at)
+    }
+
+    /// Returns the address to resolve.
+    pub(super) fn start_lookup(&mut self, now: Time) -> NodeAddress {
+        self.search.is_resolving = true;
+        self.search.silent_since.get_or_insert(now);
+        self.address.clone()
+    }
+
+    /// Greets these socket addresses from now on. A greeting that exists continues, because its answer
+    /// may be on its way.
     pub(super) fn on_resolved(
         &mut self,
-        name: &NodeAddress,
-        result: &Result<Vec<SocketAddr>, String>,
-        identity: impl FnOnce() -> Identity,
+        result: Result<Vec<SocketAddr>, String>,
+        mut identity: impl FnMut() -> Identity,
         now: Time,
-    ) -> bool {
-        if self.attempts.resolving.take_if(|it| it == name).is_none() {
-            return true;
+    ) {
+        if !std::mem::take(&mut self.search.is_resolving) {
+            return;
         }
-        let turn = self.attempts.turn as usize / 2;
-        match result.as_deref().map(|all| all.get(turn % all.len().max(1))) {
-            // The answer to an earlier hello may be on its way.
-            Ok(Some(address))
-                if self.connection.as_ref().is_some_and(|it| it.address == *address) => {}
-            Ok(Some(address)) => self.connection = Some(Connection::new(identity(), *address)),
-            failure => {
-                let error = failure.err().map_or("this host cannot send to its addresses", |it| it);
-                self.on_refused(format!("cannot be reached: {error}"), now);
-                return false;
+        self.search.resolve_at = now.plus(RESOLVE_US);
+        let greetings = &mut self.search.greetings;
+        match result {
+            Ok(addresses) if !addresses.is_empty() => {
+                let addresses = &addresses[..addresses.len().min(MAX_GREETINGS)];
+                greetings.retain(|greeting| addresses.contains(&greeting.address));
+                for address in addresses {
+                    if greetings.iter().all(|greeting| greeting.address != *address) {
+                        greetings.push(Greeting::new(identity(), *address));
+                    }
+                }
             }
+            Ok(_) => self.on_refused("has no address to which this host can send".into(), now),
+            Err(error) => self.on_refused(format!("cannot be reached: {error}"), now),
         }
-        true
+    }
+
+    /// Sends what is due, and returns when to call it next.
+    pub(super) fn flush(
+        &mut self,
+        network: &mut impl Network,
+        cluster_name: &str,
+        is_needed: bool,
+        now: Time,
+    ) -> Time {
+        if let Some(connection) = &mut self.connection {
+            return connection.flush(network, is_needed, now);
+        }
+        let silent_us = self.search.silent_since.map(|at| now.since(at));
+        let interval_us = ping_interval_us(is_needed, silent_us);
+        let flush = |it: &mut Greeting| it.flush(network, cluster_name, interval_us, now);
+        self.search.greetings.iter_mut().map(flush).min().unwrap_or(Time(u64::MAX))
+    }
+}
+
+/// Writes its name, or else its address.
+impl<T> fmt::Display for Node<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name() {
+            Some(name) => f.write_str(name),
+            None => self.address.fmt(f),
+        }
     }
 }

@@ -201,9 +201,11 @@ impl Session {
     /// Returns whether the next call of a lane waits only for room in the node.
     pub(super) fn can_start(&self, lane: Lane) -> bool {
         let results = if lane.overtakes() { &self.urgent_results } else { &self.results };
+        let follows_urgent =
+            |next: &Queued| next.call.follows_commands() && !self.queued[Lane::Urgent].is_empty();
         let expected_bytes = self.reads[lane].len() * self.expected_bytes;
         !self.is_closed
-            && !self.queued[lane].is_empty()
+            && self.queued[lane].front().is_some_and(|next| !follows_urgent(next))
             && results.bytes() < PAUSE_AT_BYTES.get()
             && (lane == Lane::Watch || expected_bytes < MAX_EXPECTED_BYTES.get())
     }

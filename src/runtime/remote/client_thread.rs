@@ -39,6 +39,8 @@ pub(super) enum ClientInput {
         timeout_us: u64,
     },
     Resolved(NodeAddress, Result<Vec<SocketAddr>, String>),
+    /// See `Remote::report_failure`.
+    Failed(String),
     /// End when no write is pending, but at the latest after this time.
     Close {
         limit_us: u64,
@@ -152,6 +154,10 @@ impl ClientThread {
                 result.iter_mut().for_each(|all| all.retain(|address| families.include(*address)));
                 self.client.on_resolved(&name, result, now);
             }
+            ClientInput::Failed(reason) => {
+                self.given_up.failed += 1;
+                self.on_given_up(reason, now);
+            }
             ClientInput::Close { limit_us, is_awaited } => {
                 let ends_at = now.plus(limit_us);
                 let closing = self.closing.get_or_insert(Closing { ends_at, is_awaited });
@@ -188,26 +194,31 @@ impl ClientThread {
             match error {
                 None | Some(RequestError::NoReply { .. }) => {}
                 Some(_) if is_received && self.closing.is_none() => {}
-                Some(error) => self.on_given_up(&error, now),
+                Some(error) => self.on_failed(&error, now),
             }
         }
     }
 
-    fn on_given_up(&mut self, error: &RequestError, now: Time) {
-        let given_up = &mut self.given_up;
+    fn on_failed(&mut self, error: &RequestError, now: Time) {
         match error {
-            RequestError::Unknown => given_up.unknown += 1,
-            _ => given_up.failed += 1,
+            RequestError::Unknown => self.given_up.unknown += 1,
+            _ => self.given_up.failed += 1,
         }
-        given_up.reason = match error {
-            RequestError::Unknown | RequestError::Stopped => self.client.problem(),
+        let reason = match error {
+            RequestError::Unknown | RequestError::Stopped => self.client.problem(now),
+            RequestError::Unavailable { reason } => reason.clone(),
             error => error.to_string(),
         };
+        self.on_given_up(reason, now);
+    }
+
+    fn on_given_up(&mut self, reason: String, now: Time) {
         let is_due = self.warned_at.is_none_or(|at| now.since(at) >= WARNING_INTERVAL_US);
         if is_due && self.closing.is_none() {
             self.warned_at = Some(now);
-            warn(&format!("a command that nobody waits for has failed: {error}"));
+            warn(&format!("a command that nobody waits for has failed: {reason}"));
         }
+        self.given_up.reason = reason;
     }
 
     fn stop(mut self, is_awaited: bool, now: Time) -> Result<(), CloseError> {
@@ -224,6 +235,6 @@ impl ClientThread {
     }
 }
 
-fn warn(text: &str) {
+pub(super) fn warn(text: &str) {
     program_log::write(Level::Warn, "remote client", format_args!("{text}"), Fields::default());
 }

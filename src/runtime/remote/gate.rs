@@ -43,6 +43,8 @@ pub(in crate::runtime) struct Gate {
     mailbox: Arc<Mailbox>,
     config: Config,
     server: ServerConfig,
+    /// See `Details::is_restored`.
+    is_restored: bool,
     inputs: (Sender<ServerInput>, Receiver<ServerInput>),
     queued_bytes: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
@@ -53,6 +55,7 @@ impl Gate {
         mailbox: &Arc<Mailbox>,
         config: &Config,
         link: LinkSettings,
+        is_restored: bool,
     ) -> Gate {
         let settings = config.settings();
         let cluster_name = settings.cluster_name.clone().unwrap_or_default();
@@ -60,6 +63,7 @@ impl Gate {
             mailbox: Arc::clone(mailbox),
             config: config.clone(),
             server: ServerConfig { cluster_name, access: settings.remote_clients, link },
+            is_restored,
             inputs: crossbeam_channel::unbounded(),
             queued_bytes: Arc::default(),
             thread: None,
@@ -88,7 +92,8 @@ impl Gate {
     fn spawn(&self, socket: &DatagramSocket) -> Option<JoinHandle<()>> {
         let (sender, inputs) = self.inputs.clone();
         let server = Server::new(self.server.clone(), random_seed().ok()?);
-        let host = NodeHost::new(Arc::clone(&self.mailbox), self.config.clone(), sender);
+        let host =
+            NodeHost::new(Arc::clone(&self.mailbox), self.config.clone(), self.is_restored, sender);
         let socket = socket.sender().ok()?;
         let queued_bytes = Arc::clone(&self.queued_bytes);
         let on_taken =

@@ -22,7 +22,7 @@ use crate::runtime::os_random::random_seed;
 use crate::runtime::resources::{SOCKET, bind_all};
 use crate::runtime::{WAKER, udp};
 
-use super::client_thread::{ClientInput, ClientThread, Inbox};
+use super::client_thread::{ClientInput, ClientThread, Inbox, warn};
 use super::network::link_settings;
 
 /// Time for which a dropped client waits for its commands. It covers one change of the leader.
@@ -38,6 +38,8 @@ pub(super) struct Handle {
     urgent_limiter: Arc<RequestLimiter>,
     process: Process,
     is_closed: AtomicBool,
+    /// Whether a command after the close was logged.
+    has_warned: AtomicBool,
     thread: Mutex<Option<JoinHandle<Result<(), CloseError>>>>,
 }
 
@@ -78,6 +80,7 @@ impl Handle {
             urgent_limiter: Arc::default(),
             process: Process::current(),
             is_closed: AtomicBool::new(false),
+            has_warned: AtomicBool::new(false),
             thread: Mutex::new(Some(thread)),
         })
     }
@@ -101,16 +104,18 @@ impl Handle {
         if self.inbox.is_asleep.load(Ordering::SeqCst) && !self.process.is_current() {
             return Err(RequestError::Forked);
         }
-        if self.is_closed.load(Ordering::SeqCst) {
+        let lane = call.lane();
+        // Leases must last while `close` waits for their releases.
+        if self.is_closed.load(Ordering::SeqCst) && lane != Lane::Urgent {
             return Err(RequestError::Stopped);
         }
-        let (limiter, label) = match call.lane() {
+        let (limiter, label) = match lane {
             Lane::Watch => (&self.watch_limiter, None),
             // A renewal that has failed is no loss of data.
             Lane::Urgent | Lane::Report => (&self.urgent_limiter, None),
             Lane::Command => (&self.limiter, Some(RequestLabel::Command)),
             Lane::Change => (&self.limiter, Some(RequestLabel::Change)),
-            Lane::Query => (&self.limiter, None),
+            Lane::Query | Lane::Local => (&self.limiter, None),
         };
         let (sender, receiver) = oneshot::channel();
         let mut responder = Responder::acquire(limiter, bytes, sender)?;
@@ -122,6 +127,17 @@ impl Handle {
             timeout_us,
         });
         Ok(Pending::new(receiver, self.process))
+    }
+
+    pub(super) fn report_failure(&self, reason: String) {
+        if !self.process.is_current() {
+            return;
+        }
+        if !self.is_closed.load(Ordering::SeqCst) {
+            self.inbox.send(ClientInput::Failed(reason));
+        } else if !self.has_warned.swap(true, Ordering::SeqCst) {
+            warn("a command that nobody waits for has failed, because the client is closed");
+        }
     }
 
     /// Unless the caller `wants_report`, the thread logs the commands that it gives up.

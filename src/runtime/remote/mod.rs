@@ -95,13 +95,22 @@ impl Remote {
     /// most for `limit`. These include the releases of dropped guards and jobs. Later calls return
     /// `Ok`, and can shorten the wait of the first one.
     ///
+    /// [Urgent](Request::urgent) requests are still accepted during the wait, so that leases last.
+    /// They are neither awaited nor reported.
+    ///
     /// # Errors
     ///
-    /// The error counts the commands that have failed during the call, and all earlier failures that
-    /// nobody has waited for, except for [urgent](Request::urgent) ones. In a callback of a node, the call cannot block. It returns an error
+    /// The error counts the commands that have failed during the call, and the earlier failures whose
+    /// replies were dropped. In a callback of a node, the call cannot block. It returns an error
     /// without counts, and the client logs them later.
     pub fn close(&self, limit: Duration) -> Result<(), CloseError> {
         self.handle.close(limit, true)
+    }
+
+    /// Lets [`close`](Remote::close) report a write that has failed before it was sent. Call it if a
+    /// library on top of this client holds such an error, and its caller has dropped the result.
+    pub fn report_failure(&self, reason: impl fmt::Display) {
+        self.handle.report_failure(reason.to_string());
     }
 
     /// Returns a handle that does not keep the client running. Give it to a background thread, so that

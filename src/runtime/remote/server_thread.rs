@@ -59,6 +59,7 @@ enum Started {
 pub(super) struct NodeHost {
     mailbox: Arc<Mailbox>,
     config: Config,
+    is_restored: bool,
     inputs: Sender<ServerInput>,
     /// The node applies commands in order, so only the oldest one needs a waker.
     commands: VecDeque<(Ticket, Pending)>,
@@ -71,10 +72,11 @@ impl NodeHost {
     pub(super) fn new(
         mailbox: Arc<Mailbox>,
         config: Config,
+        is_restored: bool,
         inputs: Sender<ServerInput>,
     ) -> NodeHost {
         let (commands, others, backups) = Default::default();
-        NodeHost { mailbox, config, inputs, commands, others, backups }
+        NodeHost { mailbox, config, is_restored, inputs, commands, others, backups }
     }
 
     fn node(&self) -> NodeAccess<'_> {
@@ -151,6 +153,7 @@ impl Host for NodeHost {
                 feature_level: status.feature_level,
                 cluster,
                 is_split: !status.split_from.is_empty(),
+                is_restored: self.is_restored,
                 name: status.node,
             }),
         }

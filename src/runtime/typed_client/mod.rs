@@ -16,6 +16,7 @@ use serde_core::de::DeserializeOwned;
 use crate::api::client::{Pending, RawReply, Request};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
+use crate::api::recorder::RequestLabel;
 use crate::api::replicated::{Codec, Replicated};
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::Internal;
@@ -277,8 +278,13 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
             request = request.within(timeout);
         }
         (request.is_after_commands, request.is_urgent) = (self.is_after_commands, self.is_urgent);
+        let is_reported = request.label() == Some(RequestLabel::Command) && !self.is_urgent;
         let pending = self.type_check.clone().and_then(|()| self.node.send(request));
-        PendingReply { pending, finish: Some(Box::new(finish)) }
+        let error = pending.as_ref().err().filter(|_| is_reported);
+        let unread = error.zip(self.node.as_remote(Internal(())));
+        let unread =
+            unread.map(|(error, remote)| Box::new(Unread(remote.weak(), Some(error.clone()))));
+        PendingReply { pending, finish: Some(Box::new(finish)), unread }
     }
 }
 
@@ -286,6 +292,11 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
 pub trait Endpoint: Clone {
     /// Sends a request, like [`RaftNode::client_request`].
     fn send(&self, request: Request) -> Result<Pending, RequestError>;
+
+    #[doc(hidden)]
+    fn as_remote(&self, _: Internal) -> Option<&Remote> {
+        None
+    }
 }
 
 impl Endpoint for RaftNode {
@@ -295,6 +306,10 @@ impl Endpoint for RaftNode {
 }
 
 impl Endpoint for Remote {
+    fn as_remote(&self, _: Internal) -> Option<&Remote> {
+        Some(self)
+    }
+
     fn send(&self, request: Request) -> Result<Pending, RequestError> {
         self.client_request(request)
     }
@@ -361,6 +376,16 @@ pub struct PendingReply<T> {
     pending: Result<Pending, RequestError>,
     /// Converts the reply. `None` after the answer was returned.
     finish: Option<Finish<T>>,
+    unread: Option<Box<Unread>>,
+}
+
+/// The error of a command that a remote client has not sent. Its drop reports it, unless it was read.
+struct Unread(Remote, Option<RequestError>);
+
+impl Drop for Unread {
+    fn drop(&mut self) {
+        self.1.iter().for_each(|error| self.0.report_failure(error));
+    }
 }
 
 impl<T> PendingReply<T> {
@@ -376,7 +401,8 @@ impl<T> PendingReply<T> {
     /// # Panics
     ///
     /// Panics if this value was polled as a future, and has already returned its answer.
-    pub fn wait(self) -> Result<T, RequestError> {
+    pub fn wait(mut self) -> Result<T, RequestError> {
+        self.unread.iter_mut().for_each(|unread| unread.1 = None);
         let finish = self.finish.expect(ANSWERED);
         finish(self.pending?.wait_raw()?)
     }
@@ -389,6 +415,7 @@ impl<T> Future for PendingReply<T> {
     type Output = Result<T, RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.unread.iter_mut().for_each(|unread| unread.1 = None);
         let answer = match &mut self.pending {
             Ok(pending) => match pending.poll_raw(context) {
                 Poll::Ready(answer) => answer,
@@ -445,7 +472,7 @@ mod tests {
         let (sender, receiver) = oneshot::channel();
         sender.send(Ok(RawReply::new(1, 1, None))).unwrap();
         let pending = Ok(Pending::new(receiver, Process::current()));
-        let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))) };
+        let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))), unread: None };
         let answer = Pin::new(&mut reply).poll(&mut Context::from_waker(std::task::Waker::noop()));
         assert_eq!(answer, Poll::Ready(Ok(())));
         let _ = reply.wait();

@@ -403,7 +403,7 @@ impl OwnedClaim {
     }
 
     async fn send_release(&mut self, is_done: bool) -> Result<(), Error> {
-        self.claim.tenure.borrow_mut().on_released();
+        self.claim.update(Tenure::on_releasing);
         if !self.is_gone {
             self.claim.process.command(Action::Release { id: self.claim.id, is_done }).await?;
         }
@@ -414,9 +414,10 @@ impl OwnedClaim {
 
 impl Drop for OwnedClaim {
     fn drop(&mut self) {
-        self.claim.tenure.borrow_mut().on_released();
-        if !self.is_gone {
-            self.claim.release();
+        self.claim.update(Tenure::on_releasing);
+        match self.is_gone {
+            true => self.claim.tenure.borrow_mut().on_released(),
+            false => Rc::clone(&self.claim).release(),
         }
     }
 }
@@ -475,13 +476,14 @@ impl Claim {
     }
 
     /// Sends a release at once, and repeats it until it is committed.
-    fn release(&self) {
+    fn release(self: Rc<Self>) {
         let release = Request::Command(Action::Release { id: self.id, is_done: false });
         let (process, mut sent) = (Rc::clone(&self.process), self.process.send(release.clone()));
-        self.process.add_duty(async move {
+        Rc::clone(&process).add_duty(async move {
             while process.receive::<bool>(sent).await.is_err() {
                 sent = process.send(release.clone());
             }
+            self.tenure.borrow_mut().on_released();
         });
     }
 }

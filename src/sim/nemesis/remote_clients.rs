@@ -138,7 +138,8 @@ fn probe(world: &mut SimWorld, client: usize) -> StepResult {
         }
         world.run_to(world.now + 300 * MS)?;
     }
-    let problem = world.remotes[client].client.problem();
+    let process = &world.remotes[client];
+    let problem = process.client.problem(process.clock.shows(world.now));
     let what = format!("the probes of remote{client} fail: {problem}\n{}", world.describe());
     world.verify(None, broken(&REMOTE_CLIENTS_RECOVER, what))
 }

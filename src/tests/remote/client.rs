@@ -217,3 +217,27 @@ fn a_restored_cluster_gets_the_reads_and_the_unsent_commands() {
     assert_eq!((world.nodes[0].values(), world.nodes[0].requests().count()), (vec!["2".into()], 2));
     assert_eq!((world.nodes[0].commands()[0].2, world.clients[0].cluster_changes()), (3, 1));
 }
+
+#[test]
+fn a_query_after_commands_follows_an_urgent_command() {
+    let mut world = World::new(1);
+    world.nodes[0].host.pong.standing = Standing::WithoutLeader;
+    let requests = [Request::from(1).urgent(), Request::query(&()).after_commands()];
+    let _calls = requests.map(|request| world.request(request, HOUR));
+    world.run(SECOND);
+    world.elect(0);
+    world.run(SECOND);
+    let lanes = world.nodes[0].host.started.iter().map(|(_, call)| call.lane());
+    assert_eq!(Vec::from_iter(lanes), [Lane::Urgent, Lane::Query]);
+}
+
+#[test]
+fn the_window_doubles_in_both_directions_although_the_round_trips_are_long() {
+    let mut world = World::new(1);
+    world.delay_us = 350 * MS;
+    let call = world.request("x".repeat(200_000), HOUR);
+    world.run((3 + 7) * 700 * MS);
+    world.nodes[0].answer_all(&reply(200_000));
+    world.run(7 * 700 * MS);
+    world.assert_outcome(&call, "ok");
+}

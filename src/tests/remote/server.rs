@@ -99,3 +99,12 @@ fn few_queries_start_at_once_unless_their_replies_are_short() {
         assert_eq!(world.nodes[0].requests().count(), expected);
     }
 }
+
+#[test]
+fn local_queries_do_not_wait_for_linearizable_ones() {
+    let mut world = World::new(1);
+    let _queries = Vec::from_iter((0..300).map(|_| world.request(Request::query(&()), HOUR)));
+    let _local = world.request(Request::local(&()), HOUR);
+    world.run(SECOND);
+    assert!(world.nodes[0].host.started.iter().any(|(_, call)| call.lane() == Lane::Local));
+}

@@ -169,6 +169,11 @@ impl ChannelSender {
         }
     }
 
+    /// Changes the argument of `new`.
+    pub fn set_max_queue_us(&mut self, max_queue_us: u64) {
+        self.recovery.controller.set_max_queue_us(max_queue_us);
+    }
+
     /// Returns whether all messages have arrived.
     pub fn is_idle(&self) -> bool {
         self.queue.is_empty()

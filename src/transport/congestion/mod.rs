@@ -74,6 +74,10 @@ impl Controller {
         self.update_window();
     }
 
+    pub(super) fn set_max_queue_us(&mut self, max_queue_us: u64) {
+        self.max_queue_us = max_queue_us;
+    }
+
     /// Sets the size of the receiver's socket buffer, as its system reports it.
     pub(super) fn set_buffer_bytes(&mut self, bytes: usize) {
         self.buffer_bytes = bytes;
