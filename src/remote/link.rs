@@ -78,6 +78,9 @@ fn header(from: NodeInstance, to: NodeInstance) -> Header {
 }
 
 /// A connection after its handshake.
+///
+/// If its channel has dropped messages, their calls would never get a result. The link then neither
+/// receives nor sends further ones, so both ends give it up, and the client repeats its calls.
 pub(super) struct Link {
     transport: Transport,
     header: Header,
@@ -111,6 +114,9 @@ impl Link {
 
     /// Returns the messages that a datagram completes, or `None` if it is not from the peer.
     pub(super) fn receive(&mut self, datagram: &mut [u8], now: Time) -> Option<Vec<Bytes>> {
+        if self.transport.has_timed_out() {
+            return None;
+        }
         let mut frame = self.transport.open(datagram, [self.header.to]).ok()?;
         if (frame.header.from, frame.header.to) != (self.header.to, self.header.from) {
             return None;
@@ -130,7 +136,14 @@ impl Link {
     }
 
     pub(super) fn send_ordered(&mut self, message: Vec<u8>, now: Time) {
-        self.transport.send_ordered(self.address, self.header, Bytes::from(message).into(), now);
+        if !self.transport.has_timed_out() {
+            self.transport.send_ordered(
+                self.address,
+                self.header,
+                Bytes::from(message).into(),
+                now,
+            );
+        }
     }
 
     /// Processes the acknowledgements and timeouts. Must be called before `has_room` and `flush`.

@@ -364,6 +364,11 @@ impl Transport {
         }
     }
 
+    /// Returns whether a channel has ever dropped messages because nothing has arrived.
+    pub fn has_timed_out(&self) -> bool {
+        self.links.iter().any(|link| link.sender.has_timed_out())
+    }
+
     /// Drops the incomplete messages of which no new fragments arrive any more.
     pub fn tick(&mut self, now: Time) {
         self.links.iter_mut().for_each(|link| link.receiver.expire(now));

@@ -407,6 +407,14 @@ fn a_single_voter_needs_the_member_that_it_promotes() {
         .unwrap_or_else(|violation| panic!("{violation}"));
 }
 
+/// The clock of a node jumped ahead, so its channel dropped three results. The connection stayed open,
+/// and the client kept the room of these calls forever.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+fn a_remote_connection_ends_if_its_channel_drops_results() {
+    Simulation::of_members(9_000_157).run().unwrap_or_else(|violation| panic!("{violation}"));
+}
+
 /// Pitfall changed-addresses: nodes restart at other addresses. All of them can move at once or
 /// exchange their addresses, and some have an outdated config file for a while.
 #[test]

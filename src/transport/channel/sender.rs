@@ -116,6 +116,7 @@ pub struct ChannelSender {
     recovery: Recovery,
     /// When a new fragment last arrived, or when the queue was last empty.
     progress_at: Time,
+    has_timed_out: bool,
     part: Vec<u8>,
 }
 
@@ -133,6 +134,7 @@ impl ChannelSender {
             lost: VecDeque::new(),
             recovery: Recovery::new(Controller::new(part_bytes, max_queue_us, seed)),
             progress_at: Time(0),
+            has_timed_out: false,
             part: Vec::new(),
         };
         sender.set_part_bytes(part_bytes);
@@ -280,6 +282,7 @@ impl ChannelSender {
             }
         });
         if self.queue.is_empty() || now >= self.progress_at.plus(TIMEOUT_US) {
+            self.has_timed_out |= !self.queue.is_empty();
             self.cancel(0);
         } else if self.pto_at().is_none() {
             // All that was sent has arrived. Lost probes would stay in flight and fill the window.
@@ -376,6 +379,11 @@ impl ChannelSender {
     fn pto_at(&self) -> Option<Time> {
         let oldest = self.queue.front()?;
         (oldest.prefix < oldest.fragments.len()).then(|| self.recovery.pto_at())
+    }
+
+    /// Returns whether it has ever dropped messages because nothing has arrived.
+    pub fn has_timed_out(&self) -> bool {
+        self.has_timed_out
     }
 
     /// Returns when to call `update` and `poll` next.
