@@ -117,10 +117,13 @@ impl ClientThread {
         let _guard = callback_guard::enter();
         let (started_at, mut events) = (Moment::now(), Events::with_capacity(4));
         loop {
-            let now = started_at.elapsed();
-            let mut process = |datagram: &mut [u8], _: &_| self.client.on_datagram(datagram, now);
+            // With an earlier time, a round trip would seem too short, and shrink the window.
+            let mut process = |datagram: &mut [u8], _: &_| {
+                self.client.on_datagram(datagram, started_at.elapsed())
+            };
             let has_more =
                 (0..MAX_RECEIVES).all(|_| self.socket.receive(&mut process).unwrap_or(false));
+            let now = started_at.elapsed();
             inputs.try_iter().take(MAX_INPUTS).for_each(|input| self.on_input(input, now));
             let mut deadline = self.client.flush(&mut self.socket, now);
             while let Some(name) = self.client.output.lookups.pop() {

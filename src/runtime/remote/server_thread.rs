@@ -227,11 +227,13 @@ pub(super) fn run(
             Time(u64::MAX) => inputs.recv().ok(),
             at => inputs.recv_timeout(Duration::from_micros(at.since(started_at.elapsed()))).ok(),
         };
-        let (now, mut is_stopping) = (started_at.elapsed(), false);
+        let mut is_stopping = false;
         for input in first.into_iter().chain(inputs.try_iter().take(MAX_INPUTS)) {
             match input {
                 ServerInput::Datagram(mut bytes, from) => {
                     on_taken(bytes.len());
+                    // With an earlier time, a round trip would seem too short, and shrink the window.
+                    let now = started_at.elapsed();
                     server.on_datagram((&mut bytes, from), &mut host, &mut socket, now);
                 }
                 ServerInput::Answered(Some(ticket)) => {
@@ -246,6 +248,7 @@ pub(super) fn run(
         while let Some((ticket, result)) = host.take_command(&waker) {
             server.on_result(ticket, &result, &host);
         }
+        let now = started_at.elapsed();
         if is_stopping {
             return server.stop(&mut host, &mut socket, now);
         }
