@@ -224,7 +224,11 @@ pub fn answer_hello(
     if hello.challenge != 0 {
         let challenges_sender = match outcome {
             HelloOutcome::Claims(_) => true,
-            HelloOutcome::Known(_) => hello.wants_join || hello.members < newest_members_index(cx),
+            // An answer gets no challenge. Otherwise, two applicants would keep each duplicate of a
+            // `Hello` in circulation.
+            HelloOutcome::Known(_) => {
+                hello.wants_join && hello.answer == 0 || hello.members < newest_members_index(cx)
+            }
             HelloOutcome::Verified { .. } | HelloOutcome::Superseded(_) => false,
         };
         for address in cx.peers.addresses(position, now) {

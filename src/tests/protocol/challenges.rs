@@ -10,7 +10,7 @@ use crate::cluster::wire::message::{Envelope, Message};
 use crate::cluster::wire::message::{Hello, MembershipHint};
 use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
-use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance, Time};
+use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time};
 use crate::types::rng::Rng;
 
 /// Returns the state of SplitMix64 that produced this output.
@@ -208,6 +208,25 @@ fn invalid_hellos_are_rejected() {
     assert_eq!(receive(false, |it| it.from.node_id = NodeId(0)), Err(StepError::Malformed.into()));
     assert_eq!(receive(false, |it| it.from.boot_id = BootId(0)), Err(StepError::Malformed.into()));
     assert_eq!(receive(false, |it| it.to.boot_id = BootId(7)), Err(InputError::WrongInstance));
+}
+
+/// Two applicants would otherwise answer each duplicate with a new challenge, without an end.
+#[test]
+fn an_outdated_answer_of_an_applicant_gets_no_challenge() {
+    for (answer, is_challenged) in [(0, true), (7, false)] {
+        let (mut world, _) = World::bootstrapped(Plan::voters(3));
+        let (name, wants_join, members) = ("b".to_string(), true, Index(u64::MAX));
+        let hello = Hello { name, challenge: 5, answer, wants_join, members, ..Hello::default() };
+        let envelope = world.envelope(1, 0, Message::Hello(hello));
+        world.sent = Some(Vec::new());
+        world.step(0, |protocol, now| protocol.receive(envelope, now)).expect("a runs").unwrap();
+        let sent = world.sent.take().unwrap_or_default();
+        let reply = sent.iter().find_map(|flight| match &flight.envelope.message {
+            Message::Hello(hello) if hello.answer == 5 => Some(hello.challenge != 0),
+            _ => None,
+        });
+        assert_eq!(reply, Some(is_challenged));
+    }
 }
 
 /// An attacker can send a `Hello`, so a node must not send a challenge for each one.
