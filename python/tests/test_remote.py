@@ -152,6 +152,15 @@ def test_close_reports_what_remains(address):
     remote.close()
 
 
+def test_close_reports_a_job_that_was_too_long(address, shared):
+    remote = Remote([address])
+    remote.wait_ready(float("inf"))
+    SharedClient(remote).queue("jobs").push("x" * 300_000)
+    with pytest.raises(CloseError, match="1 not committed"):
+        remote.close(float("inf"))
+    assert remote.cluster_changes == 0
+
+
 def test_a_failed_close_does_not_hide_the_exception_of_the_block(address, caplog):
     config = Config([address]).replace(request_timeout_ms=200)
     with pytest.raises(CloseError), Remote(config) as remote:
