@@ -12,6 +12,7 @@ use mio::{Events, Poll, Waker};
 use crate::api::callback_guard;
 use crate::api::error::{CloseError, RequestError};
 use crate::api::program_log::{self, Fields};
+use crate::api::spin_wait::SpinWait;
 use crate::remote::call::Call;
 use crate::remote::client::{RemoteClient, Target};
 use crate::runtime::clock::Moment;
@@ -20,6 +21,8 @@ use crate::runtime::resolver::lookup;
 use crate::runtime::udp::DatagramSocket;
 use crate::types::ids::Time;
 use crate::types::membership::address::NodeAddress;
+
+use super::network::MAX_SPIN_TIME;
 
 /// Maximum number of system calls that receive datagrams in one iteration.
 const MAX_RECEIVES: usize = 256;
@@ -138,13 +141,34 @@ impl ClientThread {
                 }
                 deadline = deadline.min(ends_at);
             }
-            self.inbox.is_asleep.store(true, Ordering::SeqCst);
-            let can_sleep = !has_more && inputs.is_empty();
-            let wait_us = if can_sleep { deadline.since(started_at.elapsed()) } else { 0 };
-            // After an error, the next iteration tries again.
-            let _ = poll.poll(&mut events, Some(Duration::from_micros(wait_us.min(MAX_SLEEP_US))));
-            self.inbox.is_asleep.store(false, Ordering::SeqCst);
+            if !has_more {
+                self.wait((&mut poll, &mut events), inputs, started_at, deadline);
+            }
         }
+    }
+
+    /// Waits for a datagram, an input or the deadline. After an error of `poll`, the next iteration
+    /// tries again.
+    fn wait(
+        &self,
+        (poll, events): (&mut Poll, &mut Events),
+        inputs: &Receiver<ClientInput>,
+        started_at: Moment,
+        deadline: Time,
+    ) {
+        let mut spin = SpinWait::start(MAX_SPIN_TIME);
+        while inputs.is_empty() && started_at.elapsed() < deadline && spin.spin(None) {
+            if poll.poll(events, Some(Duration::ZERO)).is_ok() && !events.is_empty() {
+                return;
+            }
+        }
+        self.inbox.is_asleep.store(true, Ordering::SeqCst);
+        if inputs.is_empty() {
+            let wait_us = deadline.since(started_at.elapsed()).min(MAX_SLEEP_US);
+            let _ = poll.poll(events, Some(Duration::from_micros(wait_us)));
+            spin.finish();
+        }
+        self.inbox.is_asleep.store(false, Ordering::SeqCst);
     }
 
     fn on_input(&mut self, input: ClientInput, now: Time) {

@@ -1,6 +1,7 @@
 //! Gives the links of remote clients a socket.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use crate::api::config::Config;
 use crate::remote::link::{LinkSettings, Network};
@@ -8,6 +9,10 @@ use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::path::DatagramLimits;
 use crate::types::keyring::Keyring;
+
+/// Time for which the threads of both ends check for input before they sleep, while their waits are
+/// short. A command passes each of them twice, and waking them takes longer than their work.
+pub(super) const MAX_SPIN_TIME: Duration = Duration::from_micros(200);
 
 pub(in crate::runtime) fn link_settings(
     config: &Config,

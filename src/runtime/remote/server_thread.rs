@@ -17,6 +17,7 @@ use crate::api::client::{Pending, RawReply, RequestResult};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
 use crate::api::metrics::prometheus;
+use crate::api::spin_wait::SpinWait;
 use crate::api::status::Role;
 use crate::remote::call::{Call, Lane};
 use crate::remote::server::{Host, Server, Ticket};
@@ -30,6 +31,8 @@ use crate::types::encoding::snapshot::put_snapshot_meta;
 use crate::types::ids::{NodeId, Time};
 use crate::types::snapshot::Snapshot;
 use crate::types::snapshot_data::SnapshotData;
+
+use super::network::MAX_SPIN_TIME;
 
 /// Maximum number of inputs between two flushes.
 const MAX_INPUTS: usize = 1_024;
@@ -223,10 +226,16 @@ pub(super) fn run(
     let _guard = callback_guard::enter();
     let (started_at, waker, mut deadline) = (Moment::now(), host.waker(None), Time(u64::MAX));
     loop {
+        let mut spin = SpinWait::start(MAX_SPIN_TIME);
+        while inputs.is_empty() && started_at.elapsed() < deadline && spin.spin(None) {}
+        let has_input = !inputs.is_empty();
         let first = match deadline {
             Time(u64::MAX) => inputs.recv().ok(),
             at => inputs.recv_timeout(Duration::from_micros(at.since(started_at.elapsed()))).ok(),
         };
+        if !has_input {
+            spin.finish();
+        }
         let mut is_stopping = false;
         for input in first.into_iter().chain(inputs.try_iter().take(MAX_INPUTS)) {
             match input {
