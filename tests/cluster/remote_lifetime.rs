@@ -99,7 +99,9 @@ fn wait_ready_ends_when_the_cluster_answers() {
     assert!(error.is_retryable() && error.to_string().contains("node2"), "{error}");
     cluster.node(0).start().unwrap();
     until("an error that names the cause", || {
-        remote.wait_ready(ms(300)).unwrap_err().to_string().contains("no leader")
+        // The timeout of the client or that of the node comes first.
+        let error = remote.wait_ready(ms(300)).unwrap_err().to_string();
+        error.contains("no leader") || error.contains("waiting for node1, node2")
     });
     thread::scope(|scope| {
         scope.spawn(|| remote.wait_ready(TIMEOUT).unwrap());

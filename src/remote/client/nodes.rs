@@ -94,7 +94,7 @@ impl<T> Nodes<T> {
     pub(super) fn differs_from_file(&self) -> bool {
         let configured = self.all.iter().filter(|node| node.is_configured_voter);
         let members = configured.clone().filter(|node| self.is_voter(node)).count();
-        !self.choice.has_had_majority() && 2 * members <= configured.count()
+        !self.choice.has_had_majority() && 2 * members < configured.count()
     }
 
     pub(super) fn set_voters(&mut self, voters: Vec<Target>) {
