@@ -9,8 +9,9 @@ use super::{HEALS, Nemesis};
 /// The newest version that is ever installed. It limits the number of rolling upgrades, which take
 /// long.
 const MAX_VERSION: u32 = 4;
-/// Maximum time in which the version of a healthy cluster rises.
-const MAX_RISE_US: u64 = 20 * SECOND;
+/// Maximum time in which the version of a healthy cluster rises. A leader waits for up to 15 s, and
+/// the wait starts again if it hands over to a voter with a higher priority.
+const MAX_RISE_US: u64 = 40 * SECOND;
 
 /// Installs version 1 or 2 on each node before the first start, if there are upgrades.
 pub(super) fn install_first_versions(world: &mut SimWorld) {
