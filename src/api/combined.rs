@@ -41,13 +41,14 @@ pub trait Extension: Replicated + Default {
 ///
 /// Until its first command, the extension receives no ticks or liveness changes, and snapshots
 /// contain only `M`. So a rolling upgrade can add it to a cluster, if the first command comes after
-/// all nodes have it.
+/// all nodes have it. The [restore of a cluster](StateMachine::on_cluster_restore) counts as a first
+/// command.
 ///
 /// `M` must not store its state itself. If its [`applied`](Replicated::applied) is not 0, the node
 /// fails.
 pub struct Combined<M, E> {
     main: M,
-    /// `None` before its first command.
+    /// `None` before its first command, or the restore of the cluster.
     extension: Option<E>,
     /// Answers the queries of the extension until then.
     initial: E,
@@ -133,6 +134,17 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
 
     fn on_tick(&mut self, time: Duration, index: u64) {
         self.active_parts().for_each(|part| part.on_tick(time, index));
+    }
+
+    fn next_tick(&self) -> Option<Duration> {
+        let extension = self.extension.as_ref().and_then(Replicated::next_tick);
+        Replicated::next_tick(&self.main).into_iter().chain(extension).min()
+    }
+
+    fn on_cluster_restore(&mut self, unix_time: Duration) {
+        // The extension may have been used in the lost part of the log.
+        self.extension.get_or_insert_default();
+        self.active_parts().for_each(|part| part.on_cluster_restore(unix_time));
     }
 
     fn query(&self, query: &Value) -> Value {

@@ -110,6 +110,13 @@ impl Entry {
         self.program_version
     }
 
+    /// Returns the [feature level](crate::guide::operations#upgrades) of the cluster at this point of
+    /// the log. It is the same on all nodes that apply the entry. Returns `u32::MAX` for an entry
+    /// from [`new`](Entry::new).
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
     pub(crate) fn with_feature_level(self, feature_level: u32) -> Entry {
         Entry { feature_level, ..self }
     }

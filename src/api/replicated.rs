@@ -104,6 +104,18 @@ pub trait Replicated: Restorable + Send + 'static {
         None
     }
 
+    /// Returns the lowest [feature level](crate::guide::operations#upgrades) at which all members
+    /// can decode this command. By default, returns 1, which every cluster has.
+    ///
+    /// If the cluster has a lower level, the command ends with
+    /// [`Invalid`](crate::RequestError::Invalid), and reaches no log. This suits commands that
+    /// come with a version of this library, such as those of [`shared`](crate::shared). Like the
+    /// [validator](Replicated::command_validator), this function runs in any thread.
+    fn feature_level_of(command: &Self::Command) -> u32 {
+        let _ = command;
+        1
+    }
+
     /// Answers a query that arrives as JSON: from [`Client::ask`](crate::Client::ask), from
     /// [`Request::query`], or from the program `kontiki`. By default, the answer is the whole state.
     /// An error ends the request with [`RequestError::Invalid`](crate::RequestError::Invalid).
@@ -134,10 +146,20 @@ pub trait Replicated: Restorable + Send + 'static {
         let _ = (member, tags);
     }
 
-    /// Called at regular intervals, if the config contains `tick_ms`. See
-    /// [`StateMachine::on_tick`].
+    /// Called with the cluster time, on request or every `tick_ms`. See [`StateMachine::on_tick`].
     fn on_tick(&mut self, time: Duration, index: u64) {
         let _ = (time, index);
+    }
+
+    /// Returns the cluster time at which the next tick is needed. See [`StateMachine::next_tick`].
+    fn next_tick(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Called once when a cluster is restored from a backup. See
+    /// [`StateMachine::on_cluster_restore`].
+    fn on_cluster_restore(&mut self, unix_time: Duration) {
+        let _ = unix_time;
     }
 
     /// Returns the index of the last applied entry, for a state on disk. See
@@ -466,6 +488,14 @@ impl<M: Replicated> StateMachine for M {
 
     fn on_tick(&mut self, time: Duration, index: u64) {
         Replicated::on_tick(self, time, index);
+    }
+
+    fn next_tick(&self) -> Option<Duration> {
+        Replicated::next_tick(self)
+    }
+
+    fn on_cluster_restore(&mut self, unix_time: Duration) {
+        Replicated::on_cluster_restore(self, unix_time);
     }
 
     fn query(&self, query: &Value) -> Value {

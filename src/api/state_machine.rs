@@ -237,10 +237,12 @@ pub trait StateMachine: Any + Send {
         let _ = (member, tags);
     }
 
-    /// Called at regular intervals with the *cluster time*, if the config contains `tick_ms`. Does
-    /// nothing by default. Use it to let data expire, or to start work after some time.
+    /// Called with the *cluster time*: when [`next_tick`](StateMachine::next_tick) requests it, and
+    /// at regular intervals if the config contains `tick_ms`. Does nothing by default. Use it to let
+    /// data expire, or to start work after some time.
     ///
-    /// All voters need `tick_ms`. While a node without this key leads, no node receives ticks.
+    /// For regular ticks, all voters need `tick_ms`. While a node without this key leads, the nodes
+    /// receive only requested ticks.
     ///
     /// The leader writes the cluster time into the log as an entry of its own, which has this index.
     /// So all nodes receive the same time at the same position in the log, and this function is
@@ -261,6 +263,42 @@ pub trait StateMachine: Any + Send {
     /// slowest node. After a restart, ticks that a snapshot covers are not repeated.
     fn on_tick(&mut self, time: Duration, index: u64) {
         let _ = (time, index);
+    }
+
+    /// Returns the cluster time at which this state machine needs its next
+    /// [tick](StateMachine::on_tick). A past time, such as `Duration::ZERO`, means as soon as
+    /// possible. By default, returns `None`, which requests no tick.
+    ///
+    /// Called after each batch of entries, and after a snapshot was restored. It must be fast. The
+    /// leader appends the tick, with or without `tick_ms`, and repeats it as long as the result is
+    /// in the past.
+    ///
+    /// A requested tick follows the previous tick after at least 50 ms. With `tick_ms`, this distance
+    /// is `tick_ms`, but at most one second. A new leader loses the time since the last tick, so a
+    /// long wait also gets earlier ticks: after a tenth of the remaining time, but after at least 1
+    /// and at most 10 seconds.
+    fn next_tick(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Called once when a cluster is [restored](crate::guide::operations#backups) from an export or
+    /// a backup. Does nothing by default. Use it to invalidate what clients may have seen of the
+    /// lost part of the log, such as versions or fencing tokens.
+    ///
+    /// Every node calls this function at the same position in the log: after the last entry of the
+    /// old cluster, and before the first command of the new one. Like
+    /// [`apply`](StateMachine::apply), it must be deterministic. `unix_time` is the time since 1970
+    /// at which the first node opened the export, with a resolution of one microsecond. So it
+    /// differs between two restores of one backup.
+    ///
+    /// The call needs [feature level 3](crate::guide::operations#upgrades). It is omitted if
+    /// `max_feature_level` keeps the restored cluster at a lower level.
+    ///
+    /// A restart repeats the call, unless a snapshot or [`applied`](StateMachine::applied) covers
+    /// its position. So a state machine with its own storage must store the effects together with
+    /// the next index that it receives.
+    fn on_cluster_restore(&mut self, unix_time: Duration) {
+        let _ = unix_time;
     }
 
     /// Answers a query without modifying the state.
