@@ -25,6 +25,7 @@ pub(crate) enum Callback {
     Apply,
     LivenessChange,
     Tick,
+    NextTick,
     Query,
     Snapshot,
     Persist,
@@ -33,11 +34,12 @@ pub(crate) enum Callback {
     Digest,
 }
 
-const CALLBACKS: [Callback; 10] = [
+const CALLBACKS: [Callback; 11] = [
     Callback::Other,
     Callback::Apply,
     Callback::LivenessChange,
     Callback::Tick,
+    Callback::NextTick,
     Callback::Query,
     Callback::Snapshot,
     Callback::Persist,
@@ -53,6 +55,7 @@ impl fmt::Display for Callback {
             Callback::Apply => "StateMachine::apply",
             Callback::LivenessChange => "StateMachine::on_liveness_change",
             Callback::Tick => "StateMachine::on_tick",
+            Callback::NextTick => "StateMachine::next_tick",
             Callback::Query => "StateMachine::query",
             Callback::Snapshot => "StateMachine::snapshot",
             Callback::Persist => "StateMachine::persist",

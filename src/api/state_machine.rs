@@ -251,7 +251,7 @@ pub trait StateMachine: Any + Send {
     /// The cluster time starts at zero when the cluster is created, and never decreases. It never
     /// runs faster than the clocks of the nodes, so something that ends after a minute never ends too
     /// early. But it may end later: the time without a leader does not count, and with each new
-    /// leader, the time since the last tick is lost. So choose an interval that is much shorter than
+    /// leader, the time since the last tick is lost. So choose a `tick_ms` that is much shorter than
     /// the periods to measure. When a client starts a period, begin it with the next tick, because the
     /// last one may have been long ago.
     /// [`guide::state_machines`](crate::guide::state_machines#data-that-expires) contains an example.
@@ -269,9 +269,9 @@ pub trait StateMachine: Any + Send {
     /// [tick](StateMachine::on_tick). A past time, such as `Duration::ZERO`, means as soon as
     /// possible. By default, returns `None`, which requests no tick.
     ///
-    /// Called after each batch of entries, and after a snapshot was restored. It must be fast. The
-    /// leader appends the tick, with or without `tick_ms`, and repeats it as long as the result is
-    /// in the past.
+    /// Called after each batch of entries, and after a snapshot was restored. It must be fast: while
+    /// it returns `None`, it may be called after each entry. The leader appends the tick, with or
+    /// without `tick_ms`, and repeats it as long as the result is in the past.
     ///
     /// A requested tick follows the previous tick after at least 50 ms. With `tick_ms`, this distance
     /// is `tick_ms`, but at most one second. A new leader loses the time since the last tick, so a

@@ -308,9 +308,9 @@ impl Cluster {
         self.proposals.propose_all(&mut self.cx, propose, is_paused)
     }
 
-    /// Appends the cluster time in microseconds to the log.
-    pub fn tick_cluster_time(&mut self, time_us: u64) {
-        self.proposals.tick_cluster_time(&mut self.cx, time_us);
+    /// Appends the cluster time in microseconds to the log. Returns whether it has.
+    pub fn tick_cluster_time(&mut self, time_us: u64) -> bool {
+        self.proposals.tick_cluster_time(&mut self.cx, time_us)
     }
 
     /// Like [`Raft::read`], but returns false if this node has failed.

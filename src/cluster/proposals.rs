@@ -153,15 +153,17 @@ impl Proposals {
         }
     }
 
-    /// Appends the cluster time in microseconds to the log. Does nothing if this node is not the
+    /// Appends the cluster time in microseconds to the log. Returns `false` if this node is not the
     /// leader, or has not applied its previous tick.
-    pub fn tick_cluster_time(&mut self, cx: &mut Context, time_us: u64) {
+    pub fn tick_cluster_time(&mut self, cx: &mut Context, time_us: u64) -> bool {
         if cx.failure.is_none()
             && cx.raft.last_applied() >= self.last_tick
             && let Ok(index) = cx.raft.propose(Payload::Internal(InternalEntry::Tick(time_us)))
         {
             self.last_tick = index;
+            return true;
         }
+        false
     }
 
     /// Returns whether this node is the leader and accepts proposals of its own clients.

@@ -164,6 +164,10 @@ pub(crate) struct AppliedState {
     pub(crate) session_floor: Option<(Index, u64)>,
     /// The cluster time of the last tick, in microseconds.
     pub(crate) time_us: u64,
+    /// The cluster time at which the state machine needs a tick, in microseconds.
+    pub(crate) next_tick_us: Option<u64>,
+    /// Number of the last ticks that the state machine has not requested.
+    pub(crate) unrequested_ticks: u64,
     /// Number of client entries that were ever applied.
     pub(crate) client_entries: u64,
     pub(crate) faults: StateFaults,
@@ -387,10 +391,14 @@ fn perform_with<'a>(
         while let Some(change) = liveness_changes.next_if(|change| change.index <= index) {
             replica.on_liveness_change(change);
         }
+        if replica.tick_requests().is_undecided() {
+            replica.read_next_tick();
+        }
         if !continues(replica, &mut results, false) {
             return None;
         }
     }
+    replica.read_next_tick();
     // A state machine that was ahead of the log at the start could not persist its state earlier.
     let machine_index = Index(replica.machine_applied_index());
     let has_caught_up = first_applied < machine_index && machine_index <= replica.applied();
@@ -488,6 +496,8 @@ impl ApplyResult {
                 session_age: replica.own_session_age(),
                 session_floor: replica.own_floor(),
                 time_us: replica.time_us(),
+                next_tick_us: replica.tick_requests().next_us(),
+                unrequested_ticks: replica.tick_requests().unrequested(),
                 client_entries: replica.client_entries(),
                 faults: replica.faults(),
                 comparison: replica.comparison().cloned(),

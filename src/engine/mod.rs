@@ -374,7 +374,8 @@ impl<T> Engine<T> {
         let snapshot_at = self.snapshotter.due_at(self.needs_complete_snapshot());
         let deadline = self.cluster.deadline().min(requests).min(self.transport.deadline());
         let can_snapshot = can_apply && !self.is_machine_ahead_of(self.applying_index);
-        let others = [snapshot_at.filter(|_| can_snapshot), self.ticks.deadline()];
+        let tick_at = self.ticks.deadline(self.applier.state().next_tick_us);
+        let others = [snapshot_at.filter(|_| can_snapshot), tick_at];
         others.into_iter().flatten().fold(deadline, Time::min)
     }
 
@@ -476,22 +477,20 @@ impl<T> Engine<T> {
 
     /// Appends a tick if this node leads and a tick is due.
     fn append_tick(&mut self, now: Time) {
-        if self.ticks.take_warning(self.cluster.raft().leads(), self.applier.state().time_us) {
-            let text = "the cluster time stops while this node leads, because its config has no \
+        let state = self.applier.state();
+        if self.ticks.take_warning(self.cluster.raft().leads(), state.unrequested_ticks) {
+            let text = "the regular ticks stop while this node leads, because its config has no \
                         tick_ms; set this key on all voters";
             self.cluster.warn(text.to_string());
         }
-        let leader = || {
-            let leader = self.cluster.raft().leader_state()?;
-            let has_applied = self.applier.applied() >= leader.term_start();
-            has_applied.then(|| LeaderView {
-                term: self.cluster.raft().term(),
-                applied_us: self.applier.state().time_us,
-                may_append: !self.cluster.pauses_proposals(),
-            })
-        };
-        if let Some(time_us) = self.ticks.next(leader, now) {
-            self.cluster.tick_cluster_time(time_us);
+        let raft = self.cluster.raft();
+        let leader = raft.leader_state().filter(|leader| state.index >= leader.term_start());
+        let leader = leader.map(|_| LeaderView { term: raft.term(), applied_us: state.time_us });
+        if let Some(time_us) = self.ticks.next(leader, state.next_tick_us, now)
+            && !self.cluster.pauses_proposals()
+            && self.cluster.tick_cluster_time(time_us)
+        {
+            self.ticks.on_appended();
         }
     }
 

@@ -64,7 +64,8 @@
 //! - `snapshot` encodes and decodes the `AgreedState`, and `reply_encoding` its replies. Their
 //!   error is in `corrupt_snapshot`.
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
-//! - `watches` keeps the queries that wait for a change.
+//! - `watches` keeps the queries that wait for a change, and `tick_requests` the time that the state
+//!   machine waits for.
 
 mod clients;
 mod comparison;
@@ -78,6 +79,7 @@ mod sessions;
 mod snapshot;
 #[cfg(test)]
 pub(crate) mod testing;
+mod tick_requests;
 pub(crate) mod value_cache;
 mod watches;
 
@@ -113,6 +115,7 @@ use crate::types::operation::{Command, DigestReport, Operation};
 use self::clients::{CLIENTS_LEVEL, Clients, NumberCheck};
 use self::request_ids::{HashedId, RequestIds};
 use self::sessions::{SeqCheck, Sessions};
+use self::tick_requests::TickRequests;
 use self::value_cache::{ValueCache, ValueRef};
 use self::watches::Watches;
 
@@ -229,6 +232,7 @@ pub(crate) struct ReplicatedState {
     last_snapshot: (Index, StateFaults),
     /// Whether this node has warned that `persist` does not store its index.
     has_warned_of_persist: bool,
+    tick_requests: TickRequests,
     watches: Watches,
     /// Whether a snapshot was restored since the watches were last checked.
     is_restored: bool,
@@ -423,6 +427,7 @@ impl ReplicatedState {
             unsaved_skip: None,
             last_snapshot: Default::default(),
             has_warned_of_persist: false,
+            tick_requests: TickRequests::default(),
             watches: Watches::default(),
             is_restored: false,
             limits: limits.clone(),
@@ -522,12 +527,26 @@ impl ReplicatedState {
     pub fn tick(&mut self, time_us: u64) {
         self.state.time_us = self.state.time_us.max(time_us);
         let index = self.state.applied.0;
-        if let Some(state_machine) =
-            self.state_machine.as_mut().filter(|_| index > self.machine_applied_index)
-        {
+        if index <= self.machine_applied_index {
+            return;
+        }
+        self.tick_requests.on_tick();
+        if let Some(state_machine) = &mut self.state_machine {
             let _call = self.callback_monitor.enter(Callback::Tick, index);
             state_machine.on_tick(Duration::from_micros(self.state.time_us), index);
         }
+    }
+
+    /// Asks the state machine when it needs its next tick.
+    pub fn read_next_tick(&mut self) {
+        if let Some(state_machine) = &self.state_machine {
+            let _call = self.callback_monitor.enter(Callback::NextTick, self.state.applied.0);
+            self.tick_requests.set(state_machine.next_tick());
+        }
+    }
+
+    pub fn tick_requests(&self) -> &TickRequests {
+        &self.tick_requests
     }
 
     /// Returns the cluster time of the last tick, in microseconds.
@@ -979,6 +998,7 @@ impl ReplicatedState {
             (None, true) => return Err(NODE_WITHOUT_MACHINE.into()),
         }
         self.state = state;
+        self.tick_requests = TickRequests::default();
         (self.comparison, self.is_restored) = (None, true);
         self.on_snapshot();
         self.report_own_outcomes(outcomes);

@@ -507,6 +507,10 @@ impl StateMachine for RecordingStateMachine {
         self.machine.on_tick(time, index);
     }
 
+    fn next_tick(&self) -> Option<Duration> {
+        self.machine.next_tick()
+    }
+
     fn query(&self, query: &Value) -> Value {
         let answer = self.machine.query(query);
         let mut apply_history = self.apply_history.lock();

@@ -421,8 +421,8 @@ impl Simulation {
         self
     }
 
-    /// Sets the interval between ticks ([`StateMachine::on_tick`](crate::StateMachine::on_tick)), or
-    /// that there are none. By default, clusters with an even seed have ten ticks per second.
+    /// Sets the interval between regular [ticks](crate::StateMachine::on_tick), or that there are
+    /// only requested ones. By default, clusters with an even seed have ten ticks per second.
     ///
     /// # Panics
     ///

@@ -1,8 +1,8 @@
-//! The cluster time, which state machines receive at regular intervals.
+//! The cluster time, which state machines receive at regular intervals or on request.
 
 use std::time::{Duration, Instant};
 
-use kontiki::{Client, Entry, Fatal, Replicated};
+use kontiki::{Client, Combined, Entry, Extension, Fatal, Replicated};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -87,4 +87,51 @@ fn slow_ticks_do_not_block_commands() {
     let count_ticks = || client.command(()).wait().expect("a committed command");
     let ticks = count_ticks();
     until("further ticks", || count_ticks() > ticks);
+}
+
+/// Waits for the cluster time in its last command.
+#[derive(Default, Serialize, Deserialize)]
+struct Alarm(Option<Duration>);
+
+#[derive(Serialize, Deserialize)]
+struct SetAlarm {
+    alarm: Duration,
+}
+
+impl Replicated for Alarm {
+    type Command = SetAlarm;
+    type Reply = ();
+
+    fn apply(&mut self, command: SetAlarm, _: &Entry) -> Result<(), Fatal> {
+        self.0 = Some(command.alarm);
+        Ok(())
+    }
+
+    fn on_tick(&mut self, time: Duration, _: u64) {
+        self.0.take_if(|alarm| *alarm <= time);
+    }
+
+    fn next_tick(&self) -> Option<Duration> {
+        self.0
+    }
+}
+
+impl Extension for Alarm {
+    const NAME: &'static str = "alarm";
+}
+
+#[test]
+fn a_state_machine_requests_ticks_without_tick_ms() {
+    for (voters, level) in [(1, 1), (3, 3)] {
+        let started = Instant::now();
+        let machine = |_: &str| Combined::<Ticks, Alarm>::new(Ticks::default());
+        let cluster = ClusterBuilder::voters(voters).keys(json!({ "max_feature_level": level }));
+        let cluster = cluster.configure(move |config| config.state_machine(machine)).start();
+        let node = (cluster.wait_leader() + 1) % voters;
+        assert_eq!(ticks(&cluster, node), []);
+        let alarm = started.elapsed() + ms(200);
+        Client::<Alarm>::new(cluster.node(node)).command(SetAlarm { alarm }).wait().expect("set");
+        until("the tick", || ticks(&cluster, node).last().is_some_and(|tick| tick.0 >= alarm));
+        assert!(alarm <= started.elapsed());
+    }
 }

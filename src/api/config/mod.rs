@@ -102,7 +102,8 @@ pub(crate) use self::settings::{
 /// cannot work together, both nodes log a warning.
 ///
 /// If you use `tick_ms`, set it on all voters. Only the value of the leader counts, and the nodes
-/// do not compare their values. While a node without this key leads, no node receives ticks.
+/// do not compare their values. While a node without this key leads, the nodes receive only the
+/// ticks that the state machine [requests](crate::StateMachine::next_tick).
 ///
 /// # Paths
 ///

@@ -19,6 +19,7 @@ mod slow_paths;
 mod slow_queries;
 mod slow_voter;
 mod snapshots;
+mod ticks;
 mod uplink;
 
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,0 +1,45 @@
+//! The ticks that the state machine of this node requests (`StateMachine::next_tick`).
+//!
+//! The log does not show why a leader has appended a tick. A tick counts as requested if the state
+//! machine had a request at any entry since the previous one. A command may have withdrawn it while
+//! the tick was on its way.
+
+use std::time::Duration;
+
+#[derive(Debug, Default)]
+pub(crate) struct TickRequests {
+    /// The requested cluster time, in microseconds.
+    next_us: Option<u64>,
+    /// Whether a tick was applied, and no request was seen since.
+    is_undecided: bool,
+    /// Number of the last ticks that had no request.
+    unrequested: u64,
+}
+
+impl TickRequests {
+    /// Records the result of `next_tick`.
+    pub(super) fn set(&mut self, next: Option<Duration>) {
+        // Rounding down would cause a tick just before the requested time.
+        let micros = |time: Duration| time.as_nanos().div_ceil(1_000).try_into();
+        self.next_us = next.map(|time| micros(time).unwrap_or(u64::MAX));
+        self.is_undecided &= next.is_none();
+    }
+
+    pub(super) fn on_tick(&mut self) {
+        self.unrequested = if self.is_undecided { self.unrequested + 1 } else { 0 };
+        self.is_undecided = true;
+    }
+
+    /// Returns whether the request must be read after each entry, and not only after a batch.
+    pub(crate) fn is_undecided(&self) -> bool {
+        self.is_undecided
+    }
+
+    pub(crate) fn next_us(&self) -> Option<u64> {
+        self.next_us
+    }
+
+    pub(crate) fn unrequested(&self) -> u64 {
+        self.unrequested
+    }
+}
