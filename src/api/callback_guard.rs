@@ -26,6 +26,7 @@ pub(crate) enum Callback {
     LivenessChange,
     Tick,
     NextTick,
+    ClusterRestore,
     Query,
     Snapshot,
     Persist,
@@ -34,12 +35,13 @@ pub(crate) enum Callback {
     Digest,
 }
 
-const CALLBACKS: [Callback; 11] = [
+const CALLBACKS: [Callback; 12] = [
     Callback::Other,
     Callback::Apply,
     Callback::LivenessChange,
     Callback::Tick,
     Callback::NextTick,
+    Callback::ClusterRestore,
     Callback::Query,
     Callback::Snapshot,
     Callback::Persist,
@@ -56,6 +58,7 @@ impl fmt::Display for Callback {
             Callback::LivenessChange => "StateMachine::on_liveness_change",
             Callback::Tick => "StateMachine::on_tick",
             Callback::NextTick => "StateMachine::next_tick",
+            Callback::ClusterRestore => "StateMachine::on_cluster_restore",
             Callback::Query => "StateMachine::query",
             Callback::Snapshot => "StateMachine::snapshot",
             Callback::Persist => "StateMachine::persist",

@@ -286,9 +286,9 @@ pub trait StateMachine: Any + Send {
     /// lost part of the log, such as versions or fencing tokens.
     ///
     /// Every node calls this function at the same position in the log: after the last entry of the
-    /// old cluster, and before the first command of the new one. Like
-    /// [`apply`](StateMachine::apply), it must be deterministic. `unix_time` is the time since 1970
-    /// at which the first node opened the export, with a resolution of one microsecond. So it
+    /// old cluster and after its members went down, and before the first command of the new one.
+    /// Like [`apply`](StateMachine::apply), it must be deterministic. `unix_time` is the time since
+    /// 1970 at which the first node opened the export, with a resolution of one microsecond. So it
     /// differs between two restores of one backup.
     ///
     /// The call needs [feature level 3](crate::guide::operations#upgrades). It is omitted if

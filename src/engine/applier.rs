@@ -377,6 +377,7 @@ fn perform_with<'a>(
                         replica.set_feature_level(members.versions.features);
                     }
                     InternalEntry::Tick(time_us) => replica.tick(*time_us),
+                    InternalEntry::Restored(time_us) => replica.on_cluster_restore(*time_us),
                     InternalEntry::Empty
                     | InternalEntry::Liveness(_)
                     | InternalEntry::Tagged(_) => {}

@@ -537,6 +537,17 @@ impl ReplicatedState {
         }
     }
 
+    /// Notifies the state machine that the last skipped entry marks the restore of the cluster.
+    pub fn on_cluster_restore(&mut self, unix_time_us: u64) {
+        let index = self.state.applied.0;
+        if let Some(state_machine) =
+            self.state_machine.as_mut().filter(|_| index > self.machine_applied_index)
+        {
+            let _call = self.callback_monitor.enter(Callback::ClusterRestore, index);
+            state_machine.on_cluster_restore(Duration::from_micros(unix_time_us));
+        }
+    }
+
     /// Asks the state machine when it needs its next tick.
     pub fn read_next_tick(&mut self) {
         if let Some(state_machine) = &self.state_machine {

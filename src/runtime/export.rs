@@ -72,7 +72,12 @@ impl fmt::Display for Export {
 /// a majority, they continue the old cluster, so make sure that clients do not use it.
 ///
 /// The state machine is called for the same entries and liveness changes as in the old cluster. Then
-/// it is notified that all old members are down.
+/// it is notified that all old members are down, and of the restore
+/// ([`on_cluster_restore`](crate::StateMachine::on_cluster_restore)).
+///
+/// The new cluster starts at the highest [feature level](crate::guide::operations#upgrades) of its
+/// first node. If nodes of an earlier release must join, set `max_feature_level` before this node
+/// opens the directory.
 ///
 /// New [fencing tokens](crate::guide::failure_detector) can be smaller than the last ones of the
 /// old cluster: reset the greatest token in other systems that store it, or combine each token with

@@ -2,6 +2,7 @@
 //! cluster. Gives an export its own ids. Renames the files of an obsolete log.
 
 use std::path::Path;
+use std::time::SystemTime;
 
 use log::Level;
 
@@ -11,10 +12,11 @@ use crate::api::program_log::{self, Fields};
 use crate::cluster::summarize_lost_log;
 use crate::cluster::wire::message::LogSummary;
 use crate::raft::PersistedState;
-use crate::storage::detach;
+use crate::storage::detach::{self, Restore};
 use crate::storage::{self, OsFiles, StorageError, Wal};
 use crate::types::ids::NodeId;
 use crate::types::membership::Membership;
+use crate::types::membership::versions::FEATURE_LEVEL;
 
 use super::os_random::random_nonzero;
 
@@ -40,7 +42,12 @@ pub(super) fn open(
         );
     }
     let address = &settings.node(name)?.address;
-    if detach::renew_ids(&files, name, address, [random_nonzero()?, random_nonzero()?])? {
+    let unix_time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let restore = Restore {
+        unix_time_us: unix_time.as_micros().try_into().unwrap_or(u64::MAX),
+        feature_level: settings.max_feature_level.unwrap_or(u32::MAX).min(FEATURE_LEVEL),
+    };
+    if detach::renew_ids(&files, name, address, [random_nonzero()?, random_nonzero()?], restore)? {
         let text = format_args!("created a new cluster from the export in {}", dir.display());
         program_log::write(Level::Info, name, text, Fields::default());
     }

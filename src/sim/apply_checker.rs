@@ -511,6 +511,10 @@ impl StateMachine for RecordingStateMachine {
         self.machine.next_tick()
     }
 
+    fn on_cluster_restore(&mut self, unix_time: Duration) {
+        self.machine.on_cluster_restore(unix_time);
+    }
+
     fn query(&self, query: &Value) -> Value {
         let answer = self.machine.query(query);
         let mut apply_history = self.apply_history.lock();

@@ -10,6 +10,13 @@
 //!
 //! The entries that replace the members have their own term, which marks the end of the old log.
 //! Every other term except 0 starts with a leader's first entry, which is never a membership.
+//!
+//! When a node first opens the export, further entries of this term raise the feature level and mark
+//! the restore (`mark_restore`):
+//!
+//! ```text
+//!   old log │ replacements, higher feature levels, Restored │ first entry of the new leader
+//! ```
 
 use std::{io, slice};
 
@@ -19,11 +26,21 @@ use crate::raft::{HardState, PersistedState};
 use crate::storage::{self, FileSystem, SnapshotWriter, Wal};
 use crate::types::encoding::snapshot::{self, SnapshotDraft};
 use crate::types::ids::{ClusterId, Index, NodeId, Term};
-use crate::types::internal_entry::InternalEntry;
+use crate::types::internal_entry::{InternalEntry, RESTORE_LEVEL};
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::membership::address::NodeAddress;
+use crate::types::membership::versions::ClusterVersions;
 use crate::types::membership::{MAX_VOTERS, Member, MemberRole, Membership};
 use crate::types::snapshot::Snapshot;
+
+/// The circumstances in which a node first opens an export.
+#[derive(Clone, Copy)]
+pub(crate) struct Restore {
+    /// The wall clock, in microseconds since 1970.
+    pub(crate) unix_time_us: u64,
+    /// The highest feature level that the node supports, and that its config allows.
+    pub(crate) feature_level: u32,
+}
 
 /// Turns the state of a member into that of the only member of a new cluster. Returns `None` if the
 /// node never belonged to a cluster. `ids` are random numbers for the new cluster and the node. The
@@ -49,6 +66,10 @@ pub(crate) fn detach(
     // log stays known.
     let last_term = state.log.last_term();
     let term = if old_log_end(&state).is_some() { last_term } else { last_term.next() };
+    // No node has applied the mark of an unused restore. The next restore gets its own.
+    let is_unused_mark = |entry: &LogEntry| {
+        entry.term == term && matches!(entry.payload, Payload::Internal(InternalEntry::Restored(_)))
+    };
     let mut log = state.log;
     let snapshot = state.snapshot.map(|old| {
         log.compact_to(old.id.index);
@@ -64,7 +85,7 @@ pub(crate) fn detach(
         LogEntry { term: entry.term, payload }
     };
     let mut new_log = Log::with_base(log.base_index(), log.base_term());
-    for (_, entry) in log.from(log.base_index().next()) {
+    for (_, entry) in log.from(log.base_index().next()).filter(|(_, it)| !is_unused_mark(it)) {
         new_log.append(replace(entry));
     }
     for members in replacements {
@@ -76,15 +97,35 @@ pub(crate) fn detach(
     Some(PersistedState { node_id, hard, snapshot, log: new_log })
 }
 
+/// Raises the feature level of a cluster that `detach` has just created, and appends the entry that
+/// notifies the state machines of the restore. There is no such entry below `RESTORE_LEVEL`.
+pub(crate) fn mark_restore(state: &mut PersistedState, restore: Restore) {
+    let mut members = state.members().expect("a detached state has a member").1.clone();
+    let term = state.log.last_term();
+    let mut append = |entry| state.log.append(LogEntry { term, payload: Payload::Internal(entry) });
+    let highest = ClusterVersions { features: restore.feature_level, ..members.versions };
+    // No other member has to agree. As in any cluster, each entry raises the level by one.
+    while members.versions.features < highest.features {
+        members.versions = members.versions.raised(highest);
+        append(InternalEntry::Members(Box::new(members.clone())));
+    }
+    if members.versions.features >= RESTORE_LEVEL {
+        append(InternalEntry::Restored(restore.unix_time_us));
+    }
+}
+
 /// Returns the last index of the old cluster if `detach` has created this node, and the node has
 /// appended nothing since. The later entries are then not committed, so no node has applied them.
 pub(crate) fn old_log_end(state: &PersistedState) -> Option<Index> {
     let (log, term) = (&state.log, state.log.last_term());
-    let is_replacement = |entry: &LogEntry| {
-        entry.term == term && matches!(entry.payload, Payload::Internal(InternalEntry::Members(_)))
+    let is_added = |entry: &LogEntry| match entry.payload {
+        Payload::Internal(InternalEntry::Members(_) | InternalEntry::Restored(_)) => {
+            entry.term == term
+        }
+        _ => false,
     };
     let mut end = log.last_index();
-    while log.entry(end).is_some_and(is_replacement) {
+    while log.entry(end).is_some_and(is_added) {
         end = end.previous();
     }
     let is_whole_term = log.term_at(end) != Some(term);
@@ -141,8 +182,9 @@ pub(crate) fn write_export<F: FileSystem>(
     Ok(storage::mark_export(&files)?)
 }
 
-/// Replaces the ids in a directory that contains an export, before the node `name` first uses it.
-/// Returns whether there was one. After an error or a crash, call it again.
+/// Replaces the ids in a directory that contains an export, before the node `name` first uses it,
+/// and marks the restore. Returns whether there was an export. After an error or a crash, call it
+/// again.
 ///
 /// The member gets this `address`, because another new member may need the one in the export.
 pub(crate) fn renew_ids<F: FileSystem>(
@@ -150,10 +192,13 @@ pub(crate) fn renew_ids<F: FileSystem>(
     name: &str,
     address: &NodeAddress,
     ids: [u64; 2],
+    restore: Restore,
 ) -> Result<bool, Error> {
     storage::replace_export(files, name, |copy, state| {
         let state = detach(state, name, Some(address), ids);
-        write_state(copy, name, state.expect("an export contains a membership"))
+        let mut state = state.expect("an export contains a membership");
+        mark_restore(&mut state, restore);
+        write_state(copy, name, state)
     })
 }
 

@@ -440,6 +440,9 @@ fn entry_text(index: Index, entry: &LogEntry) -> String {
         Payload::Internal(InternalEntry::Tick(time_us)) => {
             format!("tick at {:?}", Duration::from_micros(*time_us))
         }
+        Payload::Internal(InternalEntry::Restored(unix_time_us)) => {
+            format!("cluster restored at Unix time {:?}", Duration::from_micros(*unix_time_us))
+        }
     };
     format!("entry {index}, term {term}: {payload}")
 }

@@ -7,6 +7,9 @@ use crate::types::conf_state::ConfState;
 use crate::types::liveness::{LivenessEntry, LivenessUpdate, Tags, tag_bytes};
 use crate::types::membership::Membership;
 
+/// The feature level from which a log may contain `InternalEntry::Restored`.
+pub const RESTORE_LEVEL: u32 = 3;
+
 /// An entry that the protocol itself writes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum InternalEntry {
@@ -21,6 +24,9 @@ pub enum InternalEntry {
     Tagged(Box<(LivenessEntry, Tags)>),
     /// The cluster time in microseconds (`engine::ticks`).
     Tick(u64),
+    /// The cluster was restored from an export at this Unix time, in microseconds
+    /// (`storage::detach`). It needs `RESTORE_LEVEL`.
+    Restored(u64),
 }
 
 impl InternalEntry {
@@ -41,7 +47,7 @@ impl InternalEntry {
             InternalEntry::Liveness(entry) => Some(LivenessUpdate::Liveness(*entry, members()?)),
             InternalEntry::Tagged(up) => Some(LivenessUpdate::Tagged(up.0, &up.1, members()?)),
             InternalEntry::Members(members) => Some(LivenessUpdate::Membership(members)),
-            InternalEntry::Empty | InternalEntry::Tick(_) => None,
+            InternalEntry::Empty | InternalEntry::Tick(_) | InternalEntry::Restored(_) => None,
         }
     }
 
@@ -73,7 +79,7 @@ impl InternalEntry {
             InternalEntry::Members(members) => 32 + members.members.len() * 64,
             InternalEntry::Liveness(_) => 32,
             InternalEntry::Tagged(up) => 32 + 4 * up.1.len() + tag_bytes(&up.1),
-            InternalEntry::Tick(_) => 16,
+            InternalEntry::Tick(_) | InternalEntry::Restored(_) => 16,
         }
     }
 }

@@ -30,6 +30,7 @@ mod remote_lifetime;
 mod remote_paths;
 mod remote_room;
 mod requests;
+mod restores;
 mod sealed;
 mod shared;
 mod slow_machines;

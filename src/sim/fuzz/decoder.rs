@@ -182,7 +182,7 @@ fn operations(message: &Message) -> impl Iterator<Item = &Bytes> {
         Payload::Internal(InternalEntry::Empty)
         | Payload::Internal(InternalEntry::Members(_))
         | Payload::Internal(InternalEntry::Liveness(_) | InternalEntry::Tagged(_))
-        | Payload::Internal(InternalEntry::Tick(_)) => None,
+        | Payload::Internal(InternalEntry::Tick(_) | InternalEntry::Restored(_)) => None,
     });
     operations_in_entries.chain(operations)
 }
@@ -205,7 +205,7 @@ fn memory_of(message: &Message) -> usize {
                 Payload::Internal(InternalEntry::Empty)
                 | Payload::Client(_)
                 | Payload::Internal(InternalEntry::Liveness(_) | InternalEntry::Tagged(_))
-                | Payload::Internal(InternalEntry::Tick(_)) => 0,
+                | Payload::Internal(InternalEntry::Tick(_) | InternalEntry::Restored(_)) => 0,
             });
             let Entries::Owned(entries) = &append.entries else { panic!("shared entries") };
             entries.capacity() * size_of::<LogEntry>() + members.sum::<usize>()

@@ -293,11 +293,12 @@ fn reply(feed: &mut Feed<'_>, known: &Known) -> RaftMessage {
 }
 
 fn entry(feed: &mut Feed<'_>, known: &Known) -> LogEntry {
-    let payload = match feed.below(5) {
+    let payload = match feed.below(6) {
         0 => Payload::Internal(InternalEntry::Empty),
         3 => Payload::Internal(InternalEntry::Liveness(liveness_entry(feed, known))),
         1 => Payload::Internal(InternalEntry::Members(Box::new(membership(feed, known)))),
         4 => Payload::Internal(InternalEntry::Tick(feed.number(&known.numbers))),
+        5 => Payload::Internal(InternalEntry::Restored(feed.number(&known.numbers))),
         _ => Payload::Client(operation(feed, known)),
     };
     LogEntry { term: Term(feed.number(&known.numbers)), payload }

@@ -27,9 +27,10 @@ use crate::sim::scenario::{Load, Scenario};
 use crate::sim::trace::Trace;
 use crate::sim::world::{SimWorld, StepResult};
 use crate::sim::{Faults, Simulation, Violation, nemesis};
-use crate::storage::detach::detach;
+use crate::storage::detach::{Restore, detach, mark_restore};
 use crate::types::ids::{Index, NodeId, WriteNumber};
 use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::membership::versions::FEATURE_LEVEL;
 use crate::types::operation::Operation;
 
 const VOTERS: usize = 5;
@@ -84,7 +85,8 @@ fn run(seed: u64) -> Result<Outcome, Box<Violation>> {
 
     let ids = [old.rng.nonzero(), old.rng.nonzero()];
     let exported = detach(states[exporting].clone(), &old.nodes[exporting].name, None, ids);
-    let exported = exported.expect("the node was a member");
+    let mut exported = exported.expect("the node was a member");
+    mark_restore(&mut exported, Restore { unix_time_us: old.now, feature_level: FEATURE_LEVEL });
 
     let mut new = world(seed + 1_000, Faults { additions: 4, ..Faults::of_seed(seed + 1_000) });
     new.scenario.starts_without_faults = false;

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use crate::raft::log::Log;
 use crate::raft::{HardState, PersistedState, WriteBatch};
 use crate::sim::sim_fs::SimFiles;
-use crate::storage::detach::{detach, last_entry, old_log_end, renew_ids, write_export};
+use crate::storage::detach::{
+    Restore, detach, is_restored, last_entry, mark_restore, old_log_end, renew_ids, write_export,
+};
 use crate::storage::fs::ReadFiles;
 use crate::storage::{self, FileSystem, Wal};
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
@@ -18,6 +20,8 @@ use crate::types::membership::{Member, MemberRole, Membership};
 use crate::types::rng::Rng;
 use crate::types::testing::make;
 use crate::types::testing::state_bytes;
+
+const RESTORE: Restore = Restore { unix_time_us: 1_800_000_000_000_001, feature_level: 3 };
 
 /// The new cluster has the same commands at the same indexes, and in the end, the new node is
 /// its only member.
@@ -123,6 +127,50 @@ fn the_end_of_the_old_log_is_known_until_the_new_node_is_elected() {
     assert_eq!(old_log_end(&state), None);
 }
 
+/// Returns the times of the restores in the log.
+fn restores(state: &PersistedState) -> Vec<u64> {
+    Vec::from_iter(state.log.from(Index(6)).filter_map(|(_, entry)| match entry.payload {
+        Payload::Internal(InternalEntry::Restored(time_us)) => Some(time_us),
+        _ => None,
+    }))
+}
+
+/// Exports a state, and opens the export.
+fn restore(state: PersistedState, unix_time_us: u64, feature_level: u32) -> PersistedState {
+    let export = detach(state, "copy", None, [10, unix_time_us]).expect("a member");
+    let mut state = detach(export, "copy", None, [20, 100 + unix_time_us]).expect("a member");
+    mark_restore(&mut state, Restore { unix_time_us, feature_level });
+    state
+}
+
+#[test]
+fn a_restore_raises_the_level_in_steps_and_is_marked_at_level_3() {
+    for (level, expected) in [(1, &[][..]), (2, &[]), (3, &[7])] {
+        let state = restore(small_state(), 7, level);
+        let entries = state.log.from(Index(6));
+        let mut levels = Vec::from_iter(entries.filter_map(|(_, entry)| match &entry.payload {
+            Payload::Internal(InternalEntry::Members(members)) => Some(members.versions.features),
+            _ => None,
+        }));
+        levels.dedup();
+        assert_eq!(levels, Vec::from_iter(1..=level));
+        assert_eq!(restores(&state), expected);
+        assert_eq!(last_entry(&state), (Index(55), Term(1)));
+        assert!(is_restored(&state));
+    }
+}
+
+#[test]
+fn an_export_keeps_the_mark_of_a_restore_only_if_its_cluster_has_run() {
+    let mut state = restore(restore(small_state(), 1, 3), 2, 3);
+    assert_eq!((restores(&state), old_log_end(&state)), (vec![2], Some(Index(55))));
+    let term = state.hard.term.next();
+    let end = append_internal(&mut state, term, InternalEntry::Empty);
+    // The level never decreases, so the limit has no effect.
+    let state = restore(state, 3, 2);
+    assert_eq!((restores(&state), old_log_end(&state)), (vec![2, 3], Some(end)));
+}
+
 /// The log of a new member can end with the replacements after it has applied them.
 #[test]
 fn an_export_of_a_new_member_ends_after_the_replacements_that_it_has_received() {
@@ -159,10 +207,11 @@ fn address() -> NodeAddress {
 
 /// Starts like a node. Returns its cluster, and checks that the commands are complete.
 fn start(files: &SimFiles, ids: [u64; 2]) -> ClusterId {
-    renew_ids(files, "copy", &address(), ids).expect("the disk works");
+    renew_ids(files, "copy", &address(), ids, RESTORE).expect("the disk works");
     let saved = Wal::open(files.clone(), "copy", NodeId(4), |_| Ok(())).expect("a log").1.saved;
     let is_command = |(_, it): &(Index, &LogEntry)| matches!(it.payload, Payload::Client(_));
     assert_eq!(saved.log.from(Index(6)).filter(is_command).count(), 50);
+    assert_eq!(restores(&saved), [RESTORE.unix_time_us]);
     let members = saved.members().expect("a membership").1.clone();
     assert!(members.members.len() == 1 && members.is_voter(saved.node_id), "{members:?}");
     let data = state_bytes(&saved.snapshot.expect("a snapshot"));
@@ -181,7 +230,7 @@ fn the_ids_of_an_export_are_replaced_once_despite_a_crash() {
         let operation = seed / seeds_per_operation;
         let (files, mut rng) = (export.copy(), Rng::new(seed));
         files.crash_at(files.operations() + operation);
-        let is_done = renew_ids(&files, "copy", &address(), [10, 11]).is_ok();
+        let is_done = renew_ids(&files, "copy", &address(), [10, 11], RESTORE).is_ok();
         files.crash(&mut |choices| rng.between(0, choices - 1));
         let cluster = start(&files, [20, 21]);
         assert!(cluster == ClusterId(10) || cluster == ClusterId(20) && !is_done, "{cluster}");
@@ -206,7 +255,7 @@ fn an_export_stays_intact_if_the_disk_is_full() {
     let before = contents();
     let used: usize = before.iter().flat_map(|(bytes, _)| bytes).map(Vec::len).sum();
     files.set_size_limit(Some(used as u64 + 10_000));
-    renew_ids(&files, "copy", &address(), [10, 11]).expect_err("the disk is full");
+    renew_ids(&files, "copy", &address(), [10, 11], RESTORE).expect_err("the disk is full");
     assert!(contents() == before, "{:?}", files.list());
     files.set_size_limit(None);
     assert_eq!(start(&files, [20, 21]), ClusterId(20));
@@ -235,7 +284,8 @@ fn an_export_for_another_node_is_not_changed() {
     let files = SimFiles::new();
     write_export(files.clone(), "copy", small_state()).expect("written");
     let before = files.list().expect("the disk works");
-    let error = renew_ids(&files, "other", &address(), [10, 11]).expect_err("another name");
+    let error =
+        renew_ids(&files, "other", &address(), [10, 11], RESTORE).expect_err("another name");
     assert!(error.to_string().contains(r#"not of "other""#), "{error}");
     assert_eq!(files.list().expect("the disk works"), before);
 }
@@ -250,7 +300,7 @@ fn killed_starts() -> (SimFiles, impl Iterator<Item = SimFiles>) {
     let kill_at = move |operation| {
         let files = original.copy();
         files.crash_at(files.operations() + operation);
-        renew_ids(&files, "copy", &address(), [10, 11]).err()?;
+        renew_ids(&files, "copy", &address(), [10, 11], RESTORE).err()?;
         files.restart();
         Some(files)
     };
@@ -290,7 +340,7 @@ fn an_export_survives_two_interrupted_starts() {
         for operation in 0..9 {
             let files = killed.copy();
             files.crash_at(files.operations() + operation);
-            let _ = renew_ids(&files, "copy", &address(), [20, 21]);
+            let _ = renew_ids(&files, "copy", &address(), [20, 21], RESTORE);
             files.crash(&mut |choices| rng.between(0, choices - 1));
             assert_ne!(start(&files, [30, 31]), ClusterId(1));
         }
@@ -309,10 +359,10 @@ fn a_copy_that_was_partly_removed_does_not_replace_the_export() {
         let (files, mut rng) = (killed.copy(), Rng::new(seed));
         files.sync_dir().expect("the disk works");
         files.crash_at(files.operations() + operation);
-        renew_ids(&files, "copy", &address(), [20, 21]).expect_err("the power fails");
+        renew_ids(&files, "copy", &address(), [20, 21], RESTORE).expect_err("the power fails");
         files.crash(&mut |choices| rng.between(0, choices - 1));
         files.remove_durably("log-1");
-        let _ = renew_ids(&files, "copy", &address(), [30, 31]);
+        let _ = renew_ids(&files, "copy", &address(), [30, 31], RESTORE);
         copy_again(&export, &files, false);
         assert_ne!(start(&files, [40, 41]), ClusterId(1));
     }

@@ -14,6 +14,7 @@
 //!                           bit 4 has tags, bit 5 has stopped; 8 node id, 8 boot id;
 //!                           tags, if bit 4 is set
 //!                        8  Tick     n time in microseconds
+//!                        9  Restored  n Unix time in microseconds; from feature level 3 on
 //!   membership   8 cluster id, n feature level, n program version
 //!                n count, then each member, sorted by name, with unique node ids
 //!                n count, then each former member, with a node id
@@ -63,6 +64,7 @@ const PAYLOAD_MEMBERS: u8 = 1;
 const PAYLOAD_CLIENT: u8 = 2;
 const PAYLOAD_LIVENESS: u8 = 3;
 const PAYLOAD_TICK: u8 = 8;
+const PAYLOAD_RESTORED: u8 = 9;
 const PAYLOAD_BITS: u8 = 0b1011;
 /// The bit in the head of an entry which indicates that a term follows.
 pub const ENTRY_HAS_TERM: u8 = 0b100;
@@ -110,6 +112,7 @@ pub fn put_entry_head<'a>(
             PAYLOAD_LIVENESS
         }
         Payload::Internal(InternalEntry::Tick(_)) => PAYLOAD_TICK,
+        Payload::Internal(InternalEntry::Restored(_)) => PAYLOAD_RESTORED,
     };
     if entry.term == term_before {
         out.push(payload);
@@ -128,7 +131,9 @@ pub fn put_entry_head<'a>(
             put_liveness_entry(*liveness_entry, &Tags::new(), out)
         }
         Payload::Internal(InternalEntry::Tagged(up)) => put_liveness_entry(up.0, &up.1, out),
-        Payload::Internal(InternalEntry::Tick(time_us)) => put_varint(out, *time_us),
+        Payload::Internal(InternalEntry::Tick(time_us) | InternalEntry::Restored(time_us)) => {
+            put_varint(out, *time_us)
+        }
     }
     None
 }
@@ -172,6 +177,7 @@ fn take_entry(reader: &mut Reader<'_>, term_before: Term) -> Result<LogEntry, De
             Payload::Internal(InternalEntry::of_liveness(entry, &tags))
         }
         PAYLOAD_TICK => Payload::Internal(InternalEntry::Tick(reader.varint()?)),
+        PAYLOAD_RESTORED => Payload::Internal(InternalEntry::Restored(reader.varint()?)),
         _ => return Err(DecodeError::Malformed),
     };
     Ok(LogEntry { term, payload })

@@ -24,8 +24,9 @@ pub const OLDEST_PROTOCOL_VERSION: u8 = 8;
 /// The highest feature level of this build. Level 2 adds the operations 5 to 10 (`operation`), version
 /// 8 of the replicated state (`rsm::snapshot`), states in MessagePack (`encoding::state`) and
 /// the tags of members (`liveness`). Level 3 adds format 2 of the shared structures (`shared`), the
-/// validation of commands (`api::replicated`), another digest of states (`encoding::state`), and the
-/// table of remote clients in version 9 of the replicated state (`rsm::clients`).
+/// validation of commands (`api::replicated`), another digest of states (`encoding::state`), the
+/// table of remote clients in version 9 of the replicated state (`rsm::clients`), and the entry that
+/// marks a restore (`storage::detach`).
 pub const FEATURE_LEVEL: u32 = 3;
 
 /// Returns whether this build can decode the messages of a protocol version.

@@ -791,7 +791,7 @@ mod tests {
         let liveness_entry = |head: u8, node_id: u8| [&[3, head, node_id][..], &[0; 15]].concat();
         assert_eq!(entry(&liveness_entry(0b1100, 1)), DecodeError::Malformed); // six relapses
         assert_eq!(entry(&liveness_entry(1, 0)), DecodeError::Malformed); // no node id
-        assert_eq!(entry(&[9]), DecodeError::Malformed); // undefined kind
+        assert_eq!(entry(&[10]), DecodeError::Malformed); // undefined kind
         assert_eq!(entry(&[16]), DecodeError::Malformed); // undefined bit
         assert_eq!(entry(&[ENTRY_HAS_TERM, 7]), DecodeError::Malformed); // redundant term
     }
