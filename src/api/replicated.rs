@@ -108,9 +108,12 @@ pub trait Replicated: Restorable + Send + 'static {
     /// can decode this command. By default, returns 1, which every cluster has.
     ///
     /// If the cluster has a lower level, the command ends with
-    /// [`Invalid`](crate::RequestError::Invalid), and reaches no log. This suits commands that
-    /// come with a version of this library, such as those of [`shared`](crate::shared). Like the
-    /// [validator](Replicated::command_validator), this function runs in any thread.
+    /// [`Invalid`](crate::RequestError::Invalid), and reaches no log. The node first confirms that
+    /// its level is current. This takes up to about two heartbeats, and its later commands wait.
+    ///
+    /// This suits commands that come with a version of this library, such as those of
+    /// [`shared`](crate::shared). Like the [validator](Replicated::command_validator), this function
+    /// runs in any thread.
     fn feature_level_of(command: &Self::Command) -> u32 {
         let _ = command;
         1
@@ -465,7 +468,9 @@ impl<M: Replicated> StateMachine for M {
 
     fn command_check(&self, _: Internal) -> Option<CommandCheck> {
         let validator = self.command_validator();
-        Some(Arc::new(move |bytes| Ok(decode_command::<M>(bytes, validator.as_ref()).map(drop)?)))
+        Some(Arc::new(move |bytes| {
+            Ok(M::feature_level_of(&decode_command::<M>(bytes, validator.as_ref())?))
+        }))
     }
 
     fn apply_entry(&mut self, entry: &Entry, token: Internal) -> Result<Output, BoxError> {

@@ -18,8 +18,9 @@ use crate::types::encoding::output::Output;
 /// Writes the state of a state machine at one point in time. See [`StateMachine::state_view`].
 pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> + Send>;
 
-/// Returns an error if a typed state machine cannot decode this command.
-pub(crate) type CommandCheck = Arc<dyn Fn(&[u8]) -> Result<(), BoxError> + Send + Sync>;
+/// Returns the feature level that a command needs, or an error if a typed state machine cannot
+/// decode it.
+pub(crate) type CommandCheck = Arc<dyn Fn(&[u8]) -> Result<u32, BoxError> + Send + Sync>;
 
 /// The error of `StateMachine::apply_entry` for a command that cannot be decoded. The state has not
 /// changed.

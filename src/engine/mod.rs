@@ -437,11 +437,22 @@ impl<T> Engine<T> {
         let is_stopping = self.stops_at.is_some();
         let causes = TimeoutCauses { is_machine_busy: self.applier.is_busy(), is_stopping };
         self.requests.end_due(&self.cluster, causes, now);
-        if !is_stopping {
-            let room = self.queue_to_leader().room;
-            self.requests.commands.set_known_commit(self.known_commit_index());
-            self.requests.send(&mut self.cluster, self.applier.state().session_age, room, now);
+        if is_stopping {
+            return;
         }
+        self.send_requests(now);
+        if self.requests.commands.waits_for_level()
+            && let Some(fresh_at) = self.state_freshness(now).fresh_at
+        {
+            self.requests.refuse_above_level(&self.cluster, fresh_at);
+            self.send_requests(now);
+        }
+    }
+
+    fn send_requests(&mut self, now: Time) {
+        let room = self.queue_to_leader().room;
+        self.requests.commands.set_known_commit(self.known_commit_index());
+        self.requests.send(&mut self.cluster, self.applier.state().session_age, room, now);
     }
 
     /// Drops the entries, chunks and commands that were queued in an earlier term. They would delay

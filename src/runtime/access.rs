@@ -62,12 +62,13 @@ impl NodeAccess<'_> {
     /// command, so garbage must not reach the log.
     fn check_command(&self, buf: &mut CommandBuf) -> Result<(), RequestError> {
         let Some(check) = &*self.mailbox.command_check.read() else { return Ok(()) };
-        let Err(reason) = decode_value(check, buf.value()) else {
-            buf.set_checked();
-            return Ok(());
-        };
-        self.mailbox.recorder.record_codec_failures(1);
-        Err(RequestError::Invalid { reason })
+        let feature_level = decode_value(check, buf.value()).map_err(|reason| {
+            self.mailbox.recorder.record_codec_failures(1);
+            RequestError::Invalid { reason }
+        })?;
+        buf.set_checked();
+        buf.set_feature_level(feature_level);
+        Ok(())
     }
 
     pub(super) fn status(&self) -> Status {
@@ -140,8 +141,9 @@ impl NodeAccess<'_> {
     }
 }
 
-/// Returns why the state machine cannot decode the value of a command. A panic is an error, too.
-pub(super) fn decode_value(check: &CommandCheck, value: &[u8]) -> Result<(), String> {
+/// Returns the feature level that the value of a command needs, or why the state machine cannot
+/// decode it. A panic is an error, too.
+pub(super) fn decode_value(check: &CommandCheck, value: &[u8]) -> Result<u32, String> {
     match catch_unwind(AssertUnwindSafe(|| check(without_mark(value)))) {
         Ok(result) => result.map_err(|error| error.to_string()),
         Err(panic) => Err(format!(

@@ -23,7 +23,7 @@ impl ForwardedCheck {
         let stopwatch = Arc::clone(&self.0);
         CommandDecoder(Arc::new(move |value| {
             let used = stopwatch.lock().get_or_insert_with(Stopwatch::start).roughly_elapsed();
-            (used < limit).then(|| decode_value(&check, value))
+            (used < limit).then(|| decode_value(&check, value).map(drop))
         }))
     }
 

@@ -11,6 +11,7 @@ mod detector;
 mod durable;
 mod export;
 mod faults;
+mod feature_levels;
 mod hostile;
 mod inline_apply;
 mod locks;

@@ -231,6 +231,12 @@ impl<T> PendingRequests<T> {
         self.comparisons.send(cluster, now);
     }
 
+    /// Ends the commands for which the feature level of the cluster is too low. The state of this
+    /// node contains everything that was committed before `fresh_at`.
+    pub(super) fn refuse_above_level(&mut self, cluster: &Cluster, fresh_at: Time) {
+        self.commands.refuse_above_level(cluster.feature_level(), fresh_at, &mut self.results);
+    }
+
     /// Starts the queries whose earlier commands have ended. Returns whether there were any.
     pub(crate) fn release_queries(&mut self) -> bool {
         self.queries.release(|| self.commands.ended_count())

@@ -37,6 +37,8 @@ pub(super) struct FaultyNetwork {
     pub(super) tail_entries: u64,
     /// The decoders of nodes that are started from now on, by name.
     pub(super) decoders: BTreeMap<String, CommandDecoder>,
+    /// The `max_feature_level` of nodes that are started from now on.
+    pub(super) max_feature_level: Option<u32>,
     /// The secrets of nodes that are started from now on.
     pub(super) secrets: Option<Keyring>,
     /// Maximum length of datagrams that arrive.
@@ -70,6 +72,7 @@ impl Network for FaultyNetwork {
             voter: false,
         }));
         config.cluster.decoder = self.decoders.get(&config.cluster.own.name).cloned();
+        config.cluster.max_feature_level = self.max_feature_level;
         config.secrets.clone_from(&self.secrets);
     }
 
@@ -105,6 +108,7 @@ impl FaultyNetwork {
             snapshot_every: 10_000,
             tail_entries: 10_000,
             decoders: BTreeMap::new(),
+            max_feature_level: None,
             secrets: None,
             max_delivered_bytes: usize::MAX,
             max_sent_bytes: usize::MAX,

@@ -6,6 +6,7 @@ mod cluster;
 mod datagrams;
 mod deadlines;
 mod fast_paths;
+mod feature_levels;
 mod forwarding;
 mod losses;
 mod moves;

@@ -76,8 +76,8 @@ fn concat<const N: usize>(chunk: &'static LocalKey<RefCell<Chunk>>, parts: [&[u8
 }
 
 /// The value of a command (`encoding::content`) and its request id, with free space in front of them.
-/// So that requests stay small, the free space starts with the flag `is_checked` and the length of
-/// the id.
+/// So that requests stay small, the free space starts with the flag `is_checked`, the length of
+/// the id and the feature level.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CommandBuf(BytesMut);
 
@@ -128,6 +128,17 @@ impl CommandBuf {
 
     pub(crate) fn is_checked(&self) -> bool {
         self.0[0] == 1
+    }
+
+    /// Records the feature level that the command needs.
+    pub(crate) fn set_feature_level(&mut self, level: u32) {
+        self.0[3..7].copy_from_slice(&level.to_le_bytes());
+    }
+
+    /// Returns the feature level that the command needs, or 0 if none was recorded.
+    #[inline]
+    pub(crate) fn feature_level(&self) -> u32 {
+        u32::from_le_bytes(self.0[3..7].try_into().expect("four bytes"))
     }
 
     /// Returns the number of bytes that the client has passed, without the mark in front of them.

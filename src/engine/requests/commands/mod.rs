@@ -16,6 +16,10 @@
 //!
 //! If the leader cannot decode a command, the log contains a refusal in its place
 //! (`cluster::proposals`). The command ends with `Invalid` when this node applies the refusal.
+//!
+//! A command that needs a higher feature level than the committed one is not sent, and the later
+//! ones wait behind it. This node may have missed a rise of the level. So the command ends with
+//! `Invalid` only when the state of this node is as new as the command (`engine::freshness`).
 
 mod forward_window;
 
@@ -160,6 +164,8 @@ pub(in crate::engine) struct Commands<T> {
     leader_term: Term,
     /// The highest commit index that this node knows.
     known_commit: Index,
+    /// Whether `send` has stopped at a command that needs a higher feature level.
+    waits_for_level: bool,
 }
 
 impl<T> Commands<T> {
@@ -189,6 +195,7 @@ impl<T> Commands<T> {
             timeouts: 0,
             leader_term: Term(0),
             known_commit: Index(0),
+            waits_for_level: false,
         }
     }
 
@@ -451,6 +458,7 @@ impl<T> Commands<T> {
         room: usize,
         now: Time,
     ) {
+        self.waits_for_level = false;
         if let Some(session) = self.session {
             self.renew(cluster, session, session_age, now);
         }
@@ -507,6 +515,7 @@ impl<T> Commands<T> {
         if self.sent_end >= end {
             return;
         }
+        let level = cluster.feature_level();
         let since = has_feature_level_2(cluster).then_some(self.known_commit);
         let is_pending = |seq: &u64| self.commands[(seq - floor) as usize].is_some();
         let mut previous = (floor..self.sent_end).rev().find(is_pending);
@@ -517,6 +526,10 @@ impl<T> Commands<T> {
                 seq += 1;
                 continue;
             };
+            if command.content.feature_level() > level {
+                self.waits_for_level = true;
+                break;
+            }
             let retry = command.may_have_taken_effect;
             let level_2 =
                 since.map(|since| Level2 { step: previous.map_or(0, |it| seq - it), since });
@@ -541,6 +554,38 @@ impl<T> Commands<T> {
         if batch.operations.is_empty() || self.send_batch(cluster, batch) {
             self.sent_end = self.sent_end.max(seq);
         }
+    }
+
+    /// Returns whether the next command to send needs a higher feature level.
+    pub(in crate::engine) fn waits_for_level(&self) -> bool {
+        self.waits_for_level
+    }
+
+    /// Ends the commands that need more than `level` and have arrived until `fresh_at`. The cluster
+    /// had no higher level at this time.
+    #[cold]
+    pub(super) fn refuse_above_level(
+        &mut self,
+        level: u32,
+        fresh_at: Time,
+        results: &mut Vec<(T, RequestResult)>,
+    ) {
+        for seq in self.sent_end..self.next_seq() {
+            let Some(Some(command)) = self.slot(seq) else { continue };
+            if command.deadline.at > fresh_at.plus(command.deadline.timeout_us) {
+                break;
+            }
+            let needed = command.content.feature_level();
+            if needed > level {
+                let reason = format!(
+                    "the command needs feature level {needed}, but the cluster has level {level}; \
+                     upgrade all members, and remove the key max_feature_level"
+                );
+                let error = || RequestError::Invalid { reason };
+                results.extend(self.take(seq).map(|command| command.fail(error)));
+            }
+        }
+        self.remove_ended();
     }
 
     /// Sends a batch. Returns `false` if this is not possible. Its commands then stay queued.
@@ -666,6 +711,16 @@ impl<T> Commands<T> {
 impl CommandProgress {
     fn is_draft(&self) -> bool {
         matches!(self.body, CommandBody::Draft { .. })
+    }
+
+    /// Returns the feature level that the command waits for. The level never decreases, so a command
+    /// that was encoded needs no further check.
+    #[inline]
+    fn feature_level(&self) -> u32 {
+        match &self.body {
+            CommandBody::Draft { buf } => buf.feature_level(),
+            CommandBody::Encoded(_) => 0,
+        }
     }
 
     /// Returns the encoded command. The first call encodes it with the given arguments. Later calls
