@@ -114,7 +114,10 @@ pub trait Replicated: Restorable + Send + 'static {
     /// This suits commands that come with a version of this library, such as those of
     /// [`shared`](crate::shared). Like the [validator](Replicated::command_validator), this function
     /// runs in any thread.
-    fn feature_level_of(command: &Self::Command) -> u32 {
+    fn feature_level_of(command: &Self::Command) -> u32
+    where
+        Self: Sized,
+    {
         let _ = command;
         1
     }
